@@ -1,7 +1,8 @@
 //! Promotion candidates: who may be promoted, in which order, and why each other member may not.
 //!
-//! Order: furthest WAL position, then members whose daemon can log in to PostgreSQL, then `failover_priority`, least
-//! replay lag and name. A tag never outweighs an acknowledged byte (Patroni's users rely on that too).
+//! Order: furthest WAL position, then members whose daemon can log in to PostgreSQL, then those that have the logical
+//! slots, then `failover_priority`, least replay lag and name.
+//! A tag never outweighs an acknowledged byte (Patroni's users rely on that too).
 
 use super::rules::healthy_epoch;
 use super::view::{ReceivedReport, View, last_lsn, streams};
@@ -40,7 +41,7 @@ pub fn is_nearly_ready(view: &View<'_>, name: &MemberName) -> bool {
         .is_some_and(|member| member.fitness == Fitness::Fit);
     let streams =
         |heard: &ReceivedReport| healthy_epoch(view).is_some_and(|epoch| streams(&heard.report, epoch));
-    check_eligibility(view, name, Checks::Essential).is_ok_and(|(heard, _)| is_fit || streams(heard))
+    check_eligibility(view, name, Checks::Essential).is_ok_and(|heard| is_fit || streams(heard))
 }
 
 /// Which checks a candidate must pass.
@@ -54,7 +55,7 @@ enum Checks {
 
 /// The members that may be promoted, best first.
 pub fn candidates(view: &View<'_>) -> Vec<Candidate> {
-    let mut found: Vec<(Candidate, i64, Lsn)> = view
+    let mut found: Vec<(Candidate, Lsn)> = view
         .state
         .members
         .keys()
@@ -65,21 +66,40 @@ pub fn candidates(view: &View<'_>) -> Vec<Candidate> {
         let postgres = view.fresh(name).and_then(|heard| heard.report.postgres.as_ref());
         postgres.is_some_and(|postgres| postgres.locked_out)
     };
-    found.sort_by_key(|(candidate, priority, replayed)| {
+    found.sort_by_key(|(candidate, replayed)| {
         (
             Reverse(candidate.last_lsn),
             locked_out(&candidate.name),
-            Reverse(*priority),
+            preference(view, &candidate.name),
             Reverse(*replayed),
             candidate.name.clone(),
         )
     });
-    found.into_iter().map(|(candidate, _, _)| candidate).collect()
+    found.into_iter().map(|(candidate, _)| candidate).collect()
 }
 
-fn check(view: &View<'_>, name: &MemberName, checks: Checks) -> Result<(Candidate, i64, Lsn), String> {
-    let (heard, priority) = check_eligibility(view, name, checks)?;
-    let found = check_standby(view, heard, priority)?;
+/// Orders members whose logs are equally long, least first: by the logical slots that they lack, then by `failover_priority`.
+pub(super) fn preference(view: &View<'_>, name: &MemberName) -> (usize, Reverse<i64>) {
+    let lacking = view.fresh(name).map_or(0, |heard| heard.report.lacking_slots().len());
+    let priority = view.state.member(name).map_or(0, |member| member.info.tags.failover_priority);
+    (lacking, Reverse(priority))
+}
+
+/// The reason for a member's promotion, with what subscribers lose by it.
+pub(super) fn with_losses(view: &View<'_>, name: &MemberName, reason: String) -> String {
+    let lacking = view.fresh(name).map(|heard| heard.report.lacking_slots());
+    match lacking.unwrap_or_default().join(", ").as_str() {
+        "" => reason,
+        slots => format!(
+            "{reason}; {name} lacks the logical replication slots {slots}: their subscribers miss the changes that they have not \
+             read yet"
+        ),
+    }
+}
+
+fn check(view: &View<'_>, name: &MemberName, checks: Checks) -> Result<(Candidate, Lsn), String> {
+    let heard = check_eligibility(view, name, checks)?;
+    let found = check_standby(view, heard)?;
     if checks == Checks::All {
         check_lag(view, &found.0)?;
     }
@@ -91,7 +111,7 @@ fn check_eligibility<'a>(
     view: &'a View<'_>,
     name: &MemberName,
     checks: Checks,
-) -> Result<(&'a ReceivedReport, i64), String> {
+) -> Result<&'a ReceivedReport, String> {
     let member = view.state.member(name).ok_or("it is not a member")?;
     if member.is_witness() {
         return Err("it is a witness and holds no data".to_owned());
@@ -128,14 +148,13 @@ fn check_eligibility<'a>(
     if !counts && checks == Checks::All {
         return Err("it is not in the synchronous set".to_owned());
     }
-    Ok((heard, tags.failover_priority))
+    Ok(heard)
 }
 
 fn check_standby(
     view: &View<'_>,
     heard: &ReceivedReport,
-    priority: i64,
-) -> Result<(Candidate, i64, Lsn), String> {
+) -> Result<(Candidate, Lsn), String> {
     let postgres = heard.report.postgres.as_ref().ok_or("it reports no PostgreSQL")?;
     if postgres.state != PostgresState::Running || postgres.role != Role::Replica {
         return Err(format!(
@@ -156,7 +175,7 @@ fn check_standby(
         last_lsn: reached,
         has_streamed,
     };
-    Ok((candidate, priority, postgres.replayed.unwrap_or_default()))
+    Ok((candidate, postgres.replayed.unwrap_or_default()))
 }
 
 /// Whether it is within `maximum_lag_on_failover` of the primary's last known position.

@@ -22,6 +22,7 @@
 //! majority. A committed fence is never undone: if the last primary returns before another is proven, it starts again
 //! in a new epoch. `fence_after: 0` uses the same proof, but only after the lease has expired.
 
+use super::candidate::{preference, with_losses};
 use super::redo;
 use super::rules::{Verdict, next_timeline, propose, stand};
 use super::switchover;
@@ -281,7 +282,7 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
         let info = &candidate.member.info;
         (
             Reverse(candidate.end),
-            Reverse(info.tags.failover_priority),
+            preference(view, &info.name),
             info.name.clone(),
         )
     });
@@ -347,7 +348,7 @@ pub(super) fn elect(view: &View<'_>, name: &MemberName, reason: String) -> Optio
         timeline: next_timeline(view),
         quorum: sync::after(view, name, copy),
     };
-    propose(act, reason)
+    propose(act, with_losses(view, name, reason))
 }
 
 /// Starts the last primary again if the proof takes too long: its disk has every acknowledged commit.

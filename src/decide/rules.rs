@@ -4,7 +4,7 @@
 //! a healthy primary, then a silent one. The table is dumped to a golden file, so that every change of rules is a
 //! reviewable diff.
 
-use super::candidate::{Candidate, candidates};
+use super::candidate::{Candidate, candidates, preference, with_losses};
 use super::view::View;
 use super::{bootstrap, fence, followers, pause, redo, standby_cluster, switchover, sync, upkeep};
 use crate::cluster::{Act, Epoch, MemberName, Moment, PostgresState, Role, State, Timeline, WalEnd};
@@ -271,7 +271,7 @@ pub(super) fn promote(view: &View<'_>, candidate: &Candidate, reason: String) ->
         epoch: view.state.epoch.next(),
         timeline: next_timeline(view),
     };
-    propose(act, reason)
+    propose(act, with_losses(view, &candidate.name, reason))
 }
 
 /// Timelines that a standby cluster leaves out at its promotion: the other cluster may have begun some that never arrived here, and
@@ -320,12 +320,16 @@ fn has_every_byte(view: &View<'_>) -> Option<Verdict> {
     // milliseconds.
     let ended_at = heard.ended_at.unwrap_or(heard.at);
     let preferred = partial.iter().find(|c| {
-        priority(view, &c.name) > priority(view, &candidate.name)
+        preference(view, &c.name) < preference(view, &candidate.name)
             && awaits_final_positions(view, ended_at, |name| *name == c.name)
     });
     if let Some(preferred) = preferred {
+        let merit = match preference(view, &preferred.name).0 < preference(view, &candidate.name).0 {
+            true => "which has the logical replication slots",
+            false => "whose failover_priority is higher",
+        };
         return stand(format!(
-            "{} ended its epoch ({why}); waiting a moment for what {} has received, whose failover_priority is higher",
+            "{} ended its epoch ({why}); waiting a moment for what {} has received, {merit}",
             heard.report.member(),
             preferred.name
         ));
@@ -338,12 +342,6 @@ fn has_every_byte(view: &View<'_>) -> Option<Verdict> {
         candidate.last_lsn
     );
     promote(view, &candidate, reason)
-}
-
-fn priority(view: &View<'_>, name: &MemberName) -> i64 {
-    view.state
-        .member(name)
-        .map_or(0, |member| member.info.tags.failover_priority)
 }
 
 fn restart_in_place(view: &View<'_>) -> Option<Verdict> {

@@ -1,6 +1,7 @@
 //! The state of a running server, read with one SQL statement.
 
 use crate::cluster::{Lsn, Timeline, WalSender};
+use std::collections::BTreeMap;
 use tokio_postgres::Row;
 
 /// The statement works on primaries and standbys of every supported version.
@@ -28,6 +29,9 @@ SELECT s.standby,
   (SELECT coalesce(json_agg(json_build_array(usename, application_name, host(client_addr), state, sync_state,
       sync_priority, flush_lsn::text) ORDER BY application_name, pid), '[]')::text
     FROM pg_catalog.pg_stat_replication) AS walsenders,
+  CASE WHEN s.standby AND pg_catalog.current_setting('sync_replication_slots', true) = 'on' THEN
+    (SELECT json_object_agg(slot_name, NOT temporary AND wal_status IS DISTINCT FROM 'lost')::text
+    FROM pg_catalog.pg_replication_slots l WHERE to_jsonb(l)->>'synced' = 'true') END AS synced_slots,
   coalesce(pg_catalog.current_setting('restore_command', true), '') <> '' AS restores,
   pg_catalog.current_setting('synchronous_standby_names') AS names,
   pg_catalog.current_setting('primary_conninfo') AS conninfo,
@@ -121,6 +125,8 @@ pub struct Probe {
     pub server_version: u32,
     /// Database system identifier.
     pub system_id: Option<u64>,
+    /// Standby: the logical slots that PostgreSQL synchronizes, and whether each would outlast a promotion.
+    pub synced_slots: BTreeMap<String, bool>,
     /// The WAL senders of the server.
     pub walsenders: Vec<WalSender>,
     /// Settings that wait for a restart: name, current value, value after the restart.
@@ -153,6 +159,7 @@ impl Probe {
         };
         // The statement above produces this JSON in exactly these shapes.
         let senders: Vec<SenderRow> = serde_json::from_str(row.try_get("walsenders")?).unwrap_or_default();
+        let synced: Option<&str> = row.try_get("synced_slots")?;
         let number = |name: &str| row.try_get::<_, Option<i64>>(name);
         Ok(Self {
             in_recovery: row.try_get("standby")?,
@@ -165,6 +172,7 @@ impl Probe {
             replayed_timestamp: row.try_get("replayed_timestamp")?,
             replay_paused: row.try_get("replay_paused")?,
             wal_receiver: row.try_get("wal_receiver")?,
+            synced_slots: synced.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default(),
             restores: row.try_get("restores")?,
             latest_end: lsn("latest_end")?,
             sender_host: row.try_get("sender_host")?,

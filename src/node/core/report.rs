@@ -44,6 +44,8 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
     let config = &seen.config;
     let unpromotable = why_unpromotable(core, seen).or_else(|| empty_handed(core, seen));
     let offer = offer(core, seen);
+    let lacking = core.slots.lacking(seen);
+    let lacking = lacking.iter().map(|name| Report::lack_of_slot(name));
     Report {
         promise: core.replication.promise,
         again: core.requests.restarts_after(),
@@ -65,7 +67,7 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
         serves: gate(core, seen),
         proxy: config.proxy_address(),
         vip_status: seen.vip,
-        warnings: seen.warnings.clone(),
+        warnings: seen.warnings.iter().cloned().chain(lacking).collect(),
         late_ms: 0,
     }
 }
