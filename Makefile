@@ -1,6 +1,6 @@
 # The commands of this repository. The Rust toolchain is the only thing a person brings; .ci/prepare installs the rest.
 
-.PHONY: demo deb test test-versions test-drivers lint bench bench-idle bench-calm bench-proxy bench-switchover bench-upgrade chaos chaos-sim prepare
+.PHONY: demo deb rpm tarball test test-versions test-drivers lint bench bench-idle bench-calm bench-proxy bench-switchover bench-upgrade chaos chaos-sim prepare
 
 # Three nodes on this machine, a live table, and the pids to kill. Ctrl-C stops everything.
 demo: prepare
@@ -8,9 +8,10 @@ demo: prepare
 	cargo build --profile demo --locked --bin matriarch
 	@exec target/demo/matriarch demo
 
-# Everything. The integration tests run target/debug/matriarch, so it is built first.
+# Everything. The integration tests run target/debug/matriarch, so it is built first; those of major upgrades need a newer PostgreSQL.
 test: prepare
 	@.ci/prepare drivers
+	@.ci/versions 18 >/dev/null || true
 	cargo build --workspace --locked
 	cargo test --workspace --locked --no-fail-fast
 
@@ -32,16 +33,9 @@ test-drivers: prepare
 	cargo test -p matriarch-chaos --test drivers --locked -- --nocapture
 	STREAMS=$(STREAMS) cargo test -p matriarch-chaos --test differential --locked -- --nocapture
 
-# target/debian/matriarch_*.deb, with unit, manual page, completions and examples.
-deb:
-	@cargo deb --version >/dev/null 2>&1 || cargo install --locked cargo-deb
-	cargo build --release --locked --bin matriarch
-	@mkdir -p target/package
-	target/release/matriarch man > target/package/matriarch.1
-	target/release/matriarch completions bash > target/package/matriarch.bash
-	target/release/matriarch completions zsh > target/package/_matriarch
-	target/release/matriarch completions fish > target/package/matriarch.fish
-	cargo deb --no-build --locked -p matriarch
+# A package in target/package, with unit, manual page, completions and examples, for every Linux with glibc 2.28 or newer.
+deb rpm tarball:
+	@.ci/package $@
 
 # Format, lints, the rules of style of chaos-tests/tests/house.rs, licences and advisories.
 lint:
@@ -77,9 +71,10 @@ bench-calm: prepare
 	cargo build --release -p matriarch-chaos --bin bench
 	target/release/bench --calm --mode $(MODE) --load-seconds $(LOAD)
 
-# Another major version takes over under load, and the old one again; it must be installed beside the present one. TO=18
+# Another major version takes over under load, and the old one again; then the same in place. TO=18
 TO ?= 18
 bench-upgrade: prepare
+	@.ci/versions $(TO)
 	cargo build --release --bin matriarch
 	cargo build --release -p matriarch-chaos --bin bench
 	target/release/bench --upgrade $(TO) --trials $(TRIALS) --mode $(MODE)
@@ -105,15 +100,19 @@ SEEDS ?= 10000
 chaos-sim:
 	cargo build --release -p matriarch-chaos --bin stories
 	target/release/stories --runs $(SEEDS)
+	target/release/stories --runs $(SEEDS) --plot upgradestep
+	target/release/stories --runs $(SEEDS) --plot upgrademix
 
 # Faults at random on three real nodes in a network of their own, a verdict and a page that shows it. Needs root.
 # SEED=7 repeats a schedule, MODE=async|on|quorum, ONLY=kill-primary,cut-primary (target/release/chaos --list).
+# UPGRADE=18: meanwhile an operator upgrades to that version, and goes back and forth.
 MINUTES ?= 2
 chaos: prepare
+	$(if $(UPGRADE),@.ci/versions $(UPGRADE))
 	@.ci/prepare chaos
 	cargo build --release --bin matriarch
 	cargo build --release -p matriarch-chaos --bin chaos
-	target/release/chaos --minutes $(MINUTES) --mode $(MODE) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY))
+	target/release/chaos --minutes $(MINUTES) --mode $(MODE) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) $(if $(UPGRADE),--upgrade $(UPGRADE))
 
 prepare:
 	@.ci/prepare

@@ -1,6 +1,7 @@
 //! The node files of a cluster, in the YAML an operator writes.
 
 use crate::addresses::{PEER_PORT, POSTGRES_PORT, REST_PORT};
+use crate::plain;
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -102,6 +103,14 @@ impl Options {
             shared_parameters: vec!["wal_keep_size: 16MB"],
             ..Self::calm()
         }
+    }
+
+    /// The same with programs that have those of other major versions beside them.
+    #[must_use]
+    pub fn upgradable(mut self) -> Self {
+        let programs = plain::bin_dir_of(plain::major()).unwrap_or_else(plain::bin_dir);
+        let _ = writeln!(self.postgresql, "  bin_dir: {}", programs.display());
+        self
     }
 
     /// The same with one more line of `bootstrap.dcs`.

@@ -35,6 +35,29 @@ pub fn bin_dir() -> PathBuf {
     found.into_iter().max().expect("PostgreSQL is installed").1
 }
 
+/// The major version of those programs.
+pub fn major() -> u32 {
+    let said = run("postgres", &["--version"]);
+    let number = said
+        .split(|letter: char| !letter.is_ascii_digit())
+        .find(|part| !part.is_empty());
+    number.and_then(|number| number.parse().ok()).expect("a version")
+}
+
+/// The programs of a major version, where `.ci/versions` has put them side by side, or as they are installed.
+pub fn bin_dir_of(major: u32) -> Option<PathBuf> {
+    let home = std::env::var("POSTGRES_HOME").unwrap_or_else(|_| "/var/tmp/matriarch-postgres".to_owned());
+    let places = [
+        format!("{home}/{major}/bin"),
+        format!("/usr/lib/postgresql/{major}/bin"),
+        format!("/usr/pgsql-{major}/bin"),
+    ];
+    places
+        .map(PathBuf::from)
+        .into_iter()
+        .find(|dir| dir.join("pg_upgrade").is_file())
+}
+
 /// Runs one of PostgreSQL's programs to its end as the right user, and fails with its output.
 pub fn run(program: &str, arguments: &[&str]) -> String {
     try_run(program, arguments).unwrap_or_else(|text| panic!("{program} {arguments:?} failed: {text}"))

@@ -21,9 +21,18 @@ const PINNED_PACE: Duration = Duration::from_millis(5);
 
 /// Makes the table of the rows. The writing client numbers them; nothing in the table prevents a double.
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS judge (writer int NOT NULL, seq bigint NOT NULL)";
+/// SQL for the timeline of a server that accepts writes. Each major version counts its own: with the setting `judge.versions` the
+/// version is added so many times.
+macro_rules! timeline {
+    () => {
+        "('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int \
+         + coalesce(current_setting('judge.versions', true)::int, 0) * (current_setting('server_version_num')::int / 10000)"
+    };
+}
+pub(crate) use timeline;
+
 /// Writes a row and says on which timeline: each timeline has one writer.
-const INSERT: &str = "INSERT INTO judge VALUES ($1, $2) \
-     RETURNING ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int";
+const INSERT: &str = concat!("INSERT INTO judge VALUES ($1, $2) RETURNING ", timeline!());
 
 /// What became of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

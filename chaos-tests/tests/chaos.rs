@@ -37,6 +37,7 @@ fn plan() -> Plan {
         kinds: Vec::new(),
         ttl_ms: TTL_MS,
         loud: true,
+        upgrade: None,
     }
 }
 

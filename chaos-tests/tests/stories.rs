@@ -82,3 +82,16 @@ fn a_seed_tells_the_same_story_again() {
         assert_eq!(facts(&first), facts(&second), "seed {seed}");
     }
 }
+
+#[test]
+fn major_upgrades_keep_every_promise() {
+    for plot in [Plot::UpgradeStep, Plot::UpgradeMix] {
+        let mut upgrades = 0;
+        for seed in 1..=SEEDS / 3 {
+            let story = stories::run_plot(seed, plot, false);
+            assert_eq!(story.broken, None, "seed {seed} ({})", story.told);
+            upgrades += story.upgrades;
+        }
+        assert!(upgrades > SEEDS / 6, "{plot:?}: {upgrades} changes of version");
+    }
+}

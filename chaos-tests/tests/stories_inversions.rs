@@ -165,3 +165,13 @@ fn tag_nofailover_unheard() {
 fn taken_out_and_still_running() {
     breaks(Bend::LeaverStays, &["P3"]);
 }
+
+#[test]
+fn upgrade_without_the_last_rows() {
+    breaks(Bend::SecondBehind, &["P2"]);
+}
+
+#[test]
+fn upgrade_before_the_standbys_have_them() {
+    breaks(Bend::SecondAlone, &["P2"]);
+}

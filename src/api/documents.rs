@@ -8,7 +8,7 @@ use crate::cluster::{
     WalSender,
 };
 use crate::config;
-use crate::leader::why_not_ready;
+use crate::decide::upgrade::why_not_ready;
 use serde_json::{Map, Value, json};
 
 /// The Patroni release whose REST API is implemented.
@@ -232,6 +232,8 @@ pub fn upgrade_document(facts: &Facts) -> String {
     let why_not = why_not_ready(upgrade, &facts.state);
     let state = match &why_not {
         _ if upgrade.switching => "switching",
+        _ if upgrade.is_in_place() && upgrade.is_back => "concluding",
+        _ if upgrade.is_in_place() => "failed",
         Some(_) => "preparing",
         None => "ready",
     };
@@ -242,8 +244,9 @@ pub fn upgrade_document(facts: &Facts) -> String {
         "state": state,
         "serving": upgrade.from,
         "second": upgrade.to,
-        "port": upgrade.port,
-        "way_back": upgrade.is_back,
+        "in_place": upgrade.is_in_place(),
+        "port": (!upgrade.is_in_place()).then_some(upgrade.port),
+        "way_back": upgrade.is_back && !upgrade.is_in_place(),
         "follows_primary": leader,
         "follow_that": ready,
         "waits_for": why_not,

@@ -28,7 +28,7 @@ use super::{explain_sync, majority};
 use crate::cluster::{
     EpochClaim, Event, Facts, Fitness, Member, MemberName, Moment, Origin, Primacy, Report, State, Upgrade,
 };
-use crate::leader::why_not_ready;
+use crate::decide::upgrade::why_not_ready;
 use serde_json::{Map, Value, json};
 
 /// Number of events shown, the newest ones.
@@ -87,6 +87,18 @@ pub fn explain_document(facts: &Facts, now: Moment) -> String {
 fn upgrade_words(upgrade: &Upgrade, state: &State) -> String {
     let (from, to) = (upgrade.from, upgrade.to);
     match why_not_ready(upgrade, state) {
+        _ if upgrade.is_in_place() => match &upgrade.trouble {
+            _ if upgrade.is_back => {
+                format!("clients use PostgreSQL {from}, whose statistics are being collected")
+            }
+            Some(why) => {
+                format!("clients use PostgreSQL {from}; the upgrade in place to {to} has failed: {why}")
+            }
+            None => format!("from PostgreSQL {from} to {to}, in place: the primary stops for it"),
+        },
+        Some(why) if upgrade.is_back => {
+            format!("clients use PostgreSQL {from}; there is no way back to {to} now: {why}")
+        }
         _ if upgrade.switching => format!("from PostgreSQL {from} to {to}: the servers are changing places"),
         Some(why) => format!("clients use PostgreSQL {from}, {to} is being prepared: {why}"),
         None if upgrade.is_back => {

@@ -4,7 +4,7 @@ use super::metrics::{MetricsWriter, Seconds};
 use super::metrics_proxy::proxy_metrics;
 use super::view::View;
 use crate::cluster::{Facts, GuardStatus, Moment, WatchdogStatus};
-use crate::leader::why_not_ready;
+use crate::decide::upgrade::why_not_ready;
 use std::collections::BTreeMap;
 
 /// The rules that promote another member. Each is exported from the start, because Prometheus sees no increase in a counter that
@@ -43,7 +43,7 @@ pub(super) fn our_metrics(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
         out.flag(
             "matriarch_upgrade_ready",
             "Value is 1 if the second servers can take over, 0 otherwise.",
-            why_not_ready(upgrade, &facts.state).is_none(),
+            !upgrade.is_in_place() && why_not_ready(upgrade, &facts.state).is_none(),
         );
         if let Some(lag) = facts.second.as_ref().and_then(|second| second.lag) {
             out.gauge(

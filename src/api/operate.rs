@@ -208,6 +208,10 @@ const VERBS: &[Verb] = &[
 fn upgrade(body: &Object) -> Result<Command, Done> {
     let version = || number(body, "to").map(|to| u32::try_from(to).unwrap_or(u32::MAX));
     let step = match string(body, "action")?.as_deref() {
+        Some("check") if is_true(body, "in_place") => {
+            return Ok(Command::Node(NodeOrder::VetInPlace { to: version()? }));
+        }
+        Some("start") if is_true(body, "in_place") => UpgradeOrder::InPlace { to: version()? },
         Some("check") => return Ok(Command::Node(NodeOrder::VetUpgrade { to: version()? })),
         Some("compare") => return Ok(Command::Node(NodeOrder::CompareVersions)),
         Some("start") => UpgradeOrder::Start {

@@ -136,6 +136,8 @@ impl Spinner {
             if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} [{bar:30}] ({elapsed})") {
                 self.0.set_style(style.progress_chars("=> "));
             }
+        } else if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} ({elapsed})") {
+            self.0.set_style(style);
         }
         self.0.set_message(text.to_owned());
     }

@@ -18,6 +18,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 const POLL: Duration = Duration::from_millis(300);
 /// How long a switch may take until this command gives up waiting, ms.
 const SWITCH_MS: u64 = 120_000;
+const BACK_UP: &str = "Make a full backup now: those of the other version cannot be continued.";
 
 /// Upgrade PostgreSQL to another major version, in about a second, with a way back.
 #[derive(Args, Debug)]
@@ -33,6 +34,9 @@ enum What {
         /// The major version
         #[arg(long, value_name = "VERSION")]
         to: u32,
+        /// For an upgrade in place
+        #[arg(long)]
+        in_place: bool,
     },
     /// Give every node a second server of the new version, which follows the present one
     Start {
@@ -45,9 +49,19 @@ enum What {
         /// Do not wait until they follow
         #[arg(long)]
         no_wait: bool,
+        /// Without second servers: stop the primary, upgrade with hard links, start; there is no way back afterwards
+        #[arg(long, conflicts_with = "port")]
+        in_place: bool,
+        /// Ask nothing
+        #[arg(long)]
+        force: bool,
     },
     /// Say how far it is
-    Status,
+    Status {
+        /// Compare all rows of both versions, too
+        #[arg(long)]
+        verify: bool,
+    },
     /// Have the new version take over; clients wait for about a second
     Switch {
         /// Compare all rows first
@@ -59,11 +73,14 @@ enum What {
     },
     /// Have the old version take over again, with every row written since
     Back {
+        /// Compare all rows first
+        #[arg(long)]
+        verify: bool,
         /// Ask nothing
         #[arg(long)]
         force: bool,
     },
-    /// Remove the second servers: before the switch this gives the upgrade up, afterwards there is no way back
+    /// Stop the second servers: before the switch this gives the upgrade up, afterwards there is no way back
     Finish {
         /// Ask nothing
         #[arg(long)]
@@ -78,46 +95,67 @@ impl UpgradeCommand {
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
         let mut cluster = Cluster::find(target, None, console).await?;
+        let present = cluster.get("/upgrade").await?.document;
         match self.what {
-            What::Check { to } => check(&cluster, to, console).await,
-            What::Start { to, port, no_wait } => {
-                if check(&cluster, to, console).await? != CommandStatus::Success {
+            What::Check { to, in_place } => check(&cluster, to, in_place, console).await,
+            What::Start {
+                to,
+                port,
+                no_wait,
+                in_place,
+                force,
+            } => {
+                if !matches!(text(&present, "state"), "none" | "failed") {
+                    return Err(CliError::Refused(
+                        "an upgrade is under way already; `matriarch upgrade finish` ends it".to_owned(),
+                    ));
+                }
+                if check(&cluster, to, in_place, console).await? != CommandStatus::Success {
                     return Ok(CommandStatus::Refused);
                 }
-                let body = json!({"action": "start", "to": to, "port": port});
-                if !order(&cluster, &body, console).await? {
-                    return Ok(CommandStatus::Refused);
+                if in_place
+                    && !force
+                    && !console.confirm("Do you want to stop the primary and upgrade it now?")?
+                {
+                    return unchanged(console);
                 }
-                match no_wait {
-                    true => Ok(CommandStatus::Success),
-                    false => await_ready(&mut cluster, console).await,
+                let body = json!({"action": "start", "to": to, "port": port, "in_place": in_place});
+                match order(&cluster, &body, console).await? {
+                    true if !no_wait => await_ready(&mut cluster, to, console).await,
+                    done => Ok(CommandStatus::from_success(done)),
                 }
             }
-            What::Status => status(&cluster, console).await,
-            What::Switch { verify, force } => {
+            What::Status { verify } => {
+                status(&cluster, console).await?;
+                Ok(CommandStatus::from_success(
+                    !verify || compare(&cluster, console).await?,
+                ))
+            }
+            What::Switch { verify, force } | What::Back { verify, force } => {
+                let (action, question) = match self.what {
+                    What::Back { .. } => ("back", "Do you want to return to the old version?"),
+                    _ => ("switch", "Do you want the second servers to take over?"),
+                };
                 if verify && !compare(&cluster, console).await? {
                     return Ok(CommandStatus::Refused);
                 }
-                let question = "Do you want the second servers to take over?";
                 if !force && !console.confirm(question)? {
                     return unchanged(console);
                 }
-                change(&mut cluster, "switch", console).await
-            }
-            What::Back { force } => {
-                if !force && !console.confirm("Do you want to return to the old version?")? {
-                    return unchanged(console);
-                }
-                change(&mut cluster, "back", console).await
+                change(&mut cluster, action, console).await
             }
             What::Finish { force } => {
-                let question = "Do you want to remove the second servers? There is no way back from that.";
+                let question = match flag(&present, "way_back") {
+                    true => "Do you want to stop the old version? There is no way back from that.",
+                    false => "Do you want to end the upgrade, and stay with the version that clients use?",
+                };
                 if !force && !console.confirm(question)? {
                     return unchanged(console);
                 }
                 let done = order(&cluster, &json!({"action": "finish"}), console).await?;
-                if done {
-                    console.say("Make a full backup now: those of the other version cannot be continued.")?;
+                if done && flag(&present, "way_back") {
+                    console.say("The old data is kept for a day beside each data directory, with the suffix .retired.")?;
+                    console.say(BACK_UP)?;
                 }
                 Ok(CommandStatus::from_success(done))
             }
@@ -148,10 +186,19 @@ async fn order(cluster: &Cluster, body: &Value, console: &mut Console<'_>) -> Re
     Ok(done)
 }
 
+/// Sentences, each with the members that say it.
+type Findings = Vec<(String, Vec<String>)>;
+
 /// Prints what every node says against an upgrade.
-async fn check(cluster: &Cluster, to: u32, console: &mut Console<'_>) -> Result<CommandStatus, CliError> {
-    let body = json!({"action": "check", "to": to});
-    let (mut blocks, mut notes): (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
+async fn check(
+    cluster: &Cluster,
+    to: u32,
+    in_place: bool,
+    console: &mut Console<'_>,
+) -> Result<CommandStatus, CliError> {
+    let body = json!({"action": "check", "to": to, "in_place": in_place});
+    let mut seconds = None;
+    let (mut blocks, mut notes): (Findings, Findings) = (Vec::new(), Vec::new());
     for member in cluster.members() {
         let said = cluster.send(&member, &request(&body)).await;
         let found: Value = match said {
@@ -159,24 +206,29 @@ async fn check(cluster: &Cluster, to: u32, console: &mut Console<'_>) -> Result<
             Ok(reply) => json!({"blocks": [reply.text]}),
             Err(error) => json!({"blocks": [format!("it does not answer ({})", error.reason())]}),
         };
+        seconds = seconds.max(found.get("seconds").and_then(Value::as_u64));
         for (list, key) in [(&mut blocks, "blocks"), (&mut notes, "notes")] {
             for line in array(&found, key).iter().filter_map(Value::as_str) {
-                // What is true of the data is said once, not by every copy.
-                let known = list.iter().any(|known| known.ends_with(&format!(": {line}")));
-                if !known {
-                    list.push(format!("{}: {line}", member.name));
+                match list.iter_mut().find(|(known, _)| known == line) {
+                    Some((_, members)) => members.push(member.name.clone()),
+                    None => list.push((line.to_owned(), vec![member.name.clone()])),
                 }
             }
         }
     }
-    for note in &notes {
-        console.say(&format!("note: {note}"))?;
-    }
-    for block in &blocks {
-        console.say(&format!("in the way: {block}"))?;
+    for (word, list) in [("note", &notes), ("in the way", &blocks)] {
+        for (line, members) in list {
+            console.say(&format!("{word}: {}: {line}", members.join(", ")))?;
+        }
     }
     if blocks.is_empty() {
         console.say(&format!("Nothing stands in the way of PostgreSQL {to}."))?;
+    }
+    if let Some(seconds) = seconds.filter(|_| blocks.is_empty()) {
+        console.say(&format!(
+            "The cost: no primary for about {seconds} s, by the number of databases and tables; the standbys can be read until the last second.\n\
+             The way back: until PostgreSQL {to} starts, any failure leaves the old version as it was. After that there is only your backup."
+        ))?;
     }
     Ok(CommandStatus::from_success(blocks.is_empty()))
 }
@@ -192,10 +244,15 @@ async fn reports(cluster: &Cluster) -> Vec<(Member, Option<Value>)> {
 }
 
 fn activity(said: Option<&Value>) -> String {
-    let Some(here) = said.and_then(|said| said.get("here")) else {
+    let Some(said) = said else {
         return "does not answer".to_owned();
     };
-    let mut line = text(here, "activity").to_owned();
+    let here = said.get("here").unwrap_or(&Value::Null);
+    let mut line = match text(here, "activity") {
+        "" => "nothing to do now",
+        activity => activity,
+    }
+    .to_owned();
     if let Some(lag) = here.get("lag").and_then(Value::as_u64) {
         line.push_str(&format!(", {lag} bytes behind"));
     }
@@ -215,25 +272,29 @@ async fn status(cluster: &Cluster, console: &mut Console<'_>) -> Result<CommandS
         return Ok(CommandStatus::Success);
     }
     let number = |key: &str| first.get(key).map(ToString::to_string).unwrap_or_default();
-    console.say(&format!(
-        "Clients use PostgreSQL {}; the second servers are of {}, at port {}",
-        number("serving"),
-        number("second"),
-        number("port")
-    ))?;
+    let (serving, second, trouble) = (number("serving"), number("second"), text(first, "trouble"));
+    console.say(&match text(first, "state") {
+        "failed" => format!("Clients use PostgreSQL {serving}; the upgrade in place has failed, and nothing was changed: {trouble}"),
+        "concluding" => format!("Clients use PostgreSQL {serving}; the upgrade in place ends by itself"),
+        _ if flag(first, "in_place") => format!("PostgreSQL {serving} is upgraded to {second} in place; `matriarch upgrade finish` gives that up"),
+        _ => format!("Clients use PostgreSQL {serving}; the second servers are of {second}, at port {}", number("port")),
+    })?;
     for (member, said) in &all {
         console.say(&format!(" {}: {}", member.name, activity(said.as_ref())))?;
+    }
+    if flag(first, "in_place") {
+        return Ok(CommandStatus::Success);
     }
     let last = match (text(first, "state"), text(first, "waits_for")) {
         ("switching", _) => "The servers are changing places.".to_owned(),
         (_, "") if flag(first, "way_back") => {
-            "Ready: `matriarch upgrade back` returns to the old version, `matriarch upgrade finish` removes it.".to_owned()
+            "Ready: `matriarch upgrade back` returns to the old version, `matriarch upgrade finish` stops it."
+                .to_owned()
         }
         (_, "") => "Ready: `matriarch upgrade switch` has clients wait for about a second.".to_owned(),
         (_, why) => format!("Not ready: {why}."),
     };
     console.say(&last)?;
-    let trouble = text(first, "trouble");
     if !trouble.is_empty() {
         console.say(&format!(
             "The last switch failed, and nothing was changed: {trouble}"
@@ -244,31 +305,74 @@ async fn status(cluster: &Cluster, console: &mut Console<'_>) -> Result<CommandS
     Ok(CommandStatus::Success)
 }
 
-async fn await_ready(cluster: &mut Cluster, console: &mut Console<'_>) -> Result<CommandStatus, CliError> {
-    let mut told = Vec::new();
-    loop {
+/// Shows the progress until the second servers follow, or an upgrade in place is over.
+async fn await_ready(
+    cluster: &mut Cluster,
+    to: u32,
+    console: &mut Console<'_>,
+) -> Result<CommandStatus, CliError> {
+    let (spinner, mut told) = (console.spinner("beginning"), Vec::new());
+    let last = loop {
         let all = reports(cluster).await;
-        for (member, said) in &all {
-            let line = format!("{}: {}", member.name, activity(said.as_ref()));
-            let step = line.split(&[',', '('][..]).next().unwrap_or_default().to_owned();
-            if !told.contains(&step) {
-                console.say(&line)?;
-                told.push(step);
+        let lines = all
+            .iter()
+            .map(|(member, said)| format!("{}: {}", member.name, activity(said.as_ref())));
+        let lines: Vec<String> = lines
+            .filter(|line| !line.ends_with("nothing to do now"))
+            .collect();
+        for line in &lines {
+            let step = match line.contains("it failed") {
+                true => line,
+                false => line.split(&[',', '('][..]).next().unwrap_or_default().trim(),
+            };
+            if !told.iter().any(|known| known == step) {
+                spinner.suspend(|| console.say(line))?;
+                told.push(step.to_owned());
             }
         }
-        let state = all
+        let busiest = lines
             .iter()
-            .find_map(|(_, said)| said.as_ref())
-            .map(|said| text(said, "state").to_owned());
-        match state.as_deref() {
-            Some("ready") => {
-                console.say("Ready: `matriarch upgrade switch` has clients wait for about a second.")?;
-                return Ok(CommandStatus::Success);
+            .max_by_key(|line| (line.contains('%'), line.contains("step")));
+        spinner.show(busiest.map_or("", String::as_str));
+        // A node that has not heard of the beginning yet must not be taken for its end.
+        let mut answers = all.into_iter().filter_map(|(_, said)| said);
+        match answers.next() {
+            Some(said) if text(&said, "state") == "ready" => break said,
+            Some(said)
+                if matches!(text(&said, "state"), "none" | "failed")
+                    && answers.all(|other| other.get("state") == said.get("state")) =>
+            {
+                break said;
             }
-            Some("none") => return Err(CliError::Refused("the upgrade was given up".to_owned())),
             _ => tokio::time::sleep(POLL).await,
         }
+    };
+    drop(spinner);
+    match text(&last, "state") {
+        "ready" => console.say("Ready: `matriarch upgrade switch` has clients wait for about a second.")?,
+        "failed" => {
+            console.say(&format!(
+                "Failed, nothing was changed: {}",
+                text(&last, "trouble")
+            ))?;
+            return Ok(CommandStatus::Refused);
+        }
+        _ if serving(cluster).await == Some(u64::from(to)) => {
+            console.say(&format!("Clients use PostgreSQL {to} now.\n{BACK_UP}"))?
+        }
+        _ => return Err(CliError::Refused("the upgrade was given up".to_owned())),
     }
+    Ok(CommandStatus::Success)
+}
+
+/// The newest major version that a member runs.
+async fn serving(cluster: &Cluster) -> Option<u64> {
+    let mut newest = None;
+    for member in cluster.members() {
+        let said = cluster.get_from(&member, "/patroni").await.unwrap_or_default();
+        newest = newest.max(said.get("server_version").and_then(Value::as_u64));
+    }
+    newest.map(|version| version / 10_000)
 }
 
 /// Compares all rows of both versions; returns whether they are the same.
@@ -296,8 +400,8 @@ async fn compare(cluster: &Cluster, console: &mut Console<'_>) -> Result<bool, C
         return Ok(true);
     }
     console.say(&format!(
-        "These tables differ, or are written to all the time: {}",
-        differ.join(", ")
+        "The two versions are not known to be the same:\n {}",
+        differ.join("\n ")
     ))?;
     Ok(false)
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// The highest command level that this version understands. A command of level n is proposed only when every member
 /// has registered at least level n, and a message of level n is sent only to such members. Raise it with every new
 /// variant or field of either.
-pub const LEVEL: u16 = 8;
+pub const LEVEL: u16 = 9;
 /// Level of the message [`super::PeerMessage::HeardOf`]; no command has it.
 pub const HEARSAY_LEVEL: u16 = 4;
 /// Level of the message [`super::PeerMessage::Errand`].
@@ -221,6 +221,8 @@ impl Act {
             Self::SetTtl { .. } => 5,
             Self::Invite { .. } => 6,
             Self::Lead { .. } | Self::Followed(_) => 7,
+            // Its beginning: the nodes tell each other of it in words of this level.
+            Self::Upgrade(Some(upgrade)) if upgrade.leader.is_none() => 9,
             Self::Upgrade(_) | Self::ChangeVersion { .. } => 8,
             _ => 1,
         }

@@ -106,6 +106,18 @@ pub(super) fn orders() -> Vec<(&'static str, Order)> {
             }),
         ),
         (
+            "OrderUpgradeInPlace",
+            Order::Upgrade(UpgradeOrder::InPlace { to: 18 }),
+        ),
+        (
+            "OrderUpgradeFollows",
+            Order::Upgrade(UpgradeOrder::Follows {
+                member: "a".into(),
+                copy: Incarnation(10),
+                of: Incarnation(9),
+            }),
+        ),
+        (
             "OrderUpgradeComplete",
             Order::Upgrade(UpgradeOrder::Complete {
                 member: "a".into(),

@@ -69,7 +69,7 @@ pub enum UpgradeOrder {
     },
     /// An operator wants the second servers to go.
     Finish,
-    /// A node's second server follows as it should.
+    /// The primary's second server follows it.
     Ready {
         /// The node.
         member: MemberName,
@@ -77,7 +77,7 @@ pub enum UpgradeOrder {
         since: Revision,
         /// Its copy of the data.
         copy: Incarnation,
-        /// Its system identifier and timeline, if it follows the primary itself.
+        /// Its system identifier and timeline; `None` from a standby that does not know `Follows` yet.
         leads: Option<(u64, Timeline)>,
     },
     /// The primary has stopped, and its second server has everything.
@@ -95,6 +95,20 @@ pub enum UpgradeOrder {
         since: Revision,
         /// Why.
         why: String,
+    },
+    /// An operator wants the data upgraded where it is, while the primary is stopped.
+    InPlace {
+        /// The version.
+        to: u32,
+    },
+    /// A node's second server is a standby of the primary's.
+    Follows {
+        /// The node.
+        member: MemberName,
+        /// Its copy of the data.
+        copy: Incarnation,
+        /// The copy that it follows.
+        of: Incarnation,
     },
 }
 
@@ -142,6 +156,18 @@ pub enum NodeOrder {
     },
     /// Compares the rows of this primary with those of its second server.
     CompareVersions,
+    /// Says what stands in the way of an upgrade in place on this node.
+    VetInPlace {
+        /// The major version.
+        to: u32,
+    },
+    /// Sends a piece of what an upgrade in place has changed, in base64.
+    ReadDifference {
+        /// The upgraded copy of the data.
+        copy: Incarnation,
+        /// Where the piece begins, bytes.
+        offset: u64,
+    },
 }
 
 /// An order forwarded to the member that it is for. It may take longer than a message, so its outcome is polled.

@@ -333,7 +333,10 @@ impl Report {
 
     /// The logical slots of which this standby has no usable copy.
     pub fn lacking_slots(&self) -> Vec<&str> {
-        self.warnings.iter().filter_map(|warning| warning.strip_prefix(LACKS_SLOT)).collect()
+        self.warnings
+            .iter()
+            .filter_map(|warning| warning.strip_prefix(LACKS_SLOT))
+            .collect()
     }
 
     /// The first report, which contains only the member's description.

@@ -29,7 +29,7 @@ pub struct Upgrade {
     pub from: u32,
     /// Major version of the second servers.
     pub to: u32,
-    /// TCP port of the second servers.
+    /// TCP port of the second servers; [`Self::NO_PORT`] in place, where they never run.
     pub port: u16,
     /// The second server that follows the primary, once it does.
     pub leader: Option<SecondLeader>,
@@ -44,6 +44,14 @@ pub struct Upgrade {
 }
 
 impl Upgrade {
+    /// The port of an upgrade in place.
+    pub const NO_PORT: u16 = 0;
+
+    /// Whether the second data directories share their tables with the first ones, and are made while the primary is stopped.
+    pub fn is_in_place(&self) -> bool {
+        self.port == Self::NO_PORT
+    }
+
     /// The second servers that take over from the present ones: those that served before.
     pub(super) fn reversed(&self, since: Revision) -> Self {
         Self {

@@ -80,8 +80,13 @@ pub fn candidates(view: &View<'_>) -> Vec<Candidate> {
 
 /// Orders members whose logs are equally long, least first: by the logical slots that they lack, then by `failover_priority`.
 pub(super) fn preference(view: &View<'_>, name: &MemberName) -> (usize, Reverse<i64>) {
-    let lacking = view.fresh(name).map_or(0, |heard| heard.report.lacking_slots().len());
-    let priority = view.state.member(name).map_or(0, |member| member.info.tags.failover_priority);
+    let lacking = view
+        .fresh(name)
+        .map_or(0, |heard| heard.report.lacking_slots().len());
+    let priority = view
+        .state
+        .member(name)
+        .map_or(0, |member| member.info.tags.failover_priority);
     (lacking, Reverse(priority))
 }
 
@@ -151,10 +156,7 @@ fn check_eligibility<'a>(
     Ok(heard)
 }
 
-fn check_standby(
-    view: &View<'_>,
-    heard: &ReceivedReport,
-) -> Result<(Candidate, Lsn), String> {
+fn check_standby(view: &View<'_>, heard: &ReceivedReport) -> Result<(Candidate, Lsn), String> {
     let postgres = heard.report.postgres.as_ref().ok_or("it reports no PostgreSQL")?;
     if postgres.state != PostgresState::Running || postgres.role != Role::Replica {
         return Err(format!(

@@ -20,6 +20,7 @@ pub mod slots;
 mod standby_cluster;
 pub mod switchover;
 pub mod sync;
+pub mod upgrade;
 mod upkeep;
 pub mod view;
 pub mod vip;

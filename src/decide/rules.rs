@@ -464,7 +464,9 @@ fn rising(view: &View<'_>) -> Option<Verdict> {
     let postgres = heard.report.postgres.as_ref()?;
     let waits = postgres.role != Role::Primary
         && postgres.state != PostgresState::Starting
-        && !view.state.primacy.is_standby();
+        && !view.state.primacy.is_standby()
+        // It has begun its epoch, and is stopped for an upgrade.
+        && !view.state.upgrade.as_ref().is_some_and(|upgrade| upgrade.switching);
     let long = view.now.since(view.held_since.max(view.lead_since)) >= PROMOTION_WAIT_MS;
     (waits && long && view.state.system_id.is_some() && fence::unavailable_holder(view).is_none())
         .then_some(())?;

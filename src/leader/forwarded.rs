@@ -73,8 +73,12 @@ impl ForwardedOrders {
         open.insert(errand.ticket, done.clone());
         let (node, all) = (self.node.clone(), self.open.clone());
         tokio::spawn(async move {
+            // Pieces of files would fill the memory, and can be asked for again.
+            let is_kept = !matches!(errand.order, NodeOrder::ReadDifference { .. });
             sender.send_replace(Some(node.ask(errand.order).await));
-            tokio::time::sleep(OUTCOME_KEPT).await;
+            if is_kept {
+                tokio::time::sleep(OUTCOME_KEPT).await;
+            }
             all.lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .remove(&errand.ticket);

@@ -26,7 +26,6 @@ mod promote_cluster;
 pub mod reports;
 mod switchover;
 mod switchover_outcome;
-mod upgrade;
 
 pub use driver::{run, watch_lead, watch_state};
 pub use forwarded::ForwardedOrders;
@@ -35,4 +34,3 @@ pub use orders::Orders;
 pub use peer_service::{Gate, PeerService};
 pub use reports::MemberReports;
 pub use switchover::check_request as asked_handover;
-pub use upgrade::why_not_ready;

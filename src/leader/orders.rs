@@ -17,16 +17,16 @@ use super::membership::{self, Votes};
 use super::promote_cluster::promote_cluster;
 use super::reports::{Agreed, MemberReports};
 use super::switchover;
-use super::upgrade::upgrade;
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{
     Act, Command, Done, Order, Outcome, PeerMessage, PeerReply, Revision, Settings, State, Switchover,
-    Upgrade, UpgradeOrder, Vote,
+    UpgradeOrder, Vote,
 };
 use crate::decide::bootstrap;
 use crate::decide::rules::{self, Verdict};
 use crate::decide::switchover::CANDIDATE_WAIT_MS;
+use crate::decide::upgrade;
 use crate::decide::view::View;
 use matriarch_raft::{AskError, Awaited, Group, Latest};
 use std::sync::Arc;
@@ -132,6 +132,11 @@ impl Orders {
     /// The dynamic configuration as this node knows it.
     pub fn config(&self) -> String {
         self.state.latest().config.clone()
+    }
+
+    /// The state as this node applies it.
+    pub fn state(&self) -> watch::Receiver<Arc<State>> {
+        self.state.clone()
     }
 
     /// The revision of the state that this node has applied.
@@ -269,9 +274,18 @@ impl Orders {
             Order::PromoteCluster { token } => self.reports.look(&agreed, now, wall_ms, |view| {
                 promote_cluster(token.as_deref(), view)
             }),
-            Order::Upgrade(step) => self
-                .reports
-                .look(&agreed, now, wall_ms, |view| upgrade(step, view)),
+            Order::Upgrade(step) => {
+                self.reports
+                    .look(&agreed, now, wall_ms, |view| match upgrade::check(step, view) {
+                        Ok((act, reason)) => Decision::Propose(
+                            Box::new(act),
+                            "upgrade",
+                            reason.clone(),
+                            Done::text(200, reason),
+                        ),
+                        Err(why) => Decision::Answer(Done::text(412, why)),
+                    })
+            }
             Order::Look => Some(Decision::Answer(Done::text(200, "").at(state.revision))),
         };
         decision.unwrap_or_else(|| {
@@ -312,7 +326,7 @@ enum Scope {
     Config(String),
     Handover(Option<Switchover>),
     Members(Vec<String>),
-    Upgrade(Option<Upgrade>),
+    Upgrade(Option<Revision>),
     Nothing,
 }
 
@@ -325,9 +339,11 @@ impl Scope {
                 let names = state.removed.keys().chain(&state.invited);
                 Self::Members(names.map(ToString::to_string).collect())
             }
-            // The nodes' own reports do not contradict each other.
-            Order::Upgrade(UpgradeOrder::Ready { .. }) => Self::Nothing,
-            Order::Upgrade(_) => Self::Upgrade(state.upgrade.clone()),
+            Order::Upgrade(UpgradeOrder::Switch { .. } | UpgradeOrder::Finish) => {
+                Self::Upgrade(state.upgrade.as_ref().map(|upgrade| upgrade.since))
+            }
+            // The other steps name what they are about.
+            Order::Upgrade(_) => Self::Nothing,
             Order::Bootstrap { .. } | Order::Look => Self::Nothing,
         }
     }

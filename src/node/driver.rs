@@ -303,13 +303,11 @@ impl Driver {
                 self.workers.spawn(work);
                 Event::Look
             }
-            NodeOrder::VetUpgrade { to } => {
-                let work = async move { answer.send(second::vet(ops, to).await) };
-                self.workers.spawn(work);
-                Event::Look
-            }
-            NodeOrder::CompareVersions => {
-                let work = async move { answer.send(second::compare(ops).await) };
+            NodeOrder::VetUpgrade { .. }
+            | NodeOrder::VetInPlace { .. }
+            | NodeOrder::CompareVersions
+            | NodeOrder::ReadDifference { .. } => {
+                let work = async move { answer.send(second::answer(ops, order).await) };
                 self.workers.spawn(work);
                 Event::Look
             }

@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Capacity of the queue; more concurrent requests are a mistake.
 const WAITING: usize = 16;
-/// Timeout of a response. A restart has none here: it may have to replay a long WAL, and has its own deadline.
+/// Timeout of a response. A restart and the comparison of two versions take longer, and have their own deadlines.
 const ANSWERED: Duration = Duration::from_secs(600);
 
 /// A request with the channel for its response.
@@ -35,11 +35,11 @@ impl NodeOrders {
     /// Sends a request to the node loop and waits for its response.
     pub async fn ask(&self, order: NodeOrder) -> Done {
         let (answer, mut answered) = oneshot::channel();
-        let restarts = matches!(order, NodeOrder::Restart { .. });
+        let is_long = matches!(order, NodeOrder::Restart { .. } | NodeOrder::CompareVersions);
         if self.0.try_send(PendingOrder { order, answer }).is_err() {
             return Done::text(503, "this node is busy or stopping, try again");
         }
-        let said = match restarts {
+        let said = match is_long {
             true => (&mut answered).await.ok(),
             false => tokio::time::timeout(ANSWERED, &mut answered)
                 .await

@@ -80,7 +80,7 @@ pub(super) fn word<'a>(text: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// The name in a line, and the first word of its value without quotes.
-fn parts(line: &str) -> (&str, &str) {
+pub(super) fn parts(line: &str) -> (&str, &str) {
     let line = line.trim_start();
     let (name, rest) = line
         .split_once(|c: char| c == '=' || c.is_whitespace())

@@ -116,7 +116,9 @@ pub use start_log::StartLog;
 pub use status::ServerStatus;
 pub use streams::Streams;
 pub use trial::{Objections, StartCheck, Trial};
-pub use upgrade::{Database, NAME as UPGRADE_NAME, Obstacles, SecondData};
+pub use upgrade::{
+    Assembly, Begin, Database, Difference, NAME as UPGRADE_NAME, Obstacles, OperatorFiles, SecondData,
+};
 pub use vet::Refused;
 pub use wal_end::{LeftLog, Wal};
 pub(crate) use ways::connect_as;

@@ -172,7 +172,9 @@ impl Probe {
             replayed_timestamp: row.try_get("replayed_timestamp")?,
             replay_paused: row.try_get("replay_paused")?,
             wal_receiver: row.try_get("wal_receiver")?,
-            synced_slots: synced.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default(),
+            synced_slots: synced
+                .and_then(|text| serde_json::from_str(text).ok())
+                .unwrap_or_default(),
             restores: row.try_get("restores")?,
             latest_end: lsn("latest_end")?,
             sender_host: row.try_get("sender_host")?,

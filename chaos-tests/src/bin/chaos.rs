@@ -11,9 +11,9 @@ use clap::Parser;
 use matriarch_chaos::Options;
 use matriarch_chaos::chaos::arena::Arena;
 use matriarch_chaos::chaos::fault::Fault;
-use matriarch_chaos::chaos::report;
 use matriarch_chaos::chaos::run::{self, Plan, Run};
 use matriarch_chaos::chaos::verdict::Mode;
+use matriarch_chaos::chaos::{report, upgrade};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -48,6 +48,9 @@ struct Arguments {
     /// Directory to which the nodes' logs are copied; default: beside the page.
     #[arg(long)]
     logs: Option<PathBuf>,
+    /// Meanwhile upgrade to this major version of PostgreSQL, and go back and forth; faults come a third as often.
+    #[arg(long)]
+    upgrade: Option<u32>,
     /// Show the faults' names and end.
     #[arg(long)]
     list: bool,
@@ -82,6 +85,11 @@ fn judge(arguments: &Arguments) -> Result<bool, String> {
         synchronous_mode: mode.setting(),
         ..Options::default()
     };
+    let options = if arguments.upgrade.is_some() {
+        upgrade::options(options)
+    } else {
+        options
+    };
     // The thread is moved among the clients here; the runtime it makes lives there.
     let wanted: Vec<_> = kinds.iter().filter_map(|fault| fault.needs()).collect();
     let mut arena = Arena::enter(options, &wanted)?;
@@ -97,6 +105,7 @@ fn judge(arguments: &Arguments) -> Result<bool, String> {
         kinds,
         ttl_ms: 2_000,
         loud: true,
+        upgrade: arguments.upgrade,
     };
     eprintln!(
         "chaos of seed {seed}, mode {mode:?}, {} minutes, {}",

@@ -86,8 +86,10 @@ fn tried(bend: Bend, first: u64, runs: u64) {
 fn runs(tell: impl Fn(u64) -> Story, first: u64, runs: u64) -> bool {
     let begun = Instant::now();
     let (mut simulated, mut acknowledged, mut events, mut gates, mut broken) = (0, 0, 0, 0, 0);
+    let mut upgrades = 0;
     for seed in first..first + runs {
         let story = tell(seed);
+        upgrades += story.upgrades;
         simulated += story.simulated_us;
         acknowledged += story.acknowledged;
         events += story.events;
@@ -101,7 +103,7 @@ fn runs(tell: impl Fn(u64) -> Story, first: u64, runs: u64) -> bool {
     let hours = simulated as f64 / 3.6e9;
     println!(
         "{runs} runs in {took:.1} s: {:.0} runs/s, {hours:.1} simulated hours, {:.2} per second; {events} events, \
-         {acknowledged} commits, {gates} gates opened, {broken} broken",
+         {acknowledged} commits, {gates} gates opened, {upgrades} changes of version, {broken} broken",
         runs as f64 / took,
         hours / took
     );

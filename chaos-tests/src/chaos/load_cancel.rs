@@ -29,8 +29,10 @@ pub async fn client(crew: Crew, number: u32) {
 
 async fn work(crew: &Crew, session: &Session, dice: &mut Dice) {
     // The sleep takes longer than the patience now and then, so that also without a standby something is cancelled.
-    let text = "INSERT INTO judge SELECT $1, $2 FROM pg_sleep($3) \
-         RETURNING ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int";
+    let text = concat!(
+        "INSERT INTO judge SELECT $1, $2 FROM pg_sleep($3) RETURNING ",
+        crate::writer::timeline!()
+    );
     let Ok(insert) = session.prepare(text).await else {
         return;
     };

@@ -48,5 +48,6 @@ pub mod schedule;
 pub mod serial;
 pub mod session;
 pub mod truth;
+pub mod upgrade;
 pub mod verdict;
 pub mod watch;

@@ -6,6 +6,7 @@ use crate::chaos::hurt_members;
 use crate::chaos::load::Load;
 use crate::chaos::schedule::{self, Entry};
 use crate::chaos::truth;
+use crate::chaos::upgrade::Upgrader;
 use crate::chaos::verdict::{self, Healed, Mode, Verdict};
 use crate::chaos::watch::{Sample, Watch};
 use matriarch::clock::boot_ns;
@@ -35,6 +36,8 @@ pub struct Plan {
     pub ttl_ms: u64,
     /// Whether every step is told on standard error.
     pub loud: bool,
+    /// The major version that an operator upgrades to meanwhile.
+    pub upgrade: Option<u32>,
 }
 
 /// What came of it.
@@ -123,10 +126,14 @@ pub fn possible(arena: &Arena, kinds: &[Fault]) -> (Vec<Fault>, Vec<String>) {
 pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) -> Result<Run, String> {
     let (kinds, skipped) = possible(arena, &plan.kinds);
     let length_ms = u64::try_from(plan.length.as_millis()).unwrap();
-    let entries = schedule::draw(plan.seed, length_ms, &kinds);
+    // An upgrade needs all nodes for a while, or it never comes to a switch.
+    let stretch = if plan.upgrade.is_some() { 3 } else { 1 };
+    let mut entries = schedule::draw(plan.seed, length_ms / stretch, &kinds);
+    entries.iter_mut().for_each(|entry| entry.at_ms *= stretch);
     arena.grow().await?;
     let load = Load::start(&arena.cluster).await?;
     let watch = Watch::start();
+    let upgrader = plan.upgrade.map(|to| Upgrader::start(&arena.cluster, to));
     let mut stage = Stage {
         arena,
         begun: boot_ns(),
@@ -137,6 +144,7 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
         said: Vec::new(),
     };
     stage.play(&entries, length_ms, ends_early).await;
+    upgrader.iter().for_each(Upgrader::stop);
     let over = boot_ns();
     let mut verdict = Verdict::default();
     let health = stage.arena.await_health(HEALTH_S).await;
@@ -145,7 +153,8 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
         health.as_ref().map_err(String::len)
     ));
     let flows = load.flows(FLOW, 20).await;
-    let history = load.stop().await;
+    let mut history = load.stop().await;
+    let changes = upgrader.map(|upgrader| upgrader.renumber(&mut history));
     let (begun, ended) = (stage.begun, boot_ns());
     let samples = watch.stop();
     let (faults, missed, said) = (stage.healed, stage.missed, stage.said);
@@ -153,6 +162,9 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
         Ok(found) => verdict = found,
         Err(why) => verdict.violations.push(why),
     }
+    verdict
+        .counts
+        .extend(changes.map(|count| ("changes of the major version".to_owned(), count.to_string())));
     if let Err(portrait) = &health {
         eprintln!("{portrait}");
     }

@@ -20,8 +20,10 @@ const CONNECT_DEADLINE: Duration = Duration::from_millis(1_000);
 const STATEMENT_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Timeline and position of a server that accepts writes; an error on one that does not.
-pub const STAMP: &str = "('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int, \
-     (pg_current_wal_lsn() - '0/0')::bigint";
+pub const STAMP: &str = concat!(
+    crate::writer::timeline!(),
+    ", (pg_current_wal_lsn() - '0/0')::bigint"
+);
 
 /// Where a client goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

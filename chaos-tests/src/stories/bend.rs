@@ -65,11 +65,15 @@ pub enum Bend {
     TagUnheard,
     /// Whoever was taken out goes on.
     LeaverStays,
+    /// A second server takes over without the last rows.
+    SecondBehind,
+    /// It takes over before its standbys have them.
+    SecondAlone,
 }
 
 impl Bend {
     /// All of them.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 29] = [
         Self::NoWaitByANewLeader,
         Self::WaitFromNoticing,
         Self::AnswerUnconfirmed,
@@ -97,6 +101,8 @@ impl Bend {
         Self::TimeIgnored,
         Self::TagUnheard,
         Self::LeaverStays,
+        Self::SecondBehind,
+        Self::SecondAlone,
     ];
 }
 

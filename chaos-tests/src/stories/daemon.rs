@@ -18,7 +18,7 @@ use matriarch::postgres::{InForce, Probe, ServerStatus};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The one database cluster of every world.
+/// The database cluster with which every story begins.
 pub const SYSTEM: u64 = 77;
 
 /// One look of the node loop.
@@ -33,6 +33,9 @@ pub fn pass(world: &mut World, n: usize, tick: bool) {
     }
     let state = world.nodes[n].state.clone();
     roster::join_anew(world, n, &state);
+    if tick {
+        super::upgrade::keep(world, n);
+    }
     step(world, n, core::Event::Look);
     let now = world.moment(n);
     if tick && let Some(daemon) = world.daemon(n) {
@@ -106,6 +109,7 @@ fn see(world: &World, n: usize) -> Seen {
         probed: daemon.map(|daemon| daemon.probed.clone()).unwrap_or_default(),
         server: ServerSeen {
             conninfo: daemon.map(|daemon| daemon.conninfo.clone()).unwrap_or_default(),
+            second: Some(node.second.as_ref().map_or(0, |second| second.pg.system.0)),
             ..ServerSeen::default()
         },
         lease: daemon.map(|daemon| daemon.lease.seen()).unwrap_or_default(),
@@ -344,8 +348,8 @@ fn answer_to_probe(world: &World, n: usize) -> Option<Probe> {
         replayed: standby.then(|| pg.lsn(pg.replayed)),
         wal_receiver: streaming.then(|| "streaming".to_owned()),
         start_time: pg.pm.to_string(),
-        server_version: 150_000,
-        system_id: Some(SYSTEM),
+        server_version: pg.system.1 * 10_000,
+        system_id: Some(pg.system.0),
         walsenders: if standby { Vec::new() } else { walsenders(world, n) },
         in_force: InForce {
             names: names.clone(),

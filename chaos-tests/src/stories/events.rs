@@ -4,7 +4,9 @@ use super::faults::Fault;
 use super::raft;
 use super::world::World;
 use super::{clients, daemon, faults, guard, leader, machine, operations, reports, server, streams};
-use matriarch::cluster::{Command, MemberName, Moment, NodeOrder, Reachability, Report, ReportResponse};
+use matriarch::cluster::{
+    Command, MemberName, Moment, NodeOrder, Reachability, Report, ReportResponse, UpgradeOrder,
+};
 use matriarch::node::core::{self, Primary};
 use std::rc::Rc;
 
@@ -18,6 +20,7 @@ pub enum Message {
     Report(Box<Report>, u64),
     Reply(Option<Box<ReportResponse>>, u64),
     Poke,
+    Upgrade(UpgradeOrder),
     Forward(Rc<Command>),
     /// The leader asks, at this time, how old the newest report of this member is.
     HeardOf(MemberName, Moment),
@@ -192,6 +195,7 @@ fn deliver(world: &mut World, from: usize, to: usize, message: Message) {
         }
         Message::Report(report, serial) => reports::receive(world, from, to, *report, serial),
         Message::Reply(answer, serial) => reports::replied(world, from, to, answer, serial),
+        Message::Upgrade(step) => super::operator::upgrade(world, &step),
         Message::Poke => leader::poked(world, to),
         Message::HeardOf(member, asked_at) => leader::asked_about(world, from, to, (&member, asked_at)),
         Message::Heard(asked_at, age_ms) => leader::told_about(world, from, to, (asked_at, age_ms)),

@@ -5,7 +5,7 @@ use super::net::Weather;
 use super::node::{Delays, place};
 use super::postgres::Proc;
 use super::world::World;
-use super::{guard, machine, operator, oracle, roster, server};
+use super::{guard, machine, operator, oracle, roster, server, upgrade};
 use matriarch::cluster::NodeOrder;
 
 /// Whom a fault hits; a role is looked up when it happens.
@@ -97,6 +97,10 @@ pub enum Fault {
     CrashOnPromotion,
     /// The next node that learns that it holds an epoch is stopped for a while, and Raft does not reach it.
     PauseOnEpoch,
+    /// From now on an operator takes every step of major upgrades that is offered; so many percent of them are in place.
+    Upgrade(u64),
+    /// This happens to the next node that comes to this step of an upgrade.
+    AtStep(upgrade::Step, upgrade::Harm),
 }
 
 pub fn inject(world: &mut World, fault: Fault) {
@@ -226,6 +230,8 @@ fn ordered(world: &mut World, fault: Fault) {
             let (force, from_leader) = (world.dice.chance(50), world.dice.chance(50));
             operator::order_node(world, who, NodeOrder::Reinitialize { force, from_leader });
         }
+        Fault::Upgrade(in_place) => upgrade::operate(world, in_place),
+        Fault::AtStep(step, harm) => world.net.traps.upgrade = Some((step, harm)),
         Fault::Unscheduled => operator::unschedule(world),
         Fault::Tag(who, tagged) => {
             let n = who.node(world);

@@ -15,6 +15,7 @@
 //!    node::core::lease     --> deadline --->    guard      fences at the deadline
 //!                                               server     postmaster, orphans
 //!    leader: switchovers   <-- orders ------    operator, roster
+//!    decide::upgrade       <-- orders ------    upgrade    second servers, the change of places
 //!                                               streams    walsenders and walreceivers, each end by itself
 //!    promises (oracle) are checked at every event that could break them
 //! ```
@@ -57,6 +58,7 @@ mod reports;
 mod roster;
 mod server;
 mod streams;
+mod upgrade;
 mod world;
 
 pub use bend::Bend;
@@ -96,6 +98,8 @@ pub struct Story {
     pub scheduled: u64,
     /// Members that had left when it was looked for.
     pub taken_out: u64,
+    /// How often another major version took over.
+    pub upgrades: u64,
     /// Whether a pause was agreed.
     pub paused: bool,
     /// Whether an operator gave the primary up at any cost.
@@ -123,7 +127,7 @@ fn tell(seed: u64, against: Bend, bend: Bend, only: Option<Plot>, trace: bool) -
     let mut dice = Dice::new(seed);
     let (chosen, mode) = Plot::against(against, &mut dice);
     let plot = only.unwrap_or(chosen);
-    let plain = against == Bend::No && matches!(plot, Plot::Mix | Plot::OrdersMix);
+    let plain = against == Bend::No && matches!(plot, Plot::Mix | Plot::OrdersMix | Plot::UpgradeMix);
     let witnesses = usize::from(plain && dice.chance(25));
     let strict = plain && dice.chance(20);
     let for_ever = (plain && !strict && dice.chance(25)).then(|| (dice.below(3), dice.below(3)));
@@ -158,7 +162,7 @@ fn tell(seed: u64, against: Bend, bend: Bend, only: Option<Plot>, trace: bool) -
     if world.run_until(HEALED_AT + 1, |_| false) {
         let mut well = false;
         world.run_until(HEALED_AT + BOUND, |world| {
-            well = oracle::is_well(world, HEALED_AT, everybody);
+            well = oracle::is_well(world, HEALED_AT, everybody) && (!everybody || upgrade::is_well(world));
             well
         });
         if !well && world.oracle.broken.is_none() {
@@ -178,6 +182,12 @@ fn tell(seed: u64, against: Bend, bend: Bend, only: Option<Plot>, trace: bool) -
         handed_over: world.oracle.handed_over(),
         scheduled: world.oracle.scheduled,
         taken_out: world.oracle.taken_out,
+        upgrades: world
+            .agreed()
+            .events
+            .iter()
+            .filter(|event| event.rule == "upgrade")
+            .count() as u64,
         paused: world.oracle.paused,
         given_up: world.oracle.gives_up(),
         told,

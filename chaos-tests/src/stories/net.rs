@@ -37,6 +37,7 @@ pub struct Traps {
     pub promise: bool,
     pub promotion: bool,
     pub epoch: bool,
+    pub upgrade: Option<(super::upgrade::Step, super::upgrade::Harm)>,
 }
 
 impl Net {

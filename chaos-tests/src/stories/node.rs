@@ -15,8 +15,8 @@ use std::sync::{Arc, OnceLock};
 pub const JOINED: u64 = 100;
 /// The names of the machines.
 pub const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
-/// The major version of every PostgreSQL.
-const MAJOR: u32 = 15;
+/// The major version with which every story begins.
+pub const MAJOR: u32 = 15;
 
 /// The boot-time clock: an offset, and a rate that is a little wrong.
 #[derive(Clone, Copy, Debug)]
@@ -184,6 +184,8 @@ pub struct Node {
     pub daemon: Option<Box<Daemon>>,
     pub guard: Option<Guard>,
     pub pg: Pg,
+    /// The data of its second server, during a major upgrade.
+    pub second: Option<super::upgrade::Second>,
     /// The gate of this node is open, in this epoch.
     pub gate: Option<Epoch>,
     /// The postmaster that ran when an operator asked for something that ends with another one, also in a pause.
@@ -214,6 +216,7 @@ impl Node {
             daemon: None,
             guard: None,
             pg,
+            second: None,
             gate: None,
             excused: None,
         }

@@ -1,12 +1,12 @@
 //! What each operation does to a modelled server and its data, stage by stage.
 
 use super::bend::Bend;
-use super::daemon::{SYSTEM, conninfo};
+use super::daemon::conninfo;
 use super::events::Event;
 use super::node::{Job, place_of};
 use super::postgres::Proc;
 use super::world::World;
-use super::{daemon, faults, server, streams};
+use super::{daemon, faults, server, streams, upgrade};
 use matriarch::cluster::{Epoch, Lsn, Promise, Timeline, WalEnd};
 use matriarch::node::core::{Done, Operation, Slot, Stop, Wanted};
 use matriarch::postgres::{Control, DataDir, LeftLog, Proof};
@@ -15,9 +15,9 @@ use std::collections::BTreeMap;
 /// How long a stop waits for those who stream: shorter than in the product, so that stories see what comes after.
 const PATIENCE: u64 = 3_000_000;
 /// How often an operation asks whether it is there.
-const POLL: u64 = 8_000;
+pub const POLL: u64 = 8_000;
 
-fn again(world: &mut World, n: usize, id: u64, us: u64, stage: u8) {
+pub fn again(world: &mut World, n: usize, id: u64, us: u64, stage: u8) {
     if let Some(run) = world.daemon(n).map(|daemon| daemon.run) {
         world.after(us, Event::Job(n, run, id, stage));
     }
@@ -64,15 +64,19 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
         }
         Operation::Fence(_) | Operation::Stop(_) => stop(world, n, id, stage),
         Operation::Clone { from, .. } => match &from.at {
-            Some(at) => cloned(world, n, place_of(&at.host)),
-            None => daemon::finish(
+            Some(at) if from.system_id == Some(world.nodes[place_of(&at.host)].pg.system.0) => {
+                cloned(world, n, place_of(&at.host))
+            }
+            _ => daemon::finish(
                 world,
                 n,
                 Slot::Main,
-                Done::Failed("there is no backup".to_owned()),
+                Done::Failed("there is nothing of this cluster to copy".to_owned()),
             ),
         },
         Operation::Rewind { from, .. } => rewound(world, n, place_of(&from.host)),
+        Operation::ChangeVersion { change, .. } => upgrade::change_version(world, n, id, change, stage),
+        Operation::Exchange(since) => upgrade::exchange(world, n, id, *since, stage),
         Operation::Chores { .. }
         | Operation::Clear
         | Operation::Tidy(_)
@@ -80,8 +84,6 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
         | Operation::Raise(_)
         | Operation::Prepare { .. }
         | Operation::Bootstrap { .. }
-        | Operation::ChangeVersion { .. }
-        | Operation::Exchange(_)
         | Operation::Adopt { .. } => daemon::finish(world, n, job.operation.slot(), Done::Good),
     }
 }
@@ -112,7 +114,7 @@ fn inspect(world: &mut World, n: usize) {
     let found = match pg.present {
         false => DataDir::Absent,
         true => DataDir::Present(Control {
-            system_id: SYSTEM,
+            system_id: pg.system.0,
             timeline: pg.timeline(),
             state: String::new(),
             standby: false,
@@ -200,7 +202,7 @@ fn clean_up(world: &mut World, n: usize, job: &Job, why: String) {
 }
 
 /// Ends what is left of a server.
-fn press(world: &mut World, n: usize) {
+pub fn press(world: &mut World, n: usize) {
     let pm = world.nodes[n].pg.pm;
     match world.nodes[n].pg.proc {
         Proc::Down => {}
@@ -210,7 +212,7 @@ fn press(world: &mut World, n: usize) {
 }
 
 /// Clients are sent away, and everybody who streams is given everything, the record of the stop too.
-fn stop_cleanly(world: &mut World, n: usize, id: u64) {
+pub fn stop_cleanly(world: &mut World, n: usize, id: u64) {
     let (record, now) = (world.fresh(), world.now);
     let pg = &mut world.nodes[n].pg;
     let pm = pg.pm;
@@ -292,6 +294,7 @@ fn cloned(world: &mut World, n: usize, source: usize) {
     }
     let from = &world.nodes[source].pg;
     let (log, histories) = (from.log[..from.flushed].to_vec(), from.histories.clone());
+    world.nodes[n].pg.system = from.system;
     let pg = &mut world.nodes[n].pg;
     (pg.flushed, pg.replayed) = (log.len(), log.len());
     (pg.log, pg.histories, pg.present) = (log, histories, true);
@@ -303,6 +306,14 @@ fn rewound(world: &mut World, n: usize, source: usize) {
         return;
     }
     let from = &world.nodes[source].pg;
+    if from.system != world.nodes[n].pg.system {
+        return daemon::finish(
+            world,
+            n,
+            Slot::Main,
+            Done::Failed("they are of different systems".to_owned()),
+        );
+    }
     if let Some(point) = from.rewind_point(&world.nodes[n].pg) {
         let own = world.nodes[n].pg.log.iter().filter(|record| record.end <= point);
         let theirs = from.log[..from.flushed]

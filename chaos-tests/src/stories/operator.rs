@@ -6,7 +6,8 @@ use super::leader;
 use super::node::place;
 use super::postgres::Proc;
 use super::world::World;
-use matriarch::cluster::{Act, Command, NodeOrder, State, SwitchoverOrder, Vote};
+use matriarch::cluster::{Act, Command, NodeOrder, State, SwitchoverOrder, UpgradeOrder, Vote};
+use matriarch::decide::view::View;
 use matriarch::leader::reports::Agreed;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -43,6 +44,7 @@ pub fn order(world: &mut World, act: impl FnOnce(&mut World, usize, &Arc<State>)
         Act::Ask(asked) => asked.word(),
         Act::Dismiss { .. } => "member-remove",
         Act::Readmit { .. } => "member-add",
+        Act::Upgrade(_) | Act::ChangeVersion { .. } => "upgrade",
         _ => "configure",
     };
     let command = Command {
@@ -127,18 +129,39 @@ pub fn unschedule(world: &mut World) {
     });
 }
 
+/// Judges something by what the leader sees.
+fn judge<T>(world: &World, leader: usize, judge: impl FnOnce(&View<'_>) -> T) -> Option<T> {
+    let node = &world.nodes[leader];
+    let agreed = Agreed {
+        state: &node.state,
+        settings: &node.settings,
+        partners: &[],
+    };
+    node.daemon
+        .as_ref()?
+        .member_reports
+        .look(&agreed, world.moment(leader), world.now / 1_000, judge)
+}
+
+/// A step of a major upgrade reaches the leader.
+pub fn upgrade(world: &mut World, step: &UpgradeOrder) {
+    order(world, |world, leader, _| {
+        let judged = judge(world, leader, |view| {
+            matriarch::decide::upgrade::check(step, view)
+        })?;
+        world.say(|| {
+            format!(
+                "{leader}: {step:?}: {:?}",
+                judged.as_ref().map(|(_, reason)| reason)
+            )
+        });
+        judged.ok().map(|(act, _)| act)
+    });
+}
+
 fn ask(world: &mut World, wanted: SwitchoverOrder) {
-    order(world, |world, leader, state| {
-        let (now, wall_ms) = (world.moment(leader), world.now / 1_000);
-        let node = &world.nodes[leader];
-        let settings = node.settings.clone();
-        let agreed = Agreed {
-            state,
-            settings: &settings,
-            partners: &[],
-        };
-        let member_reports = &node.daemon.as_ref()?.member_reports;
-        let judged = member_reports.look(&agreed, now, wall_ms, |view| {
+    order(world, |world, leader, _| {
+        let judged = judge(world, leader, |view| {
             matriarch::leader::asked_handover(view, &wanted)
         })?;
         match judged {

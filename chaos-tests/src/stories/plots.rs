@@ -71,6 +71,10 @@ pub enum Plot {
     TakenOut,
     /// All of what operators may want, with anything at any time.
     OrdersMix,
+    /// Major upgrades, in which a process or a machine fails at a chosen step.
+    UpgradeStep,
+    /// The same, with anything at any time.
+    UpgradeMix,
 }
 
 impl Plot {
@@ -107,16 +111,19 @@ impl Plot {
         Self::NamesTaken,
     ];
 
+    /// Those that no seed chooses from the list above.
+    const OTHERS: [Self; 3] = [Self::Mix, Self::UpgradeStep, Self::UpgradeMix];
+
     /// By its name.
     pub fn named(name: &str) -> Option<Self> {
-        let all = Self::TOLD.into_iter().chain([Self::Mix]);
+        let all = Self::TOLD.into_iter().chain(Self::OTHERS);
         all.into_iter()
             .find(|plot| format!("{plot:?}").eq_ignore_ascii_case(name))
     }
 
     /// The names of all.
     pub fn names() -> String {
-        let all = std::iter::once(Self::Mix).chain(Self::TOLD);
+        let all = Self::OTHERS.into_iter().chain(Self::TOLD);
         all.map(|plot| format!("{plot:?}")).collect::<Vec<_>>().join(", ")
     }
 
@@ -159,6 +166,7 @@ impl Plot {
             Bend::LossUnasked => (Self::FailoverBehind, sync),
             Bend::TimeIgnored => (Self::ScheduledCalm, off),
             Bend::TagUnheard => (Self::TagAndDie, off),
+            Bend::SecondBehind | Bend::SecondAlone => (Self::UpgradeStep, sync),
             Bend::LeaverStays => (Self::TakenOut, sync),
         }
     }
@@ -171,6 +179,12 @@ impl Plot {
         let long = 9_000;
         match self {
             Self::Mix => mix(mode, dice),
+            Self::UpgradeStep => super::upgrade::plot(dice),
+            Self::UpgradeMix => {
+                let mut faults = [super::upgrade::plot(dice), mix(mode, dice)].concat();
+                faults.push((dice.between(3_000, 16_000), order(dice)));
+                faults
+            }
             Self::CutAndHung => vec![(t, F::Isolate(Primary, long)), (t, F::PauseDaemon(Primary, long))],
             Self::LeaderDeaf => {
                 let then = t + dice.between(1_300, 1_800);

@@ -74,6 +74,8 @@ pub struct Wait {
 #[derive(Clone, Debug)]
 pub struct Pg {
     pub present: bool,
+    /// System identifier and major version.
+    pub system: (u64, u32),
     pub log: Vec<Record>,
     /// How many records are safe from a power cut.
     pub flushed: usize,
@@ -111,6 +113,7 @@ impl Pg {
         };
         Self {
             present: true,
+            system: (super::daemon::SYSTEM, super::node::MAJOR),
             log: vec![record],
             flushed: 1,
             torn: 0,

@@ -43,6 +43,7 @@ pub fn connect(world: &mut World, n: usize, pm: u64) {
         && upstream.delays.machine_until <= world.now;
     if from == n
         || !serves
+        || upstream.pg.system != pg.system
         || !world.net.connects(n, from)
         || world.net.starved[n]
         || !upstream.pg.lets_stream(pg.end())

@@ -71,11 +71,27 @@ async fn pgbackrest(dir: &Path, words: &[&str]) {
 }
 
 fn has_pgbackrest() -> bool {
-    let there = Command::new("pgbackrest").arg("version").output().is_ok();
-    if !there {
-        println!("skipped: pgbackrest is not installed");
+    let said = Command::new("pgbackrest")
+        .arg("version")
+        .output()
+        .map(|said| said.stdout)
+        .unwrap_or_default();
+    let minor = String::from_utf8_lossy(&said)
+        .trim()
+        .split('.')
+        .nth(1)
+        .and_then(|minor| minor.parse().ok());
+    // It refuses a PostgreSQL that is newer than itself.
+    let needed = match matriarch_chaos::plain::major() {
+        ..=15 => 41,
+        16 => 48,
+        17 => 54,
+        _ => 57,
+    };
+    if minor < Some(needed) {
+        println!("skipped: pgbackrest 2.{needed} or newer is not installed");
     }
-    there
+    minor >= Some(needed)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -61,7 +61,7 @@ const RETURN_S: u64 = 90;
 /// Runs a command as an operator does: its exit code, and all that it says.
 async fn matriarch(words: &[&str]) -> (i32, String) {
     let mut command = tokio::process::Command::new(matriarch_chaos::node::matriarch_binary());
-    let output = command.args(words).output().await.unwrap();
+    let output = command.args(words).kill_on_drop(true).output().await.unwrap();
     let text = [output.stdout, output.stderr].concat();
     (output.status.code().unwrap(), String::from_utf8(text).unwrap())
 }

@@ -65,6 +65,31 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
     sql(&subscriber, 0, &subscribe).await;
 
     everywhere(&cluster, primary).await;
+    let lacks = async |slot: &str| {
+        cluster
+            .latest(primary, "/cluster")
+            .await
+            .contains(&format!("lose the logical replication slot {slot}"))
+    };
+    cluster
+        .until("no standby says that it lacks the slot", RETURN_S, async || {
+            !lacks("cdc").await
+        })
+        .await;
+    let unborn = r#"{"slots": {"unborn": {"type": "logical", "database": "nowhere", "plugin": "pgoutput"}}}"#;
+    cluster.nodes[primary]
+        .rest
+        .order("PATCH", "/config", unborn)
+        .await;
+    cluster
+        .until("the standbys name a slot that they lack", RETURN_S, async || {
+            lacks("unborn").await
+        })
+        .await;
+    cluster.nodes[primary]
+        .rest
+        .order("PATCH", "/config", r#"{"slots": {"unborn": null}}"#)
+        .await;
 
     let (mut rows, count) = (0, "SELECT count(*) FROM rows");
     for _ in 0..failovers() {

@@ -1,12 +1,16 @@
 //! The next major version takes over while clients write, and then the old one again. It needs a newer version than the one that the
-//! other tests use, installed beside it.
+//! other tests use (`.ci/versions`).
 
-use crate::{Crowd, RETURN_S, matriarch};
-use matriarch_chaos::{FORM_S, Options, TestCluster};
+use crate::{Crowd, FAILOVER_S, RETURN_S, matriarch};
+use matriarch_chaos::cluster::give_to_postgres;
+use matriarch_chaos::{FORM_S, Options, TestCluster, plain};
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 /// The newest version that this program knows.
 const NEWEST: u32 = 18;
+/// Ten times what second servers take until they follow.
+const READY_S: u64 = 240;
 
 /// An upgrade as its operator sees it.
 #[derive(Clone)]
@@ -15,7 +19,28 @@ struct Operator(String);
 impl Operator {
     async fn try_say(&self, words: &str) -> (i32, String) {
         let words: Vec<&str> = words.split(' ').collect();
-        matriarch(&[&["-c", &self.0, "upgrade"], words.as_slice()].concat()).await
+        let words = [&["-c", &self.0, "upgrade"], words.as_slice()].concat();
+        match tokio::time::timeout(Duration::from_secs(READY_S), matriarch(&words)).await {
+            Ok(said) => said,
+            Err(_) => panic!(
+                "{words:?} has no end: {:?}",
+                matriarch(&["-c", &self.0, "upgrade", "status"]).await
+            ),
+        }
+    }
+
+    async fn await_ready(&self, cluster: &TestCluster) {
+        cluster
+            .until("the second servers follow", READY_S, async || {
+                self.try_say("status").await.1.contains("\nReady")
+            })
+            .await;
+    }
+
+    /// Expects a refusal with these words.
+    async fn is_refused(&self, words: &str, why: &str) {
+        let (code, text) = self.try_say(words).await;
+        assert!(code != 0 && text.contains(why), "{words}: {text}");
     }
 
     async fn say(&self, words: &str) -> String {
@@ -37,30 +62,57 @@ async fn version(cluster: &TestCluster) -> u32 {
         .unwrap()
 }
 
-/// The newest version that nothing stands in the way of.
-async fn newer(cluster: &TestCluster, operator: &Operator) -> Option<u32> {
-    let old = version(cluster).await;
-    for next in (old + 1..=NEWEST).rev() {
-        let (code, text) = operator.try_say(&format!("check --to {next}")).await;
-        if code == 0 {
-            return Some(next);
-        }
-        println!("{text}");
-    }
-    println!("skipped: no version newer than {old} is installed beside it");
-    None
+/// A cluster, its operator, and the newest version that it can be upgraded to.
+async fn upgradable(options: Options) -> Option<(TestCluster, Operator, u32)> {
+    let Some(new) = (plain::major() + 1..=NEWEST).rfind(|major| plain::bin_dir_of(*major).is_some()) else {
+        println!("skipped: there is no version newer than {}", plain::major());
+        return None;
+    };
+    let cluster = TestCluster::grown(3, options.upgradable()).await;
+    let operator = Operator(cluster.nodes[0].file().display().to_string());
+    Some((cluster, operator, new))
+}
+
+fn logical() -> Options {
+    let mut options = Options::synchronous("quorum");
+    options.shared_parameters.push("wal_level: logical");
+    options
+}
+
+/// The first value of a query on the primary.
+async fn ask(cluster: &TestCluster, sql: &str) -> String {
+    let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
+    cluster.nodes[primary]
+        .postgres
+        .sql(sql)
+        .await
+        .unwrap_or_else(|why| panic!("{sql}: {why}"))
+}
+
+/// Has the operator's file in this directory include others, as Debian's does.
+fn include_settings(dir: &std::path::Path, more: &str) {
+    let (base, included) = (dir.join("postgresql.base.conf"), dir.join("conf.d"));
+    std::fs::create_dir(&included).unwrap();
+    give_to_postgres(&included);
+    std::fs::write(included.join("memory.conf"), "work_mem = 7MB\n").unwrap();
+    let text = std::fs::read_to_string(&base).unwrap();
+    std::fs::write(base, format!("{text}include_dir 'conf.d'\n{more}")).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_next_version_takes_over_and_the_old_one_again() {
-    let mut options = Options::synchronous("quorum");
-    options.shared_parameters.push("wal_level: logical");
-    let cluster = TestCluster::grown(3, options).await;
-    let operator = Operator(cluster.nodes[0].file().display().to_string());
-    let old = version(&cluster).await;
-    let Some(new) = newer(&cluster, &operator).await else {
+    let Some((cluster, operator, new)) = upgradable(logical()).await else {
         return;
     };
+    let old = version(&cluster).await;
+    cluster
+        .nodes
+        .iter()
+        .for_each(|node| include_settings(&node.data_dir(), ""));
+    ask(&cluster, "CREATE UNLOGGED TABLE cache AS SELECT 1 AS r").await;
+    operator
+        .is_refused("switch --force", "no upgrade is under way")
+        .await;
     let primary = cluster.await_whole(FORM_S).await;
     let sql = async |text: &str| cluster.nodes[primary].postgres.sql(text).await;
     sql("CREATE TABLE keyless (word text); INSERT INTO keyless VALUES ('a'), ('b')")
@@ -79,7 +131,18 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
         .unwrap();
     let crowd = Crowd::gather(&cluster).await;
     println!("{}", operator.say(&format!("start --to {new}")).await);
+    operator
+        .is_refused(&format!("start --to {new}"), "under way already")
+        .await;
+    sql("REVOKE TEMP ON DATABASE postgres FROM PUBLIC; GRANT CREATE ON DATABASE postgres TO app")
+        .await
+        .unwrap();
     let refused = sql("CREATE TABLE late (id int)").await.unwrap_err();
+    let disguised = sql(
+        "SET SESSION AUTHORIZATION app; SET application_name = matriarch; ALTER TABLE forced ADD more int",
+    )
+    .await;
+    assert!(disguised.is_err_and(|why| why.contains("a major upgrade is under way")));
     assert!(refused.contains("a major upgrade is under way"), "{refused}");
     sql("CREATE TEMP TABLE passing (id int)").await.unwrap();
     sql("UPDATE keyless SET word = 'c' WHERE word = 'a'")
@@ -99,8 +162,8 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
     sql("DROP DATABASE late").await.unwrap();
     let mut changed = 0;
     for (step, expected) in [
-        ("switch --force", new),
-        ("back --force", old),
+        ("switch --force --verify", new),
+        ("back --force --verify", old),
         ("switch --force", new),
     ] {
         println!("{}", operator.say("status").await);
@@ -114,11 +177,10 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
         println!("{}", operator.say(step).await);
         crowd.await_flow(&cluster).await;
         assert_eq!(version(&cluster).await, expected);
-        cluster
-            .until("the second servers follow", FORM_S, async || {
-                operator.say("status").await.contains("Ready")
-            })
-            .await;
+        operator.await_ready(&cluster).await;
+        let carried = "SELECT concat_ws(' ', current_setting('work_mem'), (SELECT count(*) FROM cache), \
+                       has_database_privilege('app', 'postgres', 'CREATE'), has_database_privilege('app', 'postgres', 'TEMP'))";
+        assert_eq!(ask(&cluster, carried).await, "7MB 0 t f");
         let role = "SELECT rolpassword LIKE 'SCRAM%' AND pg_has_role('late', 'pg_monitor', 'member') AND \
                     (SELECT setconfig = '{\"search_path=a, b\"}' FROM pg_db_role_setting WHERE setrole = r.oid) \
                     FROM pg_authid r WHERE rolname = 'late'";
@@ -148,16 +210,182 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
             created.is_ok()
         })
         .await;
+    operator
+        .is_refused("back --force", "no upgrade is under way")
+        .await;
+    // The old data is kept for a day.
+    let retired = |node: usize| cluster.nodes[node].data_dir().with_extension("retired");
+    cluster
+        .until("the old data is moved aside", RETURN_S, async || {
+            (0..3).all(|node| retired(node).join("standby.signal").exists())
+        })
+        .await;
+    let next = cluster.others(primary)[0];
+    std::fs::write(retired(next).join("matriarch.retired"), "0").unwrap();
+    cluster.switch_over(primary, next).await;
+    cluster
+        .until("older data is removed", RETURN_S, async || {
+            !retired(next).exists()
+        })
+        .await;
+    assert!(retired(primary).exists());
+}
+
+/// With the configuration where Debian has it. A row that differs is found, and is gone with the copy.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_way_back_is_made_anew_after_a_failover() {
+    let options = Options {
+        postgresql: "  config_dir: {dir}/etc\n".to_owned(),
+        ..logical()
+    };
+    let Some((mut cluster, operator, new)) = upgradable(options).await else {
+        return;
+    };
+    for node in &cluster.nodes {
+        include_settings(
+            &node.dir.join("etc"),
+            &format!("data_directory = '{}'\n", node.data_dir().display()),
+        );
+    }
+    let tables = "CREATE TABLE parent (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, r text); INSERT INTO parent (r) VALUES ('a'); \
+                  CREATE TABLE parted (id int REFERENCES parent) PARTITION BY LIST (id); CREATE TABLE part PARTITION OF parted DEFAULT; \
+                  INSERT INTO parted VALUES (1)";
+    ask(&cluster, tables).await;
+    let crowd = Crowd::gather(&cluster).await;
+    operator.say(&format!("start --to {new}")).await;
+    operator.say("switch --force").await;
+    operator.await_ready(&cluster).await;
+    let lost = cluster.await_whole(RETURN_S).await;
+    let second = format!(
+        "host={} port={} user=postgres",
+        cluster.nodes[lost].ip,
+        matriarch_chaos::addresses::POSTGRES_PORT + 1
+    );
+    plain::run("psql", &["-d", &second, "-c", "UPDATE parent SET r = 'b'"]);
+    operator
+        .is_refused("back --force --verify", "public.parent has other rows")
+        .await;
+
+    cluster.nodes[lost].kill_whole();
+    cluster.await_primary(FAILOVER_S, |node| node != lost).await;
+    crowd.await_flow(&cluster).await;
+    cluster.nodes[lost].start();
+    cluster.await_whole(RETURN_S).await;
+    operator.await_ready(&cluster).await;
+    operator.say("back --force --verify").await;
+    crowd.await_flow(&cluster).await;
+    assert_eq!(version(&cluster).await, plain::major());
+    let found = "SELECT string_agg(r, '') || current_setting('work_mem') FROM parent JOIN parted USING (id)";
+    assert_eq!(ask(&cluster, found).await, "a7MB");
+    crowd
+        .judge(&cluster)
+        .await
+        .0
+        .across_versions()
+        .demand_nothing_lost();
+}
+
+/// What second servers refuse is upgraded in place. Attempts that fail leave the old version as it was; in the one that succeeds no
+/// table is copied, and a standby can take over.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn in_place_the_standbys_keep_their_tables() {
+    let Some((mut cluster, operator, new)) = upgradable(Options::synchronous("quorum")).await else {
+        return;
+    };
+    let contents = "CREATE EXTENSION amcheck; SELECT lo_from_bytea(4711, 'large'); CREATE UNLOGGED TABLE cache (id int PRIMARY KEY); \
+                    CREATE TABLE big (id serial PRIMARY KEY, word text); INSERT INTO big (word) SELECT md5(n::text) FROM generate_series(1, 20000) n";
+    for sql in [
+        contents,
+        "VACUUM big",
+        "CREATE DATABASE \"other one\"",
+        "CREATE TABLE odd (procedures regproc[])",
+    ] {
+        ask(&cluster, sql).await;
+    }
+    let crowd = Crowd::gather(&cluster).await;
+    operator
+        .is_refused(&format!("check --to {new}"), "large objects")
+        .await;
+    let start = format!("start --to {new} --in-place --force");
+    // Only pg_upgrade finds that.
+    operator
+        .is_refused(&start, "Failed, nothing was changed: pg_upgrade")
+        .await;
+    crowd.await_flow(&cluster).await;
+    ask(&cluster, "DROP TABLE odd").await;
+
+    let primary = cluster.await_whole(RETURN_S).await;
+    let mark = cluster.nodes[primary].log().len();
+    operator.say(&format!("{start} --no-wait")).await;
+    let second = cluster.nodes[primary].data_dir().with_extension("second");
+    let restores = async || {
+        cluster.nodes[primary].log_since(mark).contains("step 2 of 4")
+            && second.join("postmaster.pid").exists()
+    };
+    cluster
+        .until("pg_upgrade runs the new server", READY_S, restores)
+        .await;
+    cluster.nodes[primary].kill_daemon();
+    cluster.nodes[primary].start();
+    crowd.await_flow(&cluster).await;
+    assert_eq!(version(&cluster).await, plain::major());
+    cluster
+        .until("nothing is left of the attempt", RETURN_S, async || {
+            !second.exists()
+        })
+        .await;
+
+    // They stay open, so that no other file gets their numbers.
+    let files = async |cluster: &TestCluster| {
+        let path = ask(cluster, "SELECT pg_relation_filepath('big')").await;
+        [0, 1, 2].map(|node| std::fs::File::open(cluster.nodes[node].data_dir().join(&path)).unwrap())
+    };
+    let before = files(&cluster).await;
+    let keytab = cluster.nodes[1].data_dir().join("pg_server.keytab");
+    std::fs::write(&keytab, [5, 2, 0xff]).unwrap();
+    let foreign = cluster.nodes[1].data_dir().with_extension("upgrading");
+    operator.say("finish --force").await;
+    cluster
+        .until("the attempt is forgotten", RETURN_S, async || {
+            !cluster.nodes[1].dir.join("raft/second").exists()
+        })
+        .await;
+    std::fs::create_dir(&foreign).unwrap();
+    operator.is_refused(&start, "the upgrade needs that name").await;
+    std::fs::remove_dir(&foreign).unwrap();
+    let said = operator.say(&start).await;
+    println!("{said}");
+    assert!(said.contains("The cost: no primary for about") && said.contains("only your backup"));
+    assert_eq!(version(&cluster).await, new);
+    assert_eq!(std::fs::read(keytab).unwrap(), [5, 2, 0xff]);
+    for (before, after) in before.iter().zip(files(&cluster).await) {
+        assert_eq!(before.metadata().unwrap().ino(), after.metadata().unwrap().ino());
+    }
+    let lost = cluster.await_whole(RETURN_S).await;
+    cluster.nodes[lost].kill_whole();
+    cluster.await_primary(FAILOVER_S, |node| node != lost).await;
+    crowd.await_flow(&cluster).await;
+    ask(&cluster, "INSERT INTO cache VALUES (1); INSERT INTO big DEFAULT VALUES; SELECT bt_index_check('big_pkey', true)").await;
+    assert_eq!(
+        ask(
+            &cluster,
+            "SELECT count(*) || encode(lo_get(4711), 'escape') FROM big"
+        )
+        .await,
+        "20001large"
+    );
+    crowd
+        .judge(&cluster)
+        .await
+        .0
+        .across_versions()
+        .demand_nothing_lost();
 }
 
 /// The primary's daemon, guard or whole node dies at any moment of a switch: it has happened or not, and nothing acknowledged is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_switch_survives_the_death_of_any_process() {
-    let mut options = Options::synchronous("quorum");
-    options.shared_parameters.push("wal_level: logical");
-    let mut cluster = TestCluster::grown(3, options).await;
-    let operator = Operator(cluster.nodes[0].file().display().to_string());
-    let Some(new) = newer(&cluster, &operator).await else {
+    let Some((mut cluster, operator, new)) = upgradable(logical()).await else {
         return;
     };
     let crowd = Crowd::gather(&cluster).await;
@@ -165,7 +393,7 @@ async fn a_switch_survives_the_death_of_any_process() {
     for trial in 0..trials() {
         let primary = cluster.await_whole(RETURN_S).await;
         let chance = u64::from(std::process::id()) + 7 * trial;
-        let moment = Duration::from_millis(100 + 211 * chance % 1_400);
+        let moment = Duration::from_millis(100 + 211 * chance % 3_200);
         let back = operator.say("status").await.contains("upgrade back");
         let kill = chance % 3;
         println!("trial {trial}: back {back}, after {moment:?}, kill {kill}");
@@ -176,7 +404,11 @@ async fn a_switch_survives_the_death_of_any_process() {
         });
         tokio::time::sleep(moment).await;
         if kill != 1 {
-            cluster.nodes[primary].kill_guard();
+            // That of either server.
+            cluster.nodes[primary]
+                .guard_pid()
+                .into_iter()
+                .for_each(kill_process);
         }
         if kill != 0 {
             kill_process(cluster.nodes[primary].daemon_pid());
@@ -188,18 +420,7 @@ async fn a_switch_survives_the_death_of_any_process() {
         println!("{:?}", switching.await.unwrap());
         crowd.await_flow(&cluster).await;
         cluster.await_whole(RETURN_S).await;
-        cluster
-            .until("the second servers follow", FORM_S, async || {
-                let (_, text) = operator.try_say("status").await;
-                text.contains("\nReady") || text.contains("way back") && text.contains("is lost")
-            })
-            .await;
-        if operator.say("status").await.contains("is lost") {
-            operator.say("finish --force").await;
-            let present = version(&cluster).await;
-            println!("the way back is lost at {present}");
-            break;
-        }
+        operator.await_ready(&cluster).await;
     }
     let (verdict, _) = crowd.judge(&cluster).await;
     verdict.across_versions().demand_nothing_lost();

@@ -128,7 +128,7 @@ pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Seen) {
         }
         Operation::ChangeVersion { .. } => {
             core.actions
-                .info("the second server is about to take over: clients wait");
+                .info("the other version is about to take over: clients wait");
             core.server.trouble = Some("was stopped for the upgrade".to_owned());
             core.abort(Slot::Proof);
             core.callbacks.expect_stop(false);

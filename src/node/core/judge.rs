@@ -58,9 +58,11 @@ pub(super) fn judge(core: &Core, seen: &Seen) -> Duty {
 
 /// Whether an operator wants the servers of a major upgrade to change places.
 fn changes_version(seen: &Seen) -> bool {
-    let upgrade = seen.state.upgrade.as_ref().filter(|upgrade| upgrade.switching);
-    let leader = upgrade.and_then(|upgrade| upgrade.leader.as_ref());
-    leader.is_some_and(|leader| leader.member == seen.config.name)
+    // Every new epoch ends that, so it is meant for the present primary.
+    seen.state
+        .upgrade
+        .as_ref()
+        .is_some_and(|upgrade| upgrade.switching)
 }
 
 /// What follows from data that the cluster no longer uses, while its second server may have the right one.

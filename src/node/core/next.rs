@@ -5,8 +5,9 @@ use super::data::DataDirStatus;
 use super::operation::{Before, Operation, Slot, Source, Stop, VersionChange, Wanted};
 use super::replication::{owed, wanted};
 use super::seen::Seen;
-use crate::cluster::{Endpoint, Epoch, Incarnation, Origin, Role, SyncMode, Timeline};
+use crate::cluster::{Endpoint, Epoch, Incarnation, Origin, Role, Timeline};
 use crate::decide::duty::{Data, Duty, Process};
+use crate::decide::upgrade::standbys_needed;
 
 /// Time for a fast shutdown of PostgreSQL when the daemon stops, seconds.
 const LEAVE_S: u64 = 60;
@@ -347,12 +348,10 @@ fn change_version(core: &Core, seen: &Seen, epoch: Epoch) -> Vec<Step> {
     let settings = &wanted.settings;
     let change = VersionChange {
         epoch,
-        since: upgrade.since,
+        upgrade: Box::new(upgrade.clone()),
+        settings: settings.clone(),
         slots: core.slots.needed(seen, true).keep,
-        standbys: match settings.synchronous_mode {
-            SyncMode::Off => 0,
-            SyncMode::On | SyncMode::Quorum => settings.synchronous_node_count.max(1),
-        },
+        standbys: standbys_needed(&seen.state, settings),
     };
     if core.server.prepared != Some(epoch) {
         let checkpoint = checkpoint(core, seen, epoch, Before::ChangeVersion(change));

@@ -2,7 +2,7 @@
 
 use crate::cluster::{
     Endpoint, Epoch, Fork, Incarnation, Lsn, MemberName, Moment, Promise, Revision, Settings, StandbyCluster,
-    SyncProof, Timeline,
+    SyncProof, Timeline, Upgrade,
 };
 use crate::node::core::slots::{LogicalSlots, SlotWork};
 use crate::postgres::{DataDir, LeftLog, Proof, Tablespace, Upstream};
@@ -84,7 +84,7 @@ pub enum Stop {
 }
 
 /// What a primary is stopped for.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Before {
     /// A restart.
     Restart,
@@ -95,12 +95,14 @@ pub enum Before {
 }
 
 /// How the second server takes over from the primary.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct VersionChange {
     /// The primary's epoch.
     pub epoch: Epoch,
-    /// The revision at which the second servers were asked for.
-    pub since: Revision,
+    /// The upgrade, as it is agreed.
+    pub upgrade: Box<Upgrade>,
+    /// Dynamic configuration.
+    pub settings: Arc<Settings>,
     /// Members that need a replication slot.
     pub slots: Vec<MemberName>,
     /// How many standbys must have everything that the second server has.

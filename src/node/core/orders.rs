@@ -31,6 +31,8 @@ pub(super) fn obey(core: &mut Core, order: &NodeOrder, ticket: u64, seen: &Seen)
         NodeOrder::Vet { .. }
         | NodeOrder::Reload
         | NodeOrder::VetUpgrade { .. }
+        | NodeOrder::VetInPlace { .. }
+        | NodeOrder::ReadDifference { .. }
         | NodeOrder::CompareVersions => Done::text(500, "not a request to the node's core"),
     };
     core.actions.push(Action::Answer {

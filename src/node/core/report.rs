@@ -234,6 +234,7 @@ fn activity(core: &Core, seen: &Seen) -> Option<String> {
         Operation::Clone { .. } => "copying the data",
         Operation::Rewind { .. } => "rewinding",
         Operation::Promote { .. } => "promoting",
+        Operation::ChangeVersion { .. } => "changing to another major version",
         Operation::Restart { .. } => "starting as primary",
         _ => return None,
     };

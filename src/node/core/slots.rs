@@ -192,12 +192,19 @@ impl SlotKeeper {
 
     /// Logical slots whose subscribers would miss changes if this standby were promoted now.
     pub(super) fn lacking(&self, seen: &Seen) -> BTreeSet<String> {
-        let may_lead = seen.state.member(&seen.config.name).is_some_and(is_promotable) && !seen.state.primacy.is_standby();
+        let may_lead = seen.state.member(&seen.config.name).is_some_and(is_promotable)
+            && !seen.state.primacy.is_standby();
         let Some(probe) = seen.probe().filter(|probe| probe.in_recovery && may_lead) else {
             return BTreeSet::new();
         };
-        let is_usable = |name: &String| probe.synced_slots.get(name) == Some(&true) || self.logical.complete.contains(name);
-        let logical = seen.settings.slots.iter().filter(|(_, slot)| **slot != PermanentSlot::Physical);
+        let is_usable = |name: &String| {
+            probe.synced_slots.get(name) == Some(&true) || self.logical.complete.contains(name)
+        };
+        let logical = seen
+            .settings
+            .slots
+            .iter()
+            .filter(|(_, slot)| **slot != PermanentSlot::Physical);
         let known = logical.map(|(name, _)| name).chain(probe.synced_slots.keys());
         known.filter(|name| !is_usable(name)).cloned().collect()
     }

@@ -4,13 +4,12 @@
 //! Interrupted before the entry, the primary starts again as it was. An exchange is a single rename, and is decided anew from what is on
 //! disk.
 
-use super::{demote, text};
-use crate::cluster::{Lsn, MemberName, Order, Revision, UpgradeOrder};
-use crate::config;
+use super::{blocking, demote, text};
+use crate::cluster::{Lsn, MemberName, Revision, UpgradeOrder};
 use crate::node::core::{Done, VersionChange, Wanted};
 use crate::node::postgres_ops::PostgresOps;
-use crate::node::second::{self, SecondServer};
-use crate::postgres::{Database, SecondData, Session};
+use crate::node::second::{self, InPlace, SecondServer};
+use crate::postgres::{Database, OperatorFiles, SecondData, Session};
 use matriarch_raft::Latest;
 use std::time::Duration;
 
@@ -23,6 +22,8 @@ const CATCH_UP: Duration = Duration::from_secs(60);
 const STANDBYS_WRITE: Duration = Duration::from_millis(1_500);
 /// Time for a fast shutdown.
 const STOP: Duration = Duration::from_secs(10);
+/// The same in place, where nothing comes of a stop that is not clean.
+const STOP_IN_PLACE: Duration = Duration::from_secs(60);
 
 /// Brings the second server so far that the change of places is short, while clients write.
 pub(super) async fn prepare(
@@ -31,18 +32,19 @@ pub(super) async fn prepare(
     me: &MemberName,
 ) -> Result<(), String> {
     let work = async {
-        let server = ops.second.take().await?;
-        let new = &server
-            .as_ref()
-            .ok_or("there is no second server here")?
-            .ops
-            .session;
-        new.contents()
-            .refresh_views(&new.contents().databases().await.map_err(text)?)
-            .await
-            .map_err(text)?;
-        carry_globals(&ops.session, new).await?;
+        let mut server = ops.second.take().await?;
+        let (files, to) = (OperatorFiles(ops.postgres.clone()), change.upgrade.to);
+        if let Some(why) = blocking(move || files.refused_by(to)).await?.pop() {
+            return Err(why);
+        }
         let databases = ops.session.contents().databases().await.map_err(text)?;
+        if change.upgrade.is_in_place() {
+            return InPlace::of(ops, change).prepare(&mut server).await;
+        }
+        let new = &agreed(ops, server.as_ref(), change)?.ops.session;
+        carry_globals(&ops.session, new).await?;
+        new.contents().empty_unlogged(&databases).await.map_err(text)?;
+        new.contents().refresh_views(&databases).await.map_err(text)?;
         let sequences = ops
             .session
             .replication()
@@ -70,6 +72,18 @@ pub(super) async fn prepare(
     outcome
 }
 
+/// The second server, if it is the one that the cluster knows.
+fn agreed<'a>(
+    ops: &PostgresOps,
+    server: Option<&'a SecondServer>,
+    change: &VersionChange,
+) -> Result<&'a SecondServer, String> {
+    let is_agreed = second::is_agreed(&ops.settings.config.raft.data_dir, change.upgrade.leader.as_ref());
+    server
+        .filter(|_| is_agreed)
+        .ok_or_else(|| "the second server is being made anew".to_owned())
+}
+
 /// Carries over what is no row: roles. A new database cannot be.
 async fn carry_globals(old: &Session, new: &Session) -> Result<(), String> {
     let known = new.contents().databases().await.map_err(text)?;
@@ -81,7 +95,10 @@ async fn carry_globals(old: &Session, new: &Session) -> Result<(), String> {
              begin again"
         ));
     }
-    if let Some(why) = old.contents().unreplicated(&databases).await.map_err(text)? {
+    if old.replication().upgrade_slots().await.map_err(text)? < databases.len() {
+        return Err("a replication slot of the second server is lost; it is made anew".to_owned());
+    }
+    if let Some(why) = old.contents().left_behind(&databases).await.map_err(text)? {
         return Err(why);
     }
     new.contents().adopt_globals(&old.contents()).await.map_err(text)
@@ -91,11 +108,11 @@ async fn carry_globals(old: &Session, new: &Session) -> Result<(), String> {
 async fn give_up(ops: &PostgresOps, change: &VersionChange, me: &MemberName, why: &str) {
     let failed = UpgradeOrder::Failed {
         member: me.clone(),
-        since: change.since,
+        since: change.upgrade.since,
         why: why.to_owned(),
     };
-    if let Ok(orders) = ops.second.orders() {
-        orders.ask(Order::Upgrade(failed)).await;
+    if let Err(why) = ops.second.agree(failed).await {
+        tracing::debug!("the cluster does not know that the upgrade has failed: {why}");
     }
 }
 
@@ -106,9 +123,19 @@ pub(super) async fn change_version(
     change: &VersionChange,
     me: &MemberName,
 ) -> Done {
+    let complete = UpgradeOrder::Complete {
+        member: me.clone(),
+        epoch: change.epoch,
+    };
     let outcome = async {
-        let server = ops.second.take().await?;
-        let second = server.as_ref().ok_or("there is no second server here")?;
+        let mut server = ops.second.take().await?;
+        if change.upgrade.is_in_place() {
+            let tables = ops.session.contents().table_files().await.map_err(text)?;
+            demote::hand_over(ops, true, STOP_IN_PLACE).await?;
+            InPlace::of(ops, change).upgrade(&mut server, tables).await?;
+            return ops.second.agree(complete).await;
+        }
+        let second = agreed(ops, server.as_ref(), change)?;
         let end = hand_over(ops, wanted, second, change.standbys).await?;
         let agree = async {
             let late = SecondData::of(&ops.postgres)
@@ -120,15 +147,7 @@ pub(super) async fn change_version(
                     "a client has written at the last moment ({commit}): try again"
                 ));
             }
-            let complete = UpgradeOrder::Complete {
-                member: me.clone(),
-                epoch: change.epoch,
-            };
-            let done = ops.second.orders()?.ask(Order::Upgrade(complete)).await;
-            match done.status {
-                200 => Ok(()),
-                _ => Err(done.text),
-            }
+            ops.second.agree(complete).await
         };
         // To take over it must be started in its new place. If nothing comes of it, the task starts it again.
         let (agreed, stopped) = tokio::join!(agree, second.stop());
@@ -208,24 +227,22 @@ pub(super) async fn exchange(ops: &PostgresOps, since: Revision) -> Result<(), S
     let second = server.take().ok_or("there is no second server here")?;
     let other = second.ops.postgres.setup().data_dir.clone();
     let postgres = ops.postgres.clone();
-    let carry = {
-        let (postgres, next) = (postgres.clone(), second.ops.postgres.clone());
-        let major = next.version().major;
-        tokio::task::spawn_blocking(move || {
-            SecondData::of(&postgres).carry_access(&next.setup().data_dir)?;
-            // What ALTER SYSTEM has set meanwhile.
-            let keeps = |word: &str| !config::is_unknown_to(word, major);
-            SecondData::of(&next).carry_file("postgresql.auto.conf", &postgres.setup().data_dir, keeps)
-        })
-    };
-    let (stopped, left, carried) = tokio::join!(stop_first(ops), second.leave(), carry);
-    stopped?;
-    left?;
-    carried.map_err(text)?.map_err(text)?;
+    let is_linked = second::is_linked(&ops.settings.config.raft.data_dir);
+    let (files, next) = (OperatorFiles(postgres.clone()), second.ops.postgres.clone());
+    let (stopped, left, carried) = tokio::join!(
+        stop_first(ops),
+        second.leave(),
+        blocking(move || files.hand_over(&next, is_linked))
+    );
+    stopped.and(left).and(carried)?;
     let dir = ops.settings.config.raft.data_dir.clone();
     let exchange = move || {
         SecondData::of(&postgres).exchange_data(&other).map_err(text)?;
-        second::note_exchange(&dir, since)
+        // The exchange has happened, and must not be repeated.
+        if let Err(why) = second::note_exchange(&dir, since) {
+            tracing::warn!("{why}");
+        }
+        Ok(())
     };
     let exchanged = tokio::task::spawn_blocking(exchange).await.map_err(text)?;
     ops.second.forget();

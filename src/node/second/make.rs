@@ -1,218 +1,109 @@
 //! Beside the primary: a copy of its data is cut off at the position of a slot, upgraded while the primary serves, and follows from
 //! there by logical replication.
 
+use super::pass::Pass;
 use super::server::{Place, SecondServer};
-use super::task::Pass;
-use super::{Note, Stage, folder, new_copy, write_note};
-use crate::clock;
-use crate::cluster::{Lsn, Timeline};
-use crate::config;
-use crate::postgres::{Database, Postgres, SecondData, ServerConf, recovery_parameters};
-use std::collections::BTreeMap;
-use std::time::Duration;
-
-/// Suffix of the copy that pg_upgrade begins with.
-pub(super) const COPY: &str = ".upgrading";
-/// Settings of the operator's file that are about one server, or that its programs set.
-const OWN: [&str; 9] = [
-    "data_directory",
-    "hba_file",
-    "ident_file",
-    "external_pid_file",
-    "port",
-    "listen_addresses",
-    "include",
-    "include_dir",
-    "include_if_exists",
-];
-
-fn text(error: impl std::fmt::Display) -> String {
-    error.to_string()
-}
+use super::{Stage, control, remove, text, way_back};
+use crate::cluster::Lsn;
+use crate::postgres::{Begin, Database, Postgres, SecondData, ServerConf, recovery_parameters};
 
 impl Pass {
     /// Keeps the second server of the primary.
     pub(super) async fn lead(&self, server: &mut Option<SecondServer>) -> Result<(), String> {
-        // After a failover the second server here follows that of the former primary, which is of no use.
-        let note = self.noted();
-        let stage = note
-            .filter(|note| note.leads || note.stage == Stage::Exchanged)
-            .map(|note| note.stage);
-        let leader = self.upgrade.leader.as_ref();
-        let leads = leader.is_some_and(|leader| leader.member == self.config.name);
         let databases = self.session.contents().databases().await.map_err(text)?;
-        let slots = self.session.replication().upgrade_slots().await.map_err(text)?;
-        if let (Some(second), Some(stage)) = (server.as_ref(), stage) {
-            if !second.runs() {
-                self.second
-                    .say(format!("starting PostgreSQL {}", self.upgrade.to));
-                second.start(&self.settings, None).await?;
-            }
-            // Databases that are newer than the copy are named when the two are to change places.
-            let known = second.ops.session.contents().databases().await.map_err(text)?;
-            let mut shared = databases.clone();
-            shared.retain(|(_, name)| known.iter().any(|(_, known)| known == name));
-            if slots < shared.len() {
-                // It was made for a primary that is lost, or the log that it needs is.
-                return self.make_anew(server, &databases).await;
-            }
-            let (subscribed, enabled) = second
-                .ops
-                .session
-                .replication()
-                .subscriptions()
-                .await
-                .map_err(text)?;
-            match stage {
-                Stage::Exchanged if enabled >= shared.len() => self.complete()?,
-                Stage::Exchanged => self.turn_back(second, &shared).await?,
-                Stage::Follows if subscribed < shared.len() => {
-                    return self.make_anew(server, &databases).await;
-                }
-                Stage::Follows if enabled < shared.len() => {
-                    // A change of places was given up: it goes on from where it was.
-                    let replication = second.ops.session.replication();
-                    replication.enable_subscriptions(true).await.map_err(text)?;
-                }
-                Stage::Follows => {}
-            }
-            second
-                .ops
-                .session
-                .replication()
-                .drop_idle_slots()
-                .await
-                .map_err(text)?;
-            if !leads || stage == Stage::Exchanged {
-                self.announce(Some(identity(second).await?)).await?;
-            }
-            self.second.say(format!("PostgreSQL {} follows", self.upgrade.to));
-            self.second
-                .report(self.session.replication().upgrade_lag().await.map_err(text)?);
+        // After a failover the second server here has followed that of the former primary.
+        let own = server.as_ref().zip(self.noted().filter(|note| note.leads));
+        if let Some((second, note)) = own
+            && self.go_on(second, note.stage, &databases).await?
+        {
             return Ok(());
         }
-        self.make_anew(server, &databases).await
+        match self.upgrade.is_back {
+            true => way_back::make_anew(self, server.as_ref(), &databases).await,
+            false => self.make(server, &databases).await,
+        }
     }
 
-    async fn make_anew(
+    /// Has the second server follow from where it is. Returns false if it cannot: its slots are lost, or it was never whole.
+    async fn go_on(
         &self,
-        server: &mut Option<SecondServer>,
+        second: &SecondServer,
+        stage: Stage,
         databases: &[Database],
-    ) -> Result<(), String> {
-        if self.upgrade.is_back {
-            return Err(self.no_way_back());
+    ) -> Result<bool, String> {
+        let (first, replication) = (self.session.replication(), second.ops.session.replication());
+        let slots = first.upgrade_slots().await.map_err(text)?;
+        if slots == 0 || matches!(stage, Stage::Emptied | Stage::Linked) {
+            return Ok(false);
         }
-        if let Some(old) = server.take() {
-            old.leave().await?;
+        self.start(second, None).await?;
+        let shared = shared(second, databases).await?;
+        let (subscribed, enabled) = replication.subscriptions().await.map_err(text)?;
+        match stage {
+            _ if slots < shared.len() => return Ok(false),
+            Stage::Exchanged => way_back::turn(self, second, &shared).await?,
+            _ if subscribed < shared.len() => return Ok(false),
+            Stage::Refilling if !way_back::is_filled(self, second, &shared).await? => return Ok(true),
+            // A change of places was given up: it goes on from where it was, and keeps no log for a way back.
+            _ if enabled < shared.len() => {
+                replication.drop_upgrade_slots().await.map_err(text)?;
+                replication.enable_subscriptions(true).await.map_err(text)?;
+            }
+            _ => {}
         }
-        let made = self.make(databases).await?;
-        let made = server.insert(made);
-        let identity = identity(made).await?;
-        self.second.0.found.send_replace(Some(identity.0));
-        self.announce(Some(identity)).await?;
-        Ok(())
+        replication.drop_idle_slots().await.map_err(text)?;
+        self.announce(second).await?;
+        let lag = first.upgrade_lag().await.map_err(text)?;
+        self.second.say(match lag {
+            Some(_) => format!("PostgreSQL {} follows", self.upgrade.to),
+            None => format!(
+                "PostgreSQL {} receives no rows; if that lasts, its log says why",
+                self.upgrade.to
+            ),
+        });
+        self.second.report(lag);
+        Ok(true)
     }
 
-    fn no_way_back(&self) -> String {
-        format!(
-            "the way back to PostgreSQL {} is lost with the former primary; `matriarch upgrade finish` ends the upgrade",
-            self.upgrade.to
-        )
-    }
-
-    /// Has the server that clients used until now follow the one that they use.
-    async fn turn_back(&self, second: &SecondServer, databases: &[Database]) -> Result<(), String> {
-        second
-            .ops
-            .session
-            .replication()
-            .drop_upgrade_slots()
-            .await
-            .map_err(text)?;
-        let conninfo = SecondData::of(&self.main).local_conninfo();
-        let follows = second
-            .ops
-            .session
-            .replication()
-            .subscribe(databases, &conninfo, None)
-            .await;
-        follows.map_err(text)?;
-        self.complete()
-    }
-
-    fn complete(&self) -> Result<(), String> {
-        let note = Note {
-            since: self.since(),
-            stage: Stage::Follows,
-            copy: new_copy(),
-            leads: true,
-        };
-        write_note(&folder(&self.config.raft.data_dir), &note)
-    }
-
-    async fn make(&self, databases: &[Database]) -> Result<SecondServer, String> {
-        let begun = clock::now();
-        let place = self.place()?;
+    async fn make(&self, server: &mut Option<SecondServer>, databases: &[Database]) -> Result<(), String> {
+        self.second.say("step 1 of 6: preparing the databases");
         // What is there does not fit the slots that are about to be made.
-        super::forget_note(&folder(&self.config.raft.data_dir));
-        self.second.say("preparing the databases");
-        self.session
-            .replication()
-            .drop_upgrade_slots()
-            .await
-            .map_err(text)?;
-        self.session
-            .replication()
-            .publish(databases)
-            .await
-            .map_err(text)?;
-        let (copy, from) = self.cut_off(databases).await?;
-        self.say(
-            &format!("upgrading a copy to PostgreSQL {}", self.upgrade.to),
-            begun,
-        );
-        self.upgrade_copy(&copy, &place).await?;
-        self.say(&format!("starting PostgreSQL {}", self.upgrade.to), begun);
-        let second = place.attach().await?;
-        second.start(&self.settings, None).await?;
-        let session = &second.ops.session;
-        self.update_extensions(&second, &place).await?;
+        self.discard(server).await?;
+        let first = self.session.replication();
+        first.drop_upgrade_slots().await.map_err(text)?;
+        self.vet().await?;
+        first.publish(databases).await.map_err(text)?;
+        self.create_empty().await?;
+        let from = self.cut_off(databases).await?;
+        self.upgrade_copy("step 5 of 6: pg_upgrade").await?;
+        self.second.say("step 6 of 6: collecting statistics");
+        let second = server.insert(self.place()?.attach().await?);
+        self.start(second, None).await?;
+        let (contents, replication) = (second.ops.session.contents(), second.ops.session.replication());
+        contents.update_extensions(databases).await.map_err(text)?;
         let conninfo = SecondData::of(&self.main).local_conninfo();
-        session
-            .replication()
-            .subscribe(databases, &conninfo, Some(from))
+        replication
+            .subscribe(databases, &conninfo, Begin::At(from))
             .await
             .map_err(text)?;
-        self.say("collecting statistics", begun);
-        session.contents().analyze(databases).await.map_err(text)?;
-        self.complete()?;
-        Ok(second)
+        contents.analyze(databases).await.map_err(text)?;
+        self.note(Stage::Follows, None)?;
+        self.announce(second).await
     }
 
-    /// Copies the primary's data, and replays its log up to where the new slots begin.
-    async fn cut_off(&self, databases: &[Database]) -> Result<(Postgres, Lsn), String> {
-        let programs = self.programs(self.upgrade.from)?;
-        let place = Place::beside(&self.config, &self.section, COPY, self.upgrade.port, programs);
+    /// Copies the primary's data, and replays its log up to where the new slots begin. Returns that position.
+    async fn cut_off(&self, databases: &[Database]) -> Result<Lsn, String> {
+        let (place, first) = (self.place_of_copy()?, self.session.replication());
         let copy = place.postgres()?;
-        let old = copy.clone();
-        let removed = tokio::task::spawn_blocking(move || SecondData::of(&old).remove_data()).await;
-        removed.map_err(text)?.map_err(text)?;
-        let progress = self.second.show("copying the primary's data");
-        let backup = copy.new_data();
-        let copied = backup
-            .base_backup(&self.section.connect, &[], progress.clone())
-            .await;
-        copied.map_err(text)?;
-        self.second
-            .say("waiting for transactions under way, which the slots need to end");
-        let from = self
-            .session
-            .replication()
-            .create_upgrade_slots(databases)
+        let progress = self.second.show("step 2 of 6: copying the primary's data");
+        copy.new_data()
+            .base_backup(&self.section.connect, &[], progress)
             .await
             .map_err(text)?;
-        self.session.replication().finish_segment().await.map_err(text)?;
-        self.second.say("replaying the log up to the slots");
+        self.second.say("step 3 of 6: waiting for transactions under way");
+        let from = first.create_upgrade_slots(databases).await.map_err(text)?;
+        first.finish_segment().await.map_err(text)?;
+        let progress = self.second.show("step 4 of 6: replaying the log");
         let wal = self.section.data_dir.join("pg_wal").display().to_string();
         let restore = format!("cp {}/%f \"%p\"", shlex::try_quote(&wal).map_err(text)?);
         let given = [
@@ -221,23 +112,17 @@ impl Pass {
             ("recovery_target_inclusive", "off".to_owned()),
         ];
         let given = given.map(|(name, value)| (name.to_owned(), value));
-        let mut conf = conf_of(&place, self, self.upgrade.from);
+        let mut conf = self.conf_of(&place, &copy).await?;
         conf.recovery = recovery_parameters(given.into());
         copy.conf().write(&conf).await.map_err(text)?;
         copy.recover(progress).await.map_err(text)?;
-        Ok((copy, from))
+        Ok(from)
     }
 
-    /// Makes the second server's data of the copy, which is gone afterwards.
-    async fn upgrade_copy(&self, copy: &Postgres, place: &Place) -> Result<(), String> {
-        let new = place.postgres()?;
-        let old = new.clone();
-        let removed = tokio::task::spawn_blocking(move || SecondData::of(&old).remove_data()).await;
-        removed.map_err(text)?.map_err(text)?;
+    /// Creates the empty database cluster of the new version that pg_upgrade fills.
+    pub(super) async fn create_empty(&self) -> Result<(), String> {
         let mut options = self.session.contents().locale_options().await.map_err(text)?;
-        let data = copy.data();
-        let control = tokio::task::spawn_blocking(move || data.control()).await;
-        let control = control.map_err(text)?.map_err(text)?;
+        let control = control(&self.main).await?;
         options.push(format!("--wal-segsize={}", control.segment >> 20));
         match control.checksums {
             true => options.push("--data-checksums".to_owned()),
@@ -245,111 +130,65 @@ impl Pass {
             false if self.upgrade.to >= 18 => options.push("--no-data-checksums".to_owned()),
             false => {}
         }
-        new.new_data().initdb(&options).await.map_err(text)?;
-        self.carry_settings(&new)?;
-        for (postgres, major, place) in [
-            (
-                copy,
-                self.upgrade.from,
-                &Place::beside(
-                    &self.config,
-                    &self.section,
-                    COPY,
-                    self.upgrade.port,
-                    self.programs(self.upgrade.from)?,
-                ),
-            ),
-            (&new, self.upgrade.to, place),
-        ] {
-            let mut conf = conf_of(place, self, major);
+        self.place()?
+            .postgres()?
+            .new_data()
+            .initdb(&options)
+            .await
+            .map(drop)
+            .map_err(text)
+    }
+
+    /// Makes the second server's data of the copy, which is gone afterwards. `step` is shown meanwhile.
+    pub(super) async fn upgrade_copy(&self, step: &str) -> Result<(), String> {
+        self.second.say(step);
+        let (from, to) = (self.place_of_copy()?, self.place()?);
+        let (old, new) = (from.postgres()?, to.postgres()?);
+        let mut options = Vec::new();
+        for (place, postgres, which) in [(&from, &old, "old"), (&to, &new, "new")] {
+            let mut conf = self.conf_of(place, postgres).await?;
             conf.hba = Some(vec!["local all all trust".to_owned()]);
-            // Versions before 17.6 refuse any other value during an upgrade.
-            conf.parameters
-                .insert("max_slot_wal_keep_size".to_owned(), "-1".to_owned());
             postgres.conf().write(&conf).await.map_err(text)?;
+            // Whatever ALTER SYSTEM says: nothing is archived, and neither a worker nor a trigger writes to a table. Versions before 17.6
+            // refuse a limit for slots.
+            let triggers = if postgres.version().major >= 17 {
+                " -c event_triggers=off"
+            } else {
+                ""
+            };
+            options.push(format!(
+                "--{which}-options=-c archive_mode=off -c shared_buffers=128MB -c max_worker_processes=0 -c max_slot_wal_keep_size=-1{triggers}"
+            ));
         }
-        let second = self.second.clone();
-        let show = move |line: &str| {
-            if let Some((step, _)) = line.split_once("  ") {
-                second.say(format!("pg_upgrade: {}", step.trim().to_lowercase()));
+        let show = |line: &str| {
+            if let Some((part, _)) = line
+                .split_once("  ")
+                .filter(|(part, _)| !part.is_empty() && line.ends_with("ok"))
+            {
+                self.second.say(format!("{step} ({})", part.to_lowercase()));
             }
         };
-        // ALTER SYSTEM may have turned it on.
-        let quiet = ["--old-options", "--new-options"].map(|which| format!("{which}=-c archive_mode=off"));
         SecondData::of(&new)
-            .upgrade_from(copy, &quiet, show)
+            .upgrade_from(&old, &options, show)
             .await
             .map_err(text)?;
-        let old = copy.clone();
-        let removed = tokio::task::spawn_blocking(move || SecondData::of(&old).remove_data()).await;
-        removed.map_err(text)?.map_err(text)
+        remove(&old).await
     }
 
-    /// Takes over the operator's own configuration file, without what the new version does not know.
-    fn carry_settings(&self, new: &Postgres) -> Result<(), String> {
-        SecondData::of(&self.main)
-            .carry_files(&new.setup().data_dir)
-            .map_err(text)?;
-        for name in ["postgresql.base.conf", "postgresql.auto.conf"] {
-            let keeps = |word: &str| {
-                let unknown = config::is_unknown_to(word, self.upgrade.to);
-                if unknown {
-                    let version = self.upgrade.to;
-                    tracing::warn!("{name}: PostgreSQL {version} does not know {word}, which is left out");
-                }
-                !unknown && !OWN.contains(&word)
-            };
-            SecondData::of(new)
-                .carry_file(name, &self.section.data_dir, keeps)
-                .map_err(text)?;
-        }
-        Ok(())
-    }
-
-    /// Runs the script in which pg_upgrade brings extensions up to date. What it refuses is said, and can be done later.
-    async fn update_extensions(&self, second: &SecondServer, place: &Place) -> Result<(), String> {
-        let path = place.section.data_dir.join("update_extensions.sql");
-        let Ok(script) = std::fs::read_to_string(&path) else {
-            return Ok(());
-        };
-        let mut database = None;
-        for line in script.lines() {
-            if let Some(name) = line.strip_prefix("\\connect ") {
-                database = Some(name.trim_matches('"').to_owned());
-            } else if line.starts_with("ALTER EXTENSION") {
-                let done = second
-                    .ops
-                    .session
-                    .run_sql(
-                        database.as_deref(),
-                        "update an extension",
-                        line,
-                        Duration::from_secs(600),
-                    )
-                    .await;
-                if let Err(why) = done {
-                    tracing::warn!("{line}: {why}");
-                }
-            }
-        }
-        Ok(())
+    /// The configuration with which the programs of an upgrade start a server.
+    async fn conf_of(&self, place: &Place, postgres: &Postgres) -> Result<ServerConf, String> {
+        self.lend_settings(postgres).await?;
+        Ok(ServerConf {
+            parameters: SecondServer::parameters(place, &self.settings, postgres.version().major).parameters,
+            names: Some(String::new()),
+            ..ServerConf::default()
+        })
     }
 }
 
-/// The configuration with which the programs of an upgrade start a server.
-fn conf_of(place: &Place, pass: &Pass, major: u32) -> ServerConf {
-    ServerConf {
-        parameters: SecondServer::parameters(place, &pass.settings, major).parameters,
-        names: Some(String::new()),
-        recovery: BTreeMap::new(),
-        ..ServerConf::default()
-    }
-}
-
-/// System identifier and timeline of a running second server.
-async fn identity(second: &SecondServer) -> Result<(u64, Timeline), String> {
-    let data = second.ops.postgres.data();
-    let control = tokio::task::spawn_blocking(move || data.control()).await;
-    let control = control.map_err(text)?.map_err(text)?;
-    Ok((control.system_id, control.timeline))
+/// The primary's databases that the second server has, too. Newer ones are named when the two are to change places.
+pub(super) async fn shared(second: &SecondServer, databases: &[Database]) -> Result<Vec<Database>, String> {
+    let known = second.ops.session.contents().databases().await.map_err(text)?;
+    let is_known = |(_, name): &&Database| known.iter().any(|(_, known)| known == name);
+    Ok(databases.iter().filter(is_known).cloned().collect())
 }

@@ -2,8 +2,10 @@
 //! replication, elsewhere it is a standby of that one.
 //!
 //! ```text
-//!   agreed upgrade --> task (here) --> make    the primary's node: copy, pg_upgrade, subscription
-//!                                  --> follow  other nodes: base backup of that server, streaming
+//!   agreed upgrade --> task --> make      the primary's node: copy, pg_upgrade, subscription
+//!                           --> way_back  the same after the switch, for the old version
+//!                           --> follow    other nodes: base backup of that server, streaming
+//!                           --> in_place  no second server, only its data: the same tables under new catalogs
 //!   core: Operation::ChangeVersion, Operation::Exchange --> Second, the handle that both share
 //! ```
 //!
@@ -11,18 +13,27 @@
 //! servers hold nothing that is not on the first ones as well.
 
 mod follow;
+mod in_place;
 mod make;
+mod pass;
 mod server;
 mod task;
 mod vet;
+mod way_back;
 
+pub(super) use in_place::InPlace;
 pub use server::SecondServer;
 pub use task::SecondTask;
-pub(super) use vet::{compare, vet};
 
-use crate::cluster::{Incarnation, Moment, Revision, SecondStatus};
+use super::operations::{blocking, text};
+use super::postgres_ops::PostgresOps;
+use crate::clock;
+use crate::cluster::{
+    Done, Incarnation, NodeOrder, Order, Revision, SecondLeader, SecondStatus, State, UpgradeOrder,
+};
 use crate::leader::Orders;
 use crate::node::ledger::write_durably;
+use crate::postgres::{Control, Postgres, SecondData};
 use matriarch_raft::{Awaited, Latest};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -41,6 +52,12 @@ enum Stage {
     Exchanged,
     /// It is complete, and follows.
     Follows,
+    /// Its tables are being emptied, to be copied from another primary.
+    Emptied,
+    /// They are being copied.
+    Refilling,
+    /// It shares its tables with the first server, and must never run.
+    Linked,
 }
 
 /// What was made here.
@@ -53,6 +70,9 @@ struct Note {
     copy: Incarnation,
     /// It follows the primary itself, not the second server of another node.
     leads: bool,
+    /// The copy of another node that it follows.
+    #[serde(default)]
+    of: Option<Incarnation>,
 }
 
 /// The second server, shared by the task that makes it and the operations that use it.
@@ -65,6 +85,8 @@ struct Inner {
     found: watch::Sender<Option<u64>>,
     status: watch::Sender<Option<SecondStatus>>,
     orders: OnceLock<Orders>,
+    /// In place: what the standbys fetch from this node.
+    offer: watch::Sender<Option<in_place::Offer>>,
 }
 
 impl Default for Second {
@@ -74,6 +96,7 @@ impl Default for Second {
             found: watch::channel(None).0,
             status: watch::channel(None).0,
             orders: OnceLock::new(),
+            offer: watch::channel(None).0,
         }))
     }
 }
@@ -96,7 +119,12 @@ impl Second {
 
     /// The server, once nobody else works on it.
     pub(super) async fn take(&self) -> Result<MutexGuard<'_, Option<SecondServer>>, String> {
-        let free = tokio::time::timeout(FREE_WITHIN, self.0.server.lock()).await;
+        let free = async {
+            // A daemon that has just started has not looked for it yet.
+            let _ = self.0.found.subscribe().when(Option::is_some).await;
+            self.0.server.lock().await
+        };
+        let free = tokio::time::timeout(FREE_WITHIN, free).await;
         free.map_err(|_| "the second server is being worked on".to_owned())
     }
 
@@ -105,18 +133,29 @@ impl Second {
         self.0.found.send_replace(None);
     }
 
-    pub(super) fn orders(&self) -> Result<&Orders, String> {
+    /// Has the cluster agree on a step.
+    pub(super) async fn agree(&self, step: UpgradeOrder) -> Result<(), String> {
+        let done = self.orders()?.ask(Order::Upgrade(step)).await;
+        if done.status == 200 {
+            Ok(())
+        } else {
+            Err(done.text)
+        }
+    }
+
+    fn orders(&self) -> Result<&Orders, String> {
         self.0
             .orders
             .get()
             .ok_or_else(|| "this node is still starting".to_owned())
     }
 
+    /// Shows the present step; what stands in parentheses is its progress, which is not logged.
     fn say(&self, activity: impl Into<String>) {
         let activity = activity.into();
         self.0.status.send_modify(|status| {
             let status = status.get_or_insert_default();
-            if status.activity != activity {
+            if status.activity.split(" (").next() != activity.split(" (").next() {
                 tracing::info!("second server: {activity}");
             }
             status.activity = activity;
@@ -126,14 +165,24 @@ impl Second {
     /// Shows the progress of a copy until the sender is dropped.
     fn show(&self, what: &'static str) -> watch::Sender<Option<String>> {
         let (progress, mut shown) = watch::channel(None::<String>);
-        let second = self.clone();
+        self.say(what);
+        let (second, begun) = (self.clone(), clock::now());
         tokio::spawn(async move {
             while shown.changed().await.is_ok() {
                 let part = shown.latest_and_update().unwrap_or_default();
-                second.say(format!("{what} {part}").trim_end());
+                if let Ok(percent @ 1..100) = part.trim_end_matches('%').parse::<u64>() {
+                    let left_s = (clock::now().since(begun) * (100 - percent) / percent).div_ceil(1_000);
+                    second.say(format!("{what} ({percent}%, about {left_s} s left)"));
+                }
             }
         });
         progress
+    }
+
+    fn complain(&self, trouble: Option<String>) {
+        self.0
+            .status
+            .send_modify(|status| status.get_or_insert_default().trouble = trouble);
     }
 
     fn report(&self, lag: Option<u64>) {
@@ -153,6 +202,7 @@ fn read_note(folder: &Path) -> Option<Note> {
 }
 
 fn write_note(folder: &Path, note: &Note) -> Result<(), String> {
+    server::make_folder(folder)?;
     write_durably(folder, &folder.join(NOTE), note).map_err(|why| format!("{}: {why}", folder.display()))
 }
 
@@ -167,16 +217,68 @@ fn new_copy() -> Incarnation {
 
 /// Notes that the servers have changed places in the upgrade of this revision.
 pub(super) fn note_exchange(raft_dir: &Path, since: Revision) -> Result<(), String> {
+    let before = read_note(&folder(raft_dir));
     let note = Note {
         since,
-        stage: Stage::Exchanged,
+        stage: match before.map(|note| note.stage) {
+            None | Some(Stage::Linked) => Stage::Linked,
+            Some(_) => Stage::Exchanged,
+        },
         copy: new_copy(),
-        leads: false,
+        leads: before.is_some_and(|note| note.leads),
+        of: None,
     };
     write_note(&folder(raft_dir), &note)
 }
 
-/// Milliseconds since a moment, as whole seconds for people.
-fn seconds_since(begun: Moment) -> u64 {
-    crate::clock::now().since(begun) / 1_000
+/// Whether this node's second server is the one that the cluster has agreed on: it may have been made anew since.
+pub(super) fn is_agreed(raft_dir: &Path, leader: Option<&SecondLeader>) -> bool {
+    let both = read_note(&folder(raft_dir)).zip(leader);
+    both.is_some_and(|(note, leader)| note.copy == leader.copy)
+}
+
+/// Whether this node's second data directory shares its tables with the first one.
+pub(super) fn is_linked(raft_dir: &Path) -> bool {
+    read_note(&folder(raft_dir)).is_some_and(|note| note.stage == Stage::Linked)
+}
+
+/// Carries out a request that concerns a major upgrade.
+pub(super) async fn answer(ops: Option<PostgresOps>, order: NodeOrder) -> Done {
+    let done = match (order, ops) {
+        (NodeOrder::VetUpgrade { to }, Some(ops)) => vet::vet(&ops, to, false).await,
+        (NodeOrder::VetInPlace { to }, Some(ops)) => vet::vet(&ops, to, true).await,
+        (NodeOrder::VetUpgrade { .. } | NodeOrder::VetInPlace { .. }, None) => Ok(Done::json(200, "{}")),
+        (NodeOrder::CompareVersions, Some(ops)) => vet::compare(&ops).await,
+        (NodeOrder::ReadDifference { copy, offset }, Some(ops)) => {
+            in_place::send(&ops.second, copy, offset).await
+        }
+        _ => Err("a witness holds no data".to_owned()),
+    };
+    done.unwrap_or_else(|why| Done::text(412, why))
+}
+
+async fn control(postgres: &Postgres) -> Result<Control, String> {
+    let data = postgres.data();
+    blocking(move || data.control()).await
+}
+
+/// The system identifier of a data directory; `None` unless it is a database cluster.
+async fn system_id(postgres: &Postgres) -> Result<Option<u64>, String> {
+    match postgres.data().has_control_file() {
+        true => Ok(Some(control(postgres).await?.system_id)),
+        false => Ok(None),
+    }
+}
+
+/// The same for a second server. Data that cannot be read counts as none only beside a first server that has the agreed data.
+async fn second_id(second: &Postgres, main: &Postgres, state: &State) -> Result<Option<u64>, String> {
+    match system_id(second).await {
+        Err(_) if system_id(main).await? == state.system_id => Ok(None),
+        found => found,
+    }
+}
+
+async fn remove(postgres: &Postgres) -> Result<(), String> {
+    let data = SecondData::of(postgres);
+    blocking(move || data.remove_data()).await
 }

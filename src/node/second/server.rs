@@ -8,14 +8,16 @@ use super::folder;
 use crate::cluster::{Moment, Settings, Shared, SyncMode};
 use crate::config::{self, Config, PostgresConfig};
 use crate::guard::{Guard, GuardOptions};
-use crate::postgres::{Postgres, Upstream};
+use crate::postgres::{OperatorFiles, Postgres, Upstream};
 use matriarch_raft::Latest;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Suffix of its data directory.
-const SUFFIX: &str = ".second";
+pub(super) const SECOND: &str = ".second";
+/// Suffix of the copy that pg_upgrade begins with.
+pub(super) const COPY: &str = ".upgrading";
 /// Time that it gets for a clean stop.
 const STOP: Duration = Duration::from_secs(60);
 /// Time that it gets until it accepts connections.
@@ -23,7 +25,9 @@ const START: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(10);
 /// It shares the machine with the first server, and has that one's settings only once it takes over. Workers and slots are for as many
 /// databases as there may be.
-const OWN_SETTINGS: [(&str, &str); 7] = [
+const OWN_SETTINGS: [(&str, &str); 9] = [
+    ("huge_pages", "off"),
+    ("max_sync_workers_per_subscription", "1"),
     ("shared_buffers", "128MB"),
     ("archive_mode", "off"),
     ("wal_writer_delay", "10ms"),
@@ -33,8 +37,6 @@ const OWN_SETTINGS: [(&str, &str); 7] = [
     // Its jobs run on the first server already.
     ("cron.launch_active_jobs", "off"),
 ];
-/// Parameters that name files of the first server. Its access rules would let clients in.
-const FOR_ONE_SERVER: [&str; 3] = ["hba_file", "ident_file", "external_pid_file"];
 
 /// A second server that exists.
 pub struct SecondServer {
@@ -51,6 +53,15 @@ pub(super) struct Place {
 }
 
 impl Place {
+    /// The directory with this suffix beside the node's data.
+    pub(super) fn data_dir(section: &PostgresConfig, suffix: &str) -> PathBuf {
+        let real = std::fs::canonicalize(&section.data_dir)
+            .unwrap_or_else(|_| section.data_dir.components().collect());
+        let mut data_dir = real.into_os_string();
+        data_dir.push(suffix);
+        data_dir.into()
+    }
+
     /// The place with this suffix, for programs of this version.
     pub(super) fn beside(
         config: &Config,
@@ -59,10 +70,7 @@ impl Place {
         port: u16,
         programs: PathBuf,
     ) -> Self {
-        let real = std::fs::canonicalize(&section.data_dir).unwrap_or_else(|_| section.data_dir.clone());
-        let mut data_dir = real.into_os_string();
-        data_dir.push(suffix);
-        let data_dir = PathBuf::from(data_dir);
+        let data_dir = Self::data_dir(section, suffix);
         let mut own = config.clone();
         own.raft.data_dir = folder(&config.raft.data_dir);
         let mut section = section.clone();
@@ -70,7 +78,7 @@ impl Place {
         section.pg_ident = None;
         section.config_dir.clone_from(&data_dir);
         section.data_dir = data_dir;
-        section.custom_conf = None;
+        section.custom_conf = Some(OperatorFiles::DIGEST.into());
         section.bin_dir = Some(programs);
         section.listen.port = port;
         section.connect.port = port;
@@ -78,9 +86,9 @@ impl Place {
         section.recovery_conf.clear();
         section.callbacks.clear();
         (section.pre_promote, section.before_stop) = (None, None);
-        for name in FOR_ONE_SERVER {
-            section.parameters.remove(name);
-        }
+        section
+            .parameters
+            .retain(|name, _| !OperatorFiles::is_for_one_server(name));
         for (name, value) in OWN_SETTINGS {
             section.parameters.insert(name.to_owned(), value.to_owned());
         }
@@ -89,11 +97,6 @@ impl Place {
             config: Arc::new(own),
             section: Arc::new(section),
         }
-    }
-
-    /// The place of the second server.
-    pub(super) fn second(config: &Config, section: &PostgresConfig, port: u16, programs: PathBuf) -> Self {
-        Self::beside(config, section, SUFFIX, port, programs)
     }
 
     pub(super) fn postgres(&self) -> Result<Postgres, String> {
@@ -157,9 +160,9 @@ pub(super) fn settings(settings: &Settings) -> Arc<Settings> {
     own.standby_cluster = None;
     own.slots.clear();
     own.postgresql.recovery_conf.clear();
-    for name in FOR_ONE_SERVER {
-        own.postgresql.parameters.remove(name);
-    }
+    own.postgresql
+        .parameters
+        .retain(|name, _| !OperatorFiles::is_for_one_server(name));
     Arc::new(own)
 }
 
@@ -182,18 +185,24 @@ impl SecondServer {
         self.ops.guard.watch().latest().postmaster.is_some()
     }
 
-    /// Starts it, as a standby if there is an upstream, and waits until it accepts connections.
-    pub(super) async fn start(&self, given: &Settings, upstream: Option<Upstream>) -> Result<(), String> {
+    /// Starts it, and waits until it accepts connections.
+    pub(super) async fn start(
+        &self,
+        given: &Settings,
+        standby: bool,
+        upstream: Option<Upstream>,
+    ) -> Result<(), String> {
         let settings = settings(given);
-        let standby = upstream.is_some();
         let wanted = Self::wanted(settings.clone(), upstream);
         self.ops.configure(&wanted).await?;
         let data = self.ops.postgres.data();
-        let signal = tokio::task::spawn_blocking(move || data.set_standby_signal(standby)).await;
-        signal
-            .map_err(|why| why.to_string())?
-            .map_err(|why| why.to_string())?;
+        super::blocking(move || data.set_standby_signal(standby)).await?;
         self.ops.start(&settings, None).await?;
+        self.await_role(standby).await
+    }
+
+    /// Waits until it answers as a standby, or as a server that accepts writes.
+    pub(super) async fn await_role(&self, standby: bool) -> Result<(), String> {
         let up = async {
             loop {
                 if self

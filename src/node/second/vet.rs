@@ -1,65 +1,114 @@
 //! What stands in the way of an upgrade on one node, and whether two versions hold the same rows.
 
+use super::server::{COPY, Place, SECOND};
+use super::{blocking, folder, text};
 use crate::cluster::Done;
+use crate::config::{Config, PostgresConfig};
+use crate::decide::upgrade::is_next_version;
 use crate::node::disk;
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{Obstacles, SecondData};
+use crate::postgres::{Obstacles, OperatorFiles, Postgres, SecondData, Session};
 use serde_json::json;
-use std::time::Duration;
+use std::path::Path;
 
-/// How often tables that differ are compared again: rows on their way make a difference, too.
-const ATTEMPTS: usize = 5;
-const PAUSE: Duration = Duration::from_millis(300);
+/// Memory that a second server needs, MiB: its shared buffers, and as much again for its processes.
+const MEMORY_MIB: u64 = 256;
+/// Room for two sets of catalogs and pg_upgrade's WAL, bytes for each millisecond of its work: both grow with the number of objects.
+const BYTES_PER_MS: u64 = 32 << 10;
+/// What an upgrade in place takes whatever the databases hold, ms.
+const IN_PLACE_MS: u64 = 4_000;
 
-/// Says what stands in the way, as a JSON document with the lists `blocks` and `notes`.
-pub(in crate::node) async fn vet(ops: Option<PostgresOps>, to: u32) -> Done {
-    let Some(ops) = ops else {
-        return Done::json(200, json!({"blocks": [], "notes": []}).to_string());
-    };
-    let mut found = match ops.session.contents().obstacles().await {
-        Ok(found) => found,
-        Err(why) => Obstacles {
-            blocks: vec![why.to_string()],
-            notes: Vec::new(),
-        },
-    };
-    found.blocks.extend(cannot_log_in(&ops));
-    let postgres = ops.postgres.clone();
-    let local = move || {
-        let mut blocks = Vec::new();
-        blocks.extend(SecondData::of(&postgres).has_room_beside().err());
-        match SecondData::of(&postgres).programs_of(to) {
-            Ok(programs) => blocks.extend(SecondData::of(&postgres).programs_refuse(&programs)),
-            Err(why) => blocks.push(why.to_string()),
-        }
-        let dir = &postgres.setup().data_dir;
-        // pg_upgrade links the files of a copy, and the other nodes copy what it made.
-        if let (Some(needed), Some(free)) = (disk::size_of(dir), disk::free_in(dir))
-            && needed > free
-        {
-            blocks.push(format!(
-                "the second server needs {} MiB beside {}, {} MiB are free",
-                needed >> 20,
-                dir.display(),
-                free >> 20
-            ));
-        }
-        blocks
-    };
-    let blocks = tokio::task::spawn_blocking(local).await;
-    found.blocks.extend(blocks.unwrap_or_default());
-    Done::json(
-        200,
-        json!({"blocks": found.blocks, "notes": found.notes}).to_string(),
+/// Says what stands in the way, as a JSON document with the lists `blocks` and `notes`, and in place the `seconds` without a primary.
+pub(super) async fn vet(ops: &PostgresOps, to: u32, in_place: bool) -> Result<Done, String> {
+    let found = obstacles(
+        (&ops.settings.config, &ops.settings.section),
+        &ops.postgres,
+        to,
+        in_place,
     )
+    .await?;
+    let seconds = in_place.then(|| (IN_PLACE_MS + found.upgrade_ms).div_ceil(1_000));
+    Ok(Done::json(
+        200,
+        json!({"blocks": found.blocks, "notes": found.notes, "seconds": seconds}).to_string(),
+    ))
+}
+
+/// What stands in the way on this node.
+pub(super) async fn obstacles(
+    (config, section): (&Config, &PostgresConfig),
+    main: &Postgres,
+    to: u32,
+    in_place: bool,
+) -> Result<Obstacles, String> {
+    is_next_version(main.version().major, to)?;
+    let mut found = Session::new(main)
+        .contents()
+        .obstacles(to, in_place)
+        .await
+        .map_err(text)?;
+    found.blocks.extend(is_occupied(config, section));
+    if !in_place {
+        found
+            .blocks
+            .extend(cannot_log_in(section, main).into_iter().chain(lacks_memory()));
+    }
+    let main = main.clone();
+    blocking(move || {
+        SecondData::of(&main).add_obstacles(to, &mut found)?;
+        let dir = &main.setup().data_dir;
+        let size = |name| disk::size_of(&dir.join(name)).unwrap_or(0);
+        let copied = if in_place {
+            2 * (size("pg_xact") + size("pg_multixact"))
+        } else {
+            size("")
+        };
+        found.blocks.extend(lacks_room(
+            dir,
+            copied + (IN_PLACE_MS + found.upgrade_ms) * BYTES_PER_MS,
+            in_place,
+        ));
+        Ok(found)
+    })
+    .await
+}
+
+/// Names a directory of somebody else's where the upgrade would make its own.
+pub(super) fn is_occupied(config: &Config, section: &PostgresConfig) -> Option<String> {
+    let is_ours =
+        |place: &Path| folder(&config.raft.data_dir).exists() || place.join(OperatorFiles::DIGEST).exists();
+    let places = [SECOND, COPY].map(|suffix| Place::data_dir(section, suffix));
+    let found = places.iter().find(|place| place.exists() && !is_ours(place))?;
+    Some(format!(
+        "{} exists, and the upgrade needs that name: move it away",
+        found.display()
+    ))
+}
+
+fn lacks_room(dir: &Path, needed: u64, in_place: bool) -> Option<String> {
+    let free = disk::free_in(dir).filter(|free| *free < needed)?;
+    let advice = if in_place { "" } else { "; --in-place needs little" };
+    Some(format!(
+        "the new version needs {} MiB beside {}, {} MiB are free{advice}",
+        needed >> 20,
+        dir.display(),
+        free >> 20
+    ))
+}
+
+fn lacks_memory() -> Option<String> {
+    let all = std::fs::read_to_string("/proc/meminfo").ok()?;
+    let line = all.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
+    let free_mib = line.split_whitespace().next()?.parse::<u64>().ok()? >> 10;
+    (free_mib < MEMORY_MIB).then(|| format!("the second server needs {MEMORY_MIB} MiB of memory, {free_mib} MiB are available; --in-place needs none"))
 }
 
 /// Why the daemon could not log in to second servers, which trust nobody.
-fn cannot_log_in(ops: &PostgresOps) -> Option<String> {
-    let auth = &ops.settings.section.auth;
+fn cannot_log_in(section: &PostgresConfig, main: &Postgres) -> Option<String> {
+    let auth = &section.auth;
     let lacks = match (&auth.replication.password, &auth.superuser.password) {
         (None, _) => "replication",
-        (_, None) if !SecondData::of(&ops.postgres).is_owned_by(&auth.superuser.username) => "superuser",
+        (_, None) if !SecondData::of(main).is_owned_by(&auth.superuser.username) => "superuser",
         _ => return None,
     };
     Some(format!(
@@ -68,40 +117,17 @@ fn cannot_log_in(ops: &PostgresOps) -> Option<String> {
 }
 
 /// Compares all tables of the primary with those of its second server.
-pub(in crate::node) async fn compare(ops: Option<PostgresOps>) -> Done {
-    let work = async {
-        let ops = ops.ok_or("a witness holds no data")?;
-        let server = ops.second.take().await?;
-        let second = server.as_ref().ok_or("there is no second server here")?;
-        let databases = ops
-            .session
-            .contents()
-            .databases()
-            .await
-            .map_err(|why| why.to_string())?;
-        let (first, other) = (ops.session.contents(), second.ops.session.contents());
-        let mut differ = Vec::new();
-        for _ in 0..ATTEMPTS {
-            let (one, two) = tokio::join!(first.checksums(&databases), other.checksums(&databases));
-            let (one, two) = (
-                one.map_err(|why| why.to_string())?,
-                two.map_err(|why| why.to_string())?,
-            );
-            let tables = one.len();
-            differ = one.into_iter().filter(|table| !two.contains(table)).collect();
-            if differ.is_empty() {
-                return Ok(json!({"tables": tables, "differ": []}));
-            }
-            tokio::time::sleep(PAUSE).await;
-        }
-        let names: Vec<String> = differ
-            .iter()
-            .map(|[database, table, ..]| format!("{database}: {table}"))
-            .collect();
-        Ok::<_, String>(json!({"differ": names}))
-    };
-    match work.await {
-        Ok(found) => Done::json(200, found.to_string()),
-        Err(why) => Done::text(412, why),
-    }
+pub(super) async fn compare(ops: &PostgresOps) -> Result<Done, String> {
+    let second = ops
+        .second
+        .take()
+        .await?
+        .as_ref()
+        .map(|second| second.ops.session.contents());
+    let second = second.ok_or("there is no second server here")?;
+    let (tables, differ) = ops.session.contents().compare(&second).await.map_err(text)?;
+    Ok(Done::json(
+        200,
+        json!({"tables": tables, "differ": differ}).to_string(),
+    ))
 }

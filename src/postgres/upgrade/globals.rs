@@ -1,4 +1,4 @@
-//! Roles, which a major upgrade carries over by themselves: logical replication knows only rows.
+//! Roles and what they may do with each database, which a major upgrade carries over by themselves: logical replication knows only rows.
 
 use super::{Contents, SHORT};
 use crate::postgres::PostgresError;
@@ -23,6 +23,17 @@ SELECT format('to %I %I', g.rolname, m.rolname), '',
   string_agg(format('REVOKE %I FROM %I%s', g.rolname, m.rolname, ' GRANTED BY ' || quote_ident(b.rolname)), '; ')
   FROM pg_auth_members a JOIN pg_roles g ON g.oid = a.roleid JOIN pg_roles m ON m.oid = a.member LEFT JOIN pg_roles b ON b.oid = a.grantor
   WHERE m.rolname !~ '^pg_' GROUP BY g.rolname, m.rolname
+UNION ALL
+SELECT format('the database %I', datname), '',
+  format('ALTER DATABASE %1$I OWNER TO %2$s; ALTER DATABASE %1$I CONNECTION LIMIT %3$s', datname, datdba::regrole, datconnlimit), ''
+  FROM pg_database WHERE datallowconn
+UNION ALL
+SELECT format('to %s ON %I %s', privilege_type, datname, who), '',
+  format('GRANT %s ON DATABASE %I TO %s%s', privilege_type, datname, who, CASE WHEN bool_or(is_grantable) THEN ' WITH GRANT OPTION' END),
+  format('REVOKE %s ON DATABASE %I FROM %s CASCADE', privilege_type, datname, who)
+  FROM pg_database, aclexplode(coalesce(datacl, acldefault('d', datdba))),
+    LATERAL (SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS who) AS named
+  WHERE datallowconn GROUP BY datname, privilege_type, who
 UNION ALL
 SELECT format('with %s %s', place, name), '',
   CASE WHEN name IN ('local_preload_libraries', 'search_path', 'session_preload_libraries', 'temp_tablespaces')
@@ -68,7 +79,7 @@ impl Globals {
             steps.extend(create.into_iter().chain(set.then_some(wanted.set.as_str())));
         }
         let gone = present.0.iter().filter(|(name, _)| !self.0.contains_key(*name));
-        // `role` sorts before `to` and `with`.
+        // `role` sorts before `the`, `to` and `with`.
         last.extend(gone.rev().map(|(_, global)| global.remove.as_str()));
         first.append(&mut last);
         first

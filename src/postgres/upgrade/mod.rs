@@ -3,14 +3,21 @@
 //!
 //! Everything of ours in a database has the name [`NAME`]: a schema, a publication, a subscription, two event triggers. Its slots end with
 //! the number of their database. Rows follow by `replication`, roles are carried over by `globals`, `obstacles` says what neither can,
-//! and `second_data` makes and exchanges the files.
+//! `compare` proves that both versions hold the same. `second_data` makes and exchanges the directories, `operator_files` carries the
+//! configuration along, and `links` lets two directories share their tables, for an upgrade in place.
 
+mod compare;
 mod globals;
+mod links;
 mod obstacles;
+mod operator_files;
 mod replication;
 mod second_data;
 
+pub use links::{Assembly, Difference};
 pub use obstacles::Obstacles;
+pub use operator_files::OperatorFiles;
+pub use replication::Begin;
 pub use second_data::SecondData;
 
 use super::session::{refused, with_timeout};
@@ -78,7 +85,7 @@ pub struct Contents {
 impl Contents {
     /// Every database that clients can use; last the one that this daemon uses.
     pub async fn databases(&self) -> Result<Vec<Database>, PostgresError> {
-        const SQL: &str = "SELECT oid, datname FROM pg_database WHERE datallowconn AND NOT datistemplate \
+        const SQL: &str = "SELECT oid, datname FROM pg_database WHERE datallowconn AND datname <> 'template1' \
              ORDER BY datname = current_database(), oid";
         let rows = self
             .session
@@ -106,41 +113,90 @@ impl Contents {
         Ok(())
     }
 
-    /// Collects statistics for the planner.
+    /// Collects statistics for the planner. A table that refuses is named in the log.
     pub async fn analyze(&self, databases: &[Database]) -> Result<(), PostgresError> {
+        // The functions of an index may rely on the usual path; they run as the table's owner.
+        const STEPS: &str = "SELECT format('SET search_path = public; ANALYZE %s', oid::regclass) FROM pg_class \
+             WHERE relkind IN ('r', 'p', 'm') AND relpersistence <> 't' AND NOT relispartition ORDER BY oid < 16384, relpages";
+        for (_, name) in databases {
+            let steps = self.column(name, "list its tables", STEPS).await?;
+            let connection = with_timeout(
+                "a connection for ANALYZE",
+                SHORT,
+                self.session.connections.connect_to(name),
+            )
+            .await?;
+            for step in steps {
+                let work = async {
+                    connection
+                        .batch_execute(&step)
+                        .await
+                        .map_err(refused("analyze a table"))
+                };
+                match with_timeout("ANALYZE of a table", 24 * LONG, work).await {
+                    Err(why) if !connection.is_closed() => tracing::warn!("database {name}: {step}: {why}"),
+                    done => done?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Brings the extensions to the versions that came with these programs. One that refuses is named in the log.
+    pub async fn update_extensions(&self, databases: &[Database]) -> Result<(), PostgresError> {
+        const OUTDATED: &str = "SELECT format('ALTER EXTENSION %I UPDATE', name) FROM pg_available_extensions \
+             WHERE installed_version <> default_version";
+        for (_, name) in databases {
+            for update in self.column(name, "list its extensions", OUTDATED).await? {
+                if let Err(why) = self
+                    .session
+                    .run_sql(Some(name), "update an extension", &update, LONG)
+                    .await
+                {
+                    tracing::warn!("database {name}: {update}: {why}");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Empties the unlogged tables, whose rows do not follow: those of an earlier time must not come back.
+    pub async fn empty_unlogged(&self, databases: &[Database]) -> Result<(), PostgresError> {
+        self.empty(databases, "relpersistence = 'u' AND pg_relation_size(oid) > 0")
+            .await
+    }
+
+    /// Empties every table, so that its rows can be copied anew.
+    pub async fn empty_all(&self, databases: &[Database]) -> Result<(), PostgresError> {
+        self.empty(databases, "relpersistence <> 't'").await
+    }
+
+    async fn empty(&self, databases: &[Database], which: &str) -> Result<(), PostgresError> {
+        // No trigger fires, and no transaction locks more tables than it must.
+        let sql = format!(
+            "DO $d$ DECLARE part text; BEGIN SET session_replication_role = replica; SET client_min_messages = warning; \
+             FOR part IN SELECT oid::regclass FROM pg_class WHERE relkind = 'r' AND oid >= 16384 AND {which} LOOP \
+             EXECUTE format('TRUNCATE ONLY %s CASCADE', part); COMMIT; END LOOP; END $d$"
+        );
         for (_, name) in databases {
             self.session
-                .run_sql(Some(name), "analyze its tables", "ANALYZE", LONG)
+                .run_sql(Some(name), "empty its tables", &sql, LONG)
                 .await?;
         }
         Ok(())
     }
 
-    /// A sum over all rows of each table, for comparing two servers: database, table, number of rows, sum.
-    pub async fn checksums(&self, databases: &[Database]) -> Result<Vec<[String; 4]>, PostgresError> {
-        const TABLES: &str = "SELECT c.oid::regclass::text FROM pg_class c WHERE relkind = 'r' AND relpersistence = 'p' \
-             AND c.oid >= 16384 AND relnamespace::regnamespace::text NOT IN ('information_schema', 'matriarch_upgrade') ORDER BY 1";
-        let mut all = Vec::new();
-        for (_, name) in databases {
-            for table in self
-                .session
-                .run_sql(Some(name), "list its tables", TABLES, SHORT)
-                .await?
-                .concat()
-            {
-                let sql = format!(
-                    "SELECT count(*), coalesce(sum(hashtextextended(r::text, 0)::numeric), 0) FROM {table} r"
-                );
-                let rows = self
-                    .session
-                    .run_sql(Some(name), "sum up a table", &sql, LONG)
-                    .await?
-                    .concat();
-                if let [count, sum] = rows.as_slice() {
-                    all.push([name.clone(), table, count.clone(), sum.clone()]);
-                }
-            }
-        }
-        Ok(all)
+    /// The values that a short query of one column finds in a database.
+    async fn column(
+        &self,
+        database: &str,
+        what: &'static str,
+        sql: &str,
+    ) -> Result<Vec<String>, PostgresError> {
+        Ok(self
+            .session
+            .run_sql(Some(database), what, sql, SHORT)
+            .await?
+            .concat())
     }
 }

@@ -1,7 +1,10 @@
-//! What stands in the way of an upgrade, or of the change of places.
+//! What stands in the way of an upgrade, or of the change of places: a table of queries, each with its sentence.
 
-use super::{Contents, Database, SHORT, SecondData};
+use super::{Contents, Database, OperatorFiles, SHORT, SecondData};
+use crate::config::is_unknown_to;
+use crate::postgres::run::{Program, Programs};
 use crate::postgres::{PostgresError, files, tablespaces};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 /// What stands in the way of an upgrade, and what an operator should know beforehand; one sentence each.
@@ -11,211 +14,333 @@ pub struct Obstacles {
     pub blocks: Vec<String>,
     /// What is different during it, or afterwards.
     pub notes: Vec<String>,
+    /// The libraries that the server loads, as `LOAD` would name them.
+    pub libraries: BTreeSet<String>,
+    /// The extensions of its databases.
+    pub extensions: BTreeSet<String>,
+    /// About how long pg_upgrade takes, ms.
+    pub upgrade_ms: u64,
 }
 
-/// Logical replication slots of others. They stay with the old version.
-const FOREIGN_SLOTS: &str = "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary \
-     AND slot_name NOT LIKE 'matriarch\\_upgrade\\_%'";
+/// What follows from a finding.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Weight {
+    /// The operator is told.
+    Note,
+    /// The upgrade does not begin.
+    Block,
+    /// The same; it may also arise later, and then stops the change of places.
+    Stop,
+}
+
+/// A query that finds names, and the sentence in which they replace `{}`.
+struct Check {
+    weight: Weight,
+    /// Whether it concerns an upgrade in place, too.
+    in_place: bool,
+    query: &'static str,
+    sentence: &'static str,
+}
+
+/// Asked once.
+const OF_SERVER: [Check; 11] = [
+    // pgBackRest keeps the archives of two database clusters apart by itself.
+    Check {
+        weight: Weight::Block,
+        in_place: true,
+        query: "SELECT name FROM pg_settings WHERE name = 'restore_command' AND setting <> '' AND setting NOT LIKE '%pgbackrest%'",
+        sentence: "{} would bring the old version's timelines to the standbys of the new one: remove it until the new version has an \
+            archive of its own",
+    },
+    Check {
+        weight: Weight::Note,
+        in_place: true,
+        query: "SELECT current_setting(name) FROM pg_settings WHERE name = 'recovery_min_apply_delay' AND setting <> '0'",
+        sentence: "it replays with a delay of {}; with the new version it begins at the present, and in place it is copied anew",
+    },
+    Check {
+        weight: Weight::Note,
+        in_place: true,
+        query: "SELECT setting FROM pg_settings WHERE name = 'data_directory_mode' AND setting <> '0700'",
+        sentence: "the data directory has mode {}, the new one 0700: `chmod -R g+rX` it afterwards, and restart",
+    },
+    Check {
+        weight: Weight::Block,
+        in_place: false,
+        query: "SELECT setting FROM pg_settings WHERE name = 'wal_level' AND setting <> 'logical'",
+        sentence: "wal_level is {}: `matriarch edit-config -s postgresql.parameters.wal_level=logical`, then `matriarch restart --rolling`",
+    },
+    Check {
+        weight: Weight::Block,
+        in_place: false,
+        query: "SELECT format('%s to %s', name, used + needed) FROM (SELECT count(*) FROM pg_database WHERE datallowconn) d (needed), \
+            (VALUES ('max_replication_slots', (SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'physical')), \
+            ('max_wal_senders', (SELECT count(*) FROM pg_stat_replication))) s (name, used) WHERE current_setting(name)::int < used + needed",
+        sentence: "every database needs a stream of its own: raise {}",
+    },
+    Check {
+        weight: Weight::Block,
+        in_place: false,
+        query: "SELECT count(*) - 1 FROM pg_database WHERE datallowconn HAVING count(*) > 61",
+        sentence: "a second server follows at most 60 databases, and there are {}: use --in-place",
+    },
+    Check {
+        weight: Weight::Block,
+        in_place: true,
+        query: "SELECT rolname FROM pg_roles WHERE oid = 10 AND rolname <> current_user",
+        sentence: "postgresql.authentication.superuser.username: pg_upgrade needs the role that created the database cluster, {}",
+    },
+    Check {
+        weight: Weight::Block,
+        in_place: true,
+        query: "SELECT datname FROM pg_database WHERE NOT datallowconn AND datname <> 'template0'",
+        sentence: "pg_upgrade cannot read the databases {}: ALTER DATABASE ... ALLOW_CONNECTIONS true",
+    },
+    Check {
+        weight: Weight::Stop,
+        in_place: true,
+        query: "SELECT gid FROM pg_prepared_xacts",
+        sentence: "prepared transactions wait ({}): commit them or roll them back",
+    },
+    Check {
+        weight: Weight::Stop,
+        in_place: true,
+        query: "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary \
+            AND slot_name NOT LIKE 'matriarch\\_upgrade\\_%'",
+        sentence: "the subscribers of the logical replication slots {} would miss rows: drop the slots, and create them again afterwards",
+    },
+    Check {
+        weight: Weight::Note,
+        in_place: true,
+        query: "SELECT setting FROM pg_settings WHERE name = 'archive_mode' AND setting <> 'off'",
+        sentence: "archive_mode is {}: the new version needs a place of its own in the archive, and a full backup",
+    },
+];
+
+/// Asked in every database.
+const OF_DATABASE: [Check; 8] = [
+    Check {
+        weight: Weight::Stop,
+        in_place: false,
+        query: "SELECT count(*) FROM pg_largeobject_metadata HAVING count(*) > 0",
+        sentence: "{} large objects, which logical replication does not carry over: move them into a bytea column, or use --in-place",
+    },
+    Check {
+        weight: Weight::Block,
+        in_place: true,
+        query: "SELECT subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() \
+            AND subname <> 'matriarch_upgrade'",
+        sentence: "subscriptions of its own ({}): drop them, and create them again afterwards",
+    },
+    Check {
+        weight: Weight::Block,
+        in_place: true,
+        query: "SELECT format('%s.%I', attrelid::regclass, attname) FROM pg_attribute JOIN pg_class c ON c.oid = attrelid \
+            WHERE c.oid >= 16384 AND relkind IN ('r', 'm') AND atttypid = ANY ('{regcollation, regconfig, regdictionary, regnamespace, \
+            regoper, regoperator, regproc, regprocedure}'::regtype[])",
+        sentence: "columns of a reg* type that pg_upgrade refuses ({}): change them to text",
+    },
+    Check {
+        weight: Weight::Block,
+        in_place: false,
+        query: "SELECT format('%I on %s', tgname, tgrelid::regclass) FROM pg_trigger WHERE tgenabled IN ('A', 'R')",
+        sentence: "triggers that fire for replicated rows, too, and would act twice ({}): ALTER TABLE ... ENABLE TRIGGER changes that",
+    },
+    Check {
+        weight: Weight::Block,
+        in_place: false,
+        query: "SELECT DISTINCT c.oid::regclass FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid \
+            JOIN pg_type t ON t.oid = a.atttypid WHERE c.relkind IN ('r', 'p') AND c.oid >= 16384 AND relpersistence = 'p' \
+            AND a.attnum > 0 AND NOT attisdropped AND relreplident IN ('d', 'n', 'f') \
+            AND (relreplident <> 'd' OR NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary AND i.indimmediate)) \
+            AND CASE WHEN t.typbasetype <> 0 THEN t.typbasetype WHEN t.typcategory = 'A' THEN t.typelem ELSE t.oid END \
+            = ANY ('{json, xml, point, line, lseg, box, path, polygon, circle, jsonpath, txid_snapshot}'::regtype[]::oid[])",
+        sentence: "tables without a primary key whose rows cannot be compared (json, xml, point and the like): {}; add a key, or use \
+            --in-place",
+    },
+    Check {
+        weight: Weight::Note,
+        in_place: false,
+        query: "SELECT oid::regclass FROM pg_class WHERE relpersistence = 'u' AND relkind IN ('r', 'p')",
+        sentence: "unlogged tables, which are empty afterwards: {}",
+    },
+    Check {
+        weight: Weight::Note,
+        in_place: false,
+        query: "SELECT oid::regclass FROM pg_class WHERE relkind = 'm'",
+        sentence: "materialized views, which are refreshed before the switch: {}",
+    },
+    Check {
+        weight: Weight::Note,
+        in_place: false,
+        query: "SELECT c.oid::regclass FROM pg_class c WHERE relkind IN ('r', 'p') AND c.oid >= 16384 AND relpersistence = 'p' \
+            AND relreplident = 'd' AND relnamespace::regnamespace::text NOT IN ('information_schema', 'matriarch_upgrade') \
+            AND NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary AND i.indimmediate)",
+        sentence: "tables without a primary key, on which UPDATE and DELETE are slower meanwhile: {}",
+    },
+];
+
+const LIBRARIES: &str = "SELECT probin FROM pg_proc WHERE probin IS NOT NULL AND oid >= 16384 \
+     UNION SELECT btrim(unnest(string_to_array(setting, ',')), ' \"') FROM pg_settings \
+     WHERE name IN ('shared_preload_libraries', 'session_preload_libraries')";
+/// What pg_upgrade takes for a database, ms: it restores the schema, object by object. Rounded up from `make bench-upgrade`.
+const UPGRADE_MS: &str = "SELECT 1000 + 3 * (SELECT count(*) FROM pg_class WHERE oid >= 16384) \
+     + (SELECT count(*) FROM pg_proc WHERE oid >= 16384) + (SELECT count(*) / 4 FROM pg_largeobject_metadata)";
 
 impl Contents {
-    /// What stands in the way of an upgrade in the databases of this primary.
-    pub async fn obstacles(&self) -> Result<Obstacles, PostgresError> {
-        const CLUSTER: &str = "SELECT current_setting('wal_level'), \
-             (SELECT count(*) FROM pg_prepared_xacts), current_setting('max_replication_slots')::int - \
-             (SELECT count(*) FROM pg_replication_slots), current_setting('max_wal_senders')::int - \
-             (SELECT count(*) FROM pg_stat_replication), current_setting('max_logical_replication_workers')";
-        const DATABASE: &str = "SELECT (SELECT count(*) FROM pg_largeobject_metadata), \
-             (SELECT string_agg(c.oid::regclass::text, ', ') FROM pg_class c WHERE relpersistence = 'u' AND relkind IN ('r', 'p')), \
-             (SELECT string_agg(c.oid::regclass::text, ', ') FROM pg_class c WHERE relkind = 'm'), \
-             (SELECT string_agg(c.oid::regclass::text, ', ') FROM pg_class c WHERE relkind IN ('r', 'p') AND c.oid >= 16384 \
-               AND relpersistence = 'p' AND relreplident = 'd' \
-               AND relnamespace::regnamespace::text NOT IN ('information_schema', 'matriarch_upgrade') \
-               AND NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary AND i.indimmediate)), \
-             (SELECT string_agg(extname, ', ') FROM pg_extension WHERE extname <> 'plpgsql'), \
-             (SELECT count(*) FROM pg_subscription WHERE subname <> 'matriarch_upgrade'), \
-             (SELECT string_agg(format('%I on %s', tgname, tgrelid::regclass), ', ') FROM pg_trigger WHERE tgenabled IN ('A', 'R')), \
-             (SELECT string_agg(DISTINCT c.oid::regclass::text, ', ') FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid \
-               JOIN pg_type t ON t.oid = a.atttypid WHERE c.relkind IN ('r', 'p') AND c.oid >= 16384 AND relpersistence = 'p' \
-               AND a.attnum > 0 AND NOT attisdropped AND relreplident IN ('d', 'n', 'f') \
-               AND (relreplident <> 'd' OR NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary AND i.indimmediate)) \
-               AND CASE WHEN t.typbasetype <> 0 THEN t.typbasetype WHEN t.typcategory = 'A' THEN t.typelem ELSE t.oid END = ANY (ARRAY['json', 'xml', 'point', 'line', 'lseg', \
-                 'box', 'path', 'polygon', 'circle', 'jsonpath', 'txid_snapshot']::regtype[]::oid[]))";
-        let mut found = Obstacles::default();
+    /// What stands in the way of an upgrade to this version in the databases of this server.
+    pub async fn obstacles(&self, to: u32, in_place: bool) -> Result<Obstacles, PostgresError> {
         let databases = self.databases().await?;
-        let rows = self
+        let applies = |check: &Check| check.in_place || !in_place;
+        let mut found = Obstacles {
+            blocks: self
+                .find(&databases, |check| applies(check) && check.weight != Weight::Note)
+                .await?,
+            notes: self
+                .find(&databases, |check| applies(check) && check.weight == Weight::Note)
+                .await?,
+            ..Obstacles::default()
+        };
+        let set = self
             .session
-            .run_sql(None, "show its settings", CLUSTER, SHORT)
+            .run_sql(
+                None,
+                "list its settings",
+                "SELECT DISTINCT lower(name) FROM pg_file_settings",
+                SHORT,
+            )
             .await?;
-        if let Some([level, prepared, slots, senders, workers]) = rows.first().map(Vec::as_slice) {
-            let enough = |text: &String| text.parse::<usize>().is_ok_and(|free| free > databases.len());
-            if level != "logical" {
-                found.blocks.push(format!(
-                    "wal_level is {level}: `matriarch edit-config -s postgresql.parameters.wal_level=logical`, then `matriarch restart \
-                     --rolling`"
-                ));
-            }
-            if prepared != "0" {
-                found.blocks.push(format!(
-                    "{prepared} prepared transactions wait: commit them or roll them back"
-                ));
-            }
-            for (name, free) in [("max_replication_slots", slots), ("max_wal_senders", senders)] {
-                if !enough(free) {
-                    found.blocks.push(format!(
-                        "{name} leaves {free} for {} databases, which need one each and one more: raise it",
-                        databases.len()
-                    ));
-                }
-            }
-            if workers.parse::<usize>().is_ok_and(|all| all < databases.len()) {
-                found.notes.push(format!(
-                    "max_logical_replication_workers ({workers}) is raised on the second servers"
-                ));
-            }
-        }
-        for slot in self
-            .session
-            .run_sql(None, "list logical replication slots", FOREIGN_SLOTS, SHORT)
-            .await?
-            .concat()
-        {
-            found.blocks.push(format!(
-                "the subscriber of the logical replication slot {slot} would miss rows: drop it, and create it again afterwards"
+        for name in set.concat().iter().filter(|name| is_unknown_to(name, to)) {
+            found.notes.push(format!(
+                "PostgreSQL {to} has no setting {name}, and runs without it"
             ));
         }
         for (_, name) in &databases {
-            let rows = self
-                .session
-                .run_sql(Some(name), "show its objects", DATABASE, SHORT)
-                .await?;
-            let Some(
-                [
-                    large,
-                    unlogged,
-                    views,
-                    keyless,
-                    extensions,
-                    subscriptions,
-                    triggers,
-                    odd,
-                ],
-            ) = rows.first().map(Vec::as_slice)
-            else {
-                continue;
-            };
-            if large != "0" {
-                found.blocks.push(format!(
-                    "{name} has {large} large objects, which logical replication does not carry over: move them into a bytea column"
-                ));
-            }
-            if subscriptions != "0" {
-                found.blocks.push(format!(
-                    "{name} has subscriptions of its own: drop them, and create them again afterwards"
-                ));
-            }
-            if !triggers.is_empty() {
-                found.blocks.push(format!(
-                    "{name} has triggers that fire for replicated rows, too, and would act twice: {triggers}; ALTER TABLE ... ENABLE TRIGGER \
-                     changes that"
-                ));
-            }
-            if !odd.is_empty() {
-                found.blocks.push(format!(
-                    "{name} has tables without a primary key whose rows cannot be compared (json, xml, point and the like): {odd}; add a key"
-                ));
-            }
-            let mut note = |names: &str, what: &str| {
-                if !names.is_empty() {
-                    found.notes.push(format!("{name}: {what}: {names}"));
-                }
-            };
-            note(unlogged, "unlogged tables are empty afterwards");
-            note(views, "materialized views are refreshed before the switch");
-            note(
-                keyless,
-                "tables without a primary key; UPDATE and DELETE are slower on them meanwhile",
+            found
+                .libraries
+                .extend(self.column(name, "list its libraries", LIBRARIES).await?);
+            found.extensions.extend(
+                self.column(name, "list its extensions", "SELECT extname FROM pg_extension")
+                    .await?,
             );
-            note(
-                extensions,
-                "extensions, which must be installed for the new version on every node",
-            );
+            found.upgrade_ms += self
+                .column(name, "count its objects", UPGRADE_MS)
+                .await?
+                .concat()
+                .parse()
+                .unwrap_or(0);
         }
         Ok(found)
     }
 
-    /// What exists in the databases that logical replication would leave behind: prepared transactions and large objects.
-    pub async fn unreplicated(&self, databases: &[Database]) -> Result<Option<String>, PostgresError> {
-        const PREPARED: &str = "SELECT gid FROM pg_prepared_xacts LIMIT 1";
-        let what = "list prepared transactions";
-        if let Some(gid) = self
-            .session
-            .run_sql(None, what, PREPARED, SHORT)
-            .await?
-            .concat()
-            .first()
-        {
-            return Ok(Some(format!(
-                "the prepared transaction {gid} waits: commit it or roll it back"
-            )));
-        }
-        let what = "list logical replication slots";
-        if let Some(slot) = self
-            .session
-            .run_sql(None, what, FOREIGN_SLOTS, SHORT)
-            .await?
-            .concat()
-            .first()
-        {
-            return Ok(Some(format!(
-                "the subscriber of the logical replication slot {slot} would miss rows: drop it, and create it again afterwards"
-            )));
-        }
+    /// What has arisen since the upgrade began, and would be left behind.
+    pub async fn left_behind(&self, databases: &[Database]) -> Result<Option<String>, PostgresError> {
+        let found = self.find(databases, |check| check.weight == Weight::Stop).await?;
+        Ok(found.into_iter().next())
+    }
+
+    async fn find(
+        &self,
+        databases: &[Database],
+        applies: impl Fn(&Check) -> bool,
+    ) -> Result<Vec<String>, PostgresError> {
+        let mut places = vec![(None, OF_SERVER.as_slice())];
         for (_, name) in databases {
-            const LARGE: &str = "SELECT FROM pg_largeobject_metadata LIMIT 1";
-            let found = self
+            places.push((Some(name.as_str()), OF_DATABASE.as_slice()));
+        }
+        let mut found = Vec::new();
+        for (database, checks) in places {
+            let checks: Vec<&Check> = checks.iter().filter(|check| applies(check)).collect();
+            let names: Vec<String> = checks
+                .iter()
+                .map(|check| {
+                    format!(
+                        "(SELECT string_agg(x::text, ', ' ORDER BY x::text) FROM ({}) q (x))",
+                        check.query
+                    )
+                })
+                .collect();
+            let sql = format!("SELECT {}", names.join(", "));
+            let row = self
                 .session
-                .run_sql(Some(name), "list large objects", LARGE, SHORT);
-            if !found.await?.is_empty() {
-                return Ok(Some(format!(
-                    "{name} has large objects, which logical replication does not carry over: move them into a bytea column"
-                )));
+                .run_sql(database, "show its objects", &sql, SHORT)
+                .await?
+                .concat();
+            let subject = database
+                .map(|name| format!("the database {name} has "))
+                .unwrap_or_default();
+            for (check, names) in checks.iter().zip(row).filter(|(_, names)| !names.is_empty()) {
+                found.push(format!("{subject}{}", check.sentence.replace("{}", &names)));
             }
         }
-        Ok(None)
+        Ok(found)
     }
 }
 
 impl SecondData {
-    /// Whether a second server can have its data beside the data directory, or why not. Blocking.
-    pub fn has_room_beside(&self) -> Result<(), String> {
+    /// Adds what stands in the way among this node's files and programs. Blocking.
+    pub fn add_obstacles(&self, to: u32, found: &mut Obstacles) -> Result<(), PostgresError> {
         let dir = self.postgres.setup().real_data_dir();
         if files::cannot_be_renamed(&dir) {
-            return Err(format!(
-                "{} is a mount point or its parent is not writable: a second server needs its data on the same file system, beside it",
+            found.blocks.push(format!(
+                "{} is a mount point or its parent is not writable: the new version needs its data on the same file system, beside it",
                 dir.display()
             ));
         }
-        match tablespaces(&dir).as_slice() {
-            [] => Ok(()),
-            [(_, place), ..] => Err(format!(
-                "there is a tablespace in {place}: move its tables to pg_default first"
-            )),
-        }
-    }
-
-    /// Why a second server cannot use these programs, if it cannot: an extension is not installed for them, or the configuration is not
-    /// beside the data. Blocking.
-    pub fn programs_refuse(&self, programs: &Path) -> Option<String> {
-        let setup = self.postgres.setup();
-        if setup.has_separate_config_dir() {
-            return Some(format!(
-                "postgresql.config_dir is {}: both servers would need it; move the files into the data directory first",
-                setup.config_dir.display()
+        for (_, place) in tablespaces(&dir) {
+            found.blocks.push(format!(
+                "there is a tablespace in {place}: move its tables to pg_default, and drop it"
             ));
         }
-        let missing = ["pg_upgrade", "pg_waldump"]
-            .into_iter()
-            .find(|name| !programs.join(name).is_file())?;
-        Some(format!("there is no {missing} in {}", programs.display()))
+        if let Ok(place) = std::fs::read_link(dir.join("pg_wal")) {
+            found.notes.push(format!(
+                "the new version has its WAL in the data directory, not in {}: move it there afterwards, one stopped node at a time",
+                place.display()
+            ));
+        }
+        found
+            .blocks
+            .extend(OperatorFiles(self.postgres.clone()).refused_by(to)?);
+        let programs = Programs {
+            dir: self.programs_of(to)?,
+            ..self.postgres.programs().clone()
+        };
+        for name in ["pg_upgrade", "pg_ctl", "pg_dump", "pg_restore", "psql"] {
+            if !programs.path(name).is_file() {
+                found
+                    .blocks
+                    .push(format!("there is no {name} in {}", programs.dir.display()));
+            }
+        }
+        let places = programs
+            .output(
+                Program::new("pg_config", SHORT)
+                    .arg("--sharedir")
+                    .arg("--pkglibdir"),
+            )
+            .unwrap_or_default();
+        let Some((share, lib)) = places.trim().split_once('\n') else {
+            found.notes.push(format!(
+                "there is no pg_config in {}, so extensions are not checked",
+                programs.dir.display()
+            ));
+            return Ok(());
+        };
+        for name in &found.extensions {
+            if !Path::new(&format!("{share}/extension/{name}.control")).exists() {
+                found.blocks.push(format!(
+                    "the extension {name} is not installed for PostgreSQL {to}"
+                ));
+            }
+        }
+        for name in &found.libraries {
+            let path = Path::new(lib).join(name.trim_start_matches("$libdir/"));
+            if !path.exists() && !files::with_suffix(&path, ".so").exists() {
+                found.blocks.push(format!(
+                    "the library {name} is not installed for PostgreSQL {to}, in {lib}"
+                ));
+            }
+        }
+        Ok(())
     }
 }

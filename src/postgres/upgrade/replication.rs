@@ -22,6 +22,17 @@ type Sequences = Vec<[String; 3]>;
 /// The positions of the sequences of each database.
 type PositionsByDatabase = BTreeMap<String, Sequences>;
 
+/// Where a subscription begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Begin {
+    /// At this position of the other server's log.
+    At(Lsn),
+    /// Where its slot stands.
+    AtSlot,
+    /// With a copy of every row.
+    WithCopy,
+}
+
 /// A server's part in the logical replication of an upgrade.
 pub struct Replication {
     session: Session,
@@ -101,11 +112,21 @@ impl Replication {
 
     /// Drops the slots of a copy that follows no more.
     pub async fn drop_upgrade_slots(&self) -> Result<(), PostgresError> {
+        self.drop_slots(SLOTS).await
+    }
+
+    /// Drops the slots with which the server of this system identifier was copying tables when it was interrupted.
+    pub async fn drop_copy_slots(&self, system_id: u64) -> Result<(), PostgresError> {
+        self.drop_slots(&format!("slot_name ~ '^pg_[0-9]+_sync_[0-9]+_{system_id}$'"))
+            .await
+    }
+
+    async fn drop_slots(&self, which: &str) -> Result<(), PostgresError> {
         let end = format!(
-            "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE active AND {SLOTS}"
+            "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE active AND {which}"
         );
         let drop =
-            format!("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE {SLOTS}");
+            format!("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE {which}");
         let what = "drop the slots of the upgrade";
         self.session.run_sql(None, what, &end, SHORT).await?;
         let mut attempts = 0;
@@ -141,12 +162,12 @@ impl Replication {
             .map(drop_rows)
     }
 
-    /// Has this server follow another one by logical replication from `from` on. `conninfo` connects to the other, without a database.
+    /// Has this server follow another one by logical replication. `conninfo` connects to the other, without a database.
     pub async fn subscribe(
         &self,
         databases: &[Database],
         conninfo: &str,
-        from: Option<Lsn>,
+        from: Begin,
     ) -> Result<(), PostgresError> {
         let what = "follow by logical replication";
         // Without it the tables' owners write, whom row-level security may refuse that.
@@ -158,19 +179,31 @@ impl Replication {
             .concat()
             .concat();
         for (oid, name) in databases {
+            // An attempt that was interrupted has come this far; a new subscription would forget what it has applied.
+            let runs = format!("{} AND subenabled", subscription());
+            if !self
+                .session
+                .run_sql(Some(name), what, &runs, SHORT)
+                .await?
+                .is_empty()
+            {
+                continue;
+            }
             self.unsubscribe(name).await?;
+            let copies = from == Begin::WithCopy;
             let target = escape_literal(&format!("{conninfo} dbname={}", quoted(name)));
             let create = format!(
                 "CREATE SUBSCRIPTION {NAME} CONNECTION {target} PUBLICATION {NAME} \
-                 WITH (create_slot = false, slot_name = '{NAME}_{oid}', copy_data = false, enabled = false{owner})"
+                 WITH (create_slot = false, slot_name = '{NAME}_{oid}', copy_data = {copies}, enabled = false{owner})"
             );
             self.session.run_sql(Some(name), what, &create, SHORT).await?;
-            let begin = from.map_or_else(String::new, |from| {
-                format!(
+            let begin = match from {
+                Begin::AtSlot | Begin::WithCopy => String::new(),
+                Begin::At(from) => format!(
                     "SELECT pg_replication_origin_advance('pg_' || oid, '{from}') FROM pg_subscription \
                      WHERE subname = '{NAME}' AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database()); "
-                )
-            });
+                ),
+            };
             let enable = format!("{begin}ALTER SUBSCRIPTION {NAME} ENABLE");
             self.session.run_sql(Some(name), what, &enable, SHORT).await?;
         }
@@ -188,6 +221,21 @@ impl Replication {
         Ok((rows.len(), enabled.count()))
     }
 
+    /// How many tables have been copied, and how many the subscriptions have.
+    pub async fn copied_tables(&self, databases: &[Database]) -> Result<(usize, usize), PostgresError> {
+        const SQL: &str = "SELECT srsubstate FROM pg_subscription_rel";
+        let mut states = Vec::new();
+        for (_, name) in databases {
+            states.extend(
+                self.session
+                    .contents()
+                    .column(name, "say which tables are copied", SQL)
+                    .await?,
+            );
+        }
+        Ok((states.iter().filter(|state| *state == "r").count(), states.len()))
+    }
+
     /// Has the subscriptions rest, or go on from where they were.
     pub async fn enable_subscriptions(&self, on: bool) -> Result<(), PostgresError> {
         let word = if on { "ENABLE" } else { "DISABLE" };
@@ -202,10 +250,7 @@ impl Replication {
     async fn unsubscribe(&self, database: &str) -> Result<(), PostgresError> {
         // Not in one transaction, and without a word to the other server, which may be gone.
         let what = "end logical replication";
-        let exists = format!(
-            "SELECT FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
-             WHERE d.datname = current_database() AND s.subname = '{NAME}'"
-        );
+        let exists = subscription();
         if self
             .session
             .run_sql(Some(database), what, &exists, SHORT)
@@ -292,7 +337,8 @@ impl Replication {
             let end = live.text("SELECT pg_current_wal_flush_lsn()::text").await;
             let end = end.map_err(refused("say where its log ends"))?;
             let sql = format!(
-                "SELECT (count(*) >= {count})::text FROM pg_stat_replication WHERE state = 'streaming' AND flush_lsn >= '{end}'"
+                "SELECT (count(*) >= {count})::text FROM pg_stat_replication WHERE state = 'streaming' AND flush_lsn >= '{end}' \
+                 AND application_name <> 'pg_basebackup'"
             );
             while live
                 .text(&sql)
@@ -362,6 +408,14 @@ impl Replication {
         }
         Ok(())
     }
+}
+
+/// A query for the subscription of the present database.
+fn subscription() -> String {
+    format!(
+        "SELECT FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
+         WHERE d.datname = current_database() AND s.subname = '{NAME}'"
+    )
 }
 
 fn drop_rows(_: Vec<Vec<String>>) {}

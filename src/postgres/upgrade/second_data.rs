@@ -2,34 +2,26 @@
 
 use super::replication::quoted;
 use super::{Contents, SHORT};
+use crate::clock;
 use crate::cluster::Lsn;
+use crate::postgres::data::set_standby_signal;
 use crate::postgres::run::Program;
-use crate::postgres::{Postgres, PostgresError, files, find, ways};
+use crate::postgres::{Postgres, PostgresError, files, find, memory, ways};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// pg_upgrade copies or links every file, and restores the schema.
 const UPGRADE: Duration = Duration::from_secs(24 * 3_600);
 
-/// How the names of the files begin that PostgreSQL and this daemon make in a data directory.
-const PRODUCED: [&str; 13] = [
-    "PG_VERSION",
-    "backup_",
-    "current_logfiles",
-    "matriarch.json",
-    "patroni.dynamic.json",
-    "pg_hba.conf",
-    "pg_ident.conf",
-    "postgresql.auto.conf",
-    "postgresql.base.conf",
-    "postgresql.conf",
-    "postmaster.",
-    "recovery.",
-    "tablespace_map",
-];
-/// Size of the largest file that is copied, bytes: nobody has a larger certificate.
-const LARGEST: u64 = 1 << 20;
+/// Suffix of the data directory that an upgrade has put out of service.
+const RETIRED: &str = ".retired";
+/// The file in it that says since when, in milliseconds since 1970.
+const RETIRED_AT: &str = "matriarch.retired";
+/// How long it is kept, ms.
+const KEPT_MS: u64 = 24 * 3_600_000;
 
 impl Contents {
     /// The options of initdb for a new cluster that pg_upgrade accepts, as far as databases decide them.
@@ -122,15 +114,15 @@ impl SecondData {
         mut progress: impl FnMut(&str) + Send,
     ) -> Result<(), PostgresError> {
         let (setup, owner) = (self.postgres.setup(), self.postgres.owner());
-        let place = std::env::temp_dir().join(format!(
-            "matriarch-{}-{}",
-            std::process::id(),
-            crate::clock::boot_ns()
-        ));
+        let place =
+            std::env::temp_dir().join(format!("matriarch-{}-{}", std::process::id(), clock::boot_ns()));
         files::make_private_dir(&place, owner)?;
+        let _scratch = Scratch(place.clone());
+        let jobs = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(8));
         let program = Program::new("pg_upgrade", UPGRADE)
             .within(&place)
             .arg("--link")
+            .arg(format!("--jobs={jobs}"))
             .arg(format!("--username={}", setup.superuser.username))
             .arg("--old-bindir")
             .arg(&old.programs().dir)
@@ -149,30 +141,45 @@ impl SecondData {
             last.push(line.trim().to_owned());
         };
         let finished = self.postgres.programs().watch(program, look, |_| ()).await;
-        let scripts = files::read(&place.join("update_extensions.sql")).unwrap_or_default();
-        files::remove_tree(&place)?;
         let finished = finished?;
         if !finished.success {
-            let tail: Vec<String> = last
-                .into_iter()
+            // Its words begin with the step that has failed.
+            let failed = last
+                .rsplit(|line| line.ends_with(" ok"))
+                .next()
+                .unwrap_or_default();
+            let why: Vec<&str> = failed.iter().flat_map(|line| line.split_whitespace()).collect();
+            // The files that it names go with the attempt.
+            let named = why
+                .iter()
+                .map(|word| place.join(word.trim_matches('"')))
+                .find(|path| path.extension().is_some_and(|end| end == "txt" || end == "log"));
+            let text = named
+                .and_then(|path| files::read(&path).ok()?)
+                .unwrap_or_default();
+            let lines: Vec<&str> = text
+                .lines()
+                .map(str::trim)
                 .filter(|line| !line.is_empty())
-                .rev()
-                .take(6)
                 .collect();
-            let why: Vec<String> = tail.into_iter().rev().collect();
+            if let Some(end) = lines.rchunks(20).next() {
+                tracing::warn!("pg_upgrade's own log ends with: {}", end.join("; "));
+            }
             return Err(Program::failed(
                 "pg_upgrade",
-                format!("{} {}", why.join("; "), finished.last_lines),
+                format!("{} {}", why.join(" "), finished.last_lines),
             ));
         }
-        if let Some(text) = scripts {
-            files::replace(
-                &self.postgres.data_dir().join("update_extensions.sql"),
-                &text,
-                owner,
-            )?;
-        }
-        Ok(())
+        let dir = self.postgres.data_dir().to_owned();
+        files::run_blocking(move || {
+            // These rules trust everybody. And pg_upgrade's last start of the server comes after its sync, and has fsync off.
+            for name in ["pg_hba.conf", "pg_hba.conf.backup"] {
+                files::remove_file(&dir.join(name))?;
+            }
+            let synced = std::fs::File::open(&dir).and_then(|dir| Ok(nix::unistd::syncfs(dir)?));
+            synced.map_err(PostgresError::file("flush its file system", &dir))
+        })
+        .await
     }
 
     /// The commits in the log of the stopped server after this position, one line each.
@@ -207,68 +214,82 @@ impl SecondData {
         }
     }
 
-    /// Writes a configuration file of another data directory into this one, without the lines that `keeps` refuses by their parameter.
-    /// Blocking.
-    pub fn carry_file(
-        &self,
-        name: &str,
-        from: &Path,
-        keeps: impl Fn(&str) -> bool,
-    ) -> Result<(), PostgresError> {
-        let Some(given) = files::read(&from.join(name))? else {
-            return Ok(());
-        };
-        let stays = |line: &&str| {
-            let word = line
-                .trim_start()
-                .split(|c: char| c == '=' || c.is_whitespace())
-                .next();
-            keeps(&word.unwrap_or_default().to_ascii_lowercase())
-        };
-        let kept: String = given.split_inclusive('\n').filter(stays).collect();
-        files::replace(&self.postgres.data_dir().join(name), &kept, self.postgres.owner())
-    }
-
-    /// Gives another data directory the access rules of this one, whose clients it is about to get. Blocking.
-    pub fn carry_access(&self, other: &Path) -> Result<(), PostgresError> {
-        for name in ["pg_hba.conf", "pg_ident.conf", "pg_hba.conf.good"] {
-            if let Some(text) = files::read(&self.postgres.data_dir().join(name))? {
-                files::replace_changed(&other.join(name), &text, self.postgres.owner())?;
-            }
-        }
-        self.carry_files(other)
-    }
-
-    /// Copies what people have put into the data directory: certificates, keys, files that are included. Blocking.
-    pub fn carry_files(&self, other: &Path) -> Result<(), PostgresError> {
-        for name in files::names(self.postgres.data_dir())?.unwrap_or_default() {
-            let (from, to) = (self.postgres.data_dir().join(&name), other.join(&name));
-            let is_theirs =
-                !name.ends_with(".signal") && !PRODUCED.iter().any(|begin| name.starts_with(begin));
-            let meta = std::fs::symlink_metadata(&from);
-            let is_small = meta.is_ok_and(|meta| meta.is_file() && meta.len() < LARGEST);
-            if is_theirs
-                && is_small
-                && let Ok(Some(text)) = files::read(&from)
-                // What is no text would be damaged.
-                && !text.contains('\u{fffd}')
-            {
-                files::replace_changed(&to, &text, self.postgres.owner())?;
-            }
-        }
-        Ok(())
-    }
-
     /// Exchanges the data directory with another one on the same file system, in one step; both servers must be down. Blocking.
     pub fn exchange_data(&self, other: &Path) -> Result<(), PostgresError> {
         let dir = self.postgres.setup().real_data_dir();
+        // Its last command line names the place that it leaves. Started by hand, it must not accept writes.
+        files::remove_file(&other.join("postmaster.opts"))?;
+        files::remove_file(&other.join(super::OperatorFiles::DIGEST))?;
+        set_standby_signal(other, true, self.postgres.owner())?;
         renameat2(AT_FDCWD, &dir, AT_FDCWD, other, RenameFlags::RENAME_EXCHANGE)
             .map_err(|why| PostgresError::file("exchange it with the data directory", other)(why.into()))?;
         files::sync_parent(&dir)
     }
 
-    /// Removes the data directory of a second server. Blocking.
+    /// Removes the data directory of a second server, and ends a server that an interrupted pg_upgrade has left there. Blocking.
     pub fn remove_data(&self) -> Result<(), PostgresError> {
-        files::remove_tree(&self.postgres.setup().real_data_dir())
+        let (dir, postmaster) = (self.postgres.setup().real_data_dir(), self.postgres.postmaster());
+        let until = clock::now().plus(10_000);
+        while let Some(pid) = postmaster.running() {
+            if clock::now() > until {
+                let what = format!("the end of the server in {}", dir.display());
+                return Err(PostgresError::Late { what, seconds: 10 });
+            }
+            let _ = kill(Pid::from_raw(pid), Signal::SIGQUIT);
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        memory::free(&dir);
+        files::remove_tree(&self.postgres.new_data().staging_dir())?;
+        // What is left of an interrupted removal is taken for nobody's data.
+        files::remove_file(&dir.join("global/pg_control"))?;
+        files::remove_tree(&dir)
+    }
+
+    /// Where the data that an upgrade has put out of service is kept.
+    pub fn retired_dir(&self) -> PathBuf {
+        files::with_suffix(&self.postgres.setup().real_data_dir(), RETIRED)
+    }
+
+    /// Moves the data of this server's stopped second one there. Blocking.
+    pub fn retire(&self, second: &Postgres) -> Result<(), PostgresError> {
+        second.data().set_standby_signal(true)?;
+        memory::free(second.data_dir());
+        files::remove_file(&second.data_dir().join("postmaster.pid"))?;
+        files::replace(
+            &second.data_dir().join(RETIRED_AT),
+            &clock::wall_ms().to_string(),
+            second.owner(),
+        )?;
+        self.remove_retired(u64::MAX)?;
+        files::rename(second.data_dir(), &self.retired_dir())
+    }
+
+    /// Removes it if it has been there for a day by `now_ms`, unless somebody has started it. Returns whether it is still there. Blocking.
+    pub fn remove_retired(&self, now_ms: u64) -> Result<bool, PostgresError> {
+        let dir = self.retired_dir();
+        let Some(since) = files::read(&dir.join(RETIRED_AT))?.and_then(|text| text.parse().ok()) else {
+            return Ok(false);
+        };
+        if now_ms.saturating_sub(since) < KEPT_MS || files::exists(&dir.join("postmaster.pid")) {
+            return Ok(true);
+        }
+        // The mark goes last, so that an interrupted removal goes on.
+        for name in files::names(&dir)?
+            .unwrap_or_default()
+            .iter()
+            .filter(|name| *name != RETIRED_AT)
+        {
+            files::remove(&dir.join(name))?;
+        }
+        files::remove_tree(&dir).map(|()| false)
+    }
+}
+
+/// The working directory of pg_upgrade; removed when dropped.
+struct Scratch(PathBuf);
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = files::remove_tree(&self.0);
     }
 }

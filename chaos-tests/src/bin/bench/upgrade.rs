@@ -6,7 +6,7 @@ use super::{seconds, spread, spread_counts};
 use matriarch::clock::boot_ns;
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::node_file::PASSWORD;
-use matriarch_chaos::{TestCluster, plain};
+use matriarch_chaos::{TestCluster, Writer, oracle, plain, writer};
 use std::path::Path;
 use std::time::Duration;
 use tokio::process::Command;
@@ -40,7 +40,7 @@ async fn ready(cluster: &TestCluster) {
 pub(crate) async fn measure(trials: usize, to: u32, mode: &str, scale: u32) -> String {
     let file = tempfile::NamedTempFile::new().expect("a file of passwords");
     std::fs::write(file.path(), format!("\"postgres\" \"{PASSWORD}\"\n")).expect("it is written");
-    let mut options = options(file.path(), mode);
+    let mut options = options(file.path(), mode).upgradable();
     options.shared_parameters.push("wal_level: logical");
     let cluster = TestCluster::grown(3, options).await;
     let primary = cluster.await_whole(HEAL_S).await;
@@ -102,7 +102,42 @@ pub(crate) async fn measure(trials: usize, to: u32, mode: &str, scale: u32) -> S
             ));
         }
     }
-    text
+    upgrade(&cluster, &["finish", "--force"]).await;
+    text + &without_second_servers(&cluster, to).await
+}
+
+/// How long there is no primary in an upgrade in place, for a client that writes all the time.
+async fn without_second_servers(cluster: &TestCluster, to: u32) -> String {
+    let primary = &cluster.nodes[cluster.await_whole(HEAL_S).await].postgres;
+    cluster
+        .until("the schema may be changed again", HEAL_S, async || {
+            primary.sql("CREATE TABLE last ()").await.is_ok()
+        })
+        .await;
+    writer::prepare(cluster).await;
+    let client = Writer::start(cluster);
+    client.await_flow(cluster, 30, HEAL_S).await;
+    eprintln!(
+        "{}",
+        upgrade(
+            cluster,
+            &["start", "--to", &to.to_string(), "--in-place", "--force"]
+        )
+        .await
+    );
+    client.await_flow(cluster, 30, HEAL_S).await;
+    let writes = client.stop().await;
+    let ends: Vec<u64> = writes
+        .iter()
+        .filter(|write| write.is_acked())
+        .map(|write| write.ended)
+        .collect();
+    let pause_s = seconds(ends.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0));
+    let lost = oracle::judge(cluster, cluster.await_whole(HEAL_S).await, &writes)
+        .await
+        .lost
+        .len();
+    format!("\n`--in-place`, with both standbys, once: no commit for {pause_s:.1} s, {lost} rows lost\n")
 }
 
 /// Transactions of pgbench that are in the database.
@@ -149,8 +184,7 @@ fn in_place(cluster: &TestCluster, primary: usize, to: u32) -> f64 {
     std::fs::write(old.join("postgresql.conf"), &conf).expect("its settings");
     std::fs::write(old.join("pg_hba.conf"), "local all all trust\n").expect("its rules");
     let bin = plain::bin_dir();
-    let new_bin =
-        std::path::PathBuf::from(text(&bin).replace(&format!("/{}/", major(&bin)), &format!("/{to}/")));
+    let new_bin = plain::bin_dir_of(to).expect("the new version is installed");
     plain::run_of(
         &new_bin,
         "initdb",
@@ -216,12 +250,4 @@ fn in_place(cluster: &TestCluster, primary: usize, to: u32) -> f64 {
     );
     std::fs::remove_dir_all(&dir).expect("it goes");
     took
-}
-
-fn major(bin: &Path) -> String {
-    let mut parts = bin.components().filter_map(|part| part.as_os_str().to_str());
-    let number = parts.rfind(|part| part.parse::<u32>().is_ok());
-    number
-        .expect("a directory with the version in its path")
-        .to_owned()
 }

@@ -1,0 +1,112 @@
+//! An operator who upgrades to another major version while faults come, and goes back and forth whenever that is offered.
+
+use crate::chaos::history::History;
+use crate::node::matriarch_binary;
+use crate::writer::Outcome;
+use crate::{Options, TestCluster, plain};
+use matriarch::clock::boot_ns;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::process::Command;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+/// A client's stamp is the timeline plus so many times the major version.
+const TIMELINES: i32 = 1_000;
+/// After so long the operator tries another node.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// The options of a cluster that can be upgraded, and judged afterwards.
+pub fn options(mut options: Options) -> Options {
+    options
+        .shared_parameters
+        .extend(["wal_level: logical", "judge.versions: 1000"]);
+    options.upgradable()
+}
+
+/// The operator at work.
+pub struct Upgrader {
+    task: JoinHandle<()>,
+    /// When a version was asked to take over, and which.
+    asked: mpsc::UnboundedReceiver<(u64, u32)>,
+}
+
+impl Upgrader {
+    /// Begins an upgrade to this version.
+    pub fn start(cluster: &TestCluster, to: u32) -> Self {
+        let files: Vec<PathBuf> = cluster.nodes.iter().map(crate::Node::file).collect();
+        let (from, (asks, asked)) = (plain::major(), mpsc::unbounded_channel());
+        let _ = asks.send((0, from));
+        let task = tokio::spawn(async move {
+            for file in files.iter().cycle() {
+                tokio::time::sleep(Duration::from_millis(500)).await;
+                let status = say(file, "status").await;
+                let (words, next) = match status {
+                    _ if status.contains("No upgrade") => (format!("start --to {to} --no-wait"), from),
+                    _ if status.contains("Ready: `matriarch upgrade switch") => {
+                        ("switch --force".to_owned(), to)
+                    }
+                    _ if status.contains("Ready: `matriarch upgrade back") => {
+                        ("back --force".to_owned(), from)
+                    }
+                    _ => continue,
+                };
+                let _ = asks.send((boot_ns(), next));
+                eprintln!(
+                    "upgrade {words}: {}",
+                    say(file, &words).await.lines().last().unwrap_or("no answer")
+                );
+            }
+        });
+        Self { task, asked }
+    }
+
+    /// Gives no more orders.
+    pub fn stop(&self) {
+        self.task.abort();
+    }
+
+    /// Numbers the timelines so that they grow across changes of the version, as the checker expects. Returns how often the version
+    /// that acknowledged commits has changed.
+    pub fn renumber(mut self, history: &mut History) -> usize {
+        let mut turns: Vec<(u64, u32)> = std::iter::from_fn(|| self.asked.try_recv().ok()).collect();
+        turns.dedup_by_key(|(_, version)| *version);
+        let lists = history.lists.iter_mut().map(|txn| &mut txn.call);
+        let calls = lists
+            .chain(history.registers.iter_mut().map(|op| &mut op.call))
+            .chain(history.transfers.iter_mut().map(|op| &mut op.call));
+        let rows = history.rows.iter_mut().filter_map(|row| match &mut row.outcome {
+            Outcome::Acked { timeline } => Some((row.ended, timeline)),
+            _ => None,
+        });
+        for (at, timeline) in calls.map(|call| (call.end, &mut call.timeline)).chain(rows) {
+            let turn = turns
+                .iter()
+                .rposition(|(since, version)| *since <= at && *version as i32 == *timeline / TIMELINES);
+            if let Some(turn) = turn {
+                *timeline = turn as i32 * TIMELINES + *timeline % TIMELINES;
+            }
+        }
+        let served: BTreeSet<i32> = history
+            .acknowledged()
+            .iter()
+            .map(|call| call.timeline / TIMELINES)
+            .collect();
+        served.len().saturating_sub(1)
+    }
+}
+
+async fn say(file: &Path, words: &str) -> String {
+    let mut command = Command::new(matriarch_binary());
+    command
+        .arg("-c")
+        .arg(file)
+        .arg("upgrade")
+        .args(words.split(' '))
+        .kill_on_drop(true);
+    match tokio::time::timeout(PATIENCE, command.output()).await {
+        Ok(Ok(output)) => String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
+        _ => String::new(),
+    }
+}

@@ -1,0 +1,110 @@
+//! Compares the rows of the primary with those of its second server, while clients write.
+//!
+//! A table is first summed up on both servers as it is. Where the sums differ, rows may only have been on their way: writers of that one
+//! table wait until the second server has caught up and both have taken a snapshot, and go on while the snapshots are read.
+
+use super::{Contents, LONG};
+use crate::postgres::PostgresError;
+use crate::postgres::connections::Connection;
+use crate::postgres::session::{refused, with_timeout};
+use std::time::Duration;
+
+const TABLES: &str = "SELECT c.oid::regclass::text FROM pg_class c WHERE relkind = 'r' AND relpersistence = 'p' \
+     AND c.oid >= 16384 AND relnamespace::regnamespace::text NOT IN ('information_schema', 'matriarch_upgrade') ORDER BY 1";
+/// Both servers write values the same way.
+const SETTINGS: &str = "SET TimeZone = UTC; SET DateStyle = ISO; SET IntervalStyle = postgres; SET extra_float_digits = 3; \
+     SET bytea_output = hex; SET idle_in_transaction_session_timeout = 0";
+/// Longest time for which the writers of a table wait for the second server.
+const HELD: Duration = Duration::from_secs(1);
+/// Time that the second server gets to catch up before that.
+const CATCH_UP: Duration = Duration::from_secs(60);
+/// How often it is tried to find a table at rest.
+const ATTEMPTS: usize = 10;
+
+impl Contents {
+    /// Compares every table of this primary with the second server's. Returns their number, and a line for each that differs or could
+    /// not be compared.
+    pub async fn compare(&self, second: &Self) -> Result<(usize, Vec<String>), PostgresError> {
+        let (mut count, mut differ) = (0, Vec::new());
+        for (_, database) in self.databases().await? {
+            let both = [self.reader(&database).await?, second.reader(&database).await?];
+            for table in self.column(&database, "list its tables", TABLES).await? {
+                count += 1;
+                if is_same(&both, &table).await? {
+                    continue;
+                }
+                match self.snapshots(second, &database, &table).await {
+                    Ok(both) if is_same(&both, &table).await? => {}
+                    Ok(_) => differ.push(format!("{database}: {table} has other rows")),
+                    Err(why) => differ.push(format!("{database}: {table} could not be compared: {why}")),
+                }
+            }
+        }
+        Ok((count, differ))
+    }
+
+    async fn reader(&self, database: &str) -> Result<Connection, PostgresError> {
+        let work = async {
+            let reader = self.session.connections.connect_to(database).await?;
+            reader
+                .batch_execute(SETTINGS)
+                .await
+                .map_err(refused("prepare the comparison"))?;
+            Ok(reader)
+        };
+        with_timeout("a connection for the comparison", super::SHORT, work).await
+    }
+
+    /// A connection to each server whose snapshots have the same commits to this table.
+    async fn snapshots(
+        &self,
+        second: &Self,
+        database: &str,
+        table: &str,
+    ) -> Result<[Connection; 2], PostgresError> {
+        let replication = self.session.replication();
+        let lock = format!("BEGIN; SET LOCAL lock_timeout = '300ms'; LOCK TABLE ONLY {table} IN SHARE MODE");
+        let mut attempts = 1;
+        loop {
+            replication.await_copy(CATCH_UP).await?;
+            let both = [self.reader(database).await?, second.reader(database).await?];
+            let holder = self.reader(database).await?;
+            // The lock ends with its connection.
+            let work = async {
+                let holder = holder;
+                holder
+                    .batch_execute(&lock)
+                    .await
+                    .map_err(refused("hold its writers"))?;
+                replication.await_copy(HELD).await?;
+                for reader in &both {
+                    let taken = reader
+                        .batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT")
+                        .await;
+                    taken.map_err(refused("take a snapshot"))?;
+                }
+                holder
+                    .batch_execute("ROLLBACK")
+                    .await
+                    .map_err(refused("release its writers"))
+            };
+            match with_timeout("a moment without writers", HELD, work).await {
+                Err(_) if attempts < ATTEMPTS => tokio::time::sleep(HELD).await,
+                taken => return taken.map(|()| both),
+            }
+            attempts += 1;
+        }
+    }
+}
+
+async fn is_same([first, second]: &[Connection; 2], table: &str) -> Result<bool, PostgresError> {
+    let sql = format!(
+        "SELECT count(*) || ' ' || coalesce(sum(hashtextextended(ROW(r.*)::text COLLATE \"C\", 0)), 0) FROM ONLY {table} r"
+    );
+    let work = async {
+        let sums = tokio::try_join!(first.query_one(&sql, &[]), second.query_one(&sql, &[]));
+        let (first, second) = sums.map_err(refused("sum up a table"))?;
+        Ok(first.get::<_, &str>(0) == second.get::<_, &str>(0))
+    };
+    with_timeout("the sum of a table", 24 * LONG, work).await
+}
