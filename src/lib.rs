@@ -49,7 +49,7 @@
 //!
 //! What concerns the whole cluster has a file of the same name in several folders. A switchover: `cli` asks, `api::operate` takes the
 //! order, `leader` checks the request, `decide` judges what follows, `cluster` has its agreed state. Permanent slots: `config` reads them,
-//! `node::operations` keeps them, `postgres` makes them. A major upgrade: `leader` checks each step, `node::second` keeps the server of the
+//! `node::operations` keeps them, `postgres` makes them. A major upgrade: `decide` checks each step, `node::second` keeps the server of the
 //! other version, `node::operations::change_version` has the two change places, `postgres` runs pg_upgrade.
 //!
 //! # Differences from what one may expect

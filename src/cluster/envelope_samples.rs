@@ -120,6 +120,7 @@ pub(super) fn orders() -> Vec<(&'static str, Order)> {
         (
             "OrderUpgradeComplete",
             Order::Upgrade(UpgradeOrder::Complete {
+                standbys: 1,
                 member: "a".into(),
                 epoch: Epoch(4),
             }),

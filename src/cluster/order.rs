@@ -86,6 +86,8 @@ pub enum UpgradeOrder {
         member: MemberName,
         /// Its epoch.
         epoch: Epoch,
+        /// How many of the second servers that are ready have everything, too.
+        standbys: u32,
     },
     /// The servers cannot change places.
     Failed {

@@ -323,14 +323,9 @@ pub struct Report {
 
 /// How the warning of a standby begins that lacks a logical slot; the slot's name follows. The leader reads it, so the words never
 /// change: a report can get no new field while nodes of two versions talk to each other.
-const LACKS_SLOT: &str = "promoted now, it would lose the logical replication slot ";
+pub const LACKS_SLOT: &str = "promoted now, it would lose the logical replication slot ";
 
 impl Report {
-    /// The warning of a standby that has no usable copy of this logical slot.
-    pub fn lack_of_slot(name: &str) -> String {
-        format!("{LACKS_SLOT}{name}")
-    }
-
     /// The logical slots of which this standby has no usable copy.
     pub fn lacking_slots(&self) -> Vec<&str> {
         self.warnings

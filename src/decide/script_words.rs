@@ -41,7 +41,9 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             });
         }
         "ends" => report.offer.as_mut().unwrap().end = Some(wal_end(value)),
-        "lacks-slot" => report.warnings.push(Report::lack_of_slot(value)),
+        "lacks-slot" => report
+            .warnings
+            .push(format!("{}{value}", crate::cluster::report::LACKS_SLOT)),
         "activity" => report.activity = Some(value.to_owned()),
         _ => set_postgres(report.postgres.as_mut().unwrap(), key, value),
     }

@@ -77,7 +77,11 @@ pub fn check(order: &UpgradeOrder, view: &View<'_>) -> Proposal {
             )
         }
         UpgradeOrder::Follows { member, copy, of } => follows(member, *copy, *of, state),
-        UpgradeOrder::Complete { member, epoch } => complete(member, *epoch, view),
+        UpgradeOrder::Complete {
+            member,
+            epoch,
+            standbys,
+        } => complete(member, *epoch, *standbys, view),
         UpgradeOrder::Failed { member, since, why } => {
             let mut upgrade = under_way(state, Some(*since))?;
             (upgrade.switching, upgrade.trouble) = (false, Some(why.clone()));
@@ -272,6 +276,11 @@ fn switch(back: bool, view: &View<'_>) -> Proposal {
             "not ready: {why}; `matriarch upgrade status` shows the progress"
         ));
     }
+    if !upgrade.switching {
+        upgrade
+            .ready
+            .retain(|name, _| standbys(state).any(|standby| standby == name));
+    }
     (upgrade.switching, upgrade.trouble) = (true, None);
     let what = format!("an operator wants PostgreSQL {} to take over", upgrade.to);
     record(upgrade, what)
@@ -316,7 +325,8 @@ fn finish(view: &View<'_>) -> Proposal {
     Ok((Act::Upgrade(None), what))
 }
 
-fn complete(member: &MemberName, epoch: Epoch, view: &View<'_>) -> Proposal {
+/// The new quorum has every standby that may have been counted, also one that was taken out since: an election must hear of it.
+fn complete(member: &MemberName, epoch: Epoch, confirmed: u32, view: &View<'_>) -> Proposal {
     let state = view.state;
     let upgrade = under_way(state, None)?;
     let leader = upgrade.leader.as_ref();
@@ -324,13 +334,11 @@ fn complete(member: &MemberName, epoch: Epoch, view: &View<'_>) -> Proposal {
     let Some(leader) = leader.filter(|_| state.primacy.held() == Some((member, epoch))) else {
         return Err("it was for an earlier attempt".to_owned());
     };
-    let mut members = upgrade.ready.clone();
-    members.retain(|name, _| standbys(state).any(|standby| standby == name));
-    let count = standbys_needed(state, view.settings);
-    if members.len() < count as usize {
+    let (members, count) = (upgrade.ready.clone(), standbys_needed(state, view.settings));
+    let confirmed = members.len().min(confirmed as usize);
+    if confirmed < count as usize {
         return Err(format!(
-            "{} standbys have the data for PostgreSQL {}, which needs {count} before it may serve",
-            members.len(),
+            "{confirmed} standbys have the data for PostgreSQL {}, which needs {count} before it may serve",
             upgrade.to
         ));
     }

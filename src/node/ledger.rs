@@ -50,6 +50,9 @@ pub struct Facts {
     /// How far the primary of an epoch had written when this node gave such a promise.
     #[serde(default)]
     pub kept: Option<(Epoch, Lsn)>,
+    /// While the data changes places with that of another major version: that one's system identifier and copy.
+    #[serde(default)]
+    pub exchanging: Option<(u64, Incarnation)>,
     /// The unfinished operation.
     pub doing: Option<Doing>,
     /// Whether there was no ledger, and this node has not learned the agreed epoch since: it may have used every epoch up to

@@ -286,6 +286,7 @@ fn confirm(world: &mut World, n: usize, change: &VersionChange) -> bool {
     };
     for other in 0..world.nodes.len() {
         if let Some(pg) = source(world, other, n, copy).filter(|_| missing > 0)
+            && change.upgrade.ready.contains_key(&world.nodes[other].name)
             && let Some(second) = world.nodes[other]
                 .second
                 .as_mut()
@@ -344,6 +345,7 @@ pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChan
                 UpgradeOrder::Complete {
                     member: member.clone(),
                     epoch: change.epoch,
+                    standbys: change.standbys,
                 },
             );
             reach(world, n, Step::Proposed);

@@ -136,6 +136,11 @@ pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Seen) {
             core.replication.configured = None;
         }
         Operation::Exchange(_) => {
+            let copy = seen
+                .state
+                .member(&seen.config.name)
+                .and_then(|member| member.info.incarnation);
+            core.record(|facts| facts.exchanging = seen.state.system_id.zip(copy));
             core.actions
                 .info("the data of the second server takes the place of this one's");
             core.callbacks.expect_stop(false);
@@ -189,7 +194,7 @@ fn use_epoch(core: &mut Core, epoch: Epoch, origin: Origin, wanted: &Wanted) {
 fn replace_data(core: &mut Core, doing: Doing, copy: Incarnation) {
     core.replication.promise = None;
     core.record(|facts| {
-        facts.doing = Some(doing);
+        (facts.doing, facts.exchanging) = (Some(doing), None);
         facts.incarnation = Some(copy);
     });
 }

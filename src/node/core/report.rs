@@ -4,6 +4,7 @@ use super::Core;
 use super::failsafe;
 use super::operation::{Operation, Stop};
 use super::seen::Seen;
+use crate::cluster::report::LACKS_SLOT;
 use crate::cluster::{
     BootstrapOffer, EpochClaim, Incarnation, MemberInfo, PostgresReport, PostgresState, Report, Revision,
     Role, Sender, WalEnd, WalSender, command,
@@ -45,7 +46,7 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
     let unpromotable = why_unpromotable(core, seen).or_else(|| empty_handed(core, seen));
     let offer = offer(core, seen);
     let lacking = core.slots.lacking(seen);
-    let lacking = lacking.iter().map(|name| Report::lack_of_slot(name));
+    let lacking = lacking.iter().map(|name| format!("{LACKS_SLOT}{name}"));
     Report {
         promise: core.replication.promise,
         again: core.requests.restarts_after(),

@@ -31,6 +31,13 @@ pub(super) fn settle(core: &mut Core, operation: &Operation, done: Done, seen: &
     match done {
         Done::Inspected(found, founding) => {
             core.data.inspected(found, founding, &core.ledger);
+            if core
+                .ledger
+                .exchanging
+                .is_some_and(|(system_id, _)| core.data.system_id() == Some(system_id))
+            {
+                exchanged(core);
+            }
             orders::condemn(core);
             // Data that was found after an adoption or with a new Raft directory counts as a fresh copy: what it acknowledged is
             // unknown, so it counts only once it has followed the primary.
@@ -75,6 +82,15 @@ pub(super) fn settle(core: &mut Core, operation: &Operation, done: Done, seen: &
         Done::Good => succeeded(core, operation, seen),
         Done::Failed(why) => failed(core, operation, why, seen),
     }
+}
+
+/// The data is that of the other major version now: the copy that the agreed quorum counts on.
+fn exchanged(core: &mut Core) {
+    core.record(|facts| {
+        (facts.system_id, facts.incarnation) = facts.exchanging.take().unzip();
+        facts.reached = None;
+        facts.slots.clear();
+    });
 }
 
 fn end_read(core: &mut Core, left: Option<LeftLog>, fork: Option<Fork>, seen: &Seen) {
@@ -148,13 +164,7 @@ fn succeeded(core: &mut Core, operation: &Operation, seen: &Seen) {
         }
         Operation::Stop(_) | Operation::ChangeVersion { .. } => core.data.set_end(None, seen.now),
         Operation::Exchange(_) => {
-            let member = seen.state.member(&seen.config.name);
-            let copy = member.and_then(|member| member.info.incarnation);
-            core.record(|facts| {
-                facts.incarnation = copy;
-                (facts.reached, facts.system_id) = (None, seen.state.system_id);
-                facts.slots.clear();
-            });
+            exchanged(core);
             core.data = DataDirStatus::default();
             core.server.trouble = None;
             core.actions.push(Action::FindPrograms);

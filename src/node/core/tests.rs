@@ -424,6 +424,10 @@ fn difference(before: &Facts, after: &Facts) -> String {
         before.pledged_ms != after.pledged_ms,
         format!("promised to take over from nobody for {} ms", after.pledged_ms),
     );
+    note(
+        before.exchanging != after.exchanging,
+        format!("exchanging for {:?}", after.exchanging),
+    );
     note(before.kept != after.kept, format!("{:?} was there", after.kept));
     note(before.is_new != after.is_new, format!("new: {}", after.is_new));
     changes.join(", ")

@@ -61,7 +61,7 @@ pub(super) async fn prepare(
             .await
             .map_err(text)?;
         new.replication()
-            .await_standbys(change.standbys, CATCH_UP)
+            .await_standbys(change.standbys, &change.upgrade.ready, CATCH_UP)
             .await
             .map_err(text)
     };
@@ -126,6 +126,7 @@ pub(super) async fn change_version(
     let complete = UpgradeOrder::Complete {
         member: me.clone(),
         epoch: change.epoch,
+        standbys: change.standbys,
     };
     let outcome = async {
         let mut server = ops.second.take().await?;
@@ -136,7 +137,7 @@ pub(super) async fn change_version(
             return ops.second.agree(complete).await;
         }
         let second = agreed(ops, server.as_ref(), change)?;
-        let end = hand_over(ops, wanted, second, change.standbys).await?;
+        let end = hand_over(ops, wanted, second, change).await?;
         let agree = async {
             let late = SecondData::of(&ops.postgres)
                 .commits_after(end)
@@ -171,7 +172,7 @@ async fn hand_over(
     ops: &PostgresOps,
     wanted: &Wanted,
     second: &SecondServer,
-    standbys: u32,
+    change: &VersionChange,
 ) -> Result<Lsn, String> {
     let (old, new) = (&ops.session, &second.ops.session);
     let databases = old.contents().databases().await.map_err(text)?;
@@ -204,7 +205,9 @@ async fn hand_over(
         let replication = new.replication();
         tokio::try_join!(slots, replication.set_sequences(&sequences))?;
         // Whoever takes over next must have what clients were promised.
-        new.replication().await_standbys(standbys, CONFIRM).await
+        new.replication()
+            .await_standbys(change.standbys, &change.upgrade.ready, CONFIRM)
+            .await
     };
     let (stopped, prepared) = tokio::join!(demote::stop(ops, STOP), prepare);
     stopped?;

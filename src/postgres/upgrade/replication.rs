@@ -1,7 +1,7 @@
 //! A copy that follows the primary by logical replication, in both directions.
 
 use super::{Database, LONG, NAME, SHORT};
-use crate::cluster::Lsn;
+use crate::cluster::{Incarnation, Lsn, MemberName};
 use crate::postgres::session::{refused, with_timeout};
 use crate::postgres::{PostgresError, Session};
 use postgres_protocol::escape::escape_literal;
@@ -330,15 +330,25 @@ impl Replication {
         with_timeout("the copy's confirmation of the last rows", timeout, work).await
     }
 
-    /// Waits until so many standbys have flushed all that the local server has written by now.
-    pub async fn await_standbys(&self, count: u32, timeout: Duration) -> Result<(), PostgresError> {
+    /// Waits until so many of these standbys have flushed all that the local server has written by now.
+    pub async fn await_standbys(
+        &self,
+        count: u32,
+        of: &BTreeMap<MemberName, Incarnation>,
+        timeout: Duration,
+    ) -> Result<(), PostgresError> {
+        let names = of
+            .keys()
+            .map(|name| escape_literal(name.as_str()))
+            .collect::<Vec<_>>()
+            .join(", ");
         let work = async {
             let live = self.session.connections.connect().await?;
             let end = live.text("SELECT pg_current_wal_flush_lsn()::text").await;
             let end = end.map_err(refused("say where its log ends"))?;
             let sql = format!(
-                "SELECT (count(*) >= {count})::text FROM pg_stat_replication WHERE state = 'streaming' AND flush_lsn >= '{end}' \
-                 AND application_name <> 'pg_basebackup'"
+                "SELECT (count(DISTINCT application_name) >= {count})::text FROM pg_stat_replication WHERE state = 'streaming' AND flush_lsn >= '{end}' \
+                 AND application_name = ANY (ARRAY[{names}]::text[])"
             );
             while live
                 .text(&sql)
