@@ -20,7 +20,7 @@ pub fn inherited_parameters() -> impl Iterator<Item = &'static str> {
 pub const KEPT_BY_PATRONI: &str = "patroni.dynamic.json";
 
 /// Seconds; Patroni accepts no shorter `ttl`, and none with a unit.
-const PATRONI_LEAST_TTL: u64 = 20;
+const PATRONI_LEAST_TTL: u64 = crate::decide::lease::PATRONI_LEAST_TTL_MS / 1_000;
 
 /// The initial dynamic configuration of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -205,8 +205,8 @@ fn directories(reader: &mut Reader, config: &Config) {
 }
 
 fn voters(reader: &mut Reader, raft: &RaftConfig) {
-    let voters = raft.partner_addrs.len() + 1;
-    if voters == 1 {
+    let voters = raft.partner_addrs.len() + usize::from(!raft.self_addr.is_empty());
+    if raft.partner_addrs.is_empty() {
         reader.warn(
             "raft.partner_addrs",
             "names no other node: nothing can take over from this one",

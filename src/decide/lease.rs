@@ -13,6 +13,9 @@ pub const GUARD_SLACK_MS: u64 = 100;
 /// The daemon stops PostgreSQL this long before the deadline.
 pub const STOP_MARGIN_MS: u64 = 500;
 
+/// Patroni accepts no shorter `ttl`.
+pub const PATRONI_LEAST_TTL_MS: u64 = 20_000;
+
 /// Stands for "no deadline" while the cluster is paused: ten years, longer than any machine runs, and still a number
 /// that fits the guard's shared page.
 pub const ENDLESS_MS: u64 = 10 * 365 * 86_400_000;

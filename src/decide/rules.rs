@@ -5,7 +5,8 @@
 //! reviewable diff.
 
 use super::candidate::{Candidate, candidates, preference, with_losses};
-use super::view::View;
+use super::lease::PATRONI_LEAST_TTL_MS;
+use super::view::{ReceivedReport, View};
 use super::{bootstrap, fence, followers, pause, redo, standby_cluster, switchover, sync, upkeep};
 use crate::cluster::{Act, Epoch, MemberName, Moment, PostgresState, Role, State, Timeline, WalEnd};
 
@@ -316,6 +317,9 @@ fn has_every_byte(view: &View<'_>) -> Option<Verdict> {
         restart_ms.is_some_and(|restart_ms| redo::is_clearly_sooner(restart_ms, promotion_ms))
     };
     let candidate = complete.into_iter().find(|c| c.has_streamed && !is_late(c))?;
+    if stays_after_crash(view, heard, &candidate) {
+        return None;
+    }
     // The first standby to report all WAL is not always the preferred one: the others' reports arrive within
     // milliseconds.
     let ended_at = heard.ended_at.unwrap_or(heard.at);
@@ -342,6 +346,22 @@ fn has_every_byte(view: &View<'_>) -> Option<Verdict> {
         candidate.last_lsn
     );
     promote(view, &candidate, reason)
+}
+
+/// A cluster that has kept a `ttl` of Patroni's is not built for primaries that move: its clients may take many seconds to find another
+/// one. So it keeps Patroni's habit, too, and a crashed server starts again where it was, unless a promotion is clearly sooner.
+fn stays_after_crash(view: &View<'_>, holder: &ReceivedReport, candidate: &Candidate) -> bool {
+    let is_patient =
+        view.settings.ttl_ms >= PATRONI_LEAST_TTL_MS && view.settings.primary_start_timeout_s > 0;
+    let has_crashed = holder
+        .report
+        .postgres
+        .as_ref()
+        .is_some_and(|postgres| postgres.state == PostgresState::Crashed);
+    let promotion_ms = view.fresh(&candidate.name).map_or(0, redo::promotion_ms);
+    is_patient
+        && has_crashed
+        && redo::restart_ms(view).is_some_and(|restart_ms| !redo::is_clearly_sooner(promotion_ms, restart_ms))
 }
 
 fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
@@ -372,9 +392,12 @@ fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
         lsn.to_string()
     });
     let has_all = |c: &Candidate| end.is_some_and(|end| c.last_lsn >= end.lsn);
-    let others = match candidates(view).iter().any(has_all) {
-        true => "a standby that has received all of it has more to replay",
-        false => "no standby has received all of it",
+    let others = match candidates(view).into_iter().find(has_all) {
+        Some(complete) if stays_after_crash(view, heard, &complete) => {
+            "with so long a ttl a crashed primary stays where it is"
+        }
+        Some(_) => "a standby that has received all of it has more to replay",
+        None => "no standby has received all of it",
     };
     let reason = format!("{name} ended its epoch ({why}) at {held}; {others}");
     propose(

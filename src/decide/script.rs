@@ -286,6 +286,7 @@ impl Scenario {
             "primary_start_timeout_s" => self.settings.primary_start_timeout_s = number(value),
             "maximum_lag_on_failover" => self.settings.maximum_lag_on_failover = number(value),
             "member_slots_ttl_ms" => self.settings.member_slots_ttl_ms = number(value),
+            "ttl_ms" => self.settings.ttl_ms = number(value),
             "maximum_ttl_ms" => self.settings.maximum_ttl_ms = number(value),
             "failsafe_mode" => self.settings.failsafe_mode = true,
             "use_pg_rewind" => self.settings.postgresql.use_pg_rewind = true,

@@ -42,7 +42,8 @@ pub(super) async fn prepare(
             return InPlace::of(ops, change).prepare(&mut server).await;
         }
         let new = &agreed(ops, server.as_ref(), change)?.ops.session;
-        carry_globals(&ops.session, new).await?;
+        let known = new.contents().databases().await.map_err(text)?;
+        carry_globals(&ops.session, new, &known, change).await?;
         new.contents().empty_unlogged(&databases).await.map_err(text)?;
         new.contents().refresh_views(&databases).await.map_err(text)?;
         let sequences = ops
@@ -51,10 +52,17 @@ pub(super) async fn prepare(
             .sequences(&databases)
             .await
             .map_err(text)?;
-        new.replication().set_sequences(&sequences).await.map_err(text)?;
+        let present = new.replication().sequences(&known).await.map_err(text)?;
+        new.replication()
+            .set_sequences(&sequences, &present)
+            .await
+            .map_err(text)?;
+        new.replication().drop_upgrade_slots().await.map_err(text)?;
         new.checkpoint().await.map_err(text)?;
         tokio::time::sleep(STANDBYS_WRITE).await;
         new.slots().ensure(&change.slots).await.map_err(text)?;
+        // These are short, and leave little for the two stops, for which clients wait.
+        tokio::try_join!(ops.session.checkpoint(), new.checkpoint()).map_err(text)?;
         ops.session
             .replication()
             .await_copy(CATCH_UP)
@@ -85,8 +93,12 @@ fn agreed<'a>(
 }
 
 /// Carries over what is no row: roles. A new database cannot be.
-async fn carry_globals(old: &Session, new: &Session) -> Result<(), String> {
-    let known = new.contents().databases().await.map_err(text)?;
+async fn carry_globals(
+    old: &Session,
+    new: &Session,
+    known: &[Database],
+    change: &VersionChange,
+) -> Result<(), String> {
     let is_new = |(_, name): &Database| !known.iter().any(|(_, known)| known == name);
     let databases = old.contents().databases().await.map_err(text)?;
     if let Some((_, name)) = databases.iter().find(|database| is_new(database)) {
@@ -101,7 +113,11 @@ async fn carry_globals(old: &Session, new: &Session) -> Result<(), String> {
     if let Some(why) = old.contents().left_behind(&databases).await.map_err(text)? {
         return Err(why);
     }
-    new.contents().adopt_globals(&old.contents()).await.map_err(text)
+    let older = change.upgrade.from.min(change.upgrade.to);
+    new.contents()
+        .adopt_globals(&old.contents(), older)
+        .await
+        .map_err(text)
 }
 
 /// Tells the cluster that the servers stay as they are.
@@ -138,24 +154,16 @@ pub(super) async fn change_version(
         }
         let second = agreed(ops, server.as_ref(), change)?;
         let end = hand_over(ops, wanted, second, change).await?;
-        let agree = async {
-            let late = SecondData::of(&ops.postgres)
-                .commits_after(end)
-                .await
-                .map_err(text)?;
-            if let Some(commit) = late.first() {
-                return Err(format!(
-                    "a client has written at the last moment ({commit}): try again"
-                ));
-            }
-            ops.second.agree(complete).await
-        };
-        // To take over it must be started in its new place. If nothing comes of it, the task starts it again.
-        let (agreed, stopped) = tokio::join!(agree, second.stop());
-        if let Err(why) = stopped {
-            tracing::info!("the second server has not stopped yet: {why}");
+        let late = SecondData::of(&ops.postgres)
+            .commits_after(end)
+            .await
+            .map_err(text)?;
+        if let Some(commit) = late.first() {
+            return Err(format!(
+                "a client has written at the last moment ({commit}): try again"
+            ));
         }
-        agreed
+        ops.second.agree(complete).await
     };
     let Err(why) = outcome.await else {
         return Done::Good;
@@ -167,7 +175,7 @@ pub(super) async fn change_version(
     Done::Failed(why)
 }
 
-/// Closes the primary and stops it. Returns the position up to which its second server, which is ready to take over, has everything.
+/// Closes the primary and stops both servers. Returns the position up to which the second one, which is ready to take over, has everything.
 async fn hand_over(
     ops: &PostgresOps,
     wanted: &Wanted,
@@ -175,44 +183,51 @@ async fn hand_over(
     change: &VersionChange,
 ) -> Result<Lsn, String> {
     let (old, new) = (&ops.session, &second.ops.session);
-    let databases = old.contents().databases().await.map_err(text)?;
-    if let Err(why) = old.drain(ops.guard.watch().latest().postmaster).await {
-        tracing::debug!("{why}");
-    }
-    let closed = Wanted {
-        closes: true,
-        ..wanted.clone()
+    let close = async {
+        if let Err(why) = old.drain(ops.guard.watch().latest().postmaster).await {
+            tracing::debug!("{why}");
+        }
+        let closed = Wanted {
+            closes: true,
+            ..wanted.clone()
+        };
+        ops.configure(&closed).await?;
+        old.reload().await.map_err(text)?;
+        old.replication().end_clients().await.map_err(text)
     };
-    ops.configure(&closed).await?;
-    old.reload().await.map_err(text)?;
-    old.replication().end_clients().await.map_err(text)?;
-    let (end, sequences, (), ()) = tokio::try_join!(
-        async { old.replication().await_copy(CONFIRM).await.map_err(text) },
+    let look = async {
+        let databases = new.contents().databases().await?;
+        new.replication()
+            .sequences(&databases)
+            .await
+            .map(|present| (databases, present))
+    };
+    let (closed, looked) = tokio::join!(close, look);
+    let (databases, present) = closed.and(looked.map_err(text))?;
+    // Rows first: whatever is committed after them is found in the log, and nothing before them is missed here.
+    let end = old.replication().await_copy(CONFIRM).await.map_err(text)?;
+    let (sequences, ()) = tokio::try_join!(
         async { old.replication().sequences(&databases).await.map_err(text) },
-        carry_globals(old, new),
-        // So that its own stop, for which clients wait as well, has little left to write.
-        async { new.checkpoint().await.map_err(text) },
+        carry_globals(old, new, &databases, change),
     )?;
     let prepare = async {
+        let replication = new.replication();
         // They begin where nobody but this daemon has written yet.
         let slots = async {
-            new.replication().enable_subscriptions(false).await?;
-            new.replication().drop_upgrade_slots().await?;
-            new.replication()
-                .create_upgrade_slots(&new.contents().databases().await?)
-                .await
+            replication.enable_subscriptions(&databases, false).await?;
+            replication.create_upgrade_slots(&databases).await
         };
-        let replication = new.replication();
-        tokio::try_join!(slots, replication.set_sequences(&sequences))?;
+        tokio::try_join!(slots, replication.set_sequences(&sequences, &present)).map_err(text)?;
         // Whoever takes over next must have what clients were promised.
-        new.replication()
+        replication
             .await_standbys(change.standbys, &change.upgrade.ready, CONFIRM)
             .await
+            .map_err(text)?;
+        // To take over it must be started in its new place. If nothing comes of it, the task starts it again.
+        second.stop().await
     };
     let (stopped, prepared) = tokio::join!(demote::stop(ops, STOP), prepare);
-    stopped?;
-    prepared.map_err(text)?;
-    Ok(end)
+    stopped.and(prepared).map(|()| end)
 }
 
 /// Admits writing clients again if the server still runs; a stopped one gets its settings at its next start.

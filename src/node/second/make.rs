@@ -47,7 +47,10 @@ impl Pass {
             // A change of places was given up: it goes on from where it was, and keeps no log for a way back.
             _ if enabled < shared.len() => {
                 replication.drop_upgrade_slots().await.map_err(text)?;
-                replication.enable_subscriptions(true).await.map_err(text)?;
+                replication
+                    .enable_subscriptions(&shared, true)
+                    .await
+                    .map_err(text)?;
             }
             _ => {}
         }

@@ -87,13 +87,6 @@ impl Globals {
 }
 
 impl Contents {
-    /// Whether memberships have all the options that version 16 has introduced.
-    async fn has_options(&self) -> Result<bool, PostgresError> {
-        const SQL: &str = "SELECT current_setting('server_version_num')::int >= 160000";
-        let rows = self.session.run_sql(None, "say its version", SQL, SHORT).await?;
-        Ok(rows.concat() == ["t"])
-    }
-
     async fn globals(&self, options: &str) -> Result<Globals, PostgresError> {
         let sql = GLOBALS.replace("OPTIONS", options);
         let rows = self.session.run_sql(None, "list its roles", &sql, SHORT).await?;
@@ -104,13 +97,10 @@ impl Contents {
         Ok(Globals(rows.into_iter().filter_map(global).collect()))
     }
 
-    /// Gives the server the roles of another one.
-    pub async fn adopt_globals(&self, other: &Self) -> Result<(), PostgresError> {
-        let options = match self.has_options().await? && other.has_options().await? {
-            true => ALL_OPTIONS,
-            false => ADMIN,
-        };
-        let (present, wanted) = (self.globals(options).await?, other.globals(options).await?);
+    /// Gives the server the roles of another one; `older` is the lower of their major versions.
+    pub async fn adopt_globals(&self, other: &Self, older: u32) -> Result<(), PostgresError> {
+        let options = if older >= 16 { ALL_OPTIONS } else { ADMIN };
+        let (present, wanted) = tokio::try_join!(self.globals(options), other.globals(options))?;
         let steps = wanted.differences(&present);
         if steps.is_empty() {
             return Ok(());

@@ -5,7 +5,7 @@ use crate::cluster::{Incarnation, Lsn, MemberName};
 use crate::postgres::session::{refused, with_timeout};
 use crate::postgres::{PostgresError, Session};
 use postgres_protocol::escape::escape_literal;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 /// Refuses lasting changes of the schema: logical replication does not carry them over. Temporary objects pass, and so do our own
@@ -237,12 +237,12 @@ impl Replication {
     }
 
     /// Has the subscriptions rest, or go on from where they were.
-    pub async fn enable_subscriptions(&self, on: bool) -> Result<(), PostgresError> {
+    pub async fn enable_subscriptions(&self, databases: &[Database], on: bool) -> Result<(), PostgresError> {
         let word = if on { "ENABLE" } else { "DISABLE" };
         let sql = format!("ALTER SUBSCRIPTION {NAME} {word}");
-        for (_, name) in self.session.contents().databases().await? {
+        for (_, name) in databases {
             let what = "pause logical replication, or go on with it";
-            self.session.run_sql(Some(&name), what, &sql, SHORT).await?;
+            self.session.run_sql(Some(name), what, &sql, SHORT).await?;
         }
         Ok(())
     }
@@ -377,6 +377,7 @@ impl Replication {
                 .into_iter()
                 .filter_map(whole)
                 .partition(|[_, value, _]| !value.is_empty());
+            // The planner's time grows with the square of a union's length, so each is a statement.
             for part in fresh.chunks(500) {
                 let each = |[name, ..]: &[String; 3]| {
                     format!(
@@ -384,7 +385,7 @@ impl Replication {
                         escape_literal(name)
                     )
                 };
-                let sql = part.iter().map(each).collect::<Vec<_>>().join(" UNION ALL ");
+                let sql = part.iter().map(each).collect::<Vec<_>>().join("; ");
                 let rows = self.session.run_sql(Some(name), what, &sql, SHORT).await?;
                 known.extend(rows.into_iter().filter_map(whole));
             }
@@ -394,13 +395,14 @@ impl Replication {
     }
 
     /// Sets sequences to where they stand on another server. Only those that differ: each costs the next checkpoint a file.
-    pub async fn set_sequences(&self, all: &PositionsByDatabase) -> Result<(), PostgresError> {
-        let present = self
-            .sequences(&self.session.contents().databases().await?)
-            .await?;
+    pub async fn set_sequences(
+        &self,
+        all: &PositionsByDatabase,
+        present: &PositionsByDatabase,
+    ) -> Result<(), PostgresError> {
         for (database, sequences) in all {
-            let known = present.get(database);
-            let differs = |sequence: &&[String; 3]| !known.is_some_and(|known| known.contains(*sequence));
+            let known: HashSet<&[String; 3]> = present.get(database).into_iter().flatten().collect();
+            let differs = |sequence: &&[String; 3]| !known.contains(*sequence);
             let differing: Vec<&[String; 3]> = sequences.iter().filter(differs).collect();
             if differing.is_empty() {
                 continue;

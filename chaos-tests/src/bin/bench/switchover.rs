@@ -15,9 +15,9 @@ use tokio::process::{Child, Command};
 
 const RW: u16 = 15_000;
 /// How long pgbench runs, seconds.
-const RUN_S: u64 = 12;
+const RUN_S: u64 = 15;
 /// It connects, and runs for a while, before the order.
-const CALM: Duration = Duration::from_secs(5);
+const CALM: Duration = Duration::from_secs(4);
 /// The seconds before the order that are compared with.
 const WARM_US: u64 = 2_500_000;
 /// A cluster that does not heal within this time ends the measurement.
@@ -191,6 +191,11 @@ pub(super) async fn under_load(
     let moved = moved(cluster).await;
     let (ordered, begun) = (wall_ms() * 1_000, boot_ns());
     order().await;
+    let left_s = RUN_S as f64 - CALM.as_secs_f64() - seconds(boot_ns() - begun);
+    assert!(
+        left_s > 0.0,
+        "the load has ended before the order, so it has not seen the pause"
+    );
     row.orders_s.push(seconds(boot_ns() - begun));
     let mut all = Vec::new();
     let mut sent_away = 0;
