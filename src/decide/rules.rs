@@ -349,7 +349,7 @@ fn has_every_byte(view: &View<'_>) -> Option<Verdict> {
 }
 
 /// A cluster that has kept a `ttl` of Patroni's is not built for primaries that move: its clients may take many seconds to find another
-/// one. So it keeps Patroni's habit, too, and a crashed server starts again where it was, unless a promotion is clearly sooner.
+/// one. So it keeps Patroni's habit, too, and a crashed server starts again where it was, unless that costs a tenth of the `ttl` more.
 fn stays_after_crash(view: &View<'_>, holder: &ReceivedReport, candidate: &Candidate) -> bool {
     let is_patient =
         view.settings.ttl_ms >= PATRONI_LEAST_TTL_MS && view.settings.primary_start_timeout_s > 0;
@@ -361,7 +361,8 @@ fn stays_after_crash(view: &View<'_>, holder: &ReceivedReport, candidate: &Candi
     let promotion_ms = view.fresh(&candidate.name).map_or(0, redo::promotion_ms);
     is_patient
         && has_crashed
-        && redo::restart_ms(view).is_some_and(|restart_ms| !redo::is_clearly_sooner(promotion_ms, restart_ms))
+        && redo::restart_ms(view)
+            .is_some_and(|restart_ms| restart_ms <= promotion_ms + view.settings.ttl_ms / 10)
 }
 
 fn restart_in_place(view: &View<'_>) -> Option<Verdict> {

@@ -102,6 +102,9 @@ fn may_be_promoted(scenario: &Scenario, name: &MemberName) -> Result<(), TestCas
             prop_assert!(named && consent || near(end.lsn.0));
             // No switchover begins before the promotion of its epoch is confirmed.
             let switches = named && !consent && scenario.state.is_confirmed();
+            // A primary that stays away for `primary_start_timeout` is lost, whatever it had stopped for.
+            let away_ms = scenario.now.0 - scenario.heard[holder].at.0;
+            let switches = switches && away_ms < scenario.settings.primary_start_timeout_s * 1_000;
             prop_assert!(!switches || end.lsn <= last_lsn, "a switchover loses nothing");
         }
     }
