@@ -59,10 +59,19 @@ impl Effective {
         self.refused.clone_from(refused);
     }
 
-    /// Keeps the synchronization of logical slots on, although no permanent one is left: PostgreSQL drops a standby's copy only while
-    /// it synchronizes.
-    pub fn synchronize_slots(&mut self, server_major: u32) {
-        synchronize_slots(&mut self.parameters, server_major);
+    /// Turns PostgreSQL's own synchronization of logical slots off, or on unless the operator has chosen. It needs `wal_level: logical`.
+    pub fn synchronize_slots(&mut self, on: bool) {
+        let name = "sync_replication_slots".to_owned();
+        if !on {
+            self.parameters.insert(name, "off".to_owned());
+        } else if self
+            .parameters
+            .get("wal_level")
+            .is_some_and(|level| level == "logical")
+        {
+            self.parameters.entry(name).or_insert_with(|| "on".to_owned());
+            keep_catalog_rows(&mut self.parameters);
+        }
     }
 
     /// Makes a standby retry less often while there is no primary, unless the operator chose an interval.
@@ -115,7 +124,7 @@ pub fn effective(config: &PostgresConfig, scope: &str, settings: &Settings, serv
         parameters.remove("synchronous_standby_names");
     }
     if settings.has_logical_slots() {
-        synchronize_slots(&mut parameters, server_major);
+        keep_catalog_rows(&mut parameters);
     }
     // Only the daemon may restart PostgreSQL: commits that were not replicated before a crash must not become visible.
     parameters.insert("restart_after_crash".to_owned(), "off".to_owned());
@@ -150,14 +159,9 @@ pub fn effective(config: &PostgresConfig, scope: &str, settings: &Settings, serv
     }
 }
 
-/// Sets what standbys need to keep copies of the primary's logical replication slots.
-fn synchronize_slots(parameters: &mut BTreeMap<String, String>, server_major: u32) {
-    // The primary must keep the catalog rows that the copies need.
+/// Has the primary keep the catalog rows that a standby's copies of its logical replication slots need.
+fn keep_catalog_rows(parameters: &mut BTreeMap<String, String>) {
     parameters.insert("hot_standby_feedback".to_owned(), "on".to_owned());
-    if server_major >= SYNCHRONIZES_SLOTS {
-        let synchronizes = parameters.entry("sync_replication_slots".to_owned());
-        synchronizes.or_insert_with(|| "on".to_owned());
-    }
 }
 
 /// The parameters that the operator may choose, names in lower case.

@@ -164,8 +164,10 @@ impl PostgresOps {
             effective.search_seldom();
         }
         let major = self.postgres.version().major;
-        if wanted.ends_slots && major >= SYNCHRONIZES_SLOTS {
-            effective.synchronize_slots(major);
+        if let Some(on) = wanted.slot_sync
+            && major >= SYNCHRONIZES_SLOTS
+        {
+            effective.synchronize_slots(on);
         }
         if let Some(slots) = &wanted.counted_slots
             && major >= SYNCHRONIZES_SLOTS

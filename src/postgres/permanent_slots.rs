@@ -1,21 +1,30 @@
 //! Permanent replication slots (`slots`): created on the primary, kept in step with it on every standby that may be promoted.
 //!
 //! A physical slot exists on every such server, and is advanced on a standby to where it stands on the primary. PostgreSQL 17 and
-//! newer do the same with logical slots by themselves (`sync_replication_slots`). Older ones read the slots only when they start:
-//! the slot's file is copied from the primary while the standby is down, and the slot is advanced from then on.
+//! newer do the same with logical slots by themselves (`sync_replication_slots`), if the slot has `failover` and the standby streams
+//! from the primary. Everywhere else the slot's file is copied from the primary while the standby is down, which reads slots only when
+//! it starts, and the slot is advanced from then on.
 
+use super::processes::children;
 use super::session::{STATEMENT_TIMEOUT, refused, with_timeout};
 use super::ways::connect_to_member;
 use super::{Postgres, PostgresError, Slots, files};
 use crate::cluster::{Endpoint, Lsn, PermanentSlot};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use tokio_postgres::Client;
 
 /// Where a slot stands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlotPlace {
-    /// Whether it is a logical slot.
-    pub is_logical: bool,
+    /// Whether PostgreSQL synchronizes it to standbys.
+    pub fails_over: bool,
+    /// Whether it is a copy that PostgreSQL has made: nobody else can advance that on a standby.
+    pub is_synced: bool,
+    /// Whether it has lost WAL or catalog rows that it needs.
+    pub is_invalid: bool,
     /// The oldest WAL that it keeps.
     pub restart: Option<Lsn>,
     /// What the consumer of a logical slot has confirmed.
@@ -124,18 +133,15 @@ impl Slots {
         with_timeout("the removal of replication slots", STATEMENT_TIMEOUT, work).await
     }
 
-    /// Those of these slots that the standby has from the primary: only PostgreSQL itself drops them.
-    pub async fn synchronized(&self, names: &[String]) -> Result<Vec<String>, PostgresError> {
-        const SYNCED: &str = "SELECT slot_name::text FROM pg_catalog.pg_replication_slots \
-             WHERE slot_name = ANY($1::text[]::name[]) AND synced";
-        if names.is_empty() {
-            return Ok(Vec::new());
-        }
+    /// Whether this standby synchronizes slots by itself, and the copies that it has made: only PostgreSQL itself drops them.
+    pub async fn synchronized(&self) -> Result<(bool, Vec<String>), PostgresError> {
+        const SYNCED: &str = "SELECT pg_catalog.current_setting('sync_replication_slots')::bool, \
+             ARRAY(SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE synced)";
         let work = async {
             let live = self.connections.connect().await?;
-            let rows = live.client.query(SYNCED, &[&names]).await;
-            let rows = rows.map_err(refused("show its replication slots"))?;
-            Ok(rows.iter().map(|row| row.get(0)).collect())
+            let row = live.client.query_one(SYNCED, &[]).await;
+            let row = row.map_err(refused("show its replication slots"))?;
+            Ok((row.get(0), row.get(1)))
         };
         with_timeout("a look at the replication slots", STATEMENT_TIMEOUT, work).await
     }
@@ -174,11 +180,11 @@ impl Slots {
         self.drop_permanent(&left).await
     }
 
-    /// Drops logical slots that this standby has kept from its time as primary, which keep it from synchronizing them.
-    pub async fn drop_outdated(&self) -> Result<(), PostgresError> {
+    /// Has this standby synchronize its slots now; left alone it rests for up to 30 s, in which a new slot would not survive a failover.
+    /// Slots of the same names, from its time as primary, stand in the way and are dropped.
+    pub async fn synchronize(&self, postmaster: i32) -> Result<(), PostgresError> {
         const DROP: &str = "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots \
-             WHERE slot_type = 'logical' AND failover AND NOT synced AND NOT active \
-               AND pg_catalog.current_setting('sync_replication_slots') = 'on'";
+             WHERE slot_type = 'logical' AND failover AND NOT synced AND NOT active AND pg_catalog.pg_is_in_recovery()";
         let work = async {
             let live = self.connections.connect().await?;
             let dropped = live.client.execute(DROP, &[]).await;
@@ -186,7 +192,15 @@ impl Slots {
                 .map(|_| ())
                 .map_err(refused("drop an outdated replication slot"))
         };
-        with_timeout("the removal of replication slots", STATEMENT_TIMEOUT, work).await
+        with_timeout("the removal of replication slots", STATEMENT_TIMEOUT, work).await?;
+        for (pid, _) in children(postmaster)
+            .iter()
+            .filter(|(_, title)| title.contains(": slotsync worker"))
+        {
+            // The signal only wakes it. If it has ended, the next one begins with a round.
+            let _ = kill(Pid::from_raw(*pid), Signal::SIGUSR1);
+        }
+        Ok(())
     }
 }
 
@@ -218,7 +232,10 @@ impl Postgres {
             let live = connect_to_member(self.setup(), primary).await?;
             let rows = live.query(READ, &[&names]).await;
             let rows = rows.map_err(refused("show the files of its replication slots"))?;
-            Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+            Ok(rows
+                .iter()
+                .map(|row| (row.get(0), without_synced(row.get(1))))
+                .collect())
         };
         with_timeout(
             "the files of the primary's replication slots",
@@ -230,25 +247,61 @@ impl Postgres {
 
     /// Writes the file of a replication slot; the server must be down. Blocking.
     pub fn write_slot_file(&self, name: &str, state: &[u8]) -> Result<(), PostgresError> {
-        let dir = self.data_dir().join("pg_replslot").join(name);
-        files::remove_tree(&dir)?;
-        files::make_private_dir(&dir, self.owner())?;
-        files::create(&dir.join("state"), state, self.owner())?;
-        files::sync_dir(&dir)?;
-        files::sync_parent(&dir)
+        let (dir, unfinished) = self.slot_dirs(name);
+        self.remove_slot_file(name)?;
+        files::make_private_dir(&unfinished, self.owner())?;
+        files::create(&unfinished.join("state"), state, self.owner())?;
+        files::sync_dir(&unfinished)?;
+        files::rename(&unfinished, &dir)
+    }
+
+    /// Removes a replication slot if it exists; the server must be down. Blocking.
+    pub fn remove_slot_file(&self, name: &str) -> Result<(), PostgresError> {
+        let (dir, unfinished) = self.slot_dirs(name);
+        files::remove_tree(&unfinished)?;
+        if files::exists(&dir) {
+            files::rename(&dir, &unfinished)?;
+        }
+        files::remove_tree(&unfinished)
+    }
+
+    /// The directory of a slot, and a name under which PostgreSQL clears it away: with half a slot it would not start.
+    fn slot_dirs(&self, name: &str) -> (PathBuf, PathBuf) {
+        let all = self.data_dir().join("pg_replslot");
+        (all.join(name), all.join(format!("{name}.tmp")))
     }
 }
 
+/// A slot's file without the flag `synced`, which a slot keeps through a promotion. The layout is `ReplicationSlotOnDisk` in version 5,
+/// that of PostgreSQL 17 and 18; older ones have no such flag.
+fn without_synced(mut state: Vec<u8>) -> Vec<u8> {
+    const HEAD: usize = 8;
+    const SYNCED: usize = 193;
+    if let Some(([_, _, _, _, checksum @ ..], covered)) = state.split_first_chunk_mut::<HEAD>()
+        && covered.starts_with(&5_u32.to_ne_bytes())
+        && *checksum == crc32c::crc32c(covered).to_ne_bytes()
+        && let Some(synced) = covered.get_mut(SYNCED - HEAD)
+    {
+        *synced = 0;
+        *checksum = crc32c::crc32c(covered).to_ne_bytes();
+    }
+    state
+}
+
 async fn places(client: &Client, names: &[String]) -> Result<SlotPlaces, PostgresError> {
-    const PLACES: &str = "SELECT slot_name::text, slot_type = 'logical', restart_lsn::text, confirmed_flush_lsn::text, \
-         catalog_xmin::text FROM pg_catalog.pg_replication_slots WHERE slot_name = ANY($1::text[]::name[])";
+    // Older versions lack some of the columns.
+    const PLACES: &str = r#"SELECT slot_name::text, restart_lsn IS NULL OR whole @> '{"conflicting": true}', restart_lsn::text,
+         confirmed_flush_lsn::text, catalog_xmin::text, whole @> '{"failover": true}', whole @> '{"synced": true}'
+         FROM pg_catalog.pg_replication_slots AS slot, pg_catalog.to_jsonb(slot) AS whole WHERE slot_name = ANY($1::text[]::name[])"#;
     let rows = client.query(PLACES, &[&names]).await;
     let rows = rows.map_err(refused("show its replication slots"))?;
     let lsn = |text: Option<String>| text.and_then(|text| text.parse().ok());
     let place = |row: &tokio_postgres::Row| {
         let xmin: Option<String> = row.get(4);
         let place = SlotPlace {
-            is_logical: row.get(1),
+            fails_over: row.get(5),
+            is_synced: row.get(6),
+            is_invalid: row.get(1),
             restart: lsn(row.get(2)),
             confirmed: lsn(row.get(3)),
             catalog_xmin: xmin.and_then(|xmin| xmin.parse().ok()),

@@ -275,3 +275,105 @@ async fn a_cascade_goes_on_when_its_source_dies() {
         .await;
     cluster.await_streaming(2, FORM_S).await;
 }
+
+/// From version 17 on PostgreSQL synchronizes logical slots itself, but not to a standby behind another one, and not a slot that somebody
+/// has created without `failover`, as Patroni does.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn logical_slots_reach_a_cascade_whoever_has_created_them() {
+    let mut options = Options::calm().with("loop_wait: 2");
+    options.shared_parameters.push("wal_level: logical");
+    let cluster = TestCluster::grown(3, options).await;
+    let first = cluster.await_whole(FORM_S).await;
+    let (second, third) = (cluster.others(first)[0], cluster.others(first)[1]);
+    let sql = async |node: usize, text: &str| cluster.nodes[node].postgres.sql(text).await.unwrap();
+    sql(first, "CREATE TABLE changes (id int)").await;
+    sql(
+        first,
+        "SELECT pg_create_logical_replication_slot('theirs', 'test_decoding')",
+    )
+    .await;
+    let slot = r#"{"type": "logical", "database": "postgres", "plugin": "test_decoding"}"#;
+    let (status, why) = configured(
+        &cluster,
+        first,
+        &format!(r#"{{"slots": {{"ours": {slot}, "theirs": {slot}}}}}"#),
+    )
+    .await;
+    assert_eq!(status, 200, "{why}");
+    let take = async |node: usize, name: &str| {
+        let rows = format!(
+            "SELECT count(*) FROM pg_logical_slot_get_changes('{name}', NULL, NULL) WHERE data LIKE '%:2'"
+        );
+        cluster.nodes[node].postgres.sql(&rows).await
+    };
+    // Rows are written and read until every copy has moved, and is complete.
+    let await_copies = async |primary: usize| {
+        let begun = sql(primary, "SELECT pg_current_wal_lsn()").await;
+        let moved = format!("nullif(confirmed_flush_lsn > '{begun}' AND NOT temporary, false)");
+        cluster
+            .until("the copies of both slots follow", 2 * FORM_S, async || {
+                sql(primary, "INSERT INTO changes VALUES (1)").await;
+                let mut copies = 0;
+                for name in ["ours", "theirs"] {
+                    let _ = take(primary, name).await;
+                    copies += places(&cluster, name, &moved).await.len();
+                }
+                copies == 6
+                    && cluster.nodes[primary]
+                        .rest
+                        .get("/cluster")
+                        .await
+                        .is_some_and(|(_, text)| !text.contains("would lose"))
+            })
+            .await;
+        cluster.await_whole(FORM_S).await;
+    };
+    let tag = async |node: usize, tags: &str| {
+        let (file, rest) = (cluster.nodes[node].file(), &cluster.nodes[node].rest);
+        std::fs::write(
+            &file,
+            format!("{}tags: {{{tags}}}\n", std::fs::read_to_string(&file).unwrap()),
+        )
+        .unwrap();
+        assert_eq!(rest.order("POST", "/reload", "").await.0, 202);
+    };
+    await_copies(first).await;
+    cluster.switch_over(first, second).await;
+    tag(third, &format!("replicatefrom: {}", cluster.nodes[first].name)).await;
+    cluster
+        .until("one standby streams from the other", FORM_S, async || {
+            cluster.nodes[first]
+                .postgres
+                .sql("SELECT state FROM pg_stat_replication")
+                .await
+                .as_deref()
+                == Ok("streaming")
+        })
+        .await;
+    await_copies(second).await;
+    sql(second, "INSERT INTO changes VALUES (2)").await;
+    cluster.switch_over(second, third).await;
+    for name in ["ours", "theirs"] {
+        assert_eq!(
+            take(third, name).await.as_deref(),
+            Ok("1"),
+            "the row that {name} had not read"
+        );
+    }
+    await_copies(third).await;
+    tag(
+        first,
+        &format!("nofailover: true, replicatefrom: {}", cluster.nodes[second].name),
+    )
+    .await;
+    cluster
+        .until(
+            "a standby that is never promoted keeps no log for them",
+            FORM_S,
+            async || {
+                let left = "SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'logical'";
+                cluster.nodes[first].postgres.sql(left).await.as_deref() == Ok("0")
+            },
+        )
+        .await;
+}

@@ -87,11 +87,15 @@ pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Seen) {
             }
         }
         Operation::Tidy(work) => begin_slots(core, work, seen),
-        Operation::CopySlots { wanted, names, .. } => {
-            core.actions.info(format!(
-                "restarting the standby with the replication slots {}",
-                names.join(", ")
-            ));
+        Operation::CopySlots {
+            wanted,
+            missing,
+            stranded,
+        } => {
+            core.actions.info(match missing {
+                Some((names, _)) => format!("restarting the standby with the replication slots {}", names.join(", ")),
+                None => format!("restarting the standby without the replication slots {}, which PostgreSQL synchronizes no longer", stranded.join(", ")),
+            });
             core.callbacks.expect_stop(true);
             core.replication.configured = Some(wanted.clone());
         }
@@ -157,12 +161,7 @@ pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Seen) {
 
 /// A permanent slot is in the ledger before it exists, so that it is dropped once it is permanent no longer.
 fn begin_slots(core: &mut Core, work: &SlotWork, seen: &Seen) {
-    let synchronized = seen.settings.slots.keys().filter(|_| seen.synchronizes_slots());
-    core.record(|facts| {
-        facts
-            .slots
-            .extend(work.permanent.keys().chain(synchronized).cloned())
-    });
+    core.record(|facts| facts.slots.extend(work.permanent.keys().cloned()));
     core.slots.begun(work, seen);
 }
 

@@ -413,17 +413,20 @@ fn follow(core: &Core, seen: &Seen) -> Option<Operation> {
         Process::Up(Some(Role::Replica)) if is_replay_paused(seen) && core.retries.may("raise", seen.now) => {
             Some(Operation::Raise(wanted))
         }
-        Process::Up(Some(Role::Replica))
-            if !core.slots.missing().is_empty() && core.retries.may("copy-slots", seen.now) =>
-        {
-            let (names, from) = (core.slots.missing().to_vec(), seen.primary_endpoint(true)?);
-            Some(Operation::CopySlots { wanted, names, from })
+        Process::Up(Some(Role::Replica)) => {
+            let restart = core
+                .slots
+                .restart(seen, wanted)
+                .filter(|_| core.retries.may("copy-slots", seen.now));
+            restart.or_else(|| {
+                let work = core
+                    .slots
+                    .due_on_standby(seen, &core.ledger, &core.replication.pledge)?;
+                core.retries
+                    .may("tidy", seen.now)
+                    .then(|| Operation::Tidy(Box::new(work)))
+            })
         }
-        Process::Up(Some(Role::Replica)) if core.retries.may("tidy", seen.now) => core
-            .slots
-            .due_on_standby(seen, &core.ledger, &core.replication.pledge)
-            .map(Box::new)
-            .map(Operation::Tidy),
         _ => None,
     }
 }

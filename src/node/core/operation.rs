@@ -21,8 +21,8 @@ pub struct Wanted {
     pub counted_slots: Option<String>,
     /// The cluster that a standby leader follows.
     pub elsewhere: Option<Box<StandbyCluster>>,
-    /// Whether copies of logical slots that are permanent no longer are left on this server.
-    pub ends_slots: bool,
+    /// Whether PostgreSQL 17 and newer synchronize logical slots by themselves; `None` leaves that to the operator.
+    pub slot_sync: Option<bool>,
     /// Whether there is no primary to stream from: frequent attempts would only fill the logs of both servers.
     pub in_vain: bool,
     /// Whether clients may only read, because another server is about to take over.
@@ -193,12 +193,12 @@ pub enum Operation {
     Tidy(Box<SlotWork>),
     /// Restart a standby, and copy logical replication slots from the primary meanwhile.
     CopySlots {
-        /// Its configuration.
+        /// The configuration.
         wanted: Wanted,
-        /// Their names.
-        names: Vec<String>,
-        /// The primary.
-        from: Endpoint,
+        /// The slots to copy, and the primary that has them.
+        missing: Option<(Vec<String>, Endpoint)>,
+        /// The slots to remove.
+        stranded: Vec<String>,
     },
     /// Fulfil the fencing promise of this epoch: end the stream, and read the end of the WAL.
     Promise {

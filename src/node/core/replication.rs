@@ -117,10 +117,7 @@ pub(super) fn wanted(seen: &Seen, endpoint: Option<&Endpoint>, ledger: &Facts, a
         names: names(seen),
         counted_slots: counted_slots(seen),
         elsewhere: elsewhere.cloned().map(Box::new),
-        ends_slots: ledger
-            .slots
-            .iter()
-            .any(|name| !seen.settings.slots.contains_key(name)),
+        slot_sync: super::slots::synchronization(seen, ledger),
         in_vain: !seen.is_holder() && alone,
         closes: false,
     }

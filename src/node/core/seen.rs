@@ -286,14 +286,6 @@ impl Seen {
         true
     }
 
-    /// Whether PostgreSQL keeps a standby's logical slots in step with the primary's.
-    pub(super) fn synchronizes_slots(&self) -> bool {
-        let parameters = &self.effective.parameters;
-        parameters
-            .get("sync_replication_slots")
-            .is_some_and(|value| value == "on")
-    }
-
     /// Tablespaces of the server at this address, from the last report of its node.
     pub(super) fn tablespaces_of(&self, endpoint: &Endpoint) -> Vec<Tablespace> {
         let mut reports = self.answer.digest.iter().map(|seen| &seen.report);

@@ -2,6 +2,7 @@
 //! are needed, periodically while there are slots to advance, to drop or to repair.
 
 use super::failsafe::Pledge;
+use super::operation::{Operation, Wanted};
 use super::seen::Seen;
 use crate::cluster::{Endpoint, Epoch, Lsn, MemberName, Moment, PermanentSlot, Settings, SlotPattern};
 use crate::decide::slots::{LastHeard, Slots, is_promotable, reached, slots};
@@ -28,13 +29,15 @@ pub(super) struct SlotKeeper {
 /// A standby's copies of permanent logical slots, where PostgreSQL does not synchronize them by itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogicalSlots {
-    /// The primary has them, this standby does not.
+    /// The primary has them, this standby has no copy that can be advanced.
     pub missing: Vec<String>,
     /// They can be used after a promotion.
     pub complete: Vec<String>,
     /// Slots that are permanent no longer, and that PostgreSQL drops once the primary has none of them.
     pub lingering: Vec<String>,
-    /// Those that cannot yet: the catalog rows of older transactions may be gone.
+    /// Slots that PostgreSQL has synchronized and does no longer. It neither advances nor drops them, so they would keep WAL for ever.
+    pub stranded: Vec<String>,
+    /// Those that are not complete yet: the catalog rows of older transactions may be gone.
     pub since: BTreeMap<String, u32>,
 }
 
@@ -61,6 +64,8 @@ pub struct SlotWork {
     pub logical: LogicalSlots,
     /// On a standby that was primary: where the next primary's timeline forked off.
     pub primary_until: Option<Lsn>,
+    /// On a standby: whether an operator may have a use for `pg_sync_replication_slots()` here.
+    pub may_synchronize: bool,
 }
 
 impl SlotKeeper {
@@ -144,6 +149,7 @@ impl SlotKeeper {
             },
             logical: self.logical.clone(),
             primary_until: primary_until(seen, ledger),
+            may_synchronize: is_direct(seen) && may_lead(seen),
             permanent,
             slots,
         };
@@ -163,6 +169,7 @@ impl SlotKeeper {
                 && known.taken_out == work.taken_out
                 && known.permanent == work.permanent
                 && known.dismissed == work.dismissed
+                && known.may_synchronize == work.may_synchronize
         };
         !self.known.as_ref().is_some_and(same) || is_restless && seen.now >= self.next
     }
@@ -185,16 +192,28 @@ impl SlotKeeper {
         &self.logical.lingering
     }
 
-    /// Logical slots that must be copied from the primary, which takes a restart of the standby.
-    pub(super) fn missing(&self) -> &[String] {
-        &self.logical.missing
+    /// The restart that this standby needs to get logical slots, or to get rid of them.
+    pub(super) fn restart(&self, seen: &Seen, wanted: Wanted) -> Option<Operation> {
+        let LogicalSlots {
+            missing, stranded, ..
+        } = self.logical.clone();
+        if missing.is_empty() && stranded.is_empty() || seen.state.pause.is_on() {
+            return None;
+        }
+        let missing = match missing.is_empty() {
+            true => None,
+            false => Some((missing, seen.primary_endpoint(true)?)),
+        };
+        Some(Operation::CopySlots {
+            wanted,
+            missing,
+            stranded,
+        })
     }
 
     /// Logical slots whose subscribers would miss changes if this standby were promoted now.
     pub(super) fn lacking(&self, seen: &Seen) -> BTreeSet<String> {
-        let may_lead = seen.state.member(&seen.config.name).is_some_and(is_promotable)
-            && !seen.state.primacy.is_standby();
-        let Some(probe) = seen.probe().filter(|probe| probe.in_recovery && may_lead) else {
+        let Some(probe) = seen.probe().filter(|probe| probe.in_recovery && may_lead(seen)) else {
             return BTreeSet::new();
         };
         let is_usable = |name: &String| {
@@ -211,15 +230,40 @@ impl SlotKeeper {
 
     /// Permanent logical slots of this standby that would not be complete after its promotion.
     pub(super) fn incomplete(&self, seen: &Seen) -> Vec<String> {
-        if seen.synchronizes_slots() {
-            return Vec::new();
-        }
+        // PostgreSQL itself drops those of its own copies that are not.
+        let is_synchronized = |name: &String| {
+            seen.probe()
+                .is_some_and(|probe| probe.synced_slots.contains_key(name))
+        };
         let permanent = permanent(seen, false).into_iter();
         let logical = permanent.filter(|(_, slot)| *slot != PermanentSlot::Physical);
         let mut names: Vec<String> = logical.map(|(name, _)| name).collect();
-        names.retain(|name| !self.logical.complete.contains(name));
+        names.retain(|name| !self.logical.complete.contains(name) && !is_synchronized(name));
         names
     }
+}
+
+/// Whether this node may become a primary that subscribers use.
+fn may_lead(seen: &Seen) -> bool {
+    seen.state.member(&seen.config.name).is_some_and(is_promotable) && !seen.state.primacy.is_standby()
+}
+
+/// Whether this node always streams from a primary. The tag counts, not the present source: a change between PostgreSQL's copies of
+/// slots and ours costs a restart.
+fn is_direct(seen: &Seen) -> bool {
+    let tags = &seen.config.tags;
+    tags.replicates_from().is_none() && !tags.is_nostream() && !seen.state.primacy.is_standby()
+}
+
+/// Whether PostgreSQL synchronizes logical slots here; `None` leaves that to the operator. It can do so only from a primary, and goes on
+/// while it may have copies, because nothing else advances or drops them.
+pub(super) fn synchronization(seen: &Seen, ledger: &Facts) -> Option<bool> {
+    if !is_direct(seen) {
+        return Some(false);
+    }
+    let may_be_logical = |name| seen.settings.slots.get(name) != Some(&PermanentSlot::Physical);
+    (seen.settings.has_logical_slots() && may_lead(seen) || ledger.slots.iter().any(may_be_logical))
+        .then_some(true)
 }
 
 /// Where this node's last time as primary ended; `None` if it never was one.
@@ -239,18 +283,15 @@ fn primary_until(seen: &Seen, ledger: &Facts) -> Option<Lsn> {
 fn permanent(seen: &Seen, is_primary: bool) -> BTreeMap<String, PermanentSlot> {
     let me = &seen.config.name;
     // Nobody uses the slots of a standby cluster, and nothing would ever advance them.
-    if seen.state.primacy.is_standby() || !is_primary && !seen.state.member(me).is_some_and(is_promotable) {
+    if seen.state.primacy.is_standby() || !is_primary && !may_lead(seen) {
         return BTreeMap::new();
     }
     let own = slot_name(me.as_str());
     // What follows by the archive alone, directly or not, tells the primary of no catalog rows that it needs.
     let source = seen.source().and_then(|source| seen.state.member(source));
     let is_apart = !is_primary && source.is_some_and(|source| source.info.tags.is_nostream());
-    let synchronized = !is_primary && seen.synchronizes_slots();
     let mut slots = seen.settings.slots.clone();
-    slots.retain(|name, slot| {
-        *name != own && !((synchronized || is_apart) && *slot != PermanentSlot::Physical)
-    });
+    slots.retain(|name, slot| *name != own && !(is_apart && *slot != PermanentSlot::Physical));
     slots
 }
 
@@ -268,10 +309,7 @@ fn dismissed(
     let is_over = |name: &&String| {
         !permanent.contains_key(*name) && !kept.contains(*name) && !seen.settings.ignores_slot(name)
     };
-    // What a standby of PostgreSQL 17 synchronizes is none of its own.
-    let synchronized = |name: &&String| seen.synchronizes_slots() && seen.settings.slots.contains_key(*name);
-    let names = ledger.slots.iter().filter(is_over);
-    names.filter(|name| !synchronized(name)).cloned().collect()
+    ledger.slots.iter().filter(is_over).cloned().collect()
 }
 
 fn positions(seen: &Seen, slots: &Slots) -> Vec<(MemberName, Lsn)> {

@@ -111,9 +111,11 @@ pub(super) async fn run(
             Ok(logical) => Done::Tidied(logical),
             Err(why) => Done::Failed(why),
         },
-        Operation::CopySlots { wanted, names, from } => {
-            permanent_slots::copy(&ops, &wanted, &names, &from).await
-        }
+        Operation::CopySlots {
+            wanted,
+            missing,
+            stranded,
+        } => permanent_slots::copy(&ops, &wanted, missing, stranded).await,
         Operation::Prove { proof, .. } => good(ops.session.prove(&proof).await.map_err(text)),
         Operation::Prepare { before, .. } => good(upkeep::prepare(&ops, before, &successors.me).await),
         Operation::Fence(_) => good(demote::fence(&ops).await),

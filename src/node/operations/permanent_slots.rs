@@ -6,6 +6,7 @@ use crate::config::SYNCHRONIZES_SLOTS;
 use crate::node::core::{Done, LogicalSlots, SlotWork, Wanted};
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::{SlotPlace, SlotPlaces, slot_name};
+use matriarch_raft::Latest;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -19,11 +20,12 @@ const DECODES_ON_STANDBYS: u32 = 16;
 /// state of the logical ones.
 pub(super) async fn keep_in_step(ops: &PostgresOps, work: &SlotWork) -> Result<LogicalSlots, String> {
     let server = ops.session.slots();
-    let synchronizes = ops.postgres.version().major >= SYNCHRONIZES_SLOTS;
-    let mut lingering = Vec::new();
-    if synchronizes {
-        server.drop_outdated().await.map_err(text)?;
-        lingering = server.synchronized(&work.dismissed).await.map_err(text)?;
+    let (synchronizes, synced) = match ops.postgres.version().major >= SYNCHRONIZES_SLOTS {
+        true => server.synchronized().await.map_err(text)?,
+        false => (false, Vec::new()),
+    };
+    if let Some(postmaster) = ops.guard.watch().latest().postmaster.filter(|_| synchronizes) {
+        server.synchronize(postmaster).await.map_err(text)?;
     }
     let decodes = ops.postgres.version().major >= DECODES_ON_STANDBYS;
     if !decodes || work.primary_until.is_some() {
@@ -37,20 +39,30 @@ pub(super) async fn keep_in_step(ops: &PostgresOps, work: &SlotWork) -> Result<L
             .await
             .map_err(text)?;
     }
-    let gone = work.dismissed.iter().filter(|name| !lingering.contains(name));
-    let gone: Vec<String> = gone.cloned().collect();
+    let (lingering, gone): (Vec<String>, Vec<String>) = work
+        .dismissed
+        .iter()
+        .cloned()
+        .partition(|name| synced.contains(name));
     server.drop_permanent(&gone).await.map_err(text)?;
     let mut logical = follow(ops, work, synchronizes).await?;
     logical.lingering = lingering;
+    // A permanent one stays until a copy can take its place.
+    let is_stranded =
+        |name: &String| !synchronizes && !work.may_synchronize && !work.permanent.contains_key(name);
+    logical.stranded = synced.into_iter().filter(is_stranded).collect();
     Ok(logical)
 }
 
 async fn follow(ops: &PostgresOps, work: &SlotWork, synchronizes: bool) -> Result<LogicalSlots, String> {
     let server = ops.session.slots();
-    let (physical, logical) = by_type(&work.permanent);
+    let (physical, mut logical) = by_type(&work.permanent);
     server.ensure_named(&physical, true).await.map_err(text)?;
     let Some(primary) = work.primary.as_ref().filter(|_| !work.permanent.is_empty()) else {
-        return Ok(work.logical.clone());
+        let mut known = work.logical.clone();
+        known.missing.clear();
+        known.complete.retain(|name| logical.contains_key(name));
+        return Ok(known);
     };
     let mut names: Vec<String> = work.permanent.keys().cloned().collect();
     names.push(work.feeder.clone());
@@ -62,11 +74,23 @@ async fn follow(ops: &PostgresOps, work: &SlotWork, synchronizes: bool) -> Resul
     let to = |name: &String| Some((name.clone(), theirs.get(name)?.restart?));
     let places: Vec<(String, Lsn)> = physical.iter().chain(&members).filter_map(to).collect();
     server.advance_named(&places).await.map_err(text)?;
-    if synchronizes || logical.is_empty() {
+    if logical.is_empty() {
         return Ok(LogicalSlots::default());
     }
+    let mut ours = server.places(&names).await.map_err(text)?;
+    // A slot that Patroni or a subscription has created lacks `failover`, and PostgreSQL passes it over until it gets that.
+    let is_synchronized =
+        |name: &String| synchronizes && theirs.get(name).is_some_and(|slot| slot.fails_over);
+    ours.retain(|_, slot| !slot.is_synced);
+    let in_the_way: Vec<String> = ours
+        .keys()
+        .filter(|name| is_synchronized(name))
+        .cloned()
+        .collect();
+    server.drop_permanent(&in_the_way).await.map_err(text)?;
+    ours.retain(|_, slot| !slot.is_invalid);
+    logical.retain(|name, _| !is_synchronized(name) && theirs.get(name).is_some_and(|slot| !slot.is_invalid));
     let names: Vec<String> = logical.keys().cloned().collect();
-    let ours = server.places(&names).await.map_err(text)?;
     for (name, database) in &logical {
         let their_place = theirs.get(name).and_then(|place| place.confirmed);
         if let (Some(to), true) = (their_place, ours.contains_key(name)) {
@@ -131,10 +155,19 @@ fn is_before(one: u32, other: u32) -> bool {
     other.wrapping_sub(one) < u32::MAX / 2
 }
 
-/// Copies logical slots from the primary while this standby is down: it reads them only when it starts.
-pub(super) async fn copy(ops: &PostgresOps, wanted: &Wanted, names: &[String], primary: &Endpoint) -> Done {
-    let states = match ops.postgres.slot_files_of(primary, names).await {
-        Ok(states) if states.is_empty() => {
+/// Copies logical slots from the primary, and removes `stranded` ones, while this standby is down: it reads them only when it starts.
+pub(super) async fn copy(
+    ops: &PostgresOps,
+    wanted: &Wanted,
+    missing: Option<(Vec<String>, Endpoint)>,
+    stranded: Vec<String>,
+) -> Done {
+    let states = match missing {
+        Some((names, primary)) => ops.postgres.slot_files_of(&primary, &names).await,
+        None => Ok(BTreeMap::new()),
+    };
+    let states = match states {
+        Ok(states) if states.is_empty() && stranded.is_empty() => {
             return Done::Failed("the primary has no such slot yet".to_owned());
         }
         Ok(states) => states,
@@ -143,6 +176,9 @@ pub(super) async fn copy(ops: &PostgresOps, wanted: &Wanted, names: &[String], p
     let _ = demote::stop(ops, STOP).await;
     let postgres = ops.postgres.clone();
     let write = move || {
+        stranded
+            .iter()
+            .try_for_each(|name| postgres.remove_slot_file(name))?;
         states
             .iter()
             .try_for_each(|(name, state)| postgres.write_slot_file(name, state))

@@ -174,7 +174,7 @@ impl SecondServer {
             names: Some(String::new()),
             counted_slots: None,
             elsewhere: None,
-            ends_slots: false,
+            slot_sync: Some(false),
             in_vain: false,
             closes: false,
         }
