@@ -16,6 +16,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use tokio_postgres::Client;
 
+/// The mark of a complete slot.
+const COMPLETE: &str = "matriarch.complete";
+
 /// Where a slot stands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlotPlace {
@@ -25,6 +28,8 @@ pub struct SlotPlace {
     pub is_synced: bool,
     /// Whether it has lost WAL or catalog rows that it needs.
     pub is_invalid: bool,
+    /// On a standby: whether it stands beyond what was replayed. After a promotion it would pass over commits.
+    pub is_ahead: bool,
     /// The oldest WAL that it keeps.
     pub restart: Option<Lsn>,
     /// What the consumer of a logical slot has confirmed.
@@ -147,7 +152,8 @@ impl Slots {
     }
 
     /// Drops logical slots that a standby has kept from its time as primary, except those that `keeps` names: they would keep WAL for
-    /// ever. Up to version 15 a standby can have no others; later only those are meant that stand before `end`, where that time ended.
+    /// ever. Up to version 15 a standby can have no others; later only those are meant that stand before `end`, where that time ended,
+    /// and those with `failover`, which only a primary can create.
     pub async fn drop_left(
         &self,
         end: Option<Lsn>,
@@ -158,7 +164,7 @@ impl Slots {
              FROM pg_catalog.pg_replication_slots AS slot \
              WHERE slot_type = 'logical' AND NOT active AND pg_catalog.pg_is_in_recovery() \
                AND NOT coalesce((pg_catalog.to_jsonb(slot)->>'synced')::bool, false) \
-               AND ($1::text IS NULL OR restart_lsn < $1::text::pg_lsn)";
+               AND ($1::text IS NULL OR restart_lsn < $1::text::pg_lsn OR pg_catalog.to_jsonb(slot)->>'failover' = 'true')";
         let end = end.map(|end| end.to_string());
         let work = async {
             let live = self.connections.connect().await?;
@@ -244,20 +250,25 @@ impl Postgres {
         )
         .await
     }
+}
 
-    /// Writes the file of a replication slot; the server must be down. Blocking.
-    pub fn write_slot_file(&self, name: &str, state: &[u8]) -> Result<(), PostgresError> {
-        let (dir, unfinished) = self.slot_dirs(name);
-        self.remove_slot_file(name)?;
-        files::make_private_dir(&unfinished, self.owner())?;
-        files::create(&unfinished.join("state"), state, self.owner())?;
+/// The files of a server's replication slots. Everything here blocks.
+pub struct SlotFiles(pub Postgres);
+
+impl SlotFiles {
+    /// Writes the file of a replication slot; the server must be down.
+    pub fn write(&self, name: &str, state: &[u8]) -> Result<(), PostgresError> {
+        let (dir, unfinished) = self.dirs(name);
+        self.remove(name)?;
+        files::make_private_dir(&unfinished, self.0.owner())?;
+        files::create(&unfinished.join("state"), state, self.0.owner())?;
         files::sync_dir(&unfinished)?;
         files::rename(&unfinished, &dir)
     }
 
-    /// Removes a replication slot if it exists; the server must be down. Blocking.
-    pub fn remove_slot_file(&self, name: &str) -> Result<(), PostgresError> {
-        let (dir, unfinished) = self.slot_dirs(name);
+    /// Removes a replication slot if it exists; the server must be down.
+    pub fn remove(&self, name: &str) -> Result<(), PostgresError> {
+        let (dir, unfinished) = self.dirs(name);
         files::remove_tree(&unfinished)?;
         if files::exists(&dir) {
             files::rename(&dir, &unfinished)?;
@@ -265,9 +276,26 @@ impl Postgres {
         files::remove_tree(&unfinished)
     }
 
+    /// Notes whether a logical slot can be decoded from. The mark is in the slot's directory, so that it outlasts restarts and goes with
+    /// the slot, also in a rewind.
+    pub fn mark(&self, name: &str, is_complete: bool) -> Result<(), PostgresError> {
+        let (dir, _) = self.dirs(name);
+        match is_complete {
+            _ if is_complete == self.is_marked(name) => return Ok(()),
+            true => files::create(&dir.join(COMPLETE), "", self.0.owner())?,
+            false => files::remove_file(&dir.join(COMPLETE))?,
+        }
+        files::sync_dir(&dir)
+    }
+
+    /// Whether a logical slot was complete when that could last be told.
+    pub fn is_marked(&self, name: &str) -> bool {
+        files::exists(&self.dirs(name).0.join(COMPLETE))
+    }
+
     /// The directory of a slot, and a name under which PostgreSQL clears it away: with half a slot it would not start.
-    fn slot_dirs(&self, name: &str) -> (PathBuf, PathBuf) {
-        let all = self.data_dir().join("pg_replslot");
+    fn dirs(&self, name: &str) -> (PathBuf, PathBuf) {
+        let all = self.0.data_dir().join("pg_replslot");
         (all.join(name), all.join(format!("{name}.tmp")))
     }
 }
@@ -290,8 +318,9 @@ fn without_synced(mut state: Vec<u8>) -> Vec<u8> {
 
 async fn places(client: &Client, names: &[String]) -> Result<SlotPlaces, PostgresError> {
     // Older versions lack some of the columns.
-    const PLACES: &str = r#"SELECT slot_name::text, restart_lsn IS NULL OR whole @> '{"conflicting": true}', restart_lsn::text,
-         confirmed_flush_lsn::text, catalog_xmin::text, whole @> '{"failover": true}', whole @> '{"synced": true}'
+    const PLACES: &str = r#"SELECT slot_name::text, coalesce(wal_status, 'lost') = 'lost', restart_lsn::text,
+         confirmed_flush_lsn::text, catalog_xmin::text, whole @> '{"failover": true}', whole @> '{"synced": true}',
+         (confirmed_flush_lsn > pg_catalog.pg_last_wal_replay_lsn()) IS TRUE
          FROM pg_catalog.pg_replication_slots AS slot, pg_catalog.to_jsonb(slot) AS whole WHERE slot_name = ANY($1::text[]::name[])"#;
     let rows = client.query(PLACES, &[&names]).await;
     let rows = rows.map_err(refused("show its replication slots"))?;
@@ -302,6 +331,7 @@ async fn places(client: &Client, names: &[String]) -> Result<SlotPlaces, Postgre
             fails_over: row.get(5),
             is_synced: row.get(6),
             is_invalid: row.get(1),
+            is_ahead: row.get(7),
             restart: lsn(row.get(2)),
             confirmed: lsn(row.get(3)),
             catalog_xmin: xmin.and_then(|xmin| xmin.parse().ok()),

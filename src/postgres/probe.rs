@@ -29,9 +29,9 @@ SELECT s.standby,
   (SELECT coalesce(json_agg(json_build_array(usename, application_name, host(client_addr), state, sync_state,
       sync_priority, flush_lsn::text) ORDER BY application_name, pid), '[]')::text
     FROM pg_catalog.pg_stat_replication) AS walsenders,
-  CASE WHEN s.standby AND pg_catalog.current_setting('sync_replication_slots', true) = 'on' THEN
+  CASE WHEN s.standby AND pg_catalog.current_setting('sync_replication_slots', true) IS NOT NULL THEN
     (SELECT json_object_agg(slot_name, NOT temporary AND wal_status IS DISTINCT FROM 'lost')::text
-    FROM pg_catalog.pg_replication_slots l WHERE to_jsonb(l)->>'synced' = 'true') END AS synced_slots,
+    FROM pg_catalog.pg_replication_slots l WHERE slot_type = 'logical' AND to_jsonb(l)->>'synced' = 'true') END AS synced_slots,
   coalesce(pg_catalog.current_setting('restore_command', true), '') <> '' AS restores,
   pg_catalog.current_setting('synchronous_standby_names') AS names,
   pg_catalog.current_setting('primary_conninfo') AS conninfo,
@@ -125,7 +125,7 @@ pub struct Probe {
     pub server_version: u32,
     /// Database system identifier.
     pub system_id: Option<u64>,
-    /// Standby: the logical slots that PostgreSQL synchronizes, and whether each would outlast a promotion.
+    /// Standby: the logical slots that PostgreSQL has synchronized, and whether each would outlast a promotion.
     pub synced_slots: BTreeMap<String, bool>,
     /// The WAL senders of the server.
     pub walsenders: Vec<WalSender>,

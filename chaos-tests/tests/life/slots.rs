@@ -282,7 +282,7 @@ async fn a_cascade_goes_on_when_its_source_dies() {
 async fn logical_slots_reach_a_cascade_whoever_has_created_them() {
     let mut options = Options::calm().with("loop_wait: 2");
     options.shared_parameters.push("wal_level: logical");
-    let cluster = TestCluster::grown(3, options).await;
+    let mut cluster = TestCluster::grown(3, options).await;
     let first = cluster.await_whole(FORM_S).await;
     let (second, third) = (cluster.others(first)[0], cluster.others(first)[1]);
     let sql = async |node: usize, text: &str| cluster.nodes[node].postgres.sql(text).await.unwrap();
@@ -376,4 +376,44 @@ async fn logical_slots_reach_a_cascade_whoever_has_created_them() {
             },
         )
         .await;
+
+    // A power cut that the primary does not survive: nobody is left to say that the copies are complete.
+    sql(third, "INSERT INTO changes VALUES (3)").await;
+    let has_it = async || {
+        cluster.nodes[second]
+            .postgres
+            .sql("SELECT max(id) FROM changes")
+            .await
+            .as_deref()
+            == Ok("3")
+    };
+    cluster.until("the standby has the row", RETURN_S, has_it).await;
+    cluster
+        .nodes
+        .iter_mut()
+        .for_each(matriarch_chaos::Node::kill_whole);
+    for node in [first, second] {
+        cluster.nodes[node].start();
+    }
+    let order = format!(r#"{{"candidate": "{}"}}"#, cluster.nodes[second].name);
+    cluster
+        .until("an operator has given the primary up", FORM_S, async || {
+            let rest = &cluster.nodes[second].rest;
+            match rest.get("/primary").await {
+                Some((status, _)) => status == 200 || rest.order("POST", "/failover", &order).await.0 == 200,
+                None => false,
+            }
+        })
+        .await;
+    cluster.await_primary(FORM_S, |node| node == second).await;
+    for name in ["ours", "theirs"] {
+        let unread = format!(
+            "SELECT count(*) FROM pg_logical_slot_get_changes('{name}', NULL, NULL) WHERE data LIKE '%:3'"
+        );
+        assert_eq!(
+            cluster.nodes[second].postgres.sql(&unread).await.as_deref(),
+            Ok("1"),
+            "{name}"
+        );
+    }
 }

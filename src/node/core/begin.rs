@@ -92,6 +92,7 @@ pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Seen) {
             missing,
             stranded,
         } => {
+            core.slots.restarts(seen.now);
             core.actions.info(match missing {
                 Some((names, _)) => format!("restarting the standby with the replication slots {}", names.join(", ")),
                 None => format!("restarting the standby without the replication slots {}, which PostgreSQL synchronizes no longer", stranded.join(", ")),

@@ -117,7 +117,7 @@ pub(super) fn wanted(seen: &Seen, endpoint: Option<&Endpoint>, ledger: &Facts, a
         names: names(seen),
         counted_slots: counted_slots(seen),
         elsewhere: elsewhere.cloned().map(Box::new),
-        slot_sync: super::slots::synchronization(seen, ledger),
+        slot_sync: super::slots::synchronization(seen),
         in_vain: !seen.is_holder() && alone,
         closes: false,
     }

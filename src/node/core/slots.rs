@@ -13,6 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Bounds of the interval of the maintenance while the same slots are needed, ms; within them it is `loop_wait`, as in Patroni.
 const PACE_MS: (u64, u64) = (2_000, 10_000);
 
+/// Bounds of the pause between two restarts for logical slots, ms.
+const RESTART_PAUSE_MS: (u64, u64) = (2_000, 600_000);
+
 /// State of the slot maintenance.
 #[derive(Debug, Default)]
 pub(super) struct SlotKeeper {
@@ -24,6 +27,8 @@ pub(super) struct SlotKeeper {
     next: Moment,
     /// Standby: the permanent logical slots.
     logical: LogicalSlots,
+    /// When it was last restarted for them, and the pause until the next time, ms.
+    last_restart: (Moment, u64),
 }
 
 /// A standby's copies of permanent logical slots, where PostgreSQL does not synchronize them by itself.
@@ -33,6 +38,8 @@ pub struct LogicalSlots {
     pub missing: Vec<String>,
     /// They can be used after a promotion.
     pub complete: Vec<String>,
+    /// While there is no primary to ask: those that were complete when there was one.
+    pub marked: Vec<String>,
     /// Slots that are permanent no longer, and that PostgreSQL drops once the primary has none of them.
     pub lingering: Vec<String>,
     /// Slots that PostgreSQL has synchronized and does no longer. It neither advances nor drops them, so they would keep WAL for ever.
@@ -64,7 +71,7 @@ pub struct SlotWork {
     pub logical: LogicalSlots,
     /// On a standby that was primary: where the next primary's timeline forked off.
     pub primary_until: Option<Lsn>,
-    /// On a standby: whether an operator may have a use for `pg_sync_replication_slots()` here.
+    /// On a standby: whether PostgreSQL can synchronize slots here.
     pub may_synchronize: bool,
 }
 
@@ -149,7 +156,7 @@ impl SlotKeeper {
             },
             logical: self.logical.clone(),
             primary_until: primary_until(seen, ledger),
-            may_synchronize: is_direct(seen) && may_lead(seen),
+            may_synchronize: is_direct(seen),
             permanent,
             slots,
         };
@@ -197,7 +204,11 @@ impl SlotKeeper {
         let LogicalSlots {
             missing, stranded, ..
         } = self.logical.clone();
-        if missing.is_empty() && stranded.is_empty() || seen.state.pause.is_on() {
+        let (at, pause_ms) = self.last_restart;
+        if missing.is_empty() && stranded.is_empty()
+            || seen.state.pause.is_on()
+            || seen.now.since(at) < pause_ms
+        {
             return None;
         }
         let missing = match missing.is_empty() {
@@ -211,13 +222,31 @@ impl SlotKeeper {
         })
     }
 
+    /// Records that this restart begins. Copies that are lost again and again must not keep the standby down: the pause doubles.
+    pub(super) fn restarts(&mut self, now: Moment) {
+        let (at, pause_ms) = self.last_restart;
+        let (least, most) = RESTART_PAUSE_MS;
+        let pause_ms = if now.since(at) > 2 * most {
+            least
+        } else {
+            2 * pause_ms
+        };
+        self.last_restart = (now, pause_ms.clamp(least, most));
+    }
+
+    /// Whether a logical slot would serve its subscriber after a promotion.
+    fn is_usable(&self, seen: &Seen, name: &String) -> bool {
+        self.logical.complete.contains(name)
+            || self.logical.marked.contains(name)
+            || seen
+                .probe()
+                .is_some_and(|probe| probe.synced_slots.get(name) == Some(&true))
+    }
+
     /// Logical slots whose subscribers would miss changes if this standby were promoted now.
     pub(super) fn lacking(&self, seen: &Seen) -> BTreeSet<String> {
         let Some(probe) = seen.probe().filter(|probe| probe.in_recovery && may_lead(seen)) else {
             return BTreeSet::new();
-        };
-        let is_usable = |name: &String| {
-            probe.synced_slots.get(name) == Some(&true) || self.logical.complete.contains(name)
         };
         let logical = seen
             .settings
@@ -225,20 +254,18 @@ impl SlotKeeper {
             .iter()
             .filter(|(_, slot)| **slot != PermanentSlot::Physical);
         let known = logical.map(|(name, _)| name).chain(probe.synced_slots.keys());
-        known.filter(|name| !is_usable(name)).cloned().collect()
+        known
+            .filter(|name| !self.is_usable(seen, name))
+            .cloned()
+            .collect()
     }
 
     /// Permanent logical slots of this standby that would not be complete after its promotion.
     pub(super) fn incomplete(&self, seen: &Seen) -> Vec<String> {
-        // PostgreSQL itself drops those of its own copies that are not.
-        let is_synchronized = |name: &String| {
-            seen.probe()
-                .is_some_and(|probe| probe.synced_slots.contains_key(name))
-        };
         let permanent = permanent(seen, false).into_iter();
         let logical = permanent.filter(|(_, slot)| *slot != PermanentSlot::Physical);
         let mut names: Vec<String> = logical.map(|(name, _)| name).collect();
-        names.retain(|name| !self.logical.complete.contains(name) && !is_synchronized(name));
+        names.retain(|name| !self.is_usable(seen, name));
         names
     }
 }
@@ -256,14 +283,13 @@ fn is_direct(seen: &Seen) -> bool {
 }
 
 /// Whether PostgreSQL synchronizes logical slots here; `None` leaves that to the operator. It can do so only from a primary, and goes on
-/// while it may have copies, because nothing else advances or drops them.
-pub(super) fn synchronization(seen: &Seen, ledger: &Facts) -> Option<bool> {
+/// while it has copies, because nothing else advances or drops them.
+pub(super) fn synchronization(seen: &Seen) -> Option<bool> {
     if !is_direct(seen) {
         return Some(false);
     }
-    let may_be_logical = |name| seen.settings.slots.get(name) != Some(&PermanentSlot::Physical);
-    (seen.settings.has_logical_slots() && may_lead(seen) || ledger.slots.iter().any(may_be_logical))
-        .then_some(true)
+    let has_copies = seen.probe().is_some_and(|probe| !probe.synced_slots.is_empty());
+    (has_copies || seen.settings.has_logical_slots() && may_lead(seen)).then_some(true)
 }
 
 /// Where this node's last time as primary ended; `None` if it never was one.

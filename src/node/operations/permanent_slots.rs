@@ -5,7 +5,7 @@ use crate::cluster::{Endpoint, Lsn, PermanentSlot};
 use crate::config::SYNCHRONIZES_SLOTS;
 use crate::node::core::{Done, LogicalSlots, SlotWork, Wanted};
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{SlotPlace, SlotPlaces, slot_name};
+use crate::postgres::{SlotFiles, SlotPlaces, slot_name};
 use matriarch_raft::Latest;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,17 +28,13 @@ pub(super) async fn keep_in_step(ops: &PostgresOps, work: &SlotWork) -> Result<L
         server.synchronize(postmaster).await.map_err(text)?;
     }
     let decodes = ops.postgres.version().major >= DECODES_ON_STANDBYS;
-    if !decodes || work.primary_until.is_some() {
-        let keeps = |name: &str, database: &str, plugin: &str| {
-            let mut ignored = work.ignored.iter();
-            work.permanent.contains_key(name)
-                || ignored.any(|pattern| pattern.fits(name, Some((database, plugin))))
-        };
-        server
-            .drop_left(work.primary_until.filter(|_| decodes), keeps)
-            .await
-            .map_err(text)?;
-    }
+    let keeps = |name: &str, database: &str, plugin: &str| {
+        let mut ignored = work.ignored.iter();
+        work.permanent.contains_key(name)
+            || ignored.any(|pattern| pattern.fits(name, Some((database, plugin))))
+    };
+    let end = decodes.then(|| work.primary_until.unwrap_or_default());
+    server.drop_left(end, keeps).await.map_err(text)?;
     let (lingering, gone): (Vec<String>, Vec<String>) = work
         .dismissed
         .iter()
@@ -56,12 +52,14 @@ pub(super) async fn keep_in_step(ops: &PostgresOps, work: &SlotWork) -> Result<L
 
 async fn follow(ops: &PostgresOps, work: &SlotWork, synchronizes: bool) -> Result<LogicalSlots, String> {
     let server = ops.session.slots();
-    let (physical, mut logical) = by_type(&work.permanent);
+    let (physical, logical) = by_type(&work.permanent);
     server.ensure_named(&physical, true).await.map_err(text)?;
     let Some(primary) = work.primary.as_ref().filter(|_| !work.permanent.is_empty()) else {
         let mut known = work.logical.clone();
         known.missing.clear();
         known.complete.retain(|name| logical.contains_key(name));
+        let files = SlotFiles(ops.postgres.clone());
+        known.marked = logical.into_keys().filter(|name| files.is_marked(name)).collect();
         return Ok(known);
     };
     let mut names: Vec<String> = work.permanent.keys().cloned().collect();
@@ -77,7 +75,19 @@ async fn follow(ops: &PostgresOps, work: &SlotWork, synchronizes: bool) -> Resul
     if logical.is_empty() {
         return Ok(LogicalSlots::default());
     }
-    let mut ours = server.places(&names).await.map_err(text)?;
+    follow_logical(ops, work, &theirs, synchronizes).await
+}
+
+/// Advances the logical slots that PostgreSQL does not synchronize.
+async fn follow_logical(
+    ops: &PostgresOps,
+    work: &SlotWork,
+    theirs: &SlotPlaces,
+    synchronizes: bool,
+) -> Result<LogicalSlots, String> {
+    let (server, (_, mut logical)) = (ops.session.slots(), by_type(&work.permanent));
+    let all: Vec<String> = logical.keys().cloned().collect();
+    let mut ours = server.places(&all).await.map_err(text)?;
     // A slot that Patroni or a subscription has created lacks `failover`, and PostgreSQL passes it over until it gets that.
     let is_synchronized =
         |name: &String| synchronizes && theirs.get(name).is_some_and(|slot| slot.fails_over);
@@ -91,13 +101,40 @@ async fn follow(ops: &PostgresOps, work: &SlotWork, synchronizes: bool) -> Resul
     ours.retain(|_, slot| !slot.is_invalid);
     logical.retain(|name, _| !is_synchronized(name) && theirs.get(name).is_some_and(|slot| !slot.is_invalid));
     let names: Vec<String> = logical.keys().cloned().collect();
+    let wal = ops.postgres.wal();
+    let oldest = blocking(move || Ok(wal.oldest())).await?;
+    let slots = judge(&work.logical, &names, (&ours, oldest), theirs, &work.feeder);
+    mark(ops, all, slots.complete.clone()).await?;
     for (name, database) in &logical {
         let their_place = theirs.get(name).and_then(|place| place.confirmed);
-        if let (Some(to), true) = (their_place, ours.contains_key(name)) {
+        if let Some(to) = their_place.filter(|_| ours.get(name).is_some_and(|own| own.restart >= oldest)) {
             server.advance_logical(name, database, to).await.map_err(text)?;
         }
     }
-    Ok(judge(&work.logical, &names, &ours, &theirs, &work.feeder))
+    Ok(slots)
+}
+
+/// Notes on disk which of these logical slots are complete, for a promotion that follows a restart without a primary to ask.
+async fn mark(ops: &PostgresOps, names: Vec<String>, complete: Vec<String>) -> Result<(), String> {
+    let files = SlotFiles(ops.postgres.clone());
+    blocking(move || {
+        names
+            .iter()
+            .try_for_each(|name| files.mark(name, complete.contains(name)))
+    })
+    .await
+}
+
+/// Creates the permanent slots that a primary lacks.
+pub(super) async fn create(ops: &PostgresOps, slots: &BTreeMap<String, PermanentSlot>) -> Result<(), String> {
+    let synchronized = ops.postgres.version().major >= SYNCHRONIZES_SLOTS;
+    ops.session
+        .slots()
+        .create_permanent(slots, synchronized)
+        .await
+        .map_err(text)?;
+    let logical: Vec<String> = by_type(slots).1.into_keys().collect();
+    mark(ops, logical.clone(), logical).await
 }
 
 /// The names of the physical slots, and the database of each logical one.
@@ -116,32 +153,34 @@ fn by_type(slots: &BTreeMap<String, PermanentSlot>) -> (Vec<String>, BTreeMap<St
 
 /// Which logical slots are missing here, and which may lack catalog rows. The primary may have removed rows that a slot needs
 /// before this standby's own slot there (`feeder`) began to keep them; a slot is complete once it has moved beyond that moment.
+/// A copy that begins before the `oldest` WAL here never moves, and is made again once the primary's slot has come that far.
 fn judge(
     known: &LogicalSlots,
     names: &[String],
-    ours: &SlotPlaces,
+    (ours, oldest): (&SlotPlaces, Option<Lsn>),
     theirs: &SlotPlaces,
     feeder: &str,
 ) -> LogicalSlots {
-    let xmin =
-        |places: &SlotPlaces, name: &str| places.get(name).and_then(|place: &SlotPlace| place.catalog_xmin);
-    let kept = xmin(theirs, feeder);
+    let kept = theirs.get(feeder).and_then(|slot| slot.catalog_xmin);
     let mut slots = LogicalSlots::default();
-    for name in names.iter().filter(|name| theirs.contains_key(*name)) {
-        if !ours.contains_key(name) {
-            slots.missing.push(name.clone());
+    for (name, original) in theirs.iter().filter(|(name, _)| names.contains(name)) {
+        let Some(copy) = ours.get(name).filter(|copy| copy.restart >= oldest) else {
+            if !ours.contains_key(name) || original.restart >= oldest {
+                slots.missing.push(name.clone());
+            }
             continue;
-        }
-        if known.complete.contains(name) {
-            slots.complete.push(name.clone());
-            continue;
-        }
-        let since = known.since.get(name).copied().or_else(|| xmin(theirs, name));
-        let complete = match (since, kept, xmin(ours, name)) {
-            (Some(since), Some(kept), Some(own)) => is_before(since, kept) && is_before(kept, own),
-            _ => false,
         };
-        if complete {
+        let has_reached = |xmin: Option<u32>| {
+            xmin.zip(copy.catalog_xmin)
+                .is_some_and(|(xmin, own)| is_before(xmin, own))
+        };
+        let since = known
+            .since
+            .get(name)
+            .copied()
+            .or(original.catalog_xmin)
+            .filter(|_| has_reached(kept));
+        if known.complete.contains(name) || has_reached(since) && !copy.is_ahead {
             slots.complete.push(name.clone());
         } else if let Some(since) = since {
             slots.since.insert(name.clone(), since);
@@ -174,14 +213,12 @@ pub(super) async fn copy(
         Err(why) => return Done::Failed(text(why)),
     };
     let _ = demote::stop(ops, STOP).await;
-    let postgres = ops.postgres.clone();
+    let files = SlotFiles(ops.postgres.clone());
     let write = move || {
-        stranded
-            .iter()
-            .try_for_each(|name| postgres.remove_slot_file(name))?;
+        stranded.iter().try_for_each(|name| files.remove(name))?;
         states
             .iter()
-            .try_for_each(|(name, state)| postgres.write_slot_file(name, state))
+            .try_for_each(|(name, state)| files.write(name, state))
     };
     let written = blocking(write).await;
     // The standby goes on without the slots if they could not be written.
@@ -194,6 +231,34 @@ pub(super) async fn copy(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::postgres::SlotPlace;
+
+    #[test]
+    fn a_copy_outside_the_local_log_is_never_complete() {
+        let at = |restart, is_ahead| -> SlotPlaces {
+            let place = SlotPlace {
+                restart: Some(Lsn(restart)),
+                catalog_xmin: Some(100),
+                is_ahead,
+                ..SlotPlace::default()
+            };
+            ["cdc", "b"].map(|name| (name.to_owned(), place.clone())).into()
+        };
+        let look = |ours, theirs| {
+            let found = judge(
+                &LogicalSlots::default(),
+                &["cdc".to_owned()],
+                (&ours, Some(Lsn(50))),
+                &at(theirs, false),
+                "b",
+            );
+            (found.missing.len(), found.complete.len())
+        };
+        assert_eq!(look(at(40, false), 45), (0, 0));
+        assert_eq!(look(at(40, false), 60), (1, 0));
+        assert_eq!(look(at(60, true), 60), (0, 0));
+        assert_eq!(look(at(60, false), 60), (0, 1));
+    }
 
     #[test]
     fn a_copied_slot_is_complete_once_it_has_passed_what_the_primary_may_have_removed() {
@@ -212,14 +277,19 @@ mod tests {
         let mut look = |own: Option<u32>, kept: Option<u32>, theirs: u32| {
             let ours = own.map_or_else(SlotPlaces::new, |own| places(&[("cdc", Some(own))]));
             let theirs = places(&[("cdc", Some(theirs)), ("b", kept)]);
-            known = judge(&known, &names, &ours, &theirs, "b");
+            known = judge(&known, &names, (&ours, None), &theirs, "b");
             (known.missing.len(), known.complete.len())
         };
         assert_eq!(look(None, None, 100), (1, 0));
         // Copied: nothing is kept for it yet, then too late, then from where it stands.
         assert_eq!(look(Some(100), None, 105), (0, 0));
         assert_eq!(look(Some(100), Some(100), 107), (0, 0));
-        assert_eq!(look(Some(107), Some(107), 110), (0, 1));
+        assert_eq!(look(Some(105), Some(100), 108), (0, 0));
+        assert_eq!(
+            look(Some(107), Some(100), 110),
+            (0, 1),
+            "an idle slot beside it keeps more"
+        );
         assert_eq!(look(Some(107), None, 120), (0, 1), "it stays complete");
         assert!(is_before(u32::MAX - 1, 3) && !is_before(3, u32::MAX - 1));
     }

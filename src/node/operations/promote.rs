@@ -11,6 +11,7 @@ use crate::clock;
 use crate::cluster::{Epoch, MemberName, Timeline};
 use crate::node::core::{Done, Wanted};
 use crate::node::postgres_ops::PostgresOps;
+use crate::postgres::SlotFiles;
 
 /// Timeout for the end of a WAL stream, ms; it usually takes 100 ms.
 pub(super) const STREAM_END_MS: u64 = 5_000;
@@ -49,7 +50,7 @@ pub(super) async fn promote(
         if early.is_err() {
             server_slots.ensure(&slots).await.map_err(text)?;
         }
-        drop_incomplete(&ops, &incomplete).await;
+        drop_incomplete(&ops, incomplete).await;
         set_standby_signal(&ops).await?;
         Ok(Some(target))
     };
@@ -57,7 +58,8 @@ pub(super) async fn promote(
 }
 
 /// Drops copies of logical slots that cannot be decoded from; they are created anew, without what was written meanwhile.
-async fn drop_incomplete(ops: &PostgresOps, names: &[String]) {
+async fn drop_incomplete(ops: &PostgresOps, mut names: Vec<String>) {
+    names.retain(|name| !SlotFiles(ops.postgres.clone()).is_marked(name));
     if names.is_empty() {
         return;
     }
@@ -65,7 +67,7 @@ async fn drop_incomplete(ops: &PostgresOps, names: &[String]) {
     tracing::error!(
         "the replication slots {shown} were not complete on this standby and begin anew: synchronize their subscribers again"
     );
-    if let Err(why) = ops.session.slots().drop_permanent(names).await {
+    if let Err(why) = ops.session.slots().drop_permanent(&names).await {
         tracing::error!("the replication slots {shown} could not be dropped, do not use them: {why}");
     }
 }

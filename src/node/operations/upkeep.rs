@@ -2,7 +2,7 @@
 
 use super::{change_version, fork_of, permanent_slots, text};
 use crate::cluster::{Lsn, MemberName, Timeline};
-use crate::config::{self, SYNCHRONIZES_SLOTS};
+use crate::config;
 use crate::node::core::{Before, Done, LogicalSlots, SlotWork};
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::{DataDir, Postgres};
@@ -93,13 +93,7 @@ pub(super) async fn chores(ops: &PostgresOps, checkpoint: bool, work: SlotWork) 
         .drop_permanent(&dismissed)
         .await
         .map_err(text)?;
-    let synchronized = ops.postgres.version().major >= SYNCHRONIZES_SLOTS;
-    let created = ops
-        .session
-        .slots()
-        .create_permanent(&permanent, synchronized)
-        .await;
-    created.map_err(text)?;
+    permanent_slots::create(ops, &permanent).await?;
     if checkpoint {
         ops.session.checkpoint().await.map_err(text)?;
     }
