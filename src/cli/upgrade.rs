@@ -8,6 +8,7 @@ use super::talk::Console;
 use super::target::Target;
 use crate::api::client::ApiRequest;
 use crate::clock;
+use crate::cluster::Moment;
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -18,6 +19,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 const POLL: Duration = Duration::from_millis(300);
 /// How long a switch may take until this command gives up waiting, ms.
 const SWITCH_MS: u64 = 120_000;
+/// How long `start` waits for a member that fails or does not answer, ms.
+const TROUBLE_MS: u64 = 120_000;
 const BACK_UP: &str = "Make a full backup now: those of the other version cannot be continued.";
 
 /// Upgrade PostgreSQL to another major version, in about a second, with a way back.
@@ -305,6 +308,31 @@ async fn status(cluster: &Cluster, console: &mut Console<'_>) -> Result<CommandS
     Ok(CommandStatus::Success)
 }
 
+/// Ends the wait for an upgrade that gets nowhere. One that is only slow has the daemons' deadlines.
+#[derive(Default)]
+struct Patience(Option<(String, Moment)>);
+
+impl Patience {
+    fn check(&mut self, all: &[(Member, Option<Value>)]) -> Result<(), CliError> {
+        let fails = |said: &Value| said.pointer("/here/trouble").is_some_and(Value::is_string);
+        let stuck = all.iter().find(|(_, said)| said.as_ref().is_none_or(fails));
+        let Some((member, said)) = stuck else {
+            self.0 = None;
+            return Ok(());
+        };
+        self.0.take_if(|(name, _)| *name != member.name);
+        let (name, since) = self.0.get_or_insert((member.name.clone(), clock::now()));
+        if clock::now().since(*since) < TROUBLE_MS {
+            return Ok(());
+        }
+        Err(CliError::Refused(format!(
+            "waited {} s for {name} ({}); the upgrade goes on, see `matriarch upgrade status`",
+            TROUBLE_MS / 1_000,
+            activity(said.as_ref())
+        )))
+    }
+}
+
 /// Shows the progress until the second servers follow, or an upgrade in place is over.
 async fn await_ready(
     cluster: &mut Cluster,
@@ -312,8 +340,10 @@ async fn await_ready(
     console: &mut Console<'_>,
 ) -> Result<CommandStatus, CliError> {
     let (spinner, mut told) = (console.spinner("beginning"), Vec::new());
+    let mut patience = Patience::default();
     let last = loop {
         let all = reports(cluster).await;
+        patience.check(&all)?;
         let lines = all
             .iter()
             .map(|(member, said)| format!("{}: {}", member.name, activity(said.as_ref())));

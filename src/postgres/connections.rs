@@ -4,10 +4,20 @@ use super::probe::{self, Loaded};
 use super::spares::{Purpose, SpareConnections};
 use super::ways::{Route, routes};
 use super::{Postgres, PostgresError, Probe};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio_postgres::{Client, Statement};
+
+/// The most connections that are reused: they are taken from `max_connections`.
+const MOST_REUSED: usize = 8;
+/// Time in which the server notices that connections were closed.
+const CLOSED_WITHIN: Duration = Duration::from_millis(50);
+
+/// Open connections by their database; the usual one has an empty name.
+type Reused = BTreeMap<String, Arc<Connection>>;
 
 /// The connections to the local server as its superuser.
 pub struct Connections {
@@ -16,6 +26,8 @@ pub struct Connections {
     /// The routes to the server, the preferred one first.
     routes: RwLock<Vec<Route>>,
     pub(super) spares: Mutex<SpareConnections>,
+    /// `None` if every statement gets a new connection.
+    pub(super) reused: Option<Mutex<Reused>>,
 }
 
 impl Connections {
@@ -24,6 +36,7 @@ impl Connections {
             data_dir: postgres.data_dir().to_owned(),
             routes: RwLock::new(routes(postgres.setup(), postgres.owner())),
             spares: Mutex::default(),
+            reused: None,
         }
     }
 
@@ -39,7 +52,48 @@ impl Connections {
     }
 
     /// A connection to another database than the usual one.
-    pub(super) async fn connect_to(&self, database: &str) -> Result<Connection, PostgresError> {
+    pub(super) async fn connect_to(&self, database: &str) -> Result<Arc<Connection>, PostgresError> {
+        self.reuse(database, || async {
+            self.log_in_to(database).await.map(Arc::new)
+        })
+        .await
+    }
+
+    /// The open connection to this database if connections are reused, else a new one.
+    pub(super) async fn reuse<F: Future<Output = Result<Arc<Connection>, PostgresError>>>(
+        &self,
+        database: &str,
+        open: impl Fn() -> F,
+    ) -> Result<Arc<Connection>, PostgresError> {
+        let reused = || {
+            Some(
+                self.reused
+                    .as_ref()?
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner),
+            )
+        };
+        let known = reused().and_then(|all| all.get(database).cloned());
+        if let Some(known) = known.filter(|known| !known.is_closed()) {
+            return Ok(known);
+        }
+        let new = match open().await {
+            // The server may have no room for more.
+            Err(PostgresError::LogIn { .. })
+                if reused().is_some_and(|mut all| !std::mem::take(&mut *all).is_empty()) =>
+            {
+                tokio::time::sleep(CLOSED_WITHIN).await;
+                open().await
+            }
+            new => new,
+        }?;
+        if let Some(mut all) = reused().filter(|all| all.len() < MOST_REUSED) {
+            all.insert(database.to_owned(), new.clone());
+        }
+        Ok(new)
+    }
+
+    async fn log_in_to(&self, database: &str) -> Result<Connection, PostgresError> {
         let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner).clone();
         let mut last = (String::new(), "the server listens nowhere".to_owned());
         for route in &routes {

@@ -2,10 +2,13 @@
 
 use super::error::PostgresError;
 use super::files::{self, Owner};
+use crate::clock;
+use crate::cluster::Moment;
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 /// The programs that Matriarch runs; a directory that lacks one of them is not used.
 pub const PROGRAMS: [&str; 6] = [
@@ -162,7 +165,29 @@ fn numbered(parent: &str, prefix: &str) -> Vec<(u32, PathBuf)> {
     entries.flatten().filter_map(number).collect()
 }
 
+/// The version of a server program. Loading one takes tens of milliseconds, for which clients wait at a change of versions; so the
+/// answer is kept while the file stays the same, but not for long: it may be a script that runs another one.
 fn version(program: &Path) -> Result<Version, PostgresError> {
+    const KEPT_MS: u64 = 60_000;
+    /// Device, inode and time of the last change.
+    type File = (u64, u64, i64, i64);
+    static KNOWN: Mutex<BTreeMap<File, (Version, Moment)>> = Mutex::new(BTreeMap::new());
+    let known = || KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let meta = fs::metadata(program).map_err(PostgresError::file("run the program", program))?;
+    let (file, now) = (
+        (meta.dev(), meta.ino(), meta.ctime(), meta.ctime_nsec()),
+        clock::now(),
+    );
+    known().retain(|_, (_, at)| now.since(*at) < KEPT_MS);
+    if let Some((version, _)) = known().get(&file) {
+        return Ok(version.clone());
+    }
+    let version = ask_version(program)?;
+    known().insert(file, (version.clone(), now));
+    Ok(version)
+}
+
+fn ask_version(program: &Path) -> Result<Version, PostgresError> {
     let output = std::process::Command::new(program)
         .arg("--version")
         .env("LC_ALL", "C")

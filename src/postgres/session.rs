@@ -45,6 +45,17 @@ impl Session {
         }
     }
 
+    /// Creates a session for work that clients wait for: its statements share a connection for each database, with the server's caches
+    /// and with whatever they SET. While it exists, these databases cannot be dropped.
+    pub fn reusing(postgres: &Postgres) -> Self {
+        let mut connections = Connections::new(postgres);
+        connections.reused = Some(std::sync::Mutex::default());
+        Self {
+            connections: Arc::new(connections),
+            kept: Arc::default(),
+        }
+    }
+
     /// The replication slots.
     pub fn slots(&self) -> Slots {
         Slots {

@@ -64,6 +64,10 @@ impl Connections {
 
     /// A connection for this purpose: a new one, or else the spare one, which others may use at the same time.
     pub(super) async fn connect_for(&self, of: Purpose) -> Result<OpenConnection, PostgresError> {
+        if self.reused.is_some() {
+            let open = || async { Ok(self.log_in().await?.client) };
+            return self.reuse("", open).await.map(OpenConnection::spare);
+        }
         let now = clock::now();
         let spare = |spares: &mut SpareConnections| {
             spares

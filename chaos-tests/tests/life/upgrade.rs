@@ -160,6 +160,13 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
     let (_, refused) = operator.try_say("switch --force").await;
     assert!(refused.contains("the database late was created"), "{refused}");
     sql("DROP DATABASE late").await.unwrap();
+    let hba = cluster.nodes[primary].data_dir().join("pg_hba.conf");
+    let rules = std::fs::read_to_string(&hba).unwrap();
+    std::fs::write(&hba, format!("{rules}local all all crypt\n")).unwrap();
+    operator
+        .is_refused("switch --force", "would not start with the pg_hba.conf")
+        .await;
+    std::fs::write(&hba, rules).unwrap();
     let mut changed = 0;
     for (step, expected) in [
         ("switch --force --verify", new),
@@ -234,10 +241,12 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
 /// With the configuration where Debian has it. A row that differs is found, and is gone with the copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_way_back_is_made_anew_after_a_failover() {
-    let options = Options {
+    let mut options = Options {
         postgresql: "  config_dir: {dir}/etc\n".to_owned(),
         ..logical()
     };
+    // More than a second server asks for.
+    options.shared_parameters.push("max_worker_processes: 90");
     let Some((mut cluster, operator, new)) = upgradable(options).await else {
         return;
     };

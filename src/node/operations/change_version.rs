@@ -5,11 +5,12 @@
 //! disk.
 
 use super::{blocking, demote, text};
+use crate::clock;
 use crate::cluster::{Lsn, MemberName, Revision, UpgradeOrder};
 use crate::node::core::{Done, VersionChange, Wanted};
 use crate::node::postgres_ops::PostgresOps;
 use crate::node::second::{self, InPlace, SecondServer};
-use crate::postgres::{Database, OperatorFiles, SecondData, Session};
+use crate::postgres::{Database, OperatorFiles, PostgresError, SecondData, Session};
 use matriarch_raft::Latest;
 use std::time::Duration;
 
@@ -20,6 +21,8 @@ const CATCH_UP: Duration = Duration::from_secs(60);
 /// Time for the standbys to write out what they have by the checkpoints of these two servers; then their own stop is short. Clients do not
 /// wait for it, and nothing depends on it.
 const STANDBYS_WRITE: Duration = Duration::from_millis(1_500);
+/// After a round of catching up that took less, ms, another one gains nothing.
+const SHORT_ROUND_MS: u64 = 200;
 /// Time for a fast shutdown.
 const STOP: Duration = Duration::from_secs(10);
 /// The same in place, where nothing comes of a stop that is not clean.
@@ -41,35 +44,18 @@ pub(super) async fn prepare(
         if change.upgrade.is_in_place() {
             return InPlace::of(ops, change).prepare(&mut server).await;
         }
-        let new = &agreed(ops, server.as_ref(), change)?.ops.session;
-        let known = new.contents().databases().await.map_err(text)?;
-        carry_globals(&ops.session, new, &known, change).await?;
-        new.contents().empty_unlogged(&databases).await.map_err(text)?;
-        new.contents().refresh_views(&databases).await.map_err(text)?;
-        let sequences = ops
-            .session
-            .replication()
-            .sequences(&databases)
-            .await
-            .map_err(text)?;
-        let present = new.replication().sequences(&known).await.map_err(text)?;
-        new.replication()
-            .set_sequences(&sequences, &present)
-            .await
-            .map_err(text)?;
-        new.replication().drop_upgrade_slots().await.map_err(text)?;
-        new.checkpoint().await.map_err(text)?;
-        tokio::time::sleep(STANDBYS_WRITE).await;
-        new.slots().ensure(&change.slots).await.map_err(text)?;
-        // These are short, and leave little for the two stops, for which clients wait.
-        tokio::try_join!(ops.session.checkpoint(), new.checkpoint()).map_err(text)?;
-        ops.session
-            .replication()
-            .await_copy(CATCH_UP)
-            .await
-            .map_err(text)?;
-        new.replication()
-            .await_standbys(change.standbys, &change.upgrade.ready, CATCH_UP)
+        let second = agreed(ops, server.as_mut(), change)?;
+        second::try_rules(ops, change).await?;
+        let contents = second.ops.session.contents();
+        let known = contents.databases().await.map_err(text)?;
+        carry_globals(&ops.session, &second.ops.session, &known, change).await?;
+        contents.empty_unlogged(&databases).await.map_err(text)?;
+        contents.refresh_views(&databases).await.map_err(text)?;
+        // From here on it is a rehearsal, in the sessions that do it again while clients wait.
+        second.close_sessions();
+        let (old, new) = second.sessions(&ops.postgres);
+        carry_globals(&old, &new, &known, change).await?;
+        catch_up(&ops.session, &old, &new, &databases, change)
             .await
             .map_err(text)
     };
@@ -80,12 +66,42 @@ pub(super) async fn prepare(
     outcome
 }
 
+/// Leaves little to send, and little to write at the stops. `first` and `old` are two sessions with the primary.
+async fn catch_up(
+    first: &Session,
+    old: &Session,
+    new: &Session,
+    databases: &[Database],
+    change: &VersionChange,
+) -> Result<(), PostgresError> {
+    let (from, to) = (old.replication(), new.replication());
+    to.set_sequences(&from.sequences(databases).await?, &to.sequences(databases).await?)
+        .await?;
+    to.drop_upgrade_slots().await?;
+    new.slots().ensure(&change.slots).await?;
+    // Each round has to do what clients have written during the one before, and they wait for what they write during the last.
+    let mut before_ms = u64::MAX;
+    loop {
+        let begun = clock::now();
+        tokio::try_join!(from.await_copy(CATCH_UP), first.checkpoint(), new.checkpoint())?;
+        let took_ms = clock::now().since(begun);
+        if before_ms == u64::MAX {
+            tokio::time::sleep(STANDBYS_WRITE).await;
+        } else if took_ms < SHORT_ROUND_MS || took_ms > before_ms / 4 * 3 {
+            break;
+        }
+        before_ms = clock::now().since(begun);
+    }
+    to.await_standbys(change.standbys, &change.upgrade.ready, CATCH_UP)
+        .await
+}
+
 /// The second server, if it is the one that the cluster knows.
 fn agreed<'a>(
     ops: &PostgresOps,
-    server: Option<&'a SecondServer>,
+    server: Option<&'a mut SecondServer>,
     change: &VersionChange,
-) -> Result<&'a SecondServer, String> {
+) -> Result<&'a mut SecondServer, String> {
     let is_agreed = second::is_agreed(&ops.settings.config.raft.data_dir, change.upgrade.leader.as_ref());
     server
         .filter(|_| is_agreed)
@@ -152,7 +168,7 @@ pub(super) async fn change_version(
             InPlace::of(ops, change).upgrade(&mut server, tables).await?;
             return ops.second.agree(complete).await;
         }
-        let second = agreed(ops, server.as_ref(), change)?;
+        let second = agreed(ops, server.as_mut(), change)?;
         let end = hand_over(ops, wanted, second, change).await?;
         let late = SecondData::of(&ops.postgres)
             .commits_after(end)
@@ -179,10 +195,11 @@ pub(super) async fn change_version(
 async fn hand_over(
     ops: &PostgresOps,
     wanted: &Wanted,
-    second: &SecondServer,
+    second: &mut SecondServer,
     change: &VersionChange,
 ) -> Result<Lsn, String> {
-    let (old, new) = (&ops.session, &second.ops.session);
+    let (old, new) = &second.sessions(&ops.postgres);
+    second.close_sessions();
     let close = async {
         if let Err(why) = old.drain(ops.guard.watch().latest().postmaster).await {
             tracing::debug!("{why}");
@@ -192,7 +209,7 @@ async fn hand_over(
             ..wanted.clone()
         };
         ops.configure(&closed).await?;
-        old.reload().await.map_err(text)?;
+        ops.session.reload().await.map_err(text)?;
         old.replication().end_clients().await.map_err(text)
     };
     let look = async {

@@ -2,7 +2,7 @@
 
 use super::pass::Pass;
 use super::server::SecondServer;
-use super::{Stage, control, text};
+use super::{Stage, control, text, vet};
 use crate::clock;
 use crate::cluster::{Endpoint, SecondLeader, State};
 use crate::postgres::Upstream;
@@ -73,6 +73,9 @@ impl Pass {
         second.dry_since = None;
         if self.noted().is_some_and(|note| note.stage == Stage::Exchanged) {
             self.note(Stage::Follows, Some(leader.copy))?;
+        }
+        if !self.upgrade.ready.contains_key(&self.config.name) {
+            vet::try_rules(self).await?;
         }
         self.announce(second).await?;
         self.second.say(format!("PostgreSQL {version} follows"));

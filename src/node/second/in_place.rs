@@ -23,6 +23,8 @@ use std::time::Duration;
 const STANDBYS_MS: u64 = 10_000;
 /// How long a standby may take to write out and link its tables, seconds.
 const LINKS_S: u64 = 120;
+/// How long the new primary waits until every standby that answers has given up its old data, ms.
+const CONCLUDE_MS: u64 = 600_000;
 /// Interval of the checks while clients wait.
 const POLL: Duration = Duration::from_millis(20);
 
@@ -41,15 +43,7 @@ pub(in crate::node) struct InPlace(pub(super) Pass);
 impl InPlace {
     /// The primary's part.
     pub fn of(ops: &PostgresOps, change: &VersionChange) -> Self {
-        Self(Pass {
-            second: ops.second.clone(),
-            config: ops.settings.config.clone(),
-            section: (*ops.settings.section).clone(),
-            settings: change.settings.clone(),
-            upgrade: (*change.upgrade).clone(),
-            main: ops.postgres.clone(),
-            session: ops.session.clone(),
-        })
+        Self(Pass::of(ops, change))
     }
 
     /// Does what can be done while the primary serves.
@@ -222,8 +216,11 @@ impl InPlace {
         let databases = contents.databases().await.map_err(text)?;
         contents.update_extensions(&databases).await.map_err(text)?;
         contents.analyze(&databases).await.map_err(text)?;
-        // The task gives this up with the epoch.
+        let until = clock::now().plus(CONCLUDE_MS);
         while let Err(why) = pass.second.agree(UpgradeOrder::Finish).await {
+            if clock::now() > until {
+                return Err(format!("waited in vain for the standbys: {why}"));
+            }
             pass.second.say(format!("waiting for the standbys ({why})"));
             tokio::time::sleep(Duration::from_secs(1)).await;
         }

@@ -3,7 +3,7 @@
 
 use super::pass::Pass;
 use super::server::{Place, SecondServer};
-use super::{Stage, control, remove, text, way_back};
+use super::{Stage, control, remove, text, vet, way_back};
 use crate::cluster::Lsn;
 use crate::postgres::{Begin, Database, Postgres, SecondData, ServerConf, recovery_parameters};
 
@@ -138,8 +138,8 @@ impl Pass {
             .new_data()
             .initdb(&options)
             .await
-            .map(drop)
-            .map_err(text)
+            .map_err(text)?;
+        vet::try_rules(self).await
     }
 
     /// Makes the second server's data of the copy, which is gone afterwards. `step` is shown meanwhile.

@@ -25,11 +25,12 @@ pub(super) use in_place::InPlace;
 pub use server::SecondServer;
 pub use task::SecondTask;
 
+use super::core::VersionChange;
 use super::operations::{blocking, text};
 use super::postgres_ops::PostgresOps;
 use crate::clock;
 use crate::cluster::{
-    Done, Incarnation, NodeOrder, Order, Revision, SecondLeader, SecondStatus, State, UpgradeOrder,
+    Done, Incarnation, Moment, NodeOrder, Order, Revision, SecondLeader, SecondStatus, State, UpgradeOrder,
 };
 use crate::leader::Orders;
 use crate::node::ledger::write_durably;
@@ -43,6 +44,8 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 
 /// How long an operation waits for the task to leave the second server alone.
 const FREE_WITHIN: Duration = Duration::from_secs(10);
+/// How long the machine belongs to the server that has just taken over, and to its clients, ms. Slots keep what the other one misses.
+const REST_MS: u64 = 1_500;
 const NOTE: &str = "second.json";
 
 /// How far the second server is.
@@ -85,6 +88,8 @@ struct Inner {
     found: watch::Sender<Option<u64>>,
     status: watch::Sender<Option<SecondStatus>>,
     orders: OnceLock<Orders>,
+    /// Until when the task leaves it alone.
+    rests_until: watch::Sender<Moment>,
     /// In place: what the standbys fetch from this node.
     offer: watch::Sender<Option<in_place::Offer>>,
 }
@@ -96,6 +101,7 @@ impl Default for Second {
             found: watch::channel(None).0,
             status: watch::channel(None).0,
             orders: OnceLock::new(),
+            rests_until: watch::Sender::default(),
             offer: watch::channel(None).0,
         }))
     }
@@ -131,6 +137,7 @@ impl Second {
     /// Forgets whose data it has: the servers have changed places.
     pub(super) fn forget(&self) {
         self.0.found.send_replace(None);
+        self.0.rests_until.send_replace(clock::now().plus(REST_MS));
     }
 
     /// Has the cluster agree on a step.
@@ -240,6 +247,11 @@ pub(super) fn is_agreed(raft_dir: &Path, leader: Option<&SecondLeader>) -> bool 
 /// Whether this node's second data directory shares its tables with the first one.
 pub(super) fn is_linked(raft_dir: &Path) -> bool {
     read_note(&folder(raft_dir)).is_some_and(|note| note.stage == Stage::Linked)
+}
+
+/// Fails if the primary's second server would not start with the operator's pg_hba.conf.
+pub(super) async fn try_rules(ops: &PostgresOps, change: &VersionChange) -> Result<(), String> {
+    vet::try_rules(&pass::Pass::of(ops, change)).await
 }
 
 /// Carries out a request that concerns a major upgrade.

@@ -7,6 +7,8 @@ use super::{
 };
 use crate::cluster::{Incarnation, Settings, State, Upgrade, UpgradeOrder};
 use crate::config::{Config, PostgresConfig};
+use crate::node::core::VersionChange;
+use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::{OperatorFiles, Postgres, SecondData, Session, Upstream};
 use std::sync::Arc;
 
@@ -23,6 +25,19 @@ pub(super) struct Pass {
 }
 
 impl Pass {
+    /// The circumstances of the primary's change of versions.
+    pub(super) fn of(ops: &PostgresOps, change: &VersionChange) -> Self {
+        Self {
+            second: ops.second.clone(),
+            config: ops.settings.config.clone(),
+            section: (*ops.settings.section).clone(),
+            settings: change.settings.clone(),
+            upgrade: (*change.upgrade).clone(),
+            main: ops.postgres.clone(),
+            session: ops.session.clone(),
+        }
+    }
+
     /// Finds the second server that a former run of the daemon, or the change of places, has left. Returns whether it has the agreed data,
     /// so that it is about to take over.
     pub(super) async fn attach(
@@ -179,14 +194,12 @@ impl Pass {
     }
 
     /// While the servers are to change places: has both standbys of this node write out what they have, so that their stop is short.
-    pub(super) async fn write_out(&self, server: Option<&SecondServer>) -> Result<(), String> {
-        let second = async {
-            match server {
-                Some(second) => second.ops.session.checkpoint().await,
-                None => Ok(()),
-            }
+    pub(super) async fn write_out(&self, server: Option<&mut SecondServer>) -> Result<(), String> {
+        let written = match server.map(|second| second.sessions(&self.main)) {
+            Some((first, second)) => tokio::try_join!(first.checkpoint(), second.checkpoint()).map(drop),
+            None => self.session.checkpoint().await,
         };
-        if let Err(why) = tokio::try_join!(self.session.checkpoint(), second) {
+        if let Err(why) = written {
             tracing::debug!("a standby has not written out what it has: {why}");
         }
         Ok(())

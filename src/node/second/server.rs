@@ -8,7 +8,7 @@ use super::folder;
 use crate::cluster::{Moment, Settings, Shared, SyncMode};
 use crate::config::{self, Config, PostgresConfig};
 use crate::guard::{Guard, GuardOptions};
-use crate::postgres::{OperatorFiles, Postgres, Upstream};
+use crate::postgres::{OperatorFiles, Postgres, Session, Upstream};
 use matriarch_raft::Latest;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,18 +25,20 @@ const START: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(10);
 /// It shares the machine with the first server, and has that one's settings only once it takes over. Workers and slots are for as many
 /// databases as there may be.
-const OWN_SETTINGS: [(&str, &str); 9] = [
+const OWN_SETTINGS: [(&str, &str); 8] = [
     ("huge_pages", "off"),
     ("max_sync_workers_per_subscription", "1"),
     ("shared_buffers", "128MB"),
     ("archive_mode", "off"),
     ("wal_writer_delay", "10ms"),
     ("max_logical_replication_workers", "64"),
-    ("max_worker_processes", "80"),
     ("max_replication_slots", "80"),
     // Its jobs run on the first server already.
     ("cron.launch_active_jobs", "off"),
 ];
+
+/// Its `max_worker_processes`, unless the first server has more: a standby does not start with fewer than its data has seen.
+const WORKERS: u32 = 80;
 
 /// A second server that exists.
 pub struct SecondServer {
@@ -44,6 +46,8 @@ pub struct SecondServer {
     pub ops: PostgresOps,
     /// Since when it has had no stream although it needs one.
     pub(super) dry_since: Option<Moment>,
+    /// While the servers are to change places: see [`sessions`](Self::sessions).
+    sessions: Option<(Session, Session)>,
 }
 
 /// A data directory beside the node's own, and how a server in it is configured.
@@ -123,7 +127,11 @@ impl Place {
         }
         let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
         ops.fixed = fixed.into_iter().map(owned).collect();
-        Ok(SecondServer { ops, dry_since: None })
+        Ok(SecondServer {
+            ops,
+            dry_since: None,
+            sessions: None,
+        })
     }
 }
 
@@ -163,6 +171,12 @@ pub(super) fn settings(settings: &Settings) -> Arc<Settings> {
     own.postgresql
         .parameters
         .retain(|name, _| !OperatorFiles::is_for_one_server(name));
+    let workers = own
+        .postgresql
+        .parameters
+        .entry("max_worker_processes".to_owned())
+        .or_default();
+    *workers = workers.parse().unwrap_or(0).max(WORKERS).to_string();
     Arc::new(own)
 }
 
@@ -178,6 +192,18 @@ impl SecondServer {
             in_vain: false,
             closes: false,
         }
+    }
+
+    /// Sessions with the first server and with this one that stay open until they have changed places, or that is given up. A log-in and
+    /// cold caches take longer than any of the statements for which clients wait.
+    pub(in crate::node) fn sessions(&mut self, first: &Postgres) -> (Session, Session) {
+        let open = || (Session::reusing(first), Session::reusing(&self.ops.postgres));
+        self.sessions.get_or_insert_with(open).clone()
+    }
+
+    /// Closes these sessions.
+    pub(in crate::node) fn close_sessions(&mut self) {
+        self.sessions = None;
     }
 
     /// Whether its postmaster runs.

@@ -152,9 +152,12 @@ impl SecondTask {
             session,
         };
         let mut server = self.second.0.server.lock().await;
-        if self.state.latest().upgrade != state.upgrade {
-            // They have changed places while this waited.
+        if self.state.latest().upgrade != state.upgrade || clock::now() < self.second.0.rests_until.latest() {
+            // They have just changed places.
             return Ok(());
+        }
+        if let Some(second) = server.as_mut().filter(|_| !upgrade.switching) {
+            second.close_sessions();
         }
         if pass.attach(&mut server, state).await? {
             // The servers are changing places here.
@@ -165,7 +168,7 @@ impl SecondTask {
             SecondDuty::Lead => pass.lead(&mut server).await,
             SecondDuty::Follow => pass.follow(&mut server, state).await,
             SecondDuty::Vouch => pass.vouch(server.as_ref()).await,
-            SecondDuty::WriteOut => pass.write_out(server.as_ref()).await,
+            SecondDuty::WriteOut => pass.write_out(server.as_mut()).await,
             SecondDuty::Link => InPlace(pass).link(&mut server).await,
             SecondDuty::Discard => {
                 self.second.0.status.send_replace(None);

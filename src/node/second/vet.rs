@@ -1,13 +1,14 @@
 //! What stands in the way of an upgrade on one node, and whether two versions hold the same rows.
 
+use super::pass::Pass;
 use super::server::{COPY, Place, SECOND};
 use super::{blocking, folder, text};
 use crate::cluster::Done;
-use crate::config::{Config, PostgresConfig};
+use crate::config::{Config, PostgresConfig, effective};
 use crate::decide::upgrade::is_next_version;
 use crate::node::disk;
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{Obstacles, OperatorFiles, Postgres, SecondData, Session};
+use crate::postgres::{Obstacles, OperatorFiles, Postgres, SecondData, Session, Trial};
 use serde_json::json;
 use std::path::Path;
 
@@ -71,6 +72,38 @@ pub(super) async fn obstacles(
         Ok(found)
     })
     .await
+}
+
+/// Has the other version read the operator's pg_hba.conf. A second server runs with rules of its own, and would first meet these when
+/// it is too late.
+pub(super) async fn try_rules(pass: &Pass) -> Result<(), String> {
+    let (second, to) = (pass.place()?.postgres()?, pass.upgrade.to);
+    pass.lend_settings(&second).await?;
+    let mut setup = second.setup().clone();
+    setup.custom_conf = Some(setup.data_dir.join(OperatorFiles::DIGEST));
+    setup.config_dir.clone_from(&pass.section.config_dir);
+    let trial = Trial {
+        parameters: effective(&pass.section, &pass.config.scope, &pass.settings, to).parameters,
+        ..Trial::default()
+    };
+    match second
+        .renewed(setup)
+        .start_check()
+        .objections(&trial, &trial.parameters)
+        .await
+        .map(|found| found.hba)
+    {
+        Ok(Some(why)) => {
+            return Err(format!(
+                "PostgreSQL {to} would not start with the pg_hba.conf of {}: {why}",
+                pass.config.name
+            ));
+        }
+        Ok(None) => {}
+        // A parameter that it refuses is left out at its start.
+        Err(why) => tracing::warn!("pg_hba.conf could not be tried with PostgreSQL {to}: {why}"),
+    }
+    Ok(())
 }
 
 /// Names a directory of somebody else's where the upgrade would make its own.

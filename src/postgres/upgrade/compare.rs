@@ -7,6 +7,7 @@ use super::{Contents, LONG};
 use crate::postgres::PostgresError;
 use crate::postgres::connections::Connection;
 use crate::postgres::session::{refused, with_timeout};
+use std::sync::Arc;
 use std::time::Duration;
 
 const TABLES: &str = "SELECT c.oid::regclass::text FROM pg_class c WHERE relkind = 'r' AND relpersistence = 'p' \
@@ -43,7 +44,7 @@ impl Contents {
         Ok((count, differ))
     }
 
-    async fn reader(&self, database: &str) -> Result<Connection, PostgresError> {
+    async fn reader(&self, database: &str) -> Result<Arc<Connection>, PostgresError> {
         let work = async {
             let reader = self.session.connections.connect_to(database).await?;
             reader
@@ -61,7 +62,7 @@ impl Contents {
         second: &Self,
         database: &str,
         table: &str,
-    ) -> Result<[Connection; 2], PostgresError> {
+    ) -> Result<[Arc<Connection>; 2], PostgresError> {
         let replication = self.session.replication();
         let lock = format!("BEGIN; SET LOCAL lock_timeout = '300ms'; LOCK TABLE ONLY {table} IN SHARE MODE");
         let mut attempts = 1;
@@ -97,7 +98,7 @@ impl Contents {
     }
 }
 
-async fn is_same([first, second]: &[Connection; 2], table: &str) -> Result<bool, PostgresError> {
+async fn is_same([first, second]: &[Arc<Connection>; 2], table: &str) -> Result<bool, PostgresError> {
     let sql = format!(
         "SELECT count(*) || ' ' || coalesce(sum(hashtextextended(ROW(r.*)::text COLLATE \"C\", 0)), 0) FROM ONLY {table} r"
     );

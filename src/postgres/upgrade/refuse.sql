@@ -1,13 +1,3 @@
-SET lock_timeout = '5s';
-CREATE SCHEMA IF NOT EXISTS matriarch_upgrade;
-DO $d$
-BEGIN
-  -- Whoever owns the schema could have the superuser run what is in it.
-  IF EXISTS (SELECT FROM pg_namespace n JOIN pg_roles r ON r.oid = nspowner WHERE nspname = 'matriarch_upgrade' AND NOT rolsuper) THEN
-    RAISE EXCEPTION 'the schema matriarch_upgrade of the database % belongs to somebody else: drop it', current_database();
-  END IF;
-END
-$d$;
 CREATE TABLE IF NOT EXISTS matriarch_upgrade.identities (name text PRIMARY KEY, was text NOT NULL);
 CREATE OR REPLACE FUNCTION matriarch_upgrade.refuse() RETURNS event_trigger LANGUAGE plpgsql SET search_path = pg_catalog AS $f$
 DECLARE

@@ -11,9 +11,9 @@ use std::time::Duration;
 /// Refuses lasting changes of the schema: logical replication does not carry them over. Temporary objects pass, and so do our own
 /// statements. The function must not look as if it left something in a session, or proxies could not take clients along
 /// (`proxy/functions.sql`).
-const REFUSE: &str = include_str!("refuse.sql");
+const REFUSE: &str = concat!(include_str!("schema.sql"), include_str!("refuse.sql"));
 /// Takes back what [`REFUSE`] did.
-const ALLOW: &str = include_str!("allow.sql");
+const ALLOW: &str = concat!(include_str!("schema.sql"), include_str!("allow.sql"));
 /// Names of the slots, for LIKE.
 const SLOTS: &str = "slot_name LIKE 'matriarch\\_upgrade\\_%'";
 

@@ -14,9 +14,9 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 
 const RW: u16 = 15_000;
-/// How long pgbench runs, seconds.
-const RUN_S: u64 = 15;
-/// It connects, and runs for a while, before the order.
+/// How long pgbench runs at most, seconds.
+const RUN_S: u64 = 180;
+/// It connects, and runs for a while, before the order; and as long after it.
 const CALM: Duration = Duration::from_secs(4);
 /// The seconds before the order that are compared with.
 const WARM_US: u64 = 2_500_000;
@@ -197,6 +197,11 @@ pub(super) async fn under_load(
         "the load has ended before the order, so it has not seen the pause"
     );
     row.orders_s.push(seconds(boot_ns() - begun));
+    tokio::time::sleep(CALM).await;
+    for pid in loads.iter().filter_map(|load| load.child.id()) {
+        // The signal of its own timer: it ends its transactions, and writes its log.
+        matriarch_chaos::processes::send(pid.cast_signed(), nix::sys::signal::Signal::SIGALRM);
+    }
     let mut all = Vec::new();
     let mut sent_away = 0;
     for load in loads {
