@@ -93,12 +93,15 @@ pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Seen) {
             stranded,
         } => {
             core.slots.restarts(seen.now);
-            core.actions.info(match missing {
-                Some((names, _)) => format!("restarting the standby with the replication slots {}", names.join(", ")),
-                None => format!("restarting the standby without the replication slots {}, which PostgreSQL synchronizes no longer", stranded.join(", ")),
-            });
+            let (word, names) = missing
+                .as_ref()
+                .map_or(("without", stranded), |(names, _)| ("with", names));
+            core.actions.info(format!(
+                "restarting the standby {word} the replication slots {}",
+                names.join(", ")
+            ));
             core.callbacks.expect_stop(true);
-            core.replication.configured = Some(wanted.clone());
+            core.replication.configured = Some((**wanted).clone());
         }
         Operation::Promise { epoch, .. } => {
             if core.ledger.promised < *epoch {

@@ -194,7 +194,7 @@ pub enum Operation {
     /// Restart a standby, and copy logical replication slots from the primary meanwhile.
     CopySlots {
         /// The configuration.
-        wanted: Wanted,
+        wanted: Box<Wanted>,
         /// The slots to copy, and the primary that has them.
         missing: Option<(Vec<String>, Endpoint)>,
         /// The slots to remove.

@@ -216,7 +216,7 @@ impl SlotKeeper {
             false => Some((missing, seen.primary_endpoint(true)?)),
         };
         Some(Operation::CopySlots {
-            wanted,
+            wanted: Box::new(wanted),
             missing,
             stranded,
         })
