@@ -208,6 +208,26 @@ impl Slots {
         }
         Ok(())
     }
+
+    /// Stands in for PostgreSQL's worker, which stays away for ten seconds after an error.
+    pub async fn synchronize_once(&self) -> Result<(), PostgresError> {
+        // A promotion would wait for it.
+        const SYNC: &str = "SET LOCAL statement_timeout = 500; SELECT pg_catalog.pg_sync_replication_slots() \
+             WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_stat_activity WHERE backend_type = 'slotsync worker')";
+        let work = async {
+            let live = self.connections.connect_new().await?;
+            live.client
+                .batch_execute(SYNC)
+                .await
+                .map_err(refused("synchronize its replication slots"))
+        };
+        with_timeout(
+            "the synchronization of replication slots",
+            STATEMENT_TIMEOUT,
+            work,
+        )
+        .await
+    }
 }
 
 impl Postgres {

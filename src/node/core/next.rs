@@ -296,7 +296,8 @@ fn serve(core: &Core, seen: &Seen, epoch: Epoch) -> Vec<Step> {
     let proof = proves.then(|| core.replication.owed_proof(seen, epoch)).flatten();
     let checkpoint = core.server.checkpointed != Some(epoch);
     let work = core.slots.due_on_primary(seen, &core.ledger, !checkpoint);
-    let is_due = (checkpoint || work.is_some()) && core.retries.may("chores", seen.now);
+    let is_urgent = work.as_ref().is_some_and(|work| core.slots.has_newcomer(work));
+    let is_due = is_urgent || (checkpoint || work.is_some()) && core.retries.may("chores", seen.now);
     let chores = is_due.then(|| Operation::Chores {
         checkpoint,
         work: work.map(Box::new),

@@ -22,6 +22,8 @@ pub(super) struct SlotKeeper {
     last_heard: LastHeard,
     /// The last maintenance requested.
     known: Option<SlotWork>,
+    /// The members whose slots it was to keep, whether or not it has succeeded.
+    members: Vec<MemberName>,
     /// The postmaster for which it was requested: another one may have other data.
     postmaster: Option<i32>,
     next: Moment,
@@ -187,6 +189,12 @@ impl SlotKeeper {
         let pace_ms = seen.settings.loop_wait_s.saturating_mul(1_000).clamp(least, most);
         self.next = seen.now.plus(pace_ms);
         self.known = Some(work.clone());
+        self.members.clone_from(&work.slots.keep);
+    }
+
+    /// Whether a member needs a slot that was not asked for yet. It must not wait because a permanent slot has failed.
+    pub(super) fn has_newcomer(&self, work: &SlotWork) -> bool {
+        work.slots.keep.iter().any(|name| !self.members.contains(name))
     }
 
     /// Records the state of a standby's logical slots.

@@ -91,6 +91,13 @@ async fn follow_logical(
     // A slot that Patroni or a subscription has created lacks `failover`, and PostgreSQL passes it over until it gets that.
     let is_synchronized =
         |name: &String| synchronizes && theirs.get(name).is_some_and(|slot| slot.fails_over);
+    if all
+        .iter()
+        .any(|name| is_synchronized(name) && !ours.contains_key(name))
+        && let Err(why) = server.synchronize_once().await
+    {
+        tracing::debug!("{why}");
+    }
     ours.retain(|_, slot| !slot.is_synced);
     let in_the_way: Vec<String> = ours
         .keys()
