@@ -114,7 +114,7 @@ async fn a_dead_leader_is_replaced_and_returns_as_a_follower() {
     for i in 0..3 {
         cluster.start(i).await;
     }
-    let first = cluster.leader().await;
+    let first = cluster.founded().await;
     let reign = cluster.group(first).status().latest().lead.unwrap();
     cluster.group(first).propose(b"one".to_vec()).await.unwrap();
     cluster.stop(first).await;
@@ -145,7 +145,7 @@ async fn a_leader_without_a_quorum_stops_saying_so() {
     for i in 0..3 {
         cluster.start(i).await;
     }
-    let leader = cluster.leader().await;
+    let leader = cluster.founded().await;
     let longest = Duration::from_millis(cluster.timing.2);
     cluster.stop((leader + 1) % 3).await;
     cluster.stop((leader + 2) % 3).await;
@@ -170,7 +170,7 @@ async fn all_restart_and_remember() {
     for i in 0..3 {
         cluster.start(i).await;
     }
-    let leader = cluster.leader().await;
+    let leader = cluster.founded().await;
     for n in 0..20u8 {
         cluster.group(leader).propose(vec![n]).await.unwrap();
     }
@@ -199,7 +199,7 @@ async fn a_wiped_node_returns_under_a_new_id_and_its_old_one_is_dropped() {
     for i in 0..3 {
         cluster.start(i).await;
     }
-    let leader = cluster.leader().await;
+    let leader = cluster.founded().await;
     let wiped = (leader + 1) % 3;
     let old = cluster.id(wiped).await;
     let old_store = cluster.dir.path().join("old");
@@ -248,7 +248,7 @@ async fn leadership_moves_to_a_level_voter() {
     for i in 0..3 {
         cluster.start(i).await;
     }
-    let leader = cluster.leader().await;
+    let leader = cluster.founded().await;
     let to = (leader + 1) % 3;
     let id = cluster.id(to).await;
     cluster
@@ -272,7 +272,7 @@ async fn messages_travel_beside_the_log_with_the_senders_proven_name() {
     for i in 0..3 {
         cluster.start(i).await;
     }
-    let leader = cluster.leader().await;
+    let leader = cluster.founded().await;
     let (from, to) = (cluster.group((leader + 1) % 3).clone(), cluster.id(leader).await);
     let knows = |s: &matriarch_raft::Status| s.voters.iter().any(|voter| voter.id == to);
     cluster
@@ -331,7 +331,7 @@ async fn a_node_that_missed_purged_entries_gets_a_snapshot() {
     for i in 0..3 {
         cluster.start(i).await;
     }
-    let leader = cluster.leader().await;
+    let leader = cluster.founded().await;
     let late = (leader + 1) % 3;
     cluster.stop(late).await;
     // More entries than the snapshot interval plus those that stay in the log after a snapshot.

@@ -211,11 +211,21 @@ impl Cluster {
 
     /// Waits until a running member leads with a quorum, and returns its number.
     pub(crate) async fn leader(&self) -> usize {
+        self.leader_with(|_| true).await
+    }
+
+    /// The leader of a new group, once every voter follows it. A founder that comes late votes for itself, which can depose the first one.
+    pub(crate) async fn founded(&self) -> usize {
+        self.leader_with(|s| s.peers_level.iter().all(|(_, level)| *level))
+            .await
+    }
+
+    async fn leader_with(&self, holds: fn(&Status) -> bool) -> usize {
         let mut waits = tokio::task::JoinSet::new();
         for i in self.alive() {
             let mut status = self.group(i).status();
             waits.spawn(async move {
-                let _ = status.when(|s| s.lead.is_some()).await.unwrap();
+                let _ = status.when(|s| s.lead.is_some() && holds(s)).await.unwrap();
                 i
             });
         }
