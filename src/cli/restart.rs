@@ -28,7 +28,8 @@ const POLL: Duration = Duration::from_millis(200);
 #[derive(Args, Debug)]
 pub struct Restart {
     /// Name of the cluster
-    cluster: String,
+    #[arg(required_unless_present = "rolling")]
+    cluster: Option<String>,
     /// Names of members; all of them when left out
     member: Vec<String>,
     /// Only members of this role
@@ -63,7 +64,7 @@ impl Restart {
         target: &Target,
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
-        let mut cluster = Cluster::find(target, Some(&self.cluster), console).await?;
+        let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
         let selection = MemberSelection {
             names: &self.member,
             role: self.role,

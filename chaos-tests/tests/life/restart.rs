@@ -205,9 +205,9 @@ async fn a_rolling_restart_is_one_switchover() {
     for node in 0..3 {
         before.push(started(node).await);
     }
-    let (scope, file) = (cluster.told(0, "/patroni/scope").await, cluster.nodes[0].file());
+    let file = cluster.nodes[0].file();
     let file = file.display().to_string();
-    let words = ["-c", &file, "restart", &scope, "--rolling", "--force"];
+    let words = ["-c", &file, "restart", "--rolling", "--force"];
     let (code, text) = matriarch(&words).await;
     assert_eq!(code, 0, "{text}");
     assert_eq!(text.matches("Success: restart on member").count(), 3, "{text}");
