@@ -1,12 +1,19 @@
 # The commands of this repository. The Rust toolchain is the only thing a person brings; .ci/prepare installs the rest.
 
-.PHONY: demo deb rpm tarball test test-versions test-drivers lint bench bench-idle bench-calm bench-proxy bench-switchover bench-upgrade chaos chaos-sim prepare
+.PHONY: check demo deb rpm tarball test test-versions test-drivers lint bench bench-idle bench-calm bench-proxy bench-switchover bench-upgrade chaos chaos-sim prepare
 
 # Three nodes on this machine, a live table, and the pids to kill. Ctrl-C stops everything.
 demo: prepare
 	@[ -x target/demo/matriarch ] || echo "The first build takes about four minutes on two cores. Then a cluster starts in ten seconds."
 	cargo build --profile demo --locked --bin matriarch
 	@exec target/demo/matriarch demo
+
+# The quick check before a commit: format, lints, unit tests and a short simulation. Needs no PostgreSQL; under three minutes on a warm build.
+check:
+	cargo fmt --all -- --check
+	cargo clippy --workspace --all-targets --locked -- -D warnings
+	cargo test --workspace --locked --lib --test house
+	cargo run --locked -p matriarch-chaos --bin stories -- --runs 30
 
 # Everything. The integration tests run target/debug/matriarch, so it is built first; those of major upgrades need a newer PostgreSQL.
 test: prepare

@@ -372,9 +372,10 @@ fn cluster_member(
     if let Some(why) = report.unpromotable.clone().or(why_down).or(trouble) {
         doc.insert("trouble".into(), why.into());
     }
-    if !report.warnings.is_empty() {
+    let warnings = report.all_warnings();
+    if !warnings.is_empty() {
         // Not in Patroni: the member works, but an operator has to do something.
-        doc.insert("warnings".into(), report.warnings.clone().into());
+        doc.insert("warnings".into(), warnings.into());
     }
     if !is_leader {
         // A former primary that does not follow the new one yet reports only `location`.

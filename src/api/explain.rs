@@ -188,8 +188,9 @@ fn add_report(doc: &mut Map<String, Value>, report: &Report) {
     if let Some(activity) = &report.activity {
         doc.insert("activity".into(), activity.as_str().into());
     }
-    if !report.warnings.is_empty() {
-        doc.insert("warnings".into(), report.warnings.clone().into());
+    let warnings = report.all_warnings();
+    if !warnings.is_empty() {
+        doc.insert("warnings".into(), warnings.into());
     }
     match &report.epoch_claim {
         EpochClaim::None => {}

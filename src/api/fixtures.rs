@@ -3,8 +3,8 @@
 use crate::cluster::{
     AgedReport, Endpoint, Epoch, EpochClaim, Event, Facts, Fitness, GuardStatus, Incarnation, LeaderStatus,
     LeaseStatus, Lsn, Member, MemberInfo, MemberName, Moment, Origin, PostgresReport, PostgresState, Primacy,
-    Promotion, Quorum, RaftStatus, Report, Revision, Role, Settings, State, SyncMode, Tags, Timeline,
-    VipStatus, Vitals, WalSender,
+    Promotion, Quorum, RaftStatus, Report, Revision, Role, Settings, State, SyncMode, Tags, Timeline, Vitals,
+    WalSender,
 };
 use std::path::Path;
 use std::sync::Arc;
@@ -234,12 +234,6 @@ fn report(node: usize) -> Report {
         ..PostgresReport::default()
     };
     Report {
-        again: None,
-        scheduled_restart: None,
-        proxy: None,
-        vip_status: VipStatus::No,
-        warnings: Vec::new(),
-        late_ms: 0,
         sent_at: Moment(NOW.0 - 150),
         epoch_claim: if standby {
             EpochClaim::None
@@ -247,19 +241,10 @@ fn report(node: usize) -> Report {
             EpochClaim::Holding { epoch: Epoch(1) }
         },
         postgres: Some(postgres),
-        info: info(node),
         run: 7,
         revision: Revision(9),
-        unpromotable: None,
-        activity: None,
-        offer: None,
-        empty: false,
-        promise: None,
-        synced: None,
-        primary_node: None,
-        alone: None,
-        rearmed: None,
         serves: node == 0,
+        ..Report::first(info(node))
     }
 }
 

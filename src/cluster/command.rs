@@ -10,13 +10,9 @@ use super::wal::Timeline;
 use serde::{Deserialize, Serialize};
 
 /// The highest command level that this version understands. A command of level n is proposed only when every member
-/// has registered at least level n, and a message of level n is sent only to such members. Raise it with every new
-/// variant or field of either.
-pub const LEVEL: u16 = 9;
-/// Level of the message [`super::PeerMessage::HeardOf`]; no command has it.
-pub const HEARSAY_LEVEL: u16 = 4;
-/// Level of the message [`super::PeerMessage::Errand`].
-pub const ERRAND_LEVEL: u16 = 6;
+/// has registered at least level n. After a release, raise it with every new command, and with every new field that changes how a
+/// command is applied.
+pub const LEVEL: u16 = 1;
 
 /// Identifies one leadership: a Raft leader in one term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +42,7 @@ pub struct Command {
     pub act: Act,
 }
 
-/// A change of the state. Append variants only at the end: bincode stores their number.
+/// A change of the state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Act {
     /// A member joins, or changes its own description.
@@ -211,21 +207,9 @@ pub enum Act {
 }
 
 impl Act {
-    /// The command level that every member must understand before this may be proposed.
+    /// The command level that every member must understand before this may be proposed; see [`LEVEL`].
     pub fn level(&self) -> u16 {
-        match self {
-            Self::Fence { .. } | Self::Elect { .. } | Self::Resync { .. } | Self::Settle { .. } => 2,
-            Self::Ask(_) | Self::Begin { .. } | Self::CallOff { .. } | Self::Resumed { .. } => 3,
-            Self::Configure { paused: true, .. } => 3,
-            Self::Dismiss { .. } | Self::Readmit { .. } => 3,
-            Self::SetTtl { .. } => 5,
-            Self::Invite { .. } => 6,
-            Self::Lead { .. } | Self::Followed(_) => 7,
-            // Its beginning: the nodes tell each other of it in words of this level.
-            Self::Upgrade(Some(upgrade)) if upgrade.leader.is_none() => 9,
-            Self::Upgrade(_) | Self::ChangeVersion { .. } => 8,
-            _ => 1,
-        }
+        1
     }
 }
 

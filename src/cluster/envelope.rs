@@ -1,18 +1,22 @@
-//! Encoding of replicated types and messages: magic, kind, schema version, checksum, bincode payload. Anything else
-//! is refused.
+//! Encoding of replicated types and messages: magic, kind, format version, checksum, JSON payload.
 //!
-//! bincode stores enum variants by number and adds no defaults, so bytes of another schema can decode to a wrong
-//! value without an error. The version names the payload's schema. A changed struct gets the next version and a
-//! conversion from the old one; the golden bytes in the tests show when that is due.
+//! Fields and variants are stored by name, so two versions of the program can read each other's values:
+//!
+//! - A reader ignores fields that it does not know. A new field needs `#[serde(default)]` (an `Option` has it implicitly), and its
+//!   default must mean "unknown" or "as before", never "verified".
+//! - A new variant, or a new field of a command that changes how it is applied, needs a higher [`super::command::LEVEL`]: a member
+//!   that ignored it would compute a different state.
+//! - Names never change. `testdata/envelope.txt` holds values that every later version must read.
 
 use serde::{Serialize, de::DeserializeOwned};
-use std::borrow::Cow;
 
 const MAGIC: [u8; 2] = *b"Mt";
 /// Length of magic, kind, version and checksum.
 const HEAD: usize = 2 + 1 + 1 + 4;
 /// Largest accepted payload, bytes; none of our values comes near it.
 const LIMIT: usize = 8 << 20;
+/// The format of the payload. Versions 1 to 3 were positional and are not read.
+const VERSION: u8 = 4;
 
 /// Type of the payload. The numbers never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,43 +34,31 @@ pub enum Kind {
     Reply = 5,
 }
 
-/// The newest schema version that this program knows. Version 2 added `State::invited`, version 3 the rest.
-const VERSION: u8 = 3;
-
-impl Kind {
-    /// The schema version that this program writes. Messages change only by appended variants: nodes of two versions talk to each
-    /// other during a rolling upgrade.
-    fn version(self) -> u8 {
-        match self {
-            Self::State => VERSION,
-            _ => 2,
-        }
-    }
-}
-
 /// Why bytes were refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadBytes {
-    /// Damaged, or not written by this program.
-    #[error("{0:?} bytes are damaged or not Matriarch's")]
-    Damaged(Kind),
-    /// Written by a newer version.
-    #[error("{kind:?} bytes have schema version {found}, this program knows {VERSION}: upgrade this node")]
-    Newer {
-        /// The expected kind.
-        kind: Kind,
-        /// Their schema version.
-        found: u8,
-    },
+    /// The header or the checksum is wrong.
+    #[error("the data is damaged or was not written by Matriarch")]
+    Damaged,
+    /// Written in the given format, which no released version uses.
+    #[error(
+        "the data has format {0}, which this version of Matriarch no longer reads. Hint: stop Matriarch on all nodes, move \
+         raft.data_dir aside and start it again; PostgreSQL's data is kept, but the dynamic configuration must be entered again"
+    )]
+    Obsolete(u8),
+    /// Intact, but in a newer format or with a variant that this version lacks; carries the detail.
+    #[error("the data was written by a newer version of Matriarch ({0}). Hint: upgrade this node")]
+    Newer(String),
 }
 
 /// Encodes a value.
-pub fn seal<T: Serialize>(kind: Kind, noun: &T) -> Vec<u8> {
-    // Encoding our own types in memory cannot fail; `open` would refuse an empty payload.
-    let payload = bincode::serde::encode_to_vec(noun, bincode::config::standard()).unwrap_or_default();
+pub fn seal<T: Serialize>(kind: Kind, value: &T) -> Vec<u8> {
+    // Only a map whose keys are neither strings nor numbers cannot be encoded; `open` would refuse the empty payload.
+    let payload = serde_json::to_vec(value).unwrap_or_default();
+    debug_assert!(!payload.is_empty(), "a {kind:?} cannot be encoded as JSON");
     let mut bytes = Vec::with_capacity(HEAD + payload.len());
     bytes.extend_from_slice(&MAGIC);
-    bytes.extend_from_slice(&[kind as u8, kind.version()]);
+    bytes.extend_from_slice(&[kind as u8, VERSION]);
     bytes.extend_from_slice(&crc32c::crc32c(&payload).to_be_bytes());
     bytes.extend_from_slice(&payload);
     bytes
@@ -74,40 +66,23 @@ pub fn seal<T: Serialize>(kind: Kind, noun: &T) -> Vec<u8> {
 
 /// Decodes a value.
 pub fn open<T: DeserializeOwned>(kind: Kind, bytes: &[u8]) -> Result<T, BadBytes> {
-    let damaged = || BadBytes::Damaged(kind);
-    let (head, payload) = bytes.split_at_checked(HEAD).ok_or_else(damaged)?;
-    let [m0, m1, found_kind, version, c0, c1, c2, c3] = head else {
-        return Err(damaged());
-    };
-    // Version 0 never existed, so the byte is damaged; the checksum covers only the payload.
-    if [*m0, *m1] != MAGIC || *found_kind != kind as u8 || *version == 0 {
-        return Err(damaged());
+    let (head, payload) = bytes.split_first_chunk::<HEAD>().ok_or(BadBytes::Damaged)?;
+    let [m0, m1, found_kind, version, checksum @ ..] = *head;
+    if [m0, m1] != MAGIC || found_kind != kind as u8 {
+        return Err(BadBytes::Damaged);
     }
-    if *version > VERSION {
-        return Err(BadBytes::Newer {
-            kind,
-            found: *version,
-        });
+    match version {
+        0 => return Err(BadBytes::Damaged),
+        1..VERSION => return Err(BadBytes::Obsolete(version)),
+        VERSION => {}
+        _ => return Err(BadBytes::Newer(format!("format {version}"))),
     }
-    if u32::from_be_bytes([*c0, *c1, *c2, *c3]) != crc32c::crc32c(payload) || payload.len() > LIMIT {
-        return Err(damaged());
+    if payload.len() > LIMIT || u32::from_be_bytes(checksum) != crc32c::crc32c(payload) {
+        return Err(BadBytes::Damaged);
     }
-    // Fields added by a version are at the end and are empty in older payloads.
-    let payload = match (kind, *version) {
-        (Kind::State, 1) => Cow::Owned([payload, &[0, 0, 0]].concat()),
-        (Kind::State, 2) => Cow::Owned([payload, &[0, 0]].concat()),
-        _ => Cow::Borrowed(payload),
-    };
-    let config = bincode::config::standard().with_limit::<LIMIT>();
-    match bincode::serde::decode_from_slice(&payload, config) {
-        Ok((noun, used)) if used == payload.len() => Ok(noun),
-        _ => Err(damaged()),
-    }
+    serde_json::from_slice(payload).map_err(|why| BadBytes::Newer(why.to_string()))
 }
 
-#[cfg(test)]
-#[path = "envelope_samples.rs"]
-mod samples;
 #[cfg(test)]
 #[path = "envelope_test.rs"]
 mod tests;

@@ -25,6 +25,7 @@ impl fmt::Display for Endpoint {
 
 /// A member's `tags:`, with Patroni's meaning.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Tags {
     /// Never promote this member.
     pub nofailover: bool,
@@ -38,34 +39,12 @@ pub struct Tags {
     pub nosync: bool,
     /// Members with higher numbers become synchronous standbys first; zero or less means `nosync`.
     pub sync_priority: i64,
+    /// Never streams; recovers from the archive only.
+    pub nostream: bool,
+    /// The member that this one streams from instead of the primary.
+    pub replicatefrom: Option<MemberName>,
     /// The effective tags as the JSON object that the API shows, in the order of the file.
     pub shown: String,
-}
-
-impl Tags {
-    /// The member that this one streams from instead of the primary (`replicatefrom`).
-    pub fn replicates_from(&self) -> Option<MemberName> {
-        let value = self.other("replicatefrom")?;
-        let name = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        (!name.is_empty()).then_some(MemberName(name))
-    }
-
-    /// Whether this member never streams (`nostream`).
-    pub fn is_nostream(&self) -> bool {
-        self.other("nostream").is_some_and(|value| value == true)
-    }
-
-    /// A tag that has no field of its own: the encoding of members in the log is fixed.
-    fn other(&self, name: &str) -> Option<serde_json::Value> {
-        if !self.shown.contains(name) {
-            return None;
-        }
-        let mut shown: serde_json::Value = serde_json::from_str(&self.shown).ok()?;
-        shown
-            .get_mut(name)
-            .map(serde_json::Value::take)
-            .filter(|value| !value.is_null())
-    }
 }
 
 impl Default for Tags {
@@ -77,6 +56,8 @@ impl Default for Tags {
             clonefrom: false,
             nosync: false,
             sync_priority: 1,
+            nostream: false,
+            replicatefrom: None,
             shown: "{}".to_owned(),
         }
     }

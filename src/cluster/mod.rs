@@ -2,8 +2,7 @@
 //!
 //! Nothing here reads a clock, opens a file or uses the network. [`state::State`] is the state that the Raft log
 //! builds up. [`command::Command`] enters the log. [`report::Report`] is sent beside the log and never replicated.
-//! Replicated types are stored with bincode in a versioned envelope: append enum variants only at the end, and give a
-//! changed struct a new version (`envelope.rs`).
+//! All are encoded with named fields; [`envelope`] says how they may change.
 
 pub mod apply;
 mod apply_check;

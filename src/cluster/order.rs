@@ -7,7 +7,7 @@ use super::ids::{Epoch, Incarnation, MemberName, Revision};
 use super::wal::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
-/// An order to the cluster. Append variants and fields only at the end: peers of another version read the bytes too.
+/// An order to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
     /// Changes the dynamic configuration.
@@ -52,7 +52,7 @@ pub enum Order {
     Upgrade(UpgradeOrder),
 }
 
-/// A step of a major upgrade. Append variants and fields only at the end.
+/// A step of a major upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpgradeOrder {
     /// An operator wants second servers of another major version.
@@ -77,8 +77,8 @@ pub enum UpgradeOrder {
         since: Revision,
         /// Its copy of the data.
         copy: Incarnation,
-        /// Its system identifier and timeline; `None` from a standby that does not know `Follows` yet.
-        leads: Option<(u64, Timeline)>,
+        /// Its system identifier and timeline.
+        leads: (u64, Timeline),
     },
     /// The primary has stopped, and its second server has everything.
     Complete {
@@ -114,7 +114,7 @@ pub enum UpgradeOrder {
     },
 }
 
-/// An order to one node. Append variants and fields only at the end.
+/// An order to one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeOrder {
     /// Reports whether this node could work with a changed dynamic configuration.
@@ -185,6 +185,7 @@ pub struct ForwardedOrder {
 
 /// A request for a switchover or failover, not checked yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct SwitchoverOrder {
     /// Requested by `POST /failover`, not `POST /switchover`.
     pub failover: bool,

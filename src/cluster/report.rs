@@ -142,6 +142,7 @@ pub struct SyncProof {
 
 /// State of the local PostgreSQL.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct PostgresReport {
     /// Process state.
     pub state: PostgresState,
@@ -246,28 +247,14 @@ pub struct BootstrapOffer {
     pub config: String,
     /// Its `ttl`, milliseconds.
     pub ttl_ms: u64,
-    /// System identifier of an existing data directory, or [`Self::FROM_BACKUP`].
+    /// System identifier of an existing data directory.
     pub existing: Option<u64>,
+    /// It has no data and would restore a backup.
+    pub restores: bool,
     /// Where the log of that data ends.
     pub end: Option<WalEnd>,
     /// The data is a standby's, so its primary must be present first.
     pub standby: bool,
-}
-
-impl BootstrapOffer {
-    /// `existing` of a member that would restore a backup. No database cluster has this identifier, and a leader of a version
-    /// that does not know it decides nothing.
-    pub const FROM_BACKUP: u64 = 0;
-
-    /// System identifier of the data that the member has.
-    pub fn brings(&self) -> Option<u64> {
-        self.existing.filter(|id| *id != Self::FROM_BACKUP)
-    }
-
-    /// Whether the member would restore a backup.
-    pub fn restores(&self) -> bool {
-        self.existing == Some(Self::FROM_BACKUP)
-    }
 }
 
 /// A node's report on itself.
@@ -282,6 +269,7 @@ pub struct Report {
     /// The revision that it has applied.
     pub revision: Revision,
     /// Its claim about its epoch.
+    #[serde(default)]
     pub epoch_claim: EpochClaim,
     /// Its PostgreSQL; `None` for a witness.
     pub postgres: Option<PostgresReport>,
@@ -292,6 +280,7 @@ pub struct Report {
     /// Its offer for the bootstrap, only while the cluster has no data.
     pub offer: Option<BootstrapOffer>,
     /// Its data directory was read and contains nothing that could be lost.
+    #[serde(default)]
     pub empty: bool,
     /// Its promise for the last fence.
     pub promise: Option<Promise>,
@@ -310,28 +299,31 @@ pub struct Report {
     /// The scheduled restart, as it was requested: JSON text.
     pub scheduled_restart: Option<String>,
     /// It accepts writing clients in the epoch that it holds, while its lease lasts.
+    #[serde(default)]
     pub serves: bool,
     /// Where its proxy accepts writing clients, as other nodes reach it.
     pub proxy: Option<Endpoint>,
     /// Whether it holds, or could hold, the proxies' virtual IP address.
+    #[serde(default)]
     pub vip_status: VipStatus,
     /// Problems that need an operator although this node works, one sentence each.
+    #[serde(default)]
     pub warnings: Vec<String>,
+    /// Standby: the logical slots of which it has no usable copy.
+    #[serde(default)]
+    pub lacking_slots: Vec<String>,
     /// Expected delay of its time-critical threads, milliseconds; leases are lengthened accordingly.
+    #[serde(default)]
     pub late_ms: u64,
 }
 
-/// How the warning of a standby begins that lacks a logical slot; the slot's name follows. The leader reads it, so the words never
-/// change: a report can get no new field while nodes of two versions talk to each other.
-pub const LACKS_SLOT: &str = "promoted now, it would lose the logical replication slot ";
-
 impl Report {
-    /// The logical slots of which this standby has no usable copy.
-    pub fn lacking_slots(&self) -> Vec<&str> {
-        self.warnings
-            .iter()
-            .filter_map(|warning| warning.strip_prefix(LACKS_SLOT))
-            .collect()
+    /// Every problem that needs an operator although this node works, one sentence each.
+    pub fn all_warnings(&self) -> Vec<String> {
+        let lacking = self.lacking_slots.iter();
+        let lacking =
+            lacking.map(|name| format!("promoted now, it would lose the logical replication slot {name}"));
+        self.warnings.iter().cloned().chain(lacking).collect()
     }
 
     /// The first report, which contains only the member's description.
@@ -358,6 +350,7 @@ impl Report {
             proxy: None,
             vip_status: VipStatus::No,
             warnings: Vec::new(),
+            lacking_slots: Vec::new(),
             late_ms: 0,
         }
     }
@@ -434,6 +427,7 @@ pub struct LeaseGrant {
 
 /// The leader's newest verdict, for `matriarch explain`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct LeaderStatus {
     /// Name of the rule that decided.
     pub rule: String,

@@ -73,6 +73,7 @@ impl Quorum {
 
 /// All quorums that an election must meet; empty in asynchronous mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Sync {
     /// Oldest first, the current one last.
     pub quorums: Vec<Quorum>,

@@ -276,12 +276,8 @@ fn tags(reader: &mut Reader) -> Tags {
     let nofailover = priority_or_flag(reader, "nofailover", "failover_priority", priority);
     let sync_priority = reader.number("tags.sync_priority");
     let nosync = priority_or_flag(reader, "nosync", "sync_priority", sync_priority);
-    // These two are read from what is shown.
-    reader.flag("tags.nostream");
-    if reader
-        .text("tags.replicatefrom")
-        .is_some_and(|from| reader.text("name") == Some(from))
-    {
+    let replicatefrom = reader.text("tags.replicatefrom").filter(|name| !name.is_empty());
+    if replicatefrom.is_some() && replicatefrom == reader.text("name") {
         reader.problem("tags.replicatefrom", "is this node itself; name another member");
     }
     Tags {
@@ -291,6 +287,8 @@ fn tags(reader: &mut Reader) -> Tags {
         clonefrom: reader.flag("tags.clonefrom"),
         nosync,
         sync_priority: rank(nosync, sync_priority),
+        nostream: reader.flag("tags.nostream"),
+        replicatefrom: replicatefrom.map(MemberName),
         shown: shown_tags(reader.root()),
     }
 }

@@ -41,7 +41,7 @@ impl Candidate<'_> {
 
     /// The data directory was last a primary's.
     fn is_primary(&self) -> bool {
-        self.offer.brings().is_some() && !self.offer.standby
+        self.offer.existing.is_some() && !self.offer.standby
     }
 }
 
@@ -61,7 +61,7 @@ pub fn bootstrap_without(view: &View<'_>, without: &[String]) -> Verdict {
         ));
     }
     let (missing, candidates) = (missing(view), candidates(view));
-    let restores = candidates.iter().any(|one| one.offer.restores());
+    let restores = candidates.iter().any(|one| one.offer.restores);
     let called = |one: &&Candidate<'_>| without.iter().any(|given| one.is_called(view, given));
     if let Some(one) = candidates.iter().filter(|one| one.serves).find(called) {
         return Verdict::Stand(format!("{} runs a primary: stop its PostgreSQL first", one.name));
@@ -70,7 +70,7 @@ pub fn bootstrap_without(view: &View<'_>, without: &[String]) -> Verdict {
     // What a member has is replaced by what another one restores.
     let is_replaced = |given: &String| {
         let mut named = candidates.iter().filter(|one| one.is_called(view, given));
-        restores && named.any(|one| !one.offer.restores())
+        restores && named.any(|one| !one.offer.restores)
     };
     if let Some(stranger) = without
         .iter()
@@ -89,7 +89,7 @@ fn choose(view: &View<'_>, without: &[String]) -> Option<Verdict> {
     let mut candidates = candidates(view);
     if let Some(restorer) = candidates
         .iter()
-        .find(|one| one.offer.restores())
+        .find(|one| one.offer.restores)
         .map(|one| one.name)
     {
         candidates.retain(|one| !without.iter().any(|given| one.is_called(view, given)));
@@ -97,7 +97,7 @@ fn choose(view: &View<'_>, without: &[String]) -> Option<Verdict> {
             return Some(verdict);
         }
     }
-    let mut existing: Vec<u64> = candidates.iter().filter_map(|one| one.offer.brings()).collect();
+    let mut existing: Vec<u64> = candidates.iter().filter_map(|one| one.offer.existing).collect();
     existing.sort_unstable();
     existing.dedup();
     if existing.len() > 1 {
@@ -127,7 +127,7 @@ fn choose(view: &View<'_>, without: &[String]) -> Option<Verdict> {
     if let Some(verdict) = unread(view) {
         return Some(verdict);
     }
-    if let Some(standby) = candidates.iter().find(|one| one.offer.brings().is_some())
+    if let Some(standby) = candidates.iter().find(|one| one.offer.existing.is_some())
         && !candidates.iter().any(Candidate::is_primary)
     {
         return stand(format!(
@@ -141,8 +141,8 @@ fn choose(view: &View<'_>, without: &[String]) -> Option<Verdict> {
         .min_by_key(|one| {
             let offer = one.offer;
             (
-                offer.brings().is_none(),
-                !offer.restores(),
+                offer.existing.is_none(),
+                !offer.restores,
                 Reverse(offer.end),
                 one.name,
             )
@@ -155,7 +155,7 @@ fn choose(view: &View<'_>, without: &[String]) -> Option<Verdict> {
 
 /// Waits for an operator where a member would restore a backup and others hold data.
 fn await_consent(restorer: &MemberName, candidates: &[Candidate<'_>]) -> Option<Verdict> {
-    let holders = candidates.iter().filter(|one| one.offer.brings().is_some());
+    let holders = candidates.iter().filter(|one| one.offer.existing.is_some());
     let holders: Vec<&str> = holders.map(|one| one.name.as_str()).collect();
     if holders.is_empty() {
         return None;
@@ -181,7 +181,7 @@ fn candidates<'a>(view: &View<'a>) -> Vec<Candidate<'a>> {
         let report = &heard.get(name)?.report;
         let offer = report.offer.as_ref()?;
         // A member with existing data is its primary, whatever its tags say.
-        let may = !member.info.tags.nofailover || offer.brings().is_some();
+        let may = !member.info.tags.nofailover || offer.existing.is_some();
         let runs = report
             .postgres
             .as_ref()
@@ -189,7 +189,7 @@ fn candidates<'a>(view: &View<'a>) -> Vec<Candidate<'a>> {
         may.then_some(Candidate {
             name,
             offer,
-            serves: runs && offer.brings().is_some() && !offer.standby,
+            serves: runs && offer.existing.is_some() && !offer.standby,
         })
     };
     view.state.members.values().filter_map(candidate).collect()
@@ -212,9 +212,9 @@ fn propose_bootstrap(
             ahead.name
         ));
     }
-    let reason = match offer.brings() {
+    let reason = match offer.existing {
         Some(id) => format!("{name} brings database cluster {id}"),
-        None if offer.restores() => format!("{name} restores the database cluster from a backup"),
+        None if offer.restores => format!("{name} restores the database cluster from a backup"),
         None => format!("{name} creates the database cluster"),
     };
     let act = Act::Bootstrap {

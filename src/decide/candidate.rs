@@ -82,7 +82,7 @@ pub fn candidates(view: &View<'_>) -> Vec<Candidate> {
 pub(super) fn preference(view: &View<'_>, name: &MemberName) -> (usize, Reverse<i64>) {
     let lacking = view
         .fresh(name)
-        .map_or(0, |heard| heard.report.lacking_slots().len());
+        .map_or(0, |heard| heard.report.lacking_slots.len());
     let priority = view
         .state
         .member(name)
@@ -92,8 +92,10 @@ pub(super) fn preference(view: &View<'_>, name: &MemberName) -> (usize, Reverse<
 
 /// The reason for a member's promotion, with what subscribers lose by it.
 pub(super) fn with_losses(view: &View<'_>, name: &MemberName, reason: String) -> String {
-    let lacking = view.fresh(name).map(|heard| heard.report.lacking_slots());
-    match lacking.unwrap_or_default().join(", ").as_str() {
+    let lacking = view
+        .fresh(name)
+        .map(|heard| heard.report.lacking_slots.join(", "));
+    match lacking.unwrap_or_default().as_str() {
         "" => reason,
         slots => format!(
             "{reason}; {name} lacks the logical replication slots {slots}: their subscribers miss the changes that they have not \

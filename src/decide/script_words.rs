@@ -35,15 +35,15 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             report.offer = Some(BootstrapOffer {
                 config: format!("{{\"by\":\"{}\"}}", report.info.name),
                 ttl_ms: 2_000,
-                existing: (!value.is_empty()).then(|| number(value.trim_end_matches("-standby"))),
+                existing: (!value.is_empty() && value != "backup")
+                    .then(|| number(value.trim_end_matches("-standby"))),
+                restores: value == "backup",
                 end: None,
                 standby: value.ends_with("-standby"),
             });
         }
         "ends" => report.offer.as_mut().unwrap().end = Some(wal_end(value)),
-        "lacks-slot" => report
-            .warnings
-            .push(format!("{}{value}", crate::cluster::report::LACKS_SLOT)),
+        "lacks-slot" => report.lacking_slots.push(value.to_owned()),
         "activity" => report.activity = Some(value.to_owned()),
         _ => set_postgres(report.postgres.as_mut().unwrap(), key, value),
     }

@@ -59,7 +59,7 @@ pub struct Slots {
 /// Whether a member may become primary, so that others would stream from it.
 pub fn is_promotable(member: &Member) -> bool {
     let tags = &member.info.tags;
-    !tags.nofailover && tags.failover_priority > 0 && !tags.is_nostream()
+    !tags.nofailover && tags.failover_priority > 0 && !tags.nostream
 }
 
 /// The slots of this node, as primary or as standby.
@@ -74,7 +74,7 @@ pub fn slots(
     let use_slots = settings.postgresql.use_slots;
     let has_slots = use_slots && (is_primary || state.member(me).is_some_and(is_promotable));
     // Whoever streams from this standby needs a slot here in any case.
-    let is_fed = |member: &Member| use_slots && member.info.tags.replicates_from().as_ref() == Some(me);
+    let is_fed = |member: &Member| use_slots && member.info.tags.replicatefrom.as_ref() == Some(me);
     let others = state
         .members
         .values()
@@ -82,7 +82,7 @@ pub fn slots(
     let mut slots = Slots::default();
     for member in others {
         let name = member.info.name.clone();
-        let needs = (has_slots || is_fed(member)) && !member.info.tags.is_nostream();
+        let needs = (has_slots || is_fed(member)) && !member.info.tags.nostream;
         if needs && !last_heard.is_gone(&name, settings, now) {
             slots.keep.push(name);
         } else {

@@ -62,8 +62,7 @@ pub fn check(order: &UpgradeOrder, view: &View<'_>) -> Proposal {
             copy,
             leads,
         } => {
-            let (system_id, timeline) =
-                leads.ok_or_else(|| format!("Matriarch on {member} must be upgraded first"))?;
+            let (system_id, timeline) = *leads;
             let (member, copy) = (member.clone(), *copy);
             leads_now(
                 SecondLeader {

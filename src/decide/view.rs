@@ -266,7 +266,7 @@ pub fn restores(report: &Report) -> bool {
     let runs = |postgres: &PostgresReport| {
         postgres.role == Role::Replica && postgres.state == PostgresState::Running
     };
-    report.info.tags.is_nostream() && report.postgres.as_ref().is_some_and(runs)
+    report.info.tags.nostream && report.postgres.as_ref().is_some_and(runs)
 }
 
 /// Whether a report shows a standby of the primary of `epoch` that is at most `limit` bytes behind `position`.

@@ -10,7 +10,6 @@
 
 use super::orders::Orders;
 use crate::clock;
-use crate::cluster::command::ERRAND_LEVEL;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{Done, ForwardedOrder, MemberName, NodeOrder, PeerMessage, PeerReply};
 use crate::node::NodeOrders;
@@ -98,12 +97,6 @@ impl Orders {
             let url = &found.info.api_url;
             let why = format!("{member} listens for no peers (raft.self_addr): ask it itself, at {url}");
             return Done::text(421, why);
-        }
-        if found.info.level < ERRAND_LEVEL {
-            return Done::text(
-                503,
-                format!("{member} runs an older version that takes no orders from here"),
-            );
         }
         let Ok(ticket) = getrandom::u64() else {
             return Done::text(503, "this system has no random numbers yet");

@@ -182,7 +182,7 @@ fn lead(world: &mut World, n: usize, upgrade: &Upgrade) {
         .as_ref()
         .is_none_or(|leader| leader.copy != second.copy)
     {
-        let leads = Some((second.pg.system.0, second.pg.timeline()));
+        let leads = (second.pg.system.0, second.pg.timeline());
         ask(
             world,
             n,

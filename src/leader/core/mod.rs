@@ -12,7 +12,6 @@ mod reachability;
 pub use reachability::{ANSWER_MS, VoterAnswer};
 
 use super::reports::Judgement;
-use crate::cluster::command::HEARSAY_LEVEL;
 use crate::cluster::{Command, MemberName, Moment, Settings, State};
 use crate::decide::rules::Verdict;
 use crate::decide::view::SilentHolder;
@@ -302,11 +301,11 @@ impl Core {
     }
 }
 
-/// Voters that understand the question and could lead.
+/// Voters that could lead.
 fn eligible_voters(seen: &LeaderSeen<'_>, holder: &MemberName) -> Vec<u64> {
     let members = seen.state.members.values().map(|member| &member.info);
     members
-        .filter(|info| info.name != *holder && info.level >= HEARSAY_LEVEL)
+        .filter(|info| info.name != *holder)
         .map(|info| info.raft_id)
         .filter(|id| seen.caught_up.contains(id))
         .collect()

@@ -4,7 +4,6 @@ use super::Core;
 use super::failsafe;
 use super::operation::{Operation, Stop};
 use super::seen::Seen;
-use crate::cluster::report::LACKS_SLOT;
 use crate::cluster::{
     BootstrapOffer, EpochClaim, Incarnation, MemberInfo, PostgresReport, PostgresState, Report, Revision,
     Role, Sender, WalEnd, WalSender, command,
@@ -45,8 +44,6 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
     let config = &seen.config;
     let unpromotable = why_unpromotable(core, seen).or_else(|| empty_handed(core, seen));
     let offer = offer(core, seen);
-    let lacking = core.slots.lacking(seen);
-    let lacking = lacking.iter().map(|name| format!("{LACKS_SLOT}{name}"));
     Report {
         promise: core.replication.promise,
         again: core.requests.restarts_after(),
@@ -68,7 +65,8 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
         serves: gate(core, seen),
         proxy: config.proxy_address(),
         vip_status: seen.vip,
-        warnings: seen.warnings.iter().cloned().chain(lacking).collect(),
+        warnings: seen.warnings.clone(),
+        lacking_slots: core.slots.lacking(seen).into_iter().collect(),
         late_ms: 0,
     }
 }
@@ -187,7 +185,8 @@ fn offer(core: &Core, seen: &Seen) -> Option<BootstrapOffer> {
     Some(BootstrapOffer {
         config: first,
         ttl_ms,
-        existing: existing.or(restores.then_some(BootstrapOffer::FROM_BACKUP)),
+        existing,
+        restores,
         end,
         standby: existing.is_some() && brings_standby(core, seen),
     })

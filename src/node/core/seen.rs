@@ -233,7 +233,7 @@ impl Seen {
     /// Whether this node streams from nobody, and follows by its `restore_command`.
     pub(super) fn has_no_upstream(&self) -> bool {
         let elsewhere = self.elsewhere().map(|elsewhere| elsewhere.host.is_none());
-        elsewhere.unwrap_or(self.config.tags.is_nostream())
+        elsewhere.unwrap_or(self.config.tags.nostream)
     }
 
     /// The address that this standby streams from: its source, else the agreed primary, whether or not it serves, if it is another
@@ -257,7 +257,7 @@ impl Seen {
     /// itself depend on this node.
     pub(super) fn source(&self) -> Option<&MemberName> {
         let (_, epoch) = self.state.primacy.held()?;
-        let wanted = self.config.tags.replicates_from()?;
+        let wanted = self.config.tags.replicatefrom.clone()?;
         let source = self.state.members.get_key_value(&wanted).map(|(name, _)| name)?;
         let age_ms = self.now.since(self.answer.at);
         let seen = self
@@ -276,7 +276,7 @@ impl Seen {
             match self
                 .state
                 .member(&next)
-                .and_then(|member| member.info.tags.replicates_from())
+                .and_then(|member| member.info.tags.replicatefrom.clone())
             {
                 Some(from) if from == self.config.name => return true,
                 Some(from) => next = from,

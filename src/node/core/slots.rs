@@ -287,7 +287,7 @@ fn may_lead(seen: &Seen) -> bool {
 /// slots and ours costs a restart.
 fn is_direct(seen: &Seen) -> bool {
     let tags = &seen.config.tags;
-    tags.replicates_from().is_none() && !tags.is_nostream() && !seen.state.primacy.is_standby()
+    tags.replicatefrom.is_none() && !tags.nostream && !seen.state.primacy.is_standby()
 }
 
 /// Whether PostgreSQL synchronizes logical slots here; `None` leaves that to the operator. It can do so only from a primary, and goes on
@@ -323,7 +323,7 @@ fn permanent(seen: &Seen, is_primary: bool) -> BTreeMap<String, PermanentSlot> {
     let own = slot_name(me.as_str());
     // What follows by the archive alone, directly or not, tells the primary of no catalog rows that it needs.
     let source = seen.source().and_then(|source| seen.state.member(source));
-    let is_apart = !is_primary && source.is_some_and(|source| source.info.tags.is_nostream());
+    let is_apart = !is_primary && source.is_some_and(|source| source.info.tags.nostream);
     let mut slots = seen.settings.slots.clone();
     slots.retain(|name, slot| *name != own && !(is_apart && *slot != PermanentSlot::Physical));
     slots

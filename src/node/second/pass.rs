@@ -134,7 +134,7 @@ impl Pass {
         }
         let control = control(&second.ops.postgres).await?;
         self.second.0.found.send_replace(Some(control.system_id));
-        let leads = Some((control.system_id, control.timeline));
+        let leads = (control.system_id, control.timeline);
         let step = match of {
             Some(of) => UpgradeOrder::Follows { member, copy, of },
             None => UpgradeOrder::Ready {
