@@ -69,7 +69,11 @@ fn change(state: &mut State, command: &Command) -> Result<(), String> {
             member,
             epoch,
             timeline,
-        } => promote(state, member, *epoch, *timeline),
+            min_wal,
+        } => {
+            state.min_wal = *min_wal;
+            promote(state, member, *epoch, *timeline)
+        }
         Act::Restart { member, epoch } => restart(state, member, *epoch),
         Act::Promoted(promotion) => promoted(state, promotion),
         Act::Judge { member, fitness } => {
@@ -109,8 +113,10 @@ fn change(state: &mut State, command: &Command) -> Result<(), String> {
             copy,
             epoch,
             timeline,
+            min_wal,
             quorum,
         } => {
+            state.min_wal = *min_wal;
             elect(state, member, *copy, quorum)?;
             take_over(state, member, *epoch, *timeline)?;
             state.sync.push(quorum.clone());
@@ -359,6 +365,7 @@ fn restart(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), S
 fn lead(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), String> {
     may_hold(state, member)?;
     new_epoch(state, epoch)?;
+    state.min_wal = None;
     if state.sync.is_on() {
         resync(state, None)?;
     }
@@ -457,6 +464,7 @@ fn promoted(state: &mut State, promotion: &Promotion) -> Result<(), String> {
     {
         state.timelines.push(promotion.clone());
     }
+    state.min_wal = None;
     Ok(())
 }
 

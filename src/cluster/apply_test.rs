@@ -52,6 +52,7 @@ fn promote(member: &str, epoch: u64, timeline: u32) -> Act {
         member: member.into(),
         epoch: Epoch(epoch),
         timeline: Timeline(timeline),
+        min_wal: None,
     }
 }
 
@@ -378,6 +379,7 @@ fn fitting(state: &State, act: Act) -> Act {
             member,
             epoch: state.epoch.next(),
             timeline: state.reserved.next(),
+            min_wal: None,
         },
         Act::Restart { member, .. } => Act::Restart {
             member,

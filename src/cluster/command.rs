@@ -6,7 +6,7 @@ use super::member::{Fitness, MemberInfo};
 use super::switchover::Switchover;
 use super::sync::Quorum;
 use super::upgrade::Upgrade;
-use super::wal::Timeline;
+use super::wal::{Timeline, WalEnd};
 use serde::{Deserialize, Serialize};
 
 /// The highest command level that this version understands. A command of level n is proposed only when every member
@@ -77,6 +77,8 @@ pub enum Act {
         epoch: Epoch,
         /// The timeline that it must reach.
         timeline: Timeline,
+        /// The position that its replay must reach; see [`super::State::min_wal`].
+        min_wal: Option<WalEnd>,
     },
     /// The last holder starts PostgreSQL again as primary in a new epoch, on the same timeline.
     Restart {
@@ -130,6 +132,8 @@ pub enum Act {
         epoch: Epoch,
         /// The timeline that it must reach.
         timeline: Timeline,
+        /// The position that its replay must reach; see [`super::State::min_wal`].
+        min_wal: Option<WalEnd>,
         /// The quorum that acknowledges its commits.
         quorum: Quorum,
     },

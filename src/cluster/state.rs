@@ -8,7 +8,7 @@ use super::primacy::Primacy;
 use super::switchover::Switchover;
 use super::sync::Sync;
 use super::upgrade::Upgrade;
-use super::wal::Timeline;
+use super::wal::{Timeline, WalEnd};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +30,9 @@ pub struct State {
     pub first: Option<Timeline>,
     /// The highest timeline ever reserved.
     pub reserved: Timeline,
+    /// The end of a whole WAL record that the elected member must replay before it becomes primary. Set by every election, and
+    /// kept until a promotion is confirmed.
+    pub min_wal: Option<WalEnd>,
     /// The timelines that this cluster's promotions began, oldest first.
     pub timelines: Vec<Promotion>,
     /// Changes of primacy, oldest first, at most [`State::EVENTS`].

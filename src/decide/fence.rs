@@ -346,6 +346,7 @@ pub(super) fn elect(view: &View<'_>, name: &MemberName, reason: String) -> Optio
         copy,
         epoch: view.state.epoch.next(),
         timeline: next_timeline(view),
+        min_wal: super::wal_check::min_wal(view, name),
         quorum: sync::after(view, name, copy),
     };
     propose(act, with_losses(view, name, reason))

@@ -38,6 +38,7 @@ pub(crate) fn act_text(act: &Act) -> String {
             member,
             epoch,
             timeline,
+            ..
         } => {
             format!("promote {member} in epoch {epoch} to timeline {timeline}")
         }

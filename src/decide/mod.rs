@@ -24,6 +24,7 @@ pub mod upgrade;
 mod upkeep;
 pub mod view;
 pub mod vip;
+mod wal_check;
 
 #[cfg(test)]
 pub(crate) mod golden;

@@ -7,7 +7,7 @@
 use super::candidate::{Candidate, candidates, preference, with_losses};
 use super::lease::PATRONI_LEAST_TTL_MS;
 use super::view::{ReceivedReport, View};
-use super::{bootstrap, fence, followers, pause, redo, standby_cluster, switchover, sync, upkeep};
+use super::{bootstrap, fence, followers, pause, redo, standby_cluster, switchover, sync, upkeep, wal_check};
 use crate::cluster::{Act, Epoch, MemberName, Moment, PostgresState, Role, State, Timeline, WalEnd};
 
 /// How long to wait for the standbys' final WAL positions after the primary has ended its epoch.
@@ -17,6 +17,7 @@ pub(super) const PROMOTION_WAIT_MS: u64 = 8_000;
 
 /// The result of a rule.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(clippy::large_enum_variant, reason = "one short-lived value per evaluation")]
 pub enum Verdict {
     /// Change nothing, for this reason.
     Stand(String),
@@ -271,6 +272,7 @@ pub(super) fn promote(view: &View<'_>, candidate: &Candidate, reason: String) ->
         member: candidate.name.clone(),
         epoch: view.state.epoch.next(),
         timeline: next_timeline(view),
+        min_wal: wal_check::min_wal(view, &candidate.name),
     };
     propose(act, with_losses(view, &candidate.name, reason))
 }

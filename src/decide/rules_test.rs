@@ -120,6 +120,7 @@ fn is_allowed(scenario: &Scenario, act: &Act) -> Result<(), TestCaseError> {
             member,
             epoch,
             timeline,
+            ..
         } => {
             prop_assert!(may_move, "a lease may be running");
             prop_assert_eq!(*epoch, next);

@@ -145,6 +145,7 @@ pub fn hear_one(world: &World, n: usize, state: &State, judgement: &mut Judgemen
         copy,
         epoch: state.epoch.next(),
         timeline: Timeline(state.reserved.0 + 1),
+        min_wal: None,
         quorum,
     };
     judgement.verdict = Verdict::Propose(act, "one was heard".to_owned());
@@ -158,6 +159,7 @@ pub fn promote_anyway(state: &State, ended: bool, judgement: &mut Judgement) {
             member: begun.to.clone(),
             epoch: state.epoch.next(),
             timeline: Timeline(state.reserved.0 + 1),
+            min_wal: None,
         };
         judgement.rule = "switchover";
         judgement.verdict = Verdict::Propose(act, "it was asked for".to_owned());
