@@ -290,7 +290,9 @@ impl SettingsFilter {
             let unsaid = postgres::RUN_DIRS
                 .into_iter()
                 .filter(|name| !given.contains_key(*name));
-            let included = known.unwrap_or_else(|| postgres.conf().values(unsaid));
+            // Not every version knows all of them. A directory that is missed here makes the start fail with its name.
+            let read = |name: &str| Some((name.to_owned(), postgres.conf().value(name).ok()??));
+            let included = known.unwrap_or_else(|| unsaid.filter_map(read).collect());
             let mut all = included.clone();
             all.extend(given);
             postgres.postmaster().make_run_dirs(&all, &own).map(|()| included)

@@ -3,7 +3,7 @@
 //! A server that crashed has segments that are not archived yet. Its standbys mark the segments of its timeline that they
 //! received as archived. pg_rewind removes these segments here, so the archive would keep a gap.
 
-use super::{Wal, files};
+use super::{PostgresError, Wal, files};
 use std::path::Path;
 use std::time::Duration;
 
@@ -19,8 +19,12 @@ impl Wal {
     pub(super) async fn archive_remaining(&self, dir: &Path) {
         let (wal, place) = (self.clone(), dir.to_owned());
         let pending_segments = tokio::task::spawn_blocking(move || wal.pending_segments(&place)).await;
-        let Ok(Some((command, names))) = pending_segments else {
-            return;
+        let (command, names) = match pending_segments {
+            Ok(Ok(Some(pending))) => pending,
+            Ok(Err(why)) => {
+                return tracing::error!("could not determine which WAL is not archived yet: {why}");
+            }
+            Ok(Ok(None)) | Err(_) => return,
         };
         for name in names {
             let line = expand_placeholders(&command, &name);
@@ -46,20 +50,16 @@ impl Wal {
     }
 
     /// The archive command and the names of the segments to archive; blocking.
-    fn pending_segments(&self, dir: &Path) -> Option<(String, Vec<String>)> {
-        let status = files::names(&dir.join("pg_wal/archive_status")).ok()??;
+    fn pending_segments(&self, dir: &Path) -> Result<Option<(String, Vec<String>)>, PostgresError> {
+        let status = files::names(&dir.join("pg_wal/archive_status"))?.unwrap_or_default();
         let ready = status.iter().filter_map(|name| name.strip_suffix(READY));
         let names: Vec<String> = ready.map(str::to_owned).collect();
         let conf = self.postgres.conf();
-        let archives = || {
-            conf.value_in(dir, "archive_mode")
-                .is_some_and(|mode| mode != "off")
-        };
-        if names.is_empty() || !archives() {
-            return None;
+        if names.is_empty() || conf.value_in(dir, "archive_mode")? == "off" {
+            return Ok(None);
         }
         let command = conf.value_in(dir, "archive_command")?;
-        (!command.is_empty()).then_some((command, names))
+        Ok((!command.is_empty()).then_some((command, names)))
     }
 }
 

@@ -35,7 +35,7 @@ impl NewData {
         }
         self.remove_staged(&target).await?;
         let (external_dirs, old_data) = (self.postgres.external_dirs(), self.postgres.old_data());
-        let layout = external_dirs.plan(&setup.basebackup_options, spaces, &old_data.all())?;
+        let layout = external_dirs.plan(&setup.basebackup_options, spaces, &old_data.all()?)?;
         for fresh in &layout.fresh {
             files::remove_tree_async(fresh).await?;
         }
@@ -74,7 +74,7 @@ impl NewData {
         // The source may have had no signal file at that moment; a copy must only ever start as a standby.
         set_standby_signal(&target, true, owner)?;
         external_dirs.install(&target)?;
-        if let Some(old) = old_data.newest() {
+        if let Some(old) = old_data.newest()? {
             copy_links(&old, &target)?;
         }
         if in_place {

@@ -11,8 +11,12 @@ use std::time::Duration;
 const DEADLINE: Duration = Duration::from_secs(10);
 
 impl ConfFiles {
-    /// The value of a parameter in the configuration of the data directory `dir`, which may have been renamed; blocking.
-    pub(super) fn value_in(&self, dir: &Path, name: &str) -> Option<String> {
+    /// The value of a parameter in the configuration of the data directory `dir`, which may have been renamed; blocking. A
+    /// parameter that is not set has its default, which may be empty.
+    ///
+    /// # Errors
+    /// `postgres -C` failed: the value is unknown.
+    pub(super) fn value_in(&self, dir: &Path, name: &str) -> Result<String, PostgresError> {
         let setup = self.postgres.setup();
         let file = if setup.has_separate_config_dir() {
             setup.main_conf()
@@ -23,8 +27,8 @@ impl ConfFiles {
             .args(["-C".to_owned(), name.to_owned(), "-D".to_owned()])
             .arg(dir)
             .arg(format!("--config-file={}", file.display()));
-        let output = self.postgres.programs().output(program).ok()?;
-        Some(output.trim().to_owned())
+        let output = self.postgres.programs().output(program)?;
+        Ok(output.trim().to_owned())
     }
 
     /// Checks that an existing database cluster reads its configuration from the node file's `postgresql.config_dir`.
@@ -48,15 +52,16 @@ impl ConfFiles {
         )))
     }
 
-    /// The values of these parameters in the configuration of an existing database cluster; blocking. Parameters that cannot
-    /// be read are left out.
-    pub fn values(&self, names: impl Iterator<Item = &'static str>) -> BTreeMap<String, String> {
-        if !self.postgres.setup().main_conf().exists() {
-            return BTreeMap::new();
+    /// The value of a parameter in the configuration of an existing database cluster; `None` if there is no configuration
+    /// file. Blocking.
+    ///
+    /// # Errors
+    /// `postgres -C` failed: the value is unknown.
+    pub fn value(&self, name: &str) -> Result<Option<String>, PostgresError> {
+        if !files::try_exists(&self.postgres.setup().main_conf())? {
+            return Ok(None);
         }
-        let ask =
-            |name: &'static str| Some((name.to_owned(), self.value_in(self.postgres.data_dir(), name)?));
-        names.filter_map(ask).collect()
+        self.value_in(self.postgres.data_dir(), name).map(Some)
     }
 
     /// The parameters set with ALTER SYSTEM, which override the configuration file.
@@ -67,17 +72,18 @@ impl ConfFiles {
     }
 
     /// The recovery parameters that the restore of a backup has left.
-    pub fn left_recovery(&self) -> BTreeMap<String, String> {
-        let text = files::read(&self.postgres.data_dir().join("postgresql.auto.conf"));
-        let mut left = conf_file::values(&text.ok().flatten().unwrap_or_default());
+    pub fn left_recovery(&self) -> Result<BTreeMap<String, String>, PostgresError> {
+        let text = files::read(&self.postgres.data_dir().join("postgresql.auto.conf"))?;
+        let mut left = conf_file::values(&text.unwrap_or_default());
         left.retain(|name, _| conf::RECOVERY.contains(&name.as_str()));
-        left
+        Ok(left)
     }
 
-    /// The certificate, key and CA files, each with the parameter that names it; empty if `ssl` is off. Blocking.
+    /// The certificate, key and CA files, each with the parameter that names it; empty if `ssl` is off or the
+    /// configuration cannot be read. For expiry warnings and reloads only. Blocking.
     pub fn certificates(&self) -> Vec<(&'static str, PathBuf)> {
         let dir = self.postgres.data_dir();
-        let ask = |name| self.value_in(dir, name).filter(|value| !value.is_empty());
+        let ask = |name| self.value_in(dir, name).ok().filter(|value| !value.is_empty());
         if !self.postgres.setup().main_conf().exists() || ask("ssl").as_deref() != Some("on") {
             return Vec::new();
         }

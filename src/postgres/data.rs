@@ -36,8 +36,8 @@ impl PgData {
         let dir = self.postgres.setup().real_data_dir();
         let shown = dir.display();
         let rewinding = files::with_suffix(&dir, ".rewinding");
-        if !files::exists(&dir) {
-            let left = files::exists(&rewinding);
+        if !files::try_exists(&dir)? {
+            let left = files::try_exists(&rewinding)?;
             return Ok(if left {
                 DataDir::Incomplete(format!(
                     "a rewind was interrupted and left {}",
@@ -78,7 +78,7 @@ impl PgData {
             )));
         }
         let control = dir.join("global/pg_control");
-        if !files::exists(&control) {
+        if !files::try_exists(&control)? {
             return Ok(DataDir::Incomplete(format!("{} is missing", control.display())));
         }
         let mut control = self.control()?;
@@ -106,13 +106,16 @@ impl PgData {
     }
 
     /// Whether the data directory, or one that was moved aside, carries the marker of a cluster of this name. Data that is taken to
-    /// a cluster of another name begins anew there.
+    /// a cluster of another name begins anew there. If that cannot be determined, it counts as marked.
     pub fn has_marker(&self) -> bool {
+        let Ok(moved) = self.postgres.old_data().newest() else {
+            return true;
+        };
         let dir = self.postgres.setup().real_data_dir();
         let aside = [
             Some(dir.clone()),
             Some(files::with_suffix(&dir, ".rewinding")),
-            self.postgres.old_data().newest(),
+            moved,
         ];
         aside
             .into_iter()
@@ -135,8 +138,8 @@ impl PgData {
     }
 
     /// The dynamic configuration that Patroni or Matriarch saved in the data directory.
-    pub fn saved_configuration(&self) -> Option<String> {
-        files::read(&self.postgres.data_dir().join(KEPT_BY_PATRONI)).ok()?
+    pub fn saved_configuration(&self) -> Result<Option<String>, PostgresError> {
+        files::read(&self.postgres.data_dir().join(KEPT_BY_PATRONI))
     }
 
     /// Saves the dynamic configuration in the data directory, as Patroni does.
@@ -163,7 +166,7 @@ fn is_marked(dir: &Path, scope: &str) -> bool {
 pub(super) fn set_standby_signal(dir: &Path, on: bool, owner: Option<Owner>) -> Result<(), PostgresError> {
     let signal = dir.join("standby.signal");
     files::remove_file(&dir.join("recovery.signal"))?;
-    match (on, files::exists(&signal)) {
+    match (on, files::try_exists(&signal)?) {
         (true, false) => files::create(&signal, "", owner)?,
         (false, true) => files::remove_file(&signal)?,
         _ => {}

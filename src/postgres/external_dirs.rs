@@ -16,6 +16,7 @@
 use super::{Postgres, PostgresError, files, slot_name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -60,21 +61,27 @@ impl ExternalDir {
 fn external_dirs(root: &Path) -> Result<Vec<ExternalDir>, PostgresError> {
     let spaces = files::names(&root.join(SPACES))?.unwrap_or_default();
     let links = spaces.iter().map(|name| format!("{SPACES}/{name}"));
-    let part = |link: String| {
+    let mut found = Vec::new();
+    for link in links.chain([WAL.to_owned()]) {
         let path = root.join(&link);
-        let target = fs::read_link(&path).ok()?;
+        let target = match fs::read_link(&path) {
+            Ok(target) => target,
+            // `InvalidInput`: it is not a link.
+            Err(why) if matches!(why.kind(), ErrorKind::InvalidInput | ErrorKind::NotFound) => continue,
+            Err(why) => return Err(PostgresError::file("read the link", &path)(why)),
+        };
         let is_relative = target.is_relative();
-        let mut place = path.parent()?.join(target);
+        let mut place = path.parent().unwrap_or(root).join(target);
         if is_relative {
             place = fs::canonicalize(&place).unwrap_or(place);
         }
-        Some(ExternalDir {
+        found.push(ExternalDir {
             link,
             place,
             is_relative,
-        })
-    };
-    Ok(links.chain([WAL.to_owned()]).filter_map(part).collect())
+        });
+    }
+    Ok(found)
 }
 
 /// Whether PostgreSQL created this name in pg_wal. The names of segments, history files and backup labels begin with a

@@ -282,8 +282,21 @@ pub(super) fn make_dir_as_owner(path: &Path, mode: u32) -> Result<(), PostgresEr
 }
 
 /// Whether the path exists, even as a dangling link.
+///
+/// # Errors
+/// It cannot be determined, as after an I/O error or without permission.
+pub(super) fn try_exists(path: &Path) -> Result<bool, PostgresError> {
+    match fs::symlink_metadata(path) {
+        Ok(_) => Ok(true),
+        Err(why) if matches!(why.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(false),
+        Err(why) => Err(PostgresError::file("determine whether it exists", path)(why)),
+    }
+}
+
+/// Whether the path exists or may exist: only a path that is known to be absent gives `false`. Use [`try_exists`] where a wrong
+/// `true` does harm.
 pub(super) fn exists(path: &Path) -> bool {
-    fs::symlink_metadata(path).is_ok()
+    try_exists(path).unwrap_or(true)
 }
 
 /// Whether two paths lead to the same file or directory.

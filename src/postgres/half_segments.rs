@@ -13,6 +13,7 @@ use super::wal_end::{segment_name, segment_of};
 use super::{PostgresError, Wal, files};
 use crate::cluster::{Lsn, Timeline};
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -37,9 +38,10 @@ impl Wal {
             let Some((timeline, start)) = segment_of(name, size).filter(|_| size.is_power_of_two()) else {
                 continue;
             };
-            let ancestors: &Vec<_> = histories
-                .entry(timeline)
-                .or_insert_with(|| self.ancestors(timeline));
+            let ancestors: &Vec<_> = match histories.entry(timeline) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new.insert(self.ancestors(timeline)?),
+            };
             if let Some((parent, fork)) = self.parent_of(&names, &half, ancestors, start, size)
                 && is_half(&path, &parent, fork).unwrap_or_else(|why| skip_unreadable(&path, &why))
             {

@@ -42,7 +42,7 @@ impl OldData {
         let external_dirs = self.postgres.external_dirs();
         if let Some(old) = old {
             make_links_absolute(old)?;
-            let last = self.numbers(MOVED).last().copied().unwrap_or_default();
+            let last = self.numbers(MOVED)?.last().copied().unwrap_or_default();
             let aside = self.path(MOVED, last.max(external_dirs.last_number(old)?) + 1);
             if files::cannot_be_renamed(old) {
                 move_contents(old, &aside, self.postgres.owner())?;
@@ -51,19 +51,16 @@ impl OldData {
             }
         }
         // Also completes an interrupted attempt. The newest directory comes first: it owns the external directories.
-        for number in self.numbers(MOVED).into_iter().rev() {
+        for number in self.numbers(MOVED)?.into_iter().rev() {
             external_dirs.move_aside(&self.path(MOVED, number), &format!("{MOVED}{number}"))?;
         }
-        Ok(self.newest())
+        self.newest()
     }
 
     /// Removes a directory that was moved aside.
     pub fn discard(&self, path: &Path) -> Result<(), PostgresError> {
-        let number = |mark| {
-            let numbers = self.numbers(mark).into_iter();
-            numbers.rev().find(|number| self.path(mark, *number) == path)
-        };
-        let Some(number) = number(MOVED) else {
+        let mut numbers = self.numbers(MOVED)?.into_iter();
+        let Some(number) = numbers.rfind(|number| self.path(MOVED, *number) == path) else {
             return Err(PostgresError::Misconfigured(format!(
                 "{} was not put aside from {} and is not removed",
                 path.display(),
@@ -79,7 +76,7 @@ impl OldData {
 
     /// Removes all directories that were moved aside; call it when a complete copy exists.
     pub fn discard_all(&self) -> Result<(), PostgresError> {
-        let numbers = self.numbers(MOVED).into_iter();
+        let numbers = self.numbers(MOVED)?.into_iter();
         numbers
             .map(|number| self.path(MOVED, number))
             .try_for_each(|path| self.discard(&path))
@@ -88,7 +85,7 @@ impl OldData {
     /// Frees the disk space of old data before a copy exists. Keeps the links to its external directories and the marker
     /// that names its cluster.
     pub fn hollow(&self) -> Result<(), PostgresError> {
-        for aside in self.all() {
+        for aside in self.all()? {
             self.postgres.external_dirs().remove(&aside)?;
             for name in files::names(&aside)?.unwrap_or_default() {
                 let path = aside.join(&name);
@@ -102,7 +99,7 @@ impl OldData {
 
     /// Continues interrupted removals.
     pub fn finish_removals(&self) -> Result<(), PostgresError> {
-        for number in self.numbers(REMOVED) {
+        for number in self.numbers(REMOVED)? {
             let path = self.path(REMOVED, number);
             self.postgres.external_dirs().remove_data(&path)?;
             files::sync_parent(&path)?;
@@ -145,30 +142,30 @@ impl OldData {
     }
 
     /// The numbers of the directories with this suffix, in ascending order.
-    fn numbers(&self, mark: &str) -> Vec<u32> {
+    fn numbers(&self, mark: &str) -> Result<Vec<u32>, PostgresError> {
         let (dir, any) = (self.postgres.setup().real_data_dir(), self.path(mark, 0));
         let (Some(home), Some(name)) = (any.parent(), dir.file_name()) else {
-            return Vec::new();
+            return Ok(Vec::new());
         };
         let prefix = format!("{}{mark}", name.to_string_lossy());
-        let names = files::names(home).ok().flatten().unwrap_or_default();
+        let names = files::names(home)?.unwrap_or_default();
         let mut numbers: Vec<u32> = names
             .iter()
             .filter_map(|name| name.strip_prefix(&prefix)?.parse().ok())
             .collect();
         numbers.sort_unstable();
-        numbers
+        Ok(numbers)
     }
 
     /// All directories that were moved aside, oldest first.
-    pub(super) fn all(&self) -> Vec<PathBuf> {
-        let numbers = self.numbers(MOVED).into_iter();
-        numbers.map(|number| self.path(MOVED, number)).collect()
+    pub(super) fn all(&self) -> Result<Vec<PathBuf>, PostgresError> {
+        let numbers = self.numbers(MOVED)?.into_iter();
+        Ok(numbers.map(|number| self.path(MOVED, number)).collect())
     }
 
     /// The newest of them.
-    pub(super) fn newest(&self) -> Option<PathBuf> {
-        self.all().pop()
+    pub(super) fn newest(&self) -> Result<Option<PathBuf>, PostgresError> {
+        Ok(self.all()?.pop())
     }
 }
 

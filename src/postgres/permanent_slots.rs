@@ -310,7 +310,7 @@ impl SlotFiles {
 
     /// Whether a logical slot was complete when that could last be told.
     pub fn is_marked(&self, name: &str) -> bool {
-        files::exists(&self.dirs(name).0.join(COMPLETE))
+        matches!(files::try_exists(&self.dirs(name).0.join(COMPLETE)), Ok(true))
     }
 
     /// The directory of a slot, and a name under which PostgreSQL clears it away: with half a slot it would not start.

@@ -92,20 +92,13 @@ impl Postmaster {
         Ok(found.pid)
     }
 
-    /// Whether the process in postmaster.pid exists and has the data directory as its working directory.
-    pub(super) fn is_running(&self) -> bool {
-        self.running().is_some()
-    }
-
-    /// The id of that process.
-    pub(super) fn running(&self) -> Option<i32> {
-        let pid = files::read(&self.postgres.data_dir().join("postmaster.pid"))
-            .ok()
-            .flatten();
+    /// The process in postmaster.pid, if it exists and has the data directory as its working directory.
+    pub(super) fn running(&self) -> Result<Option<i32>, PostgresError> {
+        let pid = files::read(&self.postgres.data_dir().join("postmaster.pid"))?;
         let pid = pid.and_then(|text| text.lines().next()?.trim().parse::<i32>().ok());
         let place = |path: &Path| fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()));
         let cwd = pid.and_then(|pid| place(Path::new(&format!("/proc/{pid}/cwd"))));
-        pid.filter(|_| cwd.is_some() && cwd == place(self.postgres.data_dir()))
+        Ok(pid.filter(|_| cwd.is_some() && cwd == place(self.postgres.data_dir())))
     }
 
     /// The server's Unix socket, and the user id with which root connects to it.

@@ -1,9 +1,8 @@
 //! Proves on the primary that its synchronous standbys have all WAL that any former synchronous standby acknowledged.
 
 use super::connections::OpenConnection;
-use super::session::{refused, with_timeout};
+use super::session::{parse_lsn, refused, with_timeout};
 use super::{Connections, PostgresError, Session};
-use crate::cluster::Lsn;
 use std::time::Duration;
 
 /// How often the standbys' positions are read.
@@ -96,7 +95,7 @@ impl Proof {
             .await
             .map_err(sql("write a record"))?;
         let position = text(&live, "SELECT pg_catalog.pg_current_wal_flush_lsn()::text").await?;
-        let mark: Lsn = position.parse().unwrap_or_default();
+        let mark = parse_lsn("report its WAL position", &position)?;
         const HAVE: &str = "SELECT count(DISTINCT lower(application_name)) FROM pg_catalog.pg_stat_replication \
              WHERE lower(application_name) = ANY($1) AND state = 'streaming' AND flush_lsn >= $2::text::pg_lsn";
         let members: Vec<String> = self.members.iter().map(|name| name.to_lowercase()).collect();
@@ -134,7 +133,8 @@ async fn end_streams(live: &OpenConnection, names: &[String]) -> Result<(), Post
         .query(END, &[&names])
         .await
         .map_err(refused("end a stream"))?;
-    let pids: Vec<i32> = rows.iter().filter_map(|row| row.try_get(0).ok()).collect();
+    let pids: Result<Vec<i32>, _> = rows.iter().map(|row| row.try_get(0)).collect();
+    let pids = pids.map_err(refused("end a stream"))?;
     loop {
         let row = live.client.query_one(LEFT, &[&pids]).await;
         let left: i64 = row

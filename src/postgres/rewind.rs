@@ -126,7 +126,11 @@ impl Rewind<'_> {
     async fn restores(&self, dir: &Path) -> bool {
         let (conf, place) = (self.postgres.conf(), dir.to_owned());
         let asked = tokio::task::spawn_blocking(move || conf.value_in(&place, "restore_command")).await;
-        asked.is_ok_and(|command| command.is_some_and(|command| !command.is_empty()))
+        if let Ok(Err(why)) = &asked {
+            // pg_rewind fails by itself if it lacks WAL.
+            tracing::warn!("could not read restore_command, rewinding without the archive: {why}");
+        }
+        matches!(asked, Ok(Ok(command)) if !command.is_empty())
     }
 
     async fn pg_rewind(&self, dir: &Path) -> Result<(), (PostgresError, bool)> {

@@ -117,6 +117,25 @@ pub(super) struct Outcome {
     pub(super) success: bool,
     /// The last lines of its standard error, or its exit status.
     pub(super) last_lines: String,
+    /// Whether a signal ended it.
+    killed: bool,
+}
+
+impl Outcome {
+    /// Whether it failed for a reason that says nothing about its input: it was killed, or a system call failed. pg_waldump
+    /// has the same exit status for that and for the end of the WAL, so its message is the only evidence.
+    pub(super) fn was_interrupted(&self) -> bool {
+        const SYSTEM_ERRORS: [&str; 7] = [
+            "Input/output error",
+            "I/O error",
+            "Permission denied",
+            "Too many open files",
+            "Stale file handle",
+            "out of memory",
+            "error while loading shared libraries",
+        ];
+        self.killed || !self.success && SYSTEM_ERRORS.iter().any(|error| self.last_lines.contains(error))
+    }
 }
 
 /// PostgreSQL's programs, and the user that they run as.
@@ -262,6 +281,7 @@ impl Programs {
                 Ok(Outcome {
                     success: status.success(),
                     last_lines,
+                    killed: status.code().is_none(),
                 })
             }
             Ok(Err(why)) => Err(PostgresError::file("wait for the program", &path)(why)),

@@ -226,6 +226,14 @@ pub(super) fn refused(what: &'static str) -> impl FnOnce(tokio_postgres::Error) 
     }
 }
 
+/// Parses a WAL position that the server returned for the statement `what`.
+pub(super) fn parse_lsn(what: &'static str, text: &str) -> Result<crate::cluster::Lsn, PostgresError> {
+    text.parse().map_err(|_| PostgresError::Refused {
+        what,
+        why: format!("invalid WAL position \"{text}\""),
+    })
+}
+
 /// The server's message if there is one; never the statement, which may hold a password.
 pub(super) fn words(why: &tokio_postgres::Error) -> String {
     use std::error::Error;

@@ -9,7 +9,7 @@ impl Wal {
     pub fn reserve_timelines(&self, current: Timeline, target: Timeline) -> Result<(), PostgresError> {
         for number in current.0.saturating_add(1)..target.0 {
             let path = self.history_path(Timeline(number));
-            if !files::exists(&path) {
+            if !files::try_exists(&path)? {
                 files::create(&path, "", self.postgres.owner())?;
             }
         }
@@ -20,7 +20,7 @@ impl Wal {
     /// starts, and refuses one whose empty history does not include its own timeline.
     pub(super) fn release_timelines(&self) -> Result<(), PostgresError> {
         // A running server may be using the reservations.
-        if self.postgres.postmaster().is_running() {
+        if self.postgres.postmaster().running()?.is_some() {
             return Ok(());
         }
         let names = files::names(&self.dir())?.unwrap_or_default();
@@ -41,22 +41,23 @@ impl Wal {
         files::sync_dir(&self.dir())
     }
 
-    /// The parent of a timeline and the position where it forked off, from its history file.
+    /// The parent of a timeline and the position where it forked off, from its history file; `None` if that is
+    /// missing or unreadable.
     pub fn fork_of(&self, timeline: Timeline) -> Option<Fork> {
-        self.ancestors(timeline).last().map(|(parent, switch)| Fork {
-            timeline,
-            parent: *parent,
-            switch: *switch,
-        })
+        self.ancestors(timeline)
+            .ok()?
+            .last()
+            .map(|(parent, switch)| Fork {
+                timeline,
+                parent: *parent,
+                switch: *switch,
+            })
     }
 
     /// The ancestors of a timeline, oldest first, each with the position where the next one forked off.
-    pub(super) fn ancestors(&self, timeline: Timeline) -> Vec<(Timeline, Lsn)> {
-        let text = files::read(&self.history_path(timeline))
-            .ok()
-            .flatten()
-            .unwrap_or_default();
-        text.lines().filter_map(history_line).collect()
+    pub(super) fn ancestors(&self, timeline: Timeline) -> Result<Vec<(Timeline, Lsn)>, PostgresError> {
+        let text = files::read(&self.history_path(timeline))?.unwrap_or_default();
+        Ok(text.lines().filter_map(history_line).collect())
     }
 
     fn history_path(&self, timeline: Timeline) -> PathBuf {

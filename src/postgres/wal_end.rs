@@ -111,7 +111,7 @@ impl Wal {
         let segments = self.segments(control.segment)?;
         let known: BTreeSet<Timeline> = segments.iter().map(|(timeline, _)| *timeline).collect();
         for timeline in known.into_iter().rev() {
-            let ancestors = self.ancestors(timeline);
+            let ancestors = self.ancestors(timeline)?;
             let continues = timeline == control.timeline
                 || ancestors.iter().any(|(parent, _)| *parent == control.timeline);
             if !continues {
@@ -194,7 +194,10 @@ impl Wal {
         let mut last = None;
         // pg_waldump ends with an error or at the end of the last file; the records before that count.
         let keep = |line: &str| last = Record::parse(line).or(last);
-        self.postgres.programs().watch(program, keep, |_| ()).await?;
+        let finished = self.postgres.programs().watch(program, keep, |_| ()).await?;
+        if finished.was_interrupted() {
+            return Err(Program::failed("pg_waldump", finished.last_lines));
+        }
         Ok(last)
     }
 

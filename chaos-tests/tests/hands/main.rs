@@ -16,3 +16,4 @@ mod moves;
 mod site;
 mod streams;
 mod tls;
+mod unreadable;

@@ -43,6 +43,7 @@ mod switchover;
 mod synchronous;
 mod take_over;
 mod told_to_stop;
+mod unknown;
 mod upgrade;
 mod wal_gone;
 mod watchdog;

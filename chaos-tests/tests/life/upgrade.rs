@@ -204,7 +204,17 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
         let rows = cluster.nodes[primary].postgres.sql(rows).await;
         assert_eq!(rows, Ok(format!("{changed} {changed} false")));
     }
+    // A node that cannot read what its second server holds removes nothing.
+    let damaged = cluster.others(cluster.await_whole(RETURN_S).await)[1];
+    let node = &cluster.nodes[damaged];
+    std::fs::write(node.dir.join("raft/second/second.json"), "{").unwrap();
     println!("{}", operator.say("finish --force").await);
+    let second = node.data_dir().with_extension("second");
+    cluster
+        .until("its second server has stopped", RETURN_S, async || {
+            !second.join("postmaster.pid").exists()
+        })
+        .await;
     let (verdict, _) = crowd.judge(&cluster).await;
     verdict.across_versions().demand_nothing_lost();
     let primary = cluster.await_whole(RETURN_S).await;
@@ -224,9 +234,14 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
     let retired = |node: usize| cluster.nodes[node].data_dir().with_extension("retired");
     cluster
         .until("the old data is moved aside", RETURN_S, async || {
-            (0..3).all(|node| retired(node).join("standby.signal").exists())
+            let mut others = cluster.others(damaged).into_iter();
+            others.all(|node| retired(node).join("standby.signal").exists())
         })
         .await;
+    assert!(
+        second.join("global/pg_control").exists(),
+        "the old data was deleted"
+    );
     let next = cluster.others(primary)[0];
     std::fs::write(retired(next).join("matriarch.retired"), "0").unwrap();
     cluster.switch_over(primary, next).await;

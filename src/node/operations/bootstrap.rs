@@ -60,7 +60,7 @@ async fn restore(
     restored.map_err(failed)?;
     let mut parameters = backup.recovery_conf.clone();
     if backup.keeps_recovery_conf {
-        parameters.extend(ops.postgres.conf().left_recovery());
+        parameters.extend(ops.postgres.conf().left_recovery().map_err(text)?);
     }
     ops.configure_recovery(wanted, Some(recovery_parameters(parameters)))
         .await?;

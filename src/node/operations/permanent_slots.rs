@@ -219,7 +219,9 @@ pub(super) async fn copy(
         Ok(states) => states,
         Err(why) => return Done::Failed(text(why)),
     };
-    let _ = demote::stop(ops, STOP).await;
+    if let Err(why) = demote::stop(ops, STOP).await {
+        return Done::Failed(why);
+    }
     let files = SlotFiles(ops.postgres.clone());
     let write = move || {
         stranded.iter().try_for_each(|name| files.remove(name))?;

@@ -5,7 +5,8 @@ use crate::cluster::{Lsn, MemberName, Timeline};
 use crate::config;
 use crate::node::core::{Before, Done, LogicalSlots, SlotWork};
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{DataDir, Postgres};
+use crate::postgres::{DataDir, Postgres, PostgresError};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Attempts to drop the slot of a removed member, and the pause between them.
@@ -20,12 +21,13 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Done {
             return Ok((found, None));
         }
         if ops.postgres.data().has_marker() {
-            return Ok((found, saved_configuration(&ops.postgres)));
+            return Ok((found, saved_configuration(&ops.postgres).map_err(text)?));
         }
         match ops.postgres.conf().check_place() {
             Ok(()) => {
                 let dcs = &ops.settings.config.bootstrap.dcs;
-                Ok((found, Some(initial_configuration(&ops.postgres, dcs))))
+                let initial = initial_configuration(&ops.postgres, dcs).map_err(text)?;
+                Ok((found, Some(initial)))
             }
             Err(why) => Ok((DataDir::NotOurs(text(why)), None)),
         }
@@ -38,9 +40,12 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Done {
 }
 
 /// The dynamic configuration for a cluster bootstrapped from the existing data; blocking.
-fn initial_configuration(postgres: &Postgres, dcs: &str) -> String {
-    let in_force = postgres.conf().values(config::inherited_parameters());
-    let kept = postgres.data().saved_configuration();
+fn initial_configuration(postgres: &Postgres, dcs: &str) -> Result<String, PostgresError> {
+    let mut in_force = BTreeMap::new();
+    for name in config::inherited_parameters() {
+        in_force.extend(postgres.conf().value(name)?.map(|value| (name.to_owned(), value)));
+    }
+    let kept = postgres.data().saved_configuration()?;
     let found = config::founding(dcs, kept.as_deref(), &in_force);
     if found.kept {
         tracing::info!("the dynamic configuration is the one that Patroni kept in patroni.dynamic.json");
@@ -48,17 +53,32 @@ fn initial_configuration(postgres: &Postgres, dcs: &str) -> String {
     for why in &found.left_out {
         tracing::warn!("patroni.dynamic.json in the data directory: not taken over: {why}");
     }
-    found.text
+    Ok(found.text)
 }
 
-/// The dynamic configuration that this cluster saved beside its data, if it is valid.
-fn saved_configuration(postgres: &Postgres) -> Option<String> {
-    let kept = postgres.data().saved_configuration()?;
-    let mut root: serde_json::Map<String, serde_json::Value> = serde_json::from_str(&kept).ok()?;
+/// The dynamic configuration that this cluster saved beside its data, if it saved one.
+///
+/// # Errors
+/// It is unreadable or invalid. `bootstrap.dcs` is no substitute: it may lack `synchronous_mode` or `archive_command`.
+fn saved_configuration(postgres: &Postgres) -> Result<Option<String>, PostgresError> {
+    let Some(kept) = postgres.data().saved_configuration()? else {
+        return Ok(None);
+    };
+    let invalid = |why: String| {
+        PostgresError::Misconfigured(format!(
+            "{} is invalid: {why}. Hint: correct it, or remove it to start with bootstrap.dcs",
+            postgres.setup().data_dir.join(config::KEPT_BY_PATRONI).display()
+        ))
+    };
+    let mut root: serde_json::Map<String, serde_json::Value> =
+        serde_json::from_str(&kept).map_err(|why| invalid(text(why)))?;
     // A new cluster must elect a primary, so it does not start paused.
     root.remove("pause");
-    let text = serde_json::Value::Object(root).to_string();
-    config::settings(&text).is_ok().then_some(text)
+    let saved = serde_json::Value::Object(root).to_string();
+    match config::settings(&saved) {
+        Ok(_) => Ok(Some(saved)),
+        Err(problems) => Err(invalid(problems.iter().map(text).collect::<Vec<_>>().join("; "))),
+    }
 }
 
 /// Reads the end of a stopped server's WAL, and where its timeline began. `timeline`: the newest one known.

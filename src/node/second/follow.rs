@@ -71,7 +71,7 @@ impl Pass {
             return Ok(());
         }
         second.dry_since = None;
-        if self.noted().is_some_and(|note| note.stage == Stage::Exchanged) {
+        if self.noted()?.is_some_and(|note| note.stage == Stage::Exchanged) {
             self.note(Stage::Follows, Some(leader.copy))?;
         }
         if !self.upgrade.ready.contains_key(&self.config.name) {
@@ -84,7 +84,7 @@ impl Pass {
 
     /// Whether the data here is a past of the leader's. The system identifier does not say so: the way back keeps it when it is made anew.
     async fn can_follow(&self, server: Option<&SecondServer>, leader: &SecondLeader) -> Result<bool, String> {
-        let Some((second, note)) = server.zip(self.noted()) else {
+        let Some((second, note)) = server.zip(self.noted()?) else {
             return Ok(false);
         };
         let is_dry = second

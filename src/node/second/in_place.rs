@@ -134,10 +134,8 @@ impl InPlace {
             .leader
             .as_ref()
             .ok_or("the primary has no new catalogs yet")?;
-        if let Some(second) = server
-            .as_ref()
-            .filter(|_| pass.noted().is_some_and(|note| note.of == Some(leader.copy)))
-        {
+        let is_made = pass.noted()?.is_some_and(|note| note.of == Some(leader.copy));
+        if let Some(second) = server.as_ref().filter(|_| is_made) {
             return pass.announce(second).await;
         }
         pass.second.say("fetching the new catalogs");

@@ -12,7 +12,7 @@ impl Pass {
     pub(super) async fn lead(&self, server: &mut Option<SecondServer>) -> Result<(), String> {
         let databases = self.session.contents().databases().await.map_err(text)?;
         // After a failover the second server here has followed that of the former primary.
-        let own = server.as_ref().zip(self.noted().filter(|note| note.leads));
+        let own = server.as_ref().zip(self.noted()?.filter(|note| note.leads));
         if let Some((second, note)) = own
             && self.go_on(second, note.stage, &databases).await?
         {

@@ -37,6 +37,7 @@ use crate::node::ledger::write_durably;
 use crate::postgres::{Control, Postgres, SecondData};
 use matriarch_raft::{Awaited, Latest};
 use serde::{Deserialize, Serialize};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -204,8 +205,25 @@ pub(super) fn folder(raft_dir: &Path) -> PathBuf {
     raft_dir.join("second")
 }
 
-fn read_note(folder: &Path) -> Option<Note> {
-    serde_json::from_slice(&std::fs::read(folder.join(NOTE)).ok()?).ok()
+/// The note cannot be read. It determines whether the second server's data is kept, so nothing is removed meanwhile.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "could not read {path}: {source}. The data of the second server is left as it is. Hint: repair the file, or remove it to \
+     have that data deleted"
+)]
+struct UnreadableNote {
+    path: PathBuf,
+    source: std::io::Error,
+}
+
+/// Reads the note; `None` if there is none.
+fn read_note(folder: &Path) -> Result<Option<Note>, UnreadableNote> {
+    let path = folder.join(NOTE);
+    match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+        Ok(note) => Ok(Some(note)),
+        Err(why) if why.kind() == ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(UnreadableNote { path, source }),
+    }
 }
 
 fn write_note(folder: &Path, note: &Note) -> Result<(), String> {
@@ -213,8 +231,11 @@ fn write_note(folder: &Path, note: &Note) -> Result<(), String> {
     write_durably(folder, &folder.join(NOTE), note).map_err(|why| format!("{}: {why}", folder.display()))
 }
 
-fn forget_note(folder: &Path) {
-    let _ = std::fs::remove_file(folder.join(NOTE));
+fn forget_note(folder: &Path) -> std::io::Result<()> {
+    match std::fs::remove_file(folder.join(NOTE)) {
+        Err(why) if why.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }
 
 /// A copy's identity: random, so that no two have the same.
@@ -224,7 +245,7 @@ fn new_copy() -> Incarnation {
 
 /// Notes that the servers have changed places in the upgrade of this revision.
 pub(super) fn note_exchange(raft_dir: &Path, since: Revision) -> Result<(), String> {
-    let before = read_note(&folder(raft_dir));
+    let before = read_note(&folder(raft_dir)).map_err(text)?;
     let note = Note {
         since,
         stage: match before.map(|note| note.stage) {
@@ -240,13 +261,12 @@ pub(super) fn note_exchange(raft_dir: &Path, since: Revision) -> Result<(), Stri
 
 /// Whether this node's second server is the one that the cluster has agreed on: it may have been made anew since.
 pub(super) fn is_agreed(raft_dir: &Path, leader: Option<&SecondLeader>) -> bool {
-    let both = read_note(&folder(raft_dir)).zip(leader);
-    both.is_some_and(|(note, leader)| note.copy == leader.copy)
+    matches!((read_note(&folder(raft_dir)), leader), (Ok(Some(note)), Some(leader)) if note.copy == leader.copy)
 }
 
-/// Whether this node's second data directory shares its tables with the first one.
+/// Whether this node's second data directory is known to share its tables with the first one.
 pub(super) fn is_linked(raft_dir: &Path) -> bool {
-    read_note(&folder(raft_dir)).is_some_and(|note| note.stage == Stage::Linked)
+    matches!(read_note(&folder(raft_dir)), Ok(Some(note)) if note.stage == Stage::Linked)
 }
 
 /// Fails if the primary's second server would not start with the operator's pg_hba.conf.

@@ -56,11 +56,16 @@ impl Pass {
         let takes_over =
             found.is_some() && found == state.system_id && system_id(&self.main).await.ok() != Some(found);
         let is_former = self.upgrade.is_back && found.is_some_and(|found| state.is_superseded(found));
-        if is_former && read_note(&dir).is_some_and(|note| note.since < self.upgrade.since) {
+        if is_former
+            && read_note(&dir)
+                .map_err(text)?
+                .is_some_and(|note| note.since < self.upgrade.since)
+        {
             // The daemon ended between the exchange and its note.
             note_exchange(&self.config.raft.data_dir, self.upgrade.since)?;
         }
-        let found = found.filter(|_| takes_over || self.noted().is_some());
+        let is_ours = takes_over || self.noted()?.is_some();
+        let found = found.filter(|_| is_ours);
         if found.is_some() && server.is_none() {
             *server = Some(place.attach().await?);
         }
@@ -104,8 +109,9 @@ impl Pass {
     }
 
     /// What is noted of this node's second server, if it was made for this upgrade.
-    pub(super) fn noted(&self) -> Option<Note> {
-        read_note(&folder(&self.config.raft.data_dir)).filter(|note| note.since == self.upgrade.since)
+    pub(super) fn noted(&self) -> Result<Option<Note>, String> {
+        let note = read_note(&folder(&self.config.raft.data_dir)).map_err(text)?;
+        Ok(note.filter(|note| note.since == self.upgrade.since))
     }
 
     /// Notes a new copy of the data, which follows the copy `of`, or else the primary. Returns its identity.
@@ -122,7 +128,7 @@ impl Pass {
 
     /// Has the cluster agree on what is noted, unless it has.
     pub(super) async fn announce(&self, second: &SecondServer) -> Result<(), String> {
-        let Note { since, copy, of, .. } = self.noted().ok_or("the note of the second server is gone")?;
+        let Note { since, copy, of, .. } = self.noted()?.ok_or("the note of the second server is gone")?;
         let member = self.config.name.clone();
         let leads = self
             .upgrade
@@ -168,7 +174,8 @@ impl Pass {
 
     /// Stops the second server and removes its data.
     pub(super) async fn discard(&self, server: &mut Option<SecondServer>) -> Result<(), String> {
-        forget_note(&folder(&self.config.raft.data_dir));
+        let dir = folder(&self.config.raft.data_dir);
+        forget_note(&dir).map_err(|why| format!("{}: {why}", dir.display()))?;
         self.second.0.found.send_replace(Some(0));
         self.second.0.offer.send_replace(None);
         self.second.report(None);

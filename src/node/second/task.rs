@@ -110,7 +110,10 @@ impl SecondTask {
     /// Waits until this node knows what is agreed, if it has a second server: by an older state it would be removed, though it may have
     /// the data that counts.
     async fn catch_up(&mut self) {
-        while folder(&self.config.latest().raft.data_dir).exists() {
+        while folder(&self.config.latest().raft.data_dir)
+            .try_exists()
+            .unwrap_or(true)
+        {
             if let Ok(orders) = self.second.orders()
                 && let Some(revision) = orders.look().await
                 && tokio::time::timeout(LOOK_EVERY, self.state.when(|state| state.revision >= revision))
@@ -241,9 +244,11 @@ impl SecondTask {
                 None => place.attach().await?.leave().await?,
             }
             remove(&beside(COPY).postgres()?).await?;
-            let is_whole =
-                read_note(&dir).is_some_and(|note| matches!(note.stage, Stage::Exchanged | Stage::Follows));
-            if is_whole && found.is_some_and(|found| state.is_superseded(found)) {
+            let note = read_note(&dir).map_err(text)?;
+            let is_whole = note.is_some_and(|note| matches!(note.stage, Stage::Exchanged | Stage::Follows));
+            // A control file that cannot be read may be that of the former version.
+            let was_used = found.map_or(data.data().has_control_file(), |found| state.is_superseded(found));
+            if is_whole && was_used {
                 let main = SecondData::of(main);
                 tracing::info!(
                     "the data of the other version is kept for a day, in {}",

@@ -2,7 +2,7 @@
 
 use super::{Database, LONG, NAME, SHORT};
 use crate::cluster::{Incarnation, Lsn, MemberName};
-use crate::postgres::session::{refused, with_timeout};
+use crate::postgres::session::{parse_lsn, refused, with_timeout};
 use crate::postgres::{PostgresError, Session};
 use postgres_protocol::escape::escape_literal;
 use std::collections::{BTreeMap, HashSet};
@@ -93,8 +93,8 @@ impl Replication {
             let sql =
                 format!("SELECT lsn FROM pg_create_logical_replication_slot('{NAME}_{oid}', 'pgoutput')");
             let rows = self.session.run_sql(Some(name), what, &sql, LONG).await?;
-            let lsn = rows.first().and_then(|row| row.first()?.parse().ok());
-            end = end.max(lsn.unwrap_or_default());
+            let lsn = rows.first().and_then(|row| row.first());
+            end = end.max(parse_lsn(what, lsn.map_or("", String::as_str))?);
         }
         Ok(end)
     }
@@ -325,7 +325,7 @@ impl Replication {
             {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
-            Ok(end.parse().unwrap_or_default())
+            parse_lsn("report its WAL position", &end)
         };
         with_timeout("the copy's confirmation of the last rows", timeout, work).await
     }

@@ -230,7 +230,7 @@ impl SecondData {
     pub fn remove_data(&self) -> Result<(), PostgresError> {
         let (dir, postmaster) = (self.postgres.setup().real_data_dir(), self.postgres.postmaster());
         let until = clock::now().plus(10_000);
-        while let Some(pid) = postmaster.running() {
+        while let Some(pid) = postmaster.running()? {
             if clock::now() > until {
                 let what = format!("the end of the server in {}", dir.display());
                 return Err(PostgresError::Late { what, seconds: 10 });
