@@ -132,6 +132,31 @@ fn switchover_to_a_candidate_that_lacks_the_end() {
 }
 
 #[test]
+fn old_disk_of_the_primary_trusted() {
+    breaks(Bend::PrimaryWalTrusted, &["P2", "P3"]);
+}
+
+#[test]
+fn old_ledger_begins_an_earlier_epoch() {
+    breaks(Bend::EarlierEpochBegun, &["P6"]);
+}
+
+#[test]
+fn absent_standby_follows_without_a_comparison() {
+    breaks(Bend::AbsentStandbyUnmarked, &["P3"]);
+}
+
+#[test]
+fn damaged_wal_not_reported_in_a_promise() {
+    breaks(Bend::DamageUnreported, &["P2"]);
+}
+
+#[test]
+fn fork_of_a_promotion_unchecked() {
+    breaks(Bend::ForkUnchecked, &["P2"]);
+}
+
+#[test]
 fn pause_hands_on() {
     breaks(Bend::HandsOn, &["P7"]);
 }

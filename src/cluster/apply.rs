@@ -26,6 +26,7 @@ pub fn apply(state: &mut State, command: &Command, vote: Vote) -> Outcome {
     if let Err(why) = change(&mut next, command) {
         return Outcome::Refused(why);
     }
+    next.prune_wal_checks();
     switchover::follow_up(state, &mut next, &command.act);
     if next.epoch != state.epoch
         && let Some(upgrade) = next.upgrade.as_mut().filter(|upgrade| upgrade.switching)
@@ -76,6 +77,10 @@ fn change(state: &mut State, command: &Command) -> Result<(), String> {
         }
         Act::Restart { member, epoch } => restart(state, member, *epoch),
         Act::Promoted(promotion) => promoted(state, promotion),
+        Act::CheckWal { member, check } => {
+            state.check_wal(member, *check);
+            Ok(())
+        }
         Act::Judge { member, fitness } => {
             known(state, member)?.fitness = fitness.clone();
             Ok(())

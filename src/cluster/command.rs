@@ -7,6 +7,7 @@ use super::switchover::Switchover;
 use super::sync::Quorum;
 use super::upgrade::Upgrade;
 use super::wal::{Timeline, WalEnd};
+use super::wal_check::WalCheck;
 use serde::{Deserialize, Serialize};
 
 /// The highest command level that this version understands. A command of level n is proposed only when every member
@@ -89,6 +90,13 @@ pub enum Act {
     },
     /// The primary of an epoch has reached its timeline.
     Promoted(Promotion),
+    /// Records the result of comparing a member's WAL with the others'.
+    CheckWal {
+        /// The member.
+        member: MemberName,
+        /// The result; `None` if nothing speaks against its WAL.
+        check: Option<WalCheck>,
+    },
     /// A member gained or lost its fitness for promotion.
     Judge {
         /// The member.

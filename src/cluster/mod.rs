@@ -27,6 +27,7 @@ pub mod sync;
 pub mod upgrade;
 pub mod vitals;
 pub mod wal;
+pub mod wal_check;
 
 pub use command::{Act, Command, Outcome, Vote};
 pub use facts::{Facts, LeaseStatus, RaftStatus, WalSender};
@@ -52,3 +53,4 @@ pub use sync::{Quorum, Sync, waits_for_standbys};
 pub use upgrade::{SecondLeader, SecondStatus, Upgrade};
 pub use vitals::{CertificateStatus, GuardStatus, ProxyStatus, UNMOVED, Vitals, WatchdogStatus};
 pub use wal::{Lsn, Timeline, WalEnd};
+pub use wal_check::{WalCheck, WalStatus};

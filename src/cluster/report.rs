@@ -129,6 +129,22 @@ pub struct Promise {
     pub epoch: Epoch,
     /// End of the last whole record on disk.
     pub end: WalEnd,
+    /// Where the timeline of `end` forked.
+    pub fork: Option<Fork>,
+    /// If the WAL is damaged at `end`: how far it had been flushed, and may have been acknowledged.
+    pub damaged_until: Option<Lsn>,
+}
+
+impl Promise {
+    /// The promise of a copy whose WAL is intact and ends at `end`.
+    pub fn new(epoch: Epoch, end: WalEnd) -> Self {
+        Self {
+            epoch,
+            end,
+            fork: None,
+            damaged_until: None,
+        }
+    }
 }
 
 /// The primary's proof that its newest quorum has every acknowledged commit; see `sync.rs`.
@@ -186,6 +202,16 @@ pub struct PostgresReport {
     pub said_ms: u64,
     /// Stopped: where crash recovery would begin.
     pub redo: Option<Lsn>,
+    /// End of the last whole record on disk, if it was read and nothing was received or written since.
+    pub wal_end: Option<WalEnd>,
+    /// The end of its WAL is being read.
+    pub reading_wal: bool,
+    /// It is stopped, and the daemon did not see it run as primary up to that stop: its disk may have been exchanged.
+    pub found_stopped: bool,
+    /// It has WAL that the primary lacks on the same timeline.
+    pub diverged: bool,
+    /// The newest timeline that this copy reached as an agreed primary or as a standby of one.
+    pub reached: Option<Timeline>,
     /// It refuses new connections from the daemon, which keeps using its existing ones.
     pub locked_out: bool,
 }
@@ -201,6 +227,8 @@ impl PostgresReport {
             || self.role != next.role
             || self.timeline != next.timeline
             || self.fork != next.fork
+            || (self.wal_end, self.reading_wal, self.diverged)
+                != (next.wal_end, next.reading_wal, next.diverged)
             || self.checkpointed != next.checkpointed
             || self.streamed_in != next.streamed_in
             || self.replication_state != next.replication_state

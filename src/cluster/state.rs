@@ -9,6 +9,7 @@ use super::switchover::Switchover;
 use super::sync::Sync;
 use super::upgrade::Upgrade;
 use super::wal::{Timeline, WalEnd};
+use super::wal_check::WalCheck;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +34,8 @@ pub struct State {
     /// The end of a whole WAL record that the elected member must replay before it becomes primary. Set by every election, and
     /// kept until a promotion is confirmed.
     pub min_wal: Option<WalEnd>,
+    /// The members whose WAL is not known to be part of the cluster's history.
+    pub wal_checks: BTreeMap<MemberName, WalCheck>,
     /// The timelines that this cluster's promotions began, oldest first.
     pub timelines: Vec<Promotion>,
     /// Changes of primacy, oldest first, at most [`State::EVENTS`].

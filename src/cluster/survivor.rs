@@ -37,6 +37,7 @@ impl State {
         self.sync.serial += 1;
         self.handover = None;
         self.min_wal = None;
+        self.wal_checks.remove(me);
         self.pause = Pause::Off;
         let Some(member) = self.members.get_mut(me) else {
             return;

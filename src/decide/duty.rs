@@ -391,6 +391,7 @@ fn duty_of_other(state: &State, local: &Local<'_>, primary: &MemberName) -> Duty
     }) {
         None if local.process == Process::Down => Duty::Rest("reading where its log ends".to_owned()),
         None | Some(Rejoin::Follow) => Duty::Follow(primary.clone()),
+        Some(Rejoin::Ahead(why)) => Duty::Rest(why),
         Some(Rejoin::Unsure) => Duty::Rest(format!("waiting to hear where the log of {primary} ends")),
         // A former primary that starts as a standby before pg_rewind hides its diverged end from it. But if the
         // promotion fails, its data may be the best, and only a running standby can be promoted.

@@ -46,6 +46,8 @@ struct PromisedCopy<'a> {
     member: &'a Member,
     heard: &'a ReceivedReport,
     end: WalEnd,
+    /// How far it may have acknowledged commits: beyond `end` if its WAL is damaged.
+    flushed: WalEnd,
 }
 
 pub(super) fn fence(view: &View<'_>) -> Option<Verdict> {
@@ -271,10 +273,13 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
         .filter(|member| is_in_a_quorum(view, &member.info.name, member.info.incarnation))
         .filter_map(|member| {
             let (heard, promise) = promise(view, &member.info.name, epoch)?;
+            let end = super::wal_check::usable_end(view, &promise);
+            let lsn = promise.damaged_until.unwrap_or(end.lsn);
             Some(PromisedCopy {
                 member,
                 heard,
-                end: promise.end,
+                end,
+                flushed: WalEnd { lsn, ..end },
             })
         })
         .collect();
@@ -325,17 +330,19 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
 }
 
 /// Whether the copies whose logs are no longer than this one share a copy with every set that could have
-/// acknowledged. Then this log contains every acknowledged commit.
+/// acknowledged. Then this log contains every acknowledged commit. It must also reach what an election before it required:
+/// the copy that was elected then may have lost WAL since.
 fn has_everything(view: &View<'_>, candidates: &[PromisedCopy<'_>], candidate: &PromisedCopy<'_>) -> bool {
-    view.state.sync.met_by(|name, copy| {
-        let same = |other: &&PromisedCopy<'_>| {
-            other.member.info.name == *name && copy.is_some() && other.member.info.incarnation == copy
-        };
-        candidates
-            .iter()
-            .find(same)
-            .is_some_and(|other| other.end <= candidate.end)
-    })
+    view.state.min_wal <= Some(candidate.end)
+        && view.state.sync.met_by(|name, copy| {
+            let same = |other: &&PromisedCopy<'_>| {
+                other.member.info.name == *name && copy.is_some() && other.member.info.incarnation == copy
+            };
+            candidates
+                .iter()
+                .find(same)
+                .is_some_and(|other| other.flushed <= candidate.end)
+        })
 }
 
 /// Proposes an election together with the quorum that acknowledges afterwards.
@@ -386,7 +393,12 @@ fn restart(view: &View<'_>, name: &MemberName, reason: String) -> Option<Verdict
 
 pub(super) fn proof_wanting(view: &View<'_>) -> Option<Verdict> {
     let epoch = view.state.primacy.fencing()?;
-    let missing = missing(view, |name, copy| promised(view, name, copy, epoch));
+    let is_intact = |name: &MemberName| {
+        promise(view, name, epoch).is_none_or(|(_, promise)| promise.damaged_until.is_none())
+    };
+    let missing = missing(view, |name, copy| {
+        promised(view, name, copy, epoch) && is_intact(name)
+    });
     stand(format!(
         "epoch {epoch} is being promised; wanted is the word of one more of {missing}"
     ))

@@ -9,7 +9,7 @@ use super::rules::{Verdict, plan};
 use super::script::Scenario;
 use super::slots::{self, LastHeard};
 use super::sync;
-use crate::cluster::{Act, MemberName, Role, SyncMode};
+use crate::cluster::{Act, MemberName, Role, SyncMode, WalStatus};
 use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -47,6 +47,13 @@ pub(crate) fn act_text(act: &Act) -> String {
             "{} was promoted in epoch {}: timeline {} forked from {} at {}",
             p.member, p.epoch, p.timeline, p.parent, p.switch
         ),
+        Act::CheckWal { member, check } => match check.map(|check| check.status) {
+            None => format!("the WAL of {member} is in order"),
+            Some(WalStatus::Unchecked(end)) => format!("{member} is unchecked from {}", end.lsn),
+            Some(WalStatus::Reconnected(_)) => format!("{member} has reconnected"),
+            Some(WalStatus::Lost { reached, .. }) => format!("{member} has lost WAL up to {}", reached.lsn),
+            Some(WalStatus::Diverged(_)) => format!("{member} has diverged"),
+        },
         Act::Judge { member, fitness } => format!("{member} is {fitness:?}"),
         Act::Configure { config, ttl_ms, .. } => format!("configure {config}, ttl {ttl_ms} ms"),
         Act::SetTtl { ttl_ms } => format!("leases of {ttl_ms} ms"),

@@ -15,6 +15,8 @@ pub enum Rejoin {
     Rewind(String),
     /// A new base backup: its log is not part of the cluster's history.
     Clone(String),
+    /// Wait: its log is longer than the primary's on the same timeline, so it may be the better copy.
+    Ahead(String),
     /// Wait: it depends on where the primary's log ends, and the newest report of that is too old.
     Unsure,
     /// Wait: the current primary has not reached its timeline yet.
@@ -59,11 +61,10 @@ pub fn rejoin(state: &State, past: &Past<'_>) -> Rejoin {
     }
 }
 
-/// No standby can be ahead of the primary on the same timeline, unless the primary was bootstrapped from an older
-/// copy of this data.
+/// No standby can be ahead of the primary on the same timeline, unless the primary runs on an older copy of this data.
 fn ahead_or_follow(past: &Past<'_>) -> Rejoin {
     match past.primary {
-        Some((position, true)) if past.end.lsn > position => Rejoin::Clone(format!(
+        Some((position, true)) if past.end.lsn > position => Rejoin::Ahead(format!(
             "its log ends at {}, beyond the primary's at {position} on the same timeline",
             past.end.lsn
         )),
@@ -74,7 +75,7 @@ fn ahead_or_follow(past: &Past<'_>) -> Rejoin {
 
 /// Why a log on an agreed timeline number is still foreign: the timeline forked elsewhere, or this copy cannot have
 /// reached it by following.
-fn foreign_reason(state: &State, past: &Past<'_>) -> Option<String> {
+pub(super) fn foreign_reason(state: &State, past: &Past<'_>) -> Option<String> {
     let timeline = past.end.timeline;
     let agreed = state
         .timelines
@@ -208,7 +209,7 @@ mod tests {
             "an older sample proves nothing"
         );
         mine.primary = Some((Lsn(899), true));
-        assert!(matches!(rejoin(&history(), &mine), Rejoin::Clone(_)));
+        assert!(matches!(rejoin(&history(), &mine), Rejoin::Ahead(_)));
     }
 
     fn end(timeline: u32, lsn: u64) -> WalEnd {

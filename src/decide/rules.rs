@@ -73,6 +73,16 @@ pub const RULES: &[Rule] = &[
         evaluate: upkeep::promoted,
     },
     Rule {
+        name: "lost-wal",
+        description: "The stopped primary lacks WAL that it is known to have written: its copy no longer counts.",
+        evaluate: wal_check::lost,
+    },
+    Rule {
+        name: "compare-wal",
+        description: "A standby's WAL was compared with the primary's: it may follow, or it is kept for an operator.",
+        evaluate: wal_check::compare,
+    },
+    Rule {
         name: "sync-settled",
         description: "The primary proved that the newest synchronous set has everything: elections need to hear that one only.",
         evaluate: sync::settled,
@@ -228,7 +238,14 @@ pub const RULES: &[Rule] = &[
 pub fn plan(view: &View<'_>) -> (&'static str, Verdict) {
     RULES
         .iter()
-        .find_map(|rule| (rule.evaluate)(view).map(|verdict| (rule.name, supported_by_all(view, verdict))))
+        .find_map(|rule| {
+            (rule.evaluate)(view).map(|verdict| {
+                (
+                    rule.name,
+                    supported_by_all(view, wal_check::verified(view, verdict)),
+                )
+            })
+        })
         .unwrap_or((
             "nobody",
             Verdict::Stand("nobody may be promoted; see the reason of each member".to_owned()),

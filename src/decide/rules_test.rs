@@ -178,7 +178,11 @@ fn is_allowed(scenario: &Scenario, act: &Act) -> Result<(), TestCaseError> {
         }
         Act::Resumed { since } => prop_assert_eq!(scenario.state.pause, Pause::Ending { since: *since }),
         Act::CallOff { .. } => prop_assert!(scenario.state.handover.is_some()),
-        Act::Judge { .. } | Act::Register(_) | Act::Initialized { .. } | Act::Promoted(_) => {}
+        Act::CheckWal { .. }
+        | Act::Judge { .. }
+        | Act::Register(_)
+        | Act::Initialized { .. }
+        | Act::Promoted(_) => {}
     }
     Ok(())
 }

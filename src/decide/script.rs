@@ -209,6 +209,13 @@ impl Scenario {
         match subject {
             "members" => *self = Self::healthy_cluster(&names(words)),
             "empty" => *self = Self::empty(&names(words)),
+            "commit" => {
+                let (rule, super::rules::Verdict::Propose(act, _)) = super::rules::plan(&self.view()) else {
+                    panic!("nothing is proposed");
+                };
+                assert_eq!(names(words), [rule]);
+                super::random::apply_act(self, rule, act);
+            }
             "hear" => {
                 for name in names(words) {
                     self.heard.get_mut(&MemberName::from(name)).unwrap().at = self.now;
@@ -258,6 +265,7 @@ impl Scenario {
                     },
                 }
             }
+            "min" => self.state.min_wal = Some(wal_end(value)),
             "reserved" => self.state.reserved = timeline(value),
             "system" => self.state.system_id = (value != "none").then(|| number(value)),
             "superseded" => drop(self.state.superseded.insert(number(value))),

@@ -90,7 +90,7 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
     match key {
         "promised" => {
             let end = wal_end(rest);
-            report.promise = Some(Promise { epoch, end });
+            report.promise = Some(Promise::new(epoch, end));
         }
         _ => {
             let serial = number(rest);

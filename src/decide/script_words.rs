@@ -29,6 +29,8 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
         "knocked" => report.primary_node = reachability(value),
         "alone" => report.alone = (value != "no").then(|| value.to_owned()),
         "promised" | "synced" => script_sync::set_report(report, key, value),
+        "damaged" => report.promise.as_mut().unwrap().damaged_until = Some(value.parse().unwrap()),
+        "promised-fork" => report.promise.as_mut().unwrap().fork = Some(fork(value)),
         "unread" => report.empty = false,
         "addr" => value.clone_into(&mut report.info.raft_addr),
         "offer" => {
@@ -79,6 +81,9 @@ fn set_postgres(postgres: &mut PostgresReport, key: &str, value: &str) {
         "streams" => postgres.replication_state = Some("streaming".to_owned()),
         "said" => postgres.said_ms = number(value),
         "redo" => postgres.redo = Some(value.parse().unwrap()),
+        "wal" => postgres.wal_end = (value != "none").then(|| wal_end(value)),
+        "reading" => postgres.reading_wal = value != "no",
+        "found-stopped" => postgres.found_stopped = true,
         "checkpointed" => postgres.checkpointed = true,
         "locked-out" => postgres.locked_out = true,
         "system" => postgres.system_id = Some(number(value)),

@@ -125,7 +125,9 @@ pub(super) fn promoted(view: &View<'_>) -> Option<Verdict> {
     let fork = view.heard.values().filter_map(|heard| {
         let report = &view.fresh(heard.report.member())?.report;
         let postgres = report.postgres.as_ref()?;
-        let fork = postgres.fork.filter(|fork| fork.timeline == reserved)?;
+        let fork = postgres
+            .fork
+            .filter(|fork| fork.timeline == reserved && !view.state.is_short(*fork))?;
         let still_standby = postgres.role == Role::Replica && postgres.state == PostgresState::Running;
         let is_holder = report.member() == member;
         let proves = if is_holder {

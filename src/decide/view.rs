@@ -160,8 +160,12 @@ impl View<'_> {
     pub fn ended(&self) -> Option<(&ReceivedReport, Option<WalEnd>, &str)> {
         let (name, held) = self.state.primacy.held()?;
         let heard = self.heard.get(name)?;
+        let status = self.state.wal_status(name, heard.report.info.incarnation);
+        let has_lost_wal = matches!(status, Some(crate::cluster::WalStatus::Lost { .. }));
         match &heard.report.epoch_claim {
-            EpochClaim::Ended { epoch, end, why } if *epoch == held => Some((heard, *end, why)),
+            EpochClaim::Ended { epoch, end, why } if *epoch == held => {
+                Some((heard, end.filter(|_| !has_lost_wal), why))
+            }
             _ => None,
         }
     }

@@ -433,6 +433,7 @@ impl Driver {
                 self.workers.spawn_blocking(move || {
                     let (found, tablespaces) = disk::check(&dirs, need);
                     let _ = results.blocking_send(Event::DiskChecked(found, tablespaces));
+                    ops.discarded_wal().expire();
                 });
             }
             Action::SaveConfiguration(text) => {

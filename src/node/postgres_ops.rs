@@ -278,6 +278,11 @@ impl PostgresOps {
         self.start_words.why()
     }
 
+    /// The copies of WAL that rewinds and reinitializations have discarded.
+    pub fn discarded_wal(&self) -> postgres::DiscardedWal {
+        postgres::DiscardedWal::new(self.postgres.clone(), self.settings.config.raft.data_dir.clone())
+    }
+
     /// Removes incomplete WAL segments that would make a start or a promotion fail; only while no WAL is received.
     pub async fn remove_half_segments(&self) -> Result<(), String> {
         let wal = self.postgres.wal();

@@ -50,6 +50,7 @@ mod conninfo;
 mod control;
 mod copy_command;
 mod data;
+mod discarded_wal;
 mod drain;
 mod error;
 mod external_dirs;
@@ -86,6 +87,7 @@ mod timelines;
 mod trial;
 mod upgrade;
 mod vet;
+mod wal_damage;
 mod wal_end;
 mod wal_kept;
 mod ways;
@@ -95,6 +97,7 @@ pub use conf::ConfFiles;
 pub use connections::Connections;
 pub use control::Control;
 pub use data::{DataDir, PgData};
+pub use discarded_wal::{ClusterHistory, DiscardedWal, KeptWal};
 pub use error::PostgresError;
 pub use external_dirs::{Tablespace, tablespaces};
 pub(crate) use files::only_root_can_change;
@@ -120,6 +123,7 @@ pub use upgrade::{
     Assembly, Begin, Database, Difference, NAME as UPGRADE_NAME, Obstacles, OperatorFiles, SecondData,
 };
 pub use vet::Refused;
+pub use wal_damage::MissingWal;
 pub use wal_end::{LeftLog, Wal};
 pub(crate) use ways::connect_as;
 

@@ -8,6 +8,7 @@ use super::run::Program;
 use super::{DataDir, Postgres, PostgresError, files};
 use crate::cluster::{Lsn, Timeline, WalEnd};
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -29,10 +30,10 @@ pub struct LeftLog {
 
 /// A record as pg_waldump prints it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Record {
-    at: Lsn,
-    length: u64,
-    switches: bool,
+pub(super) struct Record {
+    pub(super) at: Lsn,
+    pub(super) length: u64,
+    pub(super) switches: bool,
 }
 
 impl Record {
@@ -55,7 +56,7 @@ impl Record {
     }
 
     /// The end of the record: its length excludes the page headers inside it, and a switch record fills its segment.
-    fn end(self, control: &Control) -> Lsn {
+    pub(super) fn end(self, control: &Control) -> Lsn {
         let (page, segment) = (control.page.max(1), control.segment.max(1));
         let mut end = self.at.0;
         let mut left = self.length;
@@ -67,11 +68,7 @@ impl Record {
             }
             left -= room;
             end += room;
-            end += if end.is_multiple_of(segment) {
-                HEADERS.0
-            } else {
-                HEADERS.1
-            };
+            end += header_size(end, control);
         }
         end = end.next_multiple_of(8);
         Lsn(if self.switches {
@@ -164,50 +161,75 @@ impl Wal {
             let Some((start, stop)) = contiguous_range(own, from, control.segment) else {
                 continue;
             };
-            let last = stop.saturating_sub(1);
-            let files = [start, last].map(|at| segment_name(timeline, at, control.segment));
-            if let Some(record) = self.last_record(timeline, start, stop, files).await? {
+            let mut last = None;
+            let keep = |line: &str| last = Record::parse(line).or(last);
+            self.dump(timeline, start..stop, control.segment, keep).await?;
+            if let Some(record) = last {
                 return Ok(Some(record.end(control)));
             }
         }
         Ok(None)
     }
 
-    async fn last_record(
+    /// Passes pg_waldump's line for each valid record in a range to `each`; `segment` is the size of a segment in bytes.
+    pub(super) async fn dump(
         &self,
         timeline: Timeline,
-        start: u64,
-        stop: u64,
-        files: [String; 2],
-    ) -> Result<Option<Record>, PostgresError> {
-        let program = Program::new("pg_waldump", DEADLINE)
+        range: Range<u64>,
+        segment: u64,
+        each: impl FnMut(&str) + Send,
+    ) -> Result<(), PostgresError> {
+        let program = self.waldump(timeline, range, segment, false);
+        // pg_waldump ends with an error or at the end of the last file; the records before that count.
+        let finished = self.postgres.programs().watch(program, each, |_| ()).await?;
+        if finished.was_interrupted() {
+            return Err(Program::failed("pg_waldump", finished.last_lines));
+        }
+        Ok(())
+    }
+
+    /// pg_waldump for a range; `quiet`: it only validates the records, which is several times faster.
+    pub(super) fn waldump(
+        &self,
+        timeline: Timeline,
+        range: Range<u64>,
+        segment: u64,
+        quiet: bool,
+    ) -> Program {
+        let files = [range.start, range.end.saturating_sub(1)].map(|at| segment_name(timeline, at, segment));
+        Program::new("pg_waldump", DEADLINE)
+            .args(quiet.then(|| "--quiet".to_owned()))
             .arg("-p")
             .arg(self.dir())
             .args([
                 format!("-t{}", timeline.0),
-                format!("-s{}", Lsn(start)),
-                format!("-e{}", Lsn(stop)),
+                format!("-s{}", Lsn(range.start)),
+                format!("-e{}", Lsn(range.end)),
             ])
             // Without file names, pg_waldump takes the segment size from any segment it finds, and fails if that one was
             // preallocated and is still empty.
-            .args(files);
-        let mut last = None;
-        // pg_waldump ends with an error or at the end of the last file; the records before that count.
-        let keep = |line: &str| last = Record::parse(line).or(last);
-        let finished = self.postgres.programs().watch(program, keep, |_| ()).await?;
-        if finished.was_interrupted() {
-            return Err(Program::failed("pg_waldump", finished.last_lines));
-        }
-        Ok(last)
+            .args(files)
     }
 
     /// The timeline and start of every segment file, including recycled ones.
-    fn segments(&self, segment: u64) -> Result<Vec<(Timeline, u64)>, PostgresError> {
+    pub(super) fn segments(&self, segment: u64) -> Result<Vec<(Timeline, u64)>, PostgresError> {
         let names = files::names(&self.dir())?.unwrap_or_default();
         Ok(names
             .iter()
             .filter_map(|name| segment_of(name, segment))
             .collect())
+    }
+}
+
+/// The size in bytes of the page header that begins at a position; zero inside a page.
+pub(super) fn header_size(at: u64, control: &Control) -> u64 {
+    match (
+        at.is_multiple_of(control.segment),
+        at.is_multiple_of(control.page),
+    ) {
+        (true, _) => HEADERS.0,
+        (_, true) => HEADERS.1,
+        _ => 0,
     }
 }
 
@@ -231,7 +253,7 @@ pub(super) fn segment_of(name: &str, segment: u64) -> Option<(Timeline, u64)> {
 }
 
 /// The range that can be read from segments without a gap: it starts at `from`, or at the timeline's first segment after it.
-fn contiguous_range(own: &BTreeSet<u64>, from: u64, segment: u64) -> Option<(u64, u64)> {
+pub(super) fn contiguous_range(own: &BTreeSet<u64>, from: u64, segment: u64) -> Option<(u64, u64)> {
     let first = from - from % segment.max(1);
     let (start, mut next) = if own.contains(&first) {
         (from, first)
@@ -245,7 +267,7 @@ fn contiguous_range(own: &BTreeSet<u64>, from: u64, segment: u64) -> Option<(u64
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     #[test]
@@ -256,7 +278,7 @@ mod tests {
         assert_eq!(segment_of(&name, 16 << 20), Some((timeline, 0x12_0300_0000)));
     }
 
-    fn control() -> Control {
+    pub fn control() -> Control {
         Control {
             standby: false,
             system_id: 1,

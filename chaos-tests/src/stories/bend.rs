@@ -51,6 +51,16 @@ pub enum Bend {
     BarrierSkipped,
     /// Data that went its own way is followed with, not rewound.
     RewindSkipped,
+    /// A stopped primary's WAL is not compared with the standbys'.
+    PrimaryWalTrusted,
+    /// A standby that could not be compared with the primary is not recorded.
+    AbsentStandbyUnmarked,
+    /// A daemon begins an epoch that was agreed before it started.
+    EarlierEpochBegun,
+    /// A promise does not say that the WAL is damaged.
+    DamageUnreported,
+    /// The fork of a promotion is not compared with the position that its election requires.
+    ForkUnchecked,
     /// A switchover's candidate is promoted whatever it has received.
     CandidateUnchecked,
     /// A node starts and copies in a pause as it would without.
@@ -73,7 +83,7 @@ pub enum Bend {
 
 impl Bend {
     /// All of them.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 34] = [
         Self::NoWaitByANewLeader,
         Self::WaitFromNoticing,
         Self::AnswerUnconfirmed,
@@ -94,6 +104,11 @@ impl Bend {
         Self::TimelineUnreserved,
         Self::BarrierSkipped,
         Self::RewindSkipped,
+        Self::PrimaryWalTrusted,
+        Self::AbsentStandbyUnmarked,
+        Self::EarlierEpochBegun,
+        Self::DamageUnreported,
+        Self::ForkUnchecked,
         Self::CandidateUnchecked,
         Self::HandsOn,
         Self::PauseTimed,

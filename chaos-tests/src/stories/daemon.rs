@@ -35,6 +35,7 @@ pub fn pass(world: &mut World, n: usize, tick: bool) {
     roster::join_anew(world, n, &state);
     if tick {
         super::upgrade::keep(world, n);
+        super::disks::reinitialize_diverged(world, n);
     }
     step(world, n, core::Event::Look);
     let now = world.moment(n);
@@ -145,7 +146,8 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
         Action::Record(facts) => {
             *ledger = facts;
             if world.bend == Bend::EpochReused {
-                ledger.used = Epoch(1);
+                // Without a system identifier the daemon does not give up an epoch that was agreed before its start.
+                (ledger.used, ledger.system_id) = (Epoch(1), None);
             }
         }
         Action::Disarm => daemon.lease.stand_down(&mut Post(guard)),
@@ -236,7 +238,8 @@ pub fn excuse(world: &mut World, n: usize) {
     world.nodes[n].excused = Some(world.nodes[n].pg.pm);
 }
 
-fn publish(world: &mut World, n: usize, report: Report, urgent: bool, renews: bool) {
+fn publish(world: &mut World, n: usize, mut report: Report, urgent: bool, renews: bool) {
+    super::disks::bend_report(world.bend, &mut report);
     let (now, skipped) = (world.moment(n), world.bend == Bend::BarrierSkipped);
     let node = &mut world.nodes[n];
     let Some(daemon) = &mut node.daemon else { return };

@@ -54,6 +54,8 @@ pub enum Fault {
     PauseNode(Who, u64),
     SlowReplay(Who, bool),
     SlowPromotion(Who, bool),
+    /// A disk loses WAL.
+    Disk(super::disks::DiskFault),
     /// Somebody empties the names of this node's server.
     TakeNames(Who),
     /// WAL does not reach this standby, everything else does.
@@ -148,6 +150,7 @@ pub fn inject(world: &mut World, fault: Fault) {
             world.net.starved.fill(true);
             world.soon(ms, ms + 1, Event::Fault(Fault::Feed));
         }
+        Fault::Disk(fault) => super::disks::inject(world, fault),
         Fault::Feed => world.net.starved.fill(false),
         _ => process_fault(world, fault),
     }
@@ -290,7 +293,7 @@ pub fn heal(world: &mut World) {
         let node = &mut world.nodes[n];
         node.delays = Delays::default();
         if node.pg.proc == Proc::Standby {
-            node.pg.replayed = node.pg.flushed;
+            node.pg.replay();
         }
         machine::boot(world, n);
         machine::boot_daemon(world, n);

@@ -227,6 +227,9 @@ fn apply_entry(world: &mut World, n: usize, entry: Entry) {
     let mut state = State::clone(&world.nodes[n].state);
     let before = state.revision;
     let outcome = apply(&mut state, command, vote);
+    if world.bend == Bend::ForkUnchecked {
+        state.min_wal = None;
+    }
     if world.bend == Bend::TtlUnsettled {
         state.wait_ttl_ms = state.ttl_ms;
     }

@@ -40,6 +40,7 @@
 mod bend;
 mod clients;
 mod daemon;
+mod disks;
 mod events;
 mod faults;
 mod guard;

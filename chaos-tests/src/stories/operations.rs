@@ -35,6 +35,11 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
         Operation::Inspect { .. } => inspect(world, n),
         Operation::ReadEnd { .. } => read_end(world, n),
         Operation::Restart { epoch, wanted, .. } => restart(world, n, id, *epoch, wanted, stage),
+        Operation::Promote { .. }
+            if stage == 0 && world.nodes[n].pg.readable_end() < world.nodes[n].pg.end() =>
+        {
+            fail(world, n, id, "its WAL is damaged");
+        }
         Operation::Promote {
             epoch,
             wanted,
@@ -132,7 +137,7 @@ fn inspect(world: &mut World, n: usize) {
 
 fn read_end(world: &mut World, n: usize) {
     let pg = &world.nodes[n].pg;
-    let (end, fork) = (pg.end(), pg.fork(pg.timeline()));
+    let (end, fork) = (pg.readable_end(), pg.fork(pg.timeline()));
     // Every other one has all of its log to redo.
     let redo = if pg.pm.is_multiple_of(2) { Lsn(0) } else { end.lsn };
     daemon::finish(world, n, Slot::Main, Done::End(Some(LeftLog { end, redo }), fork));
@@ -360,7 +365,12 @@ fn promise(world: &mut World, n: usize, id: u64, epoch: Epoch, wanted: &Wanted, 
             lsn,
         }
     } else {
-        pg.end()
+        pg.readable_end()
+    };
+    let promise = Promise {
+        fork: pg.fork(end.timeline),
+        damaged_until: (pg.readable_end() < pg.end()).then_some(pg.end().lsn),
+        ..Promise::new(epoch, end)
     };
     faults::spring_promise(world, n);
     world.say(|| {
@@ -369,7 +379,7 @@ fn promise(world: &mut World, n: usize, id: u64, epoch: Epoch, wanted: &Wanted, 
             end.timeline, end.lsn
         )
     });
-    daemon::finish(world, n, Slot::Main, Done::Promised(Promise { epoch, end }));
+    daemon::finish(world, n, Slot::Main, Done::Promised(promise));
 }
 
 /// Ends the walsenders of the dropped, writes a record, and waits until enough standbys have it.

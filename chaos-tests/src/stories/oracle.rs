@@ -79,6 +79,12 @@ impl Oracle {
         self.lossy.insert(epoch);
     }
 
+    /// A loss that no reachable member can show: only these records must survive.
+    pub fn excuse_all_but(&mut self, log: &[super::postgres::Record]) {
+        let left: HashSet<u64> = log.iter().map(|record| record.id).collect();
+        self.must.retain(|id, _| left.contains(id));
+    }
+
     pub fn learn(&mut self, state: &State) {
         self.longest_ttl_ms = self.longest_ttl_ms.max(state.ttl_ms);
         let rule = state

@@ -1,6 +1,7 @@
 //! The plots: faults strung together into stories, each told for its own sake or against a missing protection.
 
 use super::bend::Bend;
+use super::disks::{self, DiskFault};
 use super::faults::{Fault, Who};
 use super::net::Weather;
 use super::random::Dice;
@@ -49,6 +50,16 @@ pub enum Plot {
     RestartAndDie,
     /// The primary comes back with records that its successor lacks.
     TailLost,
+    /// All nodes lose power, and the primary returns with an old disk.
+    OldDisk,
+    /// The same, and the disk is from an earlier epoch.
+    OldDiskAndEpoch,
+    /// The same, and the only standby that is ahead of it returns late.
+    OldDiskUnseen,
+    /// A standby's unreplayed WAL is damaged, and the primary is lost.
+    DamagedAndDie,
+    /// A switchover to a standby whose unreplayed WAL is damaged, before or after it is read.
+    DamagedSwitch,
     /// An operator wants another primary, and nothing else happens.
     SwitchCalm,
     /// The same, and the candidate has not received everything.
@@ -78,7 +89,7 @@ pub enum Plot {
 }
 
 impl Plot {
-    const TOLD: [Self; 30] = [
+    const TOLD: [Self; 35] = [
         Self::CutAndHung,
         Self::LeaderDeaf,
         Self::LeaderLost,
@@ -97,6 +108,11 @@ impl Plot {
         Self::PromotedAndGone,
         Self::RestartAndDie,
         Self::TailLost,
+        Self::OldDisk,
+        Self::OldDiskAndEpoch,
+        Self::OldDiskUnseen,
+        Self::DamagedAndDie,
+        Self::DamagedSwitch,
         Self::SwitchCalm,
         Self::SwitchBehind,
         Self::SwitchMix,
@@ -160,6 +176,11 @@ impl Plot {
             Bend::TimelineUnreserved => (Self::PromotedAndGone, off),
             Bend::BarrierSkipped => (Self::RestartAndDie, sync),
             Bend::RewindSkipped => (Self::TailLost, off),
+            Bend::PrimaryWalTrusted => (Self::OldDisk, sync),
+            Bend::EarlierEpochBegun => (Self::OldDiskAndEpoch, sync),
+            Bend::AbsentStandbyUnmarked => (Self::OldDiskUnseen, sync),
+            Bend::DamageUnreported => (Self::DamagedAndDie, sync),
+            Bend::ForkUnchecked => (Self::DamagedSwitch, sync),
             Bend::CandidateUnchecked => (Self::SwitchBehind, off),
             Bend::HandsOn => (Self::PauseAndDie, off),
             Bend::PauseTimed => (Self::PauseMix, off),
@@ -294,6 +315,15 @@ impl Plot {
                 (t + 760, F::Feed),
             ],
             Self::TailLost => vec![(t, F::StarveAll(400)), (t + 300, F::CrashNode(Primary, 5_000))],
+            Self::OldDisk | Self::OldDiskAndEpoch => disks::old_disk(t, self != Self::OldDisk, dice),
+            Self::OldDiskUnseen => disks::old_disk_unseen(t),
+            Self::DamagedAndDie => {
+                disks::damaged(t, DiskFault::Damage(Third), F::CrashNode(Primary, 5_000), dice)
+            }
+            Self::DamagedSwitch => {
+                let damage = [DiskFault::Damage(Third), DiskFault::DamageLate(Third)][dice.below(2)];
+                disks::damaged(t, damage, F::Switchover(Some(Third)), dice)
+            }
             Self::SwitchCalm => vec![
                 (t - 3_000, F::Switchover(None)),
                 (t + 3_000, F::Settled),

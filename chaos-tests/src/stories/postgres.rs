@@ -82,6 +82,7 @@ pub struct Pg {
     /// Bytes of the next record that arrived already.
     pub torn: u64,
     pub replayed: usize,
+    pub damage: Option<super::disks::Damage>,
     pub histories: BTreeMap<u32, (u32, u64)>,
     pub proc: Proc,
     /// Which postmaster; new with every start.
@@ -118,6 +119,7 @@ impl Pg {
             flushed: 1,
             torn: 0,
             replayed: 1,
+            damage: None,
             histories: BTreeMap::new(),
             proc: Proc::Down,
             pm: 0,
@@ -150,6 +152,26 @@ impl Pg {
         }
     }
 
+    /// End of the last valid record, as reading the WAL finds it.
+    pub fn readable_end(&self) -> WalEnd {
+        let damage = self.damage.filter(|damage| damage.is_visible);
+        let lsn = self.lsn(damage.map_or(self.log.len(), |damage| damage.valid));
+        WalEnd { lsn, ..self.end() }
+    }
+
+    /// Replays what is flushed, up to a damaged record.
+    pub fn replay(&mut self) {
+        self.replayed = self.damage.map_or(self.flushed, |damage| damage.valid);
+    }
+
+    /// Recovery ends, or begins again: what follows a damaged record is gone.
+    pub fn drop_damaged(&mut self) {
+        if let Some(damage) = self.damage.take() {
+            self.log.truncate(damage.valid);
+            self.flushed = self.log.len();
+        }
+    }
+
     pub fn lsn(&self, records: usize) -> Lsn {
         Lsn(records.checked_sub(1).map_or(0, |last| self.log[last].end))
     }
@@ -177,6 +199,7 @@ impl Pg {
 
     /// The processes are gone. What was not flushed may be lost, or all of it after a power cut.
     pub fn crash(&mut self, power: bool, dice: &mut Dice) {
+        self.drop_damaged();
         let kept = if power {
             self.flushed
         } else {

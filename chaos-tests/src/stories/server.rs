@@ -54,6 +54,7 @@ pub fn promoted(world: &mut World, n: usize, pm: u64, target: u32) {
     let (true, Proc::Standby, Some(epoch)) = (pg.pm == pm, pg.proc, pg.epoch) else {
         return;
     };
+    pg.drop_damaged();
     let parent = pg.timeline().0;
     let known = pg.histories.keys().copied().max().unwrap_or(1).max(parent);
     let timeline = if reserved {

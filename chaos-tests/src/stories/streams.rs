@@ -169,7 +169,7 @@ pub fn flushed(world: &mut World, id: u64, upto: usize) {
     }
     pg.flushed = pg.flushed.max(upto);
     if !slow {
-        pg.replayed = pg.flushed;
+        pg.replay();
     }
     send_feedback(world, id, upto);
     pump(world, to);
@@ -256,7 +256,7 @@ pub fn close_receiver(world: &mut World, id: u64) {
         if pg.proc == Proc::Standby {
             pg.flushed = pg.log.len();
             if !slow {
-                pg.replayed = pg.flushed;
+                pg.replay();
             }
         }
         let pm = pg.pm;

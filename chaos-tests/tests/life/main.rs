@@ -46,6 +46,7 @@ mod told_to_stop;
 mod unknown;
 mod upgrade;
 mod wal_gone;
+mod wal_loss;
 mod watchdog;
 
 use matriarch_chaos::oracle::{self, Verdict};

@@ -78,6 +78,7 @@ async fn the_old_primary_returns_with_rows_nobody_has_and_is_rewound() {
         !said.contains(COPIED),
         "it was copied although a rewind is enough:\n{said}"
     );
+    crate::wal_loss::assert_kept(&cluster.nodes[old], 1);
     assert_eq!(
         cluster.await_whole(RETURN_S).await,
         new,

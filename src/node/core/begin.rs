@@ -126,7 +126,7 @@ pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Seen) {
             core.server.trouble = Some(format!("was stopped because {why}"));
         }
         Operation::Stop(stop) => begin_stop(core, stop, seen),
-        Operation::Clone { from, copy, why } => {
+        Operation::Clone { from, copy, why, .. } => {
             let place = from
                 .at
                 .as_ref()
@@ -196,6 +196,7 @@ fn use_epoch(core: &mut Core, epoch: Epoch, origin: Origin, wanted: &Wanted) {
 /// operation is interrupted.
 fn replace_data(core: &mut Core, doing: Doing, copy: Incarnation) {
     core.replication.promise = None;
+    core.wal.diverged = false;
     core.record(|facts| {
         (facts.doing, facts.exchanging) = (Some(doing), None);
         facts.incarnation = Some(copy);

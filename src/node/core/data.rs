@@ -18,6 +18,8 @@ pub(super) struct DataDirStatus {
     pub(super) end_at: Moment,
     /// End of the stopped server's WAL; read again after every stop.
     pub(super) end: Option<WalEnd>,
+    /// The end that was last read from disk, and how much a running standby had received then.
+    pub(super) last_read: Option<(WalEnd, Option<Lsn>)>,
     /// Position at which the recovery of the stopped server would start.
     pub(super) redo: Option<Lsn>,
     /// Whether it was a standby when it last ran, or will be one at its next start.
@@ -36,6 +38,7 @@ impl Default for DataDirStatus {
             fork: None,
             end_at: Moment(0),
             end: None,
+            last_read: None,
             redo: None,
             standby: false,
             founding: None,
@@ -47,7 +50,7 @@ impl Default for DataDirStatus {
 impl DataDirStatus {
     /// Applies an inspection, together with the unfinished operation in the ledger.
     pub(super) fn inspected(&mut self, found: DataDir, founding: Option<String>, ledger: &Facts) {
-        (self.end, self.redo) = (None, None);
+        (self.end, self.last_read, self.redo) = (None, None, None);
         (self.foreign, self.founding) = (None, founding);
         let unfinished = match ledger.doing {
             Some(Doing::Bootstrap) => Some("the creation of the database cluster was interrupted"),

@@ -42,6 +42,7 @@ mod slots;
 mod standby;
 #[cfg(test)]
 mod tests;
+mod wal_check;
 
 pub use action::{Action, Event, Unfit};
 pub use answer::LeaderAnswer;
@@ -89,6 +90,7 @@ pub struct Core {
     server: Server,
     data: DataDirStatus,
     standby: Standby,
+    wal: wal_check::WalWatch,
     replication: Replication,
     read_back: ReadBack,
     requests: Requests,
@@ -184,6 +186,7 @@ impl Core {
             },
             data: DataDirStatus::default(),
             standby: Standby::default(),
+            wal: wal_check::WalWatch::new(ledger.system_id),
             replication: Replication {
                 pledge: Pledge::left(ledger.pledged_ms, seen.now),
                 ..Replication::default()
@@ -296,7 +299,7 @@ impl Core {
         pause::bind_lease(self, seen);
         pause::note_repair(self, seen);
         orders::spare(self, seen);
-        self.duty = judge::judge(self, seen);
+        self.duty = self.restrict_by_wal(judge::judge(self, seen), seen);
         orders::look(self, seen);
         if !matches!(self.duty, Duty::Fence(_)) {
             next::drop_stale(self, seen);
@@ -355,6 +358,7 @@ impl Core {
         }
         if !self.caught_up && answer.at > Moment(0) && state.revision >= answer.revision {
             self.caught_up = true;
+            self.give_up_earlier_epoch(seen);
             if self.ledger.is_new {
                 // The ledger was lost, and cannot say which epochs were used here.
                 self.record(|facts| (facts.used, facts.is_new) = (state.epoch, false));
@@ -378,6 +382,7 @@ impl Core {
             self.record(|facts| facts.reached = reached);
         }
         self.note_end(seen);
+        self.watch_wal(seen);
         judge::holds_another(self, seen).map_or(Ok(()), Err)?;
         if state.system_id.is_some() && self.data.system_id() == state.system_id {
             self.record(|facts| facts.system_id = state.system_id);

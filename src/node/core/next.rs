@@ -143,10 +143,11 @@ fn look(core: &Core, seen: &Seen) -> Option<Operation> {
     }
     let unread = matches!(data.data, Data::Present { end: None, .. }) && core.duty != Duty::Exchange;
     let reads = unread && core.process(seen) == Process::Down && core.retries.may("read-end", seen.now);
-    reads.then_some(Operation::ReadEnd {
+    let of_stopped = reads.then_some(Operation::ReadEnd {
         near: core.standby.last_location,
         timeline: data.timeline,
-    })
+    });
+    of_stopped.or_else(|| core.read_received_wal(seen))
 }
 
 /// Whether a start is postponed because it would only fail, and fill the disk or damage the data.
@@ -234,6 +235,7 @@ fn become_primary(
             epoch,
             wanted,
             timelines: (current, target),
+            min_lsn: seen.state.min_wal.map(|min| min.lsn),
             slots: core.slots.needed(seen, true).keep,
             incomplete: core.slots.incomplete(seen),
         },
@@ -248,6 +250,7 @@ fn become_primary(
         (Origin::Restart, false, _) => Operation::Restart {
             epoch,
             wanted,
+            end: core.data.end,
             timeout_s: core.requests.timeout_s(),
         },
         _ => return Step::Waste(epoch),
@@ -392,6 +395,9 @@ fn promise(core: &Core, seen: &Seen, epoch: Epoch) -> Option<Step> {
 }
 
 fn follow(core: &Core, seen: &Seen) -> Option<Operation> {
+    if let Some(stop) = core.fetch_wal_again(seen) {
+        return Some(stop);
+    }
     let upstream = seen.upstream();
     if upstream.is_none() && !seen.has_no_upstream() {
         return None;
@@ -475,7 +481,12 @@ fn rewind(core: &Core, seen: &Seen, why: &str) -> Option<Step> {
     }
     let (copy, why) = (core.new_copy(seen), why.to_owned());
     let from = seen.primary_endpoint(true)?;
-    Some(Step::Begin(Operation::Rewind { from, copy, why }))
+    Some(Step::Begin(Operation::Rewind {
+        from,
+        copy,
+        history: core.cluster_history(seen),
+        why,
+    }))
 }
 
 fn copy(core: &Core, seen: &Seen, why: &str) -> Option<Step> {
@@ -513,7 +524,12 @@ fn copy(core: &Core, seen: &Seen, why: &str) -> Option<Step> {
         may_remove: asked.fresh_copy || removes == Some(true),
     };
     let (copy, why): (Incarnation, String) = (core.new_copy(seen), why.to_owned());
-    Some(Step::Begin(Operation::Clone { from, copy, why }))
+    Some(Step::Begin(Operation::Clone {
+        from,
+        copy,
+        history: core.cluster_history(seen),
+        why,
+    }))
 }
 
 /// Fills an empty data directory from a backup while there is no primary, by a method that needs none (`no_leader`).
@@ -530,6 +546,11 @@ fn restore(core: &Core, seen: &Seen, methods: Vec<String>, why: &str) -> Option<
     };
     is_due.then(|| {
         let (copy, why) = (core.new_copy(seen), why.to_owned());
-        Step::Begin(Operation::Clone { from, copy, why })
+        Step::Begin(Operation::Clone {
+            from,
+            copy,
+            history: core.cluster_history(seen),
+            why,
+        })
     })
 }

@@ -2,10 +2,10 @@
 
 use crate::cluster::{
     Endpoint, Epoch, Fork, Incarnation, Lsn, MemberName, Moment, Promise, Revision, Settings, StandbyCluster,
-    SyncProof, Timeline, Upgrade,
+    SyncProof, Timeline, Upgrade, WalEnd,
 };
 use crate::node::core::slots::{LogicalSlots, SlotWork};
-use crate::postgres::{DataDir, LeftLog, Proof, Tablespace, Upstream};
+use crate::postgres::{ClusterHistory, DataDir, LeftLog, Proof, Tablespace, Upstream};
 use std::sync::Arc;
 
 /// The configuration that PostgreSQL should have.
@@ -150,6 +150,8 @@ pub enum Operation {
         epoch: Epoch,
         /// Its configuration.
         wanted: Wanted,
+        /// The end of its WAL, which crash recovery must reach.
+        end: Option<WalEnd>,
         /// Time allowed for the start if an operator chose one, seconds.
         timeout_s: Option<u64>,
     },
@@ -161,6 +163,8 @@ pub enum Operation {
         wanted: Wanted,
         /// The agreed timeline before the promotion, and the one that it must reach.
         timelines: (Timeline, Timeline),
+        /// The position that its replay must reach.
+        min_lsn: Option<Lsn>,
         /// Members that need a replication slot.
         slots: Vec<MemberName>,
         /// Copies of logical replication slots that lack catalog rows: nobody may use them.
@@ -244,6 +248,8 @@ pub enum Operation {
         from: Source,
         /// Identifies the new copy.
         copy: Incarnation,
+        /// Tells which WAL is discarded.
+        history: ClusterHistory,
         /// Why it is needed.
         why: String,
     },
@@ -253,6 +259,8 @@ pub enum Operation {
         from: Endpoint,
         /// Identifies the data afterwards.
         copy: Incarnation,
+        /// Tells which WAL is discarded.
+        history: ClusterHistory,
         /// Why it is needed.
         why: String,
     },

@@ -84,6 +84,7 @@ fn why_unpromotable(core: &Core, seen: &Seen) -> Option<String> {
     unfit
         .or_else(|| seen.server.barred.clone())
         .or(late)
+        .or_else(|| core.divergence())
         .or_else(lacks)
 }
 
@@ -222,7 +223,7 @@ fn brings_standby(core: &Core, seen: &Seen) -> bool {
 fn activity(core: &Core, seen: &Seen) -> Option<String> {
     let Some(operation) = core.under_way.main() else {
         let words = || why_not_started(core, seen).map(|why| format!("PostgreSQL did not start: {why}"));
-        let trouble = core.server.trouble.clone();
+        let trouble = core.divergence().or_else(|| core.server.trouble.clone());
         return trouble
             .map(|why| with_words(core, seen, why))
             .or_else(words)
@@ -263,6 +264,11 @@ fn postgres_report(core: &Core, seen: &Seen) -> PostgresReport {
         timeline: core.data.timeline,
         fork: core.data.fork,
         redo: core.data.redo.filter(|_| pid.is_none()),
+        wal_end: core.wal_end(seen),
+        reading_wal: core.is_reading_wal(seen),
+        found_stopped: pid.is_none() && !core.wal.saw_primary,
+        diverged: core.divergence().is_some(),
+        reached: core.ledger.reached,
         locked_out: locked_out(seen).is_some(),
         tablespaces: core.health.tablespaces.clone(),
         // Only a primary's is needed.

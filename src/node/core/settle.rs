@@ -61,6 +61,8 @@ pub(super) fn settle(core: &mut Core, operation: &Operation, done: Done, seen: &
             let why = format!("it could not become primary: {why}");
             core.health.spared.failed(why, seen.now);
             core.data.data = Data::Unknown;
+            // Its WAL may be damaged: it is read again from the checkpoint, and compared with every standby's.
+            (core.standby.last_location, core.wal.saw_primary) = (None, false);
         }
         Done::Promised(promise) => {
             // If a newer promise was made meanwhile, this one is void.
@@ -101,13 +103,26 @@ fn end_read(core: &mut Core, left: Option<LeftLog>, fork: Option<Fork>, seen: &S
         core.retries.postpone("read-end", seen.now.plus(RETRY_MS));
     }
     core.data.set_end(left.map(|left| left.end), seen.now);
+    let received = seen.probe().and_then(|probe| probe.received);
+    core.data.last_read = left.map(|left| (left.end, received.filter(|_| seen.guard.postmaster.is_some())));
     core.data.redo = left.map(|left| left.redo);
     core.data.fork = fork;
 }
 
 fn promoted(core: &mut Core, operation: &Operation, epoch: Epoch, fork: Option<Fork>, seen: &Seen) {
-    core.server.promoted_in = Some(epoch);
     core.data.fork = fork;
+    if let Some(min) = seen.state.min_wal
+        && fork.is_none_or(|fork| seen.state.is_short(fork))
+    {
+        let at = fork.map_or("an unknown position".to_owned(), |fork| fork.switch.to_string());
+        let why = format!(
+            "its recovery ended at {at}, but the election requires {}",
+            min.lsn
+        );
+        core.health.spared.failed(why.clone(), seen.now);
+        return begin(core, Operation::Fence(why), seen);
+    }
+    core.server.promoted_in = Some(epoch);
     if matches!(operation, Operation::Resume { .. }) {
         core.record(|facts| facts.guest = false);
         core.actions.info(format!(

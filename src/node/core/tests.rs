@@ -200,10 +200,7 @@ impl Bench {
             "done" => Done::Good,
             "started" => Done::Started { raised: false },
             "promoted" => Done::Promoted(Epoch(number(value("epoch").unwrap())), value("fork").map(fork)),
-            "promised" => Done::Promised(Promise {
-                epoch: Epoch(number(value("epoch").unwrap())),
-                end: end.unwrap(),
-            }),
+            "promised" => Done::Promised(Promise::new(Epoch(number(value("epoch").unwrap())), end.unwrap())),
             "read" => Done::End(
                 end.map(|end| LeftLog { end, redo: end.lsn }),
                 value("fork").map(fork),

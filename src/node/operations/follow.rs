@@ -64,10 +64,24 @@ pub(super) async fn promise(
                 return Err("its stream went on after it was ended".to_owned());
             }
         }
-        end.ok_or_else(|| "the end of its log could not be read".to_owned())
+        let end = end.ok_or_else(|| "the end of its log could not be read".to_owned())?;
+        let flushed = received.unwrap_or_default();
+        let is_damaged = ops.postgres.wal().is_damaged(end, flushed).await.map_err(text)?;
+        if is_damaged {
+            tracing::error!(
+                "the WAL of this standby is damaged at {}; it was received up to {flushed}",
+                end.lsn
+            );
+        }
+        Ok(Promise {
+            epoch,
+            end,
+            fork: super::fork_of(ops, Some(end.timeline)).await,
+            damaged_until: is_damaged.then_some(flushed),
+        })
     };
     match work.await {
-        Ok(end) => Done::Promised(Promise { epoch, end }),
+        Ok(promise) => Done::Promised(promise),
         Err(why) => Done::Failed(why),
     }
 }

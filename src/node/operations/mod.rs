@@ -84,15 +84,27 @@ pub(super) async fn run(
         Operation::Restart {
             epoch,
             wanted,
+            end,
             timeout_s,
-        } => restart::restart(ops, wanted, epoch, timeout_s, successors).await,
+        } => restart::restart(ops, wanted, epoch, end, timeout_s, successors).await,
         Operation::Promote {
             epoch,
             wanted,
             timelines,
+            min_lsn,
             slots,
             incomplete,
-        } => promote::promote(ops, wanted, epoch, timelines, (slots, incomplete, successors)).await,
+        } => {
+            promote::promote(
+                ops,
+                wanted,
+                epoch,
+                timelines,
+                min_lsn,
+                (slots, incomplete, successors),
+            )
+            .await
+        }
         Operation::Resume { epoch, timeline } => promote::resume(&ops, epoch, timeline).await,
         Operation::Standby(wanted) => follow::start(&ops, &wanted).await,
         Operation::Configure { wanted, answers } => good(follow::configure(&ops, &wanted, answers).await),
@@ -134,8 +146,14 @@ pub(super) async fn run(
             change_version::change_version(&ops, &wanted, &change, &successors.me).await
         }
         Operation::Exchange(since) => good(change_version::exchange(&ops, since).await),
-        Operation::Clone { from, .. } => good(copy::copy(&ops, &from, progress).await),
-        Operation::Rewind { from, .. } => good(rewind::rewind(&ops, &from).await),
+        Operation::Clone { from, history, .. } => {
+            rewind::keep_discarded_wal(&ops, &history).await;
+            good(copy::copy(&ops, &from, progress).await)
+        }
+        Operation::Rewind { from, history, .. } => {
+            rewind::keep_discarded_wal(&ops, &history).await;
+            good(rewind::rewind(&ops, &from).await)
+        }
     }
 }
 

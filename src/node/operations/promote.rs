@@ -6,12 +6,12 @@
 
 use super::follow::received_nothing;
 use super::patience::Patience;
-use super::{Successors, fork_of, in_epoch, text, until};
+use super::{ASK_EVERY, Successors, fork_of, in_epoch, text, until};
 use crate::clock;
-use crate::cluster::{Epoch, MemberName, Timeline};
+use crate::cluster::{Epoch, Lsn, MemberName, Timeline};
 use crate::node::core::{Done, Wanted};
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::SlotFiles;
+use crate::postgres::{MissingWal, SlotFiles};
 
 /// Timeout for the end of a WAL stream, ms; it usually takes 100 ms.
 pub(super) const STREAM_END_MS: u64 = 5_000;
@@ -22,6 +22,7 @@ pub(super) async fn promote(
     wanted: Wanted,
     epoch: Epoch,
     (current, target): (Timeline, Timeline),
+    min_lsn: Option<Lsn>,
     (slots, incomplete, successors): (Vec<MemberName>, Vec<String>, Successors),
 ) -> Done {
     if let Err(why) = ops.scripts().pre_promote(&wanted.settings).await {
@@ -37,6 +38,9 @@ pub(super) async fn promote(
             ops.session.reload().await.map_err(text)?;
         }
         make_whole(&ops, &wanted).await?;
+        verify_wal(&ops, min_lsn.unwrap_or_default())
+            .await
+            .map_err(text)?;
         ops.postgres
             .wal()
             .reserve_timelines(current, target)
@@ -55,6 +59,21 @@ pub(super) async fn promote(
         Ok(Some(target))
     };
     in_epoch(&ops, epoch, work).await
+}
+
+/// Verifies that recovery will not end before `min` or at a damaged record: replay has passed both, or the WAL in between is
+/// readable, whichever is known first. Replay itself is not awaited, because a pause or a delay ends only with the promotion.
+async fn verify_wal(ops: &PostgresOps, min: Lsn) -> Result<(), MissingWal> {
+    let mut probe = ops.session.probe().await?;
+    let (wal, received) = (ops.postgres.wal(), probe.received.unwrap_or_default());
+    let mut reading = std::pin::pin!(wal.verify_replayable(probe.replayed, min, received));
+    while probe.replayed < Some(min.max(received)) {
+        if let Ok(result) = tokio::time::timeout(ASK_EVERY, &mut reading).await {
+            return result;
+        }
+        probe = ops.session.probe().await?;
+    }
+    Ok(())
 }
 
 /// Drops copies of logical slots that cannot be decoded from; they are created anew, without what was written meanwhile.

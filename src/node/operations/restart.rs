@@ -7,7 +7,7 @@
 use super::patience::Patience;
 use super::{Successors, demote, follow, in_epoch, text, until};
 use crate::clock;
-use crate::cluster::{Epoch, Settings};
+use crate::cluster::{Epoch, Settings, WalEnd};
 use crate::node::core::{Done, Wanted};
 use crate::node::postgres_ops::PostgresOps;
 use std::time::Duration;
@@ -20,10 +20,14 @@ pub(super) async fn restart(
     ops: PostgresOps,
     wanted: Wanted,
     epoch: Epoch,
+    end: Option<WalEnd>,
     timeout_s: Option<u64>,
     successors: Successors,
 ) -> Done {
     let work = async {
+        if let Some(end) = end {
+            ops.postgres.wal().verify_recoverable(end).await.map_err(text)?;
+        }
         ops.configure(&wanted).await?;
         let settings = &wanted.settings;
         let seconds = timeout_s.unwrap_or(settings.primary_start_timeout_s);

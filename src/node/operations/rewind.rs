@@ -6,6 +6,7 @@
 use super::text;
 use crate::cluster::Endpoint;
 use crate::node::postgres_ops::PostgresOps;
+use crate::postgres::ClusterHistory;
 
 /// Rewinds the data.
 pub(super) async fn rewind(ops: &PostgresOps, from: &Endpoint) -> Result<(), String> {
@@ -14,4 +15,25 @@ pub(super) async fn rewind(ops: &PostgresOps, from: &Endpoint) -> Result<(), Str
     // look again; if it does not answer, it looks by itself.
     let _ = ops.guard.kill_all().await;
     rewound
+}
+
+/// Keeps the WAL that a rewind or a copy is about to discard, and logs where it is. A failure, such as a full disk, does not
+/// keep the member down.
+pub(super) async fn keep_discarded_wal(ops: &PostgresOps, history: &ClusterHistory) {
+    let kept = match ops.discarded_wal().keep(history).await {
+        Ok(Some(kept)) => kept,
+        Ok(None) => return,
+        Err(why) => return tracing::error!("could not keep the WAL that is discarded: {why}"),
+    };
+    let (commits, (segments, of)) = (kept.commits, kept.segments);
+    let range = match kept.departure {
+        Some(from) => format!("that the cluster lacks, from {from}"),
+        None => "from the last checkpoint".to_owned(),
+    };
+    tracing::warn!(
+        "discarding WAL with {commits} commits {range} to {} on timeline {}; {segments} of its {of} segments are kept in {}",
+        kept.end.lsn,
+        kept.end.timeline,
+        kept.dir.display()
+    );
 }

@@ -1,0 +1,258 @@
+//! A copy loses WAL, by a restored snapshot or by damage: the better copy wins, and is never overwritten without consent.
+
+use crate::{FAILOVER_S, RETURN_S};
+use matriarch_chaos::{Node, Options, TestCluster, processes};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+async fn sql(cluster: &TestCluster, node: usize, statement: &str) -> String {
+    cluster.nodes[node].postgres.sql(statement).await.unwrap()
+}
+
+async fn insert(cluster: &TestCluster, node: usize, rows: u32) {
+    let statement = format!("INSERT INTO kept SELECT generate_series(1, {rows})");
+    sql(cluster, node, &statement).await;
+}
+
+async fn rows(cluster: &TestCluster, node: usize) -> String {
+    sql(cluster, node, "SELECT count(*) FROM kept").await
+}
+
+/// A cluster with 1,000 rows on every member, and its primary.
+async fn filled(options: Options) -> (TestCluster, usize) {
+    let cluster = TestCluster::grown(3, options).await;
+    let primary = cluster.await_whole(RETURN_S).await;
+    sql(&cluster, primary, "CREATE TABLE kept (n int)").await;
+    insert(&cluster, primary, 1_000).await;
+    await_rows(&cluster, "1000").await;
+    (cluster, primary)
+}
+
+/// Waits until the cluster is whole, and checks the rows of every member. Returns the primary.
+async fn await_rows(cluster: &TestCluster, expected: &str) -> usize {
+    let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
+    assert_eq!(
+        rows(cluster, primary).await,
+        expected,
+        "{}",
+        cluster.portrait().await
+    );
+    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
+    for node in cluster.others(primary) {
+        let has_all = async || {
+            let found = cluster.nodes[node]
+                .postgres
+                .sql("SELECT count(*) FROM kept")
+                .await;
+            found.as_deref() == Ok(expected)
+        };
+        cluster.until("a standby has all rows", RETURN_S, has_all).await;
+    }
+    primary
+}
+
+/// Copies a node's data and Raft directories into `to`, while its PostgreSQL is frozen.
+fn snapshot(node: &Node, to: &Path) {
+    std::fs::create_dir(to).unwrap();
+    let frozen = node.postgres.freeze();
+    let mut copy = std::process::Command::new("cp");
+    let copied = copy
+        .arg("-a")
+        .arg(node.data_dir())
+        .arg(node.dir.join("raft"))
+        .arg(to)
+        .status();
+    frozen.into_iter().for_each(processes::thaw);
+    assert!(copied.unwrap().success());
+}
+
+fn restore(node: &Node, from: &Path) {
+    for dir in [node.data_dir(), node.dir.join("raft")] {
+        std::fs::remove_dir_all(&dir).unwrap();
+        std::fs::rename(from.join(dir.file_name().unwrap()), &dir).unwrap();
+    }
+}
+
+/// Commits rows twice. Returns the WAL file and the offset at which the first commit ends.
+async fn insert_marked(cluster: &TestCluster, node: usize, before: u32, after: u32) -> (String, u64) {
+    insert(cluster, node, before).await;
+    let place = "SELECT file_name || ' ' || file_offset FROM pg_walfile_name_offset(pg_current_wal_lsn())";
+    let place = sql(cluster, node, place).await;
+    insert(cluster, node, after).await;
+    let (file, offset) = place.split_once(' ').unwrap();
+    (file.to_owned(), offset.parse::<u64>().unwrap())
+}
+
+/// Overwrites the checksum of the record at this place, or a part of the page header before it.
+fn damage(node: &Node, (file, offset): &(String, u64)) {
+    let path = node.data_dir().join("pg_wal").join(file);
+    let file = std::fs::OpenOptions::new().write(true).open(path).unwrap();
+    let at = if offset.is_multiple_of(8_192) {
+        *offset
+    } else {
+        offset + 20
+    };
+    file.write_all_at(&[0xA5; 4], at).unwrap();
+}
+
+async fn await_received(cluster: &TestCluster, primary: usize, standby: usize) {
+    let end = sql(cluster, primary, "SELECT pg_current_wal_flush_lsn()").await;
+    let question = format!("SELECT pg_last_wal_receive_lsn() >= '{end}'");
+    let has_all = async || sql(cluster, standby, &question).await == "t";
+    cluster
+        .until("the standby has received all WAL", RETURN_S, has_all)
+        .await;
+}
+
+async fn await_log(cluster: &TestCluster, node: usize, text: &str) {
+    let is_logged = async || cluster.nodes[node].log().contains(text);
+    cluster.until(text, RETURN_S, is_logged).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_that_returns_with_an_old_disk_does_not_win() {
+    let (mut cluster, primary) = filled(Options::synchronous("quorum")).await;
+    let old = cluster.dir().join("snapshot");
+    snapshot(&cluster.nodes[primary], &old);
+    // The ledger in the snapshot does not know the epoch that this begins.
+    let (status, text) = cluster.nodes[primary].rest.order("POST", "/restart", "{}").await;
+    assert_eq!(status, 200, "{text}");
+    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
+    insert(&cluster, primary, 49_000).await;
+    for node in cluster.others(primary).into_iter().chain([primary]) {
+        cluster.nodes[node].kill_whole();
+    }
+    restore(&cluster.nodes[primary], &old);
+    cluster.nodes.iter_mut().for_each(Node::start);
+    assert_ne!(await_rows(&cluster, "50000").await, primary);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_returns_with_more_wal_is_kept_until_an_operator_gives_it_up() {
+    let (mut cluster, primary) = filled(Options::calm()).await;
+    let (behind, ahead) = (cluster.others(primary)[0], cluster.others(primary)[1]);
+    let old = cluster.dir().join("snapshot");
+    cluster.nodes[behind].kill_whole();
+    snapshot(&cluster.nodes[primary], &old);
+    for _ in 0..3 {
+        insert(&cluster, primary, 1_000).await;
+    }
+    await_received(&cluster, primary, ahead).await;
+    for node in [primary, ahead] {
+        cluster.nodes[node].kill_whole();
+    }
+    // Only the data: with an old Raft store too, the two would have no majority.
+    std::fs::remove_dir_all(cluster.nodes[primary].data_dir()).unwrap();
+    let name = cluster.nodes[primary].data_dir().file_name().unwrap().to_owned();
+    std::fs::rename(old.join(name), cluster.nodes[primary].data_dir()).unwrap();
+    for node in [primary, behind] {
+        cluster.nodes[node].start();
+    }
+    // No reachable member shows the loss, and the primary writes beyond the absent standby's position.
+    cluster.await_primary(FAILOVER_S, |node| node == primary).await;
+    insert(&cluster, primary, 20_000).await;
+    let mark = cluster.nodes[ahead].log().len();
+    cluster.nodes[ahead].start();
+    let outcome = async || {
+        let log = cluster.nodes[ahead].log_since(mark);
+        ["has diverged", "started streaming", "copying the data"]
+            .into_iter()
+            .find(|text| log.contains(text))
+    };
+    assert_eq!(
+        cluster.find("a decision", RETURN_S, outcome).await,
+        "has diverged"
+    );
+    assert_eq!(cluster.nodes[ahead].postgres.postmaster_pid(), None);
+
+    let (status, text) = cluster.nodes[ahead]
+        .rest
+        .order("POST", "/reinitialize", "{}")
+        .await;
+    assert_eq!(status, 200, "{text}");
+    await_rows(&cluster, "21000").await;
+    assert_kept(&cluster.nodes[ahead], 3);
+}
+
+/// Checks the log's line about discarded WAL, and that the directory which it names holds a segment.
+pub(crate) fn assert_kept(node: &Node, at_least: u64) {
+    let log = node.log();
+    let (_, line) = log.rsplit_once("discarding WAL with ").expect("no WAL was kept");
+    let line = line.lines().next().unwrap();
+    let commits: u64 = line.split(' ').next().unwrap().parse().unwrap();
+    // Autovacuum may have committed too.
+    assert!((at_least..at_least + 10).contains(&commits), "{line}");
+    let dir = PathBuf::from(line.rsplit_once(" are kept in ").unwrap().1.trim());
+    let sizes = std::fs::read_dir(dir)
+        .unwrap()
+        .map(|file| file.unwrap().metadata().unwrap().len());
+    assert_eq!(sizes.max(), Some(16 << 20));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_with_damaged_wal_is_not_promoted_and_does_not_vouch_for_another() {
+    let (mut cluster, primary) = filled(Options::synchronous("quorum")).await;
+    let damaged = cluster.others(primary)[0];
+    sql(&cluster, damaged, "SELECT pg_wal_replay_pause()").await;
+    let place = insert_marked(&cluster, primary, 5_000, 4_000).await;
+    await_received(&cluster, primary, damaged).await;
+    damage(&cluster.nodes[damaged], &place);
+    let names = [primary, damaged].map(|node| cluster.nodes[node].name.clone());
+    let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, names[0], names[1]);
+    let (_, answer) = cluster.nodes[primary]
+        .rest
+        .order("POST", "/switchover", &body)
+        .await;
+    let primary = await_rows(&cluster, "10000").await;
+    assert!(!answer.contains("Successfully"), "{answer}");
+    await_log(&cluster, damaged, "its WAL is damaged or incomplete").await;
+
+    // Only the damaged standby has acknowledged the last commits, and the primary is lost.
+    let (damaged, behind) = (cluster.others(primary)[0], cluster.others(primary)[1]);
+    let counted = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
+    let both_count = async || sql(&cluster, primary, counted).await == "2";
+    cluster.until("both standbys count", RETURN_S, both_count).await;
+    sql(&cluster, damaged, "SELECT pg_wal_replay_pause()").await;
+    let receiver = cluster.nodes[behind].postgres.freeze_receiver();
+    let place = insert_marked(&cluster, primary, 1_000, 1_000).await;
+    damage(&cluster.nodes[damaged], &place);
+    cluster.nodes[primary].kill_whole();
+    cluster.nodes[behind].postgres.discard_receiver(receiver);
+    let has_reacted = async || {
+        cluster.nodes[damaged].log().contains("standby is damaged") || cluster.primary().await.is_some()
+    };
+    cluster
+        .until("the promise of the damaged standby", FAILOVER_S, has_reacted)
+        .await;
+    cluster.nodes[primary].start();
+    cluster.await_primary(FAILOVER_S, |_| true).await;
+    // Replay stalls at the damaged record, which a restart fetches again.
+    let _ = cluster.nodes[damaged]
+        .postgres
+        .sql("SELECT pg_wal_replay_resume()")
+        .await;
+    await_rows(&cluster, "12000").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_whose_crash_recovery_would_end_early_is_not_started() {
+    // With this ttl a crashed primary is started again in place.
+    let (cluster, primary) = filled(Options {
+        ttl: 20.0,
+        ..Options::default()
+    })
+    .await;
+    let place = insert_marked(&cluster, primary, 5_000, 24_000).await;
+    await_rows(&cluster, "30000").await;
+    damage(&cluster.nodes[primary], &place);
+    let mark = cluster.nodes[primary].log().len();
+    cluster.nodes[primary].postgres.kill_postmaster();
+    let has_started = async || {
+        let log = cluster.nodes[primary].log_since(mark);
+        log.contains("its WAL is damaged") || log.contains("accepting writes")
+    };
+    cluster
+        .until("the restart in place", FAILOVER_S, has_started)
+        .await;
+    assert_ne!(await_rows(&cluster, "30000").await, primary);
+}

@@ -1,0 +1,74 @@
+//! What is agreed about copies of the data whose WAL may not be part of the cluster's history; see `decide/wal_check.rs`.
+
+use super::ids::{Incarnation, MemberName};
+use super::report::Fork;
+use super::state::State;
+use super::wal::WalEnd;
+use serde::{Deserialize, Serialize};
+
+/// The result of comparing one copy's WAL with the others'.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WalStatus {
+    /// The cluster continued from this end of the primary's WAL without comparing it with this copy. The copy is not started
+    /// until that is done.
+    Unchecked(WalEnd),
+    /// The same, but its PostgreSQL has connected to the primary meanwhile, so its position proves nothing. It has the same WAL
+    /// if its replay continues.
+    Reconnected(WalEnd),
+    /// The primary's copy has lost WAL that it once wrote. It is never started, and counts in no election.
+    Lost {
+        /// Where its WAL ends.
+        end: WalEnd,
+        /// A position that it is known to have reached.
+        reached: WalEnd,
+    },
+    /// It has WAL that the primary lacks, on the primary's own timeline; from this position on, if that is known. Only an
+    /// operator may discard it.
+    Diverged(Option<WalEnd>),
+}
+
+/// A [`WalStatus`] and the copy that it is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WalCheck {
+    /// The copy.
+    pub copy: Incarnation,
+    /// Its status.
+    pub status: WalStatus,
+}
+
+impl State {
+    /// The status of this copy of a member's data; `None` if nothing speaks against its WAL.
+    pub fn wal_status(&self, name: &MemberName, copy: Option<Incarnation>) -> Option<WalStatus> {
+        let check = self.wal_checks.get(name)?;
+        (Some(check.copy) == copy).then_some(check.status)
+    }
+
+    /// Whether this fork is that of a promotion which ended recovery before [`State::min_wal`]. Such a timeline never enters the
+    /// history.
+    pub fn is_short(&self, fork: Fork) -> bool {
+        let is_new = Some(fork.timeline) > self.timeline();
+        self.min_wal
+            .is_some_and(|min| is_new && fork.timeline > min.timeline && fork.switch < min.lsn)
+    }
+
+    /// Applies [`super::Act::CheckWal`].
+    pub(super) fn check_wal(&mut self, member: &MemberName, check: Option<WalCheck>) {
+        let Some(check) = check else {
+            self.wal_checks.remove(member);
+            return;
+        };
+        if let WalStatus::Lost { end, .. } = check.status {
+            // The cluster does not continue from that position after all.
+            self.wal_checks
+                .retain(|_, other| other.status != WalStatus::Unchecked(end));
+        }
+        self.wal_checks.insert(member.clone(), check);
+    }
+
+    /// Drops the checks of copies that no longer exist.
+    pub(super) fn prune_wal_checks(&mut self) {
+        let copy = |name: &MemberName| self.members.get(name)?.info.incarnation;
+        self.wal_checks
+            .retain(|name, check| copy(name) == Some(check.copy));
+    }
+}

@@ -1,0 +1,274 @@
+//! This node's part in the comparison of WAL (`decide/wal_check.rs`): it reports where its WAL ends, obeys the recorded status of
+//! its copy, and notices a standby that cannot replay the primary's WAL.
+
+use super::Core;
+use super::operation::{Operation, Stop};
+use super::seen::Seen;
+use crate::cluster::{Fork, Lsn, Moment, WalEnd, WalStatus};
+use crate::decide::duty::{Data, Duty, Process};
+use crate::decide::view;
+use crate::postgres::ClusterHistory;
+
+/// Time without replay, although the primary serves, after which the WAL that a standby has received is read, ms.
+const STALLED_MS: u64 = 5_000;
+/// A standby is ahead of the primary if this many of the primary's reports, over this time on the primary's clock, show less
+/// WAL. A single report may have been delayed.
+const AHEAD_REPORTS: u32 = 5;
+const AHEAD_MS: u64 = 3_000;
+/// Oldest sample of the primary's position that counts, ms.
+const SAMPLE_MS: u64 = 1_000;
+
+const DIVERGED: &str = "it has WAL that the primary lacks on the same timeline, so it may hold the only copy of some commits; \
+                        PostgreSQL is kept stopped. Hint: save a copy of the data directory, then run `matriarch reinit`";
+
+/// What this daemon has observed of the local WAL.
+#[derive(Debug, Default)]
+pub(super) struct WalWatch {
+    /// The system identifier in the ledger when the daemon started.
+    started_with: Option<u64>,
+    /// Whether the last primary on this node ran under this daemon, and nothing has touched its data since.
+    pub(super) saw_primary: bool,
+    /// Whether this copy has WAL that the primary lacks.
+    pub(super) diverged: bool,
+    /// A standby's replay position, and since when it has not advanced although the primary serves.
+    stalled: Option<(Lsn, Moment)>,
+    ahead: Option<Ahead>,
+}
+
+/// Consecutive reports of the primary that show less WAL than this copy has.
+#[derive(Clone, Copy, Debug)]
+struct Ahead {
+    own: Lsn,
+    /// When the first and the last were sent, on the primary's clock.
+    first: Moment,
+    last: Moment,
+    reports: u32,
+}
+
+impl WalWatch {
+    /// Starts with the system identifier in the ledger.
+    pub(super) fn new(started_with: Option<u64>) -> Self {
+        Self {
+            started_with,
+            ..Self::default()
+        }
+    }
+
+    /// Takes in the primary's newest report; returns whether `own` is certainly beyond the end of its WAL.
+    fn is_ahead(&mut self, own: Option<WalEnd>, seen: &Seen) -> bool {
+        let before = self.ahead.take();
+        self.ahead = seen.holder_report().and_then(|(primary, _, epoch)| {
+            let own = own.filter(|own| Some(own.timeline) == seen.state.timeline())?.lsn;
+            let (postgres, last) = (primary.report.postgres.as_ref()?, primary.report.sent_at);
+            let counts = view::serves(&primary.report, epoch) && seen.state.is_confirmed();
+            (counts && postgres.said_ms <= SAMPLE_MS && postgres.location? < own).then_some(())?;
+            let before = before.filter(|before| before.own == own && before.last <= last);
+            Some(Ahead {
+                own,
+                first: before.map_or(last, |before| before.first),
+                last,
+                reports: before.map_or(1, |before| before.reports + u32::from(before.last < last)),
+            })
+        });
+        self.ahead
+            .is_some_and(|ahead| ahead.reports >= AHEAD_REPORTS && ahead.last.since(ahead.first) >= AHEAD_MS)
+    }
+}
+
+impl Core {
+    /// Called when the daemon has caught up with the leader. If an epoch was assigned to this node before, the decision rested on
+    /// WAL that this daemon has not seen, and an old ledger does not show that the epoch was used. So the leader decides again.
+    pub(super) fn give_up_earlier_epoch(&mut self, seen: &Seen) {
+        let state = &seen.state;
+        let is_same_data = state.system_id.is_some() && self.wal.started_with == state.system_id;
+        if let Some((_, epoch)) = state.primacy.last()
+            && seen.was_primary()
+            && is_same_data
+            && state.is_confirmed()
+            && !state.primacy.is_standby()
+        {
+            self.record(|facts| facts.used = facts.used.max(epoch));
+        }
+    }
+
+    /// Takes in the recorded status of this copy, and the progress of its replay.
+    pub(super) fn watch_wal(&mut self, seen: &Seen) {
+        let is_down = self.process(seen) == Process::Down;
+        if self.server.is_primary() && !is_down {
+            self.wal.saw_primary = true;
+        } else if is_down && seen.state.pause.is_on() && self.requests.again.is_none() {
+            self.wal.saw_primary = false;
+        }
+        if !self.caught_up || self.data.system_id() != seen.state.system_id {
+            return;
+        }
+        let probe = seen.probe().filter(|probe| probe.in_recovery && !is_down);
+        let replayed = probe.and_then(|probe| probe.replayed);
+        let before = self.wal.stalled.filter(|(at, _)| Some(*at) == replayed);
+        let stalled = before.or(replayed.map(|at| (at, seen.now)));
+        let has_more = probe.is_some_and(|probe| probe.received > probe.replayed);
+        self.wal.stalled = stalled.filter(|_| has_more && seen.primary_endpoint(false).is_some());
+        let own = match probe.and_then(|probe| probe.timeline).zip(replayed) {
+            Some((timeline, lsn)) => Some(WalEnd { timeline, lsn }),
+            None => self.wal_end(seen),
+        };
+        // A copy on a foreign timeline of the same number is replaced like any other.
+        let is_ahead = self.wal.is_ahead(own, seen) && !matches!(self.duty, Duty::Clone(..));
+        let diverged = match self.wal_status(seen) {
+            Some(WalStatus::Lost { reached, .. }) => return self.withdraw_lost(reached, seen),
+            Some(WalStatus::Diverged(_)) => true,
+            Some(WalStatus::Reconnected(_)) => is_ahead || self.cannot_replay(seen),
+            Some(WalStatus::Unchecked(_)) | None => is_ahead,
+        };
+        if diverged && !self.wal.diverged && !self.hosts_guest(seen) {
+            self.wal.diverged = true;
+            self.actions
+                .error(format!("this copy of the data has diverged: {DIVERGED}"));
+        }
+        if self.wal.diverged {
+            self.replication.promise = None;
+        }
+    }
+
+    /// Treats data that ends before `reached` like missing data: it is not started, promises nothing, and is replaced once
+    /// another member is primary.
+    fn withdraw_lost(&mut self, reached: WalEnd, seen: &Seen) {
+        let lost = self.wal_end(seen).filter(|end| *end < reached);
+        if let Some(end) = lost.filter(|_| self.under_way.is_idle()) {
+            let why = format!(
+                "it has lost WAL, which ends at {} on timeline {} but had reached {} on timeline {}",
+                end.lsn, end.timeline, reached.lsn, reached.timeline
+            );
+            self.actions.error(format!(
+                "this copy of the data is not started: {why}. Hint: check whether an old snapshot was restored or the disk is damaged"
+            ));
+            self.data.data = Data::Broken(why);
+            self.replication.promise = None;
+        }
+    }
+
+    /// The duty that the status of this copy leaves of `owed`.
+    pub(super) fn restrict_by_wal(&self, owed: Duty, seen: &Seen) -> Duty {
+        let uses_data = matches!(
+            owed,
+            Duty::Follow(_) | Duty::Stand | Duty::Rewind(..) | Duty::Clone(..)
+        );
+        let is_down = self.process(seen) == Process::Down;
+        if let Some(why) = self.divergence() {
+            return match owed {
+                _ if !uses_data && !matches!(owed, Duty::Promise(_) | Duty::Rest(_)) => owed,
+                _ if is_down || seen.state.pause.is_on() => Duty::Rest(why),
+                _ => Duty::Withdraw(why),
+            };
+        }
+        let is_unchecked = matches!(self.wal_status(seen), Some(WalStatus::Unchecked(_)));
+        if is_unchecked && uses_data && is_down && self.wal_end(seen).is_some() {
+            return Duty::Rest("waiting for the leader to compare its WAL with the primary's".to_owned());
+        }
+        owed
+    }
+
+    /// Why this copy is kept for an operator, if it is.
+    pub(super) fn divergence(&self) -> Option<String> {
+        (self.wal.diverged && self.data.system_id().is_some()).then(|| DIVERGED.to_owned())
+    }
+
+    /// The end of the last whole record on disk, if it was read and no WAL was received or written since.
+    pub(super) fn wal_end(&self, seen: &Seen) -> Option<WalEnd> {
+        let Data::Present { end, .. } = self.data.data else {
+            return None;
+        };
+        match self.process(seen) {
+            _ if self.server.running.is_some() => None,
+            Process::Down => end,
+            Process::Ending => None,
+            // A primary's own WAL is not trusted while a server runs on it.
+            Process::Up(_) if seen.was_primary() && seen.state.is_confirmed() => None,
+            Process::Up(_) => {
+                let (end, received) = self.data.last_read?;
+                let now = seen.probe().and_then(|probe| probe.received.max(probe.replayed));
+                (now <= received.max(Some(end.lsn))).then_some(end)
+            }
+        }
+    }
+
+    /// Whether the end of the WAL is about to be known.
+    pub(super) fn is_reading_wal(&self, seen: &Seen) -> bool {
+        match self.data.data {
+            Data::Unknown => true,
+            Data::Present { end: None, .. } => {
+                self.process(seen) == Process::Down && self.retries.unreadable == 0
+            }
+            _ => false,
+        }
+    }
+
+    /// Reads the WAL of a running standby: if it has received more than the stopped primary has, or its replay is stalled.
+    pub(super) fn read_received_wal(&self, seen: &Seen) -> Option<Operation> {
+        let probe = seen.probe().filter(|probe| probe.received > probe.replayed)?;
+        let primary = seen
+            .holder_report()
+            .and_then(|(primary, ..)| primary.report.postgres.as_ref()?.wal_end);
+        let is_beyond =
+            primary.is_some_and(|end| probe.received > Some(end.lsn) && seen.state.is_confirmed());
+        let is_due = matches!(self.duty, Duty::Follow(_))
+            && self.process(seen) != Process::Down
+            && !seen.is_holder()
+            && (is_beyond || self.is_stalled(seen))
+            && self.wal_end(seen).is_none()
+            && self.retries.may("read-end", seen.now);
+        is_due.then_some(Operation::ReadEnd {
+            near: probe.replayed,
+            timeline: self.data.timeline,
+        })
+    }
+
+    /// Restarts a standby that cannot replay what it has received: PostgreSQL fetches such WAL again only after a restart.
+    pub(super) fn fetch_wal_again(&self, seen: &Seen) -> Option<Operation> {
+        let is_due = self.cannot_replay(seen) && self.wal_status(seen).is_none() && !seen.state.pause.is_on();
+        let (replayed, _) = self.wal.stalled.filter(|_| is_due)?;
+        let why = format!(
+            "the WAL that it received after {replayed} is invalid or incomplete, and is fetched again"
+        );
+        Some(Operation::Stop(Stop::Standby { why: Some(why) }))
+    }
+
+    /// What tells the WAL that only this copy has from the cluster's.
+    pub(super) fn cluster_history(&self, seen: &Seen) -> ClusterHistory {
+        let forks = seen.state.timelines.iter().map(|promotion| Fork {
+            timeline: promotion.timeline,
+            parent: promotion.parent,
+            switch: promotion.switch,
+        });
+        ClusterHistory {
+            first: seen.state.first,
+            forks: forks.collect(),
+            diverged_at: match self.wal_status(seen) {
+                Some(
+                    WalStatus::Diverged(Some(end)) | WalStatus::Unchecked(end) | WalStatus::Reconnected(end),
+                ) => Some(end.lsn),
+                _ => None,
+            },
+        }
+    }
+
+    fn wal_status(&self, seen: &Seen) -> Option<WalStatus> {
+        seen.state.wal_status(&seen.config.name, self.ledger.incarnation)
+    }
+
+    /// Whether the standby neither streams nor replays what it has received.
+    fn is_stalled(&self, seen: &Seen) -> bool {
+        let waits = seen.probe().is_some_and(|probe| !probe.is_streaming());
+        waits
+            && self
+                .wal
+                .stalled
+                .is_some_and(|(_, since)| seen.now.since(since) >= STALLED_MS)
+    }
+
+    /// Whether it is stalled because no valid record follows, and not by a pause, a delay or a query.
+    fn cannot_replay(&self, seen: &Seen) -> bool {
+        let readable = self.wal_end(seen).zip(self.wal.stalled);
+        self.is_stalled(seen) && readable.is_some_and(|(end, (replayed, _))| end.lsn <= replayed)
+    }
+}
