@@ -78,6 +78,27 @@ impl Disk {
         run("mount", &["-o", options, &text(&self.at)]);
     }
 
+    /// Unmounts it; no process may use it.
+    pub fn unmount(&self) {
+        assert!(self.try_unmount(), "{} cannot be unmounted", text(&self.at));
+    }
+
+    /// Mounts it again.
+    pub fn mount(&self) {
+        run("mount", &["-o", "loop", &text(&self.image), &text(&self.at)]);
+    }
+
+    fn try_unmount(&self) -> bool {
+        // Its processes have been killed, but the kernel may need a moment to let go of their files.
+        (0..100).any(|attempt| {
+            if attempt > 0 {
+                std::thread::sleep(std::time::Duration::from_millis(50));
+            }
+            let unmounted = Command::new("umount").arg(&self.at).output();
+            unmounted.is_ok_and(|output| output.status.success())
+        })
+    }
+
     /// Bytes left for PostgreSQL.
     pub fn room(&self) -> u64 {
         let stat = nix::sys::statvfs::statvfs(&self.at).expect("the disk is there");
@@ -87,18 +108,12 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Its processes have been killed, but the kernel may need a moment to let go of their files.
-        let at = text(&self.at);
-        let gone = (0..100).any(|attempt| {
-            if attempt > 0 {
-                std::thread::sleep(std::time::Duration::from_millis(50));
-            }
-            Command::new("umount")
-                .arg(&at)
-                .output()
-                .is_ok_and(|output| output.status.success())
-        });
-        assert!(gone || std::thread::panicking(), "{at} cannot be unmounted");
+        let gone = self.try_unmount();
+        assert!(
+            gone || std::thread::panicking(),
+            "{} cannot be unmounted",
+            text(&self.at)
+        );
         let _ = std::fs::remove_file(&self.image);
     }
 }

@@ -62,6 +62,7 @@ pub use errors::{AskError, NotLeading, ProposeError, StartError};
 pub use group::Group;
 pub use latest::{Awaited, Latest};
 pub use machine::{Halt, Inbox, Machine, Peer};
+pub use matriarch_storage::Reserve;
 pub use net::listen::network;
 pub use net::throttle::Throttle;
 pub use net::tls::check_certificates;

@@ -5,9 +5,11 @@
 use super::out::CliError;
 use super::talk::Console;
 use super::{check_programs, yaml};
+use crate::cluster::SyncMode;
 use crate::config::{self, Config, Problem, WatchdogMode};
 use crate::daemon::certificates::Certificates;
 use crate::node::PostgresOps;
+use crate::postgres::Postgres;
 use crate::{api, daemon};
 use clap::Args;
 use nix::unistd::{AccessFlags, access};
@@ -129,7 +131,10 @@ fn machine(findings: &mut Findings, config: &Config) {
         let data_major = check_programs::data_directory(findings, postgresql);
         check_programs::programs(findings, config, postgresql, data_major);
         match PostgresOps::check(config, postgresql) {
-            Ok(postgres) => findings.warnings.extend(postgres.postmaster().in_the_way()),
+            Ok(postgres) => {
+                findings.warnings.extend(postgres.postmaster().in_the_way());
+                findings.warnings.extend(subscribers_ahead(config, &postgres));
+            }
             // What the daemon would refuse to start for is usually named above already.
             Err(why) if findings.errors.len() == before => findings.errors.push(why.to_string()),
             Err(_) => {}
@@ -150,6 +155,30 @@ fn machine(findings: &mut Findings, config: &Config) {
     for (key, address) in listeners {
         ports(findings, key, &address);
     }
+}
+
+/// Warns if the consumer of a permanent logical slot can receive commits that no standby has. The dynamic configuration is the
+/// one saved in the data directory, else `bootstrap.dcs`.
+fn subscribers_ahead(config: &Config, postgres: &Postgres) -> Option<String> {
+    let saved = postgres.data().saved_configuration().ok().flatten();
+    let saved = saved.and_then(|text| config::settings(&text).ok());
+    let settings = saved.as_ref().unwrap_or(&config.bootstrap.settings);
+    let hint = match (
+        postgres.version().major >= config::SYNCHRONIZES_SLOTS,
+        settings.synchronous_mode,
+    ) {
+        (false, _) => {
+            "use PostgreSQL 17 or later with synchronous_mode, or resynchronize it after every failover"
+        }
+        (true, SyncMode::Off) => "set synchronous_mode, or resynchronize it after every failover",
+        (true, _) => return None,
+    };
+    settings.has_logical_slots().then(|| {
+        format!(
+            "slots: the consumer of a logical slot can run ahead of the standbys, and then can skip rows after a failover \
+             without an error. Hint: {hint}"
+        )
+    })
 }
 
 /// Checks permissions only: opening the device would start the watchdog.

@@ -450,7 +450,14 @@ fn issue_certificate(
         "localhost".to_owned(),
         "127.0.0.1".to_owned(),
     ];
-    let mut params = CertificateParams::new(names).map_err(|why| unusable(&file, &why))?;
+    let mut params = CertificateParams::new(names.clone()).map_err(|why| unusable(&file, &why))?;
+    // libpq before version 15 compares the host only with names of the type dNSName, even if it is an IP address.
+    for address in names.into_iter().filter(|name| name.parse::<IpAddr>().is_ok()) {
+        let address = address
+            .try_into()
+            .map_err(|why: rcgen::Error| unusable(&file, &why))?;
+        params.subject_alt_names.push(rcgen::SanType::DnsName(address));
+    }
     params
         .distinguished_name
         .push(DnType::CommonName, member.name.as_str());

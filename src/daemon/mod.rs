@@ -120,7 +120,11 @@ pub async fn run(config: Config, journal: Logging, threads: Threads) -> Result<(
         source,
     })?;
     if let Some(section) = &config.postgresql {
-        PostgresOps::check(&config, section)?;
+        let postgres = PostgresOps::check(&config, section)?;
+        // A member keeps its vote, and waits until its data directory can be used.
+        if Ledger::open(&dir)?.1.is_newcomer() {
+            postgres.data().check_owner()?;
+        }
     }
     let certificates = Changes::since_now(&config);
     let (facts, facts_seen) = watch::channel(None);
@@ -178,6 +182,11 @@ fn prepare(dir: &std::path::Path) -> std::io::Result<()> {
     use std::os::unix::fs::PermissionsExt;
     std::fs::create_dir_all(dir)?;
     std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700))?;
+    if let Err(why) = matriarch_raft::Reserve::of(dir).create() {
+        tracing::warn!(
+            "raft.data_dir: could not reserve disk space: {why}; this node stops if that disk fills up"
+        );
+    }
     if nix::unistd::geteuid().is_root() && !only_root_can_change(&dir.join("ledger")) {
         tracing::warn!(
             "raft.data_dir: a user other than root can replace files of this daemon, which runs as root; let root own {} and \

@@ -138,6 +138,7 @@ impl Ledger {
 
 /// Replaces a small file of the daemon atomically and durably.
 pub(in crate::node) fn write_durably(dir: &Path, path: &Path, facts: &impl Serialize) -> io::Result<()> {
+    matriarch_raft::Reserve::of(dir).make_room(0);
     let next = path.with_extension("next");
     let mut file = File::create(&next)?;
     file.write_all(&serde_json::to_vec(facts)?)?;

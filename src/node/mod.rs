@@ -39,6 +39,7 @@ pub mod second;
 mod sound;
 mod start_words;
 pub mod vip_lease;
+mod volumes;
 
 pub use core::info;
 pub use driver::{Driver, NodeError, NodeParts};

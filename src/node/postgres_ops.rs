@@ -249,6 +249,8 @@ impl PostgresOps {
         self.filter
             .make_run_dirs(&effective, &self.settings.section.parameters)
             .await?;
+        let socket_dirs = effective.parameters.get("unix_socket_directories");
+        self.remove_stale_locks(socket_dirs.cloned()).await;
         let raised = if epoch.is_none() {
             effective.raise(&self.at_least().await?)
         } else {
@@ -271,6 +273,20 @@ impl PostgresOps {
         self.guard.start(spec).await.map_err(|why| why.to_string())?;
         self.filter.begins(&effective).await;
         Ok(!raised.is_empty())
+    }
+
+    /// Removes stale lock files if the guard sees no process in the data directory. `socket_dirs` is the value of
+    /// `unix_socket_directories`, if known. A failure is only logged: PostgreSQL names a lock file that is in its way.
+    pub(super) async fn remove_stale_locks(&self, socket_dirs: Option<String>) {
+        let guard = self.guard.watch().latest();
+        if guard.postmaster.is_some() || !guard.clean {
+            return;
+        }
+        let postmaster = self.postgres.postmaster();
+        let remove = move || postmaster.remove_stale_locks(socket_dirs.as_deref());
+        if let Ok(Err(why)) = tokio::task::spawn_blocking(remove).await {
+            tracing::warn!("could not check for stale lock files: {why}");
+        }
     }
 
     /// PostgreSQL's own message about its failed start.

@@ -1,7 +1,7 @@
 //! The data directory: what it holds, its signal files, and the marker of the cluster to which it belongs.
 
 use super::files::Owner;
-use super::{Control, Postgres, PostgresError, files, old_data};
+use super::{Control, Postgres, PostgresError, files, find, old_data, stale_pid};
 use crate::config::KEPT_BY_PATRONI;
 use std::path::Path;
 
@@ -53,9 +53,12 @@ impl PgData {
             )));
         }
         let mut names = files::names(&dir)?.unwrap_or_default();
-        names.retain(|name| !old_data::is_ours(name));
+        names.retain(|name| !old_data::is_ours(name) && !stale_pid::is_runtime_file(name));
         if names.is_empty() {
-            return Ok(DataDir::Empty);
+            return Ok(match self.check_owner() {
+                Ok(()) => DataDir::Empty,
+                Err(why) => DataDir::NotOurs(why.to_string()),
+            });
         }
         let Some(version) = files::read(&dir.join("PG_VERSION"))? else {
             return Ok(
@@ -88,6 +91,11 @@ impl PgData {
         let ours = files::exists(&dir.join(MARKER)) && !files::exists(&dir.join("backup_label"));
         control.standby |= !ours && signals.iter().any(|name| files::exists(&dir.join(name)));
         Ok(DataDir::Present(control))
+    }
+
+    /// Checks that the data directory, if it exists, belongs to a user that PostgreSQL can run as.
+    pub fn check_owner(&self) -> Result<(), PostgresError> {
+        find::present_owner(self.postgres.data_dir()).map(drop)
     }
 
     /// Reads the control file; blocking.

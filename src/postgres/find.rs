@@ -203,11 +203,26 @@ fn ask_version(program: &Path) -> Result<Version, PostgresError> {
     })
 }
 
-/// The user that PostgreSQL's programs must run as; `None` if it is the daemon's own.
+/// The user that PostgreSQL's programs must run as; `None` if it is the daemon's own. A directory without data may have
+/// any owner: it may be the mount point of a volume that is not mounted.
 pub(super) fn owner(data_dir: &Path) -> Result<Option<Owner>, PostgresError> {
+    let is_data = |entry: fs::DirEntry| entry.file_name() != "lost+found";
+    let has_data = || fs::read_dir(data_dir).is_ok_and(|entries| entries.flatten().any(is_data));
+    match present_owner(data_dir) {
+        Err(_) if !has_data() => owner_by(data_dir, None),
+        found => found,
+    }
+}
+
+/// Like [`owner`], but any existing directory must belong to a user that PostgreSQL can run as.
+pub(super) fn present_owner(data_dir: &Path) -> Result<Option<Owner>, PostgresError> {
+    owner_by(data_dir, fs::metadata(data_dir).ok())
+}
+
+/// `here`: the metadata of the directory; without it the directories above decide.
+fn owner_by(data_dir: &Path, here: Option<fs::Metadata>) -> Result<Option<Owner>, PostgresError> {
     let shown = data_dir.display();
     let data_dir = &files::resolve_link(data_dir);
-    let here = fs::metadata(data_dir).ok();
     let us = nix::unistd::geteuid().as_raw();
     if us != 0 {
         return match here {

@@ -105,7 +105,7 @@ pub use find::{MAJORS, PROGRAMS, Version};
 pub use memory::free_below as free_memory_below;
 pub use new_data::NewData;
 pub use old_data::OldData;
-pub use permanent_slots::{SlotFiles, SlotPlace, SlotPlaces};
+pub use permanent_slots::{LogicalSlotState, SlotFiles, SlotPlace, SlotPlaces};
 pub use postmaster::Postmaster;
 pub use probe::{InForce, Probe};
 pub use progress::Progress;

@@ -4,20 +4,41 @@
 //! newer do the same with logical slots by themselves (`sync_replication_slots`), if the slot has `failover` and the standby streams
 //! from the primary. Everywhere else the slot's file is copied from the primary while the standby is down, which reads slots only when
 //! it starts, and the slot is advanced from then on.
+//!
+//! A logical slot is created only once: a new one begins at the end of the WAL, and its consumer would skip changes without an error.
+//! That it has existed is recorded as a replication origin, `matriarch_slot_<name>`. Unlike the slot, that catalog row reaches every
+//! standby, clone and backup.
 
 use super::processes::children;
 use super::session::{STATEMENT_TIMEOUT, refused, with_timeout};
 use super::ways::connect_to_member;
 use super::{Postgres, PostgresError, Slots, files};
-use crate::cluster::{Endpoint, Lsn, PermanentSlot};
+use crate::cluster::{Endpoint, Lsn};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use tokio_postgres::Client;
+use tokio_postgres::types::ToSql;
 
 /// The mark of a complete slot.
 const COMPLETE: &str = "matriarch.complete";
+
+/// Prefix of the replication origin that records that a logical slot has existed.
+const ORIGIN: &str = "matriarch_slot_";
+
+/// The state of a permanent logical slot on the primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogicalSlotState {
+    /// It can be decoded from.
+    Usable,
+    /// Its creation is still waiting for running transactions.
+    Unfinished,
+    /// It lacks WAL or catalog rows that it needs.
+    Invalidated,
+    /// It has existed, and this server does not have it.
+    Lost,
+}
 
 /// Where a slot stands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,21 +63,53 @@ pub struct SlotPlace {
 pub type SlotPlaces = BTreeMap<String, SlotPlace>;
 
 impl Slots {
-    /// Creates the permanent slots that a primary lacks. `synchronized`: standbys copy logical slots by themselves.
-    pub async fn create_permanent(
+    /// Creates a logical slot on the primary unless it exists or has existed. `synchronized`: standbys copy it by themselves.
+    pub async fn ensure_logical(
         &self,
-        slots: &BTreeMap<String, PermanentSlot>,
+        name: &str,
+        database: &str,
+        plugin: &str,
         synchronized: bool,
-    ) -> Result<(), PostgresError> {
-        let physical = slots.iter().filter(|(_, slot)| **slot == PermanentSlot::Physical);
-        let physical: Vec<String> = physical.map(|(name, _)| name.clone()).collect();
-        self.ensure_named(&physical, false).await?;
-        for (name, slot) in slots {
-            if let PermanentSlot::Logical { database, plugin } = slot {
+    ) -> Result<LogicalSlotState, PostgresError> {
+        const RECORDED: &str = "SELECT FROM pg_catalog.pg_replication_origin WHERE roname = $1";
+        const RECORD: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'local', true), \
+             pg_catalog.pg_replication_origin_create($1)";
+        let origin = format!("{ORIGIN}{name}");
+        let has_existed = self.on_origins(RECORDED, &origin).await? > 0;
+        let state = match self.places(&[name.to_owned()]).await?.get(name) {
+            Some(slot) if slot.is_invalid => LogicalSlotState::Invalidated,
+            Some(slot) if slot.confirmed.is_none() => return Ok(LogicalSlotState::Unfinished),
+            Some(_) => LogicalSlotState::Usable,
+            None if has_existed => LogicalSlotState::Lost,
+            None => {
                 self.create_logical(name, database, plugin, synchronized).await?;
+                LogicalSlotState::Usable
             }
+        };
+        if !has_existed {
+            self.on_origins(RECORD, &origin).await?;
         }
-        Ok(())
+        Ok(state)
+    }
+
+    /// Forgets that logical slots other than these have existed, so that they are created when they are configured again.
+    pub async fn forget_logical_except(&self, names: &[String]) -> Result<(), PostgresError> {
+        let forget = format!(
+            "SELECT pg_catalog.set_config('synchronous_commit', 'local', true), pg_catalog.pg_replication_origin_drop(roname) \
+             FROM pg_catalog.pg_replication_origin WHERE pg_catalog.starts_with(roname, '{ORIGIN}') AND roname <> ALL($1)"
+        );
+        let origins: Vec<String> = names.iter().map(|name| format!("{ORIGIN}{name}")).collect();
+        self.on_origins(&forget, &origins).await.map(drop)
+    }
+
+    /// Runs a statement on replication origins; returns the number of its rows.
+    async fn on_origins(&self, sql: &str, parameter: &(dyn ToSql + Sync)) -> Result<u64, PostgresError> {
+        let work = async {
+            let live = self.connections.connect().await?;
+            let rows = live.client.execute(sql, &[parameter]).await;
+            rows.map_err(refused("keep the record of logical replication slots"))
+        };
+        with_timeout("the record of logical replication slots", STATEMENT_TIMEOUT, work).await
     }
 
     async fn create_logical(
@@ -72,9 +125,6 @@ impl Slots {
              WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = $1::text::name)"
         );
         let work = async {
-            if self.places(&[name.to_owned()]).await?.contains_key(name) {
-                return Ok(());
-            }
             let live = self.connections.connect_to(database).await?;
             let made = live.execute(&create, &[&name, &plugin]).await;
             made.map(|_| ())

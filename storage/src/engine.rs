@@ -15,7 +15,7 @@ use crate::entries::Entries;
 use crate::facts::Facts;
 use crate::progress::{self, Progress};
 use crate::store::Options;
-use crate::{StorageError, files};
+use crate::{Reserve, StorageError, files};
 
 /// Time limit for the trial run; after it the store counts as damaged.
 const TRIAL_DEADLINE: Duration = Duration::from_secs(60);
@@ -64,6 +64,7 @@ pub(crate) fn trial_open(dir: &Path, log: &Path, options: &Options) -> Result<()
             Some(_) => Err(StorageError::corrupt(&database, "the file is missing")),
         };
     }
+    Reserve::of(dir).make_room(files::size(log));
     files::copy_dir(log, &copy)?;
     let (answer, outcome) = sync_channel(1);
     let inspect = {

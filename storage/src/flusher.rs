@@ -7,10 +7,10 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
-use crate::StorageError;
 use crate::log::Done;
 use crate::nudge::Nudge;
 use crate::progress::Progress;
+use crate::{Reserve, StorageError};
 
 /// Capacity of the request queue. Further callers block, so a slow disk slows down its writers.
 const QUEUE: usize = 1024;
@@ -40,6 +40,8 @@ pub(crate) struct Disk {
     pub(crate) progress: Progress,
     /// Wakes sled when a sync does not finish.
     pub(crate) nudge: Nudge,
+    /// Provides space on a full disk.
+    pub(crate) reserve: Reserve,
     /// Whether to call `fdatasync`; false only in the test that shows the need for it.
     pub(crate) fdatasync: bool,
 }
@@ -146,6 +148,7 @@ impl Disk {
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
+        self.reserve.make_room(0);
         self.progress.begin()?;
         self.db
             .flush()

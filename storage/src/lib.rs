@@ -31,6 +31,7 @@
 //! Caveats:
 //!
 //! - Opening reads the whole log and needs disk space for a second copy; keep the log short by purging.
+//! - A full disk is fatal, unless the directory has a [`Reserve`] and that is not used up.
 //! - Callbacks run on the flush thread: they must be quick and must not call the store.
 //! - A failing disk is reported within about 2 s (`nudge`). A hanging disk is reported after 60 s, and only to callers
 //!   of a durable operation; hanging appends are never acknowledged.
@@ -48,10 +49,12 @@ mod identity;
 mod log;
 mod nudge;
 mod progress;
+mod reserve;
 mod snapshots;
 mod store;
 
 pub use error::StorageError;
 pub use log::{Done, Entry, Log, Meta};
+pub use reserve::Reserve;
 pub use snapshots::{Snapshot, Snapshots};
 pub use store::{Options, Store};

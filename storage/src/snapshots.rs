@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::{StorageError, envelope, files};
+use crate::{Reserve, StorageError, envelope, files};
 
 /// Number of snapshots kept, including the newest. The older one is for manual recovery and never loaded automatically.
 const KEPT: usize = 2;
@@ -18,14 +18,16 @@ pub type Snapshot = (Vec<u8>, Vec<u8>);
 #[derive(Clone, Debug)]
 pub struct Snapshots {
     dir: PathBuf,
+    reserve: Reserve,
     saving: Arc<Mutex<()>>,
 }
 
 impl Snapshots {
-    pub(crate) fn open(dir: &Path) -> Result<Self, StorageError> {
+    pub(crate) fn open(dir: &Path, reserve: Reserve) -> Result<Self, StorageError> {
         files::create_dir(dir)?;
         Ok(Self {
             dir: dir.to_owned(),
+            reserve,
             saving: Arc::default(),
         })
     }
@@ -37,6 +39,7 @@ impl Snapshots {
         let number = older.last().map_or(1, |(number, _)| number.saturating_add(1));
         let length = u64::try_from(meta.len()).unwrap_or(u64::MAX).to_le_bytes();
         let sealed = envelope::seal(NAME, &[&length, meta, data].concat());
+        self.reserve.make_room(sealed.len() as u64);
         files::replace(&self.dir.join(format!("{number:016}.snapshot")), &[&sealed])?;
         for (_, path) in older.iter().rev().skip(KEPT - 1) {
             fs::remove_file(path)

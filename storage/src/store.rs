@@ -14,7 +14,7 @@ use crate::flusher::{Disk, Flusher};
 use crate::log::{Done, Entry, Log, Meta};
 use crate::nudge::Nudge;
 use crate::progress::Progress;
-use crate::{Snapshot, Snapshots, StorageError, engine, files, identity};
+use crate::{Reserve, Snapshot, Snapshots, StorageError, engine, files, identity};
 
 /// Time limit for a sync; after it the store is closed with an error.
 const SYNC_PATIENCE: Duration = Duration::from_secs(60);
@@ -86,7 +86,7 @@ impl Store {
         entries.remove_below(facts.floor()?)?;
         let nudge = Nudge::start(meta.clone(), &path)?;
         let progress = Progress::open(dir, meta)?;
-        let snapshots = Snapshots::open(&dir.join("snapshots"))?;
+        let snapshots = Snapshots::open(&dir.join("snapshots"), Reserve::of(dir))?;
         files::sync_dir(dir)?;
         let flusher = Flusher::start(Disk {
             db,
@@ -94,6 +94,7 @@ impl Store {
             path,
             progress,
             nudge,
+            reserve: Reserve::of(dir),
             fdatasync: options.fdatasync,
         })?;
         let inner = Inner {
@@ -121,9 +122,10 @@ impl Store {
         &self.0.dir
     }
 
-    /// Returns the total size of its files in bytes.
+    /// Returns the total size of its files in bytes, without the reserve.
     pub fn size_on_disk(&self) -> u64 {
-        files::size(&self.0.dir)
+        let reserved = self.0.dir.join(crate::reserve::FILE).metadata();
+        files::size(&self.0.dir).saturating_sub(reserved.map_or(0, |file| file.len()))
     }
 }
 

@@ -294,7 +294,9 @@ fn may_copy(world: &mut World, n: usize, source: usize) -> bool {
 }
 
 fn cloned(world: &mut World, n: usize, source: usize) {
-    if !may_copy(world, n, source) {
+    // Unlike pg_rewind, a base backup also works with a standby.
+    let from_standby = world.nodes[source].pg.proc == Proc::Standby && world.net.connects(n, source);
+    if !from_standby && !may_copy(world, n, source) {
         return;
     }
     let from = &world.nodes[source].pg;

@@ -166,6 +166,10 @@ fn programs_run_as_the_owner() {
     );
     let mut setup = site.setup(0);
     std::fs::create_dir(&setup.data_dir).unwrap();
+    let empty = Postgres::new(setup.clone()).unwrap();
+    let why = empty.data().check_owner().unwrap_err().to_string();
+    assert!(why.contains("belongs to root"), "{why}");
+    std::fs::write(setup.data_dir.join("PG_VERSION"), "15").unwrap();
     let why = Postgres::new(setup.clone()).err().unwrap().to_string();
     assert!(why.contains("belongs to root"), "{why}");
     setup.data_dir = "/matriarch-absent/data".into();

@@ -28,6 +28,8 @@ pub(super) struct DataDirStatus {
     pub(super) founding: Option<String>,
     /// What the directory holds that does not belong to this node and must not be touched.
     pub(super) foreign: Option<String>,
+    /// Why the last inspection left the data unknown.
+    pub(super) unavailable: Option<String>,
 }
 
 impl Default for DataDirStatus {
@@ -43,6 +45,7 @@ impl Default for DataDirStatus {
             standby: false,
             founding: None,
             foreign: None,
+            unavailable: None,
         }
     }
 }

@@ -163,7 +163,11 @@ pub(super) fn holds_another(core: &Core, seen: &Seen) -> Option<String> {
             data_dir(seen)
         ));
     }
-    core.data.foreign.clone()
+    // A member keeps its vote, and waits until the directory can be used.
+    core.data
+        .foreign
+        .clone()
+        .filter(|_| core.ledger.system_id.is_none())
 }
 
 fn data_dir(seen: &Seen) -> String {

@@ -144,12 +144,14 @@ impl Actions {
 struct Retries {
     /// Earliest time of the next attempt, by kind of operation that failed.
     at: BTreeMap<&'static str, Moment>,
-    /// Consecutive failures to read the end of the WAL.
+    /// Consecutive failures to inspect the data or to read the end of its WAL.
     unreadable: u32,
     /// Consecutive failures to copy or rewind the data.
     failed_copies: u32,
     /// Copies made since this node last streamed from a primary.
     copies: usize,
+    /// Clones that have failed or completed since then, or since an operator asked for one; each uses the next source.
+    clones: u32,
     /// End of the WAL before the last rewind.
     rewound: Option<WalEnd>,
 }
@@ -162,6 +164,12 @@ impl Retries {
 
     fn postpone(&mut self, what: &'static str, until: Moment) {
         self.at.insert(what, until);
+    }
+
+    /// Lets the next clone begin at once, with the first source.
+    fn forget_clones(&mut self) {
+        self.clones = 0;
+        self.at.remove("clone");
     }
 }
 
@@ -375,6 +383,7 @@ impl Core {
         let followed = self.standby.streamed_in(seen.guard.postmaster) == Some(state.epoch);
         if followed {
             self.retries.copies = 0;
+            self.retries.forget_clones();
         }
         let led = self.server.promoted_in == Some(state.epoch);
         let reached = state.timeline();

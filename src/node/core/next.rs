@@ -509,12 +509,12 @@ fn copy(core: &Core, seen: &Seen, why: &str) -> Option<Step> {
     let Some(primary) = seen.primary_endpoint(false) else {
         return restore(core, seen, methods.unwrap_or_default(), why);
     };
-    // Alternates between the preferred source and the primary: what failed with one may succeed with the other.
-    let prefers = core.retries.failed_copies.is_multiple_of(2) && !asked.from_leader;
-    let preferred = seen
-        .preferred_source()
-        .filter(|_| prefers && seen.elsewhere().is_none());
-    let at = preferred.unwrap_or(primary);
+    let sources = match asked.from_leader || seen.elsewhere().is_some() {
+        true => vec![primary],
+        false => seen.clone_sources(primary),
+    };
+    // What failed with one source may succeed with the next.
+    let at = sources.get(core.retries.clones as usize % sources.len())?.clone();
     let from = Source {
         spaces: seen.tablespaces_of(&at),
         at: Some(at),

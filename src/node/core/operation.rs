@@ -386,6 +386,8 @@ pub enum Done {
     Inspected(DataDir, Option<String>),
     /// The end of the WAL was read, and where its timeline began.
     End(Option<LeftLog>, Option<Fork>),
+    /// The end of the WAL was not read, because the database cluster has disappeared since it was inspected.
+    DataGone,
     /// PostgreSQL is primary in this epoch, on a timeline that began there.
     Promoted(Epoch, Option<Fork>),
     /// PostgreSQL did not become primary; whatever was started has been stopped.
@@ -399,7 +401,7 @@ pub enum Done {
         /// Whether it runs with higher values than configured; the configured ones take effect at its next start.
         raised: bool,
     },
-    /// A standby's replication slots were maintained.
+    /// The replication slots were maintained.
     Tidied(LogicalSlots),
     /// An operation without a result succeeded.
     Good,

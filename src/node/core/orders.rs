@@ -187,6 +187,8 @@ fn reinitialize(core: &mut Core, force: bool, from_leader: bool, seen: &Seen) ->
         Some("I am the leader, can not reinitialize".to_owned())
     } else if !seen.has_postgres() {
         Some("a witness holds no data".to_owned())
+    } else if core.data.foreign.is_some() {
+        core.data.foreign.clone()
     } else {
         let action = busy(core).filter(|_| !force);
         action.map(|action| format!("{action} already in progress"))
@@ -199,6 +201,7 @@ fn reinitialize(core: &mut Core, force: bool, from_leader: bool, seen: &Seen) ->
         core.abort(Slot::Main);
     }
     restarted(core, Err("a new copy of the data was asked for".to_owned()));
+    core.retries.forget_clones();
     core.requests.fresh_copy = true;
     core.requests.from_leader = from_leader;
     condemn(core);

@@ -65,7 +65,7 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
         serves: gate(core, seen),
         proxy: config.proxy_address(),
         vip_status: seen.vip,
-        warnings: seen.warnings.clone(),
+        warnings: [seen.warnings.as_slice(), core.slots.problems()].concat(),
         lacking_slots: core.slots.lacking(seen).into_iter().collect(),
         late_ms: 0,
     }
@@ -107,7 +107,8 @@ fn empty_handed(core: &Core, seen: &Seen) -> Option<String> {
     let gone = match &core.data.data {
         Data::Absent => Some("its data is gone".to_owned()),
         Data::Broken(why) => Some(format!("its data is broken: {why}")),
-        _ => None,
+        Data::Unknown => core.data.unavailable.clone(),
+        Data::Present { .. } => None,
     };
     let had = seen.was_primary() && seen.state.system_id.is_some();
     gone.filter(|_| had && core.server.running.is_none())

@@ -296,17 +296,20 @@ impl Seen {
             .unwrap_or_default()
     }
 
-    /// A standby with the tag `clonefrom` that streams from the serving primary: the preferred source of copies.
-    pub(super) fn preferred_source(&self) -> Option<Endpoint> {
-        let (_, epoch) = self.state.primacy.held()?;
+    /// The servers to clone from, in order of preference: streaming standbys with the tag `clonefrom`, the primary, and the other
+    /// streaming standbys. Never empty.
+    pub(super) fn clone_sources(&self, primary: Endpoint) -> Vec<Endpoint> {
         let age_ms = self.now.since(self.answer.at);
-        self.answer.digest.iter().find_map(|seen| {
-            let name = seen.report.member();
-            let member = self.state.member(name)?;
-            let there = seen.age_ms + age_ms < STALE_MS && *name != self.config.name;
-            let streams = view::streams(&seen.report, epoch);
-            (member.info.tags.clonefrom && there && streams).then(|| member.info.postgres.clone())?
-        })
+        let standbys = |clonefrom: bool| {
+            self.answer.digest.iter().filter_map(move |seen| {
+                let name = seen.report.member();
+                let (member, (_, epoch)) = (self.state.member(name)?, self.state.primacy.held()?);
+                let there = seen.age_ms + age_ms < STALE_MS && *name != self.config.name;
+                let fits = member.info.tags.clonefrom == clonefrom && view::streams(&seen.report, epoch);
+                member.info.postgres.clone().filter(|_| there && fits)
+            })
+        };
+        standbys(true).chain([primary]).chain(standbys(false)).collect()
     }
 
     /// The newest timeline of any member's data.

@@ -16,6 +16,8 @@ use crate::postgres::LeftLog;
 const RETRY_MS: u64 = 1_000;
 /// Longest pause before a copy that failed repeatedly (it may not fit on the disk) is tried again, ms.
 const COPY_RETRY_MS: u64 = 60_000;
+/// Longest pause before an unavailable data directory is inspected again, ms.
+const INSPECT_RETRY_MS: u64 = 5_000;
 /// Pause before a standby's slot maintenance is repeated, ms; it is not urgent.
 const TIDY_RETRY_MS: u64 = 10_000;
 /// Pause before logical slots are copied again, ms: it takes a restart of the standby.
@@ -31,6 +33,15 @@ pub(super) fn settle(core: &mut Core, operation: &Operation, done: Done, seen: &
     match done {
         Done::Inspected(found, founding) => {
             core.data.inspected(found, founding, &core.ledger);
+            if let Some(why) = core.data.foreign.clone() {
+                // No reinitialization replaces files that are not ours. Data of another version may need other programs.
+                core.requests.fresh_copy = false;
+                core.actions.push(Action::FindPrograms);
+                return unavailable(core, why, seen);
+            }
+            if core.data.unavailable.take().is_some() {
+                (core.server.trouble, core.retries.unreadable) = (None, 0);
+            }
             if core
                 .ledger
                 .exchanging
@@ -47,6 +58,9 @@ pub(super) fn settle(core: &mut Core, operation: &Operation, done: Done, seen: &
             }
         }
         Done::End(left, fork) => end_read(core, left, fork, seen),
+        // In a pause an operator may be working on the directory.
+        Done::DataGone if seen.state.pause.is_on() => end_read(core, None, core.data.fork, seen),
+        Done::DataGone => core.data = DataDirStatus::default(),
         Done::Promoted(epoch, fork) => promoted(core, operation, epoch, fork, seen),
         Done::Declined(epoch, why) => declined(core, epoch, why, seen),
         Done::NotPromoted(epoch, why) => {
@@ -78,12 +92,31 @@ pub(super) fn settle(core: &mut Core, operation: &Operation, done: Done, seen: &
             }
         }
         Done::Tidied(logical) => {
-            core.slots.found(logical);
+            for problem in core.slots.found(logical) {
+                core.actions.warn(problem);
+            }
             succeeded(core, operation, seen);
         }
         Done::Good => succeeded(core, operation, seen),
+        Done::Failed(why) if matches!(operation, Operation::Inspect { .. }) => {
+            core.health.doubt(seen.now);
+            unavailable(core, why, seen);
+        }
         Done::Failed(why) => failed(core, operation, why, seen),
     }
+}
+
+/// The data stays unknown: nothing is started or replaced, the node keeps its vote, and the inspection is repeated.
+fn unavailable(core: &mut Core, why: String, seen: &Seen) {
+    let why = format!("the data directory is unavailable: {why}");
+    if core.data.unavailable.as_ref() != Some(&why) {
+        core.actions.warn(why.clone());
+    }
+    let pause_ms = doubled(core.retries.unreadable).min(INSPECT_RETRY_MS);
+    core.retries.postpone("inspect", seen.now.plus(pause_ms));
+    core.retries.unreadable = core.retries.unreadable.saturating_add(1);
+    core.server.trouble = Some(why.clone());
+    core.data.unavailable = Some(why);
 }
 
 /// The data is that of the other major version now: the copy that the agreed quorum counts on.
@@ -205,6 +238,12 @@ fn succeeded(core: &mut Core, operation: &Operation, seen: &Seen) {
                 core.actions.push(Action::FindPrograms);
                 core.retries.failed_copies = 0;
                 core.retries.copies += 1;
+                if core.retries.clones > 0 {
+                    // Copies that complete and never stream burden their source, too.
+                    let pause_ms = doubled(core.retries.clones).min(COPY_RETRY_MS);
+                    core.retries.postpone("clone", seen.now.plus(pause_ms));
+                }
+                core.retries.clones = core.retries.clones.saturating_add(1);
                 core.requests.from_leader = false;
                 if std::mem::take(&mut core.requests.fresh_copy) {
                     core.finish_in_pause();
@@ -236,6 +275,7 @@ fn failed(core: &mut Core, operation: &Operation, why: String, seen: &Seen) {
         Operation::ReadEnd { .. } => {
             core.retries.unreadable = core.retries.unreadable.saturating_add(1);
         }
+        Operation::Clone { .. } => core.retries.clones = core.retries.clones.saturating_add(1),
         Operation::Resume { .. } => begin(core, Operation::Fence(why), seen),
         // Only a person can make room for the database cluster.
         Operation::Clear => core.actions.push(Action::Exit(Err(Unfit::Misplaced(why)))),
@@ -267,7 +307,12 @@ fn pause_after_failure(core: &mut Core, operation: &Operation) -> u64 {
         Operation::CopySlots { .. } => return COPY_SLOTS_RETRY_MS,
         _ => return RETRY_MS,
     }
-    let doubled = RETRY_MS << core.retries.failed_copies.min(6);
+    let pause_ms = doubled(core.retries.failed_copies);
     core.retries.failed_copies = core.retries.failed_copies.saturating_add(1);
-    doubled.min(COPY_RETRY_MS)
+    pause_ms.min(COPY_RETRY_MS)
+}
+
+/// The pause after so many earlier failures, ms; the caller applies its limit.
+fn doubled(failures: u32) -> u64 {
+    RETRY_MS << failures.min(6)
 }

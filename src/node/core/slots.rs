@@ -33,7 +33,8 @@ pub(super) struct SlotKeeper {
     last_restart: (Moment, u64),
 }
 
-/// A standby's copies of permanent logical slots, where PostgreSQL does not synchronize them by itself.
+/// The result of the maintenance of permanent slots: a standby's copies of logical slots, where PostgreSQL does not synchronize
+/// them by itself, and on any server what is left to do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogicalSlots {
     /// The primary has them, this standby has no copy that can be advanced.
@@ -42,12 +43,14 @@ pub struct LogicalSlots {
     pub complete: Vec<String>,
     /// While there is no primary to ask: those that were complete when there was one.
     pub marked: Vec<String>,
-    /// Slots that are permanent no longer, and that PostgreSQL drops once the primary has none of them.
+    /// Slots that are permanent no longer and still exist: they are in use, or PostgreSQL drops them once the primary has none.
     pub lingering: Vec<String>,
     /// Slots that PostgreSQL has synchronized and does no longer. It neither advances nor drops them, so they would keep WAL for ever.
     pub stranded: Vec<String>,
     /// Those that are not complete yet: the catalog rows of older transactions may be gone.
     pub since: BTreeMap<String, u32>,
+    /// One message for each slot that could not be maintained or needs an operator.
+    pub problems: Vec<String>,
 }
 
 /// One round of slot maintenance.
@@ -132,7 +135,9 @@ impl SlotKeeper {
             slots,
             ..SlotWork::default()
         };
-        self.is_due(&work, is_restless, seen).then_some(work)
+        let has_permanent = !work.permanent.is_empty() || !self.logical.problems.is_empty();
+        self.is_due(&work, is_restless || has_permanent, seen)
+            .then_some(work)
     }
 
     /// The maintenance that is due on a standby.
@@ -167,7 +172,7 @@ impl SlotKeeper {
             .as_ref()
             .is_some_and(|known| known.reached != work.reached);
         let busy = !work.slots.drop.is_empty() || !work.dismissed.is_empty();
-        let is_restless = moved || busy || !work.permanent.is_empty();
+        let is_restless = moved || busy || !self.logical.problems.is_empty() || !work.permanent.is_empty();
         self.is_due(&work, is_restless, seen).then_some(work)
     }
 
@@ -197,12 +202,19 @@ impl SlotKeeper {
         work.slots.keep.iter().any(|name| !self.members.contains(name))
     }
 
-    /// Records the state of a standby's logical slots.
-    pub(super) fn found(&mut self, logical: LogicalSlots) {
-        self.logical = logical;
+    /// Records the result of a maintenance; returns the problems that are new.
+    pub(super) fn found(&mut self, logical: LogicalSlots) -> Vec<String> {
+        let before = std::mem::replace(&mut self.logical, logical).problems;
+        let new = self.problems().iter().filter(|problem| !before.contains(problem));
+        new.cloned().collect()
     }
 
-    /// Slots that a standby cannot drop yet.
+    /// The problems that the last maintenance found.
+    pub(super) fn problems(&self) -> &[String] {
+        &self.logical.problems
+    }
+
+    /// Slots that cannot be dropped yet.
     pub(super) fn lingering(&self) -> &[String] {
         &self.logical.lingering
     }

@@ -68,6 +68,9 @@ pub(super) async fn run(
     successors: Successors,
     progress: watch::Sender<Option<String>>,
 ) -> Done {
+    if let Err(why) = upkeep::prepare_data_dir(&ops, &operation).await {
+        return Done::Failed(why);
+    }
     match operation {
         Operation::Inspect { founding } => upkeep::inspect(ops, founding).await,
         Operation::ReadEnd { near, timeline } => upkeep::read_end(&ops, near, timeline).await,
@@ -117,12 +120,12 @@ pub(super) async fn run(
         Operation::Again { wanted, timeout_s } => restart::again(&ops, &wanted, timeout_s).await,
         Operation::Raise(wanted) => restart::raise(&ops, &wanted).await,
         Operation::Chores { checkpoint, work } => {
-            good(upkeep::chores(&ops, checkpoint, *work.unwrap_or_default()).await)
+            let maintained = upkeep::chores(&ops, checkpoint, *work.unwrap_or_default()).await;
+            maintained.map_or_else(Done::Failed, Done::Tidied)
         }
-        Operation::Tidy(work) => match upkeep::tidy(&ops, *work).await {
-            Ok(logical) => Done::Tidied(logical),
-            Err(why) => Done::Failed(why),
-        },
+        Operation::Tidy(work) => upkeep::tidy(&ops, *work)
+            .await
+            .map_or_else(Done::Failed, Done::Tidied),
         Operation::CopySlots {
             wanted,
             missing,

@@ -1,13 +1,15 @@
-//! Keeps a standby's permanent replication slots in step with the primary's. Interrupted, it is done again.
+//! Creates the permanent replication slots on the primary, and keeps a standby's in step with them. Each slot is maintained by
+//! itself: a failure is reported, and the others go on. Interrupted, it is done again.
 
 use super::{blocking, demote, follow, text};
 use crate::cluster::{Endpoint, Lsn, PermanentSlot};
 use crate::config::SYNCHRONIZES_SLOTS;
 use crate::node::core::{Done, LogicalSlots, SlotWork, Wanted};
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{SlotFiles, SlotPlaces, slot_name};
+use crate::postgres::{LogicalSlotState, SlotFiles, SlotPlaces, slot_name};
 use matriarch_raft::Latest;
 use std::collections::BTreeMap;
+use std::slice::from_ref;
 use std::time::Duration;
 
 /// Time that a standby gets to stop cleanly before slots are copied to it.
@@ -15,6 +17,33 @@ const STOP: Duration = Duration::from_secs(60);
 
 /// The first major version in which a standby can have logical slots of its own.
 const DECODES_ON_STANDBYS: u32 = 16;
+
+/// The slots that could not be maintained, one message each.
+#[derive(Default)]
+struct Problems(Vec<String>);
+
+impl Problems {
+    /// Records a failure of the slot `name`; returns the value of a success.
+    fn note<T>(&mut self, name: &str, result: Result<T, impl std::fmt::Display>) -> Option<T> {
+        if let Err(why) = &result {
+            self.0
+                .push(format!("could not maintain replication slot {name}: {why}"));
+        }
+        result.ok()
+    }
+}
+
+/// Drops these slots; returns those that could not be dropped.
+async fn drop_each(ops: &PostgresOps, names: &[String], problems: &mut Problems) -> Vec<String> {
+    let mut left = Vec::new();
+    for name in names {
+        let dropped = ops.session.slots().drop_permanent(from_ref(name)).await;
+        if problems.note(name, dropped).is_none() {
+            left.push(name.clone());
+        }
+    }
+    left
+}
 
 /// Drops what is permanent no longer, creates the physical slots, and advances all to where they stand on the primary. Returns the
 /// state of the logical ones.
@@ -40,9 +69,10 @@ pub(super) async fn keep_in_step(ops: &PostgresOps, work: &SlotWork) -> Result<L
         .iter()
         .cloned()
         .partition(|name| synced.contains(name));
-    server.drop_permanent(&gone).await.map_err(text)?;
-    let mut logical = follow(ops, work, synchronizes).await?;
-    logical.lingering = lingering;
+    let mut problems = Problems::default();
+    let in_use = drop_each(ops, &gone, &mut problems).await;
+    let mut logical = follow(ops, work, synchronizes, &mut problems).await?;
+    (logical.lingering, logical.problems) = ([lingering, in_use].concat(), problems.0);
     // A permanent one stays until a copy can take its place.
     let is_stranded =
         |name: &String| !synchronizes && !work.may_synchronize && !work.permanent.contains_key(name);
@@ -50,10 +80,17 @@ pub(super) async fn keep_in_step(ops: &PostgresOps, work: &SlotWork) -> Result<L
     Ok(logical)
 }
 
-async fn follow(ops: &PostgresOps, work: &SlotWork, synchronizes: bool) -> Result<LogicalSlots, String> {
+async fn follow(
+    ops: &PostgresOps,
+    work: &SlotWork,
+    synchronizes: bool,
+    problems: &mut Problems,
+) -> Result<LogicalSlots, String> {
     let server = ops.session.slots();
     let (physical, logical) = by_type(&work.permanent);
-    server.ensure_named(&physical, true).await.map_err(text)?;
+    for name in &physical {
+        problems.note(name, server.ensure_named(from_ref(name), true).await);
+    }
     let Some(primary) = work.primary.as_ref().filter(|_| !work.permanent.is_empty()) else {
         let mut known = work.logical.clone();
         known.missing.clear();
@@ -71,11 +108,13 @@ async fn follow(ops: &PostgresOps, work: &SlotWork, synchronizes: bool) -> Resul
     let theirs = ops.postgres.places_on(primary, &names).await.map_err(text)?;
     let to = |name: &String| Some((name.clone(), theirs.get(name)?.restart?));
     let places: Vec<(String, Lsn)> = physical.iter().chain(&members).filter_map(to).collect();
-    server.advance_named(&places).await.map_err(text)?;
+    for place in &places {
+        problems.note(&place.0, server.advance_named(from_ref(place)).await);
+    }
     if logical.is_empty() {
         return Ok(LogicalSlots::default());
     }
-    follow_logical(ops, work, &theirs, synchronizes).await
+    follow_logical(ops, work, &theirs, synchronizes, problems).await
 }
 
 /// Advances the logical slots that PostgreSQL does not synchronize.
@@ -84,6 +123,7 @@ async fn follow_logical(
     work: &SlotWork,
     theirs: &SlotPlaces,
     synchronizes: bool,
+    problems: &mut Problems,
 ) -> Result<LogicalSlots, String> {
     let (server, (_, mut logical)) = (ops.session.slots(), by_type(&work.permanent));
     let all: Vec<String> = logical.keys().cloned().collect();
@@ -99,12 +139,19 @@ async fn follow_logical(
         tracing::debug!("{why}");
     }
     ours.retain(|_, slot| !slot.is_synced);
-    let in_the_way: Vec<String> = ours
+    // Nothing advances the copy of a slot that the primary has lost, so it would retain WAL for ever.
+    let is_orphan = |name: &String| {
+        let is_protected = work.ignored.iter().any(|pattern| match work.permanent.get(name) {
+            Some(PermanentSlot::Logical { database, plugin }) => pattern.fits(name, Some((database, plugin))),
+            _ => false,
+        });
+        !is_protected && theirs.get(name).is_none_or(|slot| slot.is_invalid)
+    };
+    let obsolete = ours
         .keys()
-        .filter(|name| is_synchronized(name))
-        .cloned()
-        .collect();
-    server.drop_permanent(&in_the_way).await.map_err(text)?;
+        .filter(|name| is_synchronized(name) || is_orphan(name));
+    let obsolete: Vec<String> = obsolete.cloned().collect();
+    drop_each(ops, &obsolete, problems).await;
     ours.retain(|_, slot| !slot.is_invalid);
     logical.retain(|name, _| !is_synchronized(name) && theirs.get(name).is_some_and(|slot| !slot.is_invalid));
     let names: Vec<String> = logical.keys().cloned().collect();
@@ -115,7 +162,7 @@ async fn follow_logical(
     for (name, database) in &logical {
         let their_place = theirs.get(name).and_then(|place| place.confirmed);
         if let Some(to) = their_place.filter(|_| ours.get(name).is_some_and(|own| own.restart >= oldest)) {
-            server.advance_logical(name, database, to).await.map_err(text)?;
+            problems.note(name, server.advance_logical(name, database, to).await);
         }
     }
     Ok(slots)
@@ -132,16 +179,48 @@ async fn mark(ops: &PostgresOps, names: Vec<String>, complete: Vec<String>) -> R
     .await
 }
 
-/// Creates the permanent slots that a primary lacks.
-pub(super) async fn create(ops: &PostgresOps, slots: &BTreeMap<String, PermanentSlot>) -> Result<(), String> {
+/// Drops the `dismissed` slots on the primary, and creates the permanent ones that have never existed.
+pub(super) async fn keep_on_primary(
+    ops: &PostgresOps,
+    slots: &BTreeMap<String, PermanentSlot>,
+    dismissed: &[String],
+) -> LogicalSlots {
+    let (server, mut problems) = (ops.session.slots(), Problems::default());
     let synchronized = ops.postgres.version().major >= SYNCHRONIZES_SLOTS;
-    ops.session
-        .slots()
-        .create_permanent(slots, synchronized)
-        .await
-        .map_err(text)?;
-    let logical: Vec<String> = by_type(slots).1.into_keys().collect();
-    mark(ops, logical.clone(), logical).await
+    let lingering = drop_each(ops, dismissed, &mut problems).await;
+    let (physical, logical) = by_type(slots);
+    let logical: Vec<String> = logical.into_keys().collect();
+    if let Err(why) = server.forget_logical_except(&logical).await {
+        problems.0.push(text(why));
+    }
+    for name in &physical {
+        problems.note(name, server.ensure_named(from_ref(name), false).await);
+    }
+    for (name, slot) in slots {
+        let PermanentSlot::Logical { database, plugin } = slot else {
+            continue;
+        };
+        let state = server.ensure_logical(name, database, plugin, synchronized).await;
+        let Some(state) = problems.note(name, state) else {
+            continue;
+        };
+        let usable = (state == LogicalSlotState::Usable).then(|| name.clone());
+        problems.note(name, mark(ops, vec![name.clone()], Vec::from_iter(usable)).await);
+        let state = match state {
+            LogicalSlotState::Usable | LogicalSlotState::Unfinished => continue,
+            LogicalSlotState::Invalidated => "invalidated",
+            LogicalSlotState::Lost => "lost",
+        };
+        problems.0.push(format!(
+            "logical replication slot {name} is {state} and is not recreated, because its consumer would skip changes. Hint: \
+             remove it from slots, add it again, and resynchronize the consumer"
+        ));
+    }
+    LogicalSlots {
+        lingering,
+        problems: problems.0,
+        ..LogicalSlots::default()
+    }
 }
 
 /// The names of the physical slots, and the database of each logical one.

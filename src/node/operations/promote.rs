@@ -76,7 +76,7 @@ async fn verify_wal(ops: &PostgresOps, min: Lsn) -> Result<(), MissingWal> {
     Ok(())
 }
 
-/// Drops copies of logical slots that cannot be decoded from; they are created anew, without what was written meanwhile.
+/// Drops copies of logical slots that cannot be decoded from; their consumers get an error until an operator recreates them.
 async fn drop_incomplete(ops: &PostgresOps, mut names: Vec<String>) {
     names.retain(|name| !SlotFiles(ops.postgres.clone()).is_marked(name));
     if names.is_empty() {
@@ -84,7 +84,7 @@ async fn drop_incomplete(ops: &PostgresOps, mut names: Vec<String>) {
     }
     let shown = names.join(", ");
     tracing::error!(
-        "the replication slots {shown} were not complete on this standby and begin anew: synchronize their subscribers again"
+        "the replication slots {shown} were not complete on this standby and are dropped; their consumers must be resynchronized"
     );
     if let Err(why) = ops.session.slots().drop_permanent(&names).await {
         tracing::error!("the replication slots {shown} could not be dropped, do not use them: {why}");

@@ -3,8 +3,9 @@
 use super::{change_version, fork_of, permanent_slots, text};
 use crate::cluster::{Lsn, MemberName, Timeline};
 use crate::config;
-use crate::node::core::{Before, Done, LogicalSlots, SlotWork};
+use crate::node::core::{Before, Done, LogicalSlots, Operation, SlotWork};
 use crate::node::postgres_ops::PostgresOps;
+use crate::node::volumes::Volumes;
 use crate::postgres::{DataDir, Postgres, PostgresError};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +17,13 @@ const SLOT_PAUSE: Duration = Duration::from_millis(100);
 /// Inspects the data directory; with `founding` also the configuration for a cluster bootstrapped from it.
 pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Done {
     let look = move || {
-        let found = ops.postgres.data().inspect().map_err(text)?;
+        let (found, volumes) = (ops.postgres.data().inspect(), Volumes::of(&ops));
+        if !matches!(found, Ok(DataDir::Present(_))) {
+            volumes.require_mounted().map_err(text)?;
+        } else if let Err(why) = volumes.remember() {
+            tracing::warn!("{why}");
+        }
+        let found = found.map_err(text)?;
         if !founding || !matches!(found, DataDir::Present(_)) {
             return Ok((found, None));
         }
@@ -37,6 +44,22 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Done {
         Ok((found, founding)) => Done::Inspected(found, founding),
         Err(why) => Done::Failed(why),
     }
+}
+
+/// Precedes an operation that fills or rewrites the data directory: no clone goes to the place of an unmounted volume, and no
+/// stale lock file stops PostgreSQL's programs.
+pub(super) async fn prepare_data_dir(ops: &PostgresOps, operation: &Operation) -> Result<(), String> {
+    match operation {
+        Operation::Clone { .. } => {
+            let volumes = Volumes::of(ops);
+            let checked = tokio::task::spawn_blocking(move || volumes.require_mounted()).await;
+            checked.map_err(text)?.map_err(text)?;
+        }
+        Operation::Bootstrap { .. } | Operation::Rewind { .. } => {}
+        _ => return Ok(()),
+    }
+    ops.remove_stale_locks(None).await;
+    Ok(())
 }
 
 /// The dynamic configuration for a cluster bootstrapped from the existing data; blocking.
@@ -84,6 +107,7 @@ fn saved_configuration(postgres: &Postgres) -> Result<Option<String>, PostgresEr
 /// Reads the end of a stopped server's WAL, and where its timeline began. `timeline`: the newest one known.
 pub(super) async fn read_end(ops: &PostgresOps, near: Option<Lsn>, timeline: Option<Timeline>) -> Done {
     match ops.postgres.wal().left_log(near).await {
+        Ok(None) if !ops.postgres.data().has_control_file() => Done::DataGone,
         Ok(left) => {
             let timeline = left.map(|left| left.end.timeline).or(timeline);
             Done::End(left, fork_of(ops, timeline).await)
@@ -93,7 +117,11 @@ pub(super) async fn read_end(ops: &PostgresOps, near: Option<Lsn>, timeline: Opt
 }
 
 /// Maintains the slots of a serving primary and writes its first checkpoint.
-pub(super) async fn chores(ops: &PostgresOps, checkpoint: bool, work: SlotWork) -> Result<(), String> {
+pub(super) async fn chores(
+    ops: &PostgresOps,
+    checkpoint: bool,
+    work: SlotWork,
+) -> Result<LogicalSlots, String> {
     let SlotWork {
         slots,
         reached,
@@ -108,16 +136,12 @@ pub(super) async fn chores(ops: &PostgresOps, checkpoint: bool, work: SlotWork) 
     take_slots(ops, &taken_out).await?;
     // Members that stream from another standby use no slot here, which must not keep WAL for ever.
     ops.session.slots().advance(&reached).await.map_err(text)?;
-    ops.session
-        .slots()
-        .drop_permanent(&dismissed)
-        .await
-        .map_err(text)?;
-    permanent_slots::create(ops, &permanent).await?;
     if checkpoint {
+        // Permanent slots are maintained from the next round on.
         ops.session.checkpoint().await.map_err(text)?;
+        return Ok(LogicalSlots::default());
     }
-    Ok(())
+    Ok(permanent_slots::keep_on_primary(ops, &permanent, &dismissed).await)
 }
 
 /// Drops the slots of removed members, which ends their streams.

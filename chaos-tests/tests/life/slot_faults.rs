@@ -1,0 +1,128 @@
+//! Permanent replication slots that are broken, invalidated or lost.
+
+use crate::{RETURN_S, matriarch};
+use matriarch_chaos::{FORM_S, Options, TestCluster, plain};
+
+const LOGICAL: &str = r#"{"type": "logical", "database": "postgres", "plugin": "test_decoding"}"#;
+
+async fn grown(nodes: usize) -> (TestCluster, usize) {
+    let mut options = Options::short_log().with("loop_wait: 2");
+    options.shared_parameters.push("wal_level: logical");
+    let cluster = TestCluster::grown(nodes, options).await;
+    let primary = cluster.await_whole(FORM_S).await;
+    (cluster, primary)
+}
+
+async fn set_slots(cluster: &TestCluster, node: usize, slots: &str) {
+    let change = format!(r#"{{"slots": {{{slots}}}}}"#);
+    let accepted = async || {
+        cluster.nodes[node]
+            .rest
+            .order("PATCH", "/config", &change)
+            .await
+            .0
+            == 200
+    };
+    cluster
+        .until("the slots are configured", RETURN_S, accepted)
+        .await;
+}
+
+/// Waits until a node has exactly these slots, besides those of the members.
+async fn await_slots(cluster: &TestCluster, node: usize, names: &str) {
+    let list = "SELECT coalesce(string_agg(slot_name, ' ' ORDER BY slot_name), '') FROM pg_replication_slots \
+                WHERE slot_name NOT LIKE 'node%' AND NOT temporary AND (slot_type = 'physical' OR confirmed_flush_lsn IS NOT NULL)";
+    let has_them = async || cluster.nodes[node].postgres.sql(list).await.as_deref() == Ok(names);
+    cluster
+        .until(&format!("the slots are {names}"), RETURN_S, has_them)
+        .await;
+}
+
+async fn await_warning(cluster: &TestCluster, node: usize, words: &str, is_shown: bool) {
+    let fits = async || cluster.latest(node, "/cluster").await.contains(words) == is_shown;
+    cluster.until(words, RETURN_S, fits).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broken_slot_does_not_block_the_others() {
+    let (cluster, primary) = grown(1).await;
+    let broken = LOGICAL.replace("postgres", "nowhere");
+    set_slots(
+        &cluster,
+        primary,
+        &format!(r#""broken": {broken}, "cdc": {LOGICAL}"#),
+    )
+    .await;
+    await_slots(&cluster, primary, "cdc").await;
+    await_warning(&cluster, primary, "replication slot broken", true).await;
+    let created = cluster.nodes[primary]
+        .postgres
+        .sql("CREATE DATABASE nowhere")
+        .await;
+    created.unwrap();
+    await_slots(&cluster, primary, "broken cdc").await;
+    await_warning(&cluster, primary, "replication slot broken", false).await;
+
+    // The cluster is asynchronous, so no version holds a subscriber back.
+    let (_, text) = matriarch(&["check", cluster.nodes[primary].file().to_str().unwrap()]).await;
+    assert!(text.contains("can skip rows after a failover"), "{text}");
+    assert_eq!(text.contains("PostgreSQL 17"), plain::major() < 17, "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_invalidated_logical_slot_is_recreated_only_with_consent() {
+    let (cluster, old) = grown(2).await;
+    let new = 1 - old;
+    let sql = async |node: usize, text: &str| cluster.nodes[node].postgres.sql(text).await;
+    set_slots(&cluster, old, &format!(r#""cdc": {LOGICAL}"#)).await;
+    await_slots(&cluster, old, "cdc").await;
+    for statement in [
+        "CREATE TABLE changes (id int)",
+        "ALTER SYSTEM SET max_slot_wal_keep_size = '48MB'",
+        "SELECT pg_reload_conf()",
+    ] {
+        sql(old, statement).await.unwrap();
+    }
+    let status = "SELECT wal_status FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    for segments in 0.. {
+        if sql(old, status).await.as_deref() == Ok("lost") {
+            break;
+        }
+        assert!(segments < 40, "the slot was not invalidated");
+        sql(old, "INSERT INTO changes VALUES (1); SELECT pg_switch_wal()")
+            .await
+            .unwrap();
+        let end = sql(old, "SELECT pg_current_wal_lsn()").await.unwrap();
+        let replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
+        let has_it = async || sql(new, &replayed).await.as_deref() == Ok("t");
+        cluster.until("the standby has the rows", RETURN_S, has_it).await;
+        sql(old, "CHECKPOINT").await.unwrap();
+    }
+    // The standby's copy would retain WAL for ever.
+    await_slots(&cluster, new, "").await;
+    await_warning(&cluster, old, "cdc is invalidated", true).await;
+
+    cluster.switch_over(old, new).await;
+    // A later slot shows that the new primary has maintained its slots.
+    set_slots(&cluster, new, &format!(r#""later": {LOGICAL}"#)).await;
+    let changes = async |slot: &str| {
+        sql(
+            new,
+            &format!("SELECT count(*) FROM pg_logical_slot_peek_changes('{slot}', NULL, NULL)"),
+        )
+        .await
+    };
+    let exists = async || changes("later").await.is_ok();
+    cluster.until("the later slot exists", RETURN_S, exists).await;
+    let read = changes("cdc").await;
+    assert!(
+        read.is_err(),
+        "the consumer skipped rows without an error: {read:?}"
+    );
+    await_warning(&cluster, new, "cdc is lost", true).await;
+
+    set_slots(&cluster, new, r#""cdc": null"#).await;
+    await_warning(&cluster, new, "cdc is lost", false).await;
+    set_slots(&cluster, new, &format!(r#""cdc": {LOGICAL}"#)).await;
+    await_slots(&cluster, new, "cdc later").await;
+}
