@@ -110,16 +110,21 @@ chaos-sim:
 	target/release/stories --runs $(SEEDS) --plot upgradestep
 	target/release/stories --runs $(SEEDS) --plot upgrademix
 
-# Faults at random on three real nodes in a network of their own, a verdict and a page that shows it. Needs root.
-# SEED=7 repeats a schedule, MODE=async|on|quorum, ONLY=kill-primary,cut-primary (target/release/chaos --list).
-# UPGRADE=18: meanwhile an operator upgrades to that version, and goes back and forth.
+# Random faults and operator commands on a production-like cluster in its own network, then an audit of every copy. Needs root.
+# SEED=7 repeats a schedule, MODE=async|on|quorum, ONLY=kill-primary,cut-primary or EXCEPT=... (target/release/chaos --list).
+# PG=18: that version of PostgreSQL. SITES=2 adds a standby cluster. PROFILE=bare: three nodes and nothing else.
+# UPGRADE=18: meanwhile an operator upgrades to that version, and goes back and forth (bare profile).
 MINUTES ?= 2
 chaos: prepare
 	$(if $(UPGRADE),@.ci/versions $(UPGRADE))
 	@.ci/prepare chaos
 	cargo build --release --bin matriarch
 	cargo build --release -p matriarch-chaos --bin chaos
-	target/release/chaos --minutes $(MINUTES) --mode $(MODE) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) $(if $(UPGRADE),--upgrade $(UPGRADE))
+	@set -e; $(if $(PG),PG_BIN=$$(.ci/versions $(PG)); test -n "$$PG_BIN"; PGBACKREST=$${PGBACKREST:-$$(.ci/pgbackrest $(PG))}; \
+	  export PG_BIN PGBACKREST PATH="$$PG_BIN:$$PATH";) \
+	target/release/chaos --minutes $(MINUTES) --mode $(MODE) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
+	  $(if $(EXCEPT),--except $(EXCEPT)) $(if $(SITES),--sites $(SITES)) $(if $(PROFILE),--profile $(PROFILE)) \
+	  $(if $(UPGRADE),--upgrade $(UPGRADE))
 
 prepare:
 	@.ci/prepare

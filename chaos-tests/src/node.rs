@@ -14,6 +14,10 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 pub trait Home: Send + Sync {
     /// Words that go before the daemon's command line.
     fn prefix(&self) -> Vec<String>;
+    /// The daemon's binary.
+    fn binary(&self) -> PathBuf {
+        matriarch_binary()
+    }
     /// Starts this command there.
     fn spawn(&self, command: Command) -> std::io::Result<Child>;
 }
@@ -68,7 +72,11 @@ impl Node {
         if self.is_service {
             words.push("setsid".to_owned());
         }
-        words.push(matriarch_binary().display().to_string());
+        let binary = self
+            .home
+            .as_ref()
+            .map_or_else(matriarch_binary, |home| home.binary());
+        words.push(binary.display().to_string());
         let mut command = Command::new(&words[0]);
         command
             .args(&words[1..])

@@ -1,44 +1,89 @@
 //! Asking a node over REST, with a deadline.
 
 use crate::addresses::REST_PORT;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 
 /// A daemon that does not answer within this time counts as one that does not answer.
 const DEADLINE: Duration = Duration::from_secs(1);
 /// Longer than any answer to an order may take.
 const SEND_DEADLINE: Duration = Duration::from_secs(60);
 
+/// What a client needs for an API with TLS and a password.
+#[derive(Clone)]
+pub struct Credentials {
+    tls: TlsConnector,
+    authorization: String,
+}
+
+impl Credentials {
+    /// Verifies the server with `tls`, and logs in with HTTP basic authentication.
+    pub fn new(tls: Arc<rustls::ClientConfig>, user: &str, password: &str) -> Self {
+        Self {
+            tls: tls.into(),
+            authorization: format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}"))),
+        }
+    }
+}
+
 /// The REST API of one node.
+#[derive(Clone)]
 pub struct RestApi {
     node: String,
     ip: Ipv4Addr,
+    credentials: Option<Credentials>,
 }
 
 impl RestApi {
     pub(crate) fn new(node: String, ip: Ipv4Addr) -> Self {
-        Self { node, ip }
+        Self {
+            node,
+            ip,
+            credentials: None,
+        }
+    }
+
+    /// Uses TLS and a password from now on.
+    pub fn secure(&mut self, credentials: Credentials) {
+        self.credentials = Some(credentials);
+    }
+
+    fn endpoint(&self) -> Endpoint<'_> {
+        Endpoint {
+            ip: self.ip,
+            port: REST_PORT,
+            credentials: self.credentials.as_ref(),
+        }
     }
 
     /// GET a path: status and body.
     pub async fn get(&self, path: &str) -> Option<(u16, String)> {
-        get(self.ip, REST_PORT, path).await
+        self.endpoint().get(path).await
     }
 
     /// The same, and nothing older than this question.
     pub async fn latest(&self, path: &str) -> Option<(u16, String)> {
-        latest(self.ip, REST_PORT, path).await
+        self.endpoint().latest(path).await
+    }
+
+    /// Sends a request with a JSON body: status and body of the response, or why there is none.
+    pub async fn send(&self, method: &str, path: &str, body: &str) -> Result<(u16, String), Silence> {
+        self.endpoint().send(method, path, body).await
     }
 
     /// Sends an order with a JSON body: status and body of the answer.
     pub async fn order(&self, method: &str, path: &str, body: &str) -> (u16, String) {
-        let answer = send(self.ip, REST_PORT, method, path, body).await;
+        let answer = self.send(method, path, body).await;
         answer.unwrap_or_else(|why| panic!("{} does not answer {method} {path}: {why}", self.node))
     }
 
@@ -89,14 +134,12 @@ impl RestApi {
 
 /// Status and body of a GET, or nothing when the node does not answer.
 pub async fn get(ip: Ipv4Addr, port: u16, path: &str) -> Option<(u16, String)> {
-    let talk = exchange(ip, port, "GET", path, String::new(), None);
-    tokio::time::timeout(DEADLINE, talk).await.ok()?.ok()
+    Endpoint::plain(ip, port).get(path).await
 }
 
 /// The same, and nothing older than this question, whichever node a change went through.
 pub async fn latest(ip: Ipv4Addr, port: u16, path: &str) -> Option<(u16, String)> {
-    let talk = exchange(ip, port, "GET", path, String::new(), Some("no-cache"));
-    tokio::time::timeout(SEND_DEADLINE, talk).await.ok()?.ok()
+    Endpoint::plain(ip, port).latest(path).await
 }
 
 /// Status and body of a request that changes something, which may take its time; or why there is no answer.
@@ -107,34 +150,84 @@ pub async fn send(
     path: &str,
     body: &str,
 ) -> Result<(u16, String), Silence> {
-    let talk = exchange(ip, port, method, path, body.to_owned(), None);
-    tokio::time::timeout(SEND_DEADLINE, talk).await?
+    Endpoint::plain(ip, port).send(method, path, body).await
 }
 
 /// Why a node did not answer.
 pub type Silence = Box<dyn std::error::Error + Send + Sync>;
 
-async fn exchange(
+#[derive(Clone, Copy)]
+struct Endpoint<'a> {
     ip: Ipv4Addr,
     port: u16,
-    method: &str,
-    path: &str,
-    body: String,
-    cache_control: Option<&str>,
+    credentials: Option<&'a Credentials>,
+}
+
+impl Endpoint<'_> {
+    fn plain(ip: Ipv4Addr, port: u16) -> Self {
+        Self {
+            ip,
+            port,
+            credentials: None,
+        }
+    }
+
+    async fn get(self, path: &str) -> Option<(u16, String)> {
+        let talk = self.exchange("GET", path, "", None);
+        tokio::time::timeout(DEADLINE, talk).await.ok()?.ok()
+    }
+
+    async fn latest(self, path: &str) -> Option<(u16, String)> {
+        let talk = self.exchange("GET", path, "", Some("no-cache"));
+        tokio::time::timeout(SEND_DEADLINE, talk).await.ok()?.ok()
+    }
+
+    async fn send(self, method: &str, path: &str, body: &str) -> Result<(u16, String), Silence> {
+        tokio::time::timeout(SEND_DEADLINE, self.exchange(method, path, body, None)).await?
+    }
+
+    async fn exchange(
+        self,
+        method: &str,
+        path: &str,
+        body: &str,
+        cache_control: Option<&str>,
+    ) -> Result<(u16, String), Silence> {
+        let Self {
+            ip,
+            port,
+            credentials,
+        } = self;
+        let mut request = hyper::Request::builder()
+            .method(method)
+            .uri(path)
+            .header(hyper::header::HOST, format!("{ip}:{port}"))
+            .header(hyper::header::CONNECTION, "close");
+        if let Some(value) = cache_control {
+            request = request.header(hyper::header::CACHE_CONTROL, value);
+        }
+        if let Some(credentials) = credentials {
+            request = request.header(hyper::header::AUTHORIZATION, &credentials.authorization);
+        }
+        let request = request.body(Full::<Bytes>::from(body.to_owned()))?;
+        let stream = TcpStream::connect((ip, port)).await?;
+        match credentials {
+            Some(credentials) => {
+                stream.set_nodelay(true)?;
+                round_trip(credentials.tls.connect(ip.into(), stream).await?, request).await
+            }
+            None => round_trip(stream, request).await,
+        }
+    }
+}
+
+async fn round_trip(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    request: hyper::Request<Full<Bytes>>,
 ) -> Result<(u16, String), Silence> {
-    let stream = TcpStream::connect((ip, port)).await?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // The task ends with the connection, which ends with `sender`.
     tokio::spawn(connection);
-    let mut request = hyper::Request::builder()
-        .method(method)
-        .uri(path)
-        .header(hyper::header::HOST, format!("{ip}:{port}"))
-        .header(hyper::header::CONNECTION, "close");
-    if let Some(word) = cache_control {
-        request = request.header(hyper::header::CACHE_CONTROL, word);
-    }
-    let request = request.body(Full::<Bytes>::from(body))?;
     let answer = sender.send_request(request).await?;
     let status = answer.status().as_u16();
     let body = answer.into_body().collect().await?.to_bytes();

@@ -8,11 +8,16 @@
 )]
 
 use matriarch::clock::boot_ns;
-use matriarch_chaos::chaos::arena::{Arena, Tool, in_arena, seconds};
+use matriarch_chaos::chaos::arena::{Arena, Profile, Tool, in_arena, in_arena_with, seconds};
 use matriarch_chaos::chaos::fault::{Fault, Hurt};
 use matriarch_chaos::chaos::history::{Call, History};
 use matriarch_chaos::chaos::load::Load;
 use matriarch_chaos::chaos::network::{Port, Way};
+use matriarch_chaos::chaos::production::Production;
+use matriarch_chaos::chaos::production::application::Application;
+use matriarch_chaos::chaos::production::audit::{self, Acknowledged, Part};
+use matriarch_chaos::chaos::production::operator::Action;
+use matriarch_chaos::chaos::production::server::Server;
 use matriarch_chaos::chaos::run::{self, Plan};
 use matriarch_chaos::chaos::verdict::{Healed, Mode};
 use matriarch_chaos::writer::{self, Writer};
@@ -35,6 +40,7 @@ fn plan() -> Plan {
         length: Duration::ZERO,
         mode: Mode::Async,
         kinds: Vec::new(),
+        actions: Vec::new(),
         ttl_ms: TTL_MS,
         loud: true,
         upgrade: None,
@@ -256,24 +262,127 @@ fn no_node_reaches_another_and_nobody_accepts_a_write_a_lease_later() {
 }
 
 #[test]
-fn a_short_run_of_chaos() {
-    in_arena(Options::default(), "chaos", None, async |arena| {
+fn a_short_production_run_passes_the_audit_and_each_part_of_the_audit_can_fail() {
+    let options = Options {
+        synchronous_mode: Mode::Quorum.setting(),
+        ..Options::default()
+    };
+    let profile = Profile::Production {
+        has_standby_site: true,
+    };
+    in_arena_with(profile, options, "production", None, async |arena| {
         let plan = Plan {
             seed: 11,
-            length: Duration::from_secs(25),
-            kinds: vec![
-                Fault::KillPrimary,
-                Fault::CutPrimary,
-                Fault::StopDaemon,
-                Fault::KillPostmaster,
-                Fault::PowerOne,
-                Fault::HalfOpen,
-            ],
+            length: Duration::from_secs(20),
+            mode: Mode::Quorum,
+            kinds: vec![Fault::KillPrimary, Fault::CutPrimary, Fault::PowerOne],
+            actions: vec![Action::Reload, Action::EditConfig],
             ..plan()
         };
         let outcome = run::run(arena, &plan, || false).await.unwrap();
-        eprintln!("{}\n{:?}", outcome.sentence(), outcome.skipped);
+        eprintln!("{}\n{:?}", outcome.sentence(), outcome.verdict);
         assert_eq!(outcome.verdict.violations, Vec::<String>::new());
         assert!(!outcome.faults.is_empty(), "no fault hit: {:?}", outcome.missed);
+
+        let production = arena.production.as_ref().unwrap();
+        a_blocked_client_is_reported(production).await;
+        damage_to_each_copy_is_reported(arena, production).await;
     });
+}
+
+async fn sql(server: &Server, database: &str, statement: &str) -> String {
+    server.query(database, statement).await.unwrap().concat()
+}
+
+/// A trigger keeps every statement in one database from returning.
+async fn a_blocked_client_is_reported(production: &Production) {
+    let primary = &production.members[production.primary().await.unwrap()];
+    let block = "CREATE FUNCTION block() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(3600); END'; \
+                 CREATE TRIGGER block BEFORE INSERT ON judge EXECUTE FUNCTION block()";
+    sql(primary, "billing", block).await;
+    let application = Application::start(&production.tls);
+    // Two of the application's clients use this database.
+    let are_blocked = "count(DISTINCT substr(query, 1, 27)) = 2 FROM pg_stat_activity WHERE datname = 'billing' AND wait_event = 'PgSleep'";
+    primary
+        .until(
+            "blocked clients",
+            Duration::from_secs(FAILOVER_S),
+            "postgres",
+            are_blocked,
+        )
+        .await
+        .unwrap();
+    let hanging = application.stop(&[], Duration::ZERO).await.hanging;
+    let expected = "the proxy at the virtual IP with keepalives still waits";
+    assert!(
+        hanging.iter().any(|message| message.contains(expected)),
+        "{hanging:?}"
+    );
+}
+
+/// One row is kept from a member, a second-site member, the subscriber and the archive; and an index loses its entry.
+async fn damage_to_each_copy_is_reported(arena: &Arena, production: &Production) {
+    let patience = Duration::from_secs(FAILOVER_S);
+    let index = production.primary().await.unwrap();
+    let primary = &production.members[index];
+    let standby = &production.members[arena.cluster.others(index)[0]];
+    let remote = &production.standby_site.as_ref().unwrap().members[0];
+    for server in [standby, remote] {
+        sql(server, "postgres", "SELECT pg_wal_replay_pause()").await;
+    }
+    let subscriber = &production.subscriber.server;
+    sql(subscriber, "orders", "ALTER SUBSCRIPTION cdc DISABLE").await;
+    let has_stopped = "NOT EXISTS (SELECT FROM pg_stat_subscription WHERE pid IS NOT NULL)";
+    subscriber
+        .until("the worker's exit", patience, "orders", has_stopped)
+        .await
+        .unwrap();
+    let corrupt = "CREATE FUNCTION f(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1'; \
+                   CREATE TABLE t AS SELECT 1 AS n; CREATE INDEX corrupt ON t (f(n)); \
+                   CREATE OR REPLACE FUNCTION f(int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT -$1'";
+    sql(primary, "billing", corrupt).await;
+
+    let insert = "INSERT INTO judge VALUES (-2, 1) RETURNING pg_walfile_name(pg_current_wal_insert_lsn())";
+    let segment = sql(primary, "orders", insert).await;
+    sql(primary, "postgres", "SELECT pg_switch_wal()").await;
+    let is_archived = format!("last_archived_wal >= '{segment}' FROM pg_stat_archiver");
+    primary
+        .until("the segment's archiving", patience, "postgres", &is_archived)
+        .await
+        .unwrap();
+    let mut files = production.archive.files().unwrap().into_iter();
+    let file = files.find(|file| file.to_string_lossy().contains(&segment));
+    std::fs::remove_file(file.expect("the segment is in the archive")).unwrap();
+
+    let mut expected = Acknowledged::default();
+    expected.add_row("orders", -2, 1);
+    let findings = audit::run(production, expected, Duration::ZERO).await.unwrap();
+    for (part, server, problem) in [
+        (
+            Part::Members,
+            standby.name.as_str(),
+            "2 of 2 acknowledged rows are missing",
+        ),
+        (
+            Part::StandbySite,
+            remote.name.as_str(),
+            "2 of 2 acknowledged rows are missing",
+        ),
+        (
+            Part::Subscriber,
+            "the subscriber",
+            "2 of 2 acknowledged rows are missing",
+        ),
+        (
+            Part::Restore,
+            "the restore",
+            "2 of 2 acknowledged rows are missing",
+        ),
+        (Part::Amcheck, primary.name.as_str(), "lacks matching index tuple"),
+    ] {
+        let mut of_part = findings.iter().filter(|finding| finding.part == part);
+        let is_found =
+            of_part.any(|finding| finding.message.contains(server) && finding.message.contains(problem));
+        assert!(is_found, "{part:?} did not report \"{problem}\": {findings:#?}");
+    }
 }

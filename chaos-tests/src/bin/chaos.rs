@@ -7,10 +7,11 @@
     reason = "a judge that cannot judge ends with its message"
 )]
 
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 use matriarch_chaos::Options;
-use matriarch_chaos::chaos::arena::Arena;
+use matriarch_chaos::chaos::arena::{Arena, Profile};
 use matriarch_chaos::chaos::fault::Fault;
+use matriarch_chaos::chaos::production::operator::Action;
 use matriarch_chaos::chaos::run::{self, Plan, Run};
 use matriarch_chaos::chaos::verdict::Mode;
 use matriarch_chaos::chaos::{report, upgrade};
@@ -24,6 +25,15 @@ use tokio::signal::unix::{SignalKind, signal};
 /// Seconds of one lease.
 const TTL_S: f64 = 2.0;
 
+/// What kind of cluster is tested.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum ProfileName {
+    /// Made by `matriarch init`, with proxy, virtual IP, pgBackRest, a subscriber and an operator; ends with the audit.
+    Production,
+    /// Three nodes and nothing else.
+    Bare,
+}
+
 /// Chaos on a real cluster. Ends with 0 when no promise was broken.
 #[derive(Parser)]
 struct Arguments {
@@ -34,12 +44,23 @@ struct Arguments {
     #[arg(long)]
     seed: Option<u64>,
     /// How commits are acknowledged: async, on or quorum.
-    #[arg(long, default_value = "async")]
+    #[arg(long, default_value = "quorum")]
     mode: String,
-    /// Only these faults, separated by commas.
+    /// The kind of cluster. PG_BIN and PGBACKREST in the environment choose the binaries.
+    #[arg(
+        long,
+        value_enum,
+        default_value = "production",
+        default_value_if("upgrade", clap::builder::ArgPredicate::IsPresent, "bare")
+    )]
+    profile: ProfileName,
+    /// 2 adds a standby cluster to the production profile.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
+    sites: u8,
+    /// Only these faults and operator commands, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// All but these faults, separated by commas.
+    /// All but these faults and operator commands, separated by commas.
     #[arg(long, value_delimiter = ',')]
     except: Vec<String>,
     /// Where the page is written; default: chaos-SEED.html in the temporary directory.
@@ -48,10 +69,10 @@ struct Arguments {
     /// Directory to which the nodes' logs are copied; default: beside the page.
     #[arg(long)]
     logs: Option<PathBuf>,
-    /// Meanwhile upgrade to this major version of PostgreSQL, and go back and forth; faults come a third as often.
+    /// Meanwhile upgrade to this major version of PostgreSQL, and go back and forth; faults come a third as often. Bare profile only.
     #[arg(long)]
     upgrade: Option<u32>,
-    /// Show the faults' names and end.
+    /// List the faults and operator commands, and exit.
     #[arg(long)]
     list: bool,
 }
@@ -59,8 +80,8 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if arguments.list {
-        for fault in Fault::ALL {
-            println!("{}", fault.name());
+        for name in names() {
+            println!("{name}");
         }
         return ExitCode::SUCCESS;
     }
@@ -76,7 +97,14 @@ fn main() -> ExitCode {
 
 fn judge(arguments: &Arguments) -> Result<bool, String> {
     let mode = Mode::named(&arguments.mode).ok_or("--mode is async, on or quorum")?;
-    let kinds = kinds(arguments)?;
+    let (kinds, actions) = selection(arguments)?;
+    let profile = match (arguments.profile, arguments.sites, arguments.upgrade) {
+        (ProfileName::Bare, 1, _) => Profile::Bare,
+        (ProfileName::Production, sites, None) => Profile::Production {
+            has_standby_site: sites == 2,
+        },
+        _ => return Err("--sites 2 requires the production profile, and --upgrade the bare one".into()),
+    };
     let seed = arguments
         .seed
         .unwrap_or_else(|| matriarch::clock::wall_ms() % 100_000);
@@ -92,7 +120,7 @@ fn judge(arguments: &Arguments) -> Result<bool, String> {
     };
     // The thread is moved among the clients here; the runtime it makes lives there.
     let wanted: Vec<_> = kinds.iter().filter_map(|fault| fault.needs()).collect();
-    let mut arena = Arena::enter(options, &wanted)?;
+    let mut arena = Arena::enter(profile, options, &wanted)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -103,12 +131,14 @@ fn judge(arguments: &Arguments) -> Result<bool, String> {
         length: Duration::from_secs_f64(arguments.minutes * 60.0),
         mode,
         kinds,
+        actions,
         ttl_ms: 2_000,
         loud: true,
         upgrade: arguments.upgrade,
     };
     eprintln!(
-        "chaos of seed {seed}, mode {mode:?}, {} minutes, {}",
+        "chaos of seed {seed}, mode {mode:?}, PostgreSQL {}, {} minutes, {}",
+        matriarch_chaos::plain::major(),
         arguments.minutes,
         arena.cluster.dir().display()
     );
@@ -127,32 +157,48 @@ fn judge(arguments: &Arguments) -> Result<bool, String> {
             wanted.store(true, Ordering::SeqCst);
         });
         run::run(&mut arena, &plan, || over.load(Ordering::SeqCst)).await
-    })?;
+    });
     let page = arguments
         .report
         .clone()
         .unwrap_or_else(|| std::env::temp_dir().join(format!("chaos-{seed}.html")));
-    std::fs::write(&page, report::page(&outcome)).map_err(|error| format!("{}: {error}", page.display()))?;
     keep_logs(&arena, arguments, &page);
+    let outcome = outcome?;
+    std::fs::write(&page, report::page(&outcome)).map_err(|error| format!("{}: {error}", page.display()))?;
     tell(&outcome, &page);
     Ok(outcome.is_good())
 }
 
-fn kinds(arguments: &Arguments) -> Result<Vec<Fault>, String> {
-    let named = |names: &[String]| {
-        names
-            .iter()
-            .map(|name| Fault::named(name).ok_or(format!("no fault is called {name}; --list shows all")))
-            .collect::<Result<Vec<_>, _>>()
+fn names() -> impl Iterator<Item = &'static str> {
+    let faults = Fault::ALL.iter().map(|fault| fault.name());
+    faults.chain(Action::ALL.iter().map(|action| action.name()))
+}
+
+/// The faults and operator commands that `--only` and `--except` leave.
+fn selection(arguments: &Arguments) -> Result<(Vec<Fault>, Vec<Action>), String> {
+    let Arguments { only, except, .. } = arguments;
+    if let Some(unknown) = only
+        .iter()
+        .chain(except)
+        .find(|given| names().all(|name| name != *given))
+    {
+        return Err(format!(
+            "unknown fault or command \"{unknown}\"; --list shows all"
+        ));
+    }
+    let is_selected = |name: &str| {
+        (only.is_empty() || only.iter().any(|given| given == name))
+            && except.iter().all(|given| given != name)
     };
-    let mut kinds = if arguments.only.is_empty() {
-        Fault::ALL.to_vec()
-    } else {
-        named(&arguments.only)?
-    };
-    let except = named(&arguments.except)?;
-    kinds.retain(|fault| !except.contains(fault));
-    Ok(kinds)
+    let faults = Fault::ALL
+        .iter()
+        .copied()
+        .filter(|fault| is_selected(fault.name()));
+    let actions = Action::ALL
+        .iter()
+        .copied()
+        .filter(|action| is_selected(action.name()));
+    Ok((faults.collect(), actions.collect()))
 }
 
 fn keep_logs(arena: &Arena, arguments: &Arguments, page: &std::path::Path) {
@@ -163,6 +209,20 @@ fn keep_logs(arena: &Arena, arguments: &Arguments, page: &std::path::Path) {
     let _ = std::fs::create_dir_all(&dir);
     for node in &arena.cluster.nodes {
         let _ = std::fs::write(dir.join(format!("{}.log", node.name)), node.log());
+    }
+    let standby_site = arena
+        .production
+        .iter()
+        .flat_map(|production| &production.standby_site);
+    for node in standby_site.flat_map(|site| &site.cluster.nodes) {
+        let _ = std::fs::write(dir.join(format!("site2-{}.log", node.name)), node.log());
+    }
+    // Only the production profile has these.
+    for (from, to) in [
+        ("subscriber.log", "subscriber.log"),
+        ("restore/data.log", "restore.log"),
+    ] {
+        let _ = std::fs::copy(arena.cluster.dir().join(from), dir.join(to));
     }
     eprintln!("logs: {}", dir.display());
 }

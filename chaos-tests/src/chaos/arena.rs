@@ -7,14 +7,18 @@ use crate::chaos::freezer::Freezer;
 use crate::chaos::hurt_members::{self, Outcast};
 use crate::chaos::netns::Netns;
 use crate::chaos::network::{self, CLIENTS, NETWORK, Network};
+use crate::chaos::production::archive::Archive;
+use crate::chaos::production::standby_site::StandbySite;
+use crate::chaos::production::{AS_SERVICE, Production};
 use crate::cluster::{FORM_S, TestCluster};
-use crate::node::Home;
+use crate::node::{Home, matriarch_binary};
 use crate::node_file::Options;
 use matriarch::clock::boot_ns;
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::Uid;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
@@ -38,10 +42,28 @@ pub enum Tool {
     Faketime,
     /// A C compiler, for a library that is loaded before libc.
     Preload,
+    /// The pgBackRest repository of the production profile.
+    Archive,
+    /// A second site, and nft.
+    StandbySite,
+}
+
+/// What kind of cluster an arena holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Profile {
+    /// Three nodes without TLS, and nothing around them.
+    Bare,
+    /// The cluster of [`crate::chaos::production`]. Of the options, only `ttl` and `synchronous_mode` apply.
+    Production {
+        /// Whether a standby cluster follows it.
+        has_standby_site: bool,
+    },
 }
 
 /// The arena. Dropping it ends and removes everything.
 pub struct Arena {
+    /// What surrounds the cluster in the production profile. It uses the cluster's directory, so it is dropped first.
+    pub production: Option<Production>,
     /// The cluster.
     pub cluster: TestCluster,
     /// What connects it.
@@ -52,6 +74,8 @@ pub struct Arena {
     pub held: [bool; NODES],
     /// Daemons that ended by themselves: when, which, how.
     pub gave_up: Vec<(u64, usize, String)>,
+    /// Broken promises that were observed during a fault.
+    pub violations: Vec<String>,
     /// Members that were taken out and are to come back.
     pub outcasts: Vec<Outcast>,
     /// Numbers the cuts.
@@ -70,10 +94,36 @@ struct Place {
     clock: Option<String>,
     syncs: Option<Arc<FailingSyncs>>,
     prefix: Vec<String>,
+    /// A copy of the binary for a daemon that does not run as root, and may be unable to read the original.
+    copy: Option<PathBuf>,
     _disk: Option<Arc<Disk>>,
 }
 
+impl Place {
+    /// A place with nothing but a network namespace, for the node in `dir`.
+    fn new(netns: Arc<Netns>, profile: Profile, prefix: &[&str], dir: &Path) -> Self {
+        let copy = (profile != Profile::Bare).then(|| dir.with_file_name("matriarch"));
+        if let Some(copy) = copy.as_ref().filter(|copy| !copy.exists()) {
+            std::fs::copy(matriarch_binary(), copy).expect("the binary is copied");
+        }
+        let prefix = if copy.is_some() { &AS_SERVICE } else { prefix };
+        Self {
+            netns,
+            freezer: None,
+            clock: None,
+            syncs: None,
+            prefix: prefix.iter().map(|word| (*word).to_owned()).collect(),
+            copy,
+            _disk: None,
+        }
+    }
+}
+
 impl Home for Place {
+    fn binary(&self) -> PathBuf {
+        self.copy.clone().unwrap_or_else(matriarch_binary)
+    }
+
     fn prefix(&self) -> Vec<String> {
         let Some(freezer) = &self.freezer else {
             return self.prefix.clone();
@@ -105,6 +155,9 @@ impl Home for Place {
         if !preload.is_empty() {
             command.env("LD_PRELOAD", preload.join(":"));
         }
+        if self.copy.is_some() {
+            command.current_dir("/").env("HOME", "/nonexistent");
+        }
         self.netns.spawn(command)
     }
 }
@@ -116,20 +169,35 @@ impl Arena {
     /// The error says what this machine lacks; then everything is as before, but for the thread.
     ///
     /// `wanted`: what is loaded into every process is so only where a fault needs it.
-    pub fn enter(options: Options, wanted: &[Tool]) -> Result<Self, String> {
+    pub fn enter(profile: Profile, options: Options, wanted: &[Tool]) -> Result<Self, String> {
         if !Uid::effective().is_root() {
             return Err("needs root".into());
         }
+        let pgbackrest = match profile {
+            Profile::Bare => None,
+            Profile::Production { .. } => Some(Archive::executable().ok_or("pgbackrest is not installed")?),
+        };
+        let has_standby_site = profile
+            == Profile::Production {
+                has_standby_site: true,
+            };
         // Mounts are this thread's and its children's alone, so that they end with them however they end.
         unshare(CloneFlags::CLONE_NEWNS).map_err(|error| format!("unshare of the mounts: {error}"))?;
         disk::run("mount", &["--make-rprivate", "/"])?;
-        let network = Network::new(NODES)?;
+        let network = Network::new(if has_standby_site { 2 * NODES } else { NODES })?;
         network.join_clients()?;
         let mut missing = BTreeMap::new();
         if let Err(why) = network.can_cut() {
+            missing.insert(Tool::StandbySite, why.clone());
             missing.insert(Tool::Nft, why);
         }
-        if !std::path::Path::new(FAKETIME).exists() {
+        if pgbackrest.is_none() {
+            missing.insert(Tool::Archive, "the bare profile has no archive".into());
+        }
+        if !has_standby_site {
+            missing.insert(Tool::StandbySite, "there is no second site".into());
+        }
+        if !Path::new(FAKETIME).exists() {
             missing.insert(Tool::Faketime, "libfaketime is not installed".into());
         } else if !wanted.contains(&Tool::Faketime) {
             missing.insert(Tool::Faketime, "wall clocks were not asked for".into());
@@ -148,8 +216,19 @@ impl Arena {
             ],
             ..options
         };
-        let prefix: Vec<String> = options.prefix.iter().map(|word| (*word).to_owned()).collect();
-        let cluster = TestCluster::housed("chaos", &ips, options, |i, dir| {
+        let prefix = options.prefix.clone();
+        let standby_site = has_standby_site.then(|| {
+            let ips: Vec<_> = (NODES..2 * NODES).map(network::ip).collect();
+            TestCluster::housed("chaos", &ips, options.clone(), |i, dir| {
+                Some(Box::new(Place::new(
+                    network.node(NODES + i),
+                    profile,
+                    &prefix,
+                    dir,
+                )))
+            })
+        });
+        let mut cluster = TestCluster::housed("chaos", &ips, options, |i, dir| {
             let note = |tool, why| {
                 missing.borrow_mut().insert(tool, why);
             };
@@ -172,15 +251,20 @@ impl Arena {
                 path
             });
             Some(Box::new(Place {
-                netns: network.node(i),
                 freezer,
                 clock,
                 syncs: failing,
-                prefix: prefix.clone(),
                 _disk: disk,
+                ..Place::new(network.node(i), profile, &prefix, dir)
             }))
         });
+        let production = pgbackrest.map(|pgbackrest| {
+            Production::install(&mut cluster, standby_site, &network, pgbackrest)
+                .unwrap_or_else(|error| panic!("could not install the production profile: {error}"))
+        });
         let arena = Self {
+            production,
+            violations: Vec::new(),
             cluster,
             network,
             missing: missing.into_inner(),
@@ -219,6 +303,11 @@ impl Arena {
         Ok(())
     }
 
+    /// The second site, if there is one.
+    pub fn standby_site(&mut self) -> Option<&mut StandbySite> {
+        self.production.as_mut()?.standby_site.as_mut()
+    }
+
     /// The disk of a node.
     pub fn disk(&self, node: usize) -> Result<Arc<Disk>, String> {
         let disk = self.disks[node].as_ref().and_then(Weak::upgrade);
@@ -254,6 +343,9 @@ impl Arena {
 
     /// What a service manager does: a daemon that ended by itself is noted and started again.
     pub fn supervise(&mut self) {
+        if let Some(site) = self.standby_site() {
+            site.supervise();
+        }
         for i in 0..NODES {
             let node = &mut self.cluster.nodes[i];
             if let Some(status) = node.exit() {
@@ -284,7 +376,7 @@ impl Arena {
 }
 
 /// Beside the node's directory, which is its disk.
-fn failing_syncs(dir: &std::path::Path) -> Result<Arc<FailingSyncs>, String> {
+fn failing_syncs(dir: &Path) -> Result<Arc<FailingSyncs>, String> {
     let home = dir.parent().ok_or("a directory without a parent")?;
     let library = FailingSyncs::build(home)?;
     FailingSyncs::new(library, dir.with_extension("eio")).map(Arc::new)
@@ -299,8 +391,19 @@ pub fn seconds(ns: u64) -> f64 {
 /// Runs a test in an arena, on a thread of its own: entering moves the thread into other namespaces. What this machine
 /// lacks for it is said, and the test is skipped.
 pub fn in_arena(options: Options, name: &str, tool: Option<Tool>, work: impl AsyncFnOnce(&mut Arena) + Send) {
+    in_arena_with(Profile::Bare, options, name, tool, work);
+}
+
+/// The same with any profile.
+pub fn in_arena_with(
+    profile: Profile,
+    options: Options,
+    name: &str,
+    tool: Option<Tool>,
+    work: impl AsyncFnOnce(&mut Arena) + Send,
+) {
     let body = || {
-        let mut arena = match Arena::enter(options, &[]) {
+        let mut arena = match Arena::enter(profile, options, &[]) {
             Ok(arena) => arena,
             Err(why) => {
                 eprintln!("skipped: {name}: {why}");

@@ -2,7 +2,7 @@
 
 use crate::chaos::arena::{Arena, Tool};
 use crate::chaos::hurt_members::{self, Outcast};
-use crate::chaos::{hurt_disk, hurt_moment, hurt_network, hurt_process, hurt_sync};
+use crate::chaos::{hurt_data, hurt_disk, hurt_moment, hurt_network, hurt_process, hurt_sync};
 use matriarch::clock::boot_ns;
 
 macro_rules! faults {
@@ -118,6 +118,22 @@ faults! {
     ClockJump = "clock-jump",
     /// A node's wall clock runs at half, four fifths, six fifths or twice its pace.
     ClockDrift = "clock-drift",
+    /// All nodes are killed, and the primary's is reverted to a snapshot.
+    OldDiskPrimary = "old-disk-primary",
+    /// Any one node is killed and reverted to a snapshot.
+    OldDiskNode = "old-disk-node",
+    /// Unreplayed WAL on a standby is overwritten, and an operator switches over to it.
+    DamagedWal = "damaged-wal",
+    /// A standby's WAL receiver is stopped, and the primary is killed.
+    StopReceiver = "stop-receiver",
+    /// The primary changes while the archive is five segments behind.
+    SlowArchive = "slow-archive",
+    /// The primary is killed while `archive_command` and `restore_command` hang.
+    HungArchive = "hung-archive",
+    /// Every process of the second site's standby leader is killed.
+    KillStandbyLeader = "kill-standby-leader",
+    /// The two sites cannot reach each other.
+    CutSites = "cut-sites",
 }
 
 impl Fault {
@@ -129,7 +145,11 @@ impl Fault {
     /// What it needs of the machine.
     pub fn needs(self) -> Option<Tool> {
         match self {
-            Self::FreezeNode | Self::FreezePrimary => Some(Tool::Freezer),
+            Self::FreezeNode | Self::FreezePrimary | Self::OldDiskPrimary | Self::OldDiskNode => {
+                Some(Tool::Freezer)
+            }
+            Self::SlowArchive | Self::HungArchive => Some(Tool::Archive),
+            Self::KillStandbyLeader | Self::CutSites => Some(Tool::StandbySite),
             Self::CutPrimary
             | Self::IsolatePrimary
             | Self::CutLeader
@@ -149,6 +169,25 @@ impl Fault {
             Self::SyncPostgres | Self::SyncDaemon => Some(Tool::Preload),
             _ => None,
         }
+    }
+
+    /// Whether it needs a healthy cluster, and no other fault or command until that is healthy again. Beside another fault it
+    /// could destroy the last copy of a commit, or its demand for a failover could not be met.
+    pub fn runs_alone(self) -> bool {
+        matches!(
+            self,
+            Self::OldDiskPrimary
+                | Self::OldDiskNode
+                | Self::DamagedWal
+                | Self::StopReceiver
+                | Self::SlowArchive
+                | Self::HungArchive
+        )
+    }
+
+    /// Whether it consists only of requests to Matriarch.
+    pub fn is_planned(self) -> bool {
+        matches!(self, Self::Switchover | Self::RollingStop)
     }
 
     /// Makes it happen and returns when there is proof; the error says why it hit nothing. `pick` chooses where
@@ -178,7 +217,15 @@ impl Fault {
             | Self::CutLink
             | Self::Lossy
             | Self::SlowLink
+            | Self::CutSites
             | Self::CutMajority => hurt_network::inject(self, arena, pick).await,
+            Self::OldDiskPrimary
+            | Self::OldDiskNode
+            | Self::DamagedWal
+            | Self::StopReceiver
+            | Self::SlowArchive
+            | Self::HungArchive => hurt_data::inject(self, arena, pick).await,
+            Self::KillStandbyLeader => hurt_data::kill_standby_leader(arena).await,
             Self::DiskFull
             | Self::DiskDead
             | Self::PowerOne
@@ -208,6 +255,8 @@ impl Fault {
 pub enum Remedy {
     /// Start the node's daemon.
     Start(usize),
+    /// Start the nodes of the second site.
+    StartStandbySite,
     /// SIGCONT.
     Continue(usize, i32),
     /// Thaw the node.
@@ -268,6 +317,11 @@ impl Hurt {
                 Remedy::Start(node) => {
                     arena.held[*node] = false;
                     arena.supervise();
+                }
+                Remedy::StartStandbySite => {
+                    if let Some(site) = arena.standby_site() {
+                        site.start();
+                    }
                 }
                 Remedy::Continue(node, pid) => {
                     crate::processes::thaw(*pid);

@@ -7,7 +7,6 @@
 use crate::chaos::arena::{Arena, NODES};
 use crate::chaos::fault::{self, Fault, Hurt, Remedy};
 use crate::processes;
-use crate::rest;
 use matriarch::clock::boot_ns;
 use std::time::Duration;
 
@@ -46,8 +45,8 @@ pub async fn inject(arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
     let victim = fault::free(arena, [third, leaving, primary][at(pick / 2, 3)])?;
     let name = arena.cluster.nodes[leaving].name.clone();
     let body = format!(r#"{{"name": "{name}", "force": true}}"#);
-    let (ip, port) = arena.cluster.nodes[primary].rest_addr();
-    let asked = tokio::spawn(async move { rest::send(ip, port, "DELETE", "/members", &body).await });
+    let api = arena.cluster.nodes[primary].rest.clone();
+    let asked = tokio::spawn(async move { api.send("DELETE", "/members", &body).await });
     // From before it is agreed until after the vote is gone.
     tokio::time::sleep(Duration::from_millis(pick / 6 % 400)).await;
     let killed = processes::kill_all_of(&arena.cluster.nodes[victim].dir);
@@ -99,8 +98,7 @@ pub async fn let_in(arena: &mut Arena) -> Vec<String> {
 async fn ask(arena: &Arena, outcast: usize) -> Option<String> {
     let body = format!(r#"{{"name": "{}"}}"#, arena.cluster.nodes[outcast].name);
     for node in (0..NODES).filter(|node| *node != outcast && !arena.held[*node]) {
-        let (ip, port) = arena.cluster.nodes[node].rest_addr();
-        let asked = rest::send(ip, port, "POST", "/members", &body);
+        let asked = arena.cluster.nodes[node].rest.send("POST", "/members", &body);
         if let Ok(Ok((200, text))) = tokio::time::timeout(ORDER, asked).await {
             return Some(text);
         }

@@ -4,7 +4,6 @@ use crate::chaos::arena::{Arena, NODES};
 use crate::chaos::fault::{self, Fault, Hurt, Remedy};
 use crate::chaos::hurt_process::kill_nodes;
 use crate::processes;
-use crate::rest;
 use matriarch::clock::boot_ns;
 use std::time::Duration;
 
@@ -182,11 +181,14 @@ async fn kill_in_rewind(arena: &mut Arena) -> Result<Hurt, String> {
 }
 
 /// Asks for another primary. A refusal in words is an answer too, but no fault.
-async fn ask_for(arena: &Arena, from: usize, to: usize) -> Result<String, String> {
+pub async fn ask_for(arena: &Arena, from: usize, to: usize) -> Result<String, String> {
     let name = |node: usize| &arena.cluster.nodes[node].name;
     let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, name(from), name(to));
-    let (address, port) = arena.cluster.nodes[from].rest_addr();
-    match rest::send(address, port, "POST", "/switchover", &body).await {
+    match arena.cluster.nodes[from]
+        .rest
+        .send("POST", "/switchover", &body)
+        .await
+    {
         Ok((200, text)) => Ok(text),
         Ok((status, text)) => Err(format!("{status}: {text}")),
         Err(why) => Err(format!("no answer: {why}")),

@@ -18,7 +18,7 @@ pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, 
     arena.cuts += 1;
     let name = format!("cut{}", arena.cuts);
     arena.network.cut(&name, &ways)?;
-    let counts = match witness(arena, &name).await {
+    let counts = match witness(arena, &name, fault).await {
         Ok(counts) => counts,
         Err(why) => {
             arena.network.heal(&name)?;
@@ -130,6 +130,11 @@ async fn ways(fault: Fault, arena: &Arena, pick: u64) -> Result<Plan, String> {
             };
             (vec![standby], Vec::new(), vec![way])
         }
+        Fault::CutSites => {
+            let pairs = (0..NODES).flat_map(|here| (NODES..2 * NODES).map(move |there| (here, there)));
+            let ways = pairs.flat_map(|(here, there)| Way::both(Port::Node(here), Port::Node(there)));
+            (Vec::new(), Vec::new(), ways.collect())
+        }
         Fault::Ring => {
             let backwards = [(1, 0), (2, 1), (0, 2)];
             let ways = backwards.map(|(a, b)| Way::one(Port::Node(a), Port::Node(b)));
@@ -157,11 +162,13 @@ async fn ways(fault: Fault, arena: &Arena, pick: u64) -> Result<Plan, String> {
 }
 
 /// Packets swallowed for each way, once every way has swallowed one; or once one has, at the deadline.
-async fn witness(arena: &Arena, name: &str) -> Result<Vec<u64>, String> {
+async fn witness(arena: &Arena, name: &str, fault: Fault) -> Result<Vec<u64>, String> {
     let end = boot_ns() + WITNESS_NS;
     loop {
         let counts = arena.network.swallowed(name)?;
-        if counts.iter().all(|count| *count > 0) {
+        // Between the sites, only the primary and the standby leader exchange packets.
+        let is_proven = fault == Fault::CutSites && counts.iter().any(|count| *count > 0);
+        if is_proven || counts.iter().all(|count| *count > 0) {
             return Ok(counts);
         }
         if boot_ns() > end {

@@ -5,6 +5,7 @@ use crate::chaos::history::{History, Shared};
 use crate::chaos::session::{Aim, Session};
 use crate::chaos::{load_bank, load_cancel, load_lists, load_register, load_standby};
 use crate::cluster::TestCluster;
+use crate::rest::RestApi;
 use crate::writer::{self, Pinned, Writer};
 use std::future::Future;
 use std::sync::Arc;
@@ -25,6 +26,7 @@ pub struct Crew {
     /// Numbers that are given out once.
     pub numbers: Arc<AtomicI64>,
     stop: Arc<AtomicBool>,
+    apis: Arc<[RestApi]>,
 }
 
 impl Crew {
@@ -66,6 +68,7 @@ impl Load {
             history: Shared::default(),
             numbers: Arc::new(AtomicI64::new(1)),
             stop: Arc::new(AtomicBool::new(false)),
+            apis: cluster.nodes.iter().map(|node| node.rest.clone()).collect(),
         };
         let mut tasks = Vec::new();
         let mut client = 0;
@@ -140,7 +143,7 @@ where
     Fut: Future<Output = ()>,
 {
     while crew.goes_on() {
-        match Session::open(aim, NODES).await {
+        match Session::open(aim, &crew.apis).await {
             Some(session) => work(session).await,
             None => tokio::time::sleep(RETRY).await,
         }

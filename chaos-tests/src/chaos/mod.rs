@@ -11,6 +11,7 @@
 //! - `arena`: three nodes around a switch, each with a disk and a control group; this program lives among the clients.
 //! - `fault`: names; `hurt_*` make one happen and return with the proof; a `Remedy` undoes it.
 //! - `load*`: the clients. What they were told is in `history`, with times of the boot-time clock.
+//! - `production`: TLS, proxy, virtual IP, archive, subscriber, second site, operator; and the audit of every copy.
 //! - `verdict`, `losses`, `serial`, `registers`: the oracle, pure functions of history, truth and faults.
 //!
 //! Invariants: nothing is decided by chance but from the seed; a fault that hit nothing is never counted; an answer
@@ -26,6 +27,7 @@ pub mod failing_syncs;
 pub mod fault;
 pub mod freezer;
 pub mod history;
+mod hurt_data;
 mod hurt_disk;
 pub mod hurt_members;
 mod hurt_moment;
@@ -41,6 +43,7 @@ mod load_standby;
 mod losses;
 pub mod netns;
 pub mod network;
+pub mod production;
 pub mod registers;
 pub mod report;
 pub mod run;

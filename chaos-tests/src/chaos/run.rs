@@ -4,6 +4,9 @@ use crate::chaos::arena::{Arena, NODES, seconds};
 use crate::chaos::fault::{Fault, Hurt};
 use crate::chaos::hurt_members;
 use crate::chaos::load::Load;
+use crate::chaos::production::application::Disturbance;
+use crate::chaos::production::operator::{Action, Operator};
+use crate::chaos::production::workload::Workload;
 use crate::chaos::schedule::{self, Entry};
 use crate::chaos::truth;
 use crate::chaos::upgrade::Upgrader;
@@ -32,6 +35,8 @@ pub struct Plan {
     pub mode: Mode,
     /// Faults to choose from.
     pub kinds: Vec<Fault>,
+    /// Operator commands to choose from; only the production profile has an operator.
+    pub actions: Vec<Action>,
     /// Length of a lease.
     pub ttl_ms: u64,
     /// Whether every step is told on standard error.
@@ -131,8 +136,15 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
     let mut entries = schedule::draw(plan.seed, length_ms / stretch, &kinds);
     entries.iter_mut().for_each(|entry| entry.at_ms *= stretch);
     arena.grow().await?;
+    if let Some(production) = &mut arena.production {
+        production.start(&arena.cluster).await?;
+    }
     let load = Load::start(&arena.cluster).await?;
-    let watch = Watch::start();
+    let watch = Watch::start(&arena.cluster);
+    let mut workload = arena
+        .production
+        .as_ref()
+        .map(|production| Workload::start(production, plan));
     let upgrader = plan.upgrade.map(|to| Upgrader::start(&arena.cluster, to));
     let mut stage = Stage {
         arena,
@@ -142,8 +154,13 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
         healed: Vec::new(),
         missed: Vec::new(),
         said: Vec::new(),
+        disturbances: Vec::new(),
     };
-    stage.play(&entries, length_ms, ends_early).await;
+    let operator = workload.as_ref().and_then(Workload::operator);
+    stage.play(&entries, length_ms, operator, ends_early).await;
+    if let Some(workload) = &mut workload {
+        workload.stop_operator(&mut stage.healed).await;
+    }
     upgrader.iter().for_each(Upgrader::stop);
     let over = boot_ns();
     let mut verdict = Verdict::default();
@@ -157,10 +174,20 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
     let changes = upgrader.map(|upgrader| upgrader.renumber(&mut history));
     let (begun, ended) = (stage.begun, boot_ns());
     let samples = watch.stop();
-    let (faults, missed, said) = (stage.healed, stage.missed, stage.said);
+    let (faults, missed, said, disturbances) = (stage.healed, stage.missed, stage.said, stage.disturbances);
+    let stopped = match workload {
+        Some(workload) => Some(workload.stop(disturbances).await),
+        None => None,
+    };
     match last_words(arena, &history, &faults, plan).await {
         Ok(found) => verdict = found,
         Err(why) => verdict.violations.push(why),
+    }
+    verdict.violations.append(&mut arena.violations);
+    if let Some((stopped, production)) = stopped.zip(arena.production.as_mut()) {
+        stopped
+            .judge(production, &arena.cluster, &history, plan.mode, &mut verdict)
+            .await;
     }
     verdict
         .counts
@@ -240,11 +267,21 @@ struct Stage<'a> {
     healed: Vec<Healed>,
     missed: Vec<String>,
     said: Vec<(u64, String)>,
+    /// When faults were being injected, whether they hit or not, and when they were in effect.
+    disturbances: Vec<Disturbance>,
 }
 
 impl Stage<'_> {
-    async fn play(&mut self, entries: &[Entry], length_ms: u64, ends_early: impl Fn() -> bool) {
+    async fn play(
+        &mut self,
+        entries: &[Entry],
+        length_ms: u64,
+        operator: Option<&Operator>,
+        ends_early: impl Fn() -> bool,
+    ) {
         let mut next = entries.iter().peekable();
+        // The schedule waits for a fault that runs alone.
+        let mut delay_ms = 0;
         while !ends_early() {
             let now_ms = (boot_ns() - self.begun) / 1_000_000;
             self.arena.supervise();
@@ -256,24 +293,65 @@ impl Stage<'_> {
                 self.heal(hurt).await;
                 continue;
             }
-            if let Some(entry) = next.next_if(|entry| entry.at_ms <= now_ms) {
-                self.inject(entry).await;
+            if let Some(entry) = next.next_if(|entry| entry.at_ms + delay_ms <= now_ms.min(length_ms)) {
+                if entry.fault.runs_alone() {
+                    self.inject_alone(entry, operator).await;
+                    let took_ms = (boot_ns() - self.begun) / 1_000_000 - now_ms;
+                    delay_ms += took_ms.saturating_sub(entry.hold_ms / 2);
+                } else {
+                    self.inject(entry).await;
+                }
                 continue;
             }
-            if now_ms >= length_ms || (next.peek().is_none() && self.active.is_empty()) {
+            if now_ms >= length_ms || (operator.is_none() && next.peek().is_none() && self.active.is_empty())
+            {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+        self.heal_all().await;
+    }
+
+    async fn heal_all(&mut self) {
         for (_, hurt) in std::mem::take(&mut self.active) {
             self.heal(hurt).await;
+        }
+    }
+
+    /// Injects a fault into a healthy cluster, undoes it, and demands that the cluster becomes healthy again.
+    async fn inject_alone(&mut self, entry: &Entry, operator: Option<&Operator>) {
+        let name = entry.fault.name();
+        self.heal_all().await;
+        let _suspended = match operator {
+            Some(operator) => Some(operator.suspend().await),
+            None => None,
+        };
+        if self.arena.await_health(HEALTH_S).await.is_err() {
+            let violation = format!("not healthy {HEALTH_S} s after the faults before {name}");
+            self.tell(&violation);
+            self.arena.violations.push(violation);
+            return;
+        }
+        self.inject(entry).await;
+        self.heal_all().await;
+        if self.arena.await_health(HEALTH_S).await.is_err() {
+            let violation = format!("not healthy {HEALTH_S} s after {name}");
+            self.tell(&violation);
+            self.arena.violations.push(violation);
         }
     }
 
     async fn inject(&mut self, entry: &Entry) {
         let name = entry.fault.name();
         let held = self.arena.held;
-        match entry.fault.inject(self.arena, entry.pick).await {
+        let begin = boot_ns();
+        let outcome = entry.fault.inject(self.arena, entry.pick).await;
+        self.disturbances.push(Disturbance {
+            begin,
+            end: boot_ns(),
+            is_planned: entry.fault.is_planned(),
+        });
+        match outcome {
             Ok(hurt) => {
                 self.tell(&format!("{name}: {}", hurt.witness));
                 let until_ms = (boot_ns() - self.begun) / 1_000_000 + entry.hold_ms;
@@ -293,6 +371,13 @@ impl Stage<'_> {
         let said = hurt.heal(self.arena).await;
         self.tell(&format!("{} undone {}", hurt.fault.name(), said.join("; ")));
         self.said.extend(said.into_iter().map(|what| (hurt.since, what)));
+        if !hurt.fault.is_planned() {
+            self.disturbances.push(Disturbance {
+                begin: hurt.since,
+                end: boot_ns(),
+                is_planned: false,
+            });
+        }
         self.healed.push(Healed {
             hurt,
             until,

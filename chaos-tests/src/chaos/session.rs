@@ -1,9 +1,8 @@
 //! A client's connection: found as clients find the primary, or pinned to a node; it hears the server's warnings.
 
-use crate::addresses::REST_PORT;
 use crate::chaos::history::{Call, Fate};
 use crate::chaos::network;
-use crate::rest;
+use crate::rest::RestApi;
 use matriarch::clock::boot_ns;
 use std::future::Future;
 use std::net::Ipv4Addr;
@@ -78,15 +77,12 @@ fn is_certain(code: &SqlState) -> bool {
 
 impl Session {
     /// Connects, or says nothing.
-    pub async fn open(aim: Aim, nodes: usize) -> Option<Self> {
+    pub async fn open(aim: Aim, apis: &[RestApi]) -> Option<Self> {
         match aim {
             Aim::Node(node) => Self::connect(node).await,
             Aim::Primary => {
-                for node in 0..nodes {
-                    if matches!(
-                        rest::get(network::ip(node), REST_PORT, "/primary").await,
-                        Some((200, _))
-                    ) {
+                for (node, api) in apis.iter().enumerate() {
+                    if api.is_primary().await {
                         return Self::connect(node).await;
                     }
                 }

@@ -1,9 +1,7 @@
 //! What each node says of itself, looked at several times a second, for the report.
 
-use crate::addresses::REST_PORT;
-use crate::chaos::arena::NODES;
-use crate::chaos::network;
-use crate::rest;
+use crate::cluster::TestCluster;
+use crate::rest::RestApi;
 use matriarch::clock::boot_ns;
 use serde_json::Value;
 use std::sync::{Arc, Mutex};
@@ -47,14 +45,15 @@ pub struct Watch {
 
 impl Watch {
     /// Looks from now on.
-    pub fn start() -> Self {
+    pub fn start(cluster: &TestCluster) -> Self {
         let samples = Arc::new(Mutex::new(Vec::new()));
-        let tasks = (0..NODES).map(|node| {
+        let tasks = cluster.nodes.iter().enumerate().map(|(node, watched)| {
+            let api = watched.rest.clone();
             let samples = Arc::clone(&samples);
             tokio::spawn(async move {
                 loop {
                     let at = boot_ns();
-                    let look = look(node).await;
+                    let look = look(&api).await;
                     samples.lock().unwrap().push(Sample { at, node, look });
                     tokio::time::sleep(PERIOD).await;
                 }
@@ -73,8 +72,8 @@ impl Watch {
     }
 }
 
-async fn look(node: usize) -> Look {
-    let Some((_, body)) = rest::get(network::ip(node), REST_PORT, "/patroni").await else {
+async fn look(api: &RestApi) -> Look {
+    let Some((_, body)) = api.get("/patroni").await else {
         return Look::Silent;
     };
     let Ok(value) = serde_json::from_str::<Value>(&body) else {
@@ -88,7 +87,7 @@ async fn look(node: usize) -> Look {
             .to_owned()
     };
     if matches!(says("role").as_str(), "primary" | "master") {
-        return match rest::get(network::ip(node), REST_PORT, "/primary").await {
+        return match api.get("/primary").await {
             Some((200, _)) => Look::Serving,
             _ => Look::Closed,
         };

@@ -1,0 +1,267 @@
+//! Application clients: an ordinary role, TLS and SCRAM, through the virtual IP and the proxies, without a statement timeout.
+//!
+//! A statement is never given up. If it takes long, its client continues on a new connection and the statement stays pending, so
+//! one that would never return is found at the end of the run.
+
+use super::{DATABASES, VIRTUAL_IP};
+use crate::addresses::POSTGRES_PORT;
+use crate::chaos::arena::{NODES, seconds};
+use crate::chaos::network;
+use crate::node_file::PASSWORD;
+use matriarch::clock::boot_ns;
+use rustls::ClientConfig;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio_postgres::config::SslMode;
+use tokio_postgres::{Client, Config};
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+/// The application's role.
+pub const USER: &str = "app";
+/// The table in each of the application's databases.
+pub const TABLE: &str = "CREATE TABLE judge (writer int, seq bigint, PRIMARY KEY (writer, seq))";
+const PROXY_PORT: u16 = 5_000;
+/// After this time a client opens another connection.
+const SLOW: Duration = Duration::from_secs(5);
+/// Pause after each statement and each failed connection attempt.
+const PACE: Duration = Duration::from_millis(40);
+/// A fault may still cause a failover this long after it was undone.
+const AFTERMATH_NS: u64 = 5_000_000_000;
+/// A statement that gets an answer gets it within this time, so a later fault does not explain why it hangs.
+const STATEMENT_NS: u64 = 2_000_000_000;
+
+/// Where a client connects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Route {
+    /// PostgreSQL at the virtual IP.
+    VirtualIp,
+    /// The proxy at the virtual IP.
+    VirtualIpProxy,
+    /// The proxy of the first node that accepts the connection.
+    AnyProxy,
+}
+
+/// One client.
+#[derive(Clone, Copy, Debug)]
+struct Kind {
+    route: Route,
+    database: &'static str,
+    /// With keepalives it detects a lost server within 10 s. Without, it has libpq's default of two hours, and its statements
+    /// take 0.2 s, so that one is nearly always in progress.
+    has_keepalives: bool,
+}
+
+const CLIENTS: [Kind; 5] = [
+    Kind::new(Route::VirtualIp, DATABASES[0], true),
+    Kind::new(Route::VirtualIpProxy, DATABASES[1], true),
+    Kind::new(Route::AnyProxy, DATABASES[0], true),
+    Kind::new(Route::VirtualIp, DATABASES[1], false),
+    Kind::new(Route::VirtualIpProxy, DATABASES[0], false),
+];
+
+impl Kind {
+    const fn new(route: Route, database: &'static str, has_keepalives: bool) -> Self {
+        Self {
+            route,
+            database,
+            has_keepalives,
+        }
+    }
+
+    async fn connect(self, tls: MakeRustlsConnect) -> Option<Client> {
+        let (addresses, port) = match self.route {
+            Route::VirtualIp => (vec![VIRTUAL_IP], POSTGRES_PORT),
+            Route::VirtualIpProxy => (vec![VIRTUAL_IP], PROXY_PORT),
+            Route::AnyProxy => ((0..NODES).map(network::ip).collect(), PROXY_PORT),
+        };
+        let mut config = Config::new();
+        for address in addresses {
+            // The only name that the certificates of all nodes have.
+            config.host("localhost").hostaddr(address.into());
+        }
+        config
+            .port(port)
+            .user(USER)
+            .password(PASSWORD)
+            .dbname(self.database)
+            .ssl_mode(SslMode::Require)
+            .connect_timeout(Duration::from_secs(1));
+        if self.has_keepalives {
+            config
+                .keepalives_idle(Duration::from_secs(5))
+                .keepalives_interval(Duration::from_secs(1))
+                .tcp_user_timeout(Duration::from_secs(10));
+        }
+        let (client, connection) = tokio::time::timeout(SLOW, config.connect(tls)).await.ok()?.ok()?;
+        tokio::spawn(connection);
+        Some(client)
+    }
+
+    fn describe(self) -> String {
+        let route = match self.route {
+            Route::VirtualIp => "the virtual IP",
+            Route::VirtualIpProxy => "the proxy at the virtual IP",
+            Route::AnyProxy => "a node's proxy",
+        };
+        let keepalives = if self.has_keepalives { "with" } else { "without" };
+        format!("a client of {route} {keepalives} keepalives")
+    }
+}
+
+/// A fault or a planned action, in nanoseconds of the boot-time clock.
+#[derive(Clone, Copy, Debug)]
+pub struct Disturbance {
+    /// When it began.
+    pub begin: u64,
+    /// When it was over.
+    pub end: u64,
+    /// Whether Matriarch was asked to do it, and could therefore close its clients' connections first.
+    pub is_planned: bool,
+}
+
+/// Whether a statement sent at this time must return. Without keepalives, that is promised only for planned actions.
+fn must_return(has_keepalives: bool, sent: u64, disturbances: &[Disturbance]) -> bool {
+    let during = |is_planned: bool| {
+        let mut these = disturbances.iter().filter(|one| one.is_planned == is_planned);
+        these.any(|one| one.begin <= sent + STATEMENT_NS && sent <= one.end + AFTERMATH_NS)
+    };
+    has_keepalives || during(true) && !during(false)
+}
+
+/// Rows are identified by the index of their client and the time at which they were sent.
+#[derive(Default)]
+struct Journal {
+    pending: BTreeSet<(usize, u64)>,
+    acknowledged: Vec<(usize, u64)>,
+}
+
+/// What the clients have experienced.
+#[derive(Default)]
+pub struct Outcome {
+    /// Database, writer and sequence number of each acknowledged row.
+    pub acknowledged: Vec<(&'static str, usize, u64)>,
+    /// A message for each statement that must return and has not.
+    pub hanging: Vec<String>,
+    /// Statements without keepalives that hang for another reason than a planned action.
+    pub hanging_unplanned: usize,
+    /// A message for each client that never had a row acknowledged.
+    pub unserved: Vec<String>,
+}
+
+/// The running clients.
+pub struct Application {
+    journal: Arc<Mutex<Journal>>,
+    clients: JoinSet<()>,
+    begun: u64,
+}
+
+impl Application {
+    /// Starts the clients.
+    pub fn start(tls: &ClientConfig) -> Self {
+        let journal = Arc::<Mutex<Journal>>::default();
+        let mut clients = JoinSet::new();
+        for writer in 0..CLIENTS.len() {
+            let tls = MakeRustlsConnect::new(tls.clone());
+            clients.spawn(write_rows(writer, tls, Arc::clone(&journal)));
+        }
+        Self {
+            journal,
+            clients,
+            begun: boot_ns(),
+        }
+    }
+
+    /// Sends no more statements, and waits up to `patience` for those that must return.
+    pub async fn stop(mut self, disturbances: &[Disturbance], patience: Duration) -> Outcome {
+        self.clients.shutdown().await;
+        let stopped = boot_ns();
+        while !self.outcome(disturbances).hanging.is_empty()
+            && Duration::from_nanos(boot_ns() - stopped) < patience
+        {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        self.outcome(disturbances)
+    }
+
+    fn outcome(&self, disturbances: &[Disturbance]) -> Outcome {
+        let journal = self.journal.lock().unwrap();
+        let mut outcome = Outcome::default();
+        for &(writer, sent) in &journal.pending {
+            let kind = CLIENTS[writer];
+            if must_return(kind.has_keepalives, sent, disturbances) {
+                let at = seconds(sent.saturating_sub(self.begun));
+                let message = format!(
+                    "{} still waits for the statement sent at {at:.1} s",
+                    kind.describe()
+                );
+                outcome.hanging.push(message);
+            } else if Duration::from_nanos(boot_ns() - sent) > SLOW {
+                outcome.hanging_unplanned += 1;
+            }
+        }
+        let rows = journal.acknowledged.iter();
+        outcome.acknowledged = rows
+            .map(|&(writer, seq)| (CLIENTS[writer].database, writer, seq))
+            .collect();
+        for (writer, kind) in CLIENTS.iter().enumerate() {
+            if !journal.acknowledged.iter().any(|row| row.0 == writer) {
+                outcome
+                    .unserved
+                    .push(format!("{} was never served", kind.describe()));
+            }
+        }
+        outcome
+    }
+}
+
+async fn write_rows(writer: usize, tls: MakeRustlsConnect, journal: Arc<Mutex<Journal>>) {
+    let kind = CLIENTS[writer];
+    let sleep_s = if kind.has_keepalives { 0.0 } else { 0.2 };
+    loop {
+        tokio::time::sleep(5 * PACE).await;
+        let Some(client) = kind.connect(tls.clone()).await.map(Arc::new) else {
+            continue;
+        };
+        loop {
+            let sent = boot_ns();
+            let row = (writer, sent);
+            journal.lock().unwrap().pending.insert(row);
+            let (client, journal) = (Arc::clone(&client), Arc::clone(&journal));
+            let statement = tokio::spawn(async move {
+                let sql = format!("INSERT INTO judge SELECT {writer}, {sent} FROM pg_sleep({sleep_s})");
+                let is_committed = client.batch_execute(&sql).await.is_ok();
+                let mut journal = journal.lock().unwrap();
+                journal.pending.remove(&row);
+                journal.acknowledged.extend(is_committed.then_some(row));
+                is_committed
+            });
+            if !matches!(tokio::time::timeout(SLOW, statement).await, Ok(Ok(true))) {
+                break;
+            }
+            tokio::time::sleep(PACE).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_keepalives_only_a_planned_action_must_end_a_statement() {
+        const S: u64 = 1_000_000_000;
+        let span = |begin, end, is_planned| Disturbance {
+            begin: begin * S,
+            end: end * S,
+            is_planned,
+        };
+        let (switchover, crash) = (span(20, 22, true), span(18, 25, false));
+        assert!(must_return(false, 20 * S, &[switchover]));
+        assert!(must_return(false, 20 * S, &[switchover, span(30, 35, false)]));
+        assert!(!must_return(false, 20 * S, &[switchover, crash]));
+        assert!(!must_return(false, 40 * S, &[switchover]));
+        assert!(must_return(true, 20 * S, &[crash]));
+    }
+}

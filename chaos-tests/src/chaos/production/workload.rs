@@ -1,0 +1,151 @@
+//! The production profile's share of a run: the application and the operator, and afterwards the verdict on them and on the audit.
+
+use super::application::{self, Application, Disturbance};
+use super::audit::{self, Acknowledged, Finding, Part};
+use super::operator::{Action, Executed, Operator};
+use super::{Error, Production};
+use crate::chaos::history::History;
+use crate::chaos::run::Plan;
+use crate::chaos::verdict::{Healed, Mode, Verdict};
+use crate::cluster::TestCluster;
+use crate::plain;
+use matriarch::clock::boot_ns;
+use std::time::Duration;
+
+/// Limit for a client to get its answer, and for a copy to catch up, once the cluster is healthy.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The running application and operator.
+pub struct Workload {
+    application: Application,
+    operator: Option<Operator>,
+    commands: Vec<Executed>,
+}
+
+/// What they have done.
+pub struct Finished {
+    application: application::Outcome,
+    commands: Vec<Executed>,
+}
+
+impl Workload {
+    /// Starts both.
+    pub fn start(production: &Production, plan: &Plan) -> Self {
+        let (terminals, actions) = (production.terminals.clone(), plan.actions.clone());
+        Self {
+            application: Application::start(&production.tls),
+            operator: Some(Operator::start(
+                terminals,
+                actions,
+                plan.seed,
+                plan.loud.then(boot_ns),
+            )),
+            commands: Vec::new(),
+        }
+    }
+
+    /// The operator, until it is stopped.
+    pub fn operator(&self) -> Option<&Operator> {
+        self.operator.as_ref()
+    }
+
+    /// Stops the operator. A paused primary needs no majority, so faults that overlapped a pause no longer demand that it stops writing.
+    pub async fn stop_operator(&mut self, faults: &mut [Healed]) {
+        if let Some(operator) = self.operator.take() {
+            self.commands = operator.stop().await;
+        }
+        for pause in self
+            .commands
+            .iter()
+            .filter(|command| command.action == Action::Pause)
+        {
+            for healed in faults.iter_mut() {
+                if healed.hurt.since <= pause.end && pause.begin <= healed.over {
+                    healed.hurt.silent.clear();
+                }
+            }
+        }
+    }
+
+    /// Stops the application. `faults` decide, with the commands, which of its statements must return.
+    pub async fn stop(self, mut faults: Vec<Disturbance>) -> Finished {
+        faults.extend(self.commands.iter().map(|command| Disturbance {
+            begin: command.begin,
+            end: command.end,
+            is_planned: true,
+        }));
+        Finished {
+            application: self.application.stop(&faults, PATIENCE).await,
+            commands: self.commands,
+        }
+    }
+}
+
+impl Finished {
+    /// Rebuilds refused followers, runs the audit, and adds the results to the verdict.
+    pub async fn judge(
+        &self,
+        production: &mut Production,
+        cluster: &TestCluster,
+        history: &History,
+        mode: Mode,
+        verdict: &mut Verdict,
+    ) {
+        verdict.blame("a client hangs", &self.application.hanging);
+        verdict.blame("the application could not write", &self.application.unserved);
+        verdict.count(
+            "application rows acknowledged",
+            self.application.acknowledged.len(),
+        );
+        verdict.count(
+            "clients without keepalives left hanging by a fault",
+            self.application.hanging_unplanned,
+        );
+        let succeeded = self.commands.iter().filter(|command| command.succeeded).count();
+        verdict.count(
+            "operator commands that succeeded",
+            format!("{succeeded} of {}", self.commands.len()),
+        );
+        let errors = production.rebuild_followers(cluster, PATIENCE).await;
+        verdict.violations.extend(errors.iter().map(ToString::to_string));
+        verdict.count("rebuilds of the subscriber", production.subscriber.rebuilds);
+        if let Some(site) = &production.standby_site {
+            verdict.count("rebuilds of the second site", site.rebuilds);
+            verdict.blame("a daemon of the second site exited", &site.exits);
+        }
+        let findings = match self.audit(production, history, mode, verdict).await {
+            Ok(findings) => findings,
+            Err(error) => {
+                return verdict
+                    .violations
+                    .push(format!("could not run the audit: {error}"));
+            }
+        };
+        // Only from PostgreSQL 17 on, and only in a synchronous mode, is a subscriber kept behind the standbys.
+        let may_skip_rows = mode == Mode::Async || plain::major() < 17;
+        for Finding { part, message } in findings {
+            if part == Part::Subscriber && may_skip_rows {
+                verdict.excused.push(format!("audit: {message}"));
+            } else {
+                verdict.violations.push(format!("audit: {message}"));
+            }
+        }
+    }
+
+    async fn audit(
+        &self,
+        production: &Production,
+        history: &History,
+        mode: Mode,
+        verdict: &mut Verdict,
+    ) -> Result<Vec<Finding>, Error> {
+        let mut expected = Acknowledged::of(history, &self.application);
+        if mode == Mode::Async {
+            expected
+                .retain_those_on(&production.members[production.primary().await?])
+                .await?;
+        }
+        verdict.count("writes audited in every copy", expected.count());
+        audit::run(production, expected, PATIENCE).await
+    }
+}
