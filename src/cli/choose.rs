@@ -14,6 +14,8 @@ pub(super) struct MemberSelection<'a> {
     pub(super) role: Option<Role>,
     /// The role that applies without `--role`.
     pub(super) default_role: Role,
+    /// Whether a standby leader that is named fits whatever the role.
+    pub(super) takes_standby_leader: bool,
     /// The verb for prompts and messages.
     pub(super) action: &'static str,
     /// Whether an empty list of names selects every member; otherwise the user is prompted.
@@ -32,7 +34,10 @@ impl MemberSelection<'_> {
         console.print(&cluster.table(Format::Pretty))?;
         let role = self.role.unwrap_or(self.default_role);
         let mut members = cluster.members();
-        members.retain(|member| role.fits(member));
+        let is_named_leader = |member: &Member| {
+            self.takes_standby_leader && Role::StandbyLeader.fits(member) && self.names.contains(&member.name)
+        };
+        members.retain(|member| role.fits(member) || is_named_leader(member));
         if members.is_empty() && self.names.is_empty() {
             return Err(CliError::Refused(format!(
                 "cluster {} has no member to {}",

@@ -58,6 +58,7 @@ impl Flush {
             names: &members,
             role: self.role,
             default_role: Role::Any,
+            takes_standby_leader: false,
             action: "flush",
             empty_selects_all: true,
             force: self.force,

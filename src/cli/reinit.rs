@@ -24,7 +24,7 @@ const COPYING: &str = "creating replica";
 /// Number of checks after which a member that neither copies nor runs counts as failed.
 const IDLE_POLLS: u32 = 5;
 
-/// Have replicas make a new copy of the data.
+/// Reinitialize replicas, or rebuild a standby cluster by naming its leader.
 #[derive(Args, Debug)]
 pub struct Reinit {
     /// Name of the cluster
@@ -53,11 +53,19 @@ impl Reinit {
             names: &self.member,
             role: None,
             default_role: Role::Replica,
+            takes_standby_leader: true,
             action: "reinitialize",
             empty_selects_all: false,
             force: self.force,
         };
         let members = selection.resolve(&cluster, console)?;
+        if let Some(leader) = members.iter().find(|member| member.leads()) {
+            console.note(&format!(
+                "note: {} is the standby leader. It is cloned from the upstream cluster; afterwards every member that cannot follow \
+                 it is cloned as well. Transactions that the upstream cluster does not have are discarded.",
+                leader.name
+            ));
+        }
         confirm_members(console, self.force, "reinitialize", &members, "")?;
         let mut begun = Vec::new();
         for member in &members {

@@ -42,6 +42,7 @@ impl Reload {
             names: &self.member,
             role: self.role,
             default_role: Role::Any,
+            takes_standby_leader: false,
             action: "reload",
             empty_selects_all: true,
             force: self.force,

@@ -69,6 +69,7 @@ impl Restart {
             names: &self.member,
             role: self.role,
             default_role: Role::Any,
+            takes_standby_leader: false,
             action: "restart",
             empty_selects_all: true,
             force: self.force,

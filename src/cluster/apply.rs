@@ -146,6 +146,7 @@ fn change(state: &mut State, command: &Command) -> Result<(), String> {
         Act::Resumed { since } => resumed(state, *since),
         Act::Lead { member, epoch } => lead(state, member, *epoch),
         Act::Followed(promotion) => followed(state, promotion),
+        Act::Rebuilt { timeline } => rebuilt(state, *timeline),
         Act::Upgrade(upgrade) => {
             state.upgrade = upgrade.as_deref().cloned();
             Ok(())
@@ -426,6 +427,23 @@ fn change_version(state: &mut State, epoch: Epoch, quorum: Option<&Quorum>) -> R
 }
 
 fn followed(state: &mut State, promotion: &Promotion) -> Result<(), String> {
+    follow_timeline(state, promotion.timeline)?;
+    state.timelines.push(promotion.clone());
+    Ok(())
+}
+
+fn rebuilt(state: &mut State, timeline: Timeline) -> Result<(), String> {
+    let known = state
+        .timelines
+        .drain(..)
+        .map(|promotion| promotion.timeline)
+        .chain(state.first);
+    state.abandoned.extend(known.filter(|known| *known > timeline));
+    state.first = Some(timeline);
+    follow_timeline(state, timeline)
+}
+
+fn follow_timeline(state: &mut State, timeline: Timeline) -> Result<(), String> {
     let Primacy::Held {
         origin: Origin::Standby,
         timeline: on,
@@ -434,9 +452,9 @@ fn followed(state: &mut State, promotion: &Promotion) -> Result<(), String> {
     else {
         return Err("this cluster follows no other".to_owned());
     };
-    *on = Some(promotion.timeline);
-    state.timelines.push(promotion.clone());
-    state.reserved = state.reserved.max(promotion.timeline);
+    *on = Some(timeline);
+    state.abandoned.remove(&timeline);
+    state.reserved = state.reserved.max(timeline);
     Ok(())
 }
 

@@ -19,7 +19,7 @@ pub(super) fn check(old: &State, new: &State) -> Result<(), &'static str> {
     if old.system_id.is_some() && new.system_id != old.system_id && !is_upgrade {
         return Err("the system identifier never changes");
     }
-    if old.first.is_some() && new.first != old.first && !is_upgrade {
+    if old.first.is_some() && new.first != old.first && !is_upgrade && !old.primacy.is_standby() {
         return Err("the first timeline never changes");
     }
     if new.wait_ttl_ms < new.ttl_ms {

@@ -207,6 +207,11 @@ pub enum Act {
     },
     /// The cluster that is followed went on to another timeline.
     Followed(Promotion),
+    /// A standby cluster was rebuilt from a primary on an older timeline: its own later timelines are abandoned.
+    Rebuilt {
+        /// The timeline of the other cluster's primary.
+        timeline: Timeline,
+    },
     /// Replaces the record of the major upgrade.
     Upgrade(Option<Box<Upgrade>>),
     /// The second servers take over: the primary goes on in `epoch` with the data of its second server.

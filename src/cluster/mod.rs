@@ -39,8 +39,8 @@ pub use pause::Pause;
 pub use primacy::{Origin, Primacy};
 pub use report::{
     AgedReport, BootstrapOffer, EpochClaim, Fork, LeaderStatus, LeaseGrant, PeerMessage, PeerReply,
-    PostgresReport, PostgresState, Promise, Reachability, Report, ReportResponse, Role, Sender, SyncProof,
-    VipStatus,
+    PostgresReport, PostgresState, Promise, Reachability, Rebuild, Report, ReportResponse, Role, Sender,
+    SyncProof, VipStatus,
 };
 pub use settings::{
     CopyCommand, PermanentSlot, PostgresSettings, ReplicaMethods, Settings, Shared, SlotPattern,

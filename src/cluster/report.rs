@@ -268,6 +268,15 @@ pub enum EpochClaim {
     },
 }
 
+/// Progress of a standby leader that is being reinitialized.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Rebuild {
+    /// The new copy is being made, or has not reached the timeline of the other cluster's primary.
+    Copying,
+    /// The new copy runs on the timeline of the other cluster's primary.
+    Following,
+}
+
 /// What a member of an empty cluster offers for the bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootstrapOffer {
@@ -340,6 +349,8 @@ pub struct Report {
     /// Standby: the logical slots of which it has no usable copy.
     #[serde(default)]
     pub lacking_slots: Vec<String>,
+    /// Standby leader: an operator has had it reinitialized, which rebuilds the standby cluster.
+    pub rebuild: Option<Rebuild>,
     /// Expected delay of its time-critical threads, milliseconds; leases are lengthened accordingly.
     #[serde(default)]
     pub late_ms: u64,
@@ -379,6 +390,7 @@ impl Report {
             vip_status: VipStatus::No,
             warnings: Vec::new(),
             lacking_slots: Vec::new(),
+            rebuild: None,
             late_ms: 0,
         }
     }
@@ -394,6 +406,7 @@ impl Report {
                 report.rearmed,
                 report.again,
                 report.serves,
+                report.rebuild,
             )
         };
         self.info != next.info

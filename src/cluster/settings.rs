@@ -86,7 +86,17 @@ pub struct StandbyCluster {
 }
 
 impl StandbyCluster {
-    /// The address of the other primary.
+    /// The address of each configured server.
+    pub fn endpoints(&self) -> Vec<Endpoint> {
+        let hosts = self.host.iter().flat_map(|hosts| hosts.split(','));
+        let endpoint = |host: &str| Endpoint {
+            host: host.trim().to_owned(),
+            port: self.port,
+        };
+        hosts.map(endpoint).collect()
+    }
+
+    /// All configured servers as one address, of which libpq takes the first that answers.
     pub fn endpoint(&self) -> Option<Endpoint> {
         let host = self.host.clone()?;
         Some(Endpoint {

@@ -38,6 +38,8 @@ pub struct State {
     pub wal_checks: BTreeMap<MemberName, WalCheck>,
     /// The timelines that this cluster's promotions began, oldest first.
     pub timelines: Vec<Promotion>,
+    /// Timelines that a standby cluster gave up when it was rebuilt; data on them is cloned.
+    pub abandoned: BTreeSet<Timeline>,
     /// Changes of primacy, oldest first, at most [`State::EVENTS`].
     pub events: Vec<Event>,
     /// Dynamic configuration as JSON text, as it was entered; empty before the bootstrap.

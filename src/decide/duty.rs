@@ -374,7 +374,9 @@ fn duty_of_other(state: &State, local: &Local<'_>, primary: &MemberName) -> Duty
         return Duty::Rest("waiting for PostgreSQL to say what it is".to_owned());
     }
     // The cluster that is followed may be on a newer timeline than what is agreed here.
-    if state.primacy.is_standby() && end.is_some_and(|end| Some(end.timeline) > state.timeline()) {
+    let is_newer =
+        |end: WalEnd| Some(end.timeline) > state.timeline() && !state.abandoned.contains(&end.timeline);
+    if state.primacy.is_standby() && end.is_some_and(is_newer) {
         return Duty::Follow(primary.clone());
     }
     match end.map(|end| {

@@ -15,6 +15,7 @@ pub mod lines;
 mod pause;
 mod redo;
 pub mod rejoin;
+pub mod remote;
 pub mod rules;
 pub mod slots;
 mod standby_cluster;

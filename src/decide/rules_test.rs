@@ -169,7 +169,7 @@ fn is_allowed(scenario: &Scenario, act: &Act) -> Result<(), TestCaseError> {
         | Act::ChangeVersion { .. } => {
             prop_assert!(false, "only people ask for that")
         }
-        Act::Lead { .. } | Act::Followed(_) => {
+        Act::Lead { .. } | Act::Followed(_) | Act::Rebuilt { .. } => {
             prop_assert!(false, "no configuration says that this is a standby cluster")
         }
         Act::Begin { epoch, to } => {

@@ -46,6 +46,8 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
         }
         "ends" => report.offer.as_mut().unwrap().end = Some(wal_end(value)),
         "lacks-slot" => report.lacking_slots.push(value.to_owned()),
+        "copying" => report.rebuild = Some(crate::cluster::Rebuild::Copying),
+        "following" => report.rebuild = Some(crate::cluster::Rebuild::Following),
         "activity" => report.activity = Some(value.to_owned()),
         _ => set_postgres(report.postgres.as_mut().unwrap(), key, value),
     }

@@ -4,6 +4,7 @@
 //! ```text
 //!  section added:    the primary stops cleanly -> it leads in the next epoch (`Origin::Standby`), as a standby
 //!  its source goes to another timeline -> that enters the agreed history
+//!  the standby leader is reinitialized -> it keeps the lead; the history becomes that of its new copy; diverged members are cloned
 //!  section removed:  the standby leader is promoted, to a timeline above all that were agreed
 //! ```
 
@@ -11,7 +12,7 @@ use super::candidate;
 use super::rules::{PROMOTION_WAIT_MS, Verdict, promote, propose, stand};
 use super::slots::is_promotable;
 use super::view::{View, last_lsn};
-use crate::cluster::{Act, Fitness, MemberName, Origin, PostgresState, Promotion, Role};
+use crate::cluster::{Act, Fitness, MemberName, Origin, PostgresState, Promotion, Rebuild, Role};
 
 /// The rule: what has to change for the cluster to follow another, or to follow it no longer.
 pub(super) fn standby(view: &View<'_>) -> Option<Verdict> {
@@ -73,7 +74,10 @@ fn go_on(view: &View<'_>) -> Option<Verdict> {
         );
     }
     let is_begun = view.now.since(view.held_since.max(view.lead_since)) >= PROMOTION_WAIT_MS;
+    // The other members may have diverged as well, and would become the source of the new copy.
+    let rebuild = heard.report.rebuild;
     if is_begun
+        && rebuild.is_none()
         && !view.leads(&heard.report, epoch)
         && !view.state.pause.is_on()
         && let Some(next) = candidate::candidates(view).first()
@@ -88,6 +92,13 @@ fn go_on(view: &View<'_>) -> Option<Verdict> {
         );
     }
     let postgres = heard.report.postgres.as_ref()?;
+    if let Some(timeline) = postgres.timeline
+        && rebuild == Some(Rebuild::Following)
+        && Some(timeline) < view.state.timeline()
+    {
+        let reason = format!("{holder} was reinitialized from a primary on timeline {timeline}");
+        return propose(Act::Rebuilt { timeline }, reason);
+    }
     let fork = postgres
         .fork
         .filter(|fork| Some(fork.timeline) == postgres.timeline)?;

@@ -15,6 +15,7 @@ use super::ledger::{self, Ledger, LedgerError};
 use super::operations::{self, Successors};
 use super::orders::{self, PendingOrder};
 use super::postgres_ops::PostgresOps;
+use super::remote::RemotePoller;
 use super::second;
 use super::vip_lease::VipLease;
 use super::{disk, probe, reach};
@@ -24,8 +25,10 @@ use crate::cluster::{
 };
 use crate::config::{Config, Effective, Renewal, VipRole};
 use crate::daemon::certificates::Certificates;
+use crate::decide::remote::RemoteServer;
 use crate::guard::{GuardState, Signal};
 use crate::leader::MemberReports;
+use crate::postgres::Postgres;
 use crate::vip::Hold;
 use matriarch_raft::{Awaited, Group, Latest};
 use nix::unistd::Pid;
@@ -140,6 +143,7 @@ struct Inputs {
     guard: watch::Receiver<GuardState>,
     probed: watch::Receiver<Probed>,
     renewal: watch::Receiver<Arc<Config>>,
+    remote: watch::Receiver<Option<Arc<RemoteServer>>>,
     /// Results of tasks beside the loop.
     results: mpsc::Receiver<Event>,
 }
@@ -150,6 +154,8 @@ pub struct Driver {
     inputs: Inputs,
     results: mpsc::Sender<Event>,
     postmaster: watch::Sender<Option<i32>>,
+    /// PostgreSQL's programs with the node file in force, for the tasks beside the loop.
+    postgres: watch::Sender<Option<Postgres>>,
     jobs: [Option<Job>; 3],
     callbacks: Callbacks,
     /// Requests that are not answered yet.
@@ -180,13 +186,25 @@ impl Driver {
         let (_never, quiet) = watch::channel(GuardState::default());
         let guard = parts.ops.as_ref().map_or(quiet, |ops| ops.guard.watch());
         let (sender, results) = mpsc::channel(RESULTS);
+        let postgres = watch::Sender::new(parts.ops.as_ref().map(|ops| ops.postgres.clone()));
+        let (chosen, remote) = watch::channel(None);
+        let poller = RemotePoller {
+            postgres: postgres.subscribe(),
+            state: parts.state.clone(),
+            settings: parts.settings.clone(),
+            report: parts.report.subscribe(),
+            chosen,
+        };
+        tokio::spawn(poller.run());
         Self {
             inputs: Inputs {
                 guard,
                 probed,
                 renewal: parts.renewal.watch(),
+                remote,
                 results,
             },
+            postgres,
             results: sender,
             postmaster,
             jobs: [None, None, None],
@@ -219,6 +237,7 @@ impl Driver {
                 () = tokio::time::sleep(Duration::from_millis(rest_ms)) => Event::Look,
                 Ok(()) = self.inputs.guard.changed() => Event::Look,
                 Ok(()) = self.inputs.probed.changed() => Event::Look,
+                Ok(()) = self.inputs.remote.changed() => Event::Look,
                 Ok(()) = self.parts.state.changed() => Event::Look,
                 Ok(()) = self.parts.answer.changed() => Event::Look,
                 Ok(()) = self.parts.poke.changed() => Event::Poked,
@@ -283,6 +302,7 @@ impl Driver {
         let config = self.inputs.renewal.latest_and_update();
         if let Some(ops) = &mut self.parts.ops {
             *ops = ops.renewed(config.clone());
+            self.postgres.send_replace(Some(ops.postgres.clone()));
             // Checks at once whether the login of the superuser works.
             let session = ops.session.clone();
             self.workers
@@ -369,6 +389,7 @@ impl Driver {
             probed: self.inputs.probed.latest_and_update(),
             server: ops.map(server_seen).unwrap_or_default(),
             lease: parts.held_lease.seen(),
+            remote: self.inputs.remote.latest_and_update(),
             progress: running.and_then(|job| job.progress.latest()),
             vip: vip_status(parts, now),
             warnings,

@@ -33,6 +33,7 @@ pub mod orders;
 mod postgres_ops;
 mod probe;
 mod reach;
+mod remote;
 pub mod reporter;
 mod scripts;
 pub mod second;

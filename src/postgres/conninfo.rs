@@ -70,9 +70,19 @@ impl Setup {
         role: Remote,
         from: &Endpoint,
     ) -> Program {
-        let login = self.remote(role);
-        let mut text = self.conninfo(login, &from.host, from.port, None);
-        if login.key_password.is_none() {
+        let text = self.conninfo(self.remote(role), &from.host, from.port, None);
+        self.with_conninfo(program, option, role, text)
+    }
+
+    /// Adds the arguments with which psql opens a physical replication connection to `to`.
+    pub(super) fn with_replication_connection(&self, psql: Program, to: &Endpoint) -> Program {
+        let mut text = self.conninfo(&self.replication, &to.host, to.port, None);
+        text.set("replication", "true");
+        self.with_conninfo(psql, "-d", Remote::Replication, text)
+    }
+
+    fn with_conninfo(&self, program: Program, option: &str, role: Remote, mut text: Conninfo) -> Program {
+        if self.remote(role).key_password.is_none() {
             return program.arg(option).arg(text.0);
         }
         text.set("service", role.section());

@@ -69,6 +69,7 @@ mod processes;
 mod progress;
 mod proof;
 mod recovery;
+mod remote;
 mod rewind;
 mod roles;
 mod run;

@@ -65,7 +65,7 @@ impl Wal {
     }
 }
 
-fn history_line(line: &str) -> Option<(Timeline, Lsn)> {
+pub(super) fn history_line(line: &str) -> Option<(Timeline, Lsn)> {
     let mut words = line.split_whitespace();
     let parent = words.next()?.parse().ok()?;
     Some((Timeline(parent), words.next()?.parse().ok()?))

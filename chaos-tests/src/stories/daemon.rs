@@ -94,6 +94,7 @@ fn see(world: &World, n: usize) -> Seen {
     Seen {
         now,
         wall_ms: world.now / 1_000,
+        remote: None,
         config: node.config.clone(),
         settings: node.settings.clone(),
         effective: node.effective.clone(),

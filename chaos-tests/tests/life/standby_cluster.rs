@@ -142,3 +142,92 @@ async fn a_second_site_follows_loses_its_leader_and_changes_places_with_the_firs
     assert_eq!(status(source, "/primary").await, 503);
     second.await_whole(FORM_S).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_site_follows_the_current_primary_and_is_rebuilt_by_one_command() {
+    let first = TestCluster::grown(2, Options::calm()).await;
+    let old = first.await_whole(FORM_S).await;
+    let new = first.others(old)[0];
+    let sql = async |node: usize, text: &str| first.nodes[node].postgres.sql(text).await.unwrap();
+    sql(old, "CREATE TABLE rows AS SELECT 1 AS id").await;
+
+    // The standby is listed first, and libpq alone would stream from it.
+    let (standby, primary) = (&first.nodes[new], &first.nodes[old]);
+    let port = primary.postgres.client_config().get_ports()[0];
+    let section = format!(r#"{{"host": "{},{}", "port": {port}}}"#, standby.ip, primary.ip);
+    let mut second = TestCluster::new(3, Options::calm().with(&format!("standby_cluster: {section}")));
+    second.nodes.iter_mut().for_each(Node::start);
+    let streams_from = async |node: usize| {
+        let senders = "SELECT count(*) FROM pg_stat_replication WHERE application_name LIKE '%(far)'";
+        second
+            .until(
+                "the standby leader streams from the primary",
+                RETURN_S,
+                async || first.nodes[node].postgres.sql(senders).await.as_deref() == Ok("1"),
+            )
+            .await;
+    };
+    let leader = async || {
+        second
+            .find("a standby leader, and all others stream", FORM_S, async || {
+                standby_leader(&second).await
+            })
+            .await
+    };
+    leader().await;
+    streams_from(old).await;
+    first.switch_over(old, new).await;
+    streams_from(new).await;
+
+    // The second site is promoted by mistake, accepts a write, and is demoted again.
+    let (code, why) = second.nodes[leader().await]
+        .rest
+        .order("POST", "/promote-cluster", r#"{"without_token": true}"#)
+        .await;
+    assert_eq!(code, 200, "{why}");
+    let promoted = second.await_whole(FORM_S).await;
+    second.nodes[promoted]
+        .postgres
+        .sql("INSERT INTO rows VALUES (-1)")
+        .await
+        .unwrap();
+    sql(new, "INSERT INTO rows VALUES (2), (3)").await;
+    configured(&second, promoted, &format!(r#"{{"standby_cluster": {section}}}"#)).await;
+    second
+        .until("the divergence is reported", RETURN_S, async || {
+            let cluster = second.nodes[0].rest.get("/cluster").await;
+            cluster.is_some_and(|(_, text)| text.contains("this standby cluster has diverged"))
+        })
+        .await;
+    let diverged = &second.nodes[leader().await];
+    assert_eq!(rows(diverged).await, "2", "nothing is discarded without consent");
+
+    let file = diverged.file();
+    let scope = second.told(0, "/patroni/scope").await;
+    let words = [
+        "-c",
+        file.to_str().unwrap(),
+        "reinit",
+        &scope,
+        &diverged.name,
+        "--force",
+    ];
+    let (code, text) = crate::matriarch(&words).await;
+    assert_eq!(code, 0, "{text}");
+    sql(new, "INSERT INTO rows VALUES (4)").await;
+    for node in &second.nodes {
+        second
+            .until(
+                "every member has the rows of the first site",
+                RETURN_S,
+                async || {
+                    let found = node
+                        .postgres
+                        .sql("SELECT string_agg(id::text, ' ' ORDER BY id) FROM rows");
+                    found.await.as_deref() == Ok("1 2 3 4")
+                },
+            )
+            .await;
+    }
+    leader().await;
+}

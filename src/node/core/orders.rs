@@ -132,6 +132,14 @@ fn begin_restart(core: &mut Core, timeout_s: Option<u64>, ticket: Option<u64>, s
 
 /// Answers a completed restart, and starts a scheduled one that is due.
 pub(super) fn look(core: &mut Core, seen: &Seen) {
+    let timeline = seen.probe().and_then(|probe| probe.timeline);
+    let is_agreed = !core.requests.fresh_copy && timeline.is_some() && timeline == seen.state.timeline();
+    let is_rebuilt = is_agreed
+        && seen
+            .remote
+            .as_ref()
+            .is_none_or(|remote| Some(remote.end.timeline) == timeline);
+    core.requests.rebuilds &= seen.elsewhere().is_some() && !is_rebuilt;
     if let Some(again) = &core.requests.again {
         let (server, ending) = (&core.server, again.ending);
         let served = server.is_primary() && core.is_serving() && core.gate_is_open(seen);
@@ -203,6 +211,7 @@ fn reinitialize(core: &mut Core, force: bool, from_leader: bool, seen: &Seen) ->
     restarted(core, Err("a new copy of the data was asked for".to_owned()));
     core.retries.forget_clones();
     core.requests.fresh_copy = true;
+    core.requests.rebuilds = seen.elsewhere().is_some();
     core.requests.from_leader = from_leader;
     condemn(core);
     Done::text(200, "reinitialize started")

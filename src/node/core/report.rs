@@ -5,8 +5,8 @@ use super::failsafe;
 use super::operation::{Operation, Stop};
 use super::seen::Seen;
 use crate::cluster::{
-    BootstrapOffer, EpochClaim, Incarnation, MemberInfo, PostgresReport, PostgresState, Report, Revision,
-    Role, Sender, WalEnd, WalSender, command,
+    BootstrapOffer, EpochClaim, Incarnation, MemberInfo, PostgresReport, PostgresState, Rebuild, Report,
+    Revision, Role, Sender, WalEnd, WalSender, command,
 };
 use crate::config::{self, Config};
 use crate::decide::duty::{Data, Duty, Process};
@@ -65,10 +65,45 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
         serves: gate(core, seen),
         proxy: config.proxy_address(),
         vip_status: seen.vip,
-        warnings: [seen.warnings.as_slice(), core.slots.problems()].concat(),
+        warnings: seen
+            .warnings
+            .iter()
+            .chain(core.slots.problems())
+            .cloned()
+            .chain(divergence(core, seen))
+            .collect(),
+        rebuild: rebuild(core, seen),
         lacking_slots: core.slots.lacking(seen).into_iter().collect(),
         late_ms: 0,
     }
+}
+
+/// The warning of a standby leader that can never follow the other cluster's primary.
+fn divergence(core: &Core, seen: &Seen) -> Option<String> {
+    let remote = seen.elsewhere().and(seen.remote.as_ref())?;
+    let probe = seen.probe().filter(|_| !core.requests.fresh_copy)?;
+    let timeline = probe.timeline.max(core.standby.timeline(seen.guard.postmaster))?;
+    let lsn = probe.replayed?;
+    let why = remote.divergence(WalEnd { timeline, lsn })?;
+    Some(format!(
+        "this standby cluster has diverged and receives no WAL: {why}. Hint: `matriarch reinit {} {}` rebuilds it and discards what \
+         the other cluster does not have",
+        seen.config.scope, seen.config.name
+    ))
+}
+
+/// How far the rebuild of a standby cluster has come, on its leader.
+fn rebuild(core: &Core, seen: &Seen) -> Option<Rebuild> {
+    let local = seen.probe().and_then(|probe| probe.timeline);
+    let remote = seen.remote.as_ref().filter(|remote| remote.is_primary);
+    let follows =
+        !core.requests.fresh_copy && remote.is_some_and(|remote| Some(remote.end.timeline) == local);
+    let phase = if follows {
+        Rebuild::Following
+    } else {
+        Rebuild::Copying
+    };
+    core.requests.rebuilds.then_some(phase)
 }
 
 fn why_unpromotable(core: &Core, seen: &Seen) -> Option<String> {

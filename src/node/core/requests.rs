@@ -24,6 +24,8 @@ pub(super) struct Requests {
     scheduled: Option<Scheduled>,
     /// Whether to replace the data although it is intact.
     pub(super) fresh_copy: bool,
+    /// Whether this standby leader was reinitialized, and its cluster has not yet agreed on the timeline of the new copy.
+    pub(super) rebuilds: bool,
     /// Whether to copy from the primary, even if a standby is preferred.
     pub(super) from_leader: bool,
     /// Whether a request must end with a running standby, even during a pause.

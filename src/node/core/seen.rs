@@ -6,6 +6,7 @@ use crate::cluster::{
 };
 use crate::config::{Config, Effective};
 use crate::decide::duty::Process;
+use crate::decide::remote::RemoteServer;
 use crate::decide::view;
 use crate::guard::GuardState;
 use crate::node::core::answer::LeaderAnswer;
@@ -48,6 +49,8 @@ pub struct Seen {
     pub probed: Probed,
     /// What else is known of the local PostgreSQL.
     pub server: ServerSeen,
+    /// Standby leader: the server of the other cluster to follow, as it last answered.
+    pub remote: Option<Arc<RemoteServer>>,
     /// This node's lease as primary.
     pub lease: LeaseSeen,
     /// Progress of the running operation, for display.
@@ -206,7 +209,7 @@ impl Seen {
     /// first checkpoint. If the primary is gone, no WAL is doubted and no data is replaced.
     pub(super) fn primary_endpoint(&self, checkpointed: bool) -> Option<Endpoint> {
         if let Some(elsewhere) = self.elsewhere() {
-            return elsewhere.endpoint();
+            return self.remote_endpoint(elsewhere);
         }
         let (seen, age_ms, epoch) = self.holder_report()?;
         let serves = view::leads(&self.state, &seen.report, epoch);
@@ -230,6 +233,14 @@ impl Seen {
         self.settings.standby_cluster.as_ref().filter(|_| leads)
     }
 
+    /// The server of the other cluster that was chosen, or all of them until one has answered.
+    fn remote_endpoint(&self, cluster: &StandbyCluster) -> Option<Endpoint> {
+        let chosen = self.remote.as_ref().map(|server| server.endpoint.clone());
+        chosen
+            .filter(|chosen| cluster.endpoints().contains(chosen))
+            .or_else(|| cluster.endpoint())
+    }
+
     /// Whether this node streams from nobody, and follows by its `restore_command`.
     pub(super) fn has_no_upstream(&self) -> bool {
         let elsewhere = self.elsewhere().map(|elsewhere| elsewhere.host.is_none());
@@ -243,7 +254,7 @@ impl Seen {
             return None;
         }
         if let Some(elsewhere) = self.elsewhere() {
-            return elsewhere.endpoint();
+            return self.remote_endpoint(elsewhere);
         }
         if let Some(source) = self.source() {
             return self.state.member(source)?.info.postgres.clone();

@@ -51,6 +51,7 @@ impl Bench {
         let seen = Seen {
             now: cluster.now,
             wall_ms: cluster.wall_ms,
+            remote: None,
             config,
             state: Arc::default(),
             settings,

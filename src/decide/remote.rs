@@ -1,0 +1,113 @@
+//! Which server of another cluster a standby leader streams from, and whether it can follow that server at all.
+//!
+//! `standby_cluster.host` may list several servers. The first one that answers may be a standby that is cut off from its own
+//! primary, so the standby leader asks all of them and follows the primary. Without a primary, as during a site switch or when the
+//! other cluster is a standby cluster too, it follows the server with the most WAL.
+
+use crate::cluster::{Endpoint, Lsn, Timeline, WalEnd};
+
+/// What a server of the other cluster reported over a replication connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemoteServer {
+    /// Its address.
+    pub endpoint: Endpoint,
+    /// Its database system identifier.
+    pub system_id: u64,
+    /// It accepts writes.
+    pub is_primary: bool,
+    /// Its timeline and the end of its flushed WAL.
+    pub end: WalEnd,
+    /// The ancestors of its timeline, each with the position at which it was left.
+    pub history: Vec<(Timeline, Lsn)>,
+}
+
+/// The server to stream from; `None` if no server of this database cluster answered. `current`: the previous choice, as it
+/// reported then. A standby that is already followed is kept while its WAL advances, because every change interrupts the stream.
+pub fn choose<'a>(
+    answers: &'a [RemoteServer],
+    system_id: Option<u64>,
+    current: Option<&RemoteServer>,
+) -> Option<&'a RemoteServer> {
+    let ours = |server: &&RemoteServer| system_id.is_none_or(|id| id == server.system_id);
+    answers.iter().filter(ours).max_by_key(|server| {
+        let before = current.filter(|current| current.endpoint == server.endpoint);
+        let advances = before.is_some_and(|before| before.end < server.end);
+        let WalEnd { timeline, lsn } = server.end;
+        (timeline, server.is_primary, advances, lsn, before.is_some())
+    })
+}
+
+impl RemoteServer {
+    /// Why a standby that has replayed up to `local` can never follow this server; `None` if that is not proven. Only a primary
+    /// proves it: a standby may simply be behind.
+    pub fn divergence(&self, local: WalEnd) -> Option<String> {
+        if !self.is_primary || local.timeline == self.end.timeline {
+            return None;
+        }
+        let (timeline, at) = (local.timeline, &self.endpoint);
+        match self.history.iter().find(|(ancestor, _)| *ancestor == timeline) {
+            Some((_, switch)) if local.lsn <= *switch => None,
+            Some((_, switch)) => Some(format!(
+                "it has replayed timeline {timeline} up to {}, but the primary at {at} left that timeline at {switch}",
+                local.lsn
+            )),
+            None => Some(format!(
+                "its timeline {timeline} is not in the history of the primary at {at}"
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn end(timeline: u32, lsn: u64) -> WalEnd {
+        let (timeline, lsn) = (Timeline(timeline), Lsn(lsn));
+        WalEnd { timeline, lsn }
+    }
+
+    /// A host whose name begins with `p` is a primary.
+    fn server(host: &str, timeline: u32, lsn: u64) -> RemoteServer {
+        RemoteServer {
+            endpoint: Endpoint {
+                host: host.to_owned(),
+                port: 5432,
+            },
+            system_id: 7,
+            is_primary: host.starts_with('p'),
+            end: end(timeline, lsn),
+            history: vec![(Timeline(1), Lsn(100))],
+        }
+    }
+
+    #[test]
+    fn the_primary_is_followed_or_else_the_standby_with_the_most_wal() {
+        let chosen = |answers: &[RemoteServer], current: Option<RemoteServer>| {
+            let server = choose(answers, Some(7), current.as_ref());
+            server.unwrap().endpoint.host.clone()
+        };
+        let s1 = |lsn| server("s1", 1, lsn);
+        assert_eq!(chosen(&[s1(90), server("p", 1, 80)], Some(s1(10))), "p");
+        assert_eq!(chosen(&[server("p1", 1, 900), server("p2", 2, 200)], None), "p2");
+        assert_eq!(chosen(&[s1(50), server("s2", 1, 60)], Some(s1(40))), "s1");
+        assert_eq!(chosen(&[s1(50), server("s2", 1, 60)], Some(s1(50))), "s2");
+        assert_eq!(chosen(&[s1(50), server("s2", 1, 50)], Some(s1(50))), "s1");
+        assert_eq!(choose(&[server("p", 1, 1)], Some(8), None), None);
+    }
+
+    #[test]
+    fn only_a_primary_proves_a_divergence() {
+        let primary = server("p", 3, 500);
+        for (local, has_diverged) in [
+            (end(1, 100), false),
+            (end(1, 101), true),
+            (end(2, 5), true),
+            (end(3, 900), false),
+            (end(18, 5), true),
+        ] {
+            assert_eq!(primary.divergence(local).is_some(), has_diverged, "{local:?}");
+            assert_eq!(server("s", 3, 500).divergence(local), None);
+        }
+    }
+}
