@@ -21,7 +21,7 @@
 //! | folder | what | look here for |
 //! |---|---|---|
 //! | [`cluster`] | pure data: what the nodes agree on and tell each other | a field of the agreed state (`state`), of a report (`report`), an entry of the log (`command`) |
-//! | [`decide`] | pure judgement | the table of the rules of failover (`rules`), the fence of a silent primary (`fence`), what begins and ends a second site (`standby_cluster`), what a node owes (`duty`), whether data is rewound or copied (`rejoin`), margins and least values of `ttl` (`lease`) |
+//! | [`decide`] | pure judgement | the table of the rules of failover (`rules`), the fence of a silent primary (`fence`), what begins and ends a second site (`standby_cluster`), what a node owes (`duty`), whether data is rewound or copied (`rejoin`), what keeps the WAL archive complete (`archive`), margins and least values of `ttl` (`lease`) |
 //! | [`leader`] | the loop where the Raft leader is | what follows from a verdict (`core`), leases (`reports`), operators' orders, switchovers, membership |
 //! | [`node`] | the loop on every node | when an operation on PostgreSQL is begun or given up (`core::next`), what the ledger says meanwhile (`core::begin`), its steps (`operations`, one file each), what a full disk, a hang or repeated crashes lead to (`core::health`), text scenarios of all that (`core/testdata`), the ledger's file (`ledger`) |
 //! | [`guard`] | the process between daemon and PostgreSQL | the end of PostgreSQL with its lease (`guard_loop`), the watchdog |

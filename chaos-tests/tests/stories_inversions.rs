@@ -112,6 +112,13 @@ fn emptied_names_unsaid() {
 }
 
 #[test]
+fn archive_left_incomplete() {
+    breaks(Bend::ArchiveNotInherited, &["P9"]);
+    breaks(Bend::ArchiveUnretained, &["P9"]);
+    breaks(Bend::ArchiveWithoutHistories, &["P9"]);
+}
+
+#[test]
 fn orphans_left() {
     breaks(Bend::OrphansLeft, &["P1", "P2"]);
 }

@@ -7,6 +7,7 @@
 pub mod apply;
 mod apply_check;
 mod apply_switchover;
+pub mod archive;
 pub mod command;
 pub mod envelope;
 pub mod facts;
@@ -29,6 +30,7 @@ pub mod vitals;
 pub mod wal;
 pub mod wal_check;
 
+pub use archive::{ArchiveReport, WalFile};
 pub use command::{Act, Command, Outcome, Vote};
 pub use facts::{Facts, LeaseStatus, RaftStatus, WalSender};
 pub use history::{Event, Promotion};

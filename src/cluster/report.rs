@@ -1,5 +1,6 @@
 //! A node's report on itself and its PostgreSQL, and the other messages between daemons; never replicated.
 
+use super::archive::ArchiveReport;
 use super::ids::{Epoch, MemberName, Moment, Revision};
 use super::member::{Endpoint, MemberInfo};
 use super::order::{Done, ForwardedOrder, Order};
@@ -338,6 +339,9 @@ pub struct Report {
     /// It accepts writing clients in the epoch that it holds, while its lease lasts.
     #[serde(default)]
     pub serves: bool,
+    /// What it knows about the WAL archive; `None` while `archive_mode` is off.
+    #[serde(default)]
+    pub archive: Option<ArchiveReport>,
     /// Where its proxy accepts writing clients, as other nodes reach it.
     pub proxy: Option<Endpoint>,
     /// Whether it holds, or could hold, the proxies' virtual IP address.
@@ -386,6 +390,7 @@ impl Report {
             again: None,
             scheduled_restart: None,
             serves: false,
+            archive: None,
             proxy: None,
             vip_status: VipStatus::No,
             warnings: Vec::new(),

@@ -4,6 +4,7 @@
 //! only be stricter. `rejoin::rejoin` decides how an existing data directory becomes a standby. All inputs are
 //! arguments, so that the daemon, the tests and a simulator call the same code.
 
+pub mod archive;
 pub mod backoff;
 pub mod bootstrap;
 pub mod candidate;

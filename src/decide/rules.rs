@@ -7,7 +7,9 @@
 use super::candidate::{Candidate, candidates, preference, with_losses};
 use super::lease::PATRONI_LEAST_TTL_MS;
 use super::view::{ReceivedReport, View};
-use super::{bootstrap, fence, followers, pause, redo, standby_cluster, switchover, sync, upkeep, wal_check};
+use super::{
+    archive, bootstrap, fence, followers, pause, redo, standby_cluster, switchover, sync, upkeep, wal_check,
+};
 use crate::cluster::{Act, Epoch, MemberName, Moment, PostgresState, Role, State, Timeline, WalEnd};
 
 /// How long to wait for the standbys' final WAL positions after the primary has ended its epoch.
@@ -188,6 +190,11 @@ pub const RULES: &[Rule] = &[
         evaluate: switchover::due,
     },
     Rule {
+        name: "timeline-collision",
+        description: "The WAL archive holds another server's timeline under the primary's number: switch over to begin a fresh one.",
+        evaluate: archive::collision,
+    },
+    Rule {
         name: "resuming",
         description: "The pause is over, and the primary has not said yet that its deadline stands again: wait, and if it lasts let another node lead, whom it may hear.",
         evaluate: pause::resuming,
@@ -298,14 +305,15 @@ pub(super) fn promote(view: &View<'_>, candidate: &Candidate, reason: String) ->
 /// the same number must not stand for two logs.
 const FOREIGN_TIMELINES: u32 = 16;
 
-/// The next timeline that was never reserved.
+/// The next timeline that was never reserved, nor found in the WAL archive.
 pub(super) fn next_timeline(view: &View<'_>) -> Timeline {
     let foreign = if view.state.primacy.is_standby() {
         FOREIGN_TIMELINES
     } else {
         0
     };
-    Timeline(view.state.reserved.0.saturating_add(1 + foreign))
+    let used = view.state.reserved.max(archive::highest_timeline(view));
+    Timeline(used.0.saturating_add(1 + foreign))
 }
 
 /// Only while the node reports and can be primary: if it fails on the way, it is treated like any other primary that

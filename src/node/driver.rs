@@ -3,6 +3,7 @@
 //! A step never waits for PostgreSQL, so a hanging server cannot cost the lease. It waits for the ledger, on which the
 //! actions after it rest; the lease is renewed meanwhile.
 
+use super::archive::ArchiveTask;
 use super::callbacks::Callbacks;
 use super::core::{
     Action, Core, Done, Event, GroupSeen, HolderSeen, LeaderAnswer, Operation, Probed, Seen, ServerSeen,
@@ -158,6 +159,7 @@ pub struct Driver {
     postgres: watch::Sender<Option<Postgres>>,
     jobs: [Option<Job>; 3],
     callbacks: Callbacks,
+    archive: ArchiveTask,
     /// Requests that are not answered yet.
     tickets: BTreeMap<u64, oneshot::Sender<cluster::Done>>,
     /// PostgreSQL's settings on this node, and the dynamic configuration from which they follow.
@@ -209,6 +211,7 @@ impl Driver {
             postmaster,
             jobs: [None, None, None],
             callbacks: Callbacks::default(),
+            archive: ArchiveTask::start(&Handle::current(), &parts.config.raft.data_dir),
             tickets: BTreeMap::new(),
             effective: (Arc::default(), Arc::default()),
             gap: Gap::default(),
@@ -370,6 +373,8 @@ impl Driver {
         let ops = parts.ops.as_ref();
         let mut warnings = parts.certificates.latest().warnings.clone();
         warnings.extend(ops.map(|ops| ops.filter.complaints.latest()).unwrap_or_default());
+        let archive = self.archive.status();
+        warnings.extend(archive.warnings);
         let running = self.jobs[0].as_ref();
         Seen {
             now,
@@ -387,7 +392,9 @@ impl Driver {
             heartbeat: ops.map_or(0, |ops| ops.guard.heartbeat()),
             guard,
             probed: self.inputs.probed.latest_and_update(),
-            server: ops.map(server_seen).unwrap_or_default(),
+            server: ops
+                .map(|ops| server_seen(ops, archive.report))
+                .unwrap_or_default(),
             lease: parts.held_lease.seen(),
             remote: self.inputs.remote.latest_and_update(),
             progress: running.and_then(|job| job.progress.latest()),
@@ -517,6 +524,7 @@ impl Driver {
             parts.held_lease.passed(seen.now);
         }
         parts.report.send_replace(report.clone());
+        self.archive.show(parts.ops.as_ref(), seen, &report);
         if urgent {
             parts.urgent.send_modify(|count| *count = count.wrapping_add(1));
         }
@@ -573,8 +581,9 @@ fn dirs(config: &Config) -> Vec<PathBuf> {
     dirs.unwrap_or_default()
 }
 
-fn server_seen(ops: &PostgresOps) -> ServerSeen {
+fn server_seen(ops: &PostgresOps, archive: Option<cluster::ArchiveReport>) -> ServerSeen {
     ServerSeen {
+        archive,
         why_not_started: ops.why_not_started(),
         refuses_login: ops.session.connections.refused(),
         conninfo: ops.conninfo(),

@@ -14,6 +14,7 @@
 //! Facts that must survive a restart (the highest epoch used, the identity of this copy of the data, an unfinished operation
 //! on it) are written to the [`ledger`] *before* the operation.
 
+mod archive;
 mod callbacks;
 pub mod core;
 mod disk;

@@ -185,9 +185,18 @@ impl PostgresOps {
         for name in &effective.dropped {
             tracing::warn!("parameter {name} is unknown to PostgreSQL {} and left out", major);
         }
+        let recovery = match recovery {
+            Some(recovery) => recovery,
+            None => {
+                let gated =
+                    self.postgres
+                        .gate_restore(effective.recovery, &effective.parameters, wanted.restore);
+                gated.await.map_err(|why| why.to_string())?
+            }
+        };
         let conf = ServerConf {
             parameters: effective.parameters,
-            recovery: recovery.unwrap_or(effective.recovery),
+            recovery,
             hba: effective.pg_hba,
             ident: effective.pg_ident,
             upstream: wanted.upstream.clone(),

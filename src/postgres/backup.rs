@@ -45,6 +45,7 @@ impl NewData {
             setup
                 .with_connection(program, "-d", Remote::Replication, from)
                 .args(["-X", "stream", "-c", "fast", "--progress", "--no-password"].map(str::to_owned))
+                .arg(format!("--label={}", super::archiver::CLONE_LABEL))
                 .args(layout.options.clone())
         };
         let show = |line: &str| {

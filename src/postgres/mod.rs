@@ -39,6 +39,7 @@
 //! newer.
 
 mod archive;
+mod archiver;
 mod backup;
 mod command;
 mod conf;
@@ -70,6 +71,7 @@ mod progress;
 mod proof;
 mod recovery;
 mod remote;
+mod restore_gate;
 mod rewind;
 mod roles;
 mod run;
@@ -93,6 +95,7 @@ mod wal_end;
 mod wal_kept;
 mod ways;
 
+pub use archiver::{Archiver, Retention};
 pub use command::words;
 pub use conf::ConfFiles;
 pub use connections::Connections;
@@ -112,6 +115,7 @@ pub use probe::{InForce, Probe};
 pub use progress::Progress;
 pub use proof::Proof;
 pub use recovery::recovery_parameters;
+pub use restore_gate::RestoreGate;
 pub use run_dirs::RUN_DIRS;
 pub use session::Session;
 pub use setup::{Login, ServerConf, Setup, StartSpec, Upstream, slot_name};

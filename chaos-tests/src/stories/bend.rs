@@ -75,6 +75,12 @@ pub enum Bend {
     TagUnheard,
     /// Whoever was taken out goes on.
     LeaverStays,
+    /// A new primary does not archive the segments that the former one left.
+    ArchiveNotInherited,
+    /// Members remove WAL that is not archived yet.
+    ArchiveUnretained,
+    /// A new primary does not archive the history files of earlier and skipped timelines.
+    ArchiveWithoutHistories,
     /// A second server takes over without the last rows.
     SecondBehind,
     /// It takes over before its standbys have them.
@@ -83,7 +89,7 @@ pub enum Bend {
 
 impl Bend {
     /// All of them.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 37] = [
         Self::NoWaitByANewLeader,
         Self::WaitFromNoticing,
         Self::AnswerUnconfirmed,
@@ -116,6 +122,9 @@ impl Bend {
         Self::TimeIgnored,
         Self::TagUnheard,
         Self::LeaverStays,
+        Self::ArchiveNotInherited,
+        Self::ArchiveUnretained,
+        Self::ArchiveWithoutHistories,
         Self::SecondBehind,
         Self::SecondAlone,
     ];

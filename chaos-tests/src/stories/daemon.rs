@@ -36,6 +36,7 @@ pub fn pass(world: &mut World, n: usize, tick: bool) {
     if tick {
         super::upgrade::keep(world, n);
         super::disks::reinitialize_diverged(world, n);
+        super::archive::round(world, n, run);
     }
     step(world, n, core::Event::Look);
     let now = world.moment(n);
@@ -112,6 +113,7 @@ fn see(world: &World, n: usize) -> Seen {
         server: ServerSeen {
             conninfo: daemon.map(|daemon| daemon.conninfo.clone()).unwrap_or_default(),
             second: Some(node.second.as_ref().map_or(0, |second| second.pg.system.0)),
+            archive: world.archive.report(n),
             ..ServerSeen::default()
         },
         lease: daemon.map(|daemon| daemon.lease.seen()).unwrap_or_default(),

@@ -17,6 +17,7 @@
 //!    leader: switchovers   <-- orders ------    operator, roster
 //!    decide::upgrade       <-- orders ------    upgrade    second servers, the change of places
 //!                                               streams    walsenders and walreceivers, each end by itself
+//!    decide::archive       <-- files -------    archive    archiver, outages, restore drills
 //!    promises (oracle) are checked at every event that could break them
 //! ```
 //!
@@ -37,6 +38,7 @@
 //! `src/node/operations` and `src/guard`: a defect there is the real tests' to find. A machine that stands still as a whole is
 //! tried in the synchronous modes only: otherwise it needs its watchdog.
 
+mod archive;
 mod bend;
 mod clients;
 mod daemon;
@@ -152,6 +154,17 @@ fn tell(seed: u64, against: Bend, bend: Bend, only: Option<Plot>, trace: bool) -
     let mut world = World::new(dice, bend, mode, 3, witnesses, trace);
     world.say(|| format!("seed {seed}: {told}"));
     world.net.for_ever = for_ever.filter(|(from, to)| from != to);
+    let archives = [
+        Bend::No,
+        Bend::ArchiveNotInherited,
+        Bend::ArchiveUnretained,
+        Bend::ArchiveWithoutHistories,
+    ];
+    if archives.contains(&against)
+        && !matches!(plot, Plot::UpgradeStep | Plot::UpgradeMix | Plot::OldDiskUnseen)
+    {
+        world.archive = archive::Archive::new(&world, seed, plot == Plot::Mix);
+    }
     let state = agreed_long_ago(&world, &config);
     machine::begin(&mut world, state, settings_of(&config));
     clients::add(&mut world);
@@ -166,6 +179,9 @@ fn tell(seed: u64, against: Bend, bend: Bend, only: Option<Plot>, trace: bool) -
             well = oracle::is_well(world, HEALED_AT, everybody) && (!everybody || upgrade::is_well(world));
             well
         });
+        if well && everybody {
+            archive::check(&mut world);
+        }
         if !well && world.oracle.broken.is_none() {
             world.break_promise(format!(
                 "P5: not well {} s after everything was healed",

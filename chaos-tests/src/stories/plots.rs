@@ -157,6 +157,8 @@ impl Plot {
                 let mode = [SyncMode::Off, SyncMode::On, SyncMode::Quorum, SyncMode::Quorum][dice.below(4)];
                 (plot, mode)
             }
+            Bend::ArchiveNotInherited | Bend::ArchiveUnretained => (Self::OneBehind, sync),
+            Bend::ArchiveWithoutHistories => (Self::PromotedAndGone, off),
             Bend::NoWaitByANewLeader => (Self::LeaderLost, off),
             Bend::WaitFromNoticing => (Self::LeaderDeaf, off),
             Bend::AnswerUnconfirmed => (Self::LeadsAndServes, off),

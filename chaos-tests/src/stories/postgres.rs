@@ -5,7 +5,7 @@ use matriarch::cluster::{Epoch, Fork, Lsn, Timeline, WalEnd};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Where every log begins.
-const FIRST: u64 = 0x500_0000;
+pub const FIRST: u64 = 0x500_0000;
 
 /// One record of the log; its id is unique in the world, so two logs are compared by what they say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

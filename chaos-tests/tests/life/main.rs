@@ -7,6 +7,7 @@
     reason = "test code: an expectation that fails ends the test with its message"
 )]
 
+mod archive;
 mod backups;
 mod bad_input;
 mod bootstrap;

@@ -35,6 +35,7 @@ mod replication;
 mod report;
 mod requests;
 mod restart_request;
+mod restore;
 mod seen;
 mod server;
 mod settle;
@@ -378,6 +379,7 @@ impl Core {
         if let Some(why) = self.standby.look(seen, &mut self.data) {
             self.actions.warn(format!("this standby cannot go on: {why}"));
         }
+        self.standby.archive.look(seen, self.data.redo);
         self.slots.look(seen);
         failsafe::look(self, seen.now);
         let followed = self.standby.streamed_in(seen.guard.postmaster) == Some(state.epoch);

@@ -191,7 +191,10 @@ fn checkpoint(core: &Core, seen: &Seen, epoch: Epoch, before: Before) -> Option<
 
 fn configuration(core: &Core, seen: &Seen, upstream: Option<&Endpoint>) -> Wanted {
     let alone = core.primary.is_gone(seen.now);
-    wanted(seen, upstream, &core.ledger, alone)
+    Wanted {
+        restore: core.restore_gate(seen),
+        ..wanted(seen, upstream, &core.ledger, alone)
+    }
 }
 
 fn towards_duty(core: &Core, seen: &Seen) -> Vec<Step> {

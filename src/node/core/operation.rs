@@ -25,6 +25,8 @@ pub struct Wanted {
     pub slot_sync: Option<bool>,
     /// Whether there is no primary to stream from: frequent attempts would only fill the logs of both servers.
     pub in_vain: bool,
+    /// What `restore_command` may fetch.
+    pub restore: crate::postgres::RestoreGate,
     /// Whether clients may only read, because another server is about to take over.
     pub closes: bool,
 }

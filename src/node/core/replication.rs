@@ -119,6 +119,7 @@ pub(super) fn wanted(seen: &Seen, endpoint: Option<&Endpoint>, ledger: &Facts, a
         elsewhere: elsewhere.cloned().map(Box::new),
         slot_sync: super::slots::synchronization(seen),
         in_vain: !seen.is_holder() && alone,
+        restore: crate::postgres::RestoreGate::Closed,
         closes: false,
     }
 }

@@ -63,6 +63,7 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
         empty: core.data.is_empty(&core.ledger) && !awaits_restore(seen, offer.as_ref()),
         offer,
         serves: gate(core, seen),
+        archive: seen.server.archive,
         proxy: config.proxy_address(),
         vip_status: seen.vip,
         warnings: seen

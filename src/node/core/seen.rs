@@ -101,6 +101,8 @@ pub struct ServerSeen {
     pub why_not_started: Option<String>,
     /// Why the running server refuses this daemon's login.
     pub refuses_login: Option<String>,
+    /// What this node knows about the WAL archive.
+    pub archive: Option<crate::cluster::ArchiveReport>,
     /// `primary_conninfo` as this node wrote it last.
     pub conninfo: String,
     /// Why this node may not become primary where a watchdog is required.

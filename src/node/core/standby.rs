@@ -16,6 +16,8 @@ const STILL_MS: u64 = 5_000;
 pub(super) struct Standby {
     /// A standby's postmaster, and the epoch whose primary it has streamed from.
     pub(super) streamed_in: Option<(i32, Epoch)>,
+    /// Whether it needs WAL from the archive.
+    pub(super) archive: super::restore::ArchiveNeed,
     /// A postmaster, and the newest timeline it was seen on.
     timeline_seen: Option<(i32, Timeline)>,
     /// Since when the standby has not been streaming although its primary serves.

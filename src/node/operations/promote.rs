@@ -11,7 +11,7 @@ use crate::clock;
 use crate::cluster::{Epoch, Lsn, MemberName, Timeline};
 use crate::node::core::{Done, Wanted};
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{MissingWal, SlotFiles};
+use crate::postgres::{Archiver, MissingWal, SlotFiles};
 
 /// Timeout for the end of a WAL stream, ms; it usually takes 100 ms.
 pub(super) const STREAM_END_MS: u64 = 5_000;
@@ -32,6 +32,8 @@ pub(super) async fn promote(
         successors.exist()
     });
     let work = async {
+        let archiver = Archiver::new(ops.postgres.clone(), ops.session.clone());
+        archiver.prepare_promotion().await.map_err(text)?;
         if wanted.names.is_some() {
             // `synchronous_standby_names` must be in force before anything can be written.
             ops.configure(&wanted).await?;

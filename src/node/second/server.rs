@@ -190,6 +190,7 @@ impl SecondServer {
             elsewhere: None,
             slot_sync: Some(false),
             in_vain: false,
+            restore: crate::postgres::RestoreGate::Closed,
             closes: false,
         }
     }

@@ -1,0 +1,297 @@
+//! The WAL archive across role changes. The oracle is a restore from the first backup by PostgreSQL alone.
+
+use crate::{FAILOVER_S, RETURN_S};
+use matriarch_chaos::cluster::give_to_postgres;
+use matriarch_chaos::{FORM_S, Node, Options, TestCluster, plain};
+use std::path::PathBuf;
+
+/// An archive in a directory. Its `archive_command` refuses existing files, as the PostgreSQL manual advises.
+struct Archive {
+    dir: tempfile::TempDir,
+}
+
+impl Archive {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("wal")).unwrap();
+        give_to_postgres(dir.path());
+        give_to_postgres(&dir.path().join("wal"));
+        Self { dir }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn options(&self, mut options: Options) -> Options {
+        let dir = self.dir.path().display();
+        let push = format!(
+            "archive_command: 'test ! -e {dir}/down && test ! -f {dir}/wal/%f && cp %p {dir}/%f && mv {dir}/%f {dir}/wal/'"
+        );
+        options.parameters.extend([
+            "archive_mode: 'on'",
+            &*push.leak(),
+            "max_wal_size: 64MB",
+            "min_wal_size: 32MB",
+        ]);
+        options.shared_parameters = vec!["wal_keep_size: 16MB"];
+        options.postgresql = format!(
+            "  recovery_conf:\n    restore_command: 'test -e {dir}/hangs && sleep 600; cp {dir}/wal/%f %p'\n"
+        );
+        options
+    }
+
+    /// `down` makes `archive_command` fail, `hangs` makes `restore_command` hang.
+    fn set(&self, fault: &str, on: bool) {
+        match on {
+            true => std::fs::write(self.path(fault), "").unwrap(),
+            false => std::fs::remove_file(self.path(fault)).unwrap(),
+        }
+    }
+
+    fn back_up(&self, node: &Node, name: &str) {
+        let port = node.postgres.client_config().get_ports()[0];
+        let source = format!("host={} port={port} user=replicator", node.ip);
+        let target = self.path(name).display().to_string();
+        plain::run(
+            "pg_basebackup",
+            &["-d", &source, "-D", &target, "-c", "fast", "-N"],
+        );
+    }
+
+    /// Restores the first backup to the end of the archive, and counts the rows. A `drill` archives its new timeline.
+    fn restore(&self, cluster: &TestCluster, drill: bool) -> String {
+        let (data, dir) = (cluster.dir().join("restored"), self.dir.path().display());
+        let mut copy = std::process::Command::new("cp");
+        assert!(
+            copy.arg("-a")
+                .arg(self.path("backup"))
+                .arg(&data)
+                .status()
+                .unwrap()
+                .success()
+        );
+        let _ = std::fs::remove_file(data.join("standby.signal"));
+        let mut conf = format!(
+            "listen_addresses = ''\nunix_socket_directories = '{dir}'\nfsync = off\nshared_buffers = 16MB\n\
+             restore_command = 'cp {dir}/wal/%f %p'\n"
+        );
+        if drill {
+            // Its history file only: its segments would make a gap.
+            conf += &format!(
+                "archive_mode = on\narchive_command = 'case %f in *.history) cp %p {dir}/wal/%f; esac'\n"
+            );
+        }
+        std::fs::write(data.join("postgresql.conf"), conf).unwrap();
+        std::fs::write(data.join("recovery.signal"), "").unwrap();
+        give_to_postgres(&data.join("recovery.signal"));
+        plain::start(&data, "");
+        let ask = |sql| {
+            plain::run(
+                "psql",
+                &["-XAt", "-h", &dir.to_string(), "-U", "postgres", "-c", sql],
+            )
+        };
+        ask("DO $$ BEGIN WHILE pg_is_in_recovery() LOOP PERFORM pg_sleep(0.02); END LOOP; END $$");
+        let rows = ask("SELECT count(*) FROM rows");
+        plain::stop(&data);
+        std::fs::remove_dir_all(&data).unwrap();
+        rows.trim().to_owned()
+    }
+
+    /// Waits until a restore has as many rows as the primary.
+    async fn await_complete(&self, cluster: &TestCluster, primary: usize) {
+        let node = &cluster.nodes[primary];
+        let (rows, last) = (sql(node, "SELECT count(*) FROM rows").await, write(node, 0).await);
+        let is_archived = async || self.path("wal").join(&last).exists();
+        cluster
+            .until("the last segment is archived", RETURN_S, is_archived)
+            .await;
+        let is_complete = async || {
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            let restored = tokio::task::block_in_place(|| self.restore(cluster, false));
+            println!("restored {restored} of {rows} rows");
+            restored == rows
+        };
+        cluster
+            .until("a restore has every row", FAILOVER_S, is_complete)
+            .await;
+    }
+}
+
+async fn sql(node: &Node, statement: &str) -> String {
+    node.postgres.sql(statement).await.unwrap()
+}
+
+/// Commits so many rows and completes the segment; returns its name.
+async fn write(node: &Node, rows: usize) -> String {
+    sql(
+        node,
+        &format!("INSERT INTO rows SELECT generate_series(1, {rows}); SELECT txid_current()"),
+    )
+    .await;
+    sql(node, "SELECT pg_walfile_name(pg_switch_wal())").await
+}
+
+async fn begin(archive: &Archive, nodes: usize, options: Options) -> (TestCluster, usize) {
+    let cluster = TestCluster::grown(nodes, archive.options(options)).await;
+    let primary = cluster.await_whole(FORM_S).await;
+    sql(&cluster.nodes[primary], "CREATE TABLE rows (id int)").await;
+    archive.back_up(&cluster.nodes[primary], "backup");
+    write(&cluster.nodes[primary], 1_000).await;
+    (cluster, primary)
+}
+
+async fn await_warning(cluster: &TestCluster, node: usize, words: &str, is_shown: bool) {
+    let shows = async || {
+        let answer = cluster.nodes[node].rest.get("/explain").await;
+        answer.is_some_and(|(_, body)| body.contains(words) == is_shown)
+    };
+    cluster
+        .until(&format!("warning '{words}': {is_shown}"), RETURN_S, shows)
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_primary_archives_what_the_old_one_left_or_reports_the_gap() {
+    let archive = Archive::new();
+    let (mut cluster, first) = begin(&archive, 3, Options::synchronous("quorum")).await;
+    let (second, third) = (cluster.others(first)[0], cluster.others(first)[1]);
+
+    // The standbys would have removed these segments, and the successor lacks one, as a recent clone does.
+    archive.set("down", true);
+    let lacking = write(&cluster.nodes[first], 500).await;
+    for _ in 0..3 {
+        write(&cluster.nodes[first], 500).await;
+    }
+    sql(&cluster.nodes[first], "CHECKPOINT").await;
+    for standby in [second, third] {
+        cluster.await_streaming(standby, RETURN_S).await;
+        sql(&cluster.nodes[standby], "CHECKPOINT").await;
+    }
+    let _ = std::fs::remove_file(cluster.nodes[second].data_dir().join("pg_wal").join(lacking));
+    cluster.switch_over(first, second).await;
+    cluster.await_whole(FORM_S).await;
+    write(&cluster.nodes[second], 500).await;
+
+    // The next primary fails before it has archived anything, not even its history file, and stays down.
+    cluster.nodes[second].kill_whole();
+    let primary = cluster.await_primary(FAILOVER_S, |node| node != second).await;
+    archive.set("down", false);
+    archive.await_complete(&cluster, primary).await;
+
+    // A segment that only the failed primary had.
+    cluster.nodes[second].start();
+    cluster.await_whole(FORM_S).await;
+    archive.set("down", true);
+    let lost = write(&cluster.nodes[primary], 1).await;
+    write(&cluster.nodes[primary], 1).await;
+    for standby in cluster.others(primary) {
+        cluster.await_streaming(standby, RETURN_S).await;
+        std::fs::remove_file(cluster.nodes[standby].data_dir().join("pg_wal").join(&lost)).unwrap();
+    }
+    cluster.nodes[primary].kill_whole();
+    archive.set("down", false);
+    let last = cluster.await_primary(FAILOVER_S, |node| node != primary).await;
+    await_warning(&cluster, last, &format!("has a gap: {lost}"), true).await;
+    archive.back_up(&cluster.nodes[last], "later");
+    await_warning(&cluster, last, "has a gap", false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn neither_a_restore_drill_nor_a_hanging_restore_command_disturbs_a_failover() {
+    let archive = Archive::new();
+    let (mut cluster, first) = begin(&archive, 3, Options::synchronous("quorum")).await;
+
+    // The drill's files appear just after the primary's failure, so the promotion takes the same number.
+    let timeline: u32 = cluster.told(first, "/timeline").await.parse().unwrap();
+    let history = archive.path(&format!("wal/{:08X}.history", timeline + 1));
+    tokio::task::block_in_place(|| archive.restore(&cluster, true));
+    let drill = std::fs::read(&history).unwrap();
+    std::fs::rename(&history, archive.path("drill")).unwrap();
+    sql(&cluster.nodes[first], "INSERT INTO rows VALUES (1)").await;
+    cluster.nodes[first].kill_whole();
+    std::fs::rename(archive.path("drill"), &history).unwrap();
+    cluster.await_primary(FAILOVER_S, |node| node != first).await;
+    cluster.nodes[first].start();
+    let is_fresh = async || {
+        let primary = cluster.primary().await?;
+        let found: u32 = cluster.nodes[primary]
+            .rest
+            .patroni("/timeline")
+            .await?
+            .parse()
+            .ok()?;
+        (found > timeline + 1).then_some(found)
+    };
+    let fresh = cluster
+        .find("a timeline above the drill's", FAILOVER_S, is_fresh)
+        .await;
+    let primary = cluster.await_whole(FORM_S).await;
+    write(&cluster.nodes[primary], 500).await;
+    archive.await_complete(&cluster, primary).await;
+    assert_eq!(std::fs::read(&history).unwrap(), drill);
+
+    // A drill that is noticed in time is skipped, without asking the archive during the failover.
+    tokio::task::block_in_place(|| archive.restore(&cluster, true));
+    await_warning(&cluster, primary, &format!("holds timeline {}", fresh + 1), true).await;
+    write(&cluster.nodes[primary], 500).await;
+    archive.set("hangs", true);
+    cluster.nodes[primary].kill_whole();
+    let next = cluster.await_primary(FAILOVER_S, |node| node != primary).await;
+    write(&cluster.nodes[next], 500).await;
+    assert_eq!(cluster.told(next, "/timeline").await, (fresh + 2).to_string());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promoted_standby_cluster_completes_the_archive_and_its_skipped_timelines() {
+    let archive = Archive::new();
+    let (mut first, _) = begin(&archive, 1, Options::calm()).await;
+    let source = &first.nodes[0];
+    let port = source.postgres.client_config().get_ports()[0];
+    let following = format!("standby_cluster: {{host: {}, port: {port}}}", source.ip);
+    let mut second = TestCluster::new(1, archive.options(Options::calm().with(&following)));
+    second.nodes[0].start();
+    let has = async |second: &TestCluster, rows: &str| {
+        let count = async || second.nodes[0].postgres.sql("SELECT count(*) FROM rows").await;
+        second
+            .until("the rows arrive", FORM_S, async || {
+                count().await.as_deref() == Ok(rows)
+            })
+            .await;
+    };
+    has(&second, "1000").await;
+    archive.set("down", true);
+    write(source, 500).await;
+    sql(source, "INSERT INTO rows VALUES (1)").await;
+    has(&second, "1501").await;
+
+    // The promotion ends the call of restore_command in which the standby leader hangs.
+    archive.set("hangs", true);
+    first.nodes[0].kill_whole();
+    archive.set("down", false);
+    let hangs = async || {
+        let is_server_call = |title: String| title.contains("sleep 600") && title.contains("pg_wal/RECOVERY");
+        let processes = matriarch_chaos::processes::of(second.dir());
+        processes.iter().any(|process| is_server_call(process.title()))
+            && !second.nodes[0]
+                .data_dir()
+                .join("pg_stat_tmp/matriarch_restore")
+                .exists()
+    };
+    second.until("restore_command hangs", RETURN_S, hangs).await;
+    archive.set("hangs", false);
+    let file = second.nodes[0].file();
+    let (code, said) = crate::matriarch(&[
+        "-c",
+        file.to_str().unwrap(),
+        "promote-cluster",
+        "--without-token",
+        "--force",
+    ])
+    .await;
+    assert_eq!(code, 0, "{said}");
+    second.await_primary(FAILOVER_S, |_| true).await;
+    write(&second.nodes[0], 500).await;
+    archive.await_complete(&second, 0).await;
+}
