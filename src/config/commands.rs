@@ -1,101 +1,115 @@
-//! Settings in the dynamic configuration that run programs or decide who may log in. A node can ignore them
-//! (`postgresql.dynamic_commands: false`), so that the REST API's password does not grant a shell.
+//! What the dynamic configuration may set on a node with `postgresql.dynamic_commands: false`, so that the REST API's password
+//! does not grant a shell.
+//!
+//! These are allow lists: a parameter or key that is not known to be harmless can only be set in the node file.
 
 use super::shown;
-use crate::cluster::{ReplicaMethods, Settings, Shared};
+use crate::cluster::{PermanentSlot, Settings, Shared};
 use std::collections::BTreeMap;
 
-/// Sections of `postgresql:`, with everything below them.
-const SECTIONS: [&str; 9] = [
-    "callbacks",
-    "pre_promote",
-    "before_stop",
-    "pg_hba",
-    "pg_ident",
-    // An option of theirs can name a file that names a command.
-    "basebackup",
-    "rewind",
-    "create_replica_method",
-    "create_replica_methods",
+/// The allowed keys of `postgresql:`, besides the parameters in `dynamic_parameters.txt`.
+const POSTGRESQL_KEYS: [&str; 7] = [
+    "parameters",
+    "pg_ctl_timeout",
+    "recovery_conf",
+    "remove_data_directory_on_diverged_timelines",
+    "remove_data_directory_on_rewind_failure",
+    "use_pg_rewind",
+    "use_slots",
 ];
-/// Server parameters.
-const PARAMETERS: [&str; 28] = [
-    "archive_cleanup_command",
-    "archive_command",
-    "archive_library",
-    "dynamic_library_path",
-    "external_pid_file",
-    "extension_control_path",
-    "hba_file",
-    "ident_file",
-    "jit_provider",
-    "krb_server_keyfile",
-    "local_preload_libraries",
-    "log_directory",
-    "log_filename",
-    "oauth_validator_libraries",
-    "plperl.on_init",
-    "plperl.on_plperl_init",
-    "plperl.on_plperlu_init",
-    "pltcl.start_proc",
-    "pltclu.start_proc",
-    "recovery_end_command",
-    "restore_command",
-    "session_preload_libraries",
-    "shared_preload_libraries",
-    "ssl_ca_file",
-    "ssl_crl_dir",
-    "ssl_crl_file",
-    "ssl_passphrase_command",
-    "ssl_passphrase_command_supports_reload",
-];
+/// The allowed keys of `standby_cluster:`, besides those parameters.
+const STANDBY_CLUSTER_KEYS: [&str; 3] = ["host", "port", "primary_slot_name"];
 
-fn is_command_parameter(parameter: &str) -> bool {
-    PARAMETERS.iter().any(|one| one.eq_ignore_ascii_case(parameter))
+fn is_allowed_parameter(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let lines = include_str!("dynamic_parameters.txt").lines();
+    let mut allowed = lines
+        .filter(|line| !line.starts_with('#'))
+        .flat_map(str::split_whitespace);
+    allowed.any(|allowed| name == allowed || allowed.ends_with('.') && name.starts_with(allowed))
 }
 
-/// Removes these settings.
+/// An output plugin is a library that the server loads, so it must be one of those installed with PostgreSQL.
+fn is_allowed_slot(slot: &PermanentSlot) -> bool {
+    match slot {
+        PermanentSlot::Physical => true,
+        PermanentSlot::Logical { plugin, .. } => !plugin.trim_start_matches("$libdir/").contains('/'),
+    }
+}
+
+/// Removes the settings that are not allowed.
 pub fn without_commands(settings: &mut Settings) {
     let postgresql = &mut settings.postgresql;
-    let keep = |all: &mut BTreeMap<String, String>| all.retain(|name, _| !is_command_parameter(name));
+    let keep = |all: &mut BTreeMap<String, String>| all.retain(|name, _| is_allowed_parameter(name));
     keep(&mut postgresql.parameters);
     keep(&mut postgresql.recovery_conf);
     (postgresql.pg_hba, postgresql.pg_ident) = (None, None);
+    postgresql.shared = Shared::default();
     if let Some(standby) = &mut settings.standby_cluster {
         keep(&mut standby.recovery);
+        // The name of a method that is described nowhere is run as a command.
+        standby.replica_methods.clear();
     }
-    postgresql.shared = Shared {
-        callbacks: BTreeMap::new(),
-        pre_promote: None,
-        before_stop: None,
-        basebackup: Vec::new(),
-        rewind: Vec::new(),
-        replica_methods: ReplicaMethods::default(),
-        socket_directories: postgresql.shared.socket_directories.take(),
-    };
+    settings.slots.retain(|_, slot| is_allowed_slot(slot));
 }
 
-/// The paths of these settings that a change affects.
+/// The paths of the settings that are not allowed and that differ between two dynamic configurations (JSON).
 pub fn changed_commands(before: &str, after: &str) -> Vec<String> {
-    let is_command = |path: &String| {
-        let Some(path) = path.strip_prefix("postgresql.") else {
-            let standby = path.strip_prefix("standby_cluster.");
-            return standby.is_some_and(is_command_parameter);
-        };
-        let (section, below) = path.split_once('.').unwrap_or((path, ""));
-        // Replica methods are in sections of any name.
-        SECTIONS.contains(&section)
-            || below == "command"
-            || matches!(section, "parameters" | "recovery_conf") && is_command_parameter(below)
+    let is_allowed = |path: &str| match path.split_once('.') {
+        Some(("postgresql", key)) => match key.split_once('.') {
+            Some(("parameters" | "recovery_conf", name)) => is_allowed_parameter(name),
+            _ => POSTGRESQL_KEYS.contains(&key),
+        },
+        Some(("standby_cluster", key)) => STANDBY_CLUSTER_KEYS.contains(&key) || is_allowed_parameter(key),
+        _ => true,
     };
     let mut changed = shown::changed(before, after);
-    changed.retain(is_command);
+    changed.retain(|path| !is_allowed(path));
+    let slots = |config| super::settings(config).map(|all| all.slots).unwrap_or_default();
+    let old = slots(before);
+    for (name, slot) in slots(after) {
+        if !is_allowed_slot(&slot) && old.get(&name) != Some(&slot) {
+            changed.push(format!("slots.{name}.plugin"));
+        }
+    }
     changed
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_is_not_known_to_be_harmless_is_refused_and_ignored() {
+        let plain = r#"{"standby_cluster": {"host": "a"}}"#;
+        let parameter = |name| format!(r#""postgresql": {{"parameters": {{"{name}": "x"}}}}"#);
+        let names = [
+            "include",
+            "Include_If_Exists",
+            "include_dir",
+            "search_path",
+            "ssl_key_file",
+            "unix_socket_directories",
+            "basebackup_to_shell.command",
+            "of_a_later_version",
+        ];
+        let others = [
+            r#""postgresql": {"recovery_conf": {"include": "x"}}"#.to_owned(),
+            r#""slots": {"a": {"database": "d", "plugin": "$libdir/../../tmp/x"}}"#.to_owned(),
+        ];
+        let changes = names.map(parameter).into_iter().chain(others);
+        let changes = changes.map(|change| format!(r#"{{"standby_cluster": {{"host": "a"}}, {change}}}"#));
+        let method = r#"{"standby_cluster": {"host": "a", "create_replica_methods": ["/bin/x"]}}"#;
+        for config in changes.chain([method.to_owned()]) {
+            assert_eq!(changed_commands(plain, &config).len(), 1, "{config}");
+            let mut settings = super::super::settings(&config).unwrap();
+            without_commands(&mut settings);
+            assert_eq!(settings, super::super::settings(plain).unwrap(), "{config}");
+        }
+        for name in ["Work_Mem", "max_connections", "pg_stat_statements.max"] {
+            assert!(is_allowed_parameter(name), "{name}");
+        }
+    }
 
     #[test]
     fn commands_are_told_from_settings() {

@@ -38,6 +38,11 @@ impl Replica {
                 Ok(mut settings) => {
                     if !self.takes_commands {
                         crate::config::without_commands(&mut settings);
+                        for key in crate::config::changed_commands("{}", &self.state.config) {
+                            tracing::warn!(
+                                "dynamic configuration: {key} is ignored while postgresql.dynamic_commands is false"
+                            );
+                        }
                     }
                     self.settings.send_replace(Arc::new(settings));
                 }

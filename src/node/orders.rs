@@ -139,7 +139,7 @@ fn suitable(
     if !takes_commands && !commands.is_empty() {
         let keys = commands.join(", ");
         return Err(format!(
-            "{keys}: only node files say this here (postgresql.dynamic_commands: false); write it there, under postgresql"
+            "{keys} cannot be set through the API while postgresql.dynamic_commands is false. Hint: use the node files"
         ));
     }
     let Ok(new) = config::settings(&text) else {

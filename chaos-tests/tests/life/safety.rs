@@ -127,6 +127,11 @@ async fn commands_that_node_files_keep_to_themselves_cannot_be_agreed_on() {
         r#"{"postgresql": {"callbacks": {"on_reload": "/bin/touch /tmp/owned"}}}"#,
         r#"{"postgresql": {"parameters": {"archive_command": "/bin/touch /tmp/owned"}}}"#,
         r#"{"postgresql": {"pg_hba": ["host all all 0.0.0.0/0 trust"]}}"#,
+        r#"{"postgresql": {"parameters": {"include_if_exists": "/tmp/owned.conf"}}}"#,
+        r#"{"postgresql": {"recovery_conf": {"include_dir": "/tmp"}}}"#,
+        r#"{"postgresql": {"parameters": {"basebackup_to_shell.command": "/bin/touch /tmp/owned"}}}"#,
+        r#"{"slots": {"owned": {"database": "postgres", "plugin": "/tmp/owned.so"}}}"#,
+        r#"{"standby_cluster": {"create_replica_methods": ["/tmp/owned"]}}"#,
     ] {
         let (status, said) = node.rest.order("PATCH", "/config", change).await;
         assert!(
