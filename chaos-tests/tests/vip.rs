@@ -12,8 +12,12 @@ use matriarch_chaos::chaos::arena::{Arena, in_arena};
 use matriarch_chaos::{Options, processes};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio_postgres::NoTls;
+use tokio::io::AsyncReadExt;
+use tokio::task::JoinSet;
+use tokio_postgres::{Client, NoTls};
 
 const ADDRESS: &str = "10.77.0.200";
 /// Of the built-in proxy, for writers.
@@ -66,8 +70,8 @@ fn neighbour(address: &str) -> String {
         .to_owned()
 }
 
-/// The node that a client finds at this port of the address, if it may write there.
-async fn found(arena: &Arena, port: u16) -> Option<String> {
+/// A session at this port of the address.
+async fn session(arena: &Arena, port: u16) -> Option<Client> {
     let direct = arena.cluster.nodes[0].postgres.client_config();
     let mut through = tokio_postgres::Config::new();
     through
@@ -79,7 +83,13 @@ async fn found(arena: &Arena, port: u16) -> Option<String> {
         .connect_timeout(Duration::from_secs(2));
     let (client, connection) = through.connect(NoTls).await.ok()?;
     tokio::spawn(connection);
-    let row = client
+    Some(client)
+}
+
+/// The node that a client finds at this port of the address, if it may write there.
+async fn found(arena: &Arena, port: u16) -> Option<String> {
+    let row = session(arena, port)
+        .await?
         .query_one(
             "SELECT pg_is_in_recovery(), current_setting('data_directory')",
             &[],
@@ -131,12 +141,21 @@ fn the_address_is_where_the_primary_is() {
             arena.cluster.await_whole(RETURN_S).await;
             await_at(arena, second).await;
             // The daemon is killed and comes back within its lease: the address and its sessions stay.
+            let client = session(arena, POSTGRES_PORT).await.unwrap();
+            let started = "SELECT pg_postmaster_start_time()::text";
+            let before = arena.cluster.nodes[second].postgres.sql(started).await;
             arena.cluster.nodes[second].kill_daemon();
             assert!(has(arena, second, ADDRESS));
             arena.cluster.nodes[second].start();
             arena.cluster.await_whole(RETURN_S).await;
             let third = arena.cluster.await_primary(FAILOVER_S, |_| true).await;
             await_at(arena, third).await;
+            if arena.cluster.nodes[third].postgres.sql(started).await == before {
+                client
+                    .batch_execute("SELECT 1")
+                    .await
+                    .expect("the session has survived");
+            }
             // Everything of the node is killed and nobody is left to remove the address: who comes back does.
             arena.cluster.nodes[third].kill_whole();
             arena
@@ -232,6 +251,119 @@ fn the_address_is_where_a_proxy_lives() {
             await_borne(arena, |_| true).await;
         },
     );
+}
+
+/// Clients that wait for an answer at these ports of the address, and so send nothing. Each ends when its query does.
+async fn waiting_clients(arena: &Arena, ports: &[u16]) -> JoinSet<()> {
+    let mut clients = JoinSet::new();
+    for port in ports.iter().flat_map(|port| [*port; 4]) {
+        let connect = async || session(arena, port).await;
+        let client = arena.cluster.find("a session", FAILOVER_S, connect).await;
+        clients.spawn(async move { drop(client.batch_execute("SELECT pg_sleep(3600)").await) });
+    }
+    let primary = arena.cluster.await_primary(FAILOVER_S, |_| true).await;
+    let running = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+    let all = Ok(clients.len().to_string());
+    let are_running = async || arena.cluster.nodes[primary].postgres.sql(running).await == all;
+    arena
+        .cluster
+        .until("the queries run", FAILOVER_S, are_running)
+        .await;
+    clients
+}
+
+/// Connects to the proxy and sends nothing until its connection is closed, at the latest by `handshake_timeout`. It connects again
+/// at once, also between the reset and the removal of the address.
+async fn reconnecting_client(stop: Arc<AtomicBool>) {
+    while !stop.load(Ordering::SeqCst) {
+        match tokio::net::TcpStream::connect((ADDRESS, PROXY_PORT)).await {
+            Ok(mut stream) => drop(stream.read_u8().await),
+            Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+        }
+    }
+}
+
+async fn assert_none_hangs(mut clients: JoinSet<()>, action: &str) {
+    let ended = async { while clients.join_next().await.is_some() {} };
+    let _ = tokio::time::timeout(Duration::from_secs(30), ended).await;
+    assert!(
+        clients.is_empty(),
+        "{} clients hang after {action}",
+        clients.len()
+    );
+}
+
+#[test]
+fn no_client_hangs_when_the_address_leaves_the_primary() {
+    let mut options = options(&format!("{ADDRESS}/24"));
+    options
+        .sections
+        .push_str("proxy:\n  allow_superusers: true\n  handshake_timeout: 3s\n");
+    in_arena(options, "no client of the primary hangs", None, async |arena| {
+        arena.grow().await.unwrap();
+        let first = arena.cluster.await_primary(FAILOVER_S, |_| true).await;
+        let second = arena.cluster.others(first)[0];
+        let ports = [POSTGRES_PORT, PROXY_PORT];
+        let mut clients = waiting_clients(arena, &ports).await;
+        // The proxy would move this session, so nothing but a reset closes its connection.
+        let idle = session(arena, PROXY_PORT).await.unwrap();
+        clients.spawn(async move {
+            while !idle.is_closed() {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        });
+        let stop = Arc::new(AtomicBool::new(false));
+        for _ in 0..4 {
+            clients.spawn(reconnecting_client(stop.clone()));
+        }
+        arena.cluster.switch_over(first, second).await;
+        await_at(arena, second).await;
+        stop.store(true, Ordering::SeqCst);
+        assert_none_hangs(clients, "a switchover").await;
+        arena.cluster.await_whole(RETURN_S).await;
+
+        let clients = waiting_clients(arena, &ports).await;
+        let (status, text) = arena.cluster.nodes[second]
+            .rest
+            .order("POST", "/restart", "{}")
+            .await;
+        assert_eq!(status, 200, "{text}");
+        assert_none_hangs(clients, "a restart").await;
+        let second = arena.cluster.await_whole(RETURN_S).await;
+
+        let clients = waiting_clients(arena, &ports).await;
+        arena.cluster.nodes[second].terminate();
+        assert_none_hangs(clients, "a stop of the daemon").await;
+        let third = arena
+            .cluster
+            .await_primary(FAILOVER_S, |node| node != second)
+            .await;
+        await_at(arena, third).await;
+    });
+}
+
+#[test]
+fn no_client_hangs_when_the_address_leaves_a_proxy() {
+    let mut options = options(&format!("{ADDRESS}/24"));
+    options
+        .sections
+        .push_str("  role: proxy\nproxy:\n  allow_superusers: true\n");
+    in_arena(options, "no client of the proxy hangs", None, async |arena| {
+        arena.grow().await.unwrap();
+        let holder = await_borne(arena, |_| true).await;
+        // On the primary's node the queries would end with PostgreSQL, before the address is removed.
+        if arena.cluster.await_primary(FAILOVER_S, |_| true).await == holder {
+            arena
+                .cluster
+                .switch_over(holder, arena.cluster.others(holder)[0])
+                .await;
+            arena.cluster.await_whole(RETURN_S).await;
+        }
+        let clients = waiting_clients(arena, &[PROXY_PORT]).await;
+        arena.cluster.nodes[holder].terminate();
+        assert_none_hangs(clients, "a stop of the daemon").await;
+        await_borne(arena, |node| node != holder).await;
+    });
 }
 
 /// A client that knows where the address is says nothing any more, and is told that it is elsewhere.

@@ -517,9 +517,12 @@ async fn live(
             let _ = task.await;
         }
     };
-    let _ = tokio::time::timeout(CLOSE_DEADLINE, closing).await;
     let paused = state_seen.latest().pause.is_on();
-    dismiss(keeper, end_proxy, paused).await;
+    // Concurrently: the virtual IP stays until the proxy has closed its connections.
+    let _ = tokio::join!(
+        tokio::time::timeout(CLOSE_DEADLINE, closing),
+        dismiss(keeper, end_proxy, paused)
+    );
     leave_lead(&group).await;
     for task in tasks {
         task.abort();

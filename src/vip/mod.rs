@@ -3,11 +3,16 @@
 //! ```text
 //!   Facts (watch) --> keep: should this node have it? --> link      the kernel's address list (netlink)
 //!                                                     --> announce  gratuitous ARP, unsolicited neighbour advertisement
+//!                                                     --> connections  the TCP connections that use the address
 //! ```
 //!
-//! The primary has the address exactly while it serves clients: from the opening of the gate until fencing begins. The kernel's
+//! The primary gets the address when its gate opens, and keeps it at most until fencing begins. The kernel's
 //! list is checked repeatedly. An address left behind by a dead daemon is removed at the start, and one that was removed by
 //! someone else is added again.
+//!
+//! **Connections are closed before the address is removed.** Afterwards no packet can be sent from it, and a client that waits
+//! for an answer would wait until its TCP keepalive. So the address stays while connections are open and no other node may have
+//! it ([`may_linger`]): PostgreSQL and the proxy close them, with an error message. The rest are reset ([`release`]).
 //!
 //! Two nodes must not have it at once. The lease ensures that: the address is removed when fencing begins, `STOP_MARGIN_MS`
 //! before the lease ends, and the next primary opens its gate after that. A daemon that hangs cannot remove anything; then the
@@ -29,6 +34,7 @@
 //! after the old holder has not answered for some seconds.
 
 mod announce;
+mod connections;
 mod link;
 
 use crate::clock;
@@ -50,6 +56,12 @@ const CHECK_EVERY_MS: u64 = 1_000;
 const RENEW_EVERY_MS: u64 = 300;
 /// When the address is announced, counted from when it was added. Repeated because packets get lost and switches learn late.
 const ANNOUNCE_AT_MS: [u64; 4] = [0, 100, 1_000, 5_000];
+
+/// How long the proxy has to close its connections when the daemon stops, in milliseconds.
+const STOP_LINGER_MS: u64 = 1_000;
+/// How often connections are reset that were accepted just before the address was removed, and the pause before each round.
+const RESET_ROUNDS: usize = 10;
+const RESET_PAUSE: Duration = Duration::from_millis(10);
 
 /// Whether this node has the address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -82,17 +94,34 @@ fn validity_ms(role: VipRole, facts: &Facts, now: Moment) -> Option<u64> {
     }
 }
 
+/// Whether a primary whose gate is shut may keep the address for its open connections: no other node has been elected, and
+/// its last lease has not run out. That lease may be of the epoch before a restart.
+fn may_linger(facts: &Facts, now: Moment) -> bool {
+    let is_holder = facts
+        .state
+        .primacy
+        .held()
+        .is_some_and(|(name, _)| *name == facts.me);
+    is_holder && now.plus(STOP_MARGIN_MS) < facts.lease.until
+}
+
 /// Whether it is too early to decide: the daemon has just started, and the address left by the previous one may still be valid.
 fn is_undecided(role: VipRole, facts: Option<&Facts>, started_at: Moment, now: Moment) -> bool {
     let Some(facts) = facts else { return true };
     if role == VipRole::Proxy {
         return now.since(started_at) < facts.settings.ttl_ms;
     }
-    let primary =
-        facts.report.postgres.as_ref().is_some_and(|postgres| {
-            postgres.role == Role::Primary && postgres.state == PostgresState::Running
+    let may_be_primary = facts
+        .report
+        .postgres
+        .as_ref()
+        .is_some_and(|postgres| match postgres.state {
+            PostgresState::Running => postgres.role == Role::Primary,
+            // A server that this daemon has not probed yet.
+            PostgresState::Starting => true,
+            _ => false,
         });
-    primary && now.since(started_at) < facts.settings.ttl_ms
+    may_be_primary && now.since(started_at) < facts.settings.ttl_ms
 }
 
 /// Adds or removes the address as the facts require, until `stopped` becomes true. The address of the primary then stays if it is
@@ -107,14 +136,27 @@ pub async fn keep(
     let mut manager = VipManager::new(vip);
     hold.send_replace(manager.detect().await);
     let started_at = clock::now();
+    let mut stopped_at = None;
     loop {
         let now = clock::now();
         let known = facts.latest_and_update();
         let stop = stopped.latest_and_update();
         let mut wanted = known.as_deref().and_then(|facts| validity_ms(role, facts, now));
-        if stop && role == VipRole::Proxy {
+        let lingering = match role {
             // A node without a daemon does not renew its grant, so another node gets the address soon.
-            wanted = None;
+            VipRole::Proxy if stop => {
+                let is_early = now.since(*stopped_at.get_or_insert(now)) < STOP_LINGER_MS;
+                wanted.take().filter(|_| is_early)
+            }
+            VipRole::Primary if !stop && wanted.is_none() => {
+                let may_linger = known.as_deref().is_some_and(|facts| may_linger(facts, now));
+                may_linger.then_some(u64::MAX)
+            }
+            _ => None,
+        };
+        let lingers = lingering.is_some() && manager.has_connections().await;
+        if lingers {
+            wanted = lingering;
         }
         let first = manager.held.is_none() && wanted.is_none();
         if stop && known.is_none() || first && !stop && is_undecided(role, known.as_deref(), started_at, now)
@@ -124,7 +166,7 @@ pub async fn keep(
             manager.apply(wanted, now).await;
             hold.send_if_modified(|known| std::mem::replace(known, manager.hold()) != manager.hold());
         }
-        if stop {
+        if stop && !lingers {
             return;
         }
         let news = async {
@@ -143,7 +185,50 @@ pub async fn keep(
 
 /// Removes the address now, on behalf of a daemon that cannot. Returns whether it was there.
 pub async fn drop_now(vip: &Vip) -> Result<bool, LinkError> {
-    Link::open(&vip.interface).await?.remove(vip).await
+    release(&Link::open(&vip.interface).await?, vip).await
+}
+
+/// Resets the connections that use the address and removes it. Returns whether it was there.
+///
+/// A connection may be accepted between the two steps, or the kernel may have removed the address at the end of its lifetime. A
+/// reset cannot be sent without the address, so it is then added again for a moment, without an announcement.
+async fn release(link: &Link, vip: &Vip) -> Result<bool, LinkError> {
+    let was_there = link.has(vip).await?;
+    let mut reset = Ok(());
+    for round in 0..RESET_ROUNDS {
+        let open = match connections::list(vip.address).await {
+            Ok(open) if open.is_empty() && round > 0 => break,
+            Ok(open) => open,
+            Err(error) => {
+                reset = Err(error);
+                Vec::new()
+            }
+        };
+        if !open.is_empty() {
+            if round > 0 {
+                // Clients that reconnect at once must not find the address here again.
+                tokio::time::sleep(RESET_PAUSE).await;
+            }
+            link.add(vip, 1_000).await?;
+            let count = open.len();
+            reset = connections::reset(open).await;
+            if reset.is_ok() {
+                tracing::info!("reset {count} connections to the virtual IP {}", vip.address);
+            }
+        }
+        link.remove(vip).await?;
+        if reset.is_err() {
+            break;
+        }
+    }
+    if let Err(error) = reset {
+        tracing::warn!(
+            "could not reset the connections to the virtual IP {}: {error}; clients may wait until their TCP keepalive. \
+             Hint: this needs CAP_NET_ADMIN and a kernel with CONFIG_INET_DIAG_DESTROY",
+            vip.address
+        );
+    }
+    Ok(was_there)
 }
 
 struct VipManager {
@@ -177,6 +262,16 @@ impl VipManager {
             Ok(false) => Hold::Elsewhere,
             Err(_) => Hold::Trouble,
         }
+    }
+
+    /// Whether the address is here and may be in use.
+    async fn has_connections(&self) -> bool {
+        let is_unused = async || {
+            connections::list(self.vip.address)
+                .await
+                .is_ok_and(|open| open.is_empty())
+        };
+        self.held == Some(true) && !is_unused().await
     }
 
     fn hold(&self) -> Hold {
@@ -214,7 +309,9 @@ impl VipManager {
         let vip = &self.vip;
         let changed = match validity_ms {
             Some(validity_ms) => link.add(vip, validity_ms).await,
-            None => link.remove(vip).await,
+            // Listing connections is too expensive for the periodic check.
+            None if self.held == Some(false) => link.remove(vip).await,
+            None => release(link, vip).await,
         };
         let changed = match changed {
             Ok(changed) => changed,
