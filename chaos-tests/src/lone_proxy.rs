@@ -32,6 +32,8 @@ pub struct Orders {
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// How long a client may take for its first words.
     pub handshake_ms: u64,
+    /// More fields of the proxy's options, as a JSON object; they replace the defaults.
+    pub options: Value,
 }
 
 impl Orders {
@@ -44,6 +46,7 @@ impl Orders {
             is_movable: false,
             certificate: None,
             handshake_ms: 60_000,
+            options: json!({}),
         }
     }
 }
@@ -104,12 +107,15 @@ impl LoneProxy {
         let certificate = orders.certificate.as_ref();
         let certificate =
             certificate.map(|(file, key)| json!({"certfile": file, "keyfile": key, "password": null}));
-        let terms = json!({"terms": {
+        let mut terms = json!({"terms": {
             "rw": format!("{at}:{port}"), "ro": format!("{at}:{}", port + 1), "hold_ms": 10_000,
             "handshake_ms": orders.handshake_ms, "most": 100_000, "most_of_one": 0,
             "proxy_protocol": false, "ro_on_primary": true, "asker": orders.is_movable.then_some(asker),
             "certificate": certificate,
         }});
+        for (name, value) in orders.options.as_object().into_iter().flatten() {
+            terms["terms"][name] = value.clone();
+        }
         self.order(&terms);
         self.lead(1, Some(orders.server), None);
     }

@@ -129,7 +129,8 @@ fn statement(dice: &mut Dice) -> String {
         24 => dice
             .one(&["DEALLOCATE ALL", "DISCARD ALL", "RESET ALL", "DISCARD TEMP"])
             .to_owned(),
-        25 => format!("SELECT leave('{number}')"),
+        25 if number < 5 => format!("SELECT leave('{number}')"),
+        25 => "TABLE tenant".to_owned(),
         26 => dice
             .one(&[
                 "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE",
@@ -393,6 +394,8 @@ struct Worker {
     proxy: LoneProxy,
     epoch: u64,
     clean: bool,
+    /// Whether the objects of its databases change settings beyond a transaction. No session is then moved after a failover.
+    has_effects: bool,
 }
 
 /// What became of a stream.
@@ -412,13 +415,15 @@ impl Worker {
     fn clean(&mut self) {
         for database in [&self.direct, &self.proxied] {
             let mut admin = self.admin(database);
-            let user = &self.user;
+            let (user, local) = (&self.user, !self.has_effects);
+            let name = if local { "statement_timeout" } else { "app.tenant" };
             let made = admin.ask(&format!(
                 "DROP SCHEMA IF EXISTS mine CASCADE; CREATE SCHEMA mine AUTHORIZATION {user}; SET ROLE {user}; \
                  SET search_path = mine; CREATE TABLE rows (n int, at timestamp); CREATE SEQUENCE counter; \
-                 CREATE FUNCTION leave(text) RETURNS text LANGUAGE sql AS $$ SELECT set_config('work_mem', $1 || 'MB', false) $$; \
+                 CREATE FUNCTION leave(text) RETURNS text LANGUAGE sql AS $$ SELECT set_config('work_mem', $1 || 'MB', {local}) $$; \
+                 CREATE VIEW tenant AS SELECT set_config('{name}', '8h', {local}); \
                  CREATE FUNCTION leaves() RETURNS trigger LANGUAGE plpgsql AS \
-                 $$ BEGIN PERFORM set_config('work_mem', '9MB', false); RETURN new; END $$; \
+                 $$ BEGIN PERFORM set_config('work_mem', '9MB', {local}); RETURN new; END $$; \
                  RESET ROLE; ALTER ROLE {user} IN DATABASE {database} RESET ALL"
             ));
             assert_eq!(code(&made), None, "{}", told(&made));
@@ -438,7 +443,10 @@ impl Worker {
     }
 
     fn run(&mut self, seed: u64, tally: &Tally) {
-        if !self.clean {
+        // In runs of ten, so that the databases are not rebuilt for every stream.
+        let has_effects = (seed / 10) % 3 == 1;
+        if !self.clean || has_effects != self.has_effects {
+            self.has_effects = has_effects;
             self.clean();
         }
         let proxy = (self.at[0], self.port);
@@ -582,6 +590,7 @@ fn a_session_that_is_moved_answers_as_one_that_stays() {
                     proxy: LoneProxy::start(&place, &orders),
                     epoch: 1,
                     clean: false,
+                    has_effects: false,
                 };
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);

@@ -43,7 +43,7 @@ pub struct GuardStatus {
 }
 
 /// Why a session could not be moved to the next primary, as the metrics name the reasons.
-pub const UNMOVED: [&str; 13] = [
+pub const UNMOVED: [&str; 14] = [
     "not_followed",
     "busy",
     "unreadable",
@@ -57,6 +57,7 @@ pub const UNMOVED: [&str; 13] = [
     "too_much",
     "no_server",
     "refused",
+    "disabled",
 ];
 
 /// Counters of the built-in proxy.

@@ -81,7 +81,8 @@ pub use log_format::{LogField, LogFormat, LogPiece};
 pub use migration::{Migration, MigrationWishes, migration};
 pub use model::{
     Authentication, Bootstrap, CommandOption, Config, Credentials, Ctl, InitdbOption, Listen, Log, Login,
-    PostgresConfig, Proxy, RaftConfig, RestApi, Restore, VerifyClient, Vip, VipRole, Watchdog, WatchdogMode,
+    MoveSessions, PostgresConfig, Proxy, RaftConfig, RestApi, Restore, VerifyClient, Vip, VipRole, Watchdog,
+    WatchdogMode,
 };
 pub use notify::{Haproxy, Notify, Pgbouncer, SocketAddress};
 pub use operator::{Operator, OwnDaemon, operator};

@@ -388,6 +388,21 @@ pub struct Proxy {
     pub sslmode: Option<String>,
     /// CA certificates that sign the servers' certificates.
     pub sslrootcert: Option<PathBuf>,
+    /// When idle sessions are moved to the next primary.
+    pub move_sessions: MoveSessions,
+}
+
+/// `proxy.move_sessions`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MoveSessions {
+    /// In a switchover, and when the primary is lost or restarted.
+    #[default]
+    Always,
+    /// Only if the old server has reported the session's state.
+    Switchover,
+    /// Sessions end with their primary.
+    Never,
 }
 
 /// `log:`.

@@ -1,7 +1,7 @@
 //! Reads the section `proxy:`: the built-in proxy, with a port for writers and one for readers.
 
 use super::allowed::Allowed;
-use super::model::{Config, Proxy};
+use super::model::{Config, MoveSessions, Proxy};
 use super::node_file::credentials;
 use super::reader::Reader;
 use super::units;
@@ -66,6 +66,11 @@ pub(crate) fn read(reader: &mut Reader) -> Option<Proxy> {
         keyfile_password: reader.secret("proxy.keyfile_password"),
         sslmode,
         sslrootcert,
+        move_sessions: match reader.choice("proxy.move_sessions") {
+            Some("switchover") => MoveSessions::Switchover,
+            Some("never") => MoveSessions::Never,
+            _ => MoveSessions::Always,
+        },
     })
 }
 

@@ -23,9 +23,13 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(2_500);
 const LOGIN_WAIT_MS: u64 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Counts the clients that are in a transaction or are beginning one.
+/// The `application_name` with which a proxy reads what it must ask the old primary about its sessions.
+pub const SCAN_APPLICATION: &str = "matriarch proxy scan";
+
+/// Counts the clients that are in a transaction or are beginning one, and the connections named `$1`.
 const BUSY_CLIENTS: &str = "SELECT count(*) FROM pg_catalog.pg_stat_activity WHERE backend_type = 'client backend' \
-     AND pid <> pg_catalog.pg_backend_pid() AND state <> 'idle' AND application_name NOT LIKE 'matriarch%'";
+     AND pid <> pg_catalog.pg_backend_pid() \
+     AND (state <> 'idle' AND application_name NOT LIKE 'matriarch%' OR application_name = $1)";
 
 impl Session {
     /// Waits until no client is in a transaction or logging in, for 2 s at most. `postmaster` is the server's process id.
@@ -38,7 +42,7 @@ impl Session {
             let (live, begun) = (live?, clock::now());
             let mut deadline = DrainDeadline::new(begun);
             loop {
-                let row = live.client.query_one(BUSY_CLIENTS, &[]).await;
+                let row = live.client.query_one(BUSY_CLIENTS, &[&SCAN_APPLICATION]).await;
                 let at_work: i64 = row
                     .and_then(|row| row.try_get(0))
                     .map_err(refused("say who is at work"))?;

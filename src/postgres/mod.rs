@@ -102,6 +102,7 @@ pub use connections::Connections;
 pub use control::Control;
 pub use data::{DataDir, PgData};
 pub use discarded_wal::{ClusterHistory, DiscardedWal, KeptWal};
+pub use drain::SCAN_APPLICATION;
 pub use error::PostgresError;
 pub use external_dirs::{Tablespace, tablespaces};
 pub(crate) use files::only_root_can_change;

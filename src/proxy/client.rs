@@ -26,6 +26,7 @@ use super::words::Refusal;
 use super::{cancel, messages::ProxyOptions, peers};
 use crate::clock;
 use crate::cluster::Moment;
+use crate::config::MoveSessions;
 use ipnet::IpNet;
 use matriarch_raft::Latest;
 use std::net::{IpAddr, SocketAddr};
@@ -168,7 +169,9 @@ impl Handshake {
                 return self.start_relay(connection, None, None);
             }
             let identity = self.authenticate(&mut connection, &packet).await?;
-            let moves = identity.is_some() && self.port == Port::Rw;
+            let moves = identity.is_some()
+                && self.port == Port::Rw
+                && self.options.move_sessions != MoveSessions::Never;
             return self.start_relay(connection, Some(new_tracker(&packet, moves)), identity);
         }
     }
@@ -324,7 +327,7 @@ impl Handshake {
             withheld: false,
             move_error: None,
             dismissed: false,
-            is_fixed: false,
+            fixed: None,
         };
         relay.begin(connection.answer, self.client.inbox).ok()?;
         Some(relay).zip(self.slots)

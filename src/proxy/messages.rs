@@ -4,6 +4,7 @@
 //! meaning.
 
 use crate::cluster::{Endpoint, Epoch, Moment, ProxyStatus};
+use crate::config::MoveSessions;
 use crate::helper::Names;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -59,6 +60,12 @@ pub struct ProxyOptions {
     /// The CA certificates that verify the servers.
     #[serde(default)]
     pub sslrootcert: Option<PathBuf>,
+    /// Without `sslmode`: whether certificates are verified as by `verify-ca`, not `verify-full`.
+    #[serde(default)]
+    pub ignores_server_name: bool,
+    /// When idle sessions are moved to the next primary.
+    #[serde(default)]
+    pub move_sessions: MoveSessions,
 }
 
 /// A certificate and its private key.

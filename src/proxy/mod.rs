@@ -62,9 +62,9 @@
 //! - the log-in: with what the client proved at its own log-in (`authentication`), or with `proxy.auth_file`;
 //! - the role's settings at log-in, and the server settings that change query results (`superuser`);
 //! - settings, prepared statements, locks, cursors and so on: in a switchover the old server lists them (`session::Examination`);
-//!   after a failover, only sessions whose SQL was understood from the first statement on are moved;
+//!   after a failover, only sessions whose SQL was understood from the first statement on, and that set no custom parameter;
 //! - the types of prepared statements, by which clients encode values (`session/description.rs`);
-//! - functions that triggers and views may have called (`functions.sql`).
+//! - what functions, views and other objects of the database can have changed (`objects.sql`, `session::Effects`).
 //!
 //! In doubt a session ends with 57P01. If a request was in progress that may have been committed, it ends with 40003
 //! (`session_end`).

@@ -1,7 +1,8 @@
 //! Moves an idle session to the next primary: waits for it, connects, logs in and restores the session's state.
 //!
 //! In a switchover the proxy first asks the old server for the session's state and restores that. After a failover the old server
-//! is gone, so only sessions whose state is completely known are moved ([`super::session`]).
+//! is gone, so only sessions whose state is completely known are moved ([`super::session`]). The same stricter rule applies
+//! whenever the old server has not answered, for whatever reason.
 //!
 //! If the next primary is known in advance, the proxy logs in while that server is still a standby and keeps the session ready
 //! until the promotion; this avoids hundreds of log-ins at once. If anything goes wrong with it, the log-in is repeated after the
@@ -15,6 +16,7 @@ use super::session::{
 };
 use super::state::{KeyedCounterGuard, ProxyState};
 use super::stream::Stream;
+use super::superuser::Scan;
 use super::words;
 use crate::cluster::{Endpoint, Epoch, Moment};
 use matriarch_raft::{Awaited, Latest};
@@ -85,8 +87,8 @@ pub(crate) struct Stayed {
     pub(crate) stream: Stream,
     /// Messages for the client that the server sent meanwhile.
     pub(crate) passed: Vec<u8>,
-    /// Whether the session has state that cannot be restored, so that examining it again is useless.
-    pub(crate) is_fixed: bool,
+    /// Why the session cannot be moved, if so; examining it again is useless.
+    pub(crate) fixed: Option<Fixed>,
 }
 
 /// The connection at which a session continues.
@@ -117,7 +119,7 @@ pub(crate) async fn move_session(
 ) -> Result<MoveOutcome, MoveError> {
     let hold = Duration::from_millis(proxy.options.latest().hold_ms);
     let moving = async {
-        if !has_to_move(&proxy, &session.state, &old).await {
+        if !has_to_move(&proxy, &session, &old).await {
             return Err(MoveError::Terminated);
         }
         find_primary(&proxy, session, old).await
@@ -128,7 +130,7 @@ pub(crate) async fn move_session(
 
 /// Waits until it is clear whether the old primary keeps running; `false` if it does and has terminated this session. A session
 /// whose connection was merely lost may return to the same primary.
-async fn has_to_move(proxy: &ProxyState, session: &SessionState, old: &OldConnection) -> bool {
+async fn has_to_move(proxy: &ProxyState, session: &MovingSession, old: &OldConnection) -> bool {
     let OldConnection { cause, epoch, .. } = *old;
     if matches!(cause, MoveCause::GateShut | MoveCause::Deposed) {
         return true;
@@ -137,7 +139,7 @@ async fn has_to_move(proxy: &ProxyState, session: &SessionState, old: &OldConnec
         // A pooler accepts clients even while its server is down.
         let routes = proxy.routes.latest();
         let server = routes.primary().unwrap_or(&old.endpoint);
-        if accepts_logins(server, session).await {
+        if accepts_logins(proxy, server, session).await {
             return false;
         }
     }
@@ -156,10 +158,10 @@ async fn has_to_move(proxy: &ProxyState, session: &SessionState, old: &OldConnec
 
 /// Whether a server that ended a session accepts new ones: then it terminated only this session. A server that shuts down refuses
 /// connections before it ends the first session.
-async fn accepts_logins(endpoint: &Endpoint, session: &SessionState) -> bool {
+async fn accepts_logins(proxy: &ProxyState, endpoint: &Endpoint, session: &MovingSession) -> bool {
     let asked = async {
-        let mut stream = Stream::from(server::connect(endpoint).await?);
-        stream.send(session.startup()).await?;
+        let mut stream = server::connect_tls(proxy, endpoint, session.is_encrypted).await?;
+        stream.send(session.state.startup()).await?;
         let mut answer = vec![0; 1 << 10];
         let length = stream.read(&mut answer).await?;
         answer.truncate(length);
@@ -199,17 +201,17 @@ async fn find_primary(
                 continue;
             };
             tried = Some(next.clone());
-            old.correct(&mut session.state).await;
+            old.read_back(proxy, &mut session.state).await;
             if old.unless_examined.is_none() {
                 early = prepare(proxy, &mut routes, &next, &session).await;
-            } else if let Some(stayed) = old.stay(true) {
+            } else if let Some(stayed) = old.stay(old.unless_examined) {
                 return Ok(stayed);
             }
             continue;
         };
         if old.cause == MoveCause::GateShut
             && now.epoch == old.epoch
-            && let Some(stayed) = old.stay(false)
+            && let Some(stayed) = old.stay(None)
         {
             return Ok(stayed);
         }
@@ -262,6 +264,34 @@ async fn continue_at(
 }
 
 impl OldConnection {
+    /// Reads the session's state back from the old server, including the custom parameters that objects of its database set.
+    /// Most databases have none, so the session is examined while their names are read, and again only if necessary.
+    async fn read_back(&mut self, proxy: &ProxyState, session: &mut SessionState) {
+        let Some((_, database)) = server::identity(session.startup()).filter(|_| self.stream.is_some())
+        else {
+            return;
+        };
+        let scan = Scan {
+            server: self.endpoint.clone(),
+            epoch: self.epoch,
+            database: database.to_owned(),
+            is_old_primary: true,
+        };
+        let mut routes = proxy.routes.subscribe();
+        let effects = async {
+            tokio::select! {
+                biased;
+                _ = routes.when(|routes| routes.epoch != scan.epoch || routes.rw.is_some()) => None,
+                effects = proxy.superuser.effects(proxy, &scan) => effects,
+            }
+        };
+        let ((), effects) = tokio::join!(self.correct(session), effects);
+        if self.unless_examined.is_none() && effects.is_some_and(|effects| effects.add_names_to(session)) {
+            self.unless_examined = Some(Fixed::Implicit);
+            self.correct(session).await;
+        }
+    }
+
     /// Corrects what is known about the session by what the old server lists.
     async fn correct(&mut self, session: &mut SessionState) {
         if let Some(found) = self.examine(session).await {
@@ -293,27 +323,37 @@ impl OldConnection {
     }
 
     /// Continues the session here, if the connection is still there.
-    fn stay(&mut self, is_fixed: bool) -> Option<MoveOutcome> {
+    fn stay(&mut self, fixed: Option<Fixed>) -> Option<MoveOutcome> {
         let stream = self.stream.take()?;
         Some(MoveOutcome::Stay(Box::new(Stayed {
             stream,
             passed: std::mem::take(&mut self.passed),
-            is_fixed,
+            fixed,
         })))
     }
 }
 
-/// Checks that no function of the database can have left state in the session that is not restored.
+/// Checks that no object of the database can have left state in the session that is not restored.
 async fn is_allowed(
     proxy: &ProxyState,
     now: &Routes,
     session: &SessionState,
 ) -> Result<(), Option<LoginError>> {
     let (_, database) = server::identity(session.startup()).ok_or(None)?;
-    let primary = now.primary().ok_or(None)?;
-    let functions = proxy.superuser.functions(proxy, primary, now.epoch, database);
-    let allowed = functions.await.ok_or(None)?.allow(session);
-    allowed.map_err(|why| Some(LoginError::Fixed(why)))
+    let scan = Scan {
+        server: now.primary().ok_or(None)?.clone(),
+        epoch: now.epoch,
+        database: database.to_owned(),
+        is_old_primary: false,
+    };
+    let effects = proxy.superuser.effects(proxy, &scan).await.ok_or(None)?;
+    effects.allow(session).map_err(|why| {
+        let object = effects.object().escape_debug();
+        proxy.note_once(format!(
+            "sessions in database \"{database}\" could not be moved to the new primary: {object} can change session state"
+        ));
+        Some(LoginError::Fixed(why))
+    })
 }
 
 fn note(proxy: &ProxyState, session: &SessionState, why: &LoginError) {
@@ -419,7 +459,8 @@ impl LoginAttempt {
             known => known,
         };
         let (mut login, first) = Login::new(session.state.clone(), credentials, at);
-        if !stream.is_local() && !proxy.tls.latest().servers.is_proven {
+        let is_proven = stream.is_encrypted() && proxy.tls.latest().servers.is_proven;
+        if !stream.is_local() && !is_proven {
             login = login.untrusted();
         }
         stream.send(&first).await.map_err(|_| None)?;

@@ -14,11 +14,12 @@ use super::authentication::Identity;
 use super::logins::Login;
 use super::moving::{self, MoveCause, MoveError, MoveOutcome, Moved, MovingSession, OldConnection};
 use super::server::ServerConnection;
-use super::session::{Forward, Insertion, SessionTracker, with_insertions};
+use super::session::{Fixed, Forward, Insertion, SessionState, SessionTracker, with_insertions};
 use super::session_end::End;
 use super::state::{Counters, ProxyState, Registration};
 use super::stream::Stream;
 use super::words;
+use crate::config::MoveSessions;
 use matriarch_raft::Latest;
 use std::cell::RefCell;
 use std::future::Future;
@@ -82,8 +83,8 @@ pub(crate) struct Relay {
     pub(crate) withheld: bool,
     /// Why moving the session failed, if it was tried.
     pub(crate) move_error: Option<MoveError>,
-    /// The server has listed state that cannot be restored elsewhere.
-    pub(crate) is_fixed: bool,
+    /// Why the session cannot be moved, if its examination has shown that since the gate was shut.
+    pub(crate) fixed: Option<Fixed>,
 }
 
 impl Future for Relay {
@@ -195,7 +196,7 @@ impl Relay {
             Some(Suspension::Move(moving, words)) => match std::task::ready!(moving.as_mut().poll(context)) {
                 Ok(MoveOutcome::Moved(moved)) => self.switch_server(*moved),
                 Ok(MoveOutcome::Stay(stayed)) => {
-                    (self.server.stream, self.is_fixed) = (stayed.stream, stayed.is_fixed);
+                    (self.server.stream, self.fixed) = (stayed.stream, stayed.fixed);
                     let mut passed = stayed.passed;
                     if self.track_server(&mut passed).is_none() {
                         return Poll::Ready(Err(End::ProtocolViolation));
@@ -223,6 +224,16 @@ impl Relay {
         }
     }
 
+    /// The session's state, if it may be moved although its server cannot be asked.
+    pub(super) fn movable(&self, tracker: &SessionTracker) -> Result<SessionState, Fixed> {
+        match (self.fixed, self.proxy.options.latest().move_sessions) {
+            (Some(why), _) => Err(why),
+            (None, MoveSessions::Always) => tracker.movable(),
+            (None, MoveSessions::Switchover) => tracker.movable().and(Err(Fixed::Disabled)),
+            (None, MoveSessions::Never) => Err(Fixed::Disabled),
+        }
+    }
+
     /// Starts moving the session to another server, if that is possible. `words` is the old server's final error.
     fn start_move(&mut self, cause: MoveCause, words: &[u8]) -> bool {
         let (Some(epoch), Some(tracker), Some(identity)) =
@@ -235,9 +246,11 @@ impl Relay {
         if self.suspension.is_some() || self.dismissed || self.has_terminated() || !is_quiet {
             return false;
         }
-        let (state, unless_examined) = match tracker.movable() {
+        let may_examine =
+            cause == MoveCause::GateShut && self.proxy.options.latest().move_sessions != MoveSessions::Never;
+        let (state, unless_examined) = match self.movable(tracker) {
             Ok(state) => (state, None),
-            Err(why) if cause == MoveCause::GateShut => match tracker.movable_if_examined() {
+            Err(why) if may_examine => match tracker.movable_if_examined() {
                 Ok(state) => (state, Some(why)),
                 Err(_) => return false,
             },
@@ -277,8 +290,8 @@ impl Relay {
     fn wait_if_gate_shut(&mut self) -> bool {
         let epoch = self.server.epoch;
         let shut = epoch.is_some_and(|epoch| !self.proxy.is_open(epoch));
-        self.is_fixed &= shut;
-        shut && !self.is_fixed && self.start_move(MoveCause::GateShut, &[])
+        self.fixed = self.fixed.filter(|_| shut);
+        shut && self.fixed.is_none() && self.start_move(MoveCause::GateShut, &[])
     }
 
     /// Forwards from client to server, with one read at most.

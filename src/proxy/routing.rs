@@ -48,6 +48,9 @@ pub(super) fn options(
     });
     // Encrypted clients bind their log-in to our certificate; without a server to query, the proxy could not verify it.
     let terminates = !section.tls_passthrough && postgres.is_some();
+    // Unless the section says how to reach servers, they are verified as the node's own connections to them are.
+    let is_unset = section.sslmode.is_none() && section.sslrootcert.is_none();
+    let inherited = postgres.filter(|_| is_unset).and_then(server_ca);
     ProxyOptions {
         rw: section.rw.clone(),
         ro: section.ro.clone(),
@@ -86,8 +89,26 @@ pub(super) fn options(
         auth_file: section.auth_file.clone(),
         certificate: own.or(servers).filter(|_| terminates),
         sslmode: section.sslmode.clone(),
-        sslrootcert: section.sslrootcert.clone(),
+        ignores_server_name: inherited.as_ref().is_some_and(|(_, checks_name)| !checks_name),
+        sslrootcert: inherited
+            .map(|(ca, _)| ca)
+            .or_else(|| section.sslrootcert.clone()),
+        move_sessions: section.move_sessions,
     }
+}
+
+/// The CA that `postgresql.authentication` names for the servers' certificates, and whether a login there checks their names.
+fn server_ca(postgres: &PostgresConfig) -> Option<(PathBuf, bool)> {
+    let logins = [
+        &postgres.auth.superuser,
+        &postgres.auth.replication,
+        &postgres.auth.rewind,
+    ];
+    let ca = logins.iter().find_map(|login| login.options.get("sslrootcert"))?;
+    let checks_name = logins
+        .iter()
+        .any(|login| login.sslmode.as_deref() == Some("verify-full"));
+    Some((ca.into(), checks_name))
 }
 
 /// The lease of the current primary.

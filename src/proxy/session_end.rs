@@ -45,7 +45,8 @@ impl Unmoved {
             Self::Fixed(Fixed::Temporary) => "temporary",
             Self::Fixed(Fixed::Locks) => "locks",
             Self::Fixed(Fixed::Cursor) => "cursor",
-            Self::Fixed(Fixed::Role | Fixed::Settings | Fixed::Hidden) => "settings",
+            Self::Fixed(Fixed::Role | Fixed::Settings | Fixed::Hidden | Fixed::Custom) => "settings",
+            Self::Fixed(Fixed::Disabled) => "disabled",
             Self::Fixed(Fixed::Statements) => "statements",
             Self::Fixed(Fixed::TooMuch) => "too_much",
             Self::Failed(MoveError::Fixed(why)) => Self::Fixed(why).label(),
@@ -115,7 +116,7 @@ impl Relay {
         if self.has_pending_request() {
             return session::unanswered();
         }
-        match (self.move_error, tracker.movable()) {
+        match (self.move_error, self.movable(tracker)) {
             (Some(MoveError::Fixed(why)), _) | (_, Err(why)) => session::moved_away(why),
             _ => Refusal::Deposed.to_message(),
         }
@@ -138,7 +139,7 @@ impl Relay {
             return Some(Unmoved::Failed(move_error));
         }
         let tracker = self.tracker.as_ref()?;
-        Some(match tracker.movable() {
+        Some(match self.movable(tracker) {
             Err(why) => Unmoved::Fixed(why),
             Ok(_) => Unmoved::Fixed(Fixed::Busy),
         })

@@ -7,13 +7,13 @@
 
 use super::messages::ProxyRole;
 use super::server;
-use super::session::{Functions, Stored, Verifier};
+use super::session::{Effects, Stored, Verifier};
 use super::state::ProxyState;
 use super::stream::is_local;
 use super::wary::{AuthFilter, AuthFilterTls};
 use crate::clock;
 use crate::cluster::{Endpoint, Epoch, Moment};
-use crate::postgres::connect_as;
+use crate::postgres::{SCAN_APPLICATION, connect_as};
 use crate::tls::client::{Belief, client_config};
 use matriarch_raft::Latest;
 use std::collections::HashMap;
@@ -50,7 +50,15 @@ const ROLE: &str = "SELECT role.rolpassword, \
      LEFT JOIN pg_catalog.pg_database AS database ON database.datname = asked.database";
 /// A role with only pg_monitor cannot read passwords; the proxy then does not know how users log in.
 const SEES_PASSWORDS: &str = "SELECT pg_catalog.has_table_privilege('pg_catalog.pg_authid', 'SELECT')";
-const FUNCTIONS: &str = include_str!("functions.sql");
+const OBJECTS: &str = include_str!("objects.sql");
+/// A database with this many objects to read is not judged.
+const MAX_OBJECTS: u16 = 20_000;
+/// How long the result of a scan is used, in milliseconds; enough for all sessions that are moved together.
+const SCAN_VALID_MS: u64 = 5_000;
+/// How long the connection of a scan stays open if sessions have to be examined again. A switchover waits for it.
+const SCAN_LINGER: Duration = Duration::from_millis(50);
+/// The `application_name` of the other connections.
+const APPLICATION: &str = "matriarch proxy";
 
 /// What a server stores about a role.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,15 +88,25 @@ enum State {
     Closed(Moment),
 }
 
-/// What is known about the functions of one database, and the epoch in which it was read.
-type FunctionsOf = (Epoch, Arc<OnceCell<Functions>>);
+/// A scan of the objects of one database.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Scan {
+    pub(crate) server: Endpoint,
+    pub(crate) epoch: Epoch,
+    pub(crate) database: String,
+    /// Whether the server is the primary that sessions leave.
+    pub(crate) is_old_primary: bool,
+}
+
+/// When a scan began, and its result.
+type ScanResult = (Moment, Arc<OnceCell<Arc<Effects>>>);
 
 /// The superuser connections, by server; `None` is the local server's Unix socket. Waiting for one server does not delay queries
 /// to another.
 #[derive(Default)]
 pub(crate) struct SuperuserConnections {
     servers: Mutex<HashMap<Option<Endpoint>, Arc<tokio::sync::Mutex<State>>>>,
-    functions: Mutex<HashMap<String, FunctionsOf>>,
+    scans: Mutex<HashMap<Scan, ScanResult>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -132,41 +150,41 @@ impl SuperuserConnections {
         None
     }
 
-    /// What the functions of a database may leave in a session. Queried once per epoch.
-    pub(crate) async fn functions(
-        &self,
-        proxy: &ProxyState,
-        server: &Endpoint,
-        epoch: Epoch,
-        database: &str,
-    ) -> Option<Functions> {
+    /// What the objects of a database can leave in a session; `None` if no server can be reached. Sessions that are moved
+    /// together share one scan.
+    pub(crate) async fn effects(&self, proxy: &ProxyState, scan: &Scan) -> Option<Arc<Effects>> {
         let cell = {
-            let mut all = lock(&self.functions);
-            let known = all.entry(database.to_owned()).or_default();
-            if known.0 != epoch {
-                *known = (epoch, Arc::default());
-            }
-            known.1.clone()
+            let (mut all, now) = (lock(&self.scans), clock::now());
+            all.retain(|_, (begun, _)| now.since(*begun) < SCAN_VALID_MS);
+            let (_, cell) = all.entry(scan.clone()).or_insert_with(|| (now, Arc::default()));
+            cell.clone()
         };
-        let asking = cell.get_or_try_init(async || {
+        let scanning = cell.get_or_try_init(async || {
             let asker = proxy.options.latest().asker.clone().ok_or(())?;
             let system = proxy.routes.latest().system_id;
-            for server in [Some(server), None] {
-                let connecting = connect(&asker, server, database, system);
+            for server in [Some(&scan.server), None] {
+                let connecting = connect(&asker, server, &scan.database, SCAN_APPLICATION, system);
                 let Ok(Ok(client)) = tokio::time::timeout(TIMEOUT, connecting).await else {
                     continue;
                 };
-                let judged = async {
-                    let row = client.query_one(FUNCTIONS, &[]).await.ok()?;
-                    Some(Functions::new(row.try_get(0).ok()?, row.try_get(1).ok()?))
-                };
-                let judged = tokio::time::timeout(2 * TIMEOUT, judged).await;
-                // There are too many functions to check in time. Do not repeat this expensive query.
-                return Ok(judged.ok().flatten().unwrap_or(Functions::UNKNOWN));
+                let read = tokio::time::timeout(2 * TIMEOUT, read_effects(&client)).await;
+                // The query is expensive, so a failure is a result too.
+                let effects = read.ok().flatten().unwrap_or_else(|| {
+                    let mut unknown = Effects::default();
+                    unknown.add("an object that could not be read in time", None);
+                    unknown
+                });
+                if scan.is_old_primary && effects.sets_custom_parameters() {
+                    tokio::spawn(async move {
+                        tokio::time::sleep(SCAN_LINGER).await;
+                        drop(client);
+                    });
+                }
+                return Ok(Arc::new(effects));
             }
             Err(())
         });
-        asking.await.ok().copied()
+        scanning.await.ok().cloned()
     }
 
     /// Removes a failed connection, unless it has already been replaced.
@@ -194,7 +212,7 @@ impl SuperuserConnections {
         let system = proxy.routes.latest().system_id;
         let begun = clock::now();
         let connecting = async {
-            let client = connect(&asker, server, &asker.database, system).await?;
+            let client = connect(&asker, server, &asker.database, APPLICATION, system).await?;
             let sees = client.query_one(SEES_PASSWORDS, &[]).await?.try_get(0)?;
             let query = match sees {
                 true => ROLE.to_owned(),
@@ -219,6 +237,23 @@ impl SuperuserConnections {
             _ => None,
         }
     }
+}
+
+/// Reads and judges the objects of the connection's database; `None` if that fails or there are too many.
+async fn read_effects(client: &Client) -> Option<Effects> {
+    let rows = client.query(OBJECTS, &[&i64::from(MAX_OBJECTS)]).await.ok()?;
+    if rows.len() >= usize::from(MAX_OBJECTS) {
+        return None;
+    }
+    let mut effects = Effects::default();
+    for row in &rows {
+        let [object, definition] = [0, 1].map(|column| row.try_get::<_, Option<&str>>(column).ok());
+        effects.add(
+            object?.unwrap_or("a dropped object"),
+            definition?.map(str::as_bytes),
+        );
+    }
+    Some(effects)
 }
 
 fn stored(text: &str) -> Stored {
@@ -257,15 +292,16 @@ async fn connect(
     asker: &ProxyRole,
     server: Option<&Endpoint>,
     database: &str,
+    application: &str,
     system: Option<u64>,
 ) -> Result<Client, Failure> {
     let mut config = Config::new();
     config
         .user(&asker.username)
         .dbname(database)
-        .application_name("matriarch proxy")
+        .application_name(application)
         // Users who can create functions in a database must not be able to have them run by us.
-        .options("-c search_path=pg_catalog -c statement_timeout=2000");
+        .options("-c search_path=pg_catalog -c statement_timeout=2000 -c jit=off -c standard_conforming_strings=on");
     if let Some(password) = &asker.password {
         config.password(password);
     }

@@ -230,6 +230,12 @@ impl ProxySupervisor {
             if let Some(now) = options.certificate.as_ref().filter(|now| before != Some(now)) {
                 let file = now.certfile.display();
                 tracing::info!("clients of the proxy see the certificate {file}");
+                if options.sslmode.is_none() && options.sslrootcert.is_none() {
+                    tracing::warn!(
+                        "the proxy does not verify the certificates of servers, because the node file names no CA for them. \
+                         Hint: set proxy.sslrootcert"
+                    );
+                }
             }
             sent.options = Some(options.clone());
             orders.push(Order::Terms(Box::new(options)));

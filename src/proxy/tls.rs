@@ -40,8 +40,9 @@ pub(crate) struct ClientTls {
 pub(crate) struct ServerTls {
     /// Whether to encrypt always or never; `None` encrypts if the client's connection is encrypted.
     pub(crate) always: Option<bool>,
-    /// Whether servers prove their identity by their certificate.
+    /// Whether servers prove their identity by their certificate, on encrypted connections.
     pub(crate) is_proven: bool,
+    /// `None` if TLS is disabled or its configuration could not be loaded.
     connector: Option<TlsConnector>,
 }
 
@@ -115,30 +116,35 @@ fn binding(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
 
 impl ServerTls {
     fn load(options: &ProxyOptions) -> Result<Self, String> {
-        let belief = match options.sslmode.as_deref() {
-            None | Some("require") => Belief::Anybody,
-            Some("disable") => {
-                return Ok(Self {
-                    always: Some(false),
-                    is_proven: false,
-                    connector: None,
-                });
-            }
-            Some("verify-ca") => Belief::Signed,
-            Some(_) => Belief::Named,
+        let belief = match (options.sslmode.as_deref(), &options.sslrootcert) {
+            (Some("disable"), _) => return Ok(Self::unloaded(options)),
+            (None | Some("require"), None) => Belief::Anybody,
+            (None, Some(_)) if options.ignores_server_name => Belief::Signed,
+            // As in libpq, `require` verifies the certificate if a CA is given.
+            (Some("require" | "verify-ca"), _) => Belief::Signed,
+            _ => Belief::Named,
         };
         let mut config = client_config(belief, options.sslrootcert.as_deref(), None)
-            .map_err(|why| format!("proxy.sslrootcert: {why}"))?;
+            .map_err(|why| format!("the proxy could not load the CA of the servers (sslrootcert): {why}"))?;
         config.alpn_protocols = vec![ALPN.to_vec()];
         config.resumption = rustls::client::Resumption::disabled();
         Ok(Self {
-            always: options.sslmode.as_ref().map(|_| true),
             is_proven: belief != Belief::Anybody,
             connector: Some(TlsConnector::from(Arc::new(config))),
+            ..Self::unloaded(options)
         })
     }
 
-    /// Negotiates encryption with a server; `encrypted` says whether the client's connection is.
+    /// A configuration with which every connection fails that must be encrypted.
+    fn unloaded(options: &ProxyOptions) -> Self {
+        Self {
+            always: options.sslmode.as_ref().map(|mode| mode != "disable"),
+            is_proven: false,
+            connector: None,
+        }
+    }
+
+    /// Negotiates encryption with a server; `encrypted` says whether the client's connection is. Never falls back to plaintext.
     pub(crate) async fn secure(
         &self,
         mut stream: TcpStream,
@@ -146,18 +152,19 @@ impl ServerTls {
         encrypted: bool,
     ) -> io::Result<Stream> {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
-        let wanted = self.always.unwrap_or(encrypted);
-        let Some(connector) = self.connector.as_ref().filter(|_| wanted) else {
+        if !self.always.unwrap_or(encrypted) {
             return Ok(stream.into());
+        }
+        let Some(connector) = &self.connector else {
+            return Err(io::Error::other(
+                "the CA of the servers (sslrootcert) is not loaded",
+            ));
         };
         stream.write_all(&super::first_packet::SSL_REQUEST).await?;
-        match stream.read_u8().await? {
-            b'S' => {}
-            b'N' if self.always.is_none() => return Ok(stream.into()),
-            _ => {
-                let why = "the server does not speak TLS, and proxy.sslmode wants it";
-                return Err(io::Error::other(why));
-            }
+        if stream.read_u8().await? != b'S' {
+            let why =
+                "the server does not accept TLS. Hint: enable ssl there, or set proxy.sslmode to disable";
+            return Err(io::Error::other(why));
         }
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let stream = connector.connect(name, Rewind::new(Vec::new(), stream)).await?;
@@ -187,7 +194,13 @@ impl TlsFiles {
         let mut notes = Vec::new();
         match ServerTls::load(&options) {
             Ok(reach) => tls.servers = reach,
-            Err(why) => notes.push(why),
+            Err(why) => {
+                // The old configuration may be weaker than the one that is wanted now.
+                if !matches!(&self.loaded, Some((known, _)) if has_same_server_tls(known, &options)) {
+                    tls.servers = ServerTls::unloaded(&options);
+                }
+                notes.push(why);
+            }
         }
         match options.certificate.as_ref().map(ClientTls::load) {
             None => tls.clients = None,
@@ -207,9 +220,13 @@ impl TlsFiles {
 }
 
 fn is_same(known: &ProxyOptions, options: &ProxyOptions) -> bool {
-    known.certificate == options.certificate
-        && known.sslmode == options.sslmode
+    known.certificate == options.certificate && has_same_server_tls(known, options)
+}
+
+fn has_same_server_tls(known: &ProxyOptions, options: &ProxyOptions) -> bool {
+    known.sslmode == options.sslmode
         && known.sslrootcert == options.sslrootcert
+        && known.ignores_server_name == options.ignores_server_name
 }
 
 fn stamps(options: &ProxyOptions) -> Stamps {

@@ -13,6 +13,7 @@ mod bad_input;
 mod bootstrap;
 mod callbacks;
 mod certificates;
+mod clients;
 mod daemon_fails;
 mod data_dir;
 mod disk_full;

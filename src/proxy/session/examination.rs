@@ -42,15 +42,12 @@ impl Examination {
     pub fn new(session: &SessionState) -> (Self, Vec<u8>) {
         let names: Vec<_> = session.changed.iter().map(|name| literal(name)).collect();
         let user = literal(session.user().unwrap_or_default().as_bytes());
-        let query = query(
-            &String::from_utf8_lossy(&names.join(&b", "[..])),
-            &String::from_utf8_lossy(&user),
-        );
+        let query = query(&names.join(&b", "[..]), &user);
         let mut out = Vec::new();
         let close = |out: &mut _| push_message(out, b'C', &[b"S", NAME, &[0]]);
         // An interrupted query may have left its statement.
         close(&mut out);
-        push_message(&mut out, b'P', &[NAME, &[0], query.as_bytes(), &[0, 0, 0]]);
+        push_message(&mut out, b'P', &[NAME, &[0], &query, &[0, 0, 0]]);
         push_message(&mut out, b'B', &[NAME, &[0], NAME, &[0, 0, 0, 0, 0, 0, 0]]);
         push_message(&mut out, b'E', &[NAME, &[0, 0, 0, 0, 0]]);
         close(&mut out);
@@ -127,26 +124,31 @@ impl Examination {
 }
 
 /// Builds the query. `changed` holds names of settings: PostgreSQL does not list custom settings that no library has defined.
-fn query(changed: &str, user: &str) -> String {
-    format!(
-        "SELECT 'setting', name, setting FROM pg_catalog.pg_settings \
+/// The names are in the client's encoding, which need not be UTF-8.
+fn query(changed: &[u8], user: &[u8]) -> Vec<u8> {
+    let parts: [&[u8]; 5] = [
+        b"SELECT 'setting', name, setting FROM pg_catalog.pg_settings \
            WHERE source = 'session' AND name !~ '^transaction_' \
          UNION ALL SELECT 'setting', name, pg_catalog.current_setting(name, true) \
-           FROM pg_catalog.unnest(ARRAY[{changed}]::text[]) AS name \
+           FROM pg_catalog.unnest(ARRAY[",
+        changed,
+        b"]::text[]) AS name \
            WHERE name ~ '[.]' AND pg_catalog.current_setting(name, true) IS NOT NULL \
          UNION ALL SELECT 'statement', name, '' FROM pg_catalog.pg_prepared_statements \
            WHERE NOT from_sql AND name <> 'matriarch_examination' \
          UNION ALL SELECT 'prepared', '', '' FROM pg_catalog.pg_prepared_statements WHERE from_sql \
          UNION ALL SELECT 'role', '', '' \
-           WHERE pg_catalog.current_setting('role') <> 'none' OR session_user <> {user} \
-         UNION ALL SELECT 'locks', '', '' FROM pg_catalog.pg_locks \
+           WHERE pg_catalog.current_setting('role') <> 'none' OR session_user <> ",
+        user,
+        b" UNION ALL SELECT 'locks', '', '' FROM pg_catalog.pg_locks \
            WHERE locktype = 'advisory' AND pid = pg_catalog.pg_backend_pid() \
          UNION ALL SELECT 'temporary', '', '' FROM pg_catalog.pg_depend \
            WHERE refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass \
              AND refobjid = pg_catalog.pg_my_temp_schema() \
          UNION ALL SELECT 'listens', '', '' FROM pg_catalog.pg_listening_channels() \
-         UNION ALL SELECT 'cursor', '', '' FROM pg_catalog.pg_cursors WHERE is_holdable"
-    )
+         UNION ALL SELECT 'cursor', '', '' FROM pg_catalog.pg_cursors WHERE is_holdable",
+    ];
+    parts.concat()
 }
 
 impl SessionState {

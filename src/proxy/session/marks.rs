@@ -42,9 +42,15 @@ pub enum Fixed {
     /// A setting that no server lists: one with a computed name, or the seed of `random()`.
     #[error("it changed a setting that PostgreSQL does not show")]
     Hidden,
-    /// A trigger, a view or a default may have called a function that leaves state.
-    #[error("functions that its database calls by itself may have left something in the session")]
+    /// A user-defined object of its database may have left state ([`super::Effects`]).
+    #[error("a function, view or other object in its database can change session state")]
     Implicit,
+    /// It used a custom parameter, and the old server has not reported the value.
+    #[error("it set a custom parameter, and the old server could not be asked for its value")]
+    Custom,
+    /// `proxy.move_sessions` does not allow the move.
+    #[error("proxy.move_sessions does not allow it")]
+    Disabled,
     /// PREPARE, or a DEALLOCATE whose effect is not known.
     #[error("it has prepared statements that cannot be repeated")]
     Statements,

@@ -30,11 +30,12 @@
 //! wrong.
 //!
 //! **Movable** is an idle session whose state at its server is completely known: reported settings, other settings that were SET
-//! outside of transactions, and named prepared statements. All other state prevents the move ([`Fixed`]), and so does every
-//! function that is not known to leave no state. DISCARD ALL, which poolers send, removes most of these reasons.
+//! outside of transactions, and named prepared statements. All other state prevents the move ([`Fixed`]) unless the server reports
+//! it ([`Examination`]), and so does every custom parameter and every function that is not known to leave no state.
+//! DISCARD ALL, which poolers send, removes most of these reasons.
 //!
 //! **Caveats.** The client's SQL does not show code that runs unseen (triggers, rules, views, operators); what that may leave is
-//! judged for the whole database ([`Functions`]). A session that has called `currval` is not moved; one that first calls it after
+//! judged for the whole database ([`Effects`]). A session that has called `currval` is not moved; one that first calls it after
 //! a move gets an error, unless it has used the sequence again. A client that compares `pg_backend_pid()` with the process id of
 //! its key sees a difference (calling the function prevents the move, knowing the key does not). Memory is bounded per session; a
 //! session that exceeds the bound cannot be moved.
@@ -43,10 +44,10 @@ mod answers;
 mod backend;
 mod description;
 mod difference;
+mod effects;
 mod examination;
 mod final_error;
 mod frame;
-mod functions;
 mod key;
 mod lexer;
 mod login;
@@ -65,10 +66,10 @@ mod words;
 
 pub use answers::SECRET;
 pub use backend::BackendState;
+pub use effects::Effects;
 pub use examination::{Examination, Examined};
 pub use final_error::{moved_away, unanswered, unknown_commit};
 pub use frame::ProtocolViolation;
-pub use functions::Functions;
 pub use key::BackendKey;
 pub use login::{At, Login, LoginError, Step};
 pub use marks::Fixed;

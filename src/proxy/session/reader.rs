@@ -5,7 +5,7 @@
 
 use super::lexer::{Lexer, Token};
 use super::marks::{Fixed, Marks};
-use super::words::{Keyword, StatementKind, is_harmless};
+use super::words::{Keyword, StatementKind, hides_state, is_harmless};
 
 /// The maximum length of a SET that is kept, in bytes.
 const LONGEST: usize = 1024;
@@ -98,6 +98,8 @@ struct Statement {
     words: u16,
     depth: u16,
     calls: bool,
+    /// Whether the word UPDATE has occurred.
+    updates: bool,
     before: Before,
     naming: Naming,
     word: Option<Keyword>,
@@ -219,6 +221,10 @@ impl Reader {
                 self.part(b".", true);
             }
             Token::Sign(_) | Token::Literal | Token::Number => {
+                // Unicode escapes can spell any name.
+                if token == Token::Sign(b'&') && self.lexer.content() == b"u" {
+                    self.reading.marks.add(Fixed::Unreadable);
+                }
                 if token == Token::Sign(b')') {
                     self.statement.depth = self.statement.depth.saturating_sub(1);
                 }
@@ -247,6 +253,7 @@ impl Reader {
         let word = Keyword::of(self.lexer.content());
         self.statement.kind = Some(kind);
         self.statement.calls = kind == StatementKind::Rows;
+        self.statement.updates = self.lexer.content() == b"update";
         self.statement.word = Some(word);
         self.statement.before = Before::Name;
         if word.precedes_name() {
@@ -278,6 +285,15 @@ impl Reader {
         statement.catalog = content == b"pg_catalog";
         if content.starts_with(b"pg_temp") {
             self.reading.marks.add(Fixed::Temporary);
+        }
+        // An UPDATE of this view calls set_config().
+        statement.updates |= word == Keyword::Query && content == b"update";
+        if statement.updates && content == b"pg_settings" {
+            self.reading.marks.add(Fixed::Settings);
+        }
+        // A function of one argument can be called without parentheses after its name: `(0.5).setseed`.
+        if dotted && hides_state(content) {
+            self.reading.marks.add(Fixed::Hidden);
         }
         statement.naming = match statement.naming {
             Naming::Next => Naming::This,
@@ -325,7 +341,11 @@ impl Reader {
     fn parenthesis(&mut self) {
         let statement = &mut self.statement;
         statement.depth = statement.depth.saturating_add(1);
-        let called = statement.before == Before::Name && statement.naming != Naming::This && statement.calls;
+        let name = self.lexer.content();
+        // Utility statements evaluate expressions too: CALL, COPY ... WHERE, ALTER TABLE ... USING.
+        let is_stateful = name == b"set_config" || hides_state(name) || is_advisory_lock(name);
+        let called = statement.before == Before::Name
+            && (is_stateful || statement.naming != Naming::This && statement.calls);
         let (foreign, depth) = (statement.foreign, statement.depth);
         self.between();
         if !called {
@@ -346,12 +366,9 @@ impl Reader {
                 return;
             }
             b"currval" | b"lastval" => Fixed::Sequence,
-            b"setseed" => Fixed::Hidden,
-            _ if name.starts_with(b"dblink") => Fixed::Hidden,
+            _ if hides_state(name) => Fixed::Hidden,
             _ if is_harmless(name) => return,
-            _ if name.starts_with(b"pg_advisory_lock") || name.starts_with(b"pg_try_advisory_lock") => {
-                Fixed::Locks
-            }
+            _ if is_advisory_lock(name) => Fixed::Locks,
             _ => Fixed::Calls,
         };
         self.reading.marks.add(why);
@@ -480,6 +497,11 @@ impl Reader {
             }
         }
     }
+}
+
+/// Whether this function takes an advisory lock that outlasts the transaction.
+fn is_advisory_lock(name: &[u8]) -> bool {
+    name.starts_with(b"pg_advisory_lock") || name.starts_with(b"pg_try_advisory_lock")
 }
 
 /// Whether a SET gives a boolean setting the value `on`.

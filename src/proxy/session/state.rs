@@ -47,8 +47,6 @@ pub struct SessionState {
     pub(super) statements: Vec<Statement>,
     /// The names of all changed settings, including those whose value is not known.
     pub(super) changed: Vec<Box<[u8]>>,
-    /// Whether the session called functions that are not known to leave no state.
-    pub(super) has_called: bool,
     /// Whether the server has listed the session's state.
     pub(super) is_examined: bool,
 }
@@ -75,9 +73,13 @@ impl SessionState {
             settings: server.settings().collect(),
             statements: server.statements().cloned().collect(),
             changed: server.changed().map(Box::from).collect(),
-            has_called: server.marks.has(Fixed::Calls),
             is_examined: false,
         })
+    }
+
+    /// Whether the session has used a custom parameter: one with a dot in its name.
+    pub(super) fn has_custom_parameters(&self) -> bool {
+        self.changed.iter().any(|name| name.contains(&b'.'))
     }
 
     /// The client's original StartupMessage.

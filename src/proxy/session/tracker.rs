@@ -335,12 +335,17 @@ impl SessionTracker {
         self.from_server.at_boundary()
     }
 
-    /// What the client relies on. At another server that has it, the client does not notice the change.
+    /// What the client relies on, if its server cannot be asked. At another server that has it, the client does not notice the
+    /// change. Custom parameters often decide which rows a client sees, so their values are never taken from the client's SQL.
     ///
     /// # Errors
     /// The reason why the session cannot be moved.
     pub fn movable(&self) -> Result<SessionState, Fixed> {
-        self.movable_unless(self.server.marks)
+        let session = self.movable_unless(self.server.marks)?;
+        if session.has_custom_parameters() {
+            return Err(Fixed::Custom);
+        }
+        Ok(session)
     }
 
     /// The same for a session whose server will be queried for its state; the server's answer then replaces what was tracked.

@@ -71,7 +71,11 @@ fn state(tracker: &SessionTracker) -> String {
     } else {
         "| is at work"
     });
-    match tracker.movable() {
+    let (movable, when) = match tracker.movable() {
+        Err(Fixed::Custom) => (tracker.movable_if_examined(), " if examined"),
+        movable => (movable, ""),
+    };
+    match movable {
         Ok(session) => {
             let missing = session.missing_at(&tracker.server, At::Primary).unwrap();
             assert_eq!(
@@ -79,7 +83,7 @@ fn state(tracker: &SessionTracker) -> String {
                 0,
                 "its own connection has everything"
             );
-            told.push_str(", movable\n");
+            writeln!(told, ", movable{when}").unwrap();
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).replace('\0', " ");
             for (_, setting) in &session.settings {
                 writeln!(told, "| {}", text(setting)).unwrap();
@@ -118,7 +122,7 @@ fn messages(mut bytes: &[u8]) -> Vec<(u8, String)> {
 
 /// What a new connection lacks whose server reports the same as this one, except for these settings.
 fn missing(tracker: &SessionTracker, others: &str) -> String {
-    let session = tracker.movable().unwrap();
+    let session = tracker.movable_if_examined().unwrap();
     let mut server = BackendState::default();
     server.parameters = session.parameters.clone();
     for other in others.split(" + ") {

@@ -147,6 +147,13 @@ pub(super) fn is_harmless(word: &[u8]) -> bool {
     HARMLESS.contains(word)
 }
 
+/// Whether this function leaves state that cannot be read back, or runs SQL that it is given as text.
+pub(super) fn hides_state(name: &[u8]) -> bool {
+    matches!(name, b"setseed" | b"ts_stat" | b"ts_rewrite")
+        || name.starts_with(b"dblink")
+        || name.starts_with(b"query_to_xml")
+}
+
 static HARMLESS: LazyLock<HashSet<&'static [u8]>> = LazyLock::new(|| {
     let lines = include_str!("harmless.txt").lines();
     let words = lines.filter(|line| !line.starts_with('#'));

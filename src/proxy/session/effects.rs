@@ -1,0 +1,275 @@
+//! Decides what the user-defined objects of a database can leave in a session, unseen in the client's SQL.
+//!
+//! Every object counts, whether or not a session is known to have used it: triggers, views, policies, defaults, casts and
+//! operators run code that no statement names. `objects.sql` returns the definitions, and they are read here token by token.
+//! Code that cannot be read, such as dynamic SQL or another language, may leave anything.
+
+use super::lexer::{Lexer, Token};
+use super::marks::Fixed;
+use super::state::SessionState;
+use super::words::hides_state;
+use std::collections::BTreeSet;
+
+/// The maximum number of custom parameters that are read back from a session.
+const MAX_NAMES: usize = 256;
+
+/// What an object can leave in a session.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Residue {
+    #[default]
+    Nothing,
+    /// State that the server lists, or returns when asked by name.
+    Listed,
+    /// State that cannot be read back.
+    Hidden,
+}
+
+/// What the objects of a database can leave in a session. The default is a database without objects.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Effects {
+    residue: Residue,
+    /// The description of the first object with that residue.
+    object: String,
+    /// The custom parameters that objects set beyond a transaction, in lower case.
+    names: BTreeSet<Box<[u8]>>,
+}
+
+impl Effects {
+    /// Adds an object. `definition` is SQL or PL/pgSQL; `None` if its code cannot be read.
+    pub fn add(&mut self, object: &str, definition: Option<&[u8]>) {
+        let tokens = definition.and_then(tokens);
+        let mut residue = tokens.map_or(Residue::Hidden, |tokens| self.read(&tokens));
+        if self.names.len() > MAX_NAMES {
+            self.names.clear();
+            residue = Residue::Hidden;
+        }
+        if residue > self.residue {
+            (self.residue, self.object) = (residue, object.to_owned());
+        }
+    }
+
+    /// The object that restricts moves the most; empty if none does.
+    pub fn object(&self) -> &str {
+        &self.object
+    }
+
+    /// Whether objects set custom parameters, which an examination has to ask for by name.
+    pub fn sets_custom_parameters(&self) -> bool {
+        !self.names.is_empty()
+    }
+
+    /// Adds the names of those parameters to a session. Returns whether one is new: the session must then be examined (again).
+    pub fn add_names_to(&self, session: &mut SessionState) -> bool {
+        let new: Vec<_> = self.missing_in(session).map(Box::from).collect();
+        let has_new = !new.is_empty();
+        session.changed.extend(new);
+        session.is_examined &= !has_new;
+        has_new
+    }
+
+    fn missing_in<'a>(&'a self, session: &'a SessionState) -> impl Iterator<Item = &'a [u8]> {
+        let missing = self.names.iter().filter(|name| !session.changed.contains(name));
+        missing.map(|name| &**name)
+    }
+
+    /// Checks that the objects cannot have left anything in the session that is missing from its state.
+    ///
+    /// # Errors
+    /// [`Fixed::Implicit`] if they can.
+    pub fn allow(&self, session: &SessionState) -> Result<(), Fixed> {
+        match self.residue {
+            Residue::Nothing => Ok(()),
+            Residue::Listed if session.is_examined && self.missing_in(session).next().is_none() => Ok(()),
+            Residue::Listed | Residue::Hidden => Err(Fixed::Implicit),
+        }
+    }
+
+    fn read(&mut self, tokens: &[Item]) -> Residue {
+        let (mut residue, mut before, mut rest) = (Residue::Nothing, None, tokens);
+        while let Some((item, after)) = rest.split_first() {
+            residue = residue.max(self.item(before, item, after));
+            (before, rest) = (Some(item), after);
+        }
+        residue
+    }
+
+    /// Judges one token by its neighbours.
+    fn item(&mut self, before: Option<&Item>, item: &Item, after: &[Item]) -> Residue {
+        let follows = |words: &[&str]| before.is_some_and(|before| words.iter().any(|word| before.is(word)));
+        let begins = before.is_none_or(|before| *before == Item::Sign(b';'))
+            || follows(&["begin", "atomic", "then", "else", "loop"]);
+        let (name, is_word) = match item {
+            Item::Word(name) => (name.as_slice(), true),
+            Item::Quoted(name) => (name.as_slice(), false),
+            // Unicode escapes can spell any name.
+            Item::Sign(b'&') if follows(&["u"]) => return Residue::Hidden,
+            _ => return Residue::Nothing,
+        };
+        match name {
+            b"set_config" if after.first() == Some(&Item::Sign(b'(')) => self.set_config(after),
+            _ if hides_state(name) => Residue::Hidden,
+            // An UPDATE of this view calls set_config().
+            b"pg_settings" => Residue::Listed,
+            _ if [
+                "pg_advisory_lock",
+                "pg_try_advisory_lock",
+                "pg_advisory_unlock",
+                "pg_temp",
+            ]
+            .iter()
+            .any(|prefix| name.starts_with(prefix.as_bytes())) =>
+            {
+                Residue::Listed
+            }
+            _ if !is_word => Residue::Nothing,
+            b"execute" => Residue::Hidden,
+            b"do" | b"load" if begins => Residue::Hidden,
+            b"set" | b"reset" if begins => self.set(after),
+            b"discard" | b"listen" | b"unlisten" | b"prepare" | b"deallocate" if begins => Residue::Listed,
+            b"hold" if follows(&["with"]) => Residue::Listed,
+            b"temp" | b"temporary" if follows(&["create", "into", "local", "global", "replace"]) => {
+                Residue::Listed
+            }
+            _ => Residue::Nothing,
+        }
+    }
+
+    /// Judges a call of set_config() by the tokens after its name.
+    fn set_config(&mut self, after: &[Item]) -> Residue {
+        match arguments(after).as_deref() {
+            Some([_, _, [local]]) if local.is("true") => Residue::Nothing,
+            Some([[Item::Literal(name)], _, _]) => self.parameter(name),
+            // This is how PostgreSQL prints the definition of a view.
+            Some(
+                [
+                    [Item::Literal(name), Item::Sign(b':'), Item::Sign(b':'), cast],
+                    _,
+                    _,
+                ],
+            ) if cast.is("text") => self.parameter(name),
+            _ => Residue::Hidden,
+        }
+    }
+
+    /// Judges a SET or RESET by the tokens after its first word.
+    fn set(&mut self, mut after: &[Item]) -> Residue {
+        if let [first, rest @ ..] = after
+            && rest.first() != Some(&Item::Sign(b'.'))
+        {
+            if ["local", "transaction", "constraints"]
+                .iter()
+                .any(|word| first.is(word))
+            {
+                return Residue::Nothing;
+            }
+            if first.is("session") {
+                after = rest;
+            }
+        }
+        let mut name = Vec::new();
+        while let [Item::Word(part) | Item::Quoted(part), rest @ ..] = after {
+            name.extend_from_slice(part);
+            let [Item::Sign(b'.'), rest @ ..] = rest else {
+                return self.parameter(&name);
+            };
+            name.push(b'.');
+            after = rest;
+        }
+        Residue::Hidden
+    }
+
+    /// Records a parameter that is set beyond the transaction.
+    fn parameter(&mut self, name: &[u8]) -> Residue {
+        let name = name.to_ascii_lowercase();
+        // A name that is not ASCII may be spelled differently in the client's encoding.
+        if name == b"seed" || !name.is_ascii() {
+            return Residue::Hidden;
+        }
+        if name.contains(&b'.') {
+            self.names.insert(name.into());
+        }
+        Residue::Listed
+    }
+}
+
+/// A token with its text.
+#[derive(Debug, PartialEq, Eq)]
+enum Item {
+    Word(Vec<u8>),
+    Quoted(Vec<u8>),
+    /// A string literal whose complete value is known.
+    Literal(Vec<u8>),
+    Sign(u8),
+    Other,
+}
+
+impl Item {
+    fn is(&self, word: &str) -> bool {
+        matches!(self, Self::Word(found) if found == word.as_bytes())
+    }
+}
+
+/// The tokens of a text; `None` if it cannot be split reliably.
+fn tokens(text: &[u8]) -> Option<Vec<Item>> {
+    let (mut lexer, mut at, mut items) = (Lexer::default(), 0, Vec::new());
+    while let Some(token) = lexer.next(text, &mut at).or_else(|| lexer.finish()) {
+        let content = || lexer.content().to_vec();
+        items.push(match token {
+            Token::Word => Item::Word(content()),
+            Token::Quoted => Item::Quoted(content()),
+            Token::Literal if !lexer.is_cut() => Item::Literal(content()),
+            Token::Sign(sign) => Item::Sign(sign),
+            Token::Literal | Token::Number => Item::Other,
+        });
+    }
+    (!lexer.is_unreadable()).then_some(items)
+}
+
+/// The arguments in the parentheses with which these tokens begin.
+fn arguments(tokens: &[Item]) -> Option<Vec<&[Item]>> {
+    let tokens = tokens.strip_prefix(&[Item::Sign(b'(')])?;
+    let (mut found, mut from, mut depth) = (Vec::new(), 0, 0_usize);
+    for (at, item) in tokens.iter().enumerate() {
+        match item {
+            Item::Sign(b'(' | b'[') => depth += 1,
+            Item::Sign(b')' | b']') if depth > 0 => depth -= 1,
+            Item::Sign(sign @ (b',' | b')')) if depth == 0 => {
+                found.push(tokens.get(from..at)?);
+                from = at + 1;
+                if *sign == b')' {
+                    return Some(found);
+                }
+            }
+            _ => {}
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::golden::recorded;
+    use std::fmt::Write;
+    use std::path::Path;
+
+    #[test]
+    fn definitions_are_judged_as_recorded() {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/proxy/session/testdata/effects.txt");
+        let script = std::fs::read_to_string(&file).unwrap();
+        let mut found = String::new();
+        for line in script.lines().filter(|line| !line.starts_with('|')) {
+            writeln!(found, "{line}").unwrap();
+            let mut effects = Effects::default();
+            if !line.starts_with('#') {
+                effects.add("it", Some(line.replace("\\n", "\n").as_bytes()));
+            }
+            if effects.residue != Residue::Nothing {
+                let names = effects.names.iter();
+                let names: String = names.map(|name| format!(" {}", name.escape_ascii())).collect();
+                writeln!(found, "| {:?}{names}", effects.residue).unwrap();
+            }
+        }
+        recorded(&file, &found);
+    }
+}
