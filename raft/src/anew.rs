@@ -1,13 +1,14 @@
 //! Founding a new group after all stores of the old one were lost, on one node and at the operator's request.
 //!
 //! Nodes that remember a group only join one (`Settings::may_form`), so without any member of it they would wait
-//! forever. The chosen node founds a group of its own with a later *foundation* than all earlier ones (`recover`); the
-//! others find a member and join it. A member of the old group that returns later learns that its group was given up.
+//! forever. The chosen node founds a group of its own; the others find a member and join it. A member of the old group
+//! that returns later finds the new one in service and does not start (`rivals`).
 //!
 //! A node that still has a store could continue the old group. So every partner has to answer that it has none, except
 //! those that the operator declares lost.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use crate::node::Node;
@@ -17,8 +18,8 @@ use crate::wire::message::FormationState;
 #[derive(Default)]
 pub(crate) struct Search {
     waiting: Mutex<Option<String>>,
-    /// Foundation of the group that this node has to found.
-    anew: Mutex<Option<u64>>,
+    /// This node has to found a group.
+    anew: AtomicBool,
 }
 
 impl Search {
@@ -35,12 +36,8 @@ impl Search {
         std::mem::replace(&mut *waiting, why.clone()) != why
     }
 
-    pub(crate) fn anew(&self) -> Option<u64> {
-        *self.anew.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn found(&self, foundation: u64) {
-        *self.anew.lock().unwrap_or_else(PoisonError::into_inner) = Some(foundation);
+    pub(crate) fn is_anew(&self) -> bool {
+        self.anew.load(Ordering::SeqCst)
     }
 }
 
@@ -84,13 +81,12 @@ fn silent(node: &Node, answers: &BTreeMap<String, FormationState>, without: &[St
     silent.cloned().collect()
 }
 
-/// Makes this node found a group with the given foundation, if no partner can have a store of an older one. Returns
+/// Makes this node found a group, if no partner can have a store of an older one. Returns
 /// false if a group exists or forms by itself, because founding another would create two.
 pub(crate) fn found(
     node: &Node,
     answers: &BTreeMap<String, FormationState>,
     without: &[String],
-    foundation: u64,
 ) -> Result<bool, String> {
     let has_group =
         |it: &FormationState| matches!(it, FormationState::Member { .. } | FormationState::Formed { .. });
@@ -108,6 +104,6 @@ pub(crate) fn found(
             silent.join(" and ")
         ));
     }
-    node.search.found(foundation);
+    node.search.anew.store(true, Ordering::SeqCst);
     Ok(true)
 }

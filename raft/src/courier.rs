@@ -29,6 +29,7 @@ impl Courier {
         let dialer = Dialer {
             credentials: Arc::new(credentials),
             identity: Arc::new(RwLock::new(Identity::default())),
+            sequence: Arc::default(),
             connect: Duration::from_millis(settings.election_max_ms),
             introduce: Arc::new(|_| {}),
             on_exclusion: Arc::new(|_| {}),

@@ -4,10 +4,14 @@
 //! aside and begins as an empty node: it asks to join under a new id, and is refused until the members admit it again.
 //! Its old id is never used again, because it is unknown what the node has forgotten.
 //!
+//! A node whose store was reverted (`sequence`), or whose vacant group gives way (`rivals`), does the same with another
+//! note, and asks to be started again at once.
+//!
 //! A node of a group that was given up (`recover`) stops too, but keeps its store: only the operator can know that its
 //! content is not needed.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::errors::StartError;
@@ -17,6 +21,8 @@ use crate::settings::Settings;
 
 /// The note's file name in the Raft directory; the file contains the reason.
 const NOTE: &str = "removed";
+/// The name of the note of a node that joins again without an operator.
+const REJOIN: &str = "rejoin";
 /// The store's files in the Raft directory.
 const STORE: [&str; 4] = ["synced", "log", "snapshots", "identity"];
 /// The directory for the removed node's old store; only the last one is kept.
@@ -47,40 +53,67 @@ pub(crate) fn exclude(settings: &Settings, place: &Place, exclusion: &Exclusion)
     if place.fatal.get().is_some() {
         return;
     }
-    if let (0, Exclusion::Removed(why)) = (me.foundation, exclusion) {
-        place.expelled.set(Some(why.clone()));
-    }
-    if me.foundation == 0 {
+    if !me.foundation.is_known() {
+        if let Exclusion::Removed(why) = exclusion {
+            place.expelled.set(Some(why.clone()));
+        }
         return;
     }
     let dir = &settings.data_dir;
+    let rejoin = |why: String| match leave_note(dir, REJOIN, &why) {
+        Ok(()) => {
+            place.restarts.store(true, Ordering::SeqCst);
+            format!("{why}; this node restarts and joins as a learner with a new Raft id")
+        }
+        Err(e) => format!("{why}; could not write file {}: {e}", dir.join(REJOIN).display()),
+    };
     let why = match exclusion {
         Exclusion::Removed(_) if me.id == 0 => return,
         Exclusion::Removed(why) => {
             // Without the note the next start is told of the removal again.
-            if let Err(e) = leave_note(dir, why) {
+            if let Err(e) = leave_note(dir, NOTE, why) {
                 tracing::warn!("the note in {} cannot be written: {e}", dir.display());
             }
             why.clone()
         }
-        Exclusion::GivenUp { newer, at } => given_up(dir, *newer, at),
+        Exclusion::GivenUp { at } => given_up(dir, at),
+        Exclusion::Reverted { at } => rejoin(format!(
+            "Raft directory {} was restored from an older copy: {at} remembers a later state of it",
+            dir.display()
+        )),
+        Exclusion::Vacant { at } => rejoin(format!(
+            "{at} belongs to another Raft group of this cluster, and this node's group holds no data"
+        )),
+        Exclusion::Recovering => {
+            place.restarts.store(true, Ordering::SeqCst);
+            "releasing the Raft directory for `matriarch recover`; this node restarts afterwards".to_owned()
+        }
     };
     tracing::error!("{why}");
     place.expelled.set(Some(why.clone()));
     let _ = place.fatal.set(why);
 }
 
-fn given_up(dir: &Path, newer: u64, at: &str) -> String {
+fn given_up(dir: &Path, at: &str) -> String {
     let dir = dir.display();
     format!(
-        "the cluster was recovered without this node: {at} belongs to its foundation {newer:x}, the Raft directory {dir} to \
+        "the cluster was recovered without this node: {at} belongs to the recovered Raft group, the Raft directory {dir} to \
          one that was given up. To let this node join again, run `mv {dir} {dir}.old` and start it; \
          its data directory is then compared with the primary's, and rewound or copied anew where it differs"
     )
 }
 
-fn leave_note(dir: &Path, why: &str) -> std::io::Result<()> {
-    let path = dir.join(NOTE);
+/// Returns whether the next start discards the store in `dir` because it was reverted or its group was vacant. Whatever
+/// the caller keeps beside the store is then out of date too, and has to be invalidated before `Group::start`.
+///
+/// # Errors
+/// The directory cannot be read.
+pub fn is_rejoining(dir: &Path) -> std::io::Result<bool> {
+    dir.join(REJOIN).try_exists()
+}
+
+fn leave_note(dir: &Path, name: &str, why: &str) -> std::io::Result<()> {
+    let path = dir.join(name);
     std::fs::write(&path, why)?;
     std::fs::File::open(&path)?.sync_all()?;
     std::fs::File::open(dir)?.sync_all()
@@ -88,10 +121,10 @@ fn leave_note(dir: &Path, why: &str) -> std::io::Result<()> {
 
 /// Moves the store of a removed node aside; called before the store is opened.
 pub(crate) fn put_aside(dir: &Path) -> Result<(), StartError> {
-    let note = dir.join(NOTE);
-    if !note.exists() {
+    let notes = [NOTE, REJOIN].map(|name| dir.join(name));
+    let Some(note) = notes.iter().find(|note| note.exists()) else {
         return Ok(());
-    }
+    };
     let failed = |e: std::io::Error| StartError::Store {
         dir: dir.to_owned(),
         why: format!("this node was taken out of its group, but its old store cannot be put aside: {e}"),

@@ -7,6 +7,14 @@
 //! contain those of the partners.) A node that joins later has a random incarnation, its *claim*, drawn when its store
 //! was created. Of two ids with the same address the one admitted later, with the greater generation, is valid.
 //!
+//! # The identity of a group
+//!
+//! Founders' ids repeat in every group that is formed at the same addresses, so a group also has a random
+//! *foundation*, which every handshake compares. Each empty node proposes one. A founder takes that of a partner that
+//! has formed already, otherwise the proposal of the lowest address that is present. Founders that see different
+//! partners may choose differently; each store has only one foundation, so at most one of them gains a majority, and
+//! the others leave their vacant group for that one (`rivals`).
+//!
 //! # What an empty node does
 //!
 //! ```text
@@ -40,9 +48,10 @@
 //! A group is formed by a mere majority; one of these founders loses its store before the absent founder first starts,
 //! while the other one is down. Then no node that remembers the group can be asked. `Settings::may_form` = false closes
 //! this gap where something other than the store remembers the group (the marker in the data directory): such a node
-//! answers `Joiner`, never forms a group, and prevents the nodes it answers from forming one.
+//! answers `Joiner`, never forms a group, and prevents the nodes it answers from forming one. Blank machines in place of
+//! a majority do form a second group. It has another foundation, so the two never mix (`rivals`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -57,10 +66,11 @@ use crate::anew;
 use crate::machine::Machine;
 use crate::net::raft::Network;
 use crate::node::Node;
+use crate::rivals::{self, Answers, Finding};
 use crate::seek::{Outcome, Seeker};
 use crate::store::log::LogStore;
 use crate::store::machine::{StateMachine, blocking};
-use crate::types::{Identity, Member, Raft, node_id};
+use crate::types::{Foundation, Identity, Member, Raft, node_id};
 use crate::wire::envelope::{Sealed, seal};
 use crate::wire::message::{FormationState, JoinAnswer, Lane, Request, Response};
 use crate::wire::stored::{FormationBytes, NodeBytes};
@@ -75,8 +85,6 @@ const SHOW_AFTER: Duration = Duration::from_secs(5);
 const ASK: Duration = Duration::from_millis(500);
 /// Deadline of a request for admission, which waits for a quorum.
 const ADMISSION: Duration = Duration::from_secs(4);
-/// The foundation of a newly formed group; each recovery creates a greater one.
-pub(crate) const FORMED: u64 = 1;
 /// Log entries between two snapshots. `KEPT` of them stay in the log for followers that are slightly behind.
 const SNAPSHOT_EVERY: u64 = if cfg!(test) { 60 } else { 5_000 };
 const KEPT: u64 = SNAPSHOT_EVERY / 5;
@@ -96,12 +104,8 @@ impl Known {
 
 /// Determines this node's identity, then starts openraft. Runs in the background.
 pub(crate) async fn enter(node: Arc<Node>, machine: Box<dyn Machine>, known: Known) {
-    if known.in_group() {
-        // If a partner belongs to a later foundation, this node's group was given up: stop before starting openraft.
-        ask_partners(&node).await;
-        if node.place.fatal.get().is_some() {
-            return;
-        }
+    if known.in_group() && !may_start(&node).await {
+        return;
     }
     let entered = match known {
         Known {
@@ -117,13 +121,37 @@ pub(crate) async fn enter(node: Arc<Node>, machine: Box<dyn Machine>, known: Kno
     }
 }
 
+/// Waits while another group is in service at the partners' addresses. Returns false if this node's group was given up.
+async fn may_start(node: &Arc<Node>) -> bool {
+    let mut found_at: Option<Instant> = None;
+    while node.place.fatal.get().is_none() {
+        let answers = ask_partners(node).await;
+        match rivals::judge_start(&node.settings.self_addr, &node.group_state(), &answers) {
+            Some(Finding::Excluded(exclusion)) => node.place.exclude(&node.settings, &exclusion),
+            Some(Finding::Conflict(conflict)) => {
+                found_at = Some(Instant::now());
+                node.place.set_conflict(Some(conflict));
+            }
+            // The other group may only be electing a leader.
+            None if found_at.is_some_and(|at| at.elapsed() < PATIENCE) => {}
+            None => {
+                node.place.set_conflict(None);
+                return node.place.fatal.get().is_none();
+            }
+        }
+        sleep(ROUND.1).await;
+    }
+    false
+}
+
 fn identity(node: &Node, record: &NodeBytes) -> Identity {
     let id = node_id(&node.settings.cluster, &record.addr, record.incarnation);
     Identity {
         id,
         incarnation: record.incarnation,
         generation: record.generation,
-        foundation: record.foundation.max(FORMED),
+        foundation: record.foundation,
+        ..Identity::default()
     }
 }
 
@@ -133,6 +161,7 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
         addr: node.settings.self_addr.clone(),
         founders: node.founders.clone(),
         claim: node.claim,
+        origin: node.origin,
         may_form: node.settings.may_form,
     };
     let mut pause = ROUND.0;
@@ -140,13 +169,16 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
     let begun = Instant::now();
     loop {
         let answers = ask_partners(node).await;
-        if let Some(foundation) = node.search.anew()
-            && !answers
-                .values()
-                .any(|it| matches!(it, FormationState::Member { .. }))
-        {
-            return found_alone(node, machine, record, foundation).await;
+        if node.search.is_anew() && rivals::groups(&answers).next().is_none() {
+            // This node is the only founder; the others join it.
+            let formation = FormationBytes {
+                founders: vec![node.settings.self_addr.clone()],
+                seen: Vec::new(),
+            };
+            return form(node, machine, record, formation, Foundation::new(node.origin)).await;
         }
+        let conflict = rivals::groups(&answers).find_map(|(_, group)| group.conflict.clone());
+        node.place.set_conflict(conflict);
         let patient = majority_since.is_none_or(|since| since.elapsed() < PATIENCE);
         let outcome = seeker.decide(&answers, patient);
         majority_since = match &outcome {
@@ -157,17 +189,14 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
             anew::publish_waiting(node, Some(&answers));
         }
         match outcome {
-            Outcome::Form(formation) => {
-                anew::publish_waiting(node, None);
-                node.in_group.store(true, Ordering::SeqCst);
-                put(node, Meta::Formation, &formation).await?;
-                tracing::info!("forming the group {:?}", formation.founders);
-                return found(node, machine, formation, &record).await;
+            Outcome::Form(formation, foundation) => {
+                return form(node, machine, record, formation, foundation).await;
             }
             Outcome::Join { leader } => {
                 if let Some((generation, foundation)) = ask_admission(node, leader, record.incarnation).await
                 {
                     node.place.expelled.set(None);
+                    node.place.set_conflict(None);
                     anew::publish_waiting(node, None);
                     (record.generation, record.admitted) = (generation, true);
                     record.foundation = foundation;
@@ -188,24 +217,24 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
     }
 }
 
-/// Founds a group with this node as the only member; the others join it. The foundation is stored first: from then on
-/// members of older groups are refused.
-async fn found_alone(
+/// Stores the foundation and then the formation, and starts openraft as a founder.
+async fn form(
     node: &Arc<Node>,
     machine: Box<dyn Machine>,
     mut record: NodeBytes,
-    foundation: u64,
+    formation: FormationBytes,
+    foundation: Foundation,
 ) -> std::io::Result<()> {
+    anew::publish_waiting(node, None);
+    node.place.set_conflict(None);
+    node.in_group.store(true, Ordering::SeqCst);
     record.foundation = foundation;
     put(node, Meta::Node, &record).await?;
-    let formation = FormationBytes {
-        founders: vec![node.settings.self_addr.clone()],
-        seen: Vec::new(),
-    };
-    anew::publish_waiting(node, None);
-    node.in_group.store(true, Ordering::SeqCst);
     put(node, Meta::Formation, &formation).await?;
-    tracing::info!("founding a new group; the other nodes join it");
+    tracing::info!(
+        "forming the group {:?} with identity {foundation}",
+        formation.founders
+    );
     found(node, machine, formation, &record).await
 }
 
@@ -228,19 +257,25 @@ pub(crate) async fn learn_leaders(node: Arc<Node>) {
     }
 }
 
-pub(crate) async fn ask_partners(node: &Arc<Node>) -> BTreeMap<String, FormationState> {
-    let mut asked = JoinSet::new();
-    for addr in node
+/// Asks the partners in the settings for their formation state.
+pub(crate) async fn ask_partners(node: &Arc<Node>) -> Answers {
+    let partners = node
         .founders
         .iter()
-        .filter(|addr| **addr != node.settings.self_addr)
-    {
-        let pool = node.pools.pool(addr, 0, Lane::Message);
+        .filter(|addr| **addr != node.settings.self_addr);
+    let partners = partners.cloned().collect();
+    ask(node, partners).await
+}
+
+/// Asks the nodes at these addresses for their formation state, whichever group they belong to.
+pub(crate) async fn ask(node: &Arc<Node>, addrs: BTreeSet<String>) -> Answers {
+    let mut asked = JoinSet::new();
+    for addr in addrs {
+        let pool = node.pools.pool(&addr, 0, Lane::Survey);
         let request = Request::Standing {
             founders: node.founders.clone(),
             claim: node.claim,
         };
-        let addr = addr.clone();
         asked.spawn(async move { (addr, pool.call(&request, ASK).await) });
     }
     let mut answers = BTreeMap::new();
@@ -253,7 +288,7 @@ pub(crate) async fn ask_partners(node: &Arc<Node>) -> BTreeMap<String, Formation
 }
 
 /// Asks the presumed leader, and the leader it names, for admission. Returns generation and foundation.
-async fn ask_admission(node: &Node, mut leader: String, incarnation: u64) -> Option<(u64, u64)> {
+async fn ask_admission(node: &Node, mut leader: String, incarnation: u64) -> Option<(u64, Foundation)> {
     for _ in 0..3 {
         node.add_host(&leader);
         let pool = node.pools.pool(&leader, 0, Lane::Message);
@@ -316,7 +351,8 @@ async fn found(
             id,
             incarnation: 0,
             generation: 0,
-            foundation: record.foundation.max(FORMED),
+            foundation: record.foundation,
+            ..Identity::default()
         },
     )
     .await?;
@@ -344,6 +380,7 @@ async fn start_raft(node: &Arc<Node>, machine: Box<dyn Machine>, identity: Ident
     let network = Network {
         heartbeat: Duration::from_millis(node.settings.heartbeat_ms),
         pools: node.pools.clone(),
+        sequence: node.place.sequence.clone(),
         append: Duration::from_millis(settings.election_max_ms * 2).max(Duration::from_secs(1)),
     };
     let state = {

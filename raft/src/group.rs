@@ -1,6 +1,7 @@
 //! `Group`: the public handle of a Raft member.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -190,18 +191,17 @@ impl Group {
     }
 
     /// Founds a new group after all stores of the old one were lost; the other nodes join it. `without` lists the
-    /// partners, by address or host, that the operator declares permanently lost. `second` is the current time in
-    /// seconds since 1970; it makes the new group's foundation later than any that was given up. Returns false if this
+    /// partners, by address or host, that the operator declares permanently lost. Returns false if this
     /// is not needed, because a group exists or is about to form by itself.
     ///
     /// # Errors
     /// A partner may still have a store of the old group.
-    pub async fn found_anew(&self, without: &[String], second: u64) -> Result<bool, String> {
+    pub async fn found_anew(&self, without: &[String]) -> Result<bool, String> {
         if self.node.raft.get().is_some() || self.node.settings.self_addr.is_empty() {
             return Ok(false);
         }
         let answers = form::ask_partners(&self.node).await;
-        anew::found(&self.node, &answers, without, second << 32)
+        anew::found(&self.node, &answers, without)
     }
 
     /// Returns the peer addresses of all members in the settings and in the group's membership, including this node's.
@@ -209,6 +209,12 @@ impl Group {
         let members = self.members().into_iter().map(|peer| peer.addr);
         let named = self.node.founders.iter().cloned().chain(members);
         named.filter(|addr| !addr.is_empty()).collect()
+    }
+
+    /// Returns whether this member has stopped (`Status::fatal`) only to be closed and started again: it then joins
+    /// under a new id, or continues after a recovery.
+    pub fn wants_restart(&self) -> bool {
+        self.node.place.restarts.load(Ordering::SeqCst)
     }
 
     /// Stops the member and closes its port and store.

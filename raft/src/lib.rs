@@ -18,7 +18,9 @@
 //!   vote, and the last acknowledgement of a quorum is younger than `election_max`. openraft reports "leader" long
 //!   after that, so its state is not used for this. `confirm` asks the quorum anew and thereby detects a stale status.
 //! - An id belongs to one store forever (`form`). A wiped node returns under a new id, and connections to its old id
-//!   are refused.
+//!   are refused. So does a node whose store was restored from an older copy (`sequence`).
+//! - A group has a unique identity, its *foundation*. Members of different groups never exchange Raft messages, even
+//!   if names, addresses and ids are equal (`rivals`).
 //! - The formats on disk and on the wire are defined by this crate (`wire`), not by openraft.
 //!
 //! Caveats:
@@ -41,13 +43,16 @@ mod latest;
 mod machine;
 #[cfg(test)]
 mod model;
+mod monitor;
 mod net;
 mod node;
 mod observe;
 mod portless;
 mod propose;
 mod recover;
+mod rivals;
 mod seek;
+mod sequence;
 mod serve;
 mod settings;
 mod start;
@@ -59,6 +64,7 @@ mod wire;
 
 pub use courier::Courier;
 pub use errors::{AskError, NotLeading, ProposeError, StartError};
+pub use farewell::is_rejoining;
 pub use group::Group;
 pub use latest::{Awaited, Latest};
 pub use machine::{Halt, Inbox, Machine, Peer};
@@ -68,7 +74,7 @@ pub use net::throttle::Throttle;
 pub use net::tls::check_certificates;
 pub use recover::{Recovered, recover};
 pub use settings::{Settings, TlsFiles};
-pub use status::{Lead, Status};
+pub use status::{Conflict, Lead, Status};
 
 /// Log filter directive that hides openraft's own lines below errors: they are of no use to an operator, and there are
 /// hundreds of them while a peer is down.

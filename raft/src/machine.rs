@@ -37,6 +37,11 @@ pub trait Inbox: Send + Sync + 'static {
     fn knows(&self, _name: &str) -> Option<bool> {
         None
     }
+    /// Returns whether the group manages nothing yet that could be lost. The members of a vacant group leave it when
+    /// they find another group at their partners' addresses.
+    fn is_vacant(&self) -> bool {
+        false
+    }
     /// Answers a message of an authenticated peer.
     fn handle(&self, from: Peer, message: Vec<u8>) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send + '_>>;
 }

@@ -3,23 +3,26 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::time::Duration;
 
 use matriarch_storage::Log;
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
+use crate::Latest;
 use crate::anew::Search;
 use crate::farewell::{self, Expelled};
 use crate::machine::{Inbox, Peer};
 use crate::net::auth::Credentials;
 use crate::net::pool::{Exclusion, Pools};
 use crate::net::throttle::Throttle;
+use crate::sequence::Sequence;
 use crate::settings::Settings;
 use crate::start::{host, normalized};
-use crate::status::Status;
-use crate::types::{Identity, Member, Raft, StoredMembership, metrics};
-use crate::wire::message::{Acceptance, Hello, Lane};
+use crate::status::{Conflict, Status};
+use crate::types::{Foundation, Identity, Member, Raft, StoredMembership, metrics};
+use crate::wire::message::{Acceptance, GroupState, Hello, Lane, Numbers};
 use crate::wire::stored::FormationBytes;
 
 /// Hosts of members, from the settings and from answers of other members.
@@ -36,18 +39,23 @@ pub(crate) struct Place {
     pub(crate) fatal: OnceLock<String>,
     /// The group's message that this node is excluded.
     pub(crate) expelled: Expelled,
+    /// Whether the node has stopped, and continues if it is started again.
+    pub(crate) restarts: AtomicBool,
+    pub(crate) sequence: Arc<Sequence>,
+    conflict: Mutex<Option<Conflict>>,
     /// Notified when something shown in `Status` changes outside openraft.
     pub(crate) changed: Notify,
 }
 
 impl Place {
-    pub(crate) fn new(foundation: u64) -> Place {
+    pub(crate) fn new(foundation: Foundation, sequence: Arc<Sequence>) -> Place {
         let identity = Identity {
             foundation,
             ..Identity::default()
         };
         Place {
             identity: Arc::new(RwLock::new(identity)),
+            sequence,
             ..Place::default()
         }
     }
@@ -76,6 +84,18 @@ impl Place {
         self.changed.notify_one();
     }
 
+    /// Returns the problem that needs an operator, if there is one.
+    pub(crate) fn conflict(&self) -> Option<Conflict> {
+        lock(&self.conflict).clone()
+    }
+
+    /// Sets or clears that problem.
+    pub(crate) fn set_conflict(&self, conflict: Option<Conflict>) {
+        if std::mem::replace(&mut *lock(&self.conflict), conflict.clone()) != conflict {
+            self.changed.notify_one();
+        }
+    }
+
     /// Records the name of an authenticated peer and triggers an update of `Status` if it is new.
     pub(crate) fn introduce(&self, peer: Peer) {
         if peer.id == 0 {
@@ -102,6 +122,9 @@ pub(crate) struct Node {
     pub(crate) founders: Vec<String>,
     /// The incarnation with which this store would join a group.
     pub(crate) claim: u64,
+    /// This node's proposal for the identity of a new group. It is drawn at every start, so that no copy of a store
+    /// proposes the same.
+    pub(crate) origin: u64,
     pub(crate) raft: OnceLock<Raft>,
     pub(crate) formation: OnceLock<FormationBytes>,
     /// The store shows that this node belongs to a group, even if openraft has not started yet.
@@ -124,6 +147,7 @@ pub(crate) struct Parts {
     pub(crate) place: Arc<Place>,
     pub(crate) founders: Vec<String>,
     pub(crate) claim: u64,
+    pub(crate) origin: u64,
     pub(crate) store: Arc<dyn Log>,
     pub(crate) hosts: Hosts,
 }
@@ -144,6 +168,7 @@ impl Node {
             place: parts.place,
             founders: parts.founders,
             claim: parts.claim,
+            origin: parts.origin,
             raft: OnceLock::new(),
             formation: OnceLock::new(),
             in_group: AtomicBool::new(false),
@@ -214,20 +239,51 @@ impl Node {
         }
     }
 
+    /// Returns this member's view of its group.
+    pub(crate) fn group_state(&self) -> GroupState {
+        let status = self.status.latest();
+        let timeout = Duration::from_millis(self.settings.election_max_ms);
+        GroupState {
+            foundation: self.place.identity().foundation,
+            active: status.lead.is_some() || self.heard_at().is_some_and(|at| at.elapsed() < timeout),
+            vacant: self.settings.may_form && self.inbox.is_vacant(),
+            conflict: self.place.conflict(),
+        }
+    }
+
+    /// Records the sequence numbers that a member of this group has sent, and excludes this node if they show that its
+    /// store was reverted.
+    pub(crate) fn compare_numbers(&self, id: u64, addr: &str, numbers: Numbers) {
+        self.place.sequence.record(id, numbers.own);
+        if self.place.sequence.check(numbers.yours) {
+            let at = addr.to_owned();
+            self.place.exclude(&self.settings, &Exclusion::Reverted { at });
+        }
+    }
+
     /// Decides whether an authenticated caller may use this connection.
     pub(crate) fn accept(&self, hello: &Hello) -> Acceptance {
+        if hello.lane == Lane::Survey {
+            return Acceptance::Yes;
+        }
         let me = self.place.identity();
-        if hello.foundation != 0 && me.foundation != 0 && hello.foundation != me.foundation {
-            if hello.foundation > me.foundation {
+        let are_members = hello.foundation.is_known() && me.foundation.is_known();
+        if are_members && hello.foundation != me.foundation {
+            if hello.foundation.supersedes(me.foundation) {
                 let at = hello.addr.clone();
-                let newer = hello.foundation;
-                let exclusion = Exclusion::GivenUp { newer, at };
-                self.place.exclude(&self.settings, &exclusion);
+                self.place.exclude(&self.settings, &Exclusion::GivenUp { at });
             }
             return Acceptance::Foreign;
         }
         if hello.to != 0 && hello.to != me.id {
             return Acceptance::OtherId;
+        }
+        if are_members && hello.id != 0 {
+            self.compare_numbers(hello.id, &hello.addr, hello.numbers);
+            let remembered = self.place.sequence.numbers_for(hello.id).yours;
+            if remembered > hello.numbers.own {
+                return Acceptance::Behind(remembered);
+            }
         }
         if !matches!(hello.lane, Lane::Message | Lane::Report)
             && (hello.to == 0 || hello.id == 0 || self.raft.get().is_none())

@@ -32,6 +32,7 @@ pub(crate) async fn observe(node: Arc<Node>) {
                 fatal: node.place.fatal.get().cloned(),
                 expelled: node.place.expelled.get(),
                 waiting: node.search.waiting(),
+                conflict: node.place.conflict(),
                 ..Status::default()
             },
         );
@@ -185,6 +186,7 @@ fn status(node: &Node, metrics: &RaftMetrics<TypeConfig>) -> Status {
         fatal,
         expelled: node.place.expelled.get(),
         waiting: None,
+        conflict: node.place.conflict(),
         quorum_ack_age_ms: age.map(|age| age.as_millis() as u64),
         peers_level: if leading {
             peers_level(metrics, node.settings.election_max_ms)

@@ -6,8 +6,8 @@
 //! answer contains the machine's complete state, which is small, instead of entries.
 //!
 //! Why this is safe: the member has no vote and stores nothing that counts as an acknowledgement. A voter only applies
-//! committed entries, so every state it sends was agreed. The member accepts no state of an earlier foundation, and of
-//! the same one only later states, so it never goes back. Its state may be old, like that of a learner that is behind;
+//! committed entries, so every state it sends was agreed. The member accepts only later states of its group, or those of a
+//! group that was recovered from it or replaces a vacant one, so it never goes back. Its state may be old, like that of a learner that is behind;
 //! decisions that must not rest on an old state (a lease, an order) are requested from the leader anyway.
 
 use std::sync::Arc;
@@ -66,8 +66,18 @@ pub(crate) async fn run(node: Arc<Node>, mut machine: Box<dyn Machine>) {
             leader: known.leader,
         };
         match pool.call(&request, DEADLINE).await {
-            // One that was given up in a recovery knows only the old state.
-            Ok(Response::Watch(update)) if update.foundation >= known.foundation => {
+            Ok(Response::Watch(update)) if !may_follow(&node, &known, &update) => {
+                if let Some(unsaid) = node.throttle.admit(target) {
+                    tracing::warn!(
+                        unsaid,
+                        "{target} belongs to Raft group {}, this node follows {}. Hint: if that group no longer \
+                         exists, restart this node",
+                        update.foundation,
+                        known.foundation
+                    );
+                }
+            }
+            Ok(Response::Watch(update)) => {
                 if let Err(why) = apply_update(&node, machine.as_mut(), &mut known, update) {
                     return node.place.set_fatal(why);
                 }
@@ -88,16 +98,25 @@ pub(crate) async fn run(node: Arc<Node>, mut machine: Box<dyn Machine>) {
     }
 }
 
+/// Returns whether the update comes from the group that this member follows, or from one that replaces it.
+fn may_follow(node: &Node, known: &WatchBytes, update: &WatchBytes) -> bool {
+    let (ours, theirs) = (known.foundation, update.foundation);
+    !ours.is_known() || theirs == ours || theirs.supersedes(ours) || node.inbox.is_vacant()
+}
+
 fn apply_update(
     node: &Node,
     machine: &mut dyn Machine,
     known: &mut WatchBytes,
     update: WatchBytes,
 ) -> Result<(), String> {
-    let later = update.foundation > known.foundation || update.applied > known.applied;
+    let later = update.foundation != known.foundation || update.applied > known.applied;
     if let Some(state) = update.state.as_ref().filter(|_| later) {
         machine.restore(state).map_err(|halt| halt.why)?;
         (known.applied, known.foundation) = (update.applied, update.foundation);
+    } else if update.foundation != known.foundation {
+        // The voter sent no state because the index is the same in both groups: ask for it.
+        known.applied = 0;
     }
     node.place.expelled.set(None);
     (known.term, known.leader) = (update.term, update.leader);
@@ -115,7 +134,7 @@ fn publish(node: &Node, known: &WatchBytes) {
     let voters: Vec<Peer> = known.voters.iter().map(peer).collect();
     let new = Status {
         id: node.place.identity().id,
-        joined: known.foundation != 0,
+        joined: known.foundation.is_known(),
         leader: voters.iter().find(|voter| voter.id == known.leader).cloned(),
         voters,
         learners: known.learners.iter().map(peer).collect(),

@@ -1,5 +1,6 @@
-//! Recovery after the loss of a majority: turns one surviving node into a group of its own, while its daemon is
-//! stopped.
+//! Recovery after the loss of a majority: turns one surviving node into a group of its own. The store must be
+//! closed. A running member that knows its majority to be lost offers it: it creates a file, closes the store when the
+//! recovery locks that file, and starts again when the lock is released.
 //!
 //! The survivor keeps its whole log, including entries that may not have been committed; entries that only the other
 //! nodes had are lost. The result is a snapshot with this node as the only member, in a later term and with a later
@@ -12,20 +13,34 @@
 //! The order of the writes makes a crash harmless: first the foundation, from which on no other node counts, then the
 //! snapshot, the end of the log and the vote. Running the recovery again completes it.
 
-use matriarch_storage::{Log, Meta};
+use matriarch_storage::{Log, Meta, Options, StorageError, Store};
+use nix::fcntl::{Flock, FlockArg};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
 use crate::errors::StartError;
-use crate::form::FORMED;
 use crate::machine::Machine;
 use crate::settings::Settings;
-use crate::start::{load, open_store};
+use crate::start::load;
 use crate::status::Lead;
 use crate::store::log::LogStore;
 use crate::store::machine::{load_snapshot, save_snapshot};
-use crate::types::{LogId, Member, Membership, SnapshotMeta, StoredMembership, node_id, random};
+use crate::types::{Foundation, LogId, Member, Membership, SnapshotMeta, StoredMembership, node_id, random};
 use crate::wire::envelope::seal;
 use crate::wire::stored::{EntryBytes, FormationBytes, LogIdBytes, NodeBytes, PayloadBytes, VoteBytes};
+
+/// The file by which a running member offers its store.
+const OFFER: &str = "majority-lost";
+/// Pause between two attempts to get a lock.
+const POLL: Duration = Duration::from_millis(200);
+/// Attempts of a recovery to open an offered store: one minute, in which the member stops.
+const RELEASE_POLLS: u32 = 300;
+/// Attempts of a starting member to find the recovery finished: ten minutes, in which an operator confirms it.
+const RECOVERY_POLLS: u32 = 3_000;
 
 /// The result of a recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,8 +51,6 @@ pub struct Recovered {
     pub given_up: Vec<String>,
     /// Index of the last log entry.
     pub last_log: u64,
-    /// The new foundation.
-    pub foundation: u64,
 }
 
 /// Rewrites the store of `settings`. First the whole log is applied to `machine`. Then `edit` receives the expected
@@ -58,12 +71,19 @@ pub fn recover(
             "a node without self_addr has no vote and keeps nothing to recover from".to_owned(),
         ));
     }
+    if crate::farewell::is_rejoining(&settings.data_dir).map_err(failed)? {
+        return Err(unusable(
+            "it is known to be out of date; recover on another node".to_owned(),
+        ));
+    }
     if !settings.data_dir.join("identity").exists() {
         return Err(unusable(
             "there is none, so this node belongs to no group".to_owned(),
         ));
     }
-    let store = open_store(settings)?;
+    // Declared first, so that the store is closed before the lock is released.
+    let taken = take_offer(&settings.data_dir).map_err(failed)?;
+    let store = open_released(settings, taken.is_some()).map_err(|e| unusable(e.to_string()))?;
     let record = load::<NodeBytes>(store.as_ref(), Meta::Node).map_err(failed)?;
     let formation = load::<FormationBytes>(store.as_ref(), Meta::Formation).map_err(failed)?;
     let mut record = record
@@ -90,10 +110,11 @@ pub fn recover(
         node: id,
         index: last.index + 1,
     };
-    // The upper 32 bits count the foundations, the lower 32 distinguish two recoveries of the same group.
-    let salt = u64::from(u32::from_le_bytes(random().map_err(failed)?));
-    let count = (record.foundation.max(FORMED) >> 32) + 1;
-    let foundation = (count << 32) | salt;
+    let foundation = Foundation {
+        recoveries: record.foundation.recoveries.saturating_add(1),
+        salt: u32::from_le_bytes(random().map_err(failed)?),
+        ..record.foundation
+    };
     let member = Member {
         addr: record.addr.clone(),
         incarnation,
@@ -110,7 +131,6 @@ pub fn recover(
         id,
         given_up: others(&membership, id),
         last_log: last.index,
-        foundation,
     };
     let state = edit(&recovered, machine.snapshot()).map_err(StartError::Declined)?;
     record.foundation = foundation;
@@ -129,6 +149,65 @@ pub fn recover(
     };
     put(Meta::Vote, seal(&vote).map_err(|e| unusable(e.to_string()))?)?;
     Ok(recovered)
+}
+
+/// Creates or removes the offer. Returns whether a recovery is waiting for the store; blocking.
+pub(crate) fn offer(dir: &Path, is_offered: bool) -> io::Result<bool> {
+    let path = dir.join(OFFER);
+    let file = File::options().append(true).create(is_offered).open(&path);
+    let file = match file {
+        Err(e) if e.kind() == ErrorKind::NotFound && !is_offered => return Ok(false),
+        file => file?,
+    };
+    match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+        Ok(_) if is_offered => Ok(false),
+        Ok(_lock) => std::fs::remove_file(path).map(|()| false),
+        Err((_, nix::errno::Errno::EWOULDBLOCK)) => Ok(true),
+        Err((_, e)) => Err(e.into()),
+    }
+}
+
+/// Waits until no recovery works on the store in `dir`, and removes the offer.
+pub(crate) async fn await_end(dir: &Path) -> Result<(), StartError> {
+    let unusable = |why: String| StartError::Store {
+        dir: dir.to_owned(),
+        why,
+    };
+    for _ in 0..RECOVERY_POLLS {
+        if !offer(dir, false).map_err(|e| unusable(e.to_string()))? {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    Err(unusable("`matriarch recover` is still running".to_owned()))
+}
+
+/// Locks the offer, if there is one.
+fn take_offer(dir: &Path) -> io::Result<Option<Flock<File>>> {
+    let file = match File::options().append(true).open(dir.join(OFFER)) {
+        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
+        file => file?,
+    };
+    let mut attempt = Flock::lock(file, FlockArg::LockExclusiveNonblock);
+    // The member holds the lock for a moment whenever it checks it.
+    if let Err((file, _)) = attempt {
+        std::thread::sleep(POLL);
+        attempt = Flock::lock(file, FlockArg::LockExclusiveNonblock);
+    }
+    attempt.map(Some).map_err(|(_, e)| e.into())
+}
+
+/// Opens the store; if it was offered, waits until the member has closed it.
+fn open_released(settings: &Settings, was_offered: bool) -> Result<Arc<dyn Log>, StorageError> {
+    let mut polls = if was_offered { RELEASE_POLLS } else { 0 };
+    loop {
+        match Store::open(&settings.data_dir, &settings.cluster, Options::default()) {
+            Ok(store) => return Ok(Arc::new(store)),
+            Err(StorageError::Locked { .. }) if polls > 0 => polls -= 1,
+            Err(e) => return Err(e),
+        }
+        std::thread::sleep(POLL);
+    }
 }
 
 fn others(membership: &Membership, id: u64) -> Vec<String> {

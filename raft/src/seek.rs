@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::wire::message::FormationState;
+use crate::rivals::groups;
+use crate::types::Foundation;
+use crate::wire::message::{FormationState, GroupState};
 use crate::wire::stored::FormationBytes;
 
 /// What an empty node knows about itself.
@@ -12,6 +14,8 @@ pub(crate) struct Seeker {
     /// All founders including this node, sorted.
     pub(crate) founders: Vec<String>,
     pub(crate) claim: u64,
+    /// Its proposal for the identity of a new group.
+    pub(crate) origin: u64,
     pub(crate) may_form: bool,
 }
 
@@ -19,7 +23,7 @@ pub(crate) struct Seeker {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// Form the group, or continue its formation, under the founder's id.
-    Form(FormationBytes),
+    Form(FormationBytes, Foundation),
     /// Ask for admission, first at this address.
     Join { leader: String },
     /// A majority is present; give the other founders time to appear.
@@ -47,11 +51,11 @@ impl Seeker {
         }
         let present = answers.len() + 1;
         if present == self.founders.len() {
-            return Outcome::Form(self.formation(answers));
+            return Outcome::Form(self.formation(answers), self.foundation(answers));
         }
         match (present * 2 > self.founders.len(), patient) {
             (true, true) => Outcome::Patience,
-            (true, false) => Outcome::Form(self.formation(answers)),
+            (true, false) => Outcome::Form(self.formation(answers), self.foundation(answers)),
             (false, _) => Outcome::Wait,
         }
     }
@@ -59,18 +63,36 @@ impl Seeker {
     /// If a partner is a member of a group, enters that group: as a founder if the partner saw this very store,
     /// otherwise as a new node.
     fn follow_members(&self, answers: &BTreeMap<String, FormationState>) -> Option<Outcome> {
+        let is_current = |group: &GroupState| {
+            !groups(answers).any(|(_, other)| other.foundation.supersedes(group.foundation))
+        };
+        let current = || groups(answers).filter(|(_, group)| is_current(group));
+        // A group with something to lose comes first, then one with a leader.
+        let rank = |group: &GroupState| (!group.vacant, group.active);
+        let (at, best) = current().max_by_key(|(_, group)| rank(group))?;
+        let tie =
+            current().find(|(_, other)| other.foundation != best.foundation && rank(other) == rank(best));
+        if let Some((other, _)) = tie.filter(|_| !best.vacant) {
+            return Some(Outcome::Object(format!(
+                "{other} and {at} belong to different Raft groups"
+            )));
+        }
         let mut hint: Option<(&String, &Option<String>)> = None;
         for (addr, state) in answers {
             let FormationState::Member {
                 leader,
                 founders,
                 seen,
+                group,
             } = state
             else {
                 continue;
             };
+            if !is_current(group) || group.foundation != best.foundation && rank(group) < rank(best) {
+                continue;
+            }
             if self.may_form && *founders == self.founders && self.seen_as(seen) == Some(self.claim) {
-                return Some(Outcome::Form(self.formation(answers)));
+                return Some(Outcome::Form(self.formation(answers), group.foundation));
             }
             if hint.is_none_or(|(_, known)| known.is_none()) {
                 hint = Some((addr, leader));
@@ -113,6 +135,19 @@ impl Seeker {
         }
     }
 
+    /// Returns the foundation of a partner that has formed already, otherwise the proposal of the lowest address.
+    fn foundation(&self, answers: &BTreeMap<String, FormationState>) -> Foundation {
+        let mut lowest = (&self.addr, self.origin);
+        for (addr, state) in answers {
+            match state {
+                FormationState::Formed { foundation, .. } => return *foundation,
+                FormationState::Empty { origin, .. } => lowest = lowest.min((addr, *origin)),
+                FormationState::Member { .. } | FormationState::Joiner => {}
+            }
+        }
+        Foundation::new(lowest.1)
+    }
+
     fn formation(&self, answers: &BTreeMap<String, FormationState>) -> FormationBytes {
         let claim = |(addr, state): (&String, &FormationState)| match state {
             FormationState::Empty { claim, .. } => Some((addr.clone(), *claim)),
@@ -138,6 +173,7 @@ mod tests {
             addr: "a:1".to_owned(),
             founders: founders(),
             claim: 7,
+            origin: 70,
             may_form: true,
         }
     }
@@ -146,6 +182,7 @@ mod tests {
         FormationState::Empty {
             founders: founders(),
             claim,
+            origin: 10 * claim,
         }
     }
 
@@ -153,15 +190,21 @@ mod tests {
         FormationState::Formed {
             founders: founders(),
             seen: vec![("a:1".to_owned(), claim)],
+            foundation: Foundation::new(5),
         }
     }
 
     fn member(claim: u64) -> FormationState {
+        member_of(claim, GroupState::default())
+    }
+
+    fn member_of(claim: u64, group: GroupState) -> FormationState {
         let seen = vec![("a:1".to_owned(), claim)];
         FormationState::Member {
             leader: Some("c:1".to_owned()),
             founders: founders(),
             seen,
+            group,
         }
     }
 
@@ -174,12 +217,12 @@ mod tests {
     }
 
     fn forms(outcome: &Outcome) -> bool {
-        matches!(outcome, Outcome::Form(_))
+        matches!(outcome, Outcome::Form(..))
     }
 
     #[test]
     fn all_present_form_at_once_and_remember_each_others_claims() {
-        let Outcome::Form(formation) = decide(&[("b:1", empty(8)), ("c:1", empty(9))], true) else {
+        let Outcome::Form(formation, _) = decide(&[("b:1", empty(8)), ("c:1", empty(9))], true) else {
             panic!("does not form");
         };
         assert_eq!(formation.seen, [("b:1".to_owned(), 8), ("c:1".to_owned(), 9)]);
@@ -189,6 +232,51 @@ mod tests {
     fn a_majority_waits_for_the_rest_and_then_forms() {
         assert_eq!(decide(&[("b:1", empty(8))], true), Outcome::Patience);
         assert!(forms(&decide(&[("b:1", empty(8))], false)));
+    }
+
+    #[test]
+    fn founders_agree_on_the_identity_of_their_group() {
+        let origin = |seeker: Seeker, answers: [(&str, FormationState); 2]| {
+            let answers = answers.map(|(addr, state)| (addr.to_owned(), state));
+            match seeker.decide(&answers.into(), true) {
+                Outcome::Form(_, foundation) => foundation.origin,
+                other => panic!("{other:?}"),
+            }
+        };
+        let last = Seeker {
+            addr: "c:1".to_owned(),
+            origin: 1,
+            ..seeker()
+        };
+        assert_eq!(origin(seeker(), [("b:1", empty(2)), ("c:1", empty(9))]), 70);
+        assert_eq!(origin(last, [("a:1", empty(7)), ("b:1", empty(2))]), 70);
+        assert_eq!(origin(seeker(), [("b:1", empty(2)), ("c:1", formed(7))]), 5);
+    }
+
+    #[test]
+    fn of_two_groups_the_one_with_data_is_joined_and_a_tie_is_left_to_an_operator() {
+        let of = |origin, claim, vacant, active| {
+            let foundation = Foundation::new(origin);
+            member_of(
+                claim,
+                GroupState {
+                    foundation,
+                    vacant,
+                    active,
+                    conflict: None,
+                },
+            )
+        };
+        let outcome = decide(
+            &[("b:1", of(1, 7, true, true)), ("c:1", of(2, 1, false, false))],
+            false,
+        );
+        assert!(matches!(outcome, Outcome::Join { .. }), "{outcome:?}");
+        let outcome = decide(
+            &[("b:1", of(1, 1, false, true)), ("c:1", of(2, 1, false, true))],
+            false,
+        );
+        assert!(matches!(outcome, Outcome::Object(_)), "{outcome:?}");
     }
 
     #[test]
@@ -219,6 +307,7 @@ mod tests {
             leader: None,
             founders: founders(),
             seen: Vec::new(),
+            group: GroupState::default(),
         };
         assert_eq!(
             decide(&[("b:1", unseen)], false),
@@ -233,6 +322,7 @@ mod tests {
         let other = FormationState::Empty {
             founders: vec!["a:1".to_owned(), "b:1".to_owned()],
             claim: 8,
+            origin: 80,
         };
         let Outcome::Object(why) = decide(&[("b:1", other), ("c:1", empty(9))], false) else {
             panic!("does not object");

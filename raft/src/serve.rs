@@ -44,6 +44,13 @@ impl Session {
 
     /// Processes a request and returns the response.
     pub(crate) async fn serve(&mut self, node: &Arc<Node>, request: Request) -> Response {
+        if node.place.sequence.is_reverted() {
+            return Response::Refused("this node's store was reverted".to_owned());
+        }
+        if let Request::Sequence(numbers) = request {
+            node.compare_numbers(self.peer.id, &self.peer.addr, numbers);
+            return Response::Sequence;
+        }
         // Answered for removed members too: they learn that there is a group, ask to join it, and are told why they may
         // not.
         if let Request::Standing { .. } = request {
@@ -219,6 +226,13 @@ fn vote_answer(answer: openraft::raft::VoteResponse<TypeConfig>) -> Response {
 fn formation_state(node: &Node) -> Response {
     let Some(raft) = node.raft.get() else {
         return match (node.in_group.load(Ordering::SeqCst), node.settings.may_form) {
+            // It does not start while another group is in service.
+            (true, _) if node.place.conflict().is_some() => Response::Standing(FormationState::Member {
+                leader: None,
+                founders: Vec::new(),
+                seen: Vec::new(),
+                group: node.group_state(),
+            }),
             // Whether it saw an election is not known until openraft has started.
             (true, _) => Response::Refused("this node is starting".to_owned()),
             (false, true) => {
@@ -226,6 +240,7 @@ fn formation_state(node: &Node) -> Response {
                 Response::Standing(FormationState::Empty {
                     founders,
                     claim: node.claim,
+                    origin: node.origin,
                 })
             }
             (false, false) => Response::Standing(FormationState::Joiner),
@@ -244,7 +259,12 @@ fn formation_state(node: &Node) -> Response {
     // After an election, a vote or entry of this node may already have counted in a decision.
     let saw_election = metrics.current_term > 0 || stored.is_some_and(|vote| vote.leader_id.term > 0);
     if formation.is_some() && !saw_election {
-        return Response::Standing(FormationState::Formed { founders, seen });
+        let foundation = node.place.identity().foundation;
+        return Response::Standing(FormationState::Formed {
+            founders,
+            seen,
+            foundation,
+        });
     }
     let leader = metrics
         .current_leader
@@ -254,5 +274,6 @@ fn formation_state(node: &Node) -> Response {
         leader,
         founders,
         seen,
+        group: node.group_state(),
     })
 }

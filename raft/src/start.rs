@@ -17,11 +17,12 @@ use crate::net::listen::listen;
 use crate::net::pool::{Dialer, Pools};
 use crate::net::throttle::Throttle;
 use crate::node::{Hosts, Node, Parts, Place};
+use crate::sequence::Sequence;
 use crate::settings::Settings;
-use crate::types::random;
+use crate::types::{Foundation, random};
 use crate::wire::envelope::{Sealed, open, seal};
 use crate::wire::stored::{FormationBytes, NodeBytes};
-use crate::{farewell, join, observe, portless, ticks};
+use crate::{farewell, join, monitor, observe, portless, recover, ticks};
 
 /// Upper limit of the TCP connection timeout, which is otherwise half of `election_min`.
 const CONNECT: Duration = Duration::from_secs(1);
@@ -33,6 +34,7 @@ pub(crate) async fn start(
     inbox: Arc<dyn Inbox>,
 ) -> Result<Arc<Node>, StartError> {
     check(&settings)?;
+    recover::await_end(&settings.data_dir).await?;
     farewell::put_aside(&settings.data_dir)?;
     let store = open_store(&settings)?;
     let unusable = |why: String| StartError::Store {
@@ -47,7 +49,7 @@ pub(crate) async fn start(
         )));
     }
     if settings.self_addr.is_empty() {
-        let node = Arc::new(assemble(settings, inbox, store, &known.record)?);
+        let node = Arc::new(assemble(settings, inbox, store, &known.record, Arc::default())?);
         node.spawn(portless::run(node.clone(), machine));
         return Ok(node);
     }
@@ -56,13 +58,17 @@ pub(crate) async fn start(
         addr: bind.clone(),
         why: e.to_string(),
     })?;
-    let node = Arc::new(assemble(settings, inbox, store, &known.record)?);
+    let sequence = Sequence::open(&settings.data_dir, known.in_group());
+    let sequence =
+        Arc::new(sequence.map_err(|e| unusable(format!("could not open its sequence file: {e}")))?);
+    let node = Arc::new(assemble(settings, inbox, store, &known.record, sequence)?);
     // Set before the port answers: a partner must not take a starting member for an empty node.
     node.in_group.store(known.in_group(), Ordering::SeqCst);
     node.spawn(listen(node.clone(), listener));
     node.spawn(observe::observe(node.clone()));
     node.spawn(ticks::pace(node.clone()));
     node.spawn(join::reconcile(node.clone()));
+    node.spawn(monitor::monitor(node.clone()));
     node.spawn(form::enter(node.clone(), machine, known));
     node.spawn(form::learn_leaders(node.clone()));
     Ok(node)
@@ -73,7 +79,9 @@ pub(crate) fn assemble(
     inbox: Arc<dyn Inbox>,
     store: Arc<dyn Log>,
     record: &NodeBytes,
+    sequence: Arc<Sequence>,
 ) -> Result<Node, StartError> {
+    let origin = random().map_err(|e| StartError::Settings(e.to_string()))?;
     let addr = portless::address(&settings.self_addr, record.incarnation);
     let addresses = settings.partners.iter().chain([&settings.self_addr]);
     let hosts = addresses.map(|addr| normalized(host(addr))).collect();
@@ -83,7 +91,7 @@ pub(crate) fn assemble(
         addr,
         authorize(hosts.clone(), inbox.clone()),
     )?);
-    let place = Arc::new(Place::new(record.foundation));
+    let place = Arc::new(Place::new(record.foundation, sequence.clone()));
     let introduce = {
         let place = place.clone();
         Arc::new(move |peer| place.introduce(peer))
@@ -95,6 +103,7 @@ pub(crate) fn assemble(
     let dialer = Dialer {
         credentials: credentials.clone(),
         identity: place.identity.clone(),
+        sequence,
         connect: CONNECT.min(Duration::from_millis(settings.election_min_ms) / 2),
         introduce,
         on_exclusion,
@@ -124,6 +133,7 @@ pub(crate) fn assemble(
         place,
         founders,
         claim: record.incarnation,
+        origin: u64::from_le_bytes(origin).max(1),
         store,
         hosts,
     }))
@@ -207,7 +217,7 @@ fn is_loopback(addr: &str) -> bool {
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-pub(crate) fn open_store(settings: &Settings) -> Result<Arc<dyn Log>, StartError> {
+fn open_store(settings: &Settings) -> Result<Arc<dyn Log>, StartError> {
     let dir: &Path = &settings.data_dir;
     let opened = Store::open(dir, &settings.cluster, Options::default());
     opened
@@ -229,8 +239,9 @@ pub(crate) fn load<T: Sealed>(store: &dyn Log, key: Meta) -> std::io::Result<Opt
 pub(crate) fn known(store: &dyn Log, settings: &Settings) -> std::io::Result<form::Known> {
     let mut record = own_record(store, settings)?;
     let formation = load::<FormationBytes>(store, Meta::Formation)?;
-    if formation.is_some() {
-        record.foundation = record.foundation.max(form::FORMED);
+    if formation.is_none() && !record.admitted {
+        // A crash between the two writes of a formation leaves a foundation that was never used.
+        record.foundation = Foundation::default();
     }
     Ok(form::Known { record, formation })
 }
@@ -247,7 +258,7 @@ fn own_record(store: &dyn Log, settings: &Settings) -> std::io::Result<NodeBytes
         addr: settings.self_addr.clone(),
         incarnation,
         generation: 0,
-        foundation: 0,
+        foundation: Foundation::default(),
         admitted: false,
     };
     store

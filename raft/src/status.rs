@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use serde::{Deserialize, Serialize};
+
 use crate::machine::Peer;
 
 /// The state of the group as seen by this node, published in a watch channel. Receivers are notified of every change
@@ -42,10 +44,35 @@ pub struct Status {
     pub expelled: Option<String>,
     /// Why this node has not found its group yet, for the operator.
     pub waiting: Option<String>,
+    /// A problem that only an operator can solve. A node that is waiting for admission shows that of the group.
+    pub conflict: Option<Conflict>,
     /// On the leader: age of the last acknowledgement of a quorum when this value was computed, in milliseconds.
     pub quorum_ack_age_ms: Option<u64>,
     /// On the leader: for each other voter, whether it is alive and has (nearly) the complete log.
     pub peers_level: Vec<(u64, bool)>,
+}
+
+/// The addresses of a group's members are used by nodes that do not belong to it. All fields are peer addresses.
+// Sent to peers: append variants, never insert.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Conflict {
+    /// So many voters have lost their stores that no quorum is possible. `recover` may be called for the survivor
+    /// while it runs.
+    MajorityLost {
+        /// A member that still has its store.
+        survivor: String,
+        /// The voters that have not.
+        replaced: Vec<String>,
+        /// Whether one of those has data from a group (`Settings::may_form` is false there).
+        with_data: bool,
+    },
+    /// There are two groups, and neither is vacant.
+    OtherGroup {
+        /// A member of this group.
+        ours: String,
+        /// A member of the other one.
+        theirs: String,
+    },
 }
 
 /// One leadership: the Raft term and the leader's id (openraft allows several leaders in a term).

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::store::machine::StateMachine;
+use crate::wire::message::Numbers;
 
 #[cfg(not(test))]
 type Runtime = openraft::TokioRuntime;
@@ -65,8 +66,46 @@ pub(crate) struct Identity {
     pub(crate) id: u64,
     pub(crate) incarnation: u64,
     pub(crate) generation: u64,
-    /// Foundation: identifies one of the successive groups with the cluster's name; 0 before this node belongs to one.
-    pub(crate) foundation: u64,
+    pub(crate) foundation: Foundation,
+    /// The sequence numbers for one handshake; set by the dialer.
+    pub(crate) numbers: Numbers,
+}
+
+/// The identity of a group. The default value stands for no group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Foundation {
+    /// Random, drawn when the group is formed; never 0.
+    pub(crate) origin: u64,
+    /// Number of recoveries since then (`recover`).
+    pub(crate) recoveries: u32,
+    /// Random; distinguishes two recoveries of the same group.
+    pub(crate) salt: u32,
+}
+
+impl Foundation {
+    /// Returns the foundation of a new group.
+    pub(crate) fn new(origin: u64) -> Foundation {
+        Foundation {
+            origin,
+            ..Foundation::default()
+        }
+    }
+
+    /// Returns whether it identifies a group.
+    pub(crate) fn is_known(self) -> bool {
+        self.origin != 0
+    }
+
+    /// Returns whether an operator gave up `other` in favor of this group.
+    pub(crate) fn supersedes(self, other: Foundation) -> bool {
+        self.origin == other.origin && self.recoveries > other.recoveries
+    }
+}
+
+impl fmt::Display for Foundation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}.{}.{:x}", self.origin, self.recoveries, self.salt)
+    }
 }
 
 /// Computes the id of the node at `addr` with the given incarnation. Never 0, which means "unknown".

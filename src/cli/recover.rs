@@ -1,6 +1,6 @@
 //! `recover`: one survivor continues alone, because the majority is lost for good.
 //!
-//! The command edits the Raft directory of a stopped daemon and contacts no other node. Acknowledged decisions and writes
+//! The command edits the Raft directory, which the daemon must not have open, and contacts no other node. Acknowledged decisions and writes
 //! can be lost by it, so it says so and asks for the cluster's name.
 
 use super::called::CommandStatus;
@@ -23,7 +23,7 @@ use tokio::sync::watch;
 /// Go on with this node alone, when the majority is lost for good.
 #[derive(Args, Debug)]
 pub struct Recover {
-    /// The node file of the survivor, whose daemon is stopped
+    /// The node file of the survivor, whose daemon is stopped or has printed this command
     file: PathBuf,
     /// Ask nothing
     #[arg(long)]
@@ -53,12 +53,12 @@ impl Recover {
             Err(error) => return Err(CliError::from(DaemonError::from(error))),
         };
         console.say(&format!(
-            "{me} is the only voter of cluster {} now. Start it: it becomes primary, if it holds data.",
+            "{me} is the only voter of cluster {} now. Start its daemon unless that is running: it becomes primary, if it holds data.",
             settings.cluster
         ))?;
         for addr in &recovered.given_up {
             console.say(&format!(
-                "The node at {addr} was given up. Before it starts again, move its raft.data_dir away: then it joins anew."
+                "The node at {addr} was given up. If it still has its old raft.data_dir, move that away before it starts again."
             ))?;
         }
         Ok(CommandStatus::Success)

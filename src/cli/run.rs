@@ -6,12 +6,17 @@ use crate::daemon;
 use crate::log::Logging;
 use clap::Args;
 use std::collections::BTreeMap;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
+use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
 /// Worker threads: one may wait for the disk while the other answers health checks.
 const WORKERS: usize = 2;
+
+/// Pause before the daemon restarts itself, in which its guard and proxy finish exiting.
+const RESTART_PAUSE: Duration = Duration::from_millis(300);
 
 /// Run this node's daemon until SIGTERM.
 #[derive(Args, Debug)]
@@ -84,7 +89,25 @@ fn serve(config: Config, journal: &Logging) -> Result<(), CliError> {
     let outcome = workers.block_on(async { workers.spawn(daemon).await });
     workers.shutdown_background();
     let outcome = outcome.map_err(|broken| CliError::Runtime(broken.into()))?;
+    if matches!(outcome, Err(daemon::DaemonError::Restart)) {
+        tracing::info!("restarting the daemon");
+        journal.flush();
+        std::thread::sleep(RESTART_PAUSE);
+        let error = restart();
+        tracing::error!("could not restart the daemon: {error}");
+    }
     outcome.map_err(CliError::from)
+}
+
+/// Replaces this process by a new daemon with the same arguments, so that no service manager is needed. Returns only if
+/// that fails.
+fn restart() -> std::io::Error {
+    let mut arguments = std::env::args_os();
+    let name = arguments.next().unwrap_or_default();
+    match std::env::current_exe() {
+        Ok(exe) => std::process::Command::new(exe).arg0(name).args(arguments).exec(),
+        Err(error) => error,
+    }
 }
 
 /// Starts a thread with its own runtime and real-time priority. Heartbeats, decisions and leases run on it without

@@ -6,6 +6,7 @@ use super::member::{Endpoint, MemberInfo};
 use super::order::{Done, ForwardedOrder, Order};
 use super::wal::{Lsn, Timeline, WalEnd};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// State of the local PostgreSQL, in Patroni's words; the order is the number in `patroni_postgres_state`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -330,6 +331,9 @@ pub struct Report {
     /// Primary: why commits were acknowledged that the agreed standbys may not have. Reported until it is agreed that
     /// only this copy has all of them, and for as long as it continues.
     pub alone: Option<String>,
+    /// Primary: the members under whose names another server streams. They must not be synchronous standbys.
+    #[serde(default)]
+    pub impostors: BTreeSet<MemberName>,
     /// While a pause ends: the revision of the resume, once this node has no primary without a deadline.
     pub rearmed: Option<Revision>,
     /// The epoch that ended only because an operator asked for a restart of PostgreSQL.
@@ -386,6 +390,7 @@ impl Report {
             synced: None,
             primary_node: None,
             alone: None,
+            impostors: BTreeSet::new(),
             rearmed: None,
             again: None,
             scheduled_restart: None,
@@ -418,6 +423,7 @@ impl Report {
             || self.epoch_claim != next.epoch_claim
             || words(self) != words(next)
             || self.unpromotable != next.unpromotable
+            || self.impostors != next.impostors
             || self.offer != next.offer
             || self.empty != next.empty
             || self.scheduled_restart != next.scheduled_restart

@@ -25,6 +25,7 @@ use crate::leader::{self, ForwardedOrders, MemberReports, Orders, PeerService};
 use crate::log::Logging;
 use crate::node::core::{LeaderAnswer, Unfit};
 use crate::node::failsafe;
+use crate::node::group_conflict::log_conflicts;
 use crate::node::guard_orders::GuardOrders;
 use crate::node::held_lease::HeldLease;
 use crate::node::lateness::Lateness;
@@ -84,6 +85,9 @@ pub enum DaemonError {
     /// The node loop ended by itself.
     #[error(transparent)]
     Node(#[from] NodeError),
+    /// The daemon has to be started again, to join the Raft group under a new id or after a recovery.
+    #[error("the daemon has to be restarted to rejoin the Raft group")]
+    Restart,
     /// A thread on which the lease depends has ended.
     #[error("a thread that the lease depends on ended: {0}")]
     Thread(tokio::task::JoinError),
@@ -134,7 +138,7 @@ pub async fn run(config: Config, journal: Logging, threads: Threads) -> Result<(
         let _ = closed.await;
     })
     .await?;
-    let (file, mut ledger) = Ledger::open(&dir)?;
+    let (file, mut ledger) = open_ledger(&dir)?;
     let guard = attach_guard(&config, (&file, &mut ledger)).await?;
     let ops = match (&config.postgresql, &guard) {
         (Some(section), Some(guard)) => Some(PostgresOps::new(
@@ -195,6 +199,20 @@ fn prepare(dir: &std::path::Path) -> std::io::Result<()> {
         );
     }
     Ok(())
+}
+
+/// Opens the ledger. It is kept beside the Raft store, and is out of date if that is.
+fn open_ledger(dir: &std::path::Path) -> Result<(Ledger, ledger::Facts), DaemonError> {
+    let (file, mut facts) = Ledger::open(dir)?;
+    let is_rejoining = matriarch_raft::is_rejoining(dir).map_err(|source| DaemonError::Directory {
+        path: dir.to_owned(),
+        source,
+    })?;
+    if is_rejoining {
+        facts.invalidate();
+        file.write(&facts)?;
+    }
+    Ok((file, facts))
 }
 
 async fn attach_guard(
@@ -449,6 +467,7 @@ async fn live(
         stop: proxy_ends,
     });
     let keeper = keeper.map(|keeper| tokio::spawn(keeper.run()));
+    let conflicts = log_conflicts(group.status(), config.clone(), state_seen.clone());
     let me = config.name.clone();
     let charge = match ops.as_ref().zip(std::env::current_exe().ok()) {
         Some((ops, exe)) => Some(GuardOrders {
@@ -502,6 +521,7 @@ async fn live(
         tokio::spawn(doors.follow(renewal.watch())),
         tokio::spawn(certificates.run()),
         tokio::spawn(failsafe),
+        tokio::spawn(conflicts),
     ];
     tasks.extend(second.map(|second| tokio::spawn(second.run())));
     tasks.extend(charge.map(|charge| tokio::spawn(charge.run())));
@@ -509,8 +529,11 @@ async fn live(
     let signals = tokio::spawn(await_signals(stop, renewal)?);
     systemd::ready();
     let outcome = node.spawn(driver.run(stopped)).await;
-    systemd::stopping();
-    signals.abort();
+    let restarts = group.wants_restart();
+    if !restarts {
+        systemd::stopping();
+        signals.abort();
+    }
     let _ = shut.send(true);
     let closing = async {
         for task in address.into_iter().chain(told) {
@@ -528,6 +551,14 @@ async fn live(
         task.abort();
     }
     group.close().await;
+    if restarts {
+        // A request to stop takes precedence.
+        return if signals.is_finished() {
+            Ok(())
+        } else {
+            Err(DaemonError::Restart)
+        };
+    }
     outcome.map_err(DaemonError::Thread)?.map_err(DaemonError::from)
 }
 
@@ -576,7 +607,6 @@ fn await_signals(
             }
         }
         let _ = stop.send(());
-        std::future::pending().await
     })
 }
 

@@ -18,7 +18,8 @@
 //!
 //! If somebody changed the primary's settings, it may have acknowledged commits alone. That is first recorded as a
 //! quorum of the primary only, which every election must meet. Then `synchronous_standby_names` is corrected, and the
-//! standbys count again after the proof (`alone`).
+//! standbys count again after the proof (`alone`). The same happens if another server streams under a standby's name;
+//! that standby is left out for as long as the primary reports it.
 //!
 //! A standby that is gone is dropped after `synchronous_standby_timeout`; until then commits may wait for it. Without
 //! any standby the primary acknowledges alone, unless `synchronous_mode_strict` is set: then no commit is
@@ -167,6 +168,7 @@ fn wanted(view: &View<'_>) -> Option<Quorum> {
         .get(holder)
         .map_or(view.now, ReceivedReport::sampled_at);
     let lag = lag_of(view, holder);
+    let impostors = view.heard.get(holder).map(|heard| &heard.report.impostors);
     let is_eligible = |member: &Member, heard: &ReceivedReport, counts: bool| {
         let name = &member.info.name;
         let now = view.fresh(name).is_some() && streams(&heard.report, epoch);
@@ -175,6 +177,7 @@ fn wanted(view: &View<'_>) -> Option<Quorum> {
             .maximum_lag_on_syncnode
             .is_none_or(|limit| lag(heard) <= limit);
         is_close
+            && !impostors.is_some_and(|names| names.contains(name))
             && if counts {
                 lately
             } else {

@@ -108,7 +108,7 @@ impl Orders {
     /// Creates a new Raft group if none is left. The others join and report what data they have; then the order is
     /// processed like any other.
     async fn create_group(&self, order: &Order, without: &[String]) -> Done {
-        let founds = match self.group.found_anew(without, clock::wall_ms() / 1_000).await {
+        let founds = match self.group.found_anew(without).await {
             Ok(founds) => founds,
             Err(why) => return Done::text(412, why),
         };

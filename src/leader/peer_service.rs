@@ -179,6 +179,10 @@ impl Inbox for PeerService {
         self.state.latest().knows(&MemberName::from(name))
     }
 
+    fn is_vacant(&self) -> bool {
+        self.state.latest().epoch == Epoch(0)
+    }
+
     fn handle(&self, from: Peer, message: Vec<u8>) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send + '_>> {
         Box::pin(async move {
             let reply = match envelope::open(Kind::Message, &message) {

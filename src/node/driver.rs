@@ -375,6 +375,8 @@ impl Driver {
         warnings.extend(ops.map(|ops| ops.filter.complaints.latest()).unwrap_or_default());
         let archive = self.archive.status();
         warnings.extend(archive.warnings);
+        let conflict = status.conflict.as_ref();
+        warnings.extend(conflict.map(|it| super::group_conflict::describe(it, &parts.config, &state)));
         let running = self.jobs[0].as_ref();
         Seen {
             now,

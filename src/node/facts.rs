@@ -40,6 +40,15 @@ pub(super) fn facts(seen: &Seen, report: Arc<Report>, shown: &Shown<'_>, gap: &m
     let probe = seen.probe();
     let guard = seen.config.postgresql.as_ref().map(|_| guard_status(seen));
     let waiting = || shown.raft.waiting.as_deref().map(LeaderStatus::without_group);
+    // A group that is in service has a verdict of its own, and shows a conflict as a warning.
+    let is_answered =
+        answer.standing.is_some() && seen.now.since(answer.at) < Facts::patience_ms(&seen.settings);
+    let conflict = shown.raft.conflict.as_ref().filter(|_| !is_answered);
+    let conflict = conflict.map(|conflict| LeaderStatus {
+        rule: "group-conflict".to_owned(),
+        reason: super::group_conflict::describe(conflict, &seen.config, state),
+        candidates: Vec::new(),
+    });
     let mut facts = Facts {
         me: seen.config.name.clone(),
         scope: seen.config.scope.clone(),
@@ -56,7 +65,7 @@ pub(super) fn facts(seen: &Seen, report: Arc<Report>, shown: &Shown<'_>, gap: &m
         raft: raft_status(seen, shown),
         walsenders: probe.map(|probe| probe.walsenders.clone()).unwrap_or_default(),
         latest_end: probe.and_then(|probe| probe.latest_end),
-        standing: answer.standing.clone().or_else(waiting),
+        standing: conflict.or_else(|| answer.standing.clone()).or_else(waiting),
         last_seen_s: answer.at_s,
         last_seen: answer.at,
         loop_at: seen.now,

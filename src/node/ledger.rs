@@ -67,6 +67,12 @@ impl Facts {
         let used = (self.used, self.promised) != (Epoch(0), Epoch(0));
         !used && self.system_id.is_none() && self.doing.is_none()
     }
+
+    /// Discards what a ledger restored from an older copy cannot know: which epochs were used, and what the data has
+    /// acknowledged. The data gets a new incarnation when it is next inspected.
+    pub fn invalidate(&mut self) {
+        (self.incarnation, self.reached, self.is_new) = (None, None, true);
+    }
 }
 
 /// The ledger cannot be read or written; the node cannot continue safely.

@@ -23,6 +23,7 @@ mod facts;
 pub mod failsafe;
 pub mod fence_notice;
 mod gap;
+pub mod group_conflict;
 pub mod guard_orders;
 pub mod held_lease;
 pub mod lateness;

@@ -21,6 +21,7 @@ mod failsafe;
 mod frozen;
 mod half_done;
 mod hang;
+mod identity;
 mod init_certificates;
 mod last_word;
 mod locked_out;

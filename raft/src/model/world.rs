@@ -23,7 +23,7 @@ use crate::settings::Settings;
 use crate::start::{assemble, known};
 use crate::status::Lead;
 use crate::store::log::LogStore;
-use crate::types::Runtime;
+use crate::types::{Foundation, Runtime};
 use crate::wire::envelope::seal;
 use crate::wire::stored::NodeBytes;
 use crate::{Latest, join, observe, ticks};
@@ -227,14 +227,23 @@ impl World {
                 addr: settings.self_addr.clone(),
                 incarnation: self.dice().next().max(1),
                 generation: 0,
-                foundation: 0,
+                foundation: Foundation::default(),
                 admitted: false,
             };
             store.put(Meta::Node, seal(&record).unwrap()).unwrap();
         }
         let known = known(store.as_ref(), &settings).unwrap();
         let vote = LogStore::new(store.clone()).stored_vote().unwrap();
-        let node = Arc::new(assemble(settings, Arc::new(NoMessages), store, &known.record).unwrap());
+        let node = Arc::new(
+            assemble(
+                settings,
+                Arc::new(NoMessages),
+                store,
+                &known.record,
+                Arc::default(),
+            )
+            .unwrap(),
+        );
         node.pools.use_network(Wire {
             world: self.clone(),
             site,

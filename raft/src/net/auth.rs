@@ -29,7 +29,7 @@ use crate::errors::StartError;
 pub(crate) use crate::net::socket::Frames;
 use crate::net::tls::{Tls, names_of, server_name};
 use crate::settings::Settings;
-use crate::types::{Identity, node_id, random};
+use crate::types::{Foundation, Identity, node_id, random};
 use crate::wire::envelope::{Sealed, open, seal};
 use crate::wire::message::{Acceptance, Hello, Lane, PROTOCOL, Proof, Verdict, Welcome};
 
@@ -152,11 +152,12 @@ pub(crate) enum Refusal {
     Password,
     #[error("{0}")]
     Rejected(&'static str),
-    /// One of the two nodes belongs to a group that was given up.
-    #[error(
-        "it belongs to foundation {theirs:x} of the cluster, this node to {mine:x}: one of the two was given up"
-    )]
-    Foreign { mine: u64, theirs: u64 },
+    #[error("it belongs to Raft group {theirs}, this node to Raft group {mine}")]
+    Foreign { mine: Foundation, theirs: Foundation },
+    #[error("this node's id was replaced by a newer one")]
+    Replaced,
+    #[error("it remembers a later state of this node's Raft directory")]
+    Behind(u64),
 }
 
 impl Refusal {
@@ -255,7 +256,8 @@ pub(crate) async fn call(
     match verdict.accepted {
         Acceptance::Yes => {}
         Acceptance::OtherId => return Err(Refusal::Rejected("another id lives at that address now")),
-        Acceptance::Replaced => return Err(Refusal::Rejected("this node's id was replaced by a newer one")),
+        Acceptance::Replaced => return Err(Refusal::Replaced),
+        Acceptance::Behind(remembered) => return Err(Refusal::Behind(remembered)),
         Acceptance::NotReady => return Err(Refusal::Rejected("it has not joined a group yet")),
         Acceptance::Foreign => {
             let (mine, theirs) = (me.foundation, welcome.foundation);
@@ -277,6 +279,7 @@ pub(crate) fn hello(mine: &Credentials, me: Identity, to: u64, lane: Lane, nonce
         incarnation: me.incarnation,
         generation: me.generation,
         foundation: me.foundation,
+        numbers: me.numbers,
         to,
         lane,
         nonce,
@@ -345,6 +348,11 @@ pub(crate) async fn answer(
         Acceptance::Replaced => {
             return Err(Refusal::Rejected(
                 "its id was replaced by a newer one of its address",
+            ));
+        }
+        Acceptance::Behind(_) => {
+            return Err(Refusal::Rejected(
+                "its Raft directory is older than this node remembers it",
             ));
         }
         Acceptance::NotReady => return Err(Refusal::Rejected("this node has not joined a group yet")),

@@ -15,6 +15,7 @@ use crate::machine::Peer;
 use crate::net::auth::{self, Credentials, Refusal};
 use crate::net::socket::Frames;
 use crate::net::throttle::Throttle;
+use crate::sequence::Sequence;
 use crate::types::Identity;
 use crate::wire::envelope::{open, seal};
 use crate::wire::message::{Lane, Request, Response};
@@ -56,14 +57,21 @@ pub(crate) type OnExclusion = Arc<dyn Fn(Exclusion) + Send + Sync>;
 pub(crate) enum Exclusion {
     /// It was removed; the peer's message.
     Removed(String),
-    /// Its group was given up in a recovery: the newer foundation, and the address of the peer that belongs to it.
-    GivenUp { newer: u64, at: String },
+    /// Its group was given up in a recovery; the address of a member of the recovered group.
+    GivenUp { at: String },
+    /// Its store was restored from an older copy; the address of the peer that remembers a later state.
+    Reverted { at: String },
+    /// Its group is vacant; the address of a member of the group that continues instead.
+    Vacant { at: String },
+    /// An operator's recovery is waiting for its store.
+    Recovering,
 }
 
 /// Opens connections; shared by all pools.
 pub(crate) struct Dialer {
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) identity: Arc<RwLock<Identity>>,
+    pub(crate) sequence: Arc<Sequence>,
     pub(crate) connect: Duration,
     pub(crate) introduce: Introduce,
     pub(crate) on_exclusion: OnExclusion,
@@ -84,6 +92,29 @@ impl Dialer {
         });
     }
 
+    /// Returns this node's identity for a handshake with the id `to`.
+    fn identity_for(&self, to: u64) -> Identity {
+        Identity {
+            numbers: self.sequence.numbers_for(to),
+            ..*self.identity.read().unwrap_or_else(PoisonError::into_inner)
+        }
+    }
+
+    /// Returns what a peer's refusal proves about this node's membership.
+    fn exclusion(&self, refusal: &Refusal, addr: &str) -> Option<Exclusion> {
+        let at = addr.to_owned();
+        match refusal {
+            Refusal::Foreign { mine, theirs } if theirs.supersedes(*mine) => Some(Exclusion::GivenUp { at }),
+            // The number may have advanced during the handshake, so it is compared again.
+            Refusal::Behind(remembered) if self.sequence.check(*remembered) => {
+                Some(Exclusion::Reverted { at })
+            }
+            // A later store at this address has been admitted, so this one is an old copy.
+            Refusal::Replaced => Some(Exclusion::Reverted { at }),
+            _ => None,
+        }
+    }
+
     pub(crate) async fn dial(&self, addr: &str, to: u64, lane: Lane) -> Result<Frames, String> {
         let called = timeout(self.connect, TcpStream::connect(addr)).await;
         let refuses = matches!(&called, Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused);
@@ -97,7 +128,7 @@ impl Dialer {
             _ => USER_TIMEOUT_MS.1,
         };
         setsockopt(&tcp, sockopt::TcpUserTimeout, &user_timeout_ms).map_err(|e| e.to_string())?;
-        let me = *self.identity.read().unwrap_or_else(PoisonError::into_inner);
+        let me = self.identity_for(to);
         let outcome = timeout(HANDSHAKE, auth::call(&self.credentials, me, tcp, to, lane, addr)).await;
         match outcome {
             Ok(Ok((frames, welcome))) => {
@@ -109,11 +140,8 @@ impl Dialer {
                 Ok(frames)
             }
             Ok(Err(refusal)) => {
-                if let Refusal::Foreign { mine, theirs } = refusal
-                    && theirs > mine
-                {
-                    let at = addr.to_owned();
-                    (self.on_exclusion)(Exclusion::GivenUp { newer: theirs, at });
+                if let Some(exclusion) = self.exclusion(&refusal, addr) {
+                    (self.on_exclusion)(exclusion);
                 }
                 if let Some(unsaid) = self.throttle.admit(&format!("{addr} {refusal}")) {
                     tracing::warn!(peer = addr, unsaid, "peer refused: {refusal}");
@@ -157,10 +185,13 @@ impl Pool {
         request: &Request,
         deadline: Duration,
     ) -> Result<Response, CallError> {
+        if self.dialer.sequence.is_reverted() {
+            return Err(CallError::NotSent("this node's store was reverted".to_owned()));
+        }
         let bytes = self.sealed(request)?;
         #[cfg(test)]
         if let Some(wire) = self.dialer.wire.get() {
-            let me = *self.dialer.identity.read().unwrap();
+            let me = self.dialer.identity_for(self.to);
             let hello = auth::hello(&self.dialer.credentials, me, self.to, self.lane, [0; 32]);
             return wire.carry(&self.addr, hello, bytes, deadline).await;
         }
@@ -377,6 +408,7 @@ mod tests {
         let dialer = Dialer {
             credentials: auth::tests::credentials(&["x"], "a", None),
             identity: Arc::default(),
+            sequence: Arc::default(),
             connect: Duration::from_secs(1),
             introduce: Arc::new(|_| {}),
             on_exclusion: Arc::new(|_| {}),

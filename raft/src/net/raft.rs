@@ -13,6 +13,7 @@ use openraft::raft::{
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 
 use crate::net::pool::{Pool, Pools};
+use crate::sequence::Sequence;
 use crate::types::{Member, Snapshot, TypeConfig, Vote};
 use crate::wire::message::{AppendAnswer, AppendBytes, BallotBytes, Lane, PieceBytes, Request, Response};
 use crate::wire::stored::{EntryBytes, SnapshotHead};
@@ -25,6 +26,7 @@ const PIECE_DEADLINE: Duration = Duration::from_secs(10);
 /// Creates clients. It opens no connection, because openraft awaits it in its core.
 pub(crate) struct Network {
     pub(crate) pools: Arc<Pools>,
+    pub(crate) sequence: Arc<Sequence>,
     /// Deadline of an append, which waits for the follower's disk. openraft's own limit (a heartbeat interval) would
     /// turn every slow sync into a retry on a new connection.
     pub(crate) append: Duration,
@@ -35,6 +37,7 @@ pub(crate) struct Network {
 /// Sends Raft's requests to one peer.
 pub(crate) struct Client {
     pools: Arc<Pools>,
+    sequence: Arc<Sequence>,
     target: u64,
     addr: String,
     rpc: Arc<Pool>,
@@ -45,6 +48,7 @@ impl Network {
     fn client(&self, target: u64, node: &Member, lane: Lane) -> Client {
         Client {
             pools: self.pools.clone(),
+            sequence: self.sequence.clone(),
             target,
             addr: node.addr.clone(),
             rpc: self.pools.pool(&node.addr, target, lane),
@@ -158,8 +162,21 @@ impl RaftNetworkV2<TypeConfig> for Client {
             entries: rpc.entries.iter().map(EntryBytes::from).collect(),
             commit: rpc.leader_commit.as_ref().map(Into::into),
         });
+        let previous = rpc.prev_log_id.as_ref().map(|id| id.index);
+        // Read before sending: the follower had these entries when it processed the request.
+        let acknowledged = self.sequence.acknowledged(self.target, &rpc.vote);
         match self.request(&request, self.append).await? {
-            Response::Append(AppendAnswer::Success) => Ok(AppendEntriesResponse::Success),
+            Response::Append(AppendAnswer::Success) => {
+                if let Some(last) = rpc.entries.last().map(|entry| entry.log_id.index).or(previous) {
+                    self.sequence.acknowledge(self.target, &rpc.vote, last);
+                }
+                Ok(AppendEntriesResponse::Success)
+            }
+            // openraft cannot handle this, and would count the answer as the follower's support.
+            Response::Append(AppendAnswer::Conflict) if previous.is_some() && previous <= acknowledged => {
+                self.sequence.record_loss(self.target);
+                Err(unreachable("the peer has lost entries that it had acknowledged"))
+            }
             Response::Append(AppendAnswer::Partial(id)) => {
                 Ok(AppendEntriesResponse::PartialSuccess(id.map(Into::into)))
             }

@@ -36,6 +36,11 @@ pub(crate) enum EnvelopeError {
         "the value is of version {found}, this program reads version {known}: it was written by a newer one"
     )]
     Version { found: u8, known: u8 },
+    #[error(
+        "format version {found} was written by a pre-release build and is not supported (this release reads version \
+         {known}). Hint: move raft.data_dir away on every node, start the nodes, and run `matriarch bootstrap`"
+    )]
+    Obsolete { found: u8, known: u8 },
 }
 
 impl From<EnvelopeError> for std::io::Error {
@@ -77,6 +82,12 @@ pub(crate) fn open<T: Sealed>(bytes: &[u8]) -> Result<T, EnvelopeError> {
         return Err(EnvelopeError::Kind {
             found: *kind,
             expected: T::KIND,
+        });
+    }
+    if *version < T::VERSION {
+        return Err(EnvelopeError::Obsolete {
+            found: *version,
+            known: T::VERSION,
         });
     }
     if *version != T::VERSION {

@@ -3,7 +3,8 @@
 
 use proptest::prelude::*;
 
-use crate::types::{Entry, Membership, SnapshotMeta};
+use crate::status::Conflict;
+use crate::types::{Entry, Foundation, Membership, SnapshotMeta};
 use crate::wire::envelope::{EnvelopeError, Sealed, open, seal};
 use crate::wire::message::*;
 use crate::wire::stored::*;
@@ -75,8 +76,12 @@ fn stored_values(text: &mut Text) {
         addr: "a:1".to_owned(),
         incarnation: 5,
         generation: 9,
-        foundation: 1,
+        foundation: Foundation::new(1),
         admitted: true,
+    });
+    text.add(SequenceBytes {
+        own: 4,
+        peers: [(701, 2)].into(),
     });
     text.add(FormationBytes {
         founders: vec!["a:1".to_owned()],
@@ -93,7 +98,8 @@ fn handshake(text: &mut Text) {
         id: 700,
         incarnation: 5,
         generation: 9,
-        foundation: 1,
+        foundation: Foundation::new(1),
+        numbers: Numbers { own: 4, yours: 2 },
         to: 701,
         lane: Lane::Message,
         nonce: [7; 32],
@@ -110,7 +116,7 @@ fn handshake(text: &mut Text) {
         cluster,
         name,
         id: 700,
-        foundation: 1,
+        foundation: Foundation::new(1),
         nonce: [7; 32],
         shares: vec![vec![8; 3]],
     });
@@ -134,6 +140,10 @@ fn handshake(text: &mut Text) {
     text.add(Verdict {
         mac: [9; 32],
         accepted: Acceptance::Foreign,
+    });
+    text.add(Verdict {
+        mac: [9; 32],
+        accepted: Acceptance::Behind(5),
     });
 }
 
@@ -175,6 +185,7 @@ fn requests(text: &mut Text) {
     });
     text.add(Request::Propose(vec![1]));
     text.add(Request::Message(vec![1]));
+    text.add(Request::Sequence(Numbers { own: 4, yours: 2 }));
     text.add(Request::Watch {
         applied: 8,
         leader: 700,
@@ -199,12 +210,24 @@ fn responses(text: &mut Text) {
     text.add(Response::Standing(FormationState::Empty {
         founders: founders(),
         claim: 6,
+        origin: 1,
     }));
     text.add(Response::Standing(FormationState::Formed {
+        foundation: Foundation::new(1),
         founders: founders(),
         seen: seen(),
     }));
     text.add(Response::Standing(FormationState::Member {
+        group: GroupState {
+            foundation: Foundation::new(1),
+            active: false,
+            vacant: false,
+            conflict: Some(Conflict::MajorityLost {
+                survivor: "a:1".to_owned(),
+                replaced: vec!["b:1".to_owned()],
+                with_data: true,
+            }),
+        },
         leader: leader(),
         founders: founders(),
         seen: seen(),
@@ -212,7 +235,7 @@ fn responses(text: &mut Text) {
     text.add(Response::Standing(FormationState::Joiner));
     text.add(Response::Join(JoinAnswer::Admitted {
         generation: 9,
-        foundation: 1,
+        foundation: Foundation::new(1),
     }));
     text.add(Response::Join(JoinAnswer::Elsewhere { leader: leader() }));
     text.add(Response::Join(JoinAnswer::Later { why: "no".to_owned() }));
@@ -222,8 +245,9 @@ fn responses(text: &mut Text) {
     text.add(Response::Message(vec![1]));
     text.add(Response::Refused("no".to_owned()));
     text.add(Response::Removed("no".to_owned()));
+    text.add(Response::Sequence);
     text.add(Response::Watch(WatchBytes {
-        foundation: 1,
+        foundation: Foundation::new(1),
         term: 3,
         applied: 8,
         leader: 700,

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::status::Conflict;
+use crate::types::Foundation;
 use crate::wire::envelope::Sealed;
 use crate::wire::stored::{EntryBytes, LogIdBytes, SnapshotHead, VoteBytes};
 
@@ -24,17 +26,28 @@ pub(crate) enum Lane {
     Message,
     /// Regular reports: they wait for no other message.
     Report,
+    /// Requests for the formation state, which members of other groups may send too.
+    Survey,
 }
 
 impl Lane {
     /// Returns the size limit of a frame after the handshake, in bytes.
     pub(crate) fn frame_limit(self) -> usize {
         match self {
-            Lane::Heartbeat => 64 << 10,
+            Lane::Heartbeat | Lane::Survey => 64 << 10,
             Lane::Append | Lane::Message | Lane::Report => 16 << 20,
             Lane::Snapshot => 64 << 20,
         }
     }
+}
+
+/// The sequence numbers that a member sends to another one; see `sequence`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Numbers {
+    /// The sender's number.
+    pub(crate) own: u64,
+    /// The highest number that the sender has had from the receiver.
+    pub(crate) yours: u64,
 }
 
 /// The caller's first frame. Nothing in it is trusted before the proof.
@@ -48,8 +61,9 @@ pub(crate) struct Hello {
     pub(crate) id: u64,
     pub(crate) incarnation: u64,
     pub(crate) generation: u64,
-    /// The foundation of the caller's group, 0 if it has none; see `recover`.
-    pub(crate) foundation: u64,
+    /// The foundation of the caller's group, if it has one.
+    pub(crate) foundation: Foundation,
+    pub(crate) numbers: Numbers,
     /// The id the caller wants to reach; 0 for any node at that address.
     pub(crate) to: u64,
     pub(crate) lane: Lane,
@@ -65,8 +79,8 @@ pub(crate) struct Welcome {
     pub(crate) cluster: String,
     pub(crate) name: String,
     pub(crate) id: u64,
-    /// The foundation of the server's group; 0 if it has none.
-    pub(crate) foundation: u64,
+    /// The foundation of the server's group, if it has one.
+    pub(crate) foundation: Foundation,
     pub(crate) nonce: [u8; 32],
     /// The server's SPAKE2 shares, one for each of the caller's.
     pub(crate) shares: Vec<Vec<u8>>,
@@ -95,8 +109,10 @@ pub(crate) enum Acceptance {
     Replaced,
     /// This node has not started Raft yet.
     NotReady,
-    /// Caller and server belong to different foundations: one of the two groups was given up.
+    /// Caller and server belong to different groups.
     Foreign,
+    /// The server remembers this sequence number of the caller, which has sent a lower one.
+    Behind(u64),
 }
 
 /// An AppendEntries request; a heartbeat if it has no entries.
@@ -154,12 +170,13 @@ pub(crate) enum Request {
         applied: u64,
         leader: u64,
     },
+    Sequence(Numbers),
 }
 
 /// The agreed state, for a member without a peer port.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WatchBytes {
-    pub(crate) foundation: u64,
+    pub(crate) foundation: Foundation,
     pub(crate) term: u64,
     pub(crate) applied: u64,
     /// The leader's id; 0 if there is no leader.
@@ -180,21 +197,38 @@ pub(crate) enum AppendAnswer {
     HigherVote(VoteBytes),
 }
 
+/// A member's view of its group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GroupState {
+    pub(crate) foundation: Foundation,
+    /// The member leads with a quorum, or has heard from a leader within the election timeout.
+    pub(crate) active: bool,
+    /// The group manages nothing that could be lost.
+    pub(crate) vacant: bool,
+    pub(crate) conflict: Option<Conflict>,
+}
+
 /// A node's progress in forming a group. Append variants, never insert.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FormationState {
-    /// The store is empty.
-    Empty { founders: Vec<String>, claim: u64 },
+    /// The store is empty. `origin` is the node's proposal for the identity of a new group.
+    Empty {
+        founders: Vec<String>,
+        claim: u64,
+        origin: u64,
+    },
     /// The node agreed to a founding set and has seen no election yet.
     Formed {
         founders: Vec<String>,
         seen: Vec<(String, u64)>,
+        foundation: Foundation,
     },
     /// The node has taken part in a group; `founders` and `seen` are empty if it joined later.
     Member {
         leader: Option<String>,
         founders: Vec<String>,
         seen: Vec<(String, u64)>,
+        group: GroupState,
     },
     /// The store is empty, but something else shows that a group existed: the node only joins.
     Joiner,
@@ -204,7 +238,7 @@ pub(crate) enum FormationState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum JoinAnswer {
     /// The node was committed as a learner with this generation.
-    Admitted { generation: u64, foundation: u64 },
+    Admitted { generation: u64, foundation: Foundation },
     /// Another node leads.
     Elsewhere { leader: Option<String> },
     /// Not possible now; try again.
@@ -245,10 +279,13 @@ pub(crate) enum Response {
     /// The caller was removed from the group; the reason and what to do.
     Removed(String),
     Watch(WatchBytes),
+    /// The sequence numbers were recorded.
+    Sequence,
 }
 
 impl Sealed for Hello {
     const KIND: u8 = 16;
+    const VERSION: u8 = 2;
 }
 impl Sealed for Welcome {
     const KIND: u8 = 17;

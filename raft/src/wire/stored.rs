@@ -6,7 +6,7 @@ use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
 use crate::types::{
-    Command, Entry, LeaderId, LogId, Member, Membership, SnapshotMeta, StoredMembership, Vote,
+    Command, Entry, Foundation, LeaderId, LogId, Member, Membership, SnapshotMeta, StoredMembership, Vote,
 };
 use crate::wire::envelope::Sealed;
 
@@ -212,8 +212,8 @@ pub(crate) struct NodeBytes {
     pub(crate) addr: String,
     pub(crate) incarnation: u64,
     pub(crate) generation: u64,
-    /// The foundation of its group: 1 for the first one, greater after each recovery.
-    pub(crate) foundation: u64,
+    /// The identity of its group.
+    pub(crate) foundation: Foundation,
     /// False: the incarnation was drawn, but no leader has admitted the node yet.
     pub(crate) admitted: bool,
 }
@@ -226,6 +226,13 @@ pub(crate) struct FormationBytes {
     /// Address and claim (the incarnation for joining) of the partners whose stores were empty when this node formed
     /// the group.
     pub(crate) seen: Vec<(String, u64)>,
+}
+
+/// The sequence number of this store, and the highest one received from each peer, by id.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SequenceBytes {
+    pub(crate) own: u64,
+    pub(crate) peers: BTreeMap<u64, u64>,
 }
 
 impl Sealed for LogIdBytes {
@@ -242,7 +249,11 @@ impl Sealed for SnapshotHead {
 }
 impl Sealed for NodeBytes {
     const KIND: u8 = 5;
+    const VERSION: u8 = 2;
 }
 impl Sealed for FormationBytes {
     const KIND: u8 = 6;
+}
+impl Sealed for SequenceBytes {
+    const KIND: u8 = 7;
 }

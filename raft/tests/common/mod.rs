@@ -65,10 +65,15 @@ impl Machine for Recorder {
     }
 }
 
-/// Answers each message with the sender's name and the message, and records the messages.
-pub(crate) struct Echo(watch::Sender<Vec<String>>);
+/// Answers each message with the sender's name and the message, and records the messages. Its group is vacant
+/// until a command is applied.
+pub(crate) struct Echo(watch::Sender<Vec<String>>, Applied);
 
 impl Inbox for Echo {
+    fn is_vacant(&self) -> bool {
+        self.1.lock().unwrap().is_empty()
+    }
+
     fn handle(&self, from: Peer, message: Vec<u8>) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send + '_>> {
         let said = format!("{}:{}", from.name, String::from_utf8_lossy(&message));
         self.0.send_modify(|messages| messages.push(said.clone()));
@@ -167,7 +172,7 @@ impl Cluster {
         let applied = Applied::default();
         let machine = Box::new(Recorder(applied.clone()));
         let (tells, messages) = watch::channel(Vec::new());
-        let group = Group::start(settings, machine, Arc::new(Echo(tells))).await?;
+        let group = Group::start(settings, machine, Arc::new(Echo(tells, applied.clone()))).await?;
         self.running[i] = Some(Running {
             group,
             applied,

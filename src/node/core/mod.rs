@@ -22,6 +22,7 @@ mod data;
 mod failsafe;
 mod guard_pulse;
 mod health;
+mod impostors;
 mod judge;
 pub mod lease;
 mod lines;

@@ -4,6 +4,7 @@
 //!  checked with every probe          if it differs
 //!  synchronous_standby_names         on the primary: commits since then may be on its disk only. First that is agreed
 //!  synchronous_commit                (rule `alone`), then the setting is restored, then standbys count after a proof
+//!  the names of the WAL senders      the same, if another server uses a synchronous standby's name (`impostors`)
 //!  primary_conninfo                  restored; a standby that promised to end its stream fulfils the promise again
 //!  restart_after_crash               restored
 //!  fsync, full_page_writes           reported: restoring them does not repair what was written without them
@@ -15,11 +16,13 @@
 //! Caveat: a change is unknown until the next probe, for at most `report_interval`; a primary that is lost in that time
 //! takes with it what it has acknowledged since.
 
+use super::impostors::{self, Impostors};
 use super::operation::Wanted;
 use super::seen::Seen;
-use crate::cluster::{Moment, State, waits_for_standbys};
+use crate::cluster::{MemberName, Moment, State, waits_for_standbys};
 use crate::decide::sync;
 use crate::postgres::{InForce, Probe};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Time before a setting is restored again, ms; that may be in vain, for example if it is set on the command line.
@@ -32,6 +35,8 @@ enum Alone {
     Names(String),
     /// Sessions do not wait for standbys.
     Commits(String),
+    /// Another server streams under the name of this synchronous standby.
+    Impostor(MemberName),
 }
 
 /// Result of the comparison.
@@ -42,6 +47,7 @@ pub(super) struct ReadBack {
     /// The agreed quorums, and since when.
     quorums: ((u64, usize), Moment),
     alone: Option<Alone>,
+    impostors: Impostors,
     again_at: Moment,
     /// A problem that is reported but not corrected.
     lasting: Option<String>,
@@ -71,7 +77,13 @@ impl ReadBack {
         self.alone.as_ref().map(|why| match why {
             Alone::Names(names) => format!("synchronous_standby_names was changed to '{names}'"),
             Alone::Commits(value) => format!("synchronous_commit was changed to {value}"),
+            Alone::Impostor(name) => format!("another server streams under the name of {name}"),
         })
+    }
+
+    /// The members under whose names another server streams from this primary.
+    pub(super) fn impostors(&self) -> BTreeSet<MemberName> {
+        self.impostors.names()
     }
 
     /// A problem that is reported but not corrected.
@@ -91,7 +103,10 @@ impl ReadBack {
         if self.quorums.0 != quorums {
             self.quorums = (quorums, seen.now);
         }
-        let is_told = is_recorded(seen) && matches!(self.alone, Some(Alone::Names(_)));
+        let is_told = is_recorded(seen) && matches!(self.alone, Some(Alone::Names(_) | Alone::Impostor(_)));
+        if !seen.was_primary() || !sync.is_on() {
+            self.impostors = Impostors::default();
+        }
         if !seen.was_primary() || !sync.is_on() || is_told {
             self.alone = None;
         }
@@ -115,6 +130,14 @@ impl ReadBack {
     ) -> Vec<Finding> {
         let mut found = Vec::new();
         if seen.was_primary() && serves && !probe.in_recovery && seen.state.sync.is_on() {
+            let suspects =
+                self.impostors
+                    .examine(&probe.walsenders, &seen.state, &seen.answer, seen.probed.at);
+            found.extend(
+                suspects
+                    .iter()
+                    .map(|name| Finding::Lasting(impostors::warning(name))),
+            );
             found.extend(self.look_for_lone_commits(seen, &probe.in_force));
         }
         if promised && probe.in_recovery && !probe.in_force.conninfo.is_empty() {
@@ -143,7 +166,10 @@ impl ReadBack {
         } else if is_weak(seen, &found.commits) {
             Some(Alone::Commits(found.commits.clone()))
         } else {
-            None
+            let quorums = &seen.state.sync.quorums;
+            let counts = |name: &MemberName| quorums.iter().any(|quorum| quorum.members.contains_key(name));
+            let suspect = self.impostors().into_iter().find(counts);
+            suspect.filter(|_| !recorded).map(Alone::Impostor)
         };
         // Commits acknowledged meanwhile are on this node only until that is agreed, even if someone has restored the setting.
         if why.is_none() && !recorded {

@@ -44,6 +44,8 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
     let config = &seen.config;
     let unpromotable = why_unpromotable(core, seen).or_else(|| empty_handed(core, seen));
     let offer = offer(core, seen);
+    let impostors = core.read_back.impostors();
+    let of_impostors = impostors.iter().map(super::impostors::warning);
     Report {
         promise: core.replication.promise,
         again: core.requests.restarts_after(),
@@ -72,9 +74,11 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
             .chain(core.slots.problems())
             .cloned()
             .chain(divergence(core, seen))
+            .chain(of_impostors)
             .collect(),
         rebuild: rebuild(core, seen),
         lacking_slots: core.slots.lacking(seen).into_iter().collect(),
+        impostors,
         late_ms: 0,
     }
 }

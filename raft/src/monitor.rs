@@ -1,0 +1,104 @@
+//! Once a second: exchanges sequence numbers with the other members (`sequence`), and finds out what runs at the
+//! addresses of those that do not answer (`rivals`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::form;
+use crate::net::pool::Exclusion;
+use crate::node::Node;
+use crate::recover;
+use crate::rivals::{self, Finding};
+use crate::status::Conflict;
+use crate::store::machine::blocking;
+use crate::types::{Raft, metrics};
+use crate::wire::message::{Lane, Request, Response};
+
+/// Pause between two rounds.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Deadline of a member's answer.
+const DEADLINE: Duration = Duration::from_millis(500);
+
+/// Runs until the node is closed or has stopped taking part.
+pub(crate) async fn monitor(node: Arc<Node>) {
+    // The number of an isolated node must not advance: it would overtake what its peers remember.
+    let mut was_checked = false;
+    while node.place.fatal.get().is_none() {
+        // A timeout is the normal case.
+        let _ = timeout(INTERVAL, node.place.sequence.found_loss.notified()).await;
+        let Some(raft) = node.raft.get() else { continue };
+        let me = node.place.identity().id;
+        let membership = metrics(raft).membership_config;
+        let others = membership.nodes().filter(|(id, _)| **id != me);
+        let others: BTreeMap<u64, String> = others.map(|(id, member)| (*id, member.addr.clone())).collect();
+        if was_checked {
+            advance(&node, others.keys().copied().collect()).await;
+        }
+        let answered = send_numbers(&node, &others).await;
+        was_checked = !answered.is_empty();
+        let silent = others.into_values().filter(|addr| !answered.contains(addr));
+        survey(&node, raft, silent.collect()).await;
+    }
+}
+
+async fn advance(node: &Node, members: BTreeSet<u64>) {
+    let sequence = node.place.sequence.clone();
+    if let Err(e) = blocking(move || sequence.advance(&members)).await
+        && let Some(unsaid) = node.throttle.admit("sequence")
+    {
+        let dir = node.settings.data_dir.display();
+        tracing::warn!(unsaid, "could not write the sequence number in {dir}: {e}");
+    }
+}
+
+/// Sends the sequence numbers to these members; returns the addresses of those that answered.
+async fn send_numbers(node: &Node, members: &BTreeMap<u64, String>) -> BTreeSet<String> {
+    let mut calls = JoinSet::new();
+    for (id, addr) in members {
+        let pool = node.pools.pool(addr, *id, Lane::Message);
+        let request = Request::Sequence(node.place.sequence.numbers_for(*id));
+        let addr = addr.clone();
+        calls.spawn(async move { (addr, pool.call(&request, DEADLINE).await) });
+    }
+    let mut answered = BTreeSet::new();
+    while let Some(answer) = calls.join_next().await {
+        if let Ok((addr, Ok(Response::Sequence))) = answer {
+            answered.insert(addr);
+        }
+    }
+    answered
+}
+
+/// Asks the nodes at these addresses which group they belong to, and acts on the answers.
+async fn survey(node: &Arc<Node>, raft: &Raft, addrs: BTreeSet<String>) {
+    let answers = form::ask(node, addrs).await;
+    let membership = metrics(raft).membership_config;
+    let voters = membership.voter_ids().filter_map(|id| membership.get_node(&id));
+    let voters = voters.map(|member| member.addr.clone()).collect();
+    let (settings, place) = (&node.settings, &node.place);
+    let conflict = match rivals::judge(&settings.self_addr, &node.group_state(), &voters, &answers) {
+        Some(Finding::Excluded(exclusion)) => return place.exclude(settings, &exclusion),
+        Some(Finding::Conflict(conflict)) => Some(conflict),
+        None => None,
+    };
+    let is_lost = |conflict: &Option<Conflict>| matches!(conflict, Some(Conflict::MajorityLost { .. }));
+    let (needs, needed) = (is_lost(&conflict), is_lost(&place.conflict()));
+    if needs || needed {
+        // Before the conflict is published: an operator may run the recovery at once.
+        let dir = settings.data_dir.clone();
+        match blocking(move || recover::offer(&dir, needs)).await {
+            Ok(true) if needs => return place.exclude(settings, &Exclusion::Recovering),
+            Ok(_) => {}
+            Err(e) => {
+                if let Some(unsaid) = node.throttle.admit("offer") {
+                    tracing::warn!(unsaid, "could not offer the Raft directory for recovery: {e}");
+                }
+            }
+        }
+    }
+    place.set_conflict(conflict);
+}

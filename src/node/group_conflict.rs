@@ -1,0 +1,64 @@
+//! Reports that nodes at the members' addresses do not belong to this node's Raft group, with the command that resolves it.
+
+use crate::cluster::State;
+use crate::config::Config;
+use matriarch_raft::{Awaited, Conflict, Latest, Status};
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// The message for an operator: what is wrong, and what to do.
+pub(super) fn describe(conflict: &Conflict, config: &Config, state: &State) -> String {
+    match conflict {
+        Conflict::MajorityLost {
+            survivor,
+            replaced,
+            with_data,
+        } => {
+            let hint = if *survivor == config.raft.self_addr {
+                let (loss, consent) = match state.lost_with_others(&config.name) {
+                    Some(_) => (", which may lack acknowledged commits", " --accept-data-loss"),
+                    None => ("", ""),
+                };
+                let file = config.path.display();
+                format!(
+                    "to continue with the data of {}{loss}, run `matriarch recover {file}{consent}` there",
+                    config.name
+                )
+            } else {
+                format!("run `matriarch list` on {survivor} for the command that continues with its data")
+            };
+            let alternative = match with_data {
+                true => format!(
+                    "; if another node may have more WAL, move raft.data_dir away on {survivor} instead and run \
+                     `matriarch bootstrap`"
+                ),
+                false => String::new(),
+            };
+            format!(
+                "the Raft group has lost its majority: {} no longer have their Raft directories. Hint: {hint}{alternative}",
+                replaced.join(" and ")
+            )
+        }
+        Conflict::OtherGroup { ours, theirs } => format!(
+            "{ours} and {theirs} belong to different Raft groups of cluster {}, and both groups may have accepted writes. \
+             Hint: choose one; on every node of the other, stop the daemon, move raft.data_dir and postgresql.data_dir \
+             away, and start it",
+            config.scope
+        ),
+    }
+}
+
+/// Logs each new conflict. Runs until aborted.
+pub async fn log_conflicts(
+    mut status: watch::Receiver<Status>,
+    config: Arc<Config>,
+    state: watch::Receiver<Arc<State>>,
+) {
+    let mut logged = None;
+    while let Ok(found) = status.when(|status| status.conflict != logged).await {
+        if let Some(conflict) = &found.conflict {
+            tracing::error!("{}", describe(conflict, &config, &state.latest()));
+        }
+        logged = found.conflict;
+    }
+}
