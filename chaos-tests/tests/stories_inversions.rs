@@ -207,3 +207,29 @@ fn upgrade_without_the_last_rows() {
 fn upgrade_before_the_standbys_have_them() {
     breaks(Bend::SecondAlone, &["P2"]);
 }
+
+#[test]
+fn failover_waits_for_readers() {
+    breaks(Bend::PromotionAwaitsReaders, &["P5"]);
+    breaks(Bend::FollowerAwaitsReaders, &["P5"]);
+}
+
+#[test]
+fn promise_waits_for_a_stuck_receiver() {
+    breaks(Bend::ReceiverAwaited, &["P5"]);
+}
+
+#[test]
+fn switchover_candidate_elected_alone() {
+    breaks(Bend::ElectedAlone, &["P5"]);
+}
+
+#[test]
+fn standby_cluster_promoted_without_a_quorum() {
+    breaks(Bend::SiteWithoutQuorum, &["P1/P2", "P2"]);
+}
+
+#[test]
+fn standby_cluster_promoted_without_the_wal_of_its_token() {
+    breaks(Bend::InheritedWalIgnored, &["P2"]);
+}

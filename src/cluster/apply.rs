@@ -145,6 +145,11 @@ fn change(state: &mut State, command: &Command) -> Result<(), String> {
         Act::CallOff { asked } => switchover::call_off(state, *asked),
         Act::Resumed { since } => resumed(state, *since),
         Act::Lead { member, epoch } => lead(state, member, *epoch),
+        Act::PromoteCluster { config, end } => {
+            state.config.clone_from(config);
+            state.inherited_wal = *end;
+            Ok(())
+        }
         Act::Followed(promotion) => followed(state, promotion),
         Act::Rebuilt { timeline } => rebuilt(state, *timeline),
         Act::Upgrade(upgrade) => {
@@ -310,8 +315,15 @@ fn elect(
     copy: Option<Incarnation>,
     quorum: &Quorum,
 ) -> Result<(), String> {
-    if state.system_id.is_none() || !state.sync.is_on() {
-        return Err("there is no synchronous set to elect from".to_owned());
+    if state.system_id.is_none() {
+        return Err("there is no database cluster yet".to_owned());
+    }
+    if !state.sync.is_on() {
+        // The first quorum says nothing about the WAL from before it.
+        let has = state
+            .min_wal
+            .ok_or("the first synchronous election names no WAL position")?;
+        state.inherited_wal = state.inherited_wal.max(Some(has));
     }
     may_hold(state, member)?;
     let found = known(state, member)?;
@@ -371,7 +383,7 @@ fn restart(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), S
 fn lead(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), String> {
     may_hold(state, member)?;
     new_epoch(state, epoch)?;
-    state.min_wal = None;
+    (state.min_wal, state.inherited_wal) = (None, None);
     if state.sync.is_on() {
         resync(state, None)?;
     }
@@ -401,6 +413,7 @@ fn change_version(state: &mut State, epoch: Epoch, quorum: Option<&Quorum>) -> R
     state.system_id = Some(leader.system_id);
     state.first = Some(leader.timeline);
     state.timelines.clear();
+    state.inherited_wal = None;
     state.reserved = state.reserved.max(leader.timeline);
     state.sync = Sync {
         quorums: quorum.cloned().into_iter().collect(),

@@ -205,6 +205,13 @@ pub enum Act {
         /// The new epoch.
         epoch: Epoch,
     },
+    /// Like `Configure`, with a configuration that ends the standby cluster.
+    PromoteCluster {
+        /// The complete new configuration as JSON text; `ttl` and `pause` are unchanged.
+        config: String,
+        /// Where the primary of the other cluster stopped; `None` if an operator has given it up.
+        end: Option<WalEnd>,
+    },
     /// The cluster that is followed went on to another timeline.
     Followed(Promotion),
     /// A standby cluster was rebuilt from a primary on an older timeline: its own later timelines are abandoned.

@@ -83,6 +83,8 @@ pub struct StandbyCluster {
     pub recovery: BTreeMap<String, String>,
     /// Replica methods for the standby leader's copy; empty: the usual ones.
     pub replica_methods: Vec<String>,
+    /// `synchronous_mode` is configured, and takes effect with the promotion of this cluster.
+    pub synchronous: bool,
 }
 
 impl StandbyCluster {

@@ -36,7 +36,7 @@ impl State {
         self.sync.quorums.clear();
         self.sync.serial += 1;
         self.handover = None;
-        self.min_wal = None;
+        (self.min_wal, self.inherited_wal) = (None, None);
         self.wal_checks.remove(me);
         self.pause = Pause::Off;
         let Some(member) = self.members.get_mut(me) else {

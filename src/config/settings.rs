@@ -123,7 +123,8 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
         standby_cluster,
         ..synchronous(reader)
     };
-    if settings.standby_cluster.is_some() {
+    if let Some(standby) = &mut settings.standby_cluster {
+        standby.synchronous = settings.synchronous_mode != SyncMode::Off;
         // Nothing is committed here; the mode holds once the cluster is promoted.
         settings.synchronous_mode = SyncMode::Off;
     }

@@ -59,6 +59,7 @@ pub(super) fn standby_cluster(reader: &mut Reader) -> Option<StandbyCluster> {
         slot: slot.filter(|slot| !slot.is_empty()),
         recovery,
         replica_methods,
+        synchronous: false,
     })
 }
 
@@ -80,6 +81,7 @@ mod tests {
         let standby = found.standby_cluster.unwrap();
         assert_eq!((standby.port, standby.slot.as_deref()), (5432, Some("far")));
         assert_eq!(standby.recovery["restore_command"], "cp /a/%f %p");
+        assert!(standby.synchronous);
         assert_eq!(standby.replica_methods, ["backup", "basebackup"]);
         for none in [
             "null",

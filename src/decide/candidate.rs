@@ -6,7 +6,7 @@
 
 use super::rules::healthy_epoch;
 use super::view::{ReceivedReport, View, last_lsn, streams};
-use crate::cluster::{Fitness, Lsn, MemberName, PostgresState, Role};
+use crate::cluster::{Fitness, Lsn, MemberName, PostgresState, Role, WalEnd};
 use std::cmp::Reverse;
 
 /// A member that may be promoted.
@@ -28,7 +28,7 @@ pub fn why_not(view: &View<'_>, name: &MemberName) -> Option<String> {
 /// Checks a member that an operator named. It may be unfit, outside the synchronous set and far behind; the caller
 /// checks what must not be lost.
 pub fn named(view: &View<'_>, name: &MemberName) -> Result<Candidate, String> {
-    check(view, name, Checks::Essential).map(|(candidate, ..)| candidate)
+    check(view, name, Checks::Essential)
 }
 
 /// Whether a member that cannot be promoted now may soon be: it reports, its configuration and the agreed state allow
@@ -55,27 +55,27 @@ enum Checks {
 
 /// The members that may be promoted, best first.
 pub fn candidates(view: &View<'_>) -> Vec<Candidate> {
-    let mut found: Vec<(Candidate, Lsn)> = view
-        .state
-        .members
-        .keys()
+    let names = view.state.members.keys();
+    let mut found: Vec<Candidate> = names
         .filter_map(|name| check(view, name, Checks::All).ok())
         .collect();
+    found.sort_by_key(|candidate| rank(view, &candidate.name, candidate.last_lsn));
+    found
+}
+
+/// The order of candidates in every election, least first; `end` is where the member's WAL ends.
+pub(super) fn rank<E: Ord>(view: &View<'_>, name: &MemberName, end: E) -> impl Ord + use<E> {
+    let postgres = view.fresh(name).and_then(|heard| heard.report.postgres.as_ref());
     // Only a preference: roles are replicated, so usually all members are locked out, and one must become primary.
-    let locked_out = |name: &MemberName| {
-        let postgres = view.fresh(name).and_then(|heard| heard.report.postgres.as_ref());
-        postgres.is_some_and(|postgres| postgres.locked_out)
-    };
-    found.sort_by_key(|(candidate, replayed)| {
-        (
-            Reverse(candidate.last_lsn),
-            locked_out(&candidate.name),
-            preference(view, &candidate.name),
-            Reverse(*replayed),
-            candidate.name.clone(),
-        )
-    });
-    found.into_iter().map(|(candidate, _)| candidate).collect()
+    let locked_out = postgres.is_some_and(|postgres| postgres.locked_out);
+    let replayed = postgres.and_then(|postgres| postgres.replayed);
+    (
+        Reverse(end),
+        locked_out,
+        preference(view, name),
+        Reverse(replayed),
+        name.clone(),
+    )
 }
 
 /// Orders members whose logs are equally long, least first: by the logical slots that they lack, then by `failover_priority`.
@@ -104,11 +104,12 @@ pub(super) fn with_losses(view: &View<'_>, name: &MemberName, reason: String) ->
     }
 }
 
-fn check(view: &View<'_>, name: &MemberName, checks: Checks) -> Result<(Candidate, Lsn), String> {
+fn check(view: &View<'_>, name: &MemberName, checks: Checks) -> Result<Candidate, String> {
     let heard = check_eligibility(view, name, checks)?;
     let found = check_standby(view, heard)?;
     if checks == Checks::All {
-        check_lag(view, &found.0)?;
+        check_lag(view, &found)?;
+        check_inherited(view, &found)?;
     }
     Ok(found)
 }
@@ -158,7 +159,7 @@ fn check_eligibility<'a>(
     Ok(heard)
 }
 
-fn check_standby(view: &View<'_>, heard: &ReceivedReport) -> Result<(Candidate, Lsn), String> {
+fn check_standby(view: &View<'_>, heard: &ReceivedReport) -> Result<Candidate, String> {
     let postgres = heard.report.postgres.as_ref().ok_or("it reports no PostgreSQL")?;
     if postgres.state != PostgresState::Running || postgres.role != Role::Replica {
         return Err(format!(
@@ -174,12 +175,11 @@ fn check_standby(view: &View<'_>, heard: &ReceivedReport) -> Result<(Candidate, 
     }
     let reached = last_lsn(postgres).ok_or("its position is not known yet")?;
     let has_streamed = postgres.streamed_in.is_some();
-    let candidate = Candidate {
+    Ok(Candidate {
         name: heard.report.member().clone(),
         last_lsn: reached,
         has_streamed,
-    };
-    Ok((candidate, postgres.replayed.unwrap_or_default()))
+    })
 }
 
 /// Whether it is within `maximum_lag_on_failover` of the primary's last known position.
@@ -194,4 +194,16 @@ pub(super) fn check_lag(view: &View<'_>, candidate: &Candidate) -> Result<(), St
         ));
     }
     Ok(())
+}
+
+/// Whether a candidate, which is on the cluster's timeline, has the [inherited WAL](crate::cluster::State::inherited_wal).
+pub(super) fn check_inherited(view: &View<'_>, candidate: &Candidate) -> Result<(), String> {
+    let (timeline, lsn) = (view.state.timeline().unwrap_or_default(), candidate.last_lsn);
+    match view.state.inherited_wal {
+        Some(required) if required > (WalEnd { timeline, lsn }) => Err(format!(
+            "its WAL ends at {lsn}, and the next primary must have the WAL up to {}",
+            required.lsn
+        )),
+        _ => Ok(()),
+    }
 }

@@ -22,9 +22,9 @@
 //! majority. A committed fence is never undone: if the last primary returns before another is proven, it starts again
 //! in a new epoch. `fence_after: 0` uses the same proof, but only after the lease has expired.
 
-use super::candidate::{preference, with_losses};
+use super::candidate::{Candidate, rank, with_losses};
 use super::redo;
-use super::rules::{Verdict, next_timeline, propose, stand};
+use super::rules::{Verdict, next_timeline, promote, propose, stand};
 use super::switchover;
 use super::sync;
 use super::view::{ReceivedReport, View};
@@ -32,7 +32,6 @@ use crate::cluster::{
     Act, Epoch, EpochClaim, Incarnation, Member, MemberName, Moment, PostgresState, Promise, Reachability,
     Role, Settings, State, WalEnd,
 };
-use std::cmp::Reverse;
 
 /// How long to wait for the proof before a returned last primary is started again.
 const PROOF_WAIT_MS: u64 = 300;
@@ -61,7 +60,14 @@ pub(super) fn fence(view: &View<'_>) -> Option<Verdict> {
         None if refuses_connections(view, name, epoch) => format!("{name} refuses every connection"),
         None => format!("{name} is silent"),
     };
-    let hope = is_provable(view) && view.state.members.values().any(|member| could_lead(view, member));
+    // While a promotion is unconfirmed the former primary stays down; the fence makes it start as a standby.
+    let could_start = |member: &Member| {
+        member.info.name != *name
+            && !view.state.is_confirmed()
+            && may_lead(view, member).is_some_and(is_readable)
+    };
+    let mut members = view.state.members.values();
+    let hope = is_provable(view) && members.any(|member| could_lead(view, member) || could_start(member));
     hope.then_some(())?;
     let next = view.state.epoch.next();
     propose(
@@ -211,16 +217,20 @@ fn is_standby(heard: &ReceivedReport) -> bool {
 }
 
 fn could_lead(view: &View<'_>, member: &Member) -> bool {
+    may_lead(view, member).is_some_and(is_standby)
+}
+
+/// The report of a member that may be elected once it runs as a standby.
+fn may_lead<'a>(view: &'a View<'_>, member: &Member) -> Option<&'a ReceivedReport> {
     let tags = &member.info.tags;
     let name = &member.info.name;
     let may = !member.is_witness()
         && !view.state.is_removed(name)
         && !tags.nofailover
         && tags.failover_priority > 0;
-    may && is_in_a_quorum(view, name, member.info.incarnation)
-        && view
-            .fresh(name)
-            .is_some_and(|heard| is_standby(heard) && heard.report.unpromotable.is_none())
+    let counts = may && is_in_a_quorum(view, name, member.info.incarnation);
+    view.fresh(name)
+        .filter(|heard| counts && heard.report.unpromotable.is_none())
 }
 
 /// Whether this copy is in a quorum, as a standby or as the primary.
@@ -283,14 +293,7 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
             })
         })
         .collect();
-    candidates.sort_by_key(|candidate| {
-        let info = &candidate.member.info;
-        (
-            Reverse(candidate.end),
-            preference(view, &info.name),
-            info.name.clone(),
-        )
-    });
+    candidates.sort_by_key(|candidate| rank(view, &candidate.member.info.name, candidate.end));
     let first = candidates
         .iter()
         .find(|candidate| has_everything(view, &candidates, candidate))?;
@@ -305,7 +308,12 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
             "{name} has everything that was acknowledged, up to {}",
             best.end.lsn
         );
-        return elect(view, name, reason);
+        let candidate = Candidate {
+            name: name.clone(),
+            last_lsn: best.end.lsn,
+            has_streamed: true,
+        };
+        return promote(view, &candidate, reason);
     }
     let owner = |candidate: &&PromisedCopy<'_>| {
         candidate.member.info.name == *holder && has_everything(view, &candidates, candidate)
@@ -331,9 +339,9 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
 
 /// Whether the copies whose logs are no longer than this one share a copy with every set that could have
 /// acknowledged. Then this log contains every acknowledged commit. It must also reach what an election before it required:
-/// the copy that was elected then may have lost WAL since.
+/// the copy that was elected then may have lost WAL since. And no quorum vouches for the inherited WAL.
 fn has_everything(view: &View<'_>, candidates: &[PromisedCopy<'_>], candidate: &PromisedCopy<'_>) -> bool {
-    view.state.min_wal <= Some(candidate.end)
+    view.state.min_wal.max(view.state.inherited_wal) <= Some(candidate.end)
         && view.state.sync.met_by(|name, copy| {
             let same = |other: &&PromisedCopy<'_>| {
                 other.member.info.name == *name && copy.is_some() && other.member.info.incarnation == copy
@@ -393,6 +401,19 @@ fn restart(view: &View<'_>, name: &MemberName, reason: String) -> Option<Verdict
 
 pub(super) fn proof_wanting(view: &View<'_>) -> Option<Verdict> {
     let epoch = view.state.primacy.fencing()?;
+    let has = |name| promise(view, name, epoch).map(|(_, promise)| promise.end);
+    let furthest = view.state.members.keys().filter_map(has).max();
+    if let Some(required) = view
+        .state
+        .inherited_wal
+        .filter(|required| furthest.is_some_and(|end| end < *required))
+    {
+        let (holder, _) = view.state.primacy.last()?;
+        return stand(format!(
+            "failover is blocked: no reachable member has the WAL up to {}. Hint: start {holder}",
+            required.lsn
+        ));
+    }
     let is_intact = |name: &MemberName| {
         promise(view, name, epoch).is_none_or(|(_, promise)| promise.damaged_until.is_none())
     };

@@ -64,6 +64,7 @@ pub(crate) fn act_text(act: &Act) -> String {
         Act::Invite { member } => format!("let {member} in"),
         Act::Lead { member, epoch } => format!("{member} leads the standby cluster in epoch {epoch}"),
         Act::Rebuilt { timeline } => format!("rebuilt on timeline {timeline}"),
+        Act::PromoteCluster { end, .. } => format!("promote the standby cluster after {end:?}"),
         Act::Followed(p) => format!("timeline {} forked from {} at {}", p.timeline, p.parent, p.switch),
         Act::Upgrade(upgrade) => format!("upgrade {upgrade:?}"),
         Act::ChangeVersion { epoch, .. } => format!("the second servers take over in epoch {epoch}"),

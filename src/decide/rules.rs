@@ -4,13 +4,15 @@
 //! a healthy primary, then a silent one. The table is dumped to a golden file, so that every change of rules is a
 //! reviewable diff.
 
-use super::candidate::{Candidate, candidates, preference, with_losses};
+use super::candidate::{Candidate, candidates, check_inherited, preference, with_losses};
 use super::lease::PATRONI_LEAST_TTL_MS;
 use super::view::{ReceivedReport, View};
 use super::{
     archive, bootstrap, fence, followers, pause, redo, standby_cluster, switchover, sync, upkeep, wal_check,
 };
-use crate::cluster::{Act, Epoch, MemberName, Moment, PostgresState, Role, State, Timeline, WalEnd};
+use crate::cluster::{
+    Act, Epoch, MemberName, Moment, PostgresState, Role, State, SyncMode, Timeline, WalEnd,
+};
 
 /// How long to wait for the standbys' final WAL positions after the primary has ended its epoch.
 const FINAL_POSITION_WAIT_MS: u64 = 200;
@@ -285,11 +287,17 @@ pub(super) fn propose(act: Act, reason: impl Into<String>) -> Option<Verdict> {
     Some(Verdict::Propose(act, reason.into()))
 }
 
+/// The only way in which a rule makes another member primary. `None` if the candidate lacks inherited WAL that no operator has
+/// given up.
 pub(super) fn promote(view: &View<'_>, candidate: &Candidate, reason: String) -> Option<Verdict> {
+    if check_inherited(view, candidate).is_err() && !switchover::accepts_loss_with(view, &candidate.name) {
+        return None;
+    }
     if view.settings.standby_cluster.is_some() {
         return standby_cluster::lead(view, &candidate.name, reason);
     }
-    if view.state.sync.is_on() {
+    // Also where no quorum is recorded yet, as in a standby cluster: the first commit must wait for one.
+    if view.state.sync.is_on() || view.settings.synchronous_mode != SyncMode::Off {
         return fence::elect(view, &candidate.name, reason);
     }
     let act = Act::Promote {
@@ -568,7 +576,10 @@ fn await_former(view: &View<'_>) -> Option<Verdict> {
         .is_some_and(|heard| view.leads(&heard.report, epoch));
     (view.last_grant.is_none() || !served).then_some(())?;
     view.ended().is_none().then_some(())?;
-    (!candidates(view).iter().any(|candidate| candidate.has_streamed)).then_some(())?;
+    // A member that has the WAL with which an unconfirmed promotion began is as current as the member that was elected.
+    let min_wal = view.state.min_wal;
+    let is_current = |c: &Candidate| c.has_streamed || min_wal.is_some_and(|min| c.last_lsn >= min.lsn);
+    (!candidates(view).iter().any(is_current)).then_some(())?;
     let until = view
         .lead_since
         .plus(view.settings.primary_start_timeout_s * 1_000);

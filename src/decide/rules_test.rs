@@ -141,7 +141,8 @@ fn is_allowed(scenario: &Scenario, act: &Act) -> Result<(), TestCaseError> {
             prop_assert_eq!(*epoch, next);
         }
         Act::Elect { member, epoch, .. } => {
-            prop_assert!(scenario.state.sync.is_on());
+            let is_configured = scenario.settings.synchronous_mode != crate::cluster::SyncMode::Off;
+            prop_assert!(scenario.state.sync.is_on() || is_configured);
             prop_assert!(may_move, "nobody said that the last epoch is over");
             prop_assert_eq!(*epoch, next);
             prop_assert!(scenario.state.members[member].info.tags.nofailover.eq(&false));
@@ -169,7 +170,7 @@ fn is_allowed(scenario: &Scenario, act: &Act) -> Result<(), TestCaseError> {
         | Act::ChangeVersion { .. } => {
             prop_assert!(false, "only people ask for that")
         }
-        Act::Lead { .. } | Act::Followed(_) | Act::Rebuilt { .. } => {
+        Act::Lead { .. } | Act::Followed(_) | Act::Rebuilt { .. } | Act::PromoteCluster { .. } => {
             prop_assert!(false, "no configuration says that this is a standby cluster")
         }
         Act::Begin { epoch, to } => {

@@ -266,6 +266,7 @@ impl Scenario {
                 }
             }
             "min" => self.state.min_wal = Some(wal_end(value)),
+            "inherited" => self.state.inherited_wal = Some(wal_end(value)),
             "reserved" => self.state.reserved = timeline(value),
             "system" => self.state.system_id = (value != "none").then(|| number(value)),
             "superseded" => drop(self.state.superseded.insert(number(value))),
@@ -306,6 +307,7 @@ impl Scenario {
                     slot: None,
                     recovery: BTreeMap::new(),
                     replica_methods: Vec::new(),
+                    synchronous: false,
                 });
             }
             "report_interval_ms" => self.settings.report_interval_ms = number(value),

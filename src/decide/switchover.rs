@@ -158,6 +158,11 @@ pub(super) fn preferred<'a>(view: &'a View<'_>) -> Option<&'a MemberName> {
     under_way(view).map(|(_, begun)| &begun.to)
 }
 
+/// Whether an operator has asked for a failover to this member and accepted that commits may be lost.
+pub(super) fn accepts_loss_with(view: &View<'_>, name: &MemberName) -> bool {
+    under_way(view).is_some_and(|(asked, begun)| asked.accept_loss && begun.to == *name)
+}
+
 /// Starts a switchover whose scheduled time has come, or cancels it.
 pub(super) fn due(view: &View<'_>) -> Option<Verdict> {
     let asked = view
@@ -256,6 +261,9 @@ pub(super) fn stale(view: &View<'_>) -> Option<Verdict> {
 /// Why a failover to `to` could lose acknowledged commits and so needs an operator's consent; `None` if it cannot.
 pub fn data_loss_risk(view: &View<'_>, to: &MemberName) -> Option<String> {
     let target = candidate::named(view, to).ok()?;
+    if let Err(why) = candidate::check_inherited(view, &target) {
+        return Some(format!("{to} cannot take over yet: {why}"));
+    }
     if let Some(epoch) = healthy_epoch(view) {
         // No primary writes while it catches up, so it must be close and streaming.
         let cut_off = !view.fresh(to).is_some_and(|heard| streams(&heard.report, epoch));

@@ -119,6 +119,8 @@ pub(super) fn settled(view: &View<'_>) -> Option<Verdict> {
 /// Changes the set if it is not what it should be.
 pub(super) fn changed(view: &View<'_>) -> Option<Verdict> {
     healthy_epoch(view)?;
+    // A primary that is being demoted keeps its quorum: if it is lost first, the standby leader must have all its commits.
+    view.settings.standby_cluster.is_none().then_some(())?;
     let sync = &view.state.sync;
     if view.settings.synchronous_mode == SyncMode::Off {
         return sync
@@ -238,7 +240,22 @@ pub(super) fn after(view: &View<'_>, winner: &MemberName, copy: Option<Incarnati
     if view.settings.synchronous_mode == SyncMode::Off {
         return Quorum::only(winner.clone(), copy);
     }
-    choose_quorum(view, winner, copy, is_eligible)
+    let quorum = choose_quorum(view, winner, copy, is_eligible);
+    match stopped_for(view, winner).filter(|_| quorum.members.is_empty()) {
+        Some(former) => choose_quorum(view, winner, copy, |member, _, _| member.info.name == *former),
+        None => quorum,
+    }
+}
+
+/// The primary that stopped for a switchover and can follow `winner` without a rewind. Where no other standby runs, it is the
+/// winner's synchronous standby: a winner that could acknowledge alone could never be replaced, even if it was lost before its
+/// promotion. If the former primary does not come back, [`changed`] drops it like any standby.
+fn stopped_for<'a>(view: &'a View<'_>, winner: &MemberName) -> Option<&'a MemberName> {
+    super::switchover::preferred(view)?;
+    let (heard, end, _) = view.ended()?;
+    let received = last_lsn(view.fresh(winner)?.report.postgres.as_ref()?)?;
+    let former = heard.report.member();
+    (view.fresh(former).is_some() && end?.lsn <= received).then_some(former)
 }
 
 fn choose_quorum(

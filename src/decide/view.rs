@@ -227,6 +227,11 @@ impl View<'_> {
         });
         ended.max(sampled)
     }
+
+    /// Whether the standby leader has received the WAL up to `end`, and is on that timeline.
+    pub fn has_received(&self, end: WalEnd) -> bool {
+        self.state.timeline() == Some(end.timeline) && self.primary_position() >= Some(end.lsn)
+    }
 }
 
 /// End of a standby's WAL: received or replayed, whichever is further.

@@ -40,7 +40,13 @@ pub(super) fn min_wal(view: &View<'_>, name: &MemberName) -> Option<WalEnd> {
     let claimed = promised.or(last_lsn(postgres).map(on_timeline))?;
     let holder_end = view.ended().and_then(|(_, end, _)| end);
     let replayed = postgres.replayed.map(on_timeline);
-    let known = [promised, holder_end, replayed, view.state.min_wal];
+    let known = [
+        promised,
+        holder_end,
+        replayed,
+        view.state.min_wal,
+        view.state.inherited_wal,
+    ];
     known.into_iter().flatten().filter(|end| *end <= claimed).max()
 }
 
@@ -237,9 +243,10 @@ fn await_comparison(view: &View<'_>, is_restart: bool) -> Option<Verdict> {
 
 /// In asynchronous mode, waits for a reachable member that has more WAL on disk than the candidate and is still starting.
 fn await_furthest(view: &View<'_>, act: &Act) -> Option<Verdict> {
-    let Act::Promote { member: winner, .. } = act else {
+    let (Act::Promote { member: winner, .. } | Act::Elect { member: winner, .. }) = act else {
         return None;
     };
+    (!view.state.sync.is_on()).then_some(())?;
     let ended_at = view.ended().and_then(|(heard, ..)| heard.ended_at);
     let since = ended_at.map_or(view.leases_expire_at(), |at| at.max(view.lead_since));
     (view.now.since(since) < READ_WAIT_MS && switchover::preferred(view).is_none()).then_some(())?;

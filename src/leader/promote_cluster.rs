@@ -4,7 +4,7 @@
 
 use super::configure::configure;
 use super::orders::Decision;
-use crate::cluster::{Done, SiteToken};
+use crate::cluster::{Act, Done, SiteToken};
 use crate::decide::view::View;
 
 /// Removes `standby_cluster` once this cluster has all that the other one wrote; `None`: on the operator's word.
@@ -17,8 +17,11 @@ pub(super) fn promote_cluster(token: Option<&str>, view: &View<'_>) -> Decision 
             "this cluster follows no other; it has a primary of its own".to_owned(),
         );
     };
-    let reason = match token {
-        None => "an operator says that the other cluster has no primary any more".to_owned(),
+    let (end, reason) = match token {
+        None => (
+            None,
+            "an operator says that the other cluster has no primary any more".to_owned(),
+        ),
         Some(text) => {
             let stopped: SiteToken = match text.parse() {
                 Ok(token) => token,
@@ -27,9 +30,10 @@ pub(super) fn promote_cluster(token: Option<&str>, view: &View<'_>) -> Decision 
             if state.system_id != Some(stopped.system_id) {
                 return refused(412, "the token is of another database cluster".to_owned());
             }
-            let has = view.primary_position();
-            if state.timeline() != Some(stopped.end.timeline) || has < Some(stopped.end.lsn) {
-                let has = has.map_or("nothing yet".to_owned(), |lsn| lsn.to_string());
+            if !view.has_received(stopped.end) {
+                let has = view
+                    .primary_position()
+                    .map_or("nothing yet".to_owned(), |lsn| lsn.to_string());
                 return Decision::NotYet(Done::text(
                     412,
                     format!(
@@ -38,11 +42,18 @@ pub(super) fn promote_cluster(token: Option<&str>, view: &View<'_>) -> Decision 
                     ),
                 ));
             }
-            format!("the primary of the other cluster stopped at {}", stopped.end.lsn)
+            let reason = format!("the primary of the other cluster stopped at {}", stopped.end.lsn);
+            (Some(stopped.end), reason)
         }
     };
     match configure(r#"{"standby_cluster":null}"#, false, None, state, true) {
-        Decision::Propose(act, _, _, done) => Decision::Propose(act, "promote-cluster", reason, done),
+        Decision::Propose(act, _, _, done) => {
+            let act = match *act {
+                Act::Configure { config, .. } => Act::PromoteCluster { config, end },
+                other => other,
+            };
+            Decision::Propose(Box::new(act), "promote-cluster", reason, done)
+        }
         other => other,
     }
 }

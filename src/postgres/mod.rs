@@ -71,6 +71,7 @@ mod progress;
 mod proof;
 mod recovery;
 mod remote;
+mod replay_blockers;
 mod restore_gate;
 mod rewind;
 mod roles;

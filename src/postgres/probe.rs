@@ -21,6 +21,8 @@ SELECT s.standby,
   CASE WHEN s.standby THEN to_char(pg_catalog.pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC',
     'YYYY-MM-DD HH24:MI:SS.US') || '+00:00' END AS replayed_timestamp,
   CASE WHEN s.standby THEN pg_catalog.pg_is_wal_replay_paused() ELSE false END AS replay_paused,
+  s.standby AND EXISTS (SELECT FROM pg_catalog.pg_stat_get_activity(NULL) WHERE backend_type = 'startup'
+    AND (wait_event_type IN ('Lock', 'BufferPin') OR wait_event LIKE 'RecoveryConflict%')) AS replay_conflict,
   r.status AS wal_receiver, r.latest_end_lsn::text AS latest_end, r.sender_host, r.sender_port,
   to_char(pg_catalog.pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US') || '+00:00'
     AS start_time,
@@ -109,6 +111,8 @@ pub struct Probe {
     pub replayed_timestamp: Option<String>,
     /// Standby: replay is paused.
     pub replay_paused: bool,
+    /// Standby: replay waits for a query that conflicts with it.
+    pub replay_conflict: bool,
     /// Standby: the status of its WAL receiver, if one runs.
     pub wal_receiver: Option<String>,
     /// `restore_command` is set.
@@ -171,6 +175,7 @@ impl Probe {
             replayed: lsn("replayed")?,
             replayed_timestamp: row.try_get("replayed_timestamp")?,
             replay_paused: row.try_get("replay_paused")?,
+            replay_conflict: row.try_get("replay_conflict")?,
             wal_receiver: row.try_get("wal_receiver")?,
             synced_slots: synced
                 .and_then(|text| serde_json::from_str(text).ok())

@@ -85,11 +85,23 @@ pub enum Bend {
     SecondBehind,
     /// It takes over before its standbys have them.
     SecondAlone,
+    /// A promotion waits for queries that conflict with recovery.
+    PromotionAwaitsReaders,
+    /// So does the standby that the new primary's commits wait for.
+    FollowerAwaitsReaders,
+    /// A promise waits for a WAL receiver that does not exit.
+    ReceiverAwaited,
+    /// A switchover's candidate is elected without the former primary in its synchronous set.
+    ElectedAlone,
+    /// A standby cluster is promoted without a quorum, which follows later.
+    SiteWithoutQuorum,
+    /// Elections ignore where the other site's primary stopped.
+    InheritedWalIgnored,
 }
 
 impl Bend {
     /// All of them.
-    pub const ALL: [Self; 37] = [
+    pub const ALL: [Self; 43] = [
         Self::NoWaitByANewLeader,
         Self::WaitFromNoticing,
         Self::AnswerUnconfirmed,
@@ -127,6 +139,12 @@ impl Bend {
         Self::ArchiveWithoutHistories,
         Self::SecondBehind,
         Self::SecondAlone,
+        Self::PromotionAwaitsReaders,
+        Self::FollowerAwaitsReaders,
+        Self::ReceiverAwaited,
+        Self::ElectedAlone,
+        Self::SiteWithoutQuorum,
+        Self::InheritedWalIgnored,
     ];
 }
 

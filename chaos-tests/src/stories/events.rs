@@ -61,6 +61,8 @@ pub enum Event {
     Fault(Fault),
     BootNode(usize),
     BootDaemon(usize),
+    /// The other site goes on.
+    Site,
     Heal,
 }
 
@@ -182,6 +184,7 @@ pub fn happen(world: &mut World, event: Event) {
         Event::Fault(fault) => faults::inject(world, fault),
         Event::BootNode(n) => machine::boot(world, n),
         Event::BootDaemon(n) => machine::boot_daemon(world, n),
+        Event::Site => super::site::tick(world),
         Event::Heal => faults::heal(world),
     }
 }

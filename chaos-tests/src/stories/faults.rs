@@ -5,7 +5,7 @@ use super::net::Weather;
 use super::node::{Delays, place};
 use super::postgres::Proc;
 use super::world::World;
-use super::{guard, machine, operator, oracle, roster, server, upgrade};
+use super::{guard, machine, operator, oracle, roster, server, site, upgrade};
 use matriarch::cluster::NodeOrder;
 
 /// Whom a fault hits; a role is looked up when it happens.
@@ -56,6 +56,10 @@ pub enum Fault {
     SlowPromotion(Who, bool),
     /// A disk loses WAL.
     Disk(super::disks::DiskFault),
+    /// A long query conflicts with recovery on every standby.
+    LongQueries,
+    /// This standby's WAL receiver does not exit when it is told to.
+    StuckReceiver(Who),
     /// Somebody empties the names of this node's server.
     TakeNames(Who),
     /// WAL does not reach this standby, everything else does.
@@ -99,6 +103,10 @@ pub enum Fault {
     CrashOnPromotion,
     /// The next node that learns that it holds an epoch is stopped for a while, and Raft does not reach it.
     PauseOnEpoch,
+    /// The other site is demoted (`true`) or lost, and an operator promotes this standby cluster.
+    PromoteCluster(bool),
+    /// The other site goes on to another timeline.
+    SiteSwitchover,
     /// From now on an operator takes every step of major upgrades that is offered; so many percent of them are in place.
     Upgrade(u64),
     /// This happens to the next node that comes to this step of an upgrade.
@@ -106,7 +114,7 @@ pub enum Fault {
 }
 
 pub fn inject(world: &mut World, fault: Fault) {
-    if world.healed && !matches!(fault, Fault::Resume | Fault::LetIn(_)) {
+    if world.healed && !matches!(fault, Fault::Resume | Fault::LetIn(_) | Fault::PromoteCluster(_)) {
         return;
     }
     world.say(|| format!("FAULT {fault:?}"));
@@ -198,6 +206,15 @@ fn process_fault(world: &mut World, fault: Fault) {
             let n = who.node(world);
             world.nodes[n].delays.promotion = slow;
         }
+        Fault::LongQueries => {
+            for node in &mut world.nodes {
+                node.delays.reader = node.pg.proc == Proc::Standby;
+            }
+        }
+        Fault::StuckReceiver(who) => {
+            let n = who.node(world);
+            world.nodes[n].delays.receiver = true;
+        }
         Fault::TakeNames(who) => {
             let n = who.node(world);
             server::take_names(world, n, "");
@@ -235,6 +252,8 @@ fn ordered(world: &mut World, fault: Fault) {
         }
         Fault::Upgrade(in_place) => upgrade::operate(world, in_place),
         Fault::AtStep(step, harm) => world.net.traps.upgrade = Some((step, harm)),
+        Fault::PromoteCluster(with_token) => site::promote(world, with_token),
+        Fault::SiteSwitchover => site::switch_timeline(world),
         Fault::Unscheduled => operator::unschedule(world),
         Fault::Tag(who, tagged) => {
             let n = who.node(world);

@@ -7,7 +7,8 @@ use super::raft::Entry;
 use super::world::World;
 use super::{bend, daemon, faults, operator, oracle, reports, server};
 use matriarch::cluster::apply::apply;
-use matriarch::cluster::{Act, Command, MemberName, Moment, Outcome, Pause, State, Vote};
+use matriarch::cluster::{Act, Command, MemberName, Moment, Outcome, Pause, Quorum, State, SyncMode, Vote};
+use matriarch::decide::rules::Verdict;
 use matriarch::decide::sync;
 use matriarch::decide::view::View;
 use matriarch::leader::core::{Action, LeaderSeen, VoterAnswer};
@@ -93,6 +94,9 @@ fn state_as_bent(world: &World, n: usize) -> Arc<State> {
     if world.bend == Bend::PauseTimed {
         Arc::make_mut(&mut state).pause = Pause::Off;
     }
+    if world.bend == Bend::InheritedWalIgnored {
+        Arc::make_mut(&mut state).inherited_wal = None;
+    }
     if let (Bend::LossUnasked, Some(_)) = (world.bend, &state.handover) {
         let asked = Arc::make_mut(&mut state).handover.as_mut();
         asked.into_iter().for_each(|asked| asked.accept_loss = true);
@@ -104,9 +108,13 @@ fn judge(world: &World, n: usize, state: &Arc<State>, now: Moment) -> Option<Jud
     let node = &world.nodes[n];
     let daemon = node.daemon.as_ref()?;
     let ahead_ms = if world.bend == Bend::TimeIgnored { 9_000 } else { 0 };
+    let mut settings = node.settings.clone();
+    if world.bend == Bend::SiteWithoutQuorum && state.primacy.is_standby() {
+        Arc::make_mut(&mut settings).synchronous_mode = SyncMode::Off;
+    }
     let agreed = Agreed {
         state,
-        settings: &node.settings,
+        settings: &settings,
         partners: &[],
     };
     let wall_ms = world.now / 1_000 + ahead_ms;
@@ -119,6 +127,11 @@ fn judge(world: &World, n: usize, state: &Arc<State>, now: Moment) -> Option<Jud
     }
     if world.bend == Bend::OneHeard {
         bend::hear_one(world, n, state, &mut judgement, now);
+    }
+    if let (Bend::ElectedAlone, Verdict::Propose(Act::Elect { quorum, .. }, _)) =
+        (world.bend, &mut judgement.verdict)
+    {
+        *quorum = Quorum::only(quorum.primary.clone(), quorum.copy);
     }
     Some(judgement)
 }

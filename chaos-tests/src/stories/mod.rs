@@ -16,6 +16,7 @@
 //!                                               server     postmaster, orphans
 //!    leader: switchovers   <-- orders ------    operator, roster
 //!    decide::upgrade       <-- orders ------    upgrade    second servers, the change of places
+//!    standby clusters      <-- orders ------    site       the other site's primary, its demotion or loss
 //!                                               streams    walsenders and walreceivers, each end by itself
 //!    decide::archive       <-- files -------    archive    archiver, outages, restore drills
 //!    promises (oracle) are checked at every event that could break them
@@ -60,6 +61,7 @@ mod random;
 mod reports;
 mod roster;
 mod server;
+mod site;
 mod streams;
 mod upgrade;
 mod world;
@@ -68,7 +70,8 @@ pub use bend::Bend;
 
 use events::Event;
 use matriarch::cluster::{
-    Act, Command, Epoch, Fitness, MemberName, Outcome, Settings, State, SyncMode, Timeline, Vote, apply,
+    Act, Command, Epoch, Fitness, MemberName, Outcome, Settings, StandbyCluster, State, SyncMode, Timeline,
+    Vote, apply,
 };
 use matriarch::node::info;
 pub use plots::Plot;
@@ -129,10 +132,16 @@ pub fn run_protected(seed: u64, bend: Bend) -> Story {
 fn tell(seed: u64, against: Bend, bend: Bend, only: Option<Plot>, trace: bool) -> Story {
     let mut dice = Dice::new(seed);
     let (chosen, mode) = Plot::against(against, &mut dice);
-    let plot = only.unwrap_or(chosen);
-    let plain = against == Bend::No && matches!(plot, Plot::Mix | Plot::OrdersMix | Plot::UpgradeMix);
-    let witnesses = usize::from(plain && dice.chance(25));
-    let strict = plain && dice.chance(20);
+    let is_site_seed = against == Bend::No && seed.is_multiple_of(10);
+    let plot = only.unwrap_or(if is_site_seed { Plot::SiteMix } else { chosen });
+    let has_site = matches!(plot, Plot::SitePromoted | Plot::SiteBehind | Plot::SiteMix);
+    let plain = against == Bend::No
+        && matches!(
+            plot,
+            Plot::Mix | Plot::OrdersMix | Plot::UpgradeMix | Plot::SiteMix
+        );
+    let witnesses = usize::from(plain && dice.chance(25) || plot == Plot::CandidateDies);
+    let strict = plain && dice.chance(20) || plot == Plot::ReadersAndDie;
     let for_ever = (plain && !strict && dice.chance(25)).then(|| (dice.below(3), dice.below(3)));
     let fence_after = if plain && dice.chance(20) { 0 } else { 500 };
     let start_s = if plot == Plot::TailLost || dice.chance(50) {
@@ -141,13 +150,14 @@ fn tell(seed: u64, against: Bend, bend: Bend, only: Option<Plot>, trace: bool) -
         10
     };
     let config = format!(
-        "ttl=2000 mode={} strict={} fence={fence_after} start={start_s}",
+        "ttl=2000 mode={} strict={} fence={fence_after} start={start_s}{}",
         match mode {
             SyncMode::Off => "off",
             SyncMode::On => "on",
             SyncMode::Quorum => "quorum",
         },
-        u8::from(strict)
+        u8::from(strict),
+        if has_site { site::SETTING } else { "" }
     );
     let faults = plot.told(mode, &mut dice);
     let told = format!("{plot:?} {config} witnesses={witnesses} for_ever={for_ever:?}");
@@ -161,6 +171,7 @@ fn tell(seed: u64, against: Bend, bend: Bend, only: Option<Plot>, trace: bool) -
         Bend::ArchiveWithoutHistories,
     ];
     if archives.contains(&against)
+        && !has_site
         && !matches!(plot, Plot::UpgradeStep | Plot::UpgradeMix | Plot::OldDiskUnseen)
     {
         world.archive = archive::Archive::new(&world, seed, plot == Plot::Mix);
@@ -168,6 +179,9 @@ fn tell(seed: u64, against: Bend, bend: Bend, only: Option<Plot>, trace: bool) -
     let state = agreed_long_ago(&world, &config);
     machine::begin(&mut world, state, settings_of(&config));
     clients::add(&mut world);
+    if has_site {
+        site::begin(&mut world);
+    }
     for (at, fault) in faults {
         world.after(at * 1_000, Event::Fault(fault));
     }
@@ -238,6 +252,10 @@ fn agreed_long_ago(world: &World, config: &str) -> State {
             fitness: Fitness::Fit,
         });
     }
+    if config.contains(site::SETTING) {
+        let (member, epoch) = (MemberName::from("a"), Epoch(2));
+        acts.push(Act::Lead { member, epoch });
+    }
     for act in acts {
         let command = Command {
             expected: None,
@@ -267,6 +285,16 @@ fn settings_of(config: &str) -> Settings {
             "start" => settings.primary_start_timeout_s = number,
             _ => {}
         }
+    }
+    if config.contains(site::SETTING) {
+        settings.standby_cluster = Some(StandbyCluster {
+            host: Some(site::HOST.to_owned()),
+            port: 5432,
+            slot: None,
+            recovery: Default::default(),
+            replica_methods: Vec::new(),
+            synchronous: std::mem::replace(&mut settings.synchronous_mode, SyncMode::Off) != SyncMode::Off,
+        });
     }
     settings
 }

@@ -161,6 +161,10 @@ pub struct Delays {
     pub replay: bool,
     /// A promotion takes seconds.
     pub promotion: bool,
+    /// A query blocks the startup process, which can neither begin a stream nor end recovery.
+    pub reader: bool,
+    /// The WAL receiver does not exit.
+    pub receiver: bool,
 }
 
 /// One machine.

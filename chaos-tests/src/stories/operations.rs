@@ -6,7 +6,7 @@ use super::events::Event;
 use super::node::{Job, place_of};
 use super::postgres::Proc;
 use super::world::World;
-use super::{daemon, faults, server, streams, upgrade};
+use super::{daemon, faults, server, site, streams, upgrade};
 use matriarch::cluster::{Epoch, Lsn, Promise, Timeline, WalEnd};
 use matriarch::node::core::{Done, Operation, Slot, Stop, Wanted};
 use matriarch::postgres::{Control, DataDir, LeftLog, Proof};
@@ -60,6 +60,10 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
             daemon::finish(world, n, Slot::Main, Done::Good);
         }
         Operation::Promise { epoch, wanted, .. } => promise(world, n, id, *epoch, wanted, stage),
+        Operation::Unblock { readers } => {
+            unblock(world, n, *readers && world.bend != Bend::FollowerAwaitsReaders);
+            daemon::finish(world, n, Slot::Main, Done::Good);
+        }
         Operation::Prove { proof, .. } => prove(world, n, &job, proof, stage),
         Operation::Again { wanted, .. } => start_again(world, n, id, wanted, stage),
         Operation::Stop(Stop::Switchover { .. } | Stop::Restart(_) | Stop::Begun)
@@ -69,6 +73,7 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
         }
         Operation::Fence(_) | Operation::Stop(_) => stop(world, n, id, stage),
         Operation::Clone { from, .. } => match &from.at {
+            Some(at) if at.host == site::HOST => cloned_from_site(world, n),
             Some(at) if from.system_id == Some(world.nodes[place_of(&at.host)].pg.system.0) => {
                 cloned(world, n, place_of(&at.host))
             }
@@ -98,7 +103,9 @@ fn write_conf(world: &mut World, n: usize, wanted: &Wanted) {
     let upstream = wanted
         .upstream
         .as_ref()
+        .filter(|upstream| upstream.host != site::HOST)
         .map(|upstream| (place_of(&upstream.host), upstream.alias.is_none()));
+    world.nodes[n].pg.follows_site = wanted.upstream.is_some() && upstream.is_none();
     if let Some(daemon) = world.daemon(n) {
         daemon.conninfo = conninfo(upstream);
     }
@@ -112,6 +119,13 @@ fn write_conf(world: &mut World, n: usize, wanted: &Wanted) {
     if world.nodes[n].pg.proc != Proc::Primary {
         streams::repoint(world, n, upstream);
     }
+}
+
+/// Ends a stuck WAL receiver; with `readers` also the queries that block replay.
+fn unblock(world: &mut World, n: usize, readers: bool) {
+    let delays = &mut world.nodes[n].delays;
+    delays.receiver &= world.bend == Bend::ReceiverAwaited;
+    delays.reader &= !readers;
 }
 
 fn inspect(world: &mut World, n: usize) {
@@ -165,6 +179,7 @@ fn promote(
     stage: u8,
 ) {
     if stage == 0 {
+        unblock(world, n, world.bend != Bend::PromotionAwaitsReaders);
         write_conf(world, n, wanted);
         let slow = world.nodes[n].delays.promotion;
         let pg = &mut world.nodes[n].pg;
@@ -268,7 +283,9 @@ fn start_again(world: &mut World, n: usize, id: u64, wanted: &Wanted, stage: u8)
 }
 
 fn source_serves(world: &World, n: usize, source: usize) -> bool {
-    world.nodes[source].pg.proc == Proc::Primary && world.net.connects(n, source)
+    let proc = world.nodes[source].pg.proc;
+    let leads = proc == Proc::Primary || proc == Proc::Standby && world.agreed().primacy.is_standby();
+    leads && world.net.connects(n, source)
 }
 
 /// Where data that went its own way is followed with.
@@ -308,6 +325,21 @@ fn cloned(world: &mut World, n: usize, source: usize) {
     daemon::finish(world, n, Slot::Main, Done::Good);
 }
 
+fn cloned_from_site(world: &mut World, n: usize) {
+    let Some(site) = world.site.as_ref().filter(|site| site.is_reachable()) else {
+        return daemon::finish(
+            world,
+            n,
+            Slot::Main,
+            Done::Failed("its source is gone".to_owned()),
+        );
+    };
+    let pg = &mut world.nodes[n].pg;
+    (pg.log, pg.histories, pg.present) = (site.pg.log.clone(), site.pg.histories.clone(), true);
+    (pg.flushed, pg.replayed) = (pg.log.len(), pg.log.len());
+    daemon::finish(world, n, Slot::Main, Done::Good);
+}
+
 fn rewound(world: &mut World, n: usize, source: usize) {
     if !may_copy(world, n, source) {
         return;
@@ -344,6 +376,7 @@ fn promise(world: &mut World, n: usize, id: u64, epoch: Epoch, wanted: &Wanted, 
             return again(world, n, id, us, 1);
         }
         1 => {
+            unblock(world, n, false);
             write_conf(world, n, wanted);
             let us = world.dice.ms(5, 25);
             return again(world, n, id, us, 2);

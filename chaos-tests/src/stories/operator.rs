@@ -130,7 +130,7 @@ pub fn unschedule(world: &mut World) {
 }
 
 /// Judges something by what the leader sees.
-fn judge<T>(world: &World, leader: usize, judge: impl FnOnce(&View<'_>) -> T) -> Option<T> {
+pub fn judge<T>(world: &World, leader: usize, judge: impl FnOnce(&View<'_>) -> T) -> Option<T> {
     let node = &world.nodes[leader];
     let agreed = Agreed {
         state: &node.state,
@@ -244,7 +244,8 @@ pub fn check_unmoved(world: &mut World, n: usize, before: &State, command: &Comm
         .handover
         .as_ref()
         .is_some_and(|asked| asked.under_way.is_some());
-    let under_way = before.primacy.fencing().is_some() || command.rule == "restart-asked";
+    let under_way = before.primacy.fencing().is_some()
+        || ["restart-asked", "standby-cluster"].contains(&command.rule.as_str());
     if moves && before.pause.is_on() && !ordered && !under_way {
         world.break_promise(format!("P7: {n} applied {:?} in a pause", command.act));
     }

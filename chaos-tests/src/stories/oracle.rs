@@ -12,7 +12,7 @@ pub struct Oracle {
     must: BTreeMap<u64, Epoch>,
     /// Gates that opened: epoch, node, everything in its log.
     served: Vec<(Epoch, usize, HashSet<u64>)>,
-    /// How each epoch came about: the rule, and whether commits waited for standbys.
+    /// How each epoch came about: the rule, and whether commits waited for standbys before it.
     epochs: BTreeMap<Epoch, (String, bool)>,
     /// Epochs that an operator said rows may be lost for.
     lossy: BTreeSet<Epoch>,
@@ -27,6 +27,8 @@ pub struct Oracle {
     /// Machines that stood still: nothing bounds what they answer then.
     pub stood_still: Vec<bool>,
     longest_ttl_ms: u64,
+    /// The newest revision, and whether commits waited for standbys in it.
+    newest: (Revision, bool),
     pub acknowledged: u64,
     pub gate_answer_at: u64,
     pub gates: u64,
@@ -53,6 +55,7 @@ impl Oracle {
             cut_since: vec![None; nodes],
             stood_still: vec![false; nodes],
             longest_ttl_ms: 0,
+            newest: (Revision(0), false),
             acknowledged: 0,
             gate_answer_at: 0,
             gates: 0,
@@ -92,9 +95,8 @@ impl Oracle {
             .last()
             .map(|event| event.rule.clone())
             .unwrap_or_default();
-        self.epochs
-            .entry(state.epoch)
-            .or_insert((rule, state.sync.is_on()));
+        self.epochs.entry(state.epoch).or_insert((rule, self.newest.1));
+        self.newest = self.newest.max((state.revision, state.sync.is_on()));
     }
 }
 
@@ -195,8 +197,17 @@ pub fn gate_opens(world: &mut World, n: usize, epoch: Epoch) {
         .range(last.next()..=epoch.max(last.next()))
         .any(|(of, (rule, sync))| {
             let unproved = ["lease-over", "best-standby", "long-ago", "manual failover"];
+            // A standby cluster is synchronous from its first commit on.
+            let sync = *sync || world.site.is_some() && world.mode != SyncMode::Off;
             !sync && unproved.contains(&rule.as_str()) || world.oracle.lossy.contains(of)
         });
+    let demoted = world.site.as_ref().filter(|site| site.token().is_some());
+    let lacks = demoted.is_some_and(|site| site.pg.log.iter().any(|record| !log.contains(&record.id)));
+    if lacks && !world.oracle.gives_up() {
+        world.break_promise(format!(
+            "P2: {n} serves in epoch {epoch} ({rule}) without all WAL of the demoted site"
+        ));
+    }
     // An old primary that wakes up may open its gate until its lease ends: it lacks what came later.
     let known = world.oracle.must.iter().filter(|(_, of)| **of <= epoch);
     let lost: Vec<u64> = known.map(|(id, _)| *id).filter(|id| !log.contains(id)).collect();

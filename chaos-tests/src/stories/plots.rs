@@ -86,6 +86,18 @@ pub enum Plot {
     UpgradeStep,
     /// The same, with anything at any time.
     UpgradeMix,
+    /// Queries block replay on both standbys when the primary dies, in strict mode.
+    ReadersAndDie,
+    /// A WAL receiver is stuck when the primary dies.
+    ReceiverAndDie,
+    /// Two data nodes and a witness: a switchover's candidate dies as it is promoted.
+    CandidateDies,
+    /// A standby cluster loses its leader as it is promoted.
+    SitePromoted,
+    /// The same while the other members lack the last WAL of the demoted site.
+    SiteBehind,
+    /// Either, with anything at any time.
+    SiteMix,
 }
 
 impl Plot {
@@ -128,7 +140,17 @@ impl Plot {
     ];
 
     /// Those that no seed chooses from the list above.
-    const OTHERS: [Self; 3] = [Self::Mix, Self::UpgradeStep, Self::UpgradeMix];
+    const OTHERS: [Self; 9] = [
+        Self::Mix,
+        Self::UpgradeStep,
+        Self::UpgradeMix,
+        Self::ReadersAndDie,
+        Self::ReceiverAndDie,
+        Self::CandidateDies,
+        Self::SitePromoted,
+        Self::SiteBehind,
+        Self::SiteMix,
+    ];
 
     /// By its name.
     pub fn named(name: &str) -> Option<Self> {
@@ -190,6 +212,12 @@ impl Plot {
             Bend::TimeIgnored => (Self::ScheduledCalm, off),
             Bend::TagUnheard => (Self::TagAndDie, off),
             Bend::SecondBehind | Bend::SecondAlone => (Self::UpgradeStep, sync),
+            Bend::PromotionAwaitsReaders => (Self::ReadersAndDie, off),
+            Bend::FollowerAwaitsReaders => (Self::ReadersAndDie, sync),
+            Bend::ReceiverAwaited => (Self::ReceiverAndDie, sync),
+            Bend::ElectedAlone => (Self::CandidateDies, sync),
+            Bend::SiteWithoutQuorum => (Self::SitePromoted, sync),
+            Bend::InheritedWalIgnored => (Self::SiteBehind, [off, sync][dice.below(2)]),
             Bend::LeaverStays => (Self::TakenOut, sync),
         }
     }
@@ -207,6 +235,26 @@ impl Plot {
                 let mut faults = [super::upgrade::plot(dice), mix(mode, dice)].concat();
                 faults.push((dice.between(3_000, 16_000), order(dice)));
                 faults
+            }
+            Self::ReadersAndDie => vec![
+                (t, F::LongQueries),
+                (t, F::CrashNode(Primary, long)),
+                (t + 5_000, F::Settled),
+            ],
+            Self::ReceiverAndDie => vec![
+                (t, F::StuckReceiver(Third)),
+                (t, F::CrashNode(Primary, long)),
+                (t + 5_000, F::Settled),
+            ],
+            Self::CandidateDies => vec![
+                (t, F::CrashOnPromotion),
+                (t, F::Switchover(None)),
+                (t + 5_000, F::Settled),
+            ],
+            Self::SitePromoted | Self::SiteBehind => super::site::plot(t, self == Self::SiteBehind, dice),
+            Self::SiteMix => {
+                let (at, behind) = (dice.between(3_000, 14_000), dice.chance(30));
+                [super::site::plot(at, behind, dice), mix(mode, dice)].concat()
             }
             Self::CutAndHung => vec![(t, F::Isolate(Primary, long)), (t, F::PauseDaemon(Primary, long))],
             Self::LeaderDeaf => {

@@ -90,6 +90,8 @@ pub struct Pg {
     pub epoch: Option<Epoch>,
     /// `primary_conninfo`: whom it streams from, and whether under its plain name.
     pub upstream: Option<(usize, bool)>,
+    /// `primary_conninfo` names the other site instead.
+    pub follows_site: bool,
     /// What `primary_conninfo` was before a promise emptied it.
     pub before_promise: Option<(usize, bool)>,
     pub receiver: Option<u64>,
@@ -125,6 +127,7 @@ impl Pg {
             pm: 0,
             epoch: None,
             upstream: None,
+            follows_site: false,
             before_promise: None,
             receiver: None,
             received_since_start: false,

@@ -48,6 +48,9 @@ pub fn started(world: &mut World, n: usize, pm: u64) {
 }
 
 pub fn promoted(world: &mut World, n: usize, pm: u64, target: u32) {
+    if world.nodes[n].delays.reader {
+        return world.after(100_000, Event::Promoted(n, pm, target));
+    }
     let id = world.fresh();
     let reserved = world.bend != Bend::TimelineUnreserved;
     let pg = &mut world.nodes[n].pg;

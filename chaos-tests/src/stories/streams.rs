@@ -46,6 +46,7 @@ pub fn connect(world: &mut World, n: usize, pm: u64) {
         || upstream.pg.system != pg.system
         || !world.net.connects(n, from)
         || world.net.starved[n]
+        || world.nodes[n].delays.reader
         || !upstream.pg.lets_stream(pg.end())
         || upstream.pg.timeline().0 < pg.target()
     {
@@ -242,6 +243,10 @@ pub fn close_sender(world: &mut World, id: u64) {
 
 /// What was received is flushed as the receiver ends, and replayed; nobody is told of that.
 pub fn close_receiver(world: &mut World, id: u64) {
+    let standby = world.streams.get(&id).map(|stream| &world.nodes[stream.to]);
+    if standby.is_some_and(|node| node.delays.receiver && node.pg.proc == Proc::Standby) {
+        return world.after(RESEND, Event::CloseReceiver(id));
+    }
     let Some(stream) = world.streams.get_mut(&id) else {
         return;
     };

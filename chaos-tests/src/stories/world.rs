@@ -52,6 +52,8 @@ pub struct World {
     pub oracle: Oracle,
     pub snapshot: Option<super::disks::Snapshot>,
     pub archive: super::archive::Archive,
+    /// The other site, if this is a standby cluster at the start.
+    pub site: Option<super::site::Site>,
     pub healed: bool,
     pub trace: bool,
     pub events: u64,
@@ -82,6 +84,7 @@ impl World {
             oracle: Oracle::new(nodes),
             snapshot: None,
             archive: Default::default(),
+            site: None,
             healed: false,
             trace,
             events: 0,

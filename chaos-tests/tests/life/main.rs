@@ -31,6 +31,7 @@ mod pause;
 mod places;
 mod primary_dies;
 mod process;
+mod promotion;
 mod proxy;
 mod proxy_sessions;
 mod quorum;

@@ -6,7 +6,7 @@ use matriarch::cluster::Lsn;
 use matriarch_chaos::{FORM_S, Node, Options, TestCluster};
 
 /// What makes a cluster follow the server of this node.
-fn following(node: &Node) -> String {
+pub fn following(node: &Node) -> String {
     let port = node.postgres.client_config().get_ports()[0];
     format!(r#"{{"host": "{}", "port": {port}}}"#, node.ip)
 }
@@ -16,7 +16,7 @@ async fn status(node: &Node, path: &str) -> u16 {
 }
 
 /// The standby leader, if there is one and everybody else streams.
-async fn standby_leader(cluster: &TestCluster) -> Option<usize> {
+pub async fn standby_leader(cluster: &TestCluster) -> Option<usize> {
     let mut leader = None;
     for (i, node) in cluster.nodes.iter().enumerate() {
         if status(node, "/standby_leader").await == 200 {

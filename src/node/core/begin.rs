@@ -17,6 +17,8 @@ use crate::node::ledger::Doing;
 
 /// Interval of checks why a standby's replay is paused, ms; an operator may have paused it.
 const RAISE_EVERY_MS: u64 = 5_000;
+/// Shortest interval between two attempts to unblock a standby, ms.
+const UNBLOCK_EVERY_MS: u64 = 100;
 
 /// Takes a step.
 pub(super) fn take(core: &mut Core, step: Step, seen: &Seen) {
@@ -81,6 +83,7 @@ pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Seen) {
             }
         }
         Operation::Raise(_) => core.retries.postpone("raise", now.plus(RAISE_EVERY_MS)),
+        Operation::Unblock { .. } => core.retries.postpone("unblock", now.plus(UNBLOCK_EVERY_MS)),
         Operation::Chores { work, .. } => {
             if let Some(work) = work {
                 begin_slots(core, work, seen);

@@ -7,6 +7,7 @@ use super::replication::{owed, wanted};
 use super::seen::Seen;
 use crate::cluster::{Endpoint, Epoch, Incarnation, Origin, Role, Timeline};
 use crate::decide::duty::{Data, Duty, Process};
+use crate::decide::sync::may_acknowledge;
 use crate::decide::upgrade::standbys_needed;
 
 /// Time for a fast shutdown of PostgreSQL when the daemon stops, seconds.
@@ -115,7 +116,7 @@ pub(super) fn drop_stale(core: &mut Core, seen: &Seen) {
         (Operation::Again { .. } | Operation::CopySlots { .. }, duty) => {
             !matches!(duty, Duty::Follow(_) | Duty::Stand | Duty::Rest(_))
         }
-        (Operation::Tidy(_), duty) => !matches!(duty, Duty::Follow(_)),
+        (Operation::Tidy(_) | Operation::Unblock { .. }, duty) => !matches!(duty, Duty::Follow(_)),
         (Operation::Rewind { .. }, duty) => !matches!(duty, Duty::Rewind(..) | Duty::Clone(..)),
         _ => false,
     };
@@ -233,11 +234,16 @@ fn become_primary(
 ) -> Step {
     let wanted = configuration(core, seen, None);
     let up = core.process(seen) == Process::Up(Some(Role::Replica));
+    // The last primary may have been lost before this standby reached its timeline, whose number must be skipped too.
+    let own_timeline = core
+        .standby
+        .timeline(seen.guard.postmaster)
+        .max(core.data.timeline);
     Step::Begin(match (origin, up, timeline.zip(seen.state.timeline())) {
         (Origin::Promotion, true, Some((target, current))) => Operation::Promote {
             epoch,
             wanted,
-            timelines: (current, target),
+            timelines: (own_timeline.map_or(current, |own| own.min(current)), target),
             min_lsn: seen.state.min_wal.map(|min| min.lsn),
             slots: core.slots.needed(seen, true).keep,
             incomplete: core.slots.incomplete(seen),
@@ -420,6 +426,12 @@ fn follow(core: &Core, seen: &Seen) -> Option<Operation> {
             let answers = false;
             Some(Operation::Configure { wanted, answers })
         }
+        Process::Up(Some(Role::Replica)) if is_blocked(seen) => {
+            let readers = may_be_synchronous(seen);
+            core.retries
+                .may("unblock", seen.now)
+                .then_some(Operation::Unblock { readers })
+        }
         Process::Up(Some(Role::Replica)) if is_replay_paused(seen) && core.retries.may("raise", seen.now) => {
             Some(Operation::Raise(wanted))
         }
@@ -446,6 +458,20 @@ fn is_mute(seen: &Seen) -> bool {
     let is_this = seen.probed.postmaster == seen.guard.postmaster;
     let since = seen.probed.failing_since;
     is_this && since.is_some_and(|since| seen.now.since(since) > MUTE_MS)
+}
+
+/// Whether this standby cannot begin to stream, which only its startup process can arrange: that waits for the old WAL receiver
+/// to exit, or for a query. Queries go first unless commits may be waiting for this standby.
+fn is_blocked(seen: &Seen) -> bool {
+    seen.probe().is_some_and(|probe| {
+        probe.wal_receiver.as_deref() == Some("stopping")
+            || probe.replay_conflict && !probe.is_streaming() && may_be_synchronous(seen)
+    })
+}
+
+fn may_be_synchronous(seen: &Seen) -> bool {
+    let member = seen.state.member(&seen.config.name);
+    seen.state.sync.is_on() && !seen.has_no_upstream() && member.is_some_and(may_acknowledge)
 }
 
 fn is_replay_paused(seen: &Seen) -> bool {

@@ -163,7 +163,7 @@ pub enum Operation {
         epoch: Epoch,
         /// Its configuration.
         wanted: Wanted,
-        /// The agreed timeline before the promotion, and the one that it must reach.
+        /// The timeline before the promotion, and the one that it must reach.
         timelines: (Timeline, Timeline),
         /// The position that its replay must reach.
         min_lsn: Option<Lsn>,
@@ -216,6 +216,11 @@ pub enum Operation {
         running: bool,
         /// The end of a stopped server's WAL, as far as it is known.
         near: Option<Lsn>,
+    },
+    /// End what keeps a standby from following the primary: a WAL receiver that does not exit, and conflicting queries.
+    Unblock {
+        /// Whether sessions that conflict with recovery are terminated.
+        readers: bool,
     },
     /// Prove that the synchronous standbys have received all WAL.
     Prove {
@@ -337,6 +342,7 @@ impl Operation {
                 | Self::Prove { .. }
                 | Self::Chores { .. }
                 | Self::Tidy(_)
+                | Self::Unblock { .. }
                 | Self::Prepare { .. }
         )
     }
@@ -368,6 +374,7 @@ impl Operation {
             Self::Tidy(_) => "tidy",
             Self::CopySlots { .. } => "copy-slots",
             Self::Promise { .. } => "promise",
+            Self::Unblock { .. } => "unblock",
             Self::Prove { .. } => "prove",
             Self::Raise(_) => "raise",
             Self::Prepare { .. } => "checkpoint",

@@ -3,7 +3,7 @@
 use super::failsafe::Pledge;
 use super::operation::{Operation, Wanted};
 use super::seen::Seen;
-use crate::cluster::{Endpoint, Epoch, Incarnation, MemberName, Promise, Quorum, State, SyncProof};
+use crate::cluster::{Endpoint, Epoch, Incarnation, MemberName, Promise, Quorum, State, SyncMode, SyncProof};
 use crate::decide::sync;
 use crate::node::ledger::Facts;
 use crate::postgres::{Proof, Upstream, slot_name};
@@ -144,7 +144,12 @@ pub(super) fn uncounted_name(member: &MemberName) -> String {
 /// `synchronous_standby_names`: the agreed names on the primary. A standby lists only a name that no server has: if it is
 /// promoted by accident it acknowledges nothing, and if it is promoted properly its backends already wait.
 fn names(seen: &Seen) -> Option<String> {
-    if !seen.state.sync.is_on() {
+    let configured = match &seen.settings.standby_cluster {
+        Some(standby) => standby.synchronous,
+        None => seen.settings.synchronous_mode != SyncMode::Off,
+    };
+    // The members of a standby cluster prepare for its promotion in the same way.
+    if !(seen.state.sync.is_on() || configured && seen.state.primacy.is_standby()) {
         return None;
     }
     let is_own = |quorum: &&Quorum| seen.is_holder() && quorum.primary == seen.config.name;

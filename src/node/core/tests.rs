@@ -320,6 +320,8 @@ impl Bench {
                 let probe = Arc::make_mut(probed.probe.as_mut().unwrap());
                 match key {
                     "streams" => probe.wal_receiver = Some("streaming".to_owned()),
+                    "receiver" => probe.wal_receiver = Some(value.to_owned()),
+                    "conflict" => probe.replay_conflict = value != "no",
                     "cut" => probe.wal_receiver = None,
                     "timeline" => probe.timeline = Some(timeline(value)),
                     "names" => value.clone_into(&mut probe.in_force.names),
@@ -382,6 +384,7 @@ fn described(operation: &Operation) -> String {
         }
         Operation::Bootstrap { epoch, create, .. } => format!("bootstrap in epoch {epoch}, create: {create}"),
         Operation::Promise { epoch, running, .. } => format!("promise epoch {epoch}, running: {running}"),
+        Operation::Unblock { readers } => format!("unblock, readers: {readers}"),
         Operation::Prove { synced, .. } => {
             format!("prove change {} of epoch {}", synced.serial, synced.epoch)
         }

@@ -14,6 +14,7 @@
 //! | [`copy`] | replace the data by a base backup | the ledger says so; the old data is kept until the copy is complete |
 //! | [`rewind`] | pg_rewind | the ledger says so, and a copy replaces the data |
 //! | [`permanent_slots`] | keep permanent replication slots on a standby | it is done again |
+//! | [`unblock`] | end conflicting queries and a stuck WAL receiver on a standby | it is done again |
 //! | [`upkeep`] | checkpoints, replication slots, the proof of synchronous standbys, inspections | it is done again |
 
 mod bootstrap;
@@ -26,6 +27,7 @@ mod permanent_slots;
 mod promote;
 mod restart;
 mod rewind;
+mod unblock;
 mod upkeep;
 
 use super::core::{Done, LeaderAnswer, Operation, Stop};
@@ -38,6 +40,7 @@ use patience::Patience;
 use std::future::Future;
 use std::time::Duration;
 use tokio::sync::watch;
+use unblock::Unblocker;
 
 /// Polling interval of a server that starts or is being promoted.
 const ASK_EVERY: Duration = Duration::from_millis(5);
@@ -98,15 +101,15 @@ pub(super) async fn run(
             slots,
             incomplete,
         } => {
-            promote::promote(
-                ops,
+            let work = promote::promote(
+                ops.clone(),
                 wanted,
                 epoch,
                 timelines,
                 min_lsn,
                 (slots, incomplete, successors),
-            )
-            .await
+            );
+            Unblocker::new(&ops, true).during(work).await
         }
         Operation::Resume { epoch, timeline } => promote::resume(&ops, epoch, timeline).await,
         Operation::Standby(wanted) => follow::start(&ops, &wanted).await,
@@ -116,7 +119,11 @@ pub(super) async fn run(
             wanted,
             running,
             near,
-        } => follow::promise(&ops, &wanted, epoch, (running, near)).await,
+        } => {
+            let work = follow::promise(&ops, &wanted, epoch, (running, near));
+            Unblocker::new(&ops, false).during(work).await
+        }
+        Operation::Unblock { readers } => good(unblock::unblock(&ops, readers).await.map_err(text)),
         Operation::Again { wanted, timeout_s } => restart::again(&ops, &wanted, timeout_s).await,
         Operation::Raise(wanted) => restart::raise(&ops, &wanted).await,
         Operation::Chores { checkpoint, work } => {

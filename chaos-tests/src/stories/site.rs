@@ -1,0 +1,150 @@
+//! Standby clusters: the other site is modelled as one server, which the standby leader follows until an operator promotes this
+//! cluster.
+
+use super::events::Event;
+use super::faults::{Fault, Who};
+use super::postgres::{Pg, Proc};
+use super::random::Dice;
+use super::world::World;
+use super::{operator, streams};
+use matriarch::cluster::{Act, Epoch, WalEnd};
+
+/// The other site's host in `standby_cluster`.
+pub const HOST: &str = "remote";
+/// The word of the configuration that makes a standby cluster.
+pub const SETTING: &str = " standby=1";
+
+/// The other site.
+pub struct Site {
+    pub pg: Pg,
+    state: SiteState,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SiteState {
+    Primary,
+    /// It has stopped cleanly, and still serves its WAL.
+    Demoted,
+    Lost,
+}
+
+impl Site {
+    /// Whether its WAL can be read.
+    pub fn is_reachable(&self) -> bool {
+        self.state != SiteState::Lost
+    }
+
+    /// What `demote-cluster` printed there.
+    pub fn token(&self) -> Option<WalEnd> {
+        (self.state == SiteState::Demoted).then(|| self.pg.end())
+    }
+}
+
+/// Adds the other site to the world.
+pub fn begin(world: &mut World) {
+    world.site = Some(Site {
+        pg: Pg::new(),
+        state: SiteState::Primary,
+    });
+    world.soon(0, 50, Event::Site);
+}
+
+/// The other site writes a record, and sends its WAL to the standbys that follow it.
+pub fn tick(world: &mut World) {
+    let (id, bytes) = (world.fresh(), world.dice.between(60, 2_000));
+    let Some(site) = world.site.as_mut().filter(|site| site.is_reachable()) else {
+        return;
+    };
+    if site.state == SiteState::Primary {
+        site.pg.flushed = site.pg.write(id, site.pg.timeline().0, bytes, Epoch(0));
+    }
+    for n in 0..world.nodes.len() {
+        receive(world, n);
+    }
+    world.soon(20, 60, Event::Site);
+}
+
+/// Whether this node's server streams from the other site.
+pub fn streams_to(world: &World, n: usize) -> bool {
+    let node = &world.nodes[n];
+    let runs = node.pg.proc == Proc::Standby && node.delays.machine_until <= world.now;
+    runs && node.pg.follows_site && world.site.as_ref().is_some_and(Site::is_reachable)
+}
+
+fn receive(world: &mut World, n: usize) {
+    let (true, Some(site)) = (streams_to(world, n), &world.site) else {
+        return;
+    };
+    let node = &mut world.nodes[n];
+    let pg = &mut node.pg;
+    let Some(new) = site.pg.log.strip_prefix(pg.log.as_slice()) else {
+        return world.break_promise(format!("P3: {n} follows the other site with diverged WAL"));
+    };
+    let switches = pg.timeline() != site.pg.timeline();
+    pg.log.extend(new);
+    pg.histories.extend(&site.pg.histories);
+    (pg.flushed, pg.torn, pg.received_since_start) = (pg.log.len(), 0, true);
+    if !node.delays.replay {
+        pg.replayed = pg.flushed;
+    }
+    // Cascaded standbys fetch the history file when they connect again.
+    if switches {
+        streams::close_all(world, n);
+    }
+    streams::pump(world, n);
+}
+
+/// The other site has a switchover.
+pub fn switch_timeline(world: &mut World) {
+    let id = world.fresh();
+    if let Some(site) = world
+        .site
+        .as_mut()
+        .filter(|site| site.state == SiteState::Primary)
+    {
+        let end = site.pg.end();
+        site.pg
+            .histories
+            .insert(end.timeline.0 + 1, (end.timeline.0, end.lsn.0));
+        site.pg.flushed = site.pg.write(id, end.timeline.0 + 1, 96, Epoch(0));
+    }
+}
+
+/// The other site is demoted, or lost; then an operator asks for the promotion of this cluster until it is agreed.
+pub fn promote(world: &mut World, with_token: bool) {
+    let Some(site) = &mut world.site else { return };
+    site.state = if with_token {
+        SiteState::Demoted
+    } else {
+        SiteState::Lost
+    };
+    let end = site.token();
+    if !world.agreed().config.contains(SETTING) {
+        return;
+    }
+    operator::order(world, |world, leader, state| {
+        let arrived = operator::judge(world, leader, |view| end.is_none_or(|end| view.has_received(end)))?;
+        let config = state.config.replace(SETTING, "");
+        (arrived && state.primacy.is_standby()).then_some(Act::PromoteCluster { config, end })
+    });
+    world.soon(100, 101, Event::Fault(Fault::PromoteCluster(with_token)));
+}
+
+/// The standby leader is lost within moments of the promotion; with `behind` the others lack the other site's last WAL.
+pub fn plot(at: u64, behind: bool, dice: &mut Dice) -> Vec<(u64, Fault)> {
+    let lost = [
+        Fault::Isolate(Who::Primary, 6_000),
+        Fault::CrashNode(Who::Primary, 6_000),
+    ];
+    let mut faults = vec![
+        (at, Fault::PromoteCluster(behind || dice.chance(70))),
+        (at + dice.between(0, 500), lost[dice.below(2)]),
+    ];
+    if behind {
+        faults.push((at - 500, Fault::StarveAll(2_000)));
+    }
+    if dice.chance(40) {
+        faults.push((dice.between(1_000, at), Fault::SiteSwitchover));
+    }
+    faults
+}

@@ -1,0 +1,276 @@
+//! Every promotion takes the same path, and nothing on a standby can block it.
+
+use crate::standby_cluster::{following, standby_leader};
+use crate::{Crowd, FAILOVER_S, RETURN_S};
+use matriarch_chaos::{FORM_S, Node, Options, TestCluster, processes};
+use tokio_postgres::{Client, NoTls};
+
+/// Waits until the primary's commits wait for this many standbys.
+async fn await_quorum(cluster: &TestCluster, primary: usize, standbys: usize) {
+    let count = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
+    let server = &cluster.nodes[primary].postgres;
+    cluster
+        .until("the standbys are synchronous", RETURN_S, async || {
+            server.sql(count).await == Ok(standbys.to_string())
+        })
+        .await;
+}
+
+/// A session that has run `statement` and stays open.
+async fn session(node: &Node, statement: &str) -> Client {
+    let (client, connection) = node.postgres.client_config().connect(NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client.batch_execute(statement).await.unwrap();
+    client
+}
+
+async fn await_conflict(cluster: &TestCluster, node: usize, event: &str) {
+    let waits = "SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'";
+    let server = &cluster.nodes[node].postgres;
+    cluster
+        .until("replay waits for the reader", RETURN_S, async || {
+            server.sql(waits).await.as_deref() == Ok(event)
+        })
+        .await;
+}
+
+/// In strict mode a failover needs both standbys: one to be promoted, and one to acknowledge its commits.
+async fn strict_cluster() -> (TestCluster, usize) {
+    let options = Options {
+        parameters: vec![
+            "max_standby_streaming_delay: -1",
+            "max_standby_archive_delay: -1",
+            "hot_standby_feedback: 'off'",
+        ],
+        ..Options::synchronous("quorum")
+            .with("synchronous_mode_strict: true")
+            .with("synchronous_standby_timeout: 60")
+    };
+    let cluster = TestCluster::grown(3, options).await;
+    let primary = cluster.await_whole(RETURN_S).await;
+    await_quorum(&cluster, primary, 2).await;
+    (cluster, primary)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queries_that_block_replay_on_both_standbys_do_not_block_a_failover() {
+    let (mut cluster, old) = strict_cluster().await;
+    let sql = async |text: &str| cluster.nodes[old].postgres.sql(text).await.unwrap();
+    sql("CREATE TABLE altered (n int); CREATE TABLE vacuumed AS SELECT generate_series(1, 1000) AS n").await;
+    let crowd = Crowd::gather(&cluster).await;
+    let standbys = cluster.others(old);
+    for node in &standbys {
+        cluster.await_streaming(*node, RETURN_S).await;
+    }
+    let (first, second) = (&cluster.nodes[standbys[0]], &cluster.nodes[standbys[1]]);
+    let bystander = session(first, "SELECT 1").await;
+    let _snapshot = session(
+        second,
+        "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM vacuumed",
+    )
+    .await;
+    let _lock = session(first, "BEGIN; LOCK altered IN ACCESS SHARE MODE").await;
+    sql("ALTER TABLE altered ADD m int; DELETE FROM vacuumed").await;
+    sql("VACUUM vacuumed").await;
+    await_conflict(&cluster, standbys[0], "relation").await;
+    await_conflict(&cluster, standbys[1], "RecoveryConflictSnapshot").await;
+
+    cluster.nodes[old].kill_whole();
+    crowd.await_flow(&cluster).await;
+    bystander
+        .batch_execute("SELECT 1")
+        .await
+        .expect("a session without a conflict stays");
+    crowd.judge(&cluster).await.0.demand_nothing_lost();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopped_wal_receiver_blocks_neither_a_standby_nor_an_election() {
+    let (mut cluster, first) = strict_cluster().await;
+    let crowd = Crowd::gather(&cluster).await;
+    let (second, third) = (cluster.others(first)[0], cluster.others(first)[1]);
+
+    // The receiver of the standby that has to follow the new primary.
+    let receiver = cluster.nodes[third].postgres.freeze_receiver();
+    cluster.switch_over(first, second).await;
+    cluster.await_streaming(third, RETURN_S).await;
+    assert!(!processes::is_alive(receiver));
+    await_quorum(&cluster, second, 2).await;
+
+    // The receiver of a standby whose promise is needed.
+    let postmaster = cluster.nodes[third].postgres.postmaster_pid();
+    let receiver = cluster.nodes[third].postgres.freeze_receiver();
+    cluster.nodes[second].kill_whole();
+    crowd.await_flow(&cluster).await;
+    assert!(!processes::is_alive(receiver));
+    assert_eq!(cluster.nodes[third].postgres.postmaster_pid(), postmaster);
+    crowd.judge(&cluster).await.0.demand_nothing_lost();
+}
+
+/// Options with which a promotion waits, after its election, for as long as the file `hold` exists in the node's directory.
+fn with_held_promotions(options: Options) -> Options {
+    let script = "  pre_promote: sh -c 'while test -e {dir}/hold; do sleep 0.05; done'\n";
+    Options {
+        postgresql: script.to_owned(),
+        ..options
+    }
+}
+
+async fn await_election(cluster: &TestCluster, node: usize, logged: usize) {
+    cluster
+        .until("the election", FAILOVER_S, async || {
+            cluster.nodes[node].log_since(logged).contains("(Promotion)")
+        })
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_a_witness_the_former_primary_returns_when_the_candidate_is_lost_as_it_is_elected() {
+    let options = Options {
+        witness: Some(2),
+        ..Options::synchronous("quorum")
+    };
+    let mut cluster = TestCluster::grown(3, with_held_promotions(options)).await;
+    let old = cluster.await_whole(RETURN_S).await;
+    let candidate = 1 - old;
+    await_quorum(&cluster, old, 1).await;
+    let crowd = Crowd::gather(&cluster).await;
+
+    let hold = cluster.nodes[candidate].dir.join("hold");
+    std::fs::write(&hold, "").unwrap();
+    let logged = cluster.nodes[candidate].log().len();
+    tokio::select! {
+        () = cluster.switch_over(old, candidate) => panic!("the promotion was not held"),
+        () = await_election(&cluster, candidate, logged) => {}
+    }
+    cluster.nodes[candidate].kill_whole();
+    cluster.await_primary(FAILOVER_S, |node| node == old).await;
+    crowd.await_flow(&cluster).await;
+
+    // Undisturbed, the switchover completes.
+    std::fs::remove_file(hold).unwrap();
+    cluster.nodes[candidate].start();
+    cluster.await_whole(RETURN_S).await;
+    cluster.switch_over(old, candidate).await;
+    crowd.await_flow(&cluster).await;
+    crowd.judge(&cluster).await.0.demand_nothing_lost();
+}
+
+/// A site of one node with the table `rows`, a standby cluster that follows it, and its leader.
+async fn two_sites(options: Options) -> (TestCluster, TestCluster, usize) {
+    let first = TestCluster::grown(1, Options::calm()).await;
+    first.nodes[0]
+        .postgres
+        .sql("CREATE TABLE rows (id int)")
+        .await
+        .unwrap();
+    let options = options.with(&format!("standby_cluster: {}", following(&first.nodes[0])));
+    let mut second = TestCluster::new(3, with_held_promotions(options));
+    second.nodes.iter_mut().for_each(Node::start);
+    let leader = second
+        .find("a standby leader", FORM_S, async || standby_leader(&second).await)
+        .await;
+    let voters = async || {
+        second.nodes[leader]
+            .rest
+            .voters()
+            .await
+            .is_some_and(|voters| voters.len() == 3)
+    };
+    second.until("three voters", FORM_S, voters).await;
+    (first, second, leader)
+}
+
+/// Orders the promotion, and returns when the standby leader is elected and waits for the removal of the returned file.
+async fn promote_held(cluster: &TestCluster, leader: usize, body: &str) -> std::path::PathBuf {
+    let (node, logged) = (&cluster.nodes[leader], cluster.nodes[leader].log().len());
+    let hold = node.dir.join("hold");
+    std::fs::write(&hold, "").unwrap();
+    let accepted = async || node.rest.order("POST", "/promote-cluster", body).await.0 == 200;
+    cluster.until("the order is accepted", RETURN_S, accepted).await;
+    await_election(cluster, leader, logged).await;
+    hold
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_leader_that_is_cut_off_during_its_promotion_acknowledges_nothing_alone() {
+    let (first, mut second, leader) = two_sites(Options::synchronous("quorum")).await;
+    drop(first);
+    let hold = promote_held(&second, leader, r#"{"without_token": true}"#).await;
+    // Without a majority nothing more is agreed, and without WAL senders nothing reaches a standby.
+    let others = second.others(leader);
+    others.iter().for_each(|node| second.nodes[*node].freeze_daemon());
+    let frozen: Vec<i32> = others
+        .iter()
+        .flat_map(|node| second.nodes[*node].postgres.freeze())
+        .collect();
+    std::fs::remove_file(hold).unwrap();
+    let server = &second.nodes[leader].postgres;
+    let promoted = async || server.sql("SELECT pg_is_in_recovery()").await.as_deref() == Ok("f");
+    second.until("the promotion", FAILOVER_S, promoted).await;
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    let waits = async || server.sql(waiting).await.as_deref() == Ok("1");
+    tokio::select! {
+        answer = server.sql("INSERT INTO rows VALUES (1)") => assert!(answer.is_err(), "the commit was acknowledged alone"),
+        () = second.until("the commit waits for a standby", FAILOVER_S, waits) => {}
+    }
+
+    second.nodes[leader].kill_whole();
+    frozen
+        .into_iter()
+        .for_each(|pid| processes::send(pid, nix::sys::signal::Signal::SIGCONT));
+    others.iter().for_each(|node| second.nodes[*node].thaw_daemon());
+    let next = second.await_primary(FAILOVER_S, |node| node != leader).await;
+    second.nodes[next]
+        .postgres
+        .sql("INSERT INTO rows VALUES (2)")
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_member_of_a_standby_cluster_is_promoted_without_the_wal_that_the_token_names() {
+    let (first, mut second, leader) = two_sites(Options::default()).await;
+    let (source, others) = (&first.nodes[0], second.others(leader));
+    let fit = async || {
+        second
+            .latest(leader, "/cluster")
+            .await
+            .matches("streaming")
+            .count()
+            == 3
+    };
+    second.until("all members stream", RETURN_S, fit).await;
+    // Only the standby leader receives the last row.
+    for process in second.nodes[leader].postgres.processes() {
+        if process.title().contains("walsender") {
+            processes::freeze(process.pid);
+        }
+    }
+    source.postgres.sql("INSERT INTO rows VALUES (1)").await.unwrap();
+    let token = "SELECT system_identifier || ':1:' || pg_current_wal_flush_lsn() FROM pg_control_system()";
+    let token = source.postgres.sql(token).await.unwrap();
+    let hold = promote_held(&second, leader, &format!(r#"{{"token": "{token}"}}"#)).await;
+    second.nodes[leader].kill_whole();
+    std::fs::remove_file(hold).unwrap();
+
+    let decided = async || {
+        let explained = second.nodes[others[0]]
+            .rest
+            .get("/explain")
+            .await
+            .unwrap_or_default()
+            .1;
+        let is_blocked =
+            explained.contains("must have the WAL up to") && explained.contains("nobody may be promoted");
+        is_blocked || second.primary().await.is_some()
+    };
+    second.until("the lease has expired", FAILOVER_S, decided).await;
+    second.nodes[leader].start();
+    let primary = second.await_primary(FAILOVER_S, |_| true).await;
+    let rows = second.nodes[primary]
+        .postgres
+        .sql("SELECT count(*) FROM rows")
+        .await;
+    assert_eq!(rows.as_deref(), Ok("1"));
+}
