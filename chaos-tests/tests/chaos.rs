@@ -276,7 +276,7 @@ fn a_short_production_run_passes_the_audit_and_each_part_of_the_audit_can_fail()
             length: Duration::from_secs(20),
             mode: Mode::Quorum,
             kinds: vec![Fault::KillPrimary, Fault::CutPrimary, Fault::PowerOne],
-            actions: vec![Action::Reload, Action::EditConfig],
+            actions: vec![Action::Switchover, Action::EditConfig],
             ..plan()
         };
         let outcome = run::run(arena, &plan, || false).await.unwrap();

@@ -102,7 +102,10 @@ impl Subscriber {
             self.server.query(DATABASE, statement).await?;
         }
         configure_slot(cluster, &Value::Null).await?;
-        let is_gone = format!("NOT EXISTS ({SLOT})");
+        // The replication origin records that the slot has existed, and keeps it from being created again.
+        let is_gone = format!(
+            "NOT EXISTS ({SLOT} UNION ALL SELECT FROM pg_replication_origin WHERE roname = 'matriarch_slot_cdc')"
+        );
         primary
             .until("the removal of the slot", PATIENCE, "postgres", &is_gone)
             .await?;
