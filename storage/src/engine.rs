@@ -20,6 +20,9 @@ use crate::{Reserve, StorageError, files};
 /// Time limit for the trial run; after it the store counts as damaged.
 const TRIAL_DEADLINE: Duration = Duration::from_secs(60);
 
+/// Disk space for what sled writes while it opens a database, in bytes.
+const OPEN_BYTES: u64 = 4 << 20;
+
 /// Retries, and the pause between them, while sled still holds its file lock after an earlier handle of this process
 /// was dropped.
 const UNLOCK_TRIES: u32 = 200;
@@ -64,7 +67,7 @@ pub(crate) fn trial_open(dir: &Path, log: &Path, options: &Options) -> Result<()
             Some(_) => Err(StorageError::corrupt(&database, "the file is missing")),
         };
     }
-    Reserve::of(dir).make_room(files::size(log));
+    Reserve::of(dir).make_room(files::size(log).saturating_add(OPEN_BYTES));
     files::copy_dir(log, &copy)?;
     let (answer, outcome) = sync_channel(1);
     let inspect = {
@@ -103,8 +106,13 @@ fn inspect(dir: &Path, copy: &Path, database: &Path, options: &Options) -> Resul
         .path(copy)
         .cache_capacity(options.cache_bytes)
         .flush_every_ms(None);
-    let failed =
-        |error: &sled::Error| StorageError::corrupt(database, format!("sled cannot open it: {error}"));
+    let failed = |error: &sled::Error| match error {
+        // A full disk is no damage, and no reason to give the store up.
+        sled::Error::Io(error) if error.kind() == std::io::ErrorKind::StorageFull => {
+            StorageError::io(copy, "write a trial copy of the log", error)
+        }
+        _ => StorageError::corrupt(database, format!("sled cannot open it: {error}")),
+    };
     let db = config.open().map_err(|error| failed(&error))?;
     let meta = db.open_tree("meta").map_err(|error| failed(&error))?;
     let log = db.open_tree("log").map_err(|error| failed(&error))?;

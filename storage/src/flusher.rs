@@ -148,7 +148,7 @@ impl Disk {
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
-        self.reserve.make_room(0);
+        self.reserve.make_room_in(&self.file);
         self.progress.begin()?;
         self.db
             .flush()

@@ -2,22 +2,28 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use nix::fcntl::posix_fallocate;
+use nix::fcntl::{FallocateFlags, fallocate, posix_fallocate};
 use nix::sys::statvfs::fstatvfs;
 
 /// The name of the file that holds the space.
 pub(crate) const FILE: &str = "reserve";
 /// Size of a full reserve in bytes.
 const SIZE: u64 = 16 << 20;
+/// Its size is a multiple of this many bytes.
+const STEP: u64 = 64 << 10;
 /// Free bytes that are provided beyond the data of a write, for partly used blocks and metadata.
 const MARGIN: u64 = 256 << 10;
-/// Free bytes above which the reserve is refilled.
-const REFILL_ABOVE: u64 = 4 * SIZE;
+/// Free bytes below which space is allocated ahead for the log.
+const LOW: u64 = 64 << 20;
+/// Bytes allocated beyond the end of the log: two of sled's segments.
+const AHEAD: u64 = 1 << 20;
 
 /// A preallocated file in the directory of a store. It is shortened right before a write that would not fit, and only by what
-/// that write needs, because the program that filled the disk may take whatever else is released.
+/// that write needs, because the program that filled the disk may take whatever else is released. It grows again as soon as
+/// space is free.
 ///
 /// This is best effort: another program can take the space between its release and the write, which then fails as it would
 /// without a reserve.
@@ -30,7 +36,7 @@ impl Reserve {
         Self(dir.join(FILE))
     }
 
-    /// Creates the file unless it exists, and fills it if there is enough free space.
+    /// Creates the file unless it exists, and fills it as far as there is free space.
     ///
     /// # Errors
     /// The file cannot be created, or the file system cannot preallocate space.
@@ -39,11 +45,33 @@ impl Reserve {
         self.adjust(0)
     }
 
-    /// Releases what a write of `bytes` lacks, or refills the reserve if there is enough free space again.
+    /// Releases what a write of `bytes` lacks, or refills the reserve with what that write leaves free.
     pub fn make_room(&self, bytes: u64) {
         // The write that follows reports a failing disk.
         if let Err(error) = self.adjust(bytes) {
             tracing::debug!(%error, "could not adjust {}", self.0.display());
+        }
+    }
+
+    /// Prepares a write to the log's file. On a nearly full disk its next blocks are allocated ahead, where no other program can
+    /// take them: a WAL receiver that retries, for example, takes all free space several times a second.
+    pub(crate) fn make_room_in(&self, log: &File) {
+        let allocate = || -> io::Result<()> {
+            let meta = log.metadata()?;
+            let end = meta.len().saturating_add(AHEAD);
+            if free_bytes(log)? >= LOW {
+                return self.adjust(0);
+            }
+            self.adjust(end.saturating_sub(meta.blocks().saturating_mul(512)))?;
+            Ok(fallocate(
+                log,
+                FallocateFlags::FALLOC_FL_KEEP_SIZE,
+                0,
+                end.cast_signed(),
+            )?)
+        };
+        if let Err(error) = allocate() {
+            tracing::debug!(%error, "could not allocate space for the log");
         }
     }
 
@@ -52,22 +80,30 @@ impl Reserve {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             opened => opened?,
         };
-        let (stat, size) = (fstatvfs(&file)?, file.metadata()?.len());
-        let free = stat.blocks_available().saturating_mul(stat.fragment_size());
-        let missing = bytes.saturating_add(MARGIN).saturating_sub(free);
-        if missing > 0 && size > 0 {
+        let size = file.metadata()?.len();
+        let spare = free_bytes(&file)?
+            .saturating_add(size)
+            .saturating_sub(bytes.saturating_add(MARGIN));
+        let wanted = (spare - spare % STEP).min(SIZE);
+        if wanted < size {
             if size == SIZE {
                 tracing::warn!(
                     "the disk is full; using the space reserved in {}",
                     self.0.display()
                 );
             }
-            file.set_len(size.saturating_sub(missing.next_multiple_of(stat.fragment_size().max(1))))?;
+            file.set_len(wanted)?;
             // A journaling file system reuses blocks only after their release is committed.
             file.sync_all()?;
-        } else if size < SIZE && free > REFILL_ABOVE.saturating_add(bytes) {
-            posix_fallocate(&file, 0, SIZE.cast_signed())?;
+        } else if wanted > size {
+            posix_fallocate(&file, 0, wanted.cast_signed())?;
         }
         Ok(())
     }
+}
+
+/// Bytes that an unprivileged user can still write to the file system of `file`.
+fn free_bytes(file: &File) -> io::Result<u64> {
+    let stat = fstatvfs(file)?;
+    Ok(stat.blocks_available().saturating_mul(stat.fragment_size()))
 }

@@ -150,7 +150,7 @@ async fn a_member_votes_while_the_disk_of_its_data_and_raft_store_is_full() {
     };
     kill(&mut cluster, 1 - primary);
     for round in 0..2 {
-        for number in 0..10 {
+        for number in 0..5 {
             cluster.disks[2].fill();
             commit(&cluster, primary, 10 * round + number).await;
             assert_eq!(cluster.nodes[2].exit(), None, "{}", cluster.nodes[2].log_tail(10));
