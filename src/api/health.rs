@@ -117,6 +117,7 @@ impl Probe<'_> {
         let tags = self.view.own_tags();
         self.is_running()
             && postgres.role == Role::Replica
+            && !postgres.diverged
             && !self.is_standby_leader()
             && !tags.is_some_and(|t| t.noloadbalance)
             && !self

@@ -212,6 +212,8 @@ pub struct PostgresReport {
     pub found_stopped: bool,
     /// It has WAL that the primary lacks on the same timeline.
     pub diverged: bool,
+    /// It has replayed new WAL since it was recorded as reconnected.
+    pub continues_replay: bool,
     /// The newest timeline that this copy reached as an agreed primary or as a standby of one.
     pub reached: Option<Timeline>,
     /// It refuses new connections from the daemon, which keeps using its existing ones.

@@ -85,6 +85,7 @@ fn set_postgres(postgres: &mut PostgresReport, key: &str, value: &str) {
         "redo" => postgres.redo = Some(value.parse().unwrap()),
         "wal" => postgres.wal_end = (value != "none").then(|| wal_end(value)),
         "reading" => postgres.reading_wal = value != "no",
+        "continues" => postgres.continues_replay = true,
         "found-stopped" => postgres.found_stopped = true,
         "checkpointed" => postgres.checkpointed = true,
         "locked-out" => postgres.locked_out = true,

@@ -6,7 +6,7 @@
 //! ```text
 //!  another copy is ahead of the stopped primary ------------------> Lost: it counts like a member without data
 //!  a copy cannot be compared in time --> Unchecked --+- not ahead -> no status
-//!                                                    +- ahead -----> Diverged: kept stopped for an operator
+//!                                                    +- ahead -----> Diverged: kept for an operator
 //!                                                    '- streams ---> Reconnected: its replay decides
 //! ```
 //!
@@ -109,7 +109,7 @@ pub(super) fn compare(view: &View<'_>) -> Option<Verdict> {
                 }))
             }
             Some(WalStatus::Unchecked(end)) => compare_unchecked(view, name, end),
-            Some(WalStatus::Reconnected(end)) if replays_primary(view, postgres?, end) => None,
+            Some(WalStatus::Reconnected(end)) if replays_primary(postgres?, end) => None,
             _ => return None,
         };
         (after != before).then_some(())?;
@@ -159,11 +159,10 @@ fn has_connected(view: &View<'_>, name: &MemberName) -> bool {
     })
 }
 
-/// Whether a standby has replayed all that the primary sent it, or has left the timeline of `end`.
-fn replays_primary(view: &View<'_>, postgres: &PostgresReport, end: WalEnd) -> bool {
-    let has_caught_up =
-        postgres.received == postgres.replayed && postgres.replayed <= view.primary_position();
-    postgres.is_streaming() && has_caught_up || postgres.timeline > Some(end.timeline)
+/// Whether a standby has replayed the primary's WAL on top of its own, or has left the timeline of `end`. That it streams proves
+/// nothing: it may not have noticed that its old connection is gone.
+fn replays_primary(postgres: &PostgresReport, end: WalEnd) -> bool {
+    postgres.continues_replay || postgres.timeline > Some(end.timeline)
 }
 
 /// Holds back a restart or a promotion until the comparisons that it depends on are done; passes any other verdict.

@@ -141,7 +141,12 @@ pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) 
         let tagged = state
             .member(name)
             .is_none_or(|member| member.info.tags.noloadbalance);
-        !tagged && seen.age_ms < SILENT_MS && is_near(&seen.report, position, max_lag)
+        let diverged = seen
+            .report
+            .postgres
+            .as_ref()
+            .is_some_and(|postgres| postgres.diverged);
+        !tagged && !diverged && seen.age_ms < SILENT_MS && is_near(&seen.report, position, max_lag)
     };
     let named = |seen: &AgedReport| endpoint(seen.report.member());
     let mut ro: Vec<Endpoint> = facts.members.iter().filter(fit).filter_map(named).collect();

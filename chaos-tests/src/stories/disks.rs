@@ -101,6 +101,8 @@ pub fn reinitialize_diverged(world: &mut World, n: usize) {
 pub fn bend_report(bend: Bend, report: &mut Report) {
     match (bend, &mut report.postgres, &mut report.promise) {
         (Bend::PrimaryWalTrusted, Some(postgres), _) => postgres.wal_end = None,
+        // Otherwise the leader waits for the former primary to start, and the second election never happens.
+        (Bend::AnyEpochLeased, Some(postgres), _) => postgres.wal_end = None,
         (Bend::AbsentStandbyUnmarked, Some(postgres), _) => postgres.found_stopped = false,
         (Bend::DamageUnreported, _, Some(promise)) => promise.damaged_until = None,
         _ => {}

@@ -66,11 +66,13 @@ fn snapshot(node: &Node, to: &Path) {
     assert!(copied.unwrap().success());
 }
 
-fn restore(node: &Node, from: &Path) {
-    for dir in [node.data_dir(), node.dir.join("raft")] {
+/// Replaces these directories by their copies in a snapshot, and removes the snapshot.
+fn restore(from: &Path, dirs: impl IntoIterator<Item = PathBuf>) {
+    for dir in dirs {
         std::fs::remove_dir_all(&dir).unwrap();
         std::fs::rename(from.join(dir.file_name().unwrap()), &dir).unwrap();
     }
+    std::fs::remove_dir_all(from).unwrap();
 }
 
 /// Commits rows twice. Returns the WAL file and the offset at which the first commit ends.
@@ -122,35 +124,52 @@ async fn a_primary_that_returns_with_an_old_disk_does_not_win() {
     for node in cluster.others(primary).into_iter().chain([primary]) {
         cluster.nodes[node].kill_whole();
     }
-    restore(&cluster.nodes[primary], &old);
+    let node = &cluster.nodes[primary];
+    restore(&old, [node.data_dir(), node.dir.join("raft")]);
     cluster.nodes.iter_mut().for_each(Node::start);
     assert_ne!(await_rows(&cluster, "50000").await, primary);
+}
+
+/// Has the primary lose three commits that only `ahead` has received, and write beyond them while `take_away` keeps that one
+/// unreachable. No reachable member shows the loss.
+async fn lose_unseen(
+    cluster: &mut TestCluster,
+    primary: usize,
+    ahead: usize,
+    take_away: impl FnOnce(&mut Node),
+) {
+    let behind = cluster
+        .others(primary)
+        .into_iter()
+        .find(|node| *node != ahead)
+        .unwrap();
+    let old = cluster.dir().join("snapshot");
+    cluster.nodes[behind].kill_whole();
+    snapshot(&cluster.nodes[primary], &old);
+    for _ in 0..3 {
+        insert(cluster, primary, 1_000).await;
+    }
+    cluster.await_streaming(ahead, RETURN_S).await;
+    await_received(cluster, primary, ahead).await;
+    take_away(&mut cluster.nodes[ahead]);
+    cluster.nodes[primary].kill_whole();
+    // Only the data: with an old Raft store too, the two would have no majority.
+    restore(&old, [cluster.nodes[primary].data_dir()]);
+    for node in [primary, behind] {
+        cluster.nodes[node].start();
+    }
+    let serves = async || cluster.nodes[primary].rest.is_primary().await;
+    cluster
+        .until("the primary serves its old data", FAILOVER_S, serves)
+        .await;
+    insert(cluster, primary, 20_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_returns_with_more_wal_is_kept_until_an_operator_gives_it_up() {
     let (mut cluster, primary) = filled(Options::calm()).await;
-    let (behind, ahead) = (cluster.others(primary)[0], cluster.others(primary)[1]);
-    let old = cluster.dir().join("snapshot");
-    cluster.nodes[behind].kill_whole();
-    snapshot(&cluster.nodes[primary], &old);
-    for _ in 0..3 {
-        insert(&cluster, primary, 1_000).await;
-    }
-    await_received(&cluster, primary, ahead).await;
-    for node in [primary, ahead] {
-        cluster.nodes[node].kill_whole();
-    }
-    // Only the data: with an old Raft store too, the two would have no majority.
-    std::fs::remove_dir_all(cluster.nodes[primary].data_dir()).unwrap();
-    let name = cluster.nodes[primary].data_dir().file_name().unwrap().to_owned();
-    std::fs::rename(old.join(name), cluster.nodes[primary].data_dir()).unwrap();
-    for node in [primary, behind] {
-        cluster.nodes[node].start();
-    }
-    // No reachable member shows the loss, and the primary writes beyond the absent standby's position.
-    cluster.await_primary(FAILOVER_S, |node| node == primary).await;
-    insert(&cluster, primary, 20_000).await;
+    let ahead = cluster.others(primary)[0];
+    lose_unseen(&mut cluster, primary, ahead, Node::kill_whole).await;
     let mark = cluster.nodes[ahead].log().len();
     cluster.nodes[ahead].start();
     let outcome = async || {
@@ -164,7 +183,6 @@ async fn a_standby_that_returns_with_more_wal_is_kept_until_an_operator_gives_it
         "has diverged"
     );
     assert_eq!(cluster.nodes[ahead].postgres.postmaster_pid(), None);
-
     let (status, text) = cluster.nodes[ahead]
         .rest
         .order("POST", "/reinitialize", "{}")
@@ -172,6 +190,26 @@ async fn a_standby_that_returns_with_more_wal_is_kept_until_an_operator_gives_it
     assert_eq!(status, 200, "{text}");
     await_rows(&cluster, "21000").await;
     assert_kept(&cluster.nodes[ahead], 3);
+
+    // The same while its PostgreSQL keeps running, and reconnects before anything can be compared.
+    lose_unseen(&mut cluster, primary, ahead, |node| {
+        node.freeze_daemon();
+        node.postgres.freeze();
+    })
+    .await;
+    let mark = cluster.nodes[ahead].log().len();
+    let frozen = processes::of(&cluster.nodes[ahead].dir);
+    frozen.iter().for_each(|process| processes::thaw(process.pid));
+    let is_set_aside = async || {
+        let node = &cluster.nodes[ahead];
+        node.log_since(mark).contains("has diverged")
+            && node.postgres.sql("SHOW primary_conninfo").await.as_deref() == Ok("")
+    };
+    cluster
+        .until("the diverged standby is disconnected", RETURN_S, is_set_aside)
+        .await;
+    assert_eq!(rows(&cluster, ahead).await, "24000");
+    assert_eq!(cluster.nodes[ahead].rest.get("/replica").await.unwrap().0, 503);
 }
 
 /// Checks the log's line about discarded WAL, and that the directory which it names holds a segment.

@@ -377,7 +377,10 @@ impl Core {
         if let Some(primary) = self.primary.look(seen) {
             self.actions.push(Action::Reach(primary));
         }
-        if let Some(why) = self.standby.look(seen, &mut self.data) {
+        // Only an operator gives a diverged copy up, even if the primary has removed the WAL that it would need.
+        if self.divergence().is_none()
+            && let Some(why) = self.standby.look(seen, &mut self.data)
+        {
             self.actions.warn(format!("this standby cannot go on: {why}"));
         }
         self.standby.archive.look(seen, self.data.redo);

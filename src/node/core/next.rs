@@ -201,6 +201,7 @@ fn configuration(core: &Core, seen: &Seen, upstream: Option<&Endpoint>) -> Wante
 fn towards_duty(core: &Core, seen: &Seen) -> Vec<Step> {
     let interrupted = core.ledger.doing.is_some();
     match &core.duty {
+        Duty::Rest(_) if core.divergence().is_some() => disconnect(core, seen).into_iter().collect(),
         Duty::Rest(_) | Duty::AwaitLease(_) | Duty::Fence(_) => Vec::new(),
         Duty::End(epoch) => vec![Step::End(*epoch)],
         Duty::Rise {
@@ -476,6 +477,15 @@ fn may_be_synchronous(seen: &Seen) -> bool {
 
 fn is_replay_paused(seen: &Seen) -> bool {
     seen.probe().is_some_and(|probe| probe.replay_paused)
+}
+
+/// Ends the stream of a diverged standby, which must neither receive nor acknowledge the primary's WAL.
+fn disconnect(core: &Core, seen: &Seen) -> Option<Step> {
+    let (wanted, answers) = (configuration(core, seen, None), true);
+    let is_due = core.process(seen) == Process::Up(Some(Role::Replica))
+        && core.replication.is_outdated(&wanted)
+        && core.retries.may("configure", seen.now);
+    is_due.then_some(Step::Begin(Operation::Configure { wanted, answers }))
 }
 
 /// Starts a standby without a primary: it shows how far its WAL reaches, and streams as soon as there is a primary.

@@ -309,6 +309,7 @@ fn postgres_report(core: &Core, seen: &Seen) -> PostgresReport {
         reading_wal: core.is_reading_wal(seen),
         found_stopped: pid.is_none() && !core.wal.saw_primary,
         diverged: core.divergence().is_some(),
+        continues_replay: core.continues_replay(seen),
         reached: core.ledger.reached,
         locked_out: locked_out(seen).is_some(),
         tablespaces: core.health.tablespaces.clone(),

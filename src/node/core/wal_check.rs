@@ -19,7 +19,7 @@ const AHEAD_MS: u64 = 3_000;
 const SAMPLE_MS: u64 = 1_000;
 
 const DIVERGED: &str = "it has WAL that the primary lacks on the same timeline, so it may hold the only copy of some commits; \
-                        PostgreSQL is kept stopped. Hint: save a copy of the data directory, then run `matriarch reinit`";
+                        it does not follow the primary. Hint: save those rows, then run `matriarch reinit`";
 
 /// What this daemon has observed of the local WAL.
 #[derive(Debug, Default)]
@@ -30,6 +30,8 @@ pub(super) struct WalWatch {
     pub(super) saw_primary: bool,
     /// Whether this copy has WAL that the primary lacks.
     pub(super) diverged: bool,
+    /// While this copy is recorded as reconnected: since when, and how much WAL it had at the first probe after that.
+    reconnected: Option<(Moment, Option<Lsn>)>,
     /// A standby's replay position, and since when it has not advanced although the primary serves.
     stalled: Option<(Lsn, Moment)>,
     ahead: Option<Ahead>,
@@ -112,12 +114,18 @@ impl Core {
             Some((timeline, lsn)) => Some(WalEnd { timeline, lsn }),
             None => self.wal_end(seen),
         };
+        let is_reconnected = matches!(self.wal_status(seen), Some(WalStatus::Reconnected(_)));
+        let (since, had) = self.wal.reconnected.unwrap_or((seen.now, None));
+        let newer = probe.filter(|_| seen.probed.at > since);
+        let on_disk = self.wal_end(seen).map(|end| end.lsn);
+        let had = had.or(newer.and_then(|probe| probe.received.max(replayed).max(on_disk)));
+        self.wal.reconnected = is_reconnected.then_some((since, had));
         // A copy on a foreign timeline of the same number is replaced like any other.
         let is_ahead = self.wal.is_ahead(own, seen) && !matches!(self.duty, Duty::Clone(..));
         let diverged = match self.wal_status(seen) {
             Some(WalStatus::Lost { reached, .. }) => return self.withdraw_lost(reached, seen),
             Some(WalStatus::Diverged(_)) => true,
-            Some(WalStatus::Reconnected(_)) => is_ahead || self.cannot_replay(seen),
+            Some(WalStatus::Reconnected(_)) => is_ahead || self.is_stalled(seen) && !is_held_up(seen),
             Some(WalStatus::Unchecked(_)) | None => is_ahead,
         };
         if diverged && !self.wal.diverged && !self.hosts_guest(seen) {
@@ -154,12 +162,11 @@ impl Core {
             Duty::Follow(_) | Duty::Stand | Duty::Rewind(..) | Duty::Clone(..)
         );
         let is_down = self.process(seen) == Process::Down;
-        if let Some(why) = self.divergence() {
-            return match owed {
-                _ if !uses_data && !matches!(owed, Duty::Promise(_) | Duty::Rest(_)) => owed,
-                _ if is_down || seen.state.pause.is_on() => Duty::Rest(why),
-                _ => Duty::Withdraw(why),
-            };
+        // A running server is not stopped: the WAL with which it would recover may have been overwritten.
+        if let Some(why) = self.divergence()
+            && (uses_data || matches!(owed, Duty::Promise(_)))
+        {
+            return Duty::Rest(why);
         }
         let is_unchecked = matches!(self.wal_status(seen), Some(WalStatus::Unchecked(_)));
         if is_unchecked && uses_data && is_down && self.wal_end(seen).is_some() {
@@ -190,6 +197,12 @@ impl Core {
                 (now <= received.max(Some(end.lsn))).then_some(end)
             }
         }
+    }
+
+    /// Whether this reconnected standby has replayed WAL that it received from the present primary.
+    pub(super) fn continues_replay(&self, seen: &Seen) -> bool {
+        let had = self.wal.reconnected.and_then(|(_, had)| had);
+        had.is_some() && seen.probe().is_some_and(|probe| probe.replayed > had)
     }
 
     /// Whether the end of the WAL is about to be known.
@@ -271,4 +284,13 @@ impl Core {
         let readable = self.wal_end(seen).zip(self.wal.stalled);
         self.is_stalled(seen) && readable.is_some_and(|(end, (replayed, _))| end.lsn <= replayed)
     }
+}
+
+/// Whether replay waits because of a pause, a delay or a query.
+fn is_held_up(seen: &Seen) -> bool {
+    let delays = seen.effective.recovery.contains_key("recovery_min_apply_delay");
+    delays
+        || seen
+            .probe()
+            .is_some_and(|probe| probe.replay_paused || probe.replay_conflict)
 }
