@@ -64,8 +64,8 @@ pub trait Store {
     /// Takes a file out of the archiver's queue.
     fn dequeue(&mut self, file: &WalFile) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// Lets the archiver, which is on hold since the promotion, begin.
-    fn release(&mut self) -> impl Future<Output = Result<(), Self::Error>> + Send;
+    /// Puts the archiver on hold, as a promotion does, or releases it.
+    fn hold(&mut self, on: bool) -> impl Future<Output = Result<(), Self::Error>> + Send;
 }
 
 /// The state of the local server's WAL and archiver.
@@ -301,7 +301,12 @@ impl Keeper {
             if !collided {
                 self.survey_at = now;
             }
-            return Ok(());
+            // A command that has failed on the other server's file may overwrite it at its next attempt.
+            return if server.is_held {
+                Ok(())
+            } else {
+                store.hold(true).await
+            };
         }
         let known = self.known.complete.and_then(|complete| server.resolve(complete));
         let from = known.or_else(|| promoted.then(|| server.without_knowledge()));
@@ -378,7 +383,7 @@ impl Backlog {
             store.dequeue(&file).await?;
             server.queue.remove(&file);
         }
-        store.release().await
+        store.hold(false).await
     }
 
     /// Handles the file on which the archiver has failed since the last round. Many commands refuse a file that the archive has
@@ -576,7 +581,12 @@ pub(super) fn collision(view: &View<'_>) -> Option<Verdict> {
         .filter(|of| Some(*of) == state.timeline())?;
     let epoch = healthy_epoch(view)?;
     let (origin, _) = state.primacy.origin()?;
-    let is_due = origin == Origin::Promotion || view.now.since(view.held_since) >= COLLISION_RETRY_MS;
+    let was_cancelled = origin == Origin::Restart
+        && state
+            .events
+            .last()
+            .is_some_and(|event| event.rule == "switchover");
+    let is_due = !was_cancelled || view.now.since(view.held_since) >= COLLISION_RETRY_MS;
     (is_due && report.serves && state.handover.is_none() && !state.pause.is_on()).then_some(())?;
     let to = choose_candidate(view, None).ok()?;
     let reason =

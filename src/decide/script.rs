@@ -47,7 +47,7 @@ pub(crate) struct OwnedLocal {
 }
 
 const START: Moment = Moment(1_000_000);
-const SYSTEM: u64 = 7;
+pub(super) const SYSTEM: u64 = 7;
 const POSITION: Lsn = Lsn(0x500_0000);
 
 impl Scenario {

@@ -31,6 +31,15 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
         "promised" | "synced" => script_sync::set_report(report, key, value),
         "damaged" => report.promise.as_mut().unwrap().damaged_until = Some(value.parse().unwrap()),
         "promised-fork" => report.promise.as_mut().unwrap().fork = Some(fork(value)),
+        "archived-timeline" | "collision" => {
+            report.serves = true;
+            report.archive = Some(crate::cluster::ArchiveReport {
+                system_id: super::script::SYSTEM,
+                complete: None,
+                highest: timeline(value),
+                collision: (key == "collision").then(|| timeline(value)),
+            });
+        }
         "unread" => report.empty = false,
         "addr" => value.clone_into(&mut report.info.raft_addr),
         "offer" => {

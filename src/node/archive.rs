@@ -127,7 +127,7 @@ async fn rounds(
         // `archive_mode` changes only with a restart.
         let outcome = match archives {
             true => round(keeper, &mut archiver, &input).await,
-            false if input.report.serves => archiver.release().await.map(|()| None),
+            false if input.report.serves => archiver.hold(false).await.map(|()| None),
             false => continue,
         };
         failures = if outcome.is_ok() {
@@ -226,7 +226,7 @@ async fn round(
         for file in &server.queue {
             archiver.dequeue(file).await?;
         }
-        archiver.release().await?;
+        archiver.hold(false).await?;
     }
     warnings.extend(
         retained

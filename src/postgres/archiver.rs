@@ -195,11 +195,7 @@ impl Archiver {
         }
         let prepare = |postgres: &Postgres| {
             postgres.set_gate(RestoreGate::Closed)?;
-            let hold = postgres.status_dir().join(HOLD);
-            if hold.is_file() {
-                files::remove_file(&hold)?;
-            }
-            files::make_dir_as_owner(&hold, 0o700)
+            postgres.hold_archiver(true)
         };
         self.postgres.blocking(prepare).await
     }
@@ -347,16 +343,10 @@ impl Store for Archiver {
         self.postgres.blocking(mark).await
     }
 
-    async fn release(&mut self) -> Result<(), PostgresError> {
-        let release = |postgres: &Postgres| {
-            let hold = postgres.status_dir().join(HOLD);
-            if hold.is_dir() {
-                files::remove_tree(&hold)?;
-                postgres.wake_archiver();
-            }
-            Ok(())
-        };
-        self.postgres.blocking(release).await
+    async fn hold(&mut self, on: bool) -> Result<(), PostgresError> {
+        self.postgres
+            .blocking(move |postgres| postgres.hold_archiver(on))
+            .await
     }
 }
 
@@ -375,6 +365,18 @@ impl Postgres {
 
     fn status_dir(&self) -> PathBuf {
         self.wal().dir().join("archive_status")
+    }
+
+    fn hold_archiver(&self, on: bool) -> Result<(), PostgresError> {
+        let hold = self.status_dir().join(HOLD);
+        if on {
+            return files::make_dir_as_owner(&hold, 0o700);
+        }
+        if files::try_exists(&hold)? {
+            files::remove_tree(&hold)?;
+            self.wake_archiver();
+        }
+        Ok(())
     }
 
     fn set_status(&self, name: &str, old: &str, new: &str) -> Result<(), PostgresError> {

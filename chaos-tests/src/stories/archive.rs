@@ -277,8 +277,8 @@ impl Store for Access<'_> {
         ready(Ok(()))
     }
 
-    fn release(&mut self) -> impl Future<Output = Result<(), Infallible>> + Send {
-        self.world.archive.nodes[self.n].is_held = false;
+    fn hold(&mut self, on: bool) -> impl Future<Output = Result<(), Infallible>> + Send {
+        self.world.archive.nodes[self.n].is_held = on;
         ready(Ok(()))
     }
 }
