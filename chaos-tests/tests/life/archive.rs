@@ -133,6 +133,15 @@ async fn write(node: &Node, rows: usize) -> String {
     sql(node, "SELECT pg_walfile_name(pg_switch_wal())").await
 }
 
+/// After this, no server needs earlier segments for its own recovery.
+async fn checkpoint(cluster: &TestCluster, primary: usize) {
+    sql(&cluster.nodes[primary], "CHECKPOINT").await;
+    for standby in cluster.others(primary) {
+        cluster.await_streaming(standby, RETURN_S).await;
+        sql(&cluster.nodes[standby], "CHECKPOINT").await;
+    }
+}
+
 async fn begin(archive: &Archive, nodes: usize, options: Options) -> (TestCluster, usize) {
     let cluster = TestCluster::grown(nodes, archive.options(options)).await;
     let primary = cluster.await_whole(FORM_S).await;
@@ -156,7 +165,7 @@ async fn await_warning(cluster: &TestCluster, node: usize, words: &str, is_shown
 async fn a_new_primary_archives_what_the_old_one_left_or_reports_the_gap() {
     let archive = Archive::new();
     let (mut cluster, first) = begin(&archive, 3, Options::synchronous("quorum")).await;
-    let (second, third) = (cluster.others(first)[0], cluster.others(first)[1]);
+    let second = cluster.others(first)[0];
 
     // The standbys would have removed these segments, and the successor lacks one, as a recent clone does.
     archive.set("down", true);
@@ -164,11 +173,7 @@ async fn a_new_primary_archives_what_the_old_one_left_or_reports_the_gap() {
     for _ in 0..3 {
         write(&cluster.nodes[first], 500).await;
     }
-    sql(&cluster.nodes[first], "CHECKPOINT").await;
-    for standby in [second, third] {
-        cluster.await_streaming(standby, RETURN_S).await;
-        sql(&cluster.nodes[standby], "CHECKPOINT").await;
-    }
+    checkpoint(&cluster, first).await;
     let _ = std::fs::remove_file(cluster.nodes[second].data_dir().join("pg_wal").join(lacking));
     cluster.switch_over(first, second).await;
     cluster.await_whole(FORM_S).await;
@@ -186,8 +191,8 @@ async fn a_new_primary_archives_what_the_old_one_left_or_reports_the_gap() {
     archive.set("down", true);
     let lost = write(&cluster.nodes[primary], 1).await;
     write(&cluster.nodes[primary], 1).await;
+    checkpoint(&cluster, primary).await;
     for standby in cluster.others(primary) {
-        cluster.await_streaming(standby, RETURN_S).await;
         std::fs::remove_file(cluster.nodes[standby].data_dir().join("pg_wal").join(&lost)).unwrap();
     }
     cluster.nodes[primary].kill_whole();
