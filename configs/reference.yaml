@@ -48,10 +48,12 @@ proxy:
   #keyfile: /etc/matriarch/proxy.key
   # The password of that key.
   #keyfile_password: key-secret
-  # How the proxy speaks to servers, in libpq's words. Default: as each client came, encrypted if the server offers it, or in the clear; so `hostssl` in pg_hba.conf keeps its meaning.
+  # libpq's sslmode for connections to servers. Default: the server connection of a TLS client must be encrypted, and is verified if a CA is known (see sslrootcert); that of any other client is not encrypted, so `hostssl` in pg_hba.conf keeps its meaning.
   #sslmode: verify-full
-  # Who has signed the servers' certificates (PEM); verify-ca and verify-full need it.
+  # The CA of the servers' certificates (PEM); verify-ca and verify-full need it. Default, if sslmode is not set either: the sslrootcert under postgresql.authentication.
   #sslrootcert: /etc/matriarch/ca.crt
+  # When idle sessions are moved to the next primary. `always`: also after a failover, when the old server cannot be asked for their state. `switchover`: only if the old server has reported their state. `never`: they end with SQLSTATE 57P01.
+  move_sessions: always
   # Balancers in front, by address or network: their connections begin with the PROXY protocol, version 2, which says whose they are.
   #proxy_protocol: [10.0.0.5]
   # Whether superusers may come from other machines than the proxy's own: pg_hba.conf sees the proxy's address in place of theirs.
@@ -249,7 +251,7 @@ postgresql:
     #on_start: /usr/local/bin/notify.sh
   # Command before a promotion; unless it ends with 0, another member is chosen.
   #pre_promote: /usr/local/bin/may-i.sh
-  # Whether the dynamic configuration may say what runs programs and who is let in here: callbacks, archive_command, shared_preload_libraries, pg_hba and their like. false: only this file may, so whoever changes the dynamic configuration runs nothing.
+  # Whether the dynamic configuration may set anything on this node, including callbacks, archive_command, shared_preload_libraries and pg_hba. false: it may set only parameters on a built-in allow list, none of which names a file, a library or a command or affects authentication; all others belong in this file.
   dynamic_commands: true
   # Command before a clean stop, for at most a minute; how it ends changes nothing.
   #before_stop: /usr/local/bin/drain.sh
