@@ -2,8 +2,8 @@
 
 use crate::site::{Server, Site, until};
 use matriarch::proxy::session::{
-    At, BackendState, Credentials, Examination, Examined, Fixed, Login, LoginError, SECRET, SessionState,
-    SessionTracker, Step, Userlist, with_insertions,
+    At, BackendState, Credentials, Effects, Examination, Examined, Fixed, Login, LoginError, SECRET,
+    SessionState, SessionTracker, Step, Userlist, with_insertions,
 };
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -233,7 +233,7 @@ async fn a_session_goes_on_elsewhere_as_it_was() {
             .ask("SET TimeZone = 'Asia/Tokyo'; SET application_name = 'it''s \\ me'")
             .await;
         session.ask("SET statement_timeout = '54321ms'").await;
-        session.ask("SET app.tenant = 'seven'").await;
+        session.ask("SET work_mem = '7MB'").await;
         session.ask("SET search_path = pg_catalog").await;
         let parsed = [
             (
@@ -248,7 +248,7 @@ async fn a_session_goes_on_elsewhere_as_it_was() {
             ("TimeZone", "Asia/Tokyo"),
             ("application_name", "it's \\ me"),
             ("statement_timeout", "54321ms"),
-            ("app.tenant", "seven"),
+            ("work_mem", "7MB"),
             ("search_path", "pg_catalog"),
             ("geqo", "off"),
         ] {
@@ -268,7 +268,7 @@ async fn a_session_goes_on_elsewhere_as_it_was() {
         session.follower.movable().unwrap();
         // Once more, from where it is now.
         session.take_to(&server, TRUST, Credentials::None).await.unwrap();
-        assert!(session.ask("SHOW app.tenant").await.contains("seven"));
+        assert!(session.ask("SHOW work_mem").await.contains("7MB"));
         session.ask("DISCARD ALL").await;
         session.take_to(&server, TRUST, Credentials::None).await.unwrap();
         assert!(!session.ask("SHOW statement_timeout").await.contains("54321"));
@@ -388,7 +388,7 @@ async fn a_server_tells_what_no_text_says_and_that_is_repeated() {
         statements.contains("mine") && !statements.contains("matriarch"),
         "{statements:?}"
     );
-    session.follower.movable().unwrap();
+    assert_eq!(session.follower.movable(), Err(Fixed::Custom));
 
     server.sql("CREATE ROLE other; GRANT other TO scram").await;
     for (text, back, why) in [
@@ -454,61 +454,56 @@ async fn a_statement_whose_types_have_changed_is_not_repeated() {
     }
 }
 
-/// The question that the proxy asks of a database before a session moves there.
+/// The query that the proxy runs in a database before a session moves there.
 #[tokio::test]
-async fn functions_are_judged_by_what_they_leave_in_a_session() {
+async fn every_kind_of_object_that_can_change_a_session_is_found() {
     let site = Site::new();
     let server = site.primary(0).await;
-    let question = include_str!("../../../src/proxy/functions.sql");
-    let question = format!("SELECT called || ' ' || implicit FROM ({question}) AS judged");
-    let judged = async |text: &str| {
-        server.sql(text).await;
-        let row = server.client().await.query_one(&question, &[]).await.unwrap();
-        row.get::<_, String>(0)
-    };
-    assert_eq!(judged("CREATE TABLE t (n int)").await, "0 0");
-    let function = |body: &str| {
-        format!(
-            "CREATE OR REPLACE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $f$ BEGIN {body}; RETURN new; END $f$"
-        )
-    };
-    for (body, expected) in [
+    let client = server.client().await;
+    let query = include_str!("../../../src/proxy/objects.sql");
+    let upgrade = concat!(
+        include_str!("../../../src/postgres/upgrade/schema.sql"),
+        include_str!("../../../src/postgres/upgrade/refuse.sql")
+    );
+    for (objects, is_found) in [
+        (upgrade, false),
+        ("CREATE AGGREGATE a (int) (sfunc = int4pl, stype = int)", false),
+        ("CREATE VIEW v AS SELECT set_config('a.b', '1', true)", false),
+        ("CREATE VIEW v AS SELECT pg_try_advisory_lock(1)", true),
+        ("CREATE VIEW v AS SELECT name, setting FROM pg_settings", true),
         (
-            "PERFORM set_config('a.b', coalesce(new.n::text, '0'), true)",
-            "0 0",
+            "CREATE DOMAIN d AS text DEFAULT set_config('a.b', '1', false)",
+            true,
         ),
-        ("UPDATE t SET n = 1; SET LOCAL work_mem = 1000", "0 0"),
-        ("CREATE TEMP TABLE x ON COMMIT DROP AS SELECT 1", "0 0"),
         (
-            "PERFORM pg_advisory_xact_lock(1) /* set_config('a', 'b', false) */",
-            "0 0",
+            "CREATE AGGREGATE a (text, bool) (sfunc = set_config, stype = text)",
+            true,
         ),
-        ("PERFORM pg_try_advisory_lock(1)", "1 0"),
-        ("NULL; -- first\n SET work_mem = 1000", "1 0"),
-        ("EXECUTE 'SET work_mem = 1000'", "1 0"),
-        ("CREATE TEMP TABLE x (n int)", "1 0"),
+        ("CREATE OPERATOR !! (rightarg = float8, function = setseed)", true),
         (
-            "PERFORM set_config('a.b', new.n::text, false), set_config('a.c', 'x', true)",
-            "2 0",
+            "CREATE TABLE t (a text); CREATE RULE r AS ON INSERT TO t DO ALSO SELECT set_config('a.b', new.a, false)",
+            true,
         ),
-        ("SET a.b = 1", "2 0"),
-        ("PERFORM setseed(0.5)", "2 0"),
+        (
+            "CREATE TABLE t (a text); CREATE TRIGGER t BEFORE UPDATE ON t FOR EACH ROW \
+             WHEN (set_config('a.b', new.a, false) = '') EXECUTE FUNCTION suppress_redundant_updates_trigger()",
+            true,
+        ),
+        (
+            "CREATE FUNCTION f(a text DEFAULT set_config('a.b', '1', false)) RETURNS int LANGUAGE sql AS 'SELECT 1'",
+            true,
+        ),
+        (
+            "CREATE FUNCTION f(text, text, bool) RETURNS text LANGUAGE internal IMMUTABLE AS 'set_config_by_name'",
+            true,
+        ),
     ] {
-        assert_eq!(judged(&function(body)).await, expected, "{body}");
+        client.batch_execute(&format!("BEGIN; {objects}")).await.unwrap();
+        let mut effects = Effects::default();
+        for row in client.query(query, &[&100_i64]).await.unwrap() {
+            effects.add(row.get(0), row.get::<_, Option<&str>>(1).map(str::as_bytes));
+        }
+        assert_eq!(!effects.object().is_empty(), is_found, "{objects}");
+        client.batch_execute("ROLLBACK").await.unwrap();
     }
-    let trigger = "CREATE TRIGGER t BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION";
-    assert_eq!(
-        judged(&format!("{trigger} f()")).await,
-        "2 2",
-        "a trigger calls it"
-    );
-    server.sql("DROP TRIGGER t ON t").await;
-    let caller =
-        "CREATE FUNCTION caller() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM f(); RETURN new; END'";
-    server.sql(caller).await;
-    assert_eq!(
-        judged(&format!("{trigger} caller()")).await,
-        "2 2",
-        "what a trigger calls, calls it"
-    );
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// Refuses lasting changes of the schema: logical replication does not carry them over. Temporary objects pass, and so do our own
 /// statements. The function must not look as if it left something in a session, or proxies could not take clients along
-/// (`proxy/functions.sql`).
+/// (`proxy/objects.sql`).
 const REFUSE: &str = concat!(include_str!("schema.sql"), include_str!("refuse.sql"));
 /// Takes back what [`REFUSE`] did.
 const ALLOW: &str = concat!(include_str!("schema.sql"), include_str!("allow.sql"));
