@@ -8,8 +8,8 @@ demo: prepare
 	cargo build --profile demo --locked --bin matriarch
 	@exec target/demo/matriarch demo
 
-# The quick check before a commit: format, lints, unit tests and a short simulation. Needs no PostgreSQL; under three minutes on a warm build.
-check:
+# The quick check before a commit: format, lints, unit tests and a short simulation. Under three minutes on a warm build.
+check: prepare
 	cargo fmt --all -- --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 	cargo test --workspace --locked --lib --test house
