@@ -377,6 +377,8 @@ async fn start_raft(node: &Arc<Node>, machine: Box<dyn Machine>, identity: Ident
     );
     let config = Arc::new(config.validate().map_err(std::io::Error::other)?);
     node.place.set_identity(identity);
+    let last = store.last().map_err(std::io::Error::other)?;
+    let _ = node.loaded.set(last.map_or(0, |(index, _)| index));
     let network = Network {
         heartbeat: Duration::from_millis(node.settings.heartbeat_ms),
         pools: node.pools.clone(),

@@ -20,8 +20,8 @@ use crate::wire::message::{Lane, Request, Response};
 
 /// Pause between two rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Deadline of a member's answer.
-const DEADLINE: Duration = Duration::from_millis(500);
+/// Deadline of a member's answer. Missing it costs a new connection, which a busy node can least afford.
+const DEADLINE: Duration = Duration::from_secs(2);
 
 /// Runs until the node is closed or has stopped taking part.
 pub(crate) async fn monitor(node: Arc<Node>) {

@@ -126,6 +126,8 @@ pub(crate) struct Node {
     /// proposes the same.
     pub(crate) origin: u64,
     pub(crate) raft: OnceLock<Raft>,
+    /// Index of the last entry that was in the log when openraft started.
+    pub(crate) loaded: OnceLock<u64>,
     pub(crate) formation: OnceLock<FormationBytes>,
     /// The store shows that this node belongs to a group, even if openraft has not started yet.
     pub(crate) in_group: AtomicBool,
@@ -170,6 +172,7 @@ impl Node {
             claim: parts.claim,
             origin: parts.origin,
             raft: OnceLock::new(),
+            loaded: OnceLock::new(),
             formation: OnceLock::new(),
             in_group: AtomicBool::new(false),
             heard: Mutex::default(),
@@ -243,10 +246,12 @@ impl Node {
     pub(crate) fn group_state(&self) -> GroupState {
         let status = self.status.latest();
         let timeout = Duration::from_millis(self.settings.election_max_ms);
+        // The stored commit index may be stale, so a restarted node may not have applied all that it knew.
+        let has_applied = self.loaded.get().is_none_or(|last| status.applied >= *last);
         GroupState {
             foundation: self.place.identity().foundation,
             active: status.lead.is_some() || self.heard_at().is_some_and(|at| at.elapsed() < timeout),
-            vacant: self.settings.may_form && self.inbox.is_vacant(),
+            vacant: self.settings.may_form && has_applied && self.inbox.is_vacant(),
             conflict: self.place.conflict(),
         }
     }
@@ -278,12 +283,10 @@ impl Node {
         if hello.to != 0 && hello.to != me.id {
             return Acceptance::OtherId;
         }
+        let mut remembered = 0;
         if are_members && hello.id != 0 {
             self.compare_numbers(hello.id, &hello.addr, hello.numbers);
-            let remembered = self.place.sequence.numbers_for(hello.id).yours;
-            if remembered > hello.numbers.own {
-                return Acceptance::Behind(remembered);
-            }
+            remembered = self.place.sequence.numbers_for(hello.id).yours;
         }
         if !matches!(hello.lane, Lane::Message | Lane::Report)
             && (hello.to == 0 || hello.id == 0 || self.raft.get().is_none())
@@ -292,6 +295,7 @@ impl Node {
         }
         match self.membership() {
             Some(membership) if is_replaced(&membership, hello) => Acceptance::Replaced,
+            _ if remembered > hello.numbers.own => Acceptance::Behind(remembered),
             _ => Acceptance::Yes,
         }
     }

@@ -156,8 +156,6 @@ pub(crate) enum Refusal {
     Foreign { mine: Foundation, theirs: Foundation },
     #[error("this node's id was replaced by a newer one")]
     Replaced,
-    #[error("it remembers a later state of this node's Raft directory")]
-    Behind(u64),
 }
 
 impl Refusal {
@@ -192,7 +190,17 @@ impl Unauthenticated {
     }
 }
 
-/// Performs the client's side of the handshake. Returns the connection and the peer's welcome.
+/// What the client learns about the server in a handshake.
+#[derive(Debug)]
+pub(crate) struct Greeting {
+    pub(crate) name: String,
+    pub(crate) id: u64,
+    /// The client's sequence number as the server remembers it, if that is higher than the one sent; otherwise 0. The
+    /// client has to check it before it uses the connection.
+    pub(crate) remembered: u64,
+}
+
+/// Performs the client's side of the handshake.
 pub(crate) async fn call(
     mine: &Arc<Credentials>,
     me: Identity,
@@ -200,7 +208,7 @@ pub(crate) async fn call(
     to: u64,
     lane: Lane,
     addr: &str,
-) -> Result<(Frames, Welcome), Refusal> {
+) -> Result<(Frames, Greeting), Refusal> {
     let secrets = mine.secrets();
     let stream = secrets.tls.connector.connect(server_name(), tcp).await?;
     let Unauthenticated {
@@ -253,19 +261,20 @@ pub(crate) async fn call(
     {
         return Err(Refusal::Password);
     }
-    match verdict.accepted {
-        Acceptance::Yes => {}
+    let remembered = match verdict.accepted {
+        Acceptance::Yes => 0,
         Acceptance::OtherId => return Err(Refusal::Rejected("another id lives at that address now")),
         Acceptance::Replaced => return Err(Refusal::Replaced),
-        Acceptance::Behind(remembered) => return Err(Refusal::Behind(remembered)),
+        Acceptance::Behind(remembered) => remembered,
         Acceptance::NotReady => return Err(Refusal::Rejected("it has not joined a group yet")),
         Acceptance::Foreign => {
             let (mine, theirs) = (me.foundation, welcome.foundation);
             return Err(Refusal::Foreign { mine, theirs });
         }
-    }
+    };
     frames.set_limit(lane.frame_limit());
-    Ok((frames, welcome))
+    let Welcome { name, id, .. } = welcome;
+    Ok((frames, Greeting { name, id, remembered }))
 }
 
 /// Returns the client's hello without its SPAKE2 shares.
@@ -343,16 +352,11 @@ pub(crate) async fn answer(
     };
     frames.write(&sealed(&verdict)?).await?;
     match accepted {
-        Acceptance::Yes => {}
+        Acceptance::Yes | Acceptance::Behind(_) => {}
         Acceptance::OtherId => return Err(Refusal::Rejected("it asked for an id that does not live here")),
         Acceptance::Replaced => {
             return Err(Refusal::Rejected(
                 "its id was replaced by a newer one of its address",
-            ));
-        }
-        Acceptance::Behind(_) => {
-            return Err(Refusal::Rejected(
-                "its Raft directory is older than this node remembers it",
             ));
         }
         Acceptance::NotReady => return Err(Refusal::Rejected("this node has not joined a group yet")),
@@ -553,7 +557,7 @@ pub(crate) mod tests {
         caller: Arc<Credentials>,
         me: Identity,
         other: Arc<Credentials>,
-    ) -> (Outcome<Welcome>, Outcome<Hello>) {
+    ) -> (Outcome<Greeting>, Outcome<Hello>) {
         let (tcp, accepted) = connection().await;
         tokio::join!(
             call(&caller, me, tcp, 42, Lane::Message, "b:1"),
@@ -561,7 +565,7 @@ pub(crate) mod tests {
         )
     }
 
-    async fn connect_pair(a: &Arc<Credentials>, b: &Arc<Credentials>) -> (Outcome<Welcome>, Outcome<Hello>) {
+    async fn connect_pair(a: &Arc<Credentials>, b: &Arc<Credentials>) -> (Outcome<Greeting>, Outcome<Hello>) {
         handshake(a.clone(), identity(a), b.clone()).await
     }
 

@@ -67,6 +67,19 @@ pub(crate) enum Exclusion {
     Recovering,
 }
 
+impl Exclusion {
+    /// Returns what the refusal of the peer at `addr` proves about this node's membership.
+    fn proved_by(refusal: &Refusal, addr: &str) -> Option<Exclusion> {
+        let at = addr.to_owned();
+        match refusal {
+            Refusal::Foreign { mine, theirs } if theirs.supersedes(*mine) => Some(Exclusion::GivenUp { at }),
+            // A later store at this address has been admitted, so this one is an old copy.
+            Refusal::Replaced => Some(Exclusion::Reverted { at }),
+            _ => None,
+        }
+    }
+}
+
 /// Opens connections; shared by all pools.
 pub(crate) struct Dialer {
     pub(crate) credentials: Arc<Credentials>,
@@ -100,21 +113,6 @@ impl Dialer {
         }
     }
 
-    /// Returns what a peer's refusal proves about this node's membership.
-    fn exclusion(&self, refusal: &Refusal, addr: &str) -> Option<Exclusion> {
-        let at = addr.to_owned();
-        match refusal {
-            Refusal::Foreign { mine, theirs } if theirs.supersedes(*mine) => Some(Exclusion::GivenUp { at }),
-            // The number may have advanced during the handshake, so it is compared again.
-            Refusal::Behind(remembered) if self.sequence.check(*remembered) => {
-                Some(Exclusion::Reverted { at })
-            }
-            // A later store at this address has been admitted, so this one is an old copy.
-            Refusal::Replaced => Some(Exclusion::Reverted { at }),
-            _ => None,
-        }
-    }
-
     pub(crate) async fn dial(&self, addr: &str, to: u64, lane: Lane) -> Result<Frames, String> {
         let called = timeout(self.connect, TcpStream::connect(addr)).await;
         let refuses = matches!(&called, Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused);
@@ -131,16 +129,21 @@ impl Dialer {
         let me = self.identity_for(to);
         let outcome = timeout(HANDSHAKE, auth::call(&self.credentials, me, tcp, to, lane, addr)).await;
         match outcome {
-            Ok(Ok((frames, welcome))) => {
+            // The number may have advanced during the handshake, so it is compared again.
+            Ok(Ok((_, greeting))) if self.sequence.check(greeting.remembered) => {
+                (self.on_exclusion)(Exclusion::Reverted { at: addr.to_owned() });
+                Err("this node's store was reverted".to_owned())
+            }
+            Ok(Ok((frames, greeting))) => {
                 (self.introduce)(Peer {
-                    id: welcome.id,
-                    name: welcome.name,
+                    id: greeting.id,
+                    name: greeting.name,
                     addr: addr.to_owned(),
                 });
                 Ok(frames)
             }
             Ok(Err(refusal)) => {
-                if let Some(exclusion) = self.exclusion(&refusal, addr) {
+                if let Some(exclusion) = Exclusion::proved_by(&refusal, addr) {
                     (self.on_exclusion)(exclusion);
                 }
                 if let Some(unsaid) = self.throttle.admit(&format!("{addr} {refusal}")) {

@@ -111,7 +111,8 @@ pub(crate) enum Acceptance {
     NotReady,
     /// Caller and server belong to different groups.
     Foreign,
-    /// The server remembers this sequence number of the caller, which has sent a lower one.
+    /// Accepted, but the server remembers this sequence number of the caller, which has sent a lower one. The caller
+    /// closes the connection unless it has reached that number meanwhile.
     Behind(u64),
 }
 
