@@ -4,7 +4,7 @@
 //! a healthy primary, then a silent one. The table is dumped to a golden file, so that every change of rules is a
 //! reviewable diff.
 
-use super::candidate::{Candidate, candidates, check_inherited, preference, with_losses};
+use super::candidate::{Candidate, candidates, check_inherited, named, preference, with_losses};
 use super::lease::PATRONI_LEAST_TTL_MS;
 use super::view::{ReceivedReport, View};
 use super::{
@@ -580,6 +580,9 @@ fn await_former(view: &View<'_>) -> Option<Verdict> {
     let min_wal = view.state.min_wal;
     let is_current = |c: &Candidate| c.has_streamed || min_wal.is_some_and(|min| c.last_lsn >= min.lsn);
     (!candidates(view).iter().any(is_current)).then_some(())?;
+    // No timeout ends the wait for inherited WAL.
+    let lacks = |name| named(view, name).is_ok_and(|c| check_inherited(view, &c).is_err());
+    (!candidates(view).is_empty() || !view.state.members.keys().any(lacks)).then_some(())?;
     let until = view
         .lead_since
         .plus(view.settings.primary_start_timeout_s * 1_000);
