@@ -10,12 +10,8 @@ use crate::cluster::TestCluster;
 use matriarch::clock::boot_ns;
 use std::time::Duration;
 
-/// What PostgreSQL logs when it has replayed WAL that the upstream server does not have.
-const DIVERGED: [&str; 3] = [
-    "forked off current database system timeline",
-    "is not in this server's history",
-    "is not a child of this server's history",
-];
+/// The warning of a standby leader that has replayed WAL which the upstream primary lacks.
+const DIVERGED: &str = "this standby cluster has diverged";
 
 /// The standby cluster.
 pub struct StandbySite {
@@ -80,7 +76,7 @@ impl StandbySite {
     /// Waits until every member streams and has replayed the first site's current WAL.
     ///
     /// The first site does not wait for this one, so a failover there can leave this one on an abandoned timeline. If the standby
-    /// leader's PostgreSQL logs that, the site is rebuilt with one `matriarch reinit`. No other failure is repaired.
+    /// leader reports that, the site is rebuilt with one `matriarch reinit`. No other failure is repaired.
     pub async fn await_following(&mut self, upstream: &[Server], patience: Duration) -> Result<(), Error> {
         let primary = &upstream[await_primary(upstream).await?];
         let position = primary.query("postgres", "SELECT pg_current_wal_lsn()").await?;
@@ -88,7 +84,6 @@ impl StandbySite {
             "pg_last_wal_replay_lsn() >= '{}' AND EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming')",
             position.concat()
         );
-        let marks: Vec<usize> = self.cluster.nodes.iter().map(|node| node.log().len()).collect();
         let (mut begun, mut is_rebuilt) = (boot_ns(), false);
         loop {
             self.supervise();
@@ -103,8 +98,8 @@ impl StandbySite {
             }
             if !is_rebuilt && let Some(leader) = self.leader().await {
                 let node = &self.cluster.nodes[leader];
-                let log = node.log_since(marks[leader]);
-                if DIVERGED.iter().any(|message| log.contains(message)) {
+                let status = node.rest.get("/cluster").await;
+                if status.is_some_and(|(_, text)| text.contains(DIVERGED)) {
                     let command = format!("reinit {STANDBY_SCOPE} {} --force", node.name);
                     self.terminals[leader].run(&command).await?;
                     self.rebuilds += 1;
