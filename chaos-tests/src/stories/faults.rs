@@ -101,6 +101,8 @@ pub enum Fault {
     CrashOnPromise,
     /// The next promoted node loses power before it can say so.
     CrashOnPromotion,
+    /// The next promoted node is cut off before it can say so.
+    IsolateOnPromotion,
     /// The next node that learns that it holds an epoch is stopped for a while, and Raft does not reach it.
     PauseOnEpoch,
     /// The other site is demoted (`true`) or lost, and an operator promotes this standby cluster.
@@ -228,6 +230,7 @@ fn process_fault(world: &mut World, fault: Fault) {
         }
         Fault::CrashOnPromise => world.net.traps.promise = true,
         Fault::CrashOnPromotion => world.net.traps.promotion = true,
+        Fault::IsolateOnPromotion => world.net.traps.promotion_cut = true,
         Fault::PauseOnEpoch => world.net.traps.epoch = true,
         _ => ordered(world, fault),
     }
@@ -286,6 +289,9 @@ pub fn spring_promise(world: &mut World, n: usize) {
 }
 
 pub fn spring_promotion(world: &mut World, n: usize) {
+    if std::mem::take(&mut world.net.traps.promotion_cut) {
+        world.after(1, Event::Fault(Fault::Isolate(Who::Node(n), 6_000)));
+    }
     if std::mem::take(&mut world.net.traps.promotion) {
         world.after(1, Event::Fault(Fault::CrashNode(Who::Node(n), 9_000)));
     }

@@ -36,6 +36,7 @@ pub struct Net {
 pub struct Traps {
     pub promise: bool,
     pub promotion: bool,
+    pub promotion_cut: bool,
     pub epoch: bool,
     pub upgrade: Option<(super::upgrade::Step, super::upgrade::Harm)>,
 }

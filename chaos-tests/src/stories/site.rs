@@ -138,7 +138,10 @@ pub fn plot(at: u64, behind: bool, dice: &mut Dice) -> Vec<(u64, Fault)> {
     ];
     let mut faults = vec![
         (at, Fault::PromoteCluster(behind || dice.chance(70))),
-        (at + dice.between(0, 500), lost[dice.below(2)]),
+        match dice.chance(40) {
+            true => (at, Fault::IsolateOnPromotion),
+            false => (at + dice.between(0, 500), lost[dice.below(2)]),
+        },
     ];
     if behind {
         faults.push((at - 500, Fault::StarveAll(2_000)));
