@@ -45,7 +45,6 @@ pub(crate) fn facts(node: usize) -> Facts {
             epoch: Epoch(1),
             until: NOW.plus(1_500),
         },
-        vip_until: Moment(0),
         gate_open: node == 0,
         raft: RaftStatus {
             id: 11,

@@ -85,8 +85,6 @@ pub struct Facts {
     pub failsafe: bool,
     /// The current primary's lease, as far as this node knows.
     pub writer_lease: LeaseStatus,
-    /// Until when this node may hold the proxies' virtual IP address; in the past if it may not.
-    pub vip_until: Moment,
     /// This node accepts writing clients: it has a lease, PostgreSQL is writable and nothing else prevents it.
     pub gate_open: bool,
     /// The Raft group.

@@ -428,10 +428,14 @@ async fn live(
         answer: Arc::new(answer),
     };
     let (shut, is_shut) = watch::channel(false);
-    let address = config
-        .vip
-        .clone()
-        .map(|vip| tokio::spawn(vip::keep(vip, facts.subscribe(), is_shut.clone(), hold)));
+    let address = config.vip.clone().map(|vip| {
+        let (role, held_lease, vip_lease) = (vip.role, held_lease.clone(), vip_lease.clone());
+        let until = move || match role {
+            vip::VipRole::Primary => held_lease.seen().until,
+            vip::VipRole::Proxy => vip_lease.until(),
+        };
+        tokio::spawn(vip::keep(vip, until, facts.subscribe(), is_shut.clone(), hold))
+    });
     let told = notify::start(
         &config.notify,
         &config.raft.data_dir,

@@ -535,7 +535,6 @@ impl Driver {
             raft: &status.latest(),
             member_reports: &parts.member_reports,
             begun: self.begun,
-            vip_until: parts.vip_lease.until(),
             proxy: parts.proxy.latest(),
             certificates: &parts.certificates.latest(),
             second: parts.ops.as_ref().and_then(|ops| ops.second.status()),

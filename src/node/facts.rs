@@ -20,8 +20,6 @@ pub(super) struct Shown<'a> {
     pub(super) member_reports: &'a MemberReports,
     /// When this daemon started to listen to the others.
     pub(super) begun: Moment,
-    /// Until when this node may hold the proxies' virtual IP address.
-    pub(super) vip_until: Moment,
     /// Status of the built-in proxy.
     pub(super) proxy: Option<ProxyStatus>,
     /// The certificates that this node uses.
@@ -61,7 +59,6 @@ pub(super) fn facts(seen: &Seen, report: Arc<Report>, shown: &Shown<'_>, gap: &m
         lease,
         failsafe: seen.lease.is_vouched && seen.now < lease.until,
         writer_lease: writer_lease(state, lease, answer.writer_lease),
-        vip_until: shown.vip_until,
         raft: raft_status(seen, shown),
         walsenders: probe.map(|probe| probe.walsenders.clone()).unwrap_or_default(),
         latest_end: probe.and_then(|probe| probe.latest_end),

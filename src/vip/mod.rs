@@ -83,11 +83,11 @@ pub fn is_serving(facts: &Facts, now: Moment) -> bool {
 }
 
 /// For how many milliseconds this node may have the address, if at all; `u64::MAX` until fencing begins.
-fn validity_ms(role: VipRole, facts: &Facts, now: Moment) -> Option<u64> {
+fn validity_ms(role: VipRole, facts: &Facts, until: Moment, now: Moment) -> Option<u64> {
     match role {
         VipRole::Primary => is_serving(facts, now).then_some(u64::MAX),
         VipRole::Proxy => {
-            let left = facts.vip_until.since(now);
+            let left = until.since(now);
             // With less time left, the next renewal might come too late.
             (left > 2 * RENEW_EVERY_MS).then_some(left)
         }
@@ -96,13 +96,13 @@ fn validity_ms(role: VipRole, facts: &Facts, now: Moment) -> Option<u64> {
 
 /// Whether a primary whose gate is shut may keep the address for its open connections: no other node has been elected, and
 /// its last lease has not run out. That lease may be of the epoch before a restart.
-fn may_linger(facts: &Facts, now: Moment) -> bool {
+fn may_linger(facts: &Facts, until: Moment, now: Moment) -> bool {
     let is_holder = facts
         .state
         .primacy
         .held()
         .is_some_and(|(name, _)| *name == facts.me);
-    is_holder && now.plus(STOP_MARGIN_MS) < facts.lease.until
+    is_holder && now.plus(STOP_MARGIN_MS) < until
 }
 
 /// Whether it is too early to decide: the daemon has just started, and the address left by the previous one may still be valid.
@@ -126,8 +126,12 @@ fn is_undecided(role: VipRole, facts: Option<&Facts>, started_at: Moment, now: M
 
 /// Adds or removes the address as the facts require, until `stopped` becomes true. The address of the primary then stays if it is
 /// still valid: in maintenance mode PostgreSQL runs on without a daemon, and otherwise the gate was closed before.
+///
+/// `lease_until` returns the end of the lease that the address depends on: the primary's, or the grant of a proxy's address. A
+/// copy in the facts would seem to run out while the node loop is late, and all connections would be reset for nothing.
 pub async fn keep(
     vip: Vip,
+    lease_until: impl Fn() -> Moment + Send,
     mut facts: watch::Receiver<Option<Arc<Facts>>>,
     mut stopped: watch::Receiver<bool>,
     hold: watch::Sender<Hold>,
@@ -139,9 +143,12 @@ pub async fn keep(
     let mut stopped_at = None;
     loop {
         let now = clock::now();
+        let until = lease_until();
         let known = facts.latest_and_update();
         let stop = stopped.latest_and_update();
-        let mut wanted = known.as_deref().and_then(|facts| validity_ms(role, facts, now));
+        let mut wanted = known
+            .as_deref()
+            .and_then(|facts| validity_ms(role, facts, until, now));
         let lingering = match role {
             // A node without a daemon does not renew its grant, so another node gets the address soon.
             VipRole::Proxy if stop => {
@@ -149,7 +156,9 @@ pub async fn keep(
                 wanted.take().filter(|_| is_early)
             }
             VipRole::Primary if !stop && wanted.is_none() => {
-                let may_linger = known.as_deref().is_some_and(|facts| may_linger(facts, now));
+                let may_linger = known
+                    .as_deref()
+                    .is_some_and(|facts| may_linger(facts, until, now));
                 may_linger.then_some(u64::MAX)
             }
             _ => None,
