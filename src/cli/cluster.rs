@@ -192,7 +192,8 @@ async fn members_document(client: &mut Client) -> Result<Value, CliError> {
     }
     while let Some(result) = requests.join_next().await {
         if let Ok(Ok(document)) = result
-            && is_list(&document)
+            // A node that has not joined the group knows no members, and so no trouble either.
+            && !array(&document, "members").is_empty()
             && document.get("trouble").is_none()
         {
             return Ok(document);
