@@ -76,8 +76,11 @@ async fn a_reverted_store_rejoins_under_a_new_id_each_time_it_is_restored() {
     let reverted = (cluster.leader().await + 1) % 3;
     let mut ids = vec![cluster.id(reverted).await];
     snapshot(&mut cluster, reverted).await;
-    for command in [b"two", b"six"] {
-        agree(&cluster, command).await;
+    for _ in 0..2 {
+        // A follower may apply an entry before it acknowledges it, but receives the next one only afterwards.
+        for command in [b"two", b"six"] {
+            agree(&cluster, command).await;
+        }
         restore(&mut cluster, reverted).await;
         cluster.start(reverted).await;
         restart(&mut cluster, reverted, "restored from an older copy").await;
@@ -87,7 +90,10 @@ async fn a_reverted_store_rejoins_under_a_new_id_each_time_it_is_restored() {
     }
     cluster.stop((reverted + 1) % 3).await;
     agree(&cluster, b"ten").await;
-    assert_eq!(cluster.applied(reverted), [b"one", b"two", b"six", b"ten"]);
+    assert_eq!(
+        cluster.applied(reverted),
+        [b"one", b"two", b"six", b"two", b"six", b"ten"]
+    );
     cluster.close().await;
 }
 
