@@ -169,7 +169,9 @@ impl Core {
             return Duty::Rest(why);
         }
         let is_unchecked = matches!(self.wal_status(seen), Some(WalStatus::Unchecked(_)));
-        if is_unchecked && uses_data && is_down && self.wal_end(seen).is_some() {
+        // Data from before a major upgrade cannot be compared.
+        let is_comparable = self.data.system_id() == seen.state.system_id;
+        if is_unchecked && is_comparable && uses_data && is_down && self.wal_end(seen).is_some() {
             return Duty::Rest("waiting for the leader to compare its WAL with the primary's".to_owned());
         }
         owed
