@@ -17,6 +17,7 @@ const MUTE_MS: u64 = 1_000;
 
 /// Something to begin now.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "a few short-lived values per pass")]
 pub(super) enum Step {
     /// An operation on PostgreSQL.
     Begin(Operation),
