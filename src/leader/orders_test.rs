@@ -7,7 +7,6 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Receives forwarded orders: carries them out as a node does, or never answers.
@@ -78,8 +77,9 @@ async fn an_order_that_did_not_reach_the_leader_is_obeyed_by_the_next_one() {
         let group = leader.group.clone();
         async move { group.close().await }
     });
-    awaits("the leader's port to close", async || {
-        TcpStream::connect(&leader.addr).await.is_err()
+    // Not only the port: an order sent on a connection that is about to close has an unknown outcome.
+    awaits("the leader's connections to close", async || {
+        asked.group.is_refused_by(leader.group.id(), PATIENCE).await
     })
     .await;
     let still = asked.group.status().latest().leader.clone();

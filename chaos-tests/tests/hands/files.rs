@@ -187,6 +187,7 @@ async fn what_is_in_the_directory() {
     let (postgres, dir) = (&server.postgres, server.data_dir());
     assert_eq!(postgres.data().inspect().unwrap(), DataDir::Absent);
     std::fs::create_dir(dir).unwrap();
+    matriarch_chaos::cluster::give_to_postgres(dir);
     assert_eq!(postgres.data().inspect().unwrap(), DataDir::Empty);
     std::fs::write(dir.join("thesis.txt"), "").unwrap();
     assert!(matches!(postgres.data().inspect().unwrap(), DataDir::NotOurs(_)));
