@@ -43,7 +43,7 @@ pub enum BadBytes {
     /// Written in the given format, which no released version uses.
     #[error(
         "the data has format {0}, which this version of Matriarch no longer reads. Hint: stop Matriarch on all nodes, move \
-         raft.data_dir aside and start it again; PostgreSQL's data is kept, but the dynamic configuration must be entered again"
+         raft.data_dir away, start it again, and run `matriarch bootstrap`; PostgreSQL's data is kept"
     )]
     Obsolete(u8),
     /// Intact, but in a newer format or with a variant that this version lacks; carries the detail.

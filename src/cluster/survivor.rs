@@ -7,6 +7,7 @@ use super::pause::Pause;
 use super::primacy::{Origin, Primacy};
 use super::state::State;
 use super::wal::Timeline;
+use super::wal_check::WalStatus;
 
 /// Name of the rule in the history.
 const RULE: &str = "recovered";
@@ -17,6 +18,20 @@ impl State {
         let member = self.member(me)?;
         let copy = member.info.incarnation;
         member.info.postgres.as_ref()?;
+        match self.wal_status(me, copy) {
+            Some(WalStatus::Lost { reached, .. }) => {
+                return Some(format!(
+                    "{me} has lost WAL that it had written, up to {}",
+                    reached.lsn
+                ));
+            }
+            Some(WalStatus::Diverged(_)) => {
+                return Some(format!(
+                    "the WAL of {me} has diverged from that of the last primary"
+                ));
+            }
+            _ => {}
+        }
         if self.sync.is_on() && !self.sync.met_by(|name, of| name == me && of == copy) {
             return Some(format!(
                 "commits waited for standbys, and {me} alone does not prove to have every one that was acknowledged"
@@ -91,6 +106,17 @@ mod tests {
             assert_eq!(state.revision, Revision(before.revision.0 + 1));
             assert_eq!(state.members.len(), 3, "the others may come back");
         }
+    }
+
+    #[test]
+    fn a_primary_that_has_lost_wal_is_a_loss() {
+        let mut state = Scenario::healthy_cluster(&["a", "b", "c"]).state;
+        let (me, end) = (MemberName::from("a"), crate::cluster::WalEnd::default());
+        assert_eq!(state.lost_with_others(&me), None);
+        let copy = state.members[&me].info.incarnation.unwrap();
+        let status = WalStatus::Lost { end, reached: end };
+        state.check_wal(&me, Some(crate::cluster::WalCheck { copy, status }));
+        assert!(state.lost_with_others(&me).is_some());
     }
 
     #[test]

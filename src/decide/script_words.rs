@@ -98,7 +98,7 @@ fn set_postgres(postgres: &mut PostgresReport, key: &str, value: &str) {
         "found-stopped" => postgres.found_stopped = true,
         "checkpointed" => postgres.checkpointed = true,
         "locked-out" => postgres.locked_out = true,
-        "system" => postgres.system_id = Some(number(value)),
+        "system" => postgres.system_id = (value != "none").then(|| number(value)),
         "fork" => postgres.fork = Some(fork(value)),
         _ => panic!("no word '{key}' is known for a member"),
     }

@@ -185,8 +185,15 @@ fn await_withdrawal(view: &View<'_>) -> Option<Verdict> {
             status(view, member),
             Some(WalStatus::Lost { .. } | WalStatus::Diverged(_))
         );
-        let takes_part =
-            |heard: &ReceivedReport| heard.report.unpromotable.is_none() || heard.report.promise.is_some();
+        let takes_part = |heard: &ReceivedReport| {
+            let report = &heard.report;
+            // A copy that was given up, or is not inspected yet, offers nothing, and may report no reason.
+            let offers_data = report
+                .postgres
+                .as_ref()
+                .is_some_and(|postgres| postgres.system_id.is_some());
+            offers_data && report.unpromotable.is_none() || report.promise.is_some()
+        };
         is_excluded && view.fresh(&member.info.name).is_some_and(takes_part)
     })?;
     stand(format!(

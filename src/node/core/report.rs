@@ -101,8 +101,9 @@ fn divergence(core: &Core, seen: &Seen) -> Option<String> {
 fn rebuild(core: &Core, seen: &Seen) -> Option<Rebuild> {
     let local = seen.probe().and_then(|probe| probe.timeline);
     let remote = seen.remote.as_ref().filter(|remote| remote.is_primary);
-    let follows =
-        !core.requests.fresh_copy && remote.is_some_and(|remote| Some(remote.end.timeline) == local);
+    // A cluster that follows through the archive alone has no server to compare with.
+    let is_current = seen.has_no_upstream() || remote.map(|remote| remote.end.timeline) == local;
+    let follows = !core.requests.fresh_copy && local.is_some() && is_current;
     let phase = if follows {
         Rebuild::Following
     } else {
