@@ -312,7 +312,8 @@ fn may_copy(world: &mut World, n: usize, source: usize) -> bool {
 
 fn cloned(world: &mut World, n: usize, source: usize) {
     // Unlike pg_rewind, a base backup also works with a standby.
-    let from_standby = world.nodes[source].pg.proc == Proc::Standby && world.net.connects(n, source);
+    let is_standby = world.nodes[source].pg.proc == Proc::Standby && world.net.connects(n, source);
+    let from_standby = is_standby && world.bend != Bend::RewindSkipped;
     if !from_standby && !may_copy(world, n, source) {
         return;
     }
