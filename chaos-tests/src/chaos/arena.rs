@@ -125,35 +125,37 @@ impl Home for Place {
     }
 
     fn prefix(&self) -> Vec<String> {
+        // Loaded only after the change of user: libfaketime creates a semaphore that no other user can open.
+        let syncs = self
+            .syncs
+            .iter()
+            .map(|syncs| syncs.library().display().to_string());
+        let libraries: Vec<String> = syncs
+            .chain(self.clock.iter().map(|_| FAKETIME.to_owned()))
+            .collect();
+        let mut prefix = self.prefix.clone();
+        if !libraries.is_empty() {
+            prefix.extend(["env".to_owned(), format!("LD_PRELOAD={}", libraries.join(":"))]);
+        }
         let Some(freezer) = &self.freezer else {
-            return self.prefix.clone();
+            return prefix;
         };
         // A process can join a control group only by its own id, before it has children.
         let script = "echo $$ > \"$0\" && exec \"$@\"";
         let joined = ["/bin/sh", "-c", script, &freezer.members().display().to_string()];
-        joined
-            .map(str::to_owned)
-            .into_iter()
-            .chain(self.prefix.clone())
-            .collect()
+        joined.map(str::to_owned).into_iter().chain(prefix).collect()
     }
 
     fn spawn(&self, mut command: Command) -> std::io::Result<Child> {
-        let mut preload = Vec::new();
         if let Some(syncs) = &self.syncs {
-            preload.push(syncs.library().display().to_string());
             command.env("EIO_DIR", syncs.marks());
         }
         if let Some(clock) = &self.clock {
-            preload.push(FAKETIME.to_owned());
             command
                 .env("FAKETIME_TIMESTAMP_FILE", clock)
                 .env("FAKETIME_NO_CACHE", "1")
                 .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
                 .env("DONT_FAKE_MONOTONIC", "1");
-        }
-        if !preload.is_empty() {
-            command.env("LD_PRELOAD", preload.join(":"));
         }
         if self.copy.is_some() {
             command.current_dir("/").env("HOME", "/nonexistent");
