@@ -38,7 +38,15 @@ pub(super) async fn restart(
             Patience::new(seconds, move || successors.exist()),
         )
         .await?;
-        Ok(None)
+        // After a promotion that was interrupted before its first record, crash recovery continues the parent timeline.
+        let found = ops.session.probe().await.map_err(text)?.timeline;
+        match found.zip(end).filter(|(found, end)| *found != end.timeline) {
+            Some((found, end)) => Err(format!(
+                "PostgreSQL started on timeline {found} instead of timeline {}",
+                end.timeline
+            )),
+            None => Ok(None),
+        }
     };
     match in_epoch(&ops, epoch, work).await {
         Done::NotPromoted(epoch, why) => {
