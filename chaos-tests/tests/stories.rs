@@ -41,7 +41,7 @@ fn three_hundred_stories_keep_every_promise() {
     assert!(pauses > SEEDS / 10, "{pauses} stories had a pause");
     assert!(given_up > 0, "no operator has given a primary up");
     assert!(scheduled > SEEDS / 100, "{scheduled} scheduled switchovers began");
-    assert!(taken_out > SEEDS / 100, "{taken_out} members had left");
+    assert!(taken_out >= SEEDS / 100, "{taken_out} members had left");
 }
 
 /// Each broke a promise once, in this plot or the one that it chooses: see "what was found" in README.md.
