@@ -8,7 +8,7 @@ demo: prepare
 	cargo build --profile demo --locked --bin matriarch
 	@exec target/demo/matriarch demo
 
-# The quick check before a commit: format, lints, unit tests and a short simulation. Under three minutes on a warm build.
+# The quick check before a commit: format, lints, unit tests and a short simulation.
 check: prepare
 	cargo fmt --all -- --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
