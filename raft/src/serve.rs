@@ -45,7 +45,7 @@ impl Session {
     /// Processes a request and returns the response.
     pub(crate) async fn serve(&mut self, node: &Arc<Node>, request: Request) -> Response {
         if node.place.sequence.is_reverted() {
-            return Response::Refused("this node's store was reverted".to_owned());
+            return Response::Refused("its Raft store was restored from an older copy".to_owned());
         }
         if let Request::Sequence(numbers) = request {
             node.compare_numbers(self.peer.id, &self.peer.addr, numbers);

@@ -213,6 +213,7 @@ fn info(node: usize) -> MemberInfo {
         tags,
         incarnation: None,
         level: 1,
+        found_data: false,
         pooler: None,
     }
 }

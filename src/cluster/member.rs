@@ -89,6 +89,9 @@ pub struct MemberInfo {
     pub tags: Tags,
     /// The copy of the data that it holds; `None` before the first.
     pub incarnation: Option<Incarnation>,
+    /// Whether that incarnation was given to data that was already there, and not by a clone or a rewind.
+    #[serde(default)]
+    pub found_data: bool,
     /// The highest command level that its version understands; see `command.rs`.
     pub level: u16,
     /// Where a connection pooler beside its PostgreSQL accepts clients; `None` without one.

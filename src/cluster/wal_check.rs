@@ -1,6 +1,7 @@
 //! What is agreed about copies of the data whose WAL may not be part of the cluster's history; see `decide/wal_check.rs`.
 
 use super::ids::{Incarnation, MemberName};
+use super::member::Member;
 use super::report::Fork;
 use super::state::State;
 use super::wal::WalEnd;
@@ -36,6 +37,13 @@ pub struct WalCheck {
     pub status: WalStatus,
 }
 
+impl WalCheck {
+    /// Whether it keeps the data from being overwritten. It then lasts as long as the data, also under a new incarnation.
+    pub fn protects_data(&self) -> bool {
+        !matches!(self.status, WalStatus::Lost { .. })
+    }
+}
+
 impl State {
     /// The status of this copy of a member's data; `None` if nothing speaks against its WAL.
     pub fn wal_status(&self, name: &MemberName, copy: Option<Incarnation>) -> Option<WalStatus> {
@@ -65,10 +73,21 @@ impl State {
         self.wal_checks.insert(member.clone(), check);
     }
 
-    /// Drops the checks of copies that no longer exist.
+    /// Drops the checks of data that no longer exists. A node that has lost its ledger reports no incarnation until it has inspected
+    /// its data directory, and then a new one for the same data.
     pub(super) fn prune_wal_checks(&mut self) {
-        let copy = |name: &MemberName| self.members.get(name)?.info.incarnation;
-        self.wal_checks
-            .retain(|name, check| copy(name) == Some(check.copy));
+        self.wal_checks.retain(|name, check| {
+            let Some(Member { info, .. }) = self.members.get(name) else {
+                return false;
+            };
+            match info.incarnation {
+                Some(copy) if info.found_data && check.protects_data() => {
+                    check.copy = copy;
+                    true
+                }
+                Some(copy) => copy == check.copy,
+                None => check.protects_data(),
+            }
+        });
     }
 }

@@ -412,7 +412,7 @@ async fn live(
         group: group.clone(),
         journal: controls.journal,
     };
-    let first = Report::first(crate::node::info(&config, group.id(), ledger.1.incarnation));
+    let first = Report::first(crate::node::info(&config, group.id(), &ledger.1));
     let (report, report_seen) = watch::channel(Arc::new(first));
     let gate = peer_service.gate();
     let reporter = Reporter {

@@ -33,6 +33,9 @@ pub struct Facts {
     pub promised: Epoch,
     /// Identifies this copy of the data.
     pub incarnation: Option<Incarnation>,
+    /// Whether that incarnation was given to data that was already there, and not by a clone or a rewind.
+    #[serde(default)]
+    pub found_data: bool,
     /// System identifier of the database cluster that the data belongs to.
     pub system_id: Option<u64>,
     /// The newest timeline that this copy reached as an agreed primary, or as a standby of one.
@@ -53,6 +56,9 @@ pub struct Facts {
     /// While the data changes places with that of another major version: that one's system identifier and copy.
     #[serde(default)]
     pub exchanging: Option<(u64, Incarnation)>,
+    /// Whether this standby leader is, or was, cloned to rebuild its cluster, which has not yet agreed on the new timeline.
+    #[serde(default)]
+    pub rebuilds: bool,
     /// The unfinished operation.
     pub doing: Option<Doing>,
     /// Whether there was no ledger, and this node has not learned the agreed epoch since: it may have used every epoch up to

@@ -4,7 +4,6 @@
 //! `archive_library` works as it does for the server's own WAL. The archive is read only through `restore_command`.
 
 use super::connections::OpenConnection;
-use super::processes::children;
 use super::restore_gate::{RestoreGate, ungated};
 use super::session::{STATEMENT_TIMEOUT, refused, with_timeout};
 use super::ways::connect_to_member;
@@ -392,13 +391,7 @@ impl Postgres {
 
     /// Otherwise the archiver looks at its queue only once a minute.
     fn wake_archiver(&self) {
-        let processes = self
-            .postmaster()
-            .running()
-            .ok()
-            .flatten()
-            .map(children)
-            .unwrap_or_default();
+        let processes = self.server_processes();
         let is_archiver = |title: &str| title.split([' ', '\0']).any(|word| word == "archiver");
         for (pid, _) in processes.iter().filter(|(_, title)| is_archiver(title)) {
             // It may have exited meanwhile.

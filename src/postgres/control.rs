@@ -26,6 +26,8 @@ pub struct Control {
     pub system_id: u64,
     /// The timeline of the latest checkpoint.
     pub timeline: Timeline,
+    /// The timeline of the minimum recovery point; zero if there is none. Crash recovery follows the higher of the two.
+    pub recovery_timeline: Timeline,
     /// The database cluster state: `in production`, `shut down`, ...
     pub state: String,
     /// The data is a standby's: it last ran as one, or a signal file makes its next start one. The signal file that Matriarch
@@ -67,6 +69,7 @@ impl Control {
             standby: matches!(state.as_str(), "shut down in recovery" | "in archive recovery"),
             system_id: field(&fields, "Database system identifier")?,
             timeline: Timeline(field(&fields, "Latest checkpoint's TimeLineID")?),
+            recovery_timeline: Timeline(field(&fields, "Min recovery ending loc's timeline")?),
             state,
             checkpoint: field(&fields, "Latest checkpoint location")?,
             redo: field(&fields, "Latest checkpoint's REDO location")?,

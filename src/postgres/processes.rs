@@ -1,7 +1,16 @@
 //! The child processes of a postmaster.
 
+use super::Postgres;
 use std::collections::BTreeMap;
 use std::fs;
+
+impl Postgres {
+    /// The [`children`] of this server's postmaster; empty if none is known to run.
+    pub(super) fn server_processes(&self) -> BTreeMap<i32, String> {
+        let postmaster = self.postmaster().running().ok().flatten();
+        postmaster.map(children).unwrap_or_default()
+    }
+}
 
 /// The process ids and titles of the children; blocking, some microseconds for each. Empty on a kernel that does not list
 /// children.

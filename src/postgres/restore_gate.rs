@@ -112,13 +112,7 @@ impl Postgres {
 
     /// The shells in which the startup process runs `restore_command`; blocking.
     pub(super) fn restore_calls(&self) -> Vec<i32> {
-        let processes = self
-            .postmaster()
-            .running()
-            .ok()
-            .flatten()
-            .map(children)
-            .unwrap_or_default();
+        let processes = self.server_processes();
         let startup = processes
             .into_iter()
             .filter(|(_, title)| title.contains("startup"));

@@ -1,8 +1,11 @@
 //! The timeline history files in pg_wal: where timelines forked off, and which numbers are in use.
 
-use super::{PostgresError, Wal, files};
+use super::{Control, PostgresError, Wal, files};
 use crate::cluster::{Fork, Lsn, Timeline};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+
+/// An empty file in pg_wal whose name continues with the timeline that a promotion of this server was to begin.
+const PROMOTION: &str = "matriarch_promotion.";
 
 impl Wal {
     /// Makes the next promotion use the timeline `target`: unused lower numbers get an empty history file.
@@ -13,7 +16,48 @@ impl Wal {
                 files::create(&path, "", self.postgres.owner())?;
             }
         }
+        self.forget_promotion()?;
+        let note = self.dir().join(format!("{PROMOTION}{target}"));
+        files::create(&note, "", self.postgres.owner())?;
         files::sync_dir(&self.dir())
+    }
+
+    /// The timeline of a promotion that was interrupted after PostgreSQL had created its files.
+    ///
+    /// PostgreSQL removes `standby.signal`, writes the history file and the end-of-recovery record, and records the timeline in the
+    /// control file, in this order. It accepts no write and sends nothing of that timeline before the last step, and crash recovery
+    /// ignores the timeline without it.
+    pub(super) fn unreached_timeline(&self, control: &Control) -> Result<Option<Timeline>, PostgresError> {
+        let names = files::names(&self.dir())?.unwrap_or_default();
+        let target = names
+            .iter()
+            .find_map(|name| name.strip_prefix(PROMOTION)?.parse().ok());
+        let target = target
+            .map(Timeline)
+            .filter(|target| control.timeline.max(control.recovery_timeline) < *target);
+        let is_standby = files::try_exists(&self.postgres.data_dir().join("standby.signal"))?;
+        Ok(target.filter(|_| !is_standby))
+    }
+
+    /// Removes the files of an [unreached timeline](Self::unreached_timeline), which a standby would otherwise try to follow.
+    fn undo_promotion(&self, names: &[String]) -> Result<(), PostgresError> {
+        if !names.iter().any(|name| name.starts_with(PROMOTION)) {
+            return Ok(());
+        }
+        if let Some(timeline) = self.unreached_timeline(&self.postgres.data().control()?)? {
+            tracing::warn!(
+                "the promotion to timeline {timeline} was interrupted before it accepted writes; removing the files of that timeline"
+            );
+            for dir in [self.dir().join("archive_status"), self.dir()] {
+                remove_with_prefix(&dir, &format!("{:08X}", timeline.0))?;
+                files::sync_dir(&dir)?;
+            }
+        }
+        self.forget_promotion()
+    }
+
+    fn forget_promotion(&self) -> Result<(), PostgresError> {
+        remove_with_prefix(&self.dir(), PROMOTION)
     }
 
     /// Removes the reservations that no promotion used. A standby follows the timeline with the highest number when it
@@ -24,14 +68,15 @@ impl Wal {
             return Ok(());
         }
         let names = files::names(&self.dir())?.unwrap_or_default();
+        self.undo_promotion(&names)?;
         let mut empty = Vec::new();
         // Names are sorted, so `empty` finally holds the files after the last history file with content.
         for name in names.iter().filter(|name| name.ends_with(".history")) {
             let path = self.dir().join(name);
-            if files::read(&path)?.is_some_and(|text| text.is_empty()) {
-                empty.push(path);
-            } else {
-                empty.clear();
+            match files::read(&path)? {
+                Some(text) if text.is_empty() => empty.push(path),
+                Some(_) => empty.clear(),
+                None => {}
             }
         }
         if empty.is_empty() {
@@ -63,6 +108,12 @@ impl Wal {
     fn history_path(&self, timeline: Timeline) -> PathBuf {
         self.dir().join(format!("{:08X}.history", timeline.0))
     }
+}
+
+fn remove_with_prefix(dir: &Path, prefix: &str) -> Result<(), PostgresError> {
+    let names = files::names(dir)?.unwrap_or_default();
+    let mut matching = names.iter().filter(|name| name.starts_with(prefix));
+    matching.try_for_each(|name| files::remove_file(&dir.join(name)))
 }
 
 pub(super) fn history_line(line: &str) -> Option<(Timeline, Lsn)> {

@@ -106,7 +106,10 @@ impl Wal {
             Ok(Err(why)) => return Err(why),
         };
         let segments = self.segments(control.segment)?;
-        let known: BTreeSet<Timeline> = segments.iter().map(|(timeline, _)| *timeline).collect();
+        let mut known: BTreeSet<Timeline> = segments.iter().map(|(timeline, _)| *timeline).collect();
+        if let Some(unreached) = self.unreached_timeline(&control)? {
+            known.remove(&unreached);
+        }
         for timeline in known.into_iter().rev() {
             let ancestors = self.ancestors(timeline)?;
             let continues = timeline == control.timeline
@@ -283,6 +286,7 @@ pub(super) mod tests {
             standby: false,
             system_id: 1,
             timeline: Timeline(1),
+            recovery_timeline: Timeline(0),
             state: String::new(),
             checkpoint: Lsn(0),
             redo: Lsn(0),

@@ -232,7 +232,7 @@ fn agreed_long_ago(world: &World, config: &str) -> State {
     let mut acts: Vec<Act> = world
         .nodes
         .iter()
-        .map(|node| Act::Register(info(&node.config, node.raft_id(), node.ledger.incarnation)))
+        .map(|node| Act::Register(info(&node.config, node.raft_id(), &node.ledger)))
         .collect();
     acts.push(Act::Bootstrap {
         member: a.clone(),

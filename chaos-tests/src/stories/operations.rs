@@ -133,6 +133,7 @@ fn inspect(world: &mut World, n: usize) {
     let found = match pg.present {
         false => DataDir::Absent,
         true => DataDir::Present(Control {
+            recovery_timeline: Timeline(0),
             system_id: pg.system.0,
             timeline: pg.timeline(),
             state: String::new(),

@@ -156,6 +156,47 @@ async fn with_a_witness_the_former_primary_returns_when_the_candidate_is_lost_as
     crowd.judge(&cluster).await.0.demand_nothing_lost();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promotion_that_is_interrupted_after_its_history_file_has_not_happened() {
+    let options = Options {
+        parameters: vec!["archive_mode: 'on'", "archive_command: 'true'"],
+        ..Options::synchronous("quorum")
+    };
+    let cluster = TestCluster::grown(3, options).await;
+    let old = cluster.await_whole(RETURN_S).await;
+    let candidate = cluster.others(old)[0];
+    await_quorum(&cluster, old, 2).await;
+    let crowd = Crowd::gather(&cluster).await;
+
+    // PostgreSQL marks the history file for the archiver right after writing it, and blocks on a FIFO of that name.
+    let timeline: u32 = cluster.told(old, "/timeline").await.parse().unwrap();
+    let wal = cluster.nodes[candidate].data_dir().join("pg_wal");
+    let history = format!("{:08X}.history", timeline + 1);
+    let fifo = wal.join(format!("archive_status/{history}.ready"));
+    nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    matriarch_chaos::cluster::give_to_postgres(&fifo);
+    let logged = cluster.nodes[candidate].log().len();
+    let is_written = async || wal.join(&history).exists();
+    tokio::select! {
+        () = cluster.switch_over(old, candidate) => panic!("the promotion was not held"),
+        () = cluster.until("the history file", FAILOVER_S, is_written) => {}
+    }
+    cluster.nodes[candidate].postgres.freeze();
+    std::fs::remove_file(fifo).unwrap();
+    cluster.nodes[candidate].postgres.kill_postmaster();
+
+    crowd.await_flow(&cluster).await;
+    cluster.await_whole(RETURN_S).await;
+    let confirmed = format!("timeline {} begins", timeline + 1);
+    assert!(cluster.nodes.iter().all(|node| !node.log().contains(&confirmed)));
+    assert!(
+        !cluster.nodes[candidate]
+            .log_since(logged)
+            .contains("copying the data")
+    );
+    crowd.judge(&cluster).await.0.demand_nothing_lost();
+}
+
 /// A site of one node with the table `rows`, a standby cluster that follows it, and its leader.
 async fn two_sites(options: Options) -> (TestCluster, TestCluster, usize) {
     let first = TestCluster::grown(1, Options::calm()).await;

@@ -199,7 +199,8 @@ async fn a_second_site_follows_the_current_primary_and_is_rebuilt_by_one_command
             cluster.is_some_and(|(_, text)| text.contains("this standby cluster has diverged"))
         })
         .await;
-    let diverged = &second.nodes[leader().await];
+    let rebuilt = leader().await;
+    let diverged = &second.nodes[rebuilt];
     assert_eq!(rows(diverged).await, "2", "nothing is discarded without consent");
 
     let file = diverged.file();
@@ -212,8 +213,14 @@ async fn a_second_site_follows_the_current_primary_and_is_rebuilt_by_one_command
         &diverged.name,
         "--force",
     ];
+    let mark = diverged.log().len();
     let (code, text) = crate::matriarch(&words).await;
     assert_eq!(code, 0, "{text}");
+    // The rebuild goes on under a restarted daemon.
+    let copies = async || diverged.log_since(mark).contains("copying the data");
+    second.until("the copy begins", RETURN_S, copies).await;
+    second.nodes[rebuilt].kill_whole();
+    second.nodes[rebuilt].start();
     sql(new, "INSERT INTO rows VALUES (4)").await;
     for node in &second.nodes {
         second
@@ -229,5 +236,6 @@ async fn a_second_site_follows_the_current_primary_and_is_rebuilt_by_one_command
             )
             .await;
     }
-    leader().await;
+    let is_whole = async || standby_leader(&second).await;
+    second.find("all members stream", RETURN_S, is_whole).await;
 }

@@ -165,6 +165,17 @@ async fn lose_unseen(
     insert(cluster, primary, 20_000).await;
 }
 
+/// What a returning standby does with its data, by its log after `mark`.
+async fn await_decision(cluster: &TestCluster, node: usize, mark: usize) -> &'static str {
+    let outcome = async || {
+        let log = cluster.nodes[node].log_since(mark);
+        ["has diverged", "started streaming", "copying the data"]
+            .into_iter()
+            .find(|text| log.contains(text))
+    };
+    cluster.find("a decision", RETURN_S, outcome).await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_that_returns_with_more_wal_is_kept_until_an_operator_gives_it_up() {
     let (mut cluster, primary) = filled(Options::calm()).await;
@@ -172,16 +183,15 @@ async fn a_standby_that_returns_with_more_wal_is_kept_until_an_operator_gives_it
     lose_unseen(&mut cluster, primary, ahead, Node::kill_whole).await;
     let mark = cluster.nodes[ahead].log().len();
     cluster.nodes[ahead].start();
-    let outcome = async || {
-        let log = cluster.nodes[ahead].log_since(mark);
-        ["has diverged", "started streaming", "copying the data"]
-            .into_iter()
-            .find(|text| log.contains(text))
-    };
-    assert_eq!(
-        cluster.find("a decision", RETURN_S, outcome).await,
-        "has diverged"
-    );
+    assert_eq!(await_decision(&cluster, ahead, mark).await, "has diverged");
+    assert_eq!(cluster.nodes[ahead].postgres.postmaster_pid(), None);
+
+    // The record belongs to the data, and survives the node's identity.
+    cluster.nodes[ahead].kill_whole();
+    cluster.nodes[ahead].wipe_raft();
+    let mark = cluster.nodes[ahead].log().len();
+    cluster.nodes[ahead].start();
+    assert_eq!(await_decision(&cluster, ahead, mark).await, "has diverged");
     assert_eq!(cluster.nodes[ahead].postgres.postmaster_pid(), None);
     let (status, text) = cluster.nodes[ahead]
         .rest

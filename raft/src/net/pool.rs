@@ -132,7 +132,7 @@ impl Dialer {
             // The number may have advanced during the handshake, so it is compared again.
             Ok(Ok((_, greeting))) if self.sequence.check(greeting.remembered) => {
                 (self.on_exclusion)(Exclusion::Reverted { at: addr.to_owned() });
-                Err("this node's store was reverted".to_owned())
+                Err("its Raft store was restored from an older copy".to_owned())
             }
             Ok(Ok((frames, greeting))) => {
                 (self.introduce)(Peer {
@@ -189,7 +189,9 @@ impl Pool {
         deadline: Duration,
     ) -> Result<Response, CallError> {
         if self.dialer.sequence.is_reverted() {
-            return Err(CallError::NotSent("this node's store was reverted".to_owned()));
+            return Err(CallError::NotSent(
+                "its Raft store was restored from an older copy".to_owned(),
+            ));
         }
         let bytes = self.sealed(request)?;
         #[cfg(test)]

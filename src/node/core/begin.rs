@@ -200,9 +200,11 @@ fn use_epoch(core: &mut Core, epoch: Epoch, origin: Origin, wanted: &Wanted) {
 fn replace_data(core: &mut Core, doing: Doing, copy: Incarnation) {
     core.replication.promise = None;
     core.wal.diverged = false;
+    let rebuilds = core.requests.rebuilds;
     core.record(|facts| {
         (facts.doing, facts.exchanging) = (Some(doing), None);
-        facts.incarnation = Some(copy);
+        (facts.incarnation, facts.found_data) = (Some(copy), false);
+        facts.rebuilds = rebuilds;
     });
 }
 

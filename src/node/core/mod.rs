@@ -187,7 +187,7 @@ struct Told {
 impl Core {
     /// Starts with the facts of the ledger. `running`: the epoch of a primary that ran on while there was no daemon.
     pub fn new(run: u64, ledger: Facts, running: Option<Epoch>, seen: &Seen) -> Self {
-        let report = Report::first(info(&seen.config, seen.group.id, ledger.incarnation));
+        let report = Report::first(info(&seen.config, seen.group.id, &ledger));
         Self {
             run,
             server: Server {
@@ -201,9 +201,9 @@ impl Core {
                 pledge: Pledge::left(ledger.pledged_ms, seen.now),
                 ..Replication::default()
             },
+            requests: Requests::left(&ledger),
             ledger,
             read_back: ReadBack::default(),
-            requests: Requests::default(),
             health: Health::default(),
             primary: PrimaryWatch::new(seen.now),
             slots: SlotKeeper::default(),

@@ -139,7 +139,10 @@ pub(super) fn look(core: &mut Core, seen: &Seen) {
             .remote
             .as_ref()
             .is_none_or(|remote| Some(remote.end.timeline) == timeline);
-    core.requests.rebuilds &= seen.elsewhere().is_some() && !is_rebuilt;
+    if core.caught_up && (seen.elsewhere().is_none() || is_rebuilt) {
+        core.requests.rebuilds = false;
+        core.record(|facts| facts.rebuilds = false);
+    }
     if let Some(again) = &core.requests.again {
         let (server, ending) = (&core.server, again.ending);
         let served = server.is_primary() && core.is_serving() && core.gate_is_open(seen);

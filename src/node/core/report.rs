@@ -5,12 +5,13 @@ use super::failsafe;
 use super::operation::{Operation, Stop};
 use super::seen::Seen;
 use crate::cluster::{
-    BootstrapOffer, EpochClaim, Incarnation, MemberInfo, PostgresReport, PostgresState, Rebuild, Report,
-    Revision, Role, Sender, WalEnd, WalSender, command,
+    BootstrapOffer, EpochClaim, MemberInfo, PostgresReport, PostgresState, Rebuild, Report, Revision, Role,
+    Sender, WalEnd, WalSender, command,
 };
 use crate::config::{self, Config};
 use crate::decide::duty::{Data, Duty, Process};
 use crate::decide::lines::{self, Calm};
+use crate::node::ledger::Facts;
 
 /// Failed attempts to read the end of the WAL after which the epoch ends without it.
 const UNREADABLE_AFTER: u32 = 3;
@@ -19,7 +20,7 @@ const UNREADABLE_AFTER: u32 = 3;
 const READS_ON_MS: u64 = 300;
 
 /// This node's entry in the list of members.
-pub fn info(config: &Config, raft_id: u64, incarnation: Option<Incarnation>) -> MemberInfo {
+pub fn info(config: &Config, raft_id: u64, ledger: &Facts) -> MemberInfo {
     let scheme = if config.restapi.certfile.is_some() {
         "https"
     } else {
@@ -33,7 +34,8 @@ pub fn info(config: &Config, raft_id: u64, incarnation: Option<Incarnation>) -> 
         api_url: format!("{scheme}://{}/patroni", config.restapi.connect_address),
         postgres: config.postgresql.as_ref().map(|section| section.connect.clone()),
         tags: config.tags.clone(),
-        incarnation,
+        incarnation: ledger.incarnation,
+        found_data: ledger.found_data,
         level: command::LEVEL,
         pooler: config.postgresql.as_ref().and_then(pooler).map(Box::new),
     }
@@ -54,7 +56,7 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
         primary_node: core.primary.reachability,
         alone: core.read_back.alone(),
         rearmed: rearmed(core, seen),
-        info: info(config, seen.group.id, core.ledger.incarnation),
+        info: info(config, seen.group.id, &core.ledger),
         run: core.run,
         sent_at: seen.now,
         revision: seen.state.revision,

@@ -12,6 +12,7 @@
 
 use super::restart_request::Request;
 use crate::cluster::{Done, Epoch, Moment};
+use crate::node::ledger::Facts;
 
 /// Time allowed for everything before the start, ms. The client gets an error if the restart takes longer than this and the
 /// time allowed for the start together.
@@ -71,6 +72,14 @@ struct Scheduled {
 }
 
 impl Requests {
+    /// What an earlier run of the daemon has left unfinished.
+    pub(super) fn left(ledger: &Facts) -> Self {
+        Self {
+            rebuilds: ledger.rebuilds,
+            ..Self::default()
+        }
+    }
+
     /// The epoch that ends only for a restart on this node.
     pub(super) fn restarts_after(&self) -> Option<Epoch> {
         self.again.as_ref()?.ending

@@ -54,7 +54,7 @@ pub(super) fn settle(core: &mut Core, operation: &Operation, done: Done, seen: &
             // unknown, so it counts only once it has followed the primary.
             if matches!(core.data.data, Data::Present { .. }) && core.ledger.incarnation.is_none() {
                 let copy = core.new_copy(seen);
-                core.record(|facts| facts.incarnation = Some(copy));
+                core.record(|facts| (facts.incarnation, facts.found_data) = (Some(copy), true));
             }
         }
         Done::End(left, fork) => end_read(core, left, fork, seen),
@@ -123,7 +123,7 @@ fn unavailable(core: &mut Core, why: String, seen: &Seen) {
 fn exchanged(core: &mut Core) {
     core.record(|facts| {
         (facts.system_id, facts.incarnation) = facts.exchanging.take().unzip();
-        facts.reached = None;
+        (facts.reached, facts.found_data) = (None, false);
         facts.slots.clear();
     });
 }

@@ -339,6 +339,7 @@ fn found(words: &[(String, String)]) -> DataDir {
         Some(("incomplete", why)) => DataDir::Incomplete(why.to_owned()),
         Some(("foreign", why)) => DataDir::NotOurs(why.to_owned()),
         Some(("system", id)) => DataDir::Present(Control {
+            recovery_timeline: Timeline(0),
             system_id: number(id),
             timeline: Timeline(1),
             state: String::new(),

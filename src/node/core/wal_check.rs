@@ -19,7 +19,7 @@ const AHEAD_MS: u64 = 3_000;
 const SAMPLE_MS: u64 = 1_000;
 
 const DIVERGED: &str = "it has WAL that the primary lacks on the same timeline, so it may hold the only copy of some commits; \
-                        it does not follow the primary. Hint: save those rows, then run `matriarch reinit`";
+                        it does not follow the primary. Hint: save those rows, then run `matriarch reinit CLUSTER MEMBER`";
 
 /// What this daemon has observed of the local WAL.
 #[derive(Debug, Default)]
@@ -268,7 +268,15 @@ impl Core {
     }
 
     fn wal_status(&self, seen: &Seen) -> Option<WalStatus> {
-        seen.state.wal_status(&seen.config.name, self.ledger.incarnation)
+        let (name, ledger) = (&seen.config.name, &self.ledger);
+        // The new incarnation of data that was found may not be registered yet.
+        let inherited = seen
+            .state
+            .wal_checks
+            .get(name)
+            .filter(|check| ledger.found_data && check.protects_data());
+        let own = seen.state.wal_status(name, ledger.incarnation);
+        own.or(inherited.map(|check| check.status))
     }
 
     /// Whether the standby neither streams nor replays what it has received.

@@ -38,7 +38,7 @@ pub(super) async fn restart(
             Patience::new(seconds, move || successors.exist()),
         )
         .await?;
-        // After a promotion that was interrupted before its first record, crash recovery continues the parent timeline.
+        // Crash recovery takes its timeline from the control file, whatever pg_wal holds.
         let found = ops.session.probe().await.map_err(text)?.timeline;
         match found.zip(end).filter(|(found, end)| *found != end.timeline) {
             Some((found, end)) => Err(format!(

@@ -208,8 +208,8 @@ pub(super) fn folder(raft_dir: &Path) -> PathBuf {
 /// The note cannot be read. It determines whether the second server's data is kept, so nothing is removed meanwhile.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "could not read {path}: {source}. The data of the second server is left as it is. Hint: repair the file, or remove it to \
-     have that data deleted"
+    "could not read {path}: {source}. The data of the second server is left as it is. Hint: repair the file. If you remove it, \
+     that data is deleted"
 )]
 struct UnreadableNote {
     path: PathBuf,
