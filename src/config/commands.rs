@@ -26,7 +26,13 @@ fn is_allowed_parameter(name: &str) -> bool {
     let mut allowed = lines
         .filter(|line| !line.starts_with('#'))
         .flat_map(str::split_whitespace);
-    allowed.any(|allowed| name == allowed || allowed.ends_with('.') && name.starts_with(allowed))
+    let is_word = |rest: &str| {
+        rest.bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+    };
+    allowed.any(|allowed| {
+        name == allowed || allowed.ends_with('.') && name.strip_prefix(allowed).is_some_and(is_word)
+    })
 }
 
 /// An output plugin is a library that the server loads, so it must be one of those installed with PostgreSQL.
@@ -106,6 +112,7 @@ mod tests {
             without_commands(&mut settings);
             assert_eq!(settings, super::super::settings(plain).unwrap(), "{config}");
         }
+        assert!(!is_allowed_parameter("plpgsql.x = 1\ninclude '/tmp/x'\n#"));
         for name in ["Work_Mem", "max_connections", "pg_stat_statements.max"] {
             assert!(is_allowed_parameter(name), "{name}");
         }

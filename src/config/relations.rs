@@ -134,11 +134,17 @@ pub(crate) fn check(reader: &mut Reader, config: &Config) {
     commands(reader, config);
 }
 
-/// Warns about commands in `bootstrap.dcs` that this node ignores.
+/// Warns about commands in `bootstrap.dcs` that this node ignores, and about a way around `dynamic_commands: false`.
 fn commands(reader: &mut Reader, config: &Config) {
     let section = config.postgresql.as_ref();
-    if section.is_none_or(|section| section.dynamic_commands) {
+    let Some(section) = section.filter(|section| !section.dynamic_commands) else {
         return;
+    };
+    let sslmode = section.auth.replication.sslmode.as_deref();
+    if !sslmode.is_some_and(|sslmode| sslmode.starts_with("verify-")) {
+        let message = "does not verify the server, so whoever may set standby_cluster.host can have this node clone a server of \
+                       theirs, despite postgresql.dynamic_commands: false; set verify-full";
+        reader.warn("postgresql.authentication.replication.sslmode", message);
     }
     for key in changed_commands("{}", &config.bootstrap.dcs) {
         let message = "has no effect with postgresql.dynamic_commands: false; write it under postgresql";

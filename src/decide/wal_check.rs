@@ -101,7 +101,15 @@ pub(super) fn compare(view: &View<'_>) -> Option<Verdict> {
         let (name, before) = (&member.info.name, status(view, member));
         let postgres = view.fresh(name).and_then(|heard| own_postgres(view, heard));
         let after = match before {
-            Some(WalStatus::Lost { .. } | WalStatus::Diverged(_)) => return None,
+            // The right disk was put back after the failover. The rule `lost-wal` does this for the primary.
+            Some(WalStatus::Lost { reached, .. }) => {
+                let is_primary = confirmed_primary(view).is_some_and(|primary| primary.info.name == *name);
+                let end = postgres
+                    .and(view.fresh(name))
+                    .and_then(|heard| whole_end(view, &heard.report))?;
+                (!is_primary && end >= reached).then_some(None)?
+            }
+            Some(WalStatus::Diverged(_)) => return None,
             _ if postgres.is_some_and(|postgres| postgres.diverged) => {
                 Some(WalStatus::Diverged(match before {
                     Some(WalStatus::Unchecked(end) | WalStatus::Reconnected(end)) => Some(end),
@@ -216,7 +224,11 @@ fn await_comparison(view: &View<'_>, is_restart: bool) -> Option<Verdict> {
         .now
         .since(view.lead_since.max(heard.ended_at.unwrap_or(view.held_since)));
     let read_wait_ms = if is_cold { READ_WAIT_MS } else { SHORT_READ_WAIT_MS };
-    if is_restart && is_cold && postgres.reading_wal && waited < read_wait_ms {
+    let has_end = |heard: &ReceivedReport| whole_end(view, &heard.report).is_some();
+    let is_comparable =
+        standbys(view, holder).any(|member| view.fresh(&member.info.name).is_some_and(has_end));
+    let is_reading = postgres.reading_wal && waited < read_wait_ms;
+    if is_restart && is_cold && (is_reading || end.is_none() && is_comparable) {
         return stand(format!("waiting for {holder} to read the end of its WAL"));
     }
     standbys(view, holder).find_map(|member| {
@@ -229,8 +241,10 @@ fn await_comparison(view: &View<'_>, is_restart: bool) -> Option<Verdict> {
         }
         let wait_ms = match view.fresh(name) {
             Some(heard) if is_unread(view, &heard.report, end) => read_wait_ms,
-            None if is_cold && member.fitness == Fitness::Fit => UNREACHABLE_WAIT_MS,
-            None if is_cold => 0,
+            Some(heard) if has_end(heard) => return None,
+            // It is unreachable, or cannot read its WAL.
+            _ if is_cold && member.fitness == Fitness::Fit => UNREACHABLE_WAIT_MS,
+            _ if is_cold => 0,
             _ => return None,
         };
         if waited < wait_ms {

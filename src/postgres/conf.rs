@@ -50,17 +50,7 @@ impl ConfFiles {
     fn write_now(&self, conf: &ServerConf) -> Result<bool, PostgresError> {
         let (setup, owner) = (self.postgres.setup(), self.postgres.owner());
         let config = &setup.config_dir;
-        if let Some(name) = conf
-            .parameters
-            .keys()
-            .chain(conf.recovery.keys())
-            .find(|name| !conf_file::is_name(name))
-        {
-            return Err(PostgresError::Misconfigured(format!(
-                "postgresql.parameters: '{}' is no parameter name; one looks like work_mem",
-                name.escape_default()
-            )));
-        }
+        check_names(conf.parameters.keys().chain(conf.recovery.keys()))?;
         setup.write_pgpass(owner)?;
         self.postgres.data().ensure_marker()?;
         self.postgres.wal().release_timelines()?;
@@ -158,6 +148,17 @@ impl ConfFiles {
         let server = conf_file::lines(&parameters);
         let recovery = conf_file::lines(&recovery(setup, conf));
         format!("{HEAD}{include}\n{server}\n# Recovery\n{recovery}")
+    }
+}
+
+/// Refuses a name that would add anything but one setting to a configuration file.
+pub(super) fn check_names<'a>(mut names: impl Iterator<Item = &'a String>) -> Result<(), PostgresError> {
+    match names.find(|name| !conf_file::is_name(name)) {
+        None => Ok(()),
+        Some(name) => Err(PostgresError::Misconfigured(format!(
+            "postgresql.parameters: '{}' is no parameter name; one looks like work_mem",
+            name.escape_default()
+        ))),
     }
 }
 

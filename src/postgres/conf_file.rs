@@ -1,7 +1,79 @@
 //! Reads and writes the subset of PostgreSQL's configuration file syntax that Matriarch uses.
 
+use super::{PostgresError, files};
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::path::{Path, PathBuf};
+
+/// How deep PostgreSQL follows files that include each other.
+const DEPTH: usize = 10;
+
+/// A line of a configuration file that sets a parameter.
+pub(super) struct Setting {
+    pub(super) file: PathBuf,
+    /// The parameter, in lower case.
+    pub(super) name: String,
+    pub(super) line: String,
+}
+
+impl Setting {
+    /// The value, without its quotes and escapes.
+    pub(super) fn value(&self) -> String {
+        let Some((_, quoted)) = self
+            .line
+            .split_once('\'')
+            .filter(|(before, _)| !before.contains('#'))
+        else {
+            return parts(&self.line).1.to_owned();
+        };
+        let (mut value, mut rest) = (String::new(), quoted.chars().peekable());
+        while let Some(next) = rest.next() {
+            value.push(match next {
+                '\'' if rest.next_if_eq(&'\'').is_none() => break,
+                '\\' => match rest.next() {
+                    Some('n') => '\n',
+                    Some('t') => '\t',
+                    escaped => escaped.unwrap_or(next),
+                },
+                plain => plain,
+            });
+        }
+        value
+    }
+}
+
+/// The settings of a file and of those that it includes, in the order in which PostgreSQL reads them.
+pub(super) fn settings(file: &Path, depth: usize) -> Result<Vec<Setting>, PostgresError> {
+    let mut all = Vec::new();
+    for line in files::read(file)?
+        .filter(|_| depth <= DEPTH)
+        .unwrap_or_default()
+        .lines()
+    {
+        let (name, word) = parts(line);
+        let name = name.to_ascii_lowercase();
+        let named = || file.with_file_name(line.split('\'').nth(1).unwrap_or(word));
+        match name.as_str() {
+            "include" | "include_if_exists" => all.extend(settings(&named(), depth + 1)?),
+            "include_dir" => {
+                let names = files::names(&named())?.unwrap_or_default();
+                for name in names
+                    .iter()
+                    .filter(|name| name.ends_with(".conf") && !name.starts_with('.'))
+                {
+                    all.extend(settings(&named().join(name), depth + 1)?);
+                }
+            }
+            _ if is_name(&name) => all.push(Setting {
+                file: file.to_owned(),
+                name,
+                line: line.to_owned(),
+            }),
+            _ => {}
+        }
+    }
+    Ok(all)
+}
 
 /// One `name = 'value'` line.
 pub(super) fn line(name: &str, value: &str) -> String {
@@ -29,9 +101,7 @@ pub(super) fn quote(value: &str) -> String {
 pub(super) fn is_name(name: &str) -> bool {
     let word = |word: &str| {
         word.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
-            && word
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '$')
+            && word.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
     };
     match name.split_once('.') {
         Some((class, name)) => word(class) && word(name),
@@ -107,6 +177,21 @@ mod tests {
         let expected = [("log_line_prefix", "%m it's \\ "), ("work_mem", "5MB")];
         let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
         assert_eq!(values(text), expected.into());
+    }
+
+    #[test]
+    fn an_operators_setting_is_found_in_every_notation() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("conf.d")).unwrap();
+        let main = "a = 'cp %f \"%p\"'\t\t# it's a comment\nb 'it''s \\'x\\''\nc=off # 'on'\ninclude_dir = 'conf.d'\n";
+        std::fs::write(dir.path().join("main.conf"), main).unwrap();
+        std::fs::write(dir.path().join("conf.d/1.conf"), "D = ''").unwrap();
+        let found = settings(&dir.path().join("main.conf"), 0).unwrap();
+        let found: Vec<String> = found
+            .iter()
+            .map(|it| format!("{}: {}", it.name, it.value()))
+            .collect();
+        assert_eq!(found, ["a: cp %f \"%p\"", "b: it's 'x'", "c: off", "d: "]);
     }
 
     #[test]

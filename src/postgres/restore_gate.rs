@@ -63,7 +63,10 @@ impl Postgres {
         self.blocking(move |postgres| {
             let command = match (given, postgres.conf().operators_conf()?) {
                 (None, Some(file)) => {
-                    files::read(&file)?.and_then(|text| conf_file::values(&text).remove(NAME))
+                    let all = conf_file::settings(&file, 0)?;
+                    all.iter()
+                        .rfind(|setting| setting.name == NAME)
+                        .map(conf_file::Setting::value)
                 }
                 (given, _) => given,
             };

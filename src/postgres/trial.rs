@@ -226,6 +226,7 @@ impl StartCheck {
         source: &Path,
         trial: &Trial,
     ) -> Result<TriedFiles, PostgresError> {
+        conf::check_names(trial.parameters.keys())?;
         if !files::exists(&place.dir) {
             make_dir(&place.dir)?;
         }

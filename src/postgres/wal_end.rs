@@ -26,6 +26,8 @@ pub struct LeftLog {
     pub end: WalEnd,
     /// The position where its recovery would begin.
     pub redo: Lsn,
+    /// A running standby has received whole records after `end`.
+    pub is_damaged: bool,
 }
 
 /// A record as pg_waldump prints it.
@@ -131,6 +133,7 @@ impl Wal {
                 return Ok(Some(LeftLog {
                     end: WalEnd { timeline, lsn: end },
                     redo: control.redo,
+                    is_damaged: false,
                 }));
             }
         }
@@ -146,6 +149,7 @@ impl Wal {
                 lsn: control.checkpoint,
             },
             redo: control.redo,
+            is_damaged: false,
         })
     }
 

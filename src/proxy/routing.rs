@@ -48,8 +48,8 @@ pub(super) fn options(
     });
     // Encrypted clients bind their log-in to our certificate; without a server to query, the proxy could not verify it.
     let terminates = !section.tls_passthrough && postgres.is_some();
-    // Unless the section says how to reach servers, they are verified as the node's own connections to them are.
-    let is_unset = section.sslmode.is_none() && section.sslrootcert.is_none();
+    // Unless the section names a CA, servers are verified with that of the node's own connections to them.
+    let is_unset = section.sslrootcert.is_none();
     let inherited = postgres.filter(|_| is_unset).and_then(server_ca);
     ProxyOptions {
         rw: section.rw.clone(),

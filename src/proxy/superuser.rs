@@ -167,6 +167,10 @@ impl SuperuserConnections {
                 let Ok(Ok(client)) = tokio::time::timeout(TIMEOUT, connecting).await else {
                     continue;
                 };
+                // A standby may not have replayed the creation of an object yet.
+                if server.is_none() && !is_primary(&client).await {
+                    continue;
+                }
                 let read = tokio::time::timeout(2 * TIMEOUT, read_effects(&client)).await;
                 // The query is expensive, so a failure is a result too.
                 let effects = read.ok().flatten().unwrap_or_else(|| {
@@ -286,6 +290,11 @@ impl From<tokio_postgres::Error> for Failure {
             _ => Self::Network,
         }
     }
+}
+
+async fn is_primary(client: &Client) -> bool {
+    let answer = tokio::time::timeout(TIMEOUT, client.query_one("SELECT NOT pg_is_in_recovery()", &[])).await;
+    matches!(answer, Ok(Ok(row)) if row.try_get(0).unwrap_or(false))
 }
 
 async fn connect(

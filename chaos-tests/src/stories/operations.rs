@@ -155,7 +155,20 @@ fn read_end(world: &mut World, n: usize) {
     let (end, fork) = (pg.readable_end(), pg.fork(pg.timeline()));
     // Every other one has all of its log to redo.
     let redo = if pg.pm.is_multiple_of(2) { Lsn(0) } else { end.lsn };
-    daemon::finish(world, n, Slot::Main, Done::End(Some(LeftLog { end, redo }), fork));
+    let is_damaged = end < world.nodes[n].pg.end();
+    daemon::finish(
+        world,
+        n,
+        Slot::Main,
+        Done::End(
+            Some(LeftLog {
+                end,
+                redo,
+                is_damaged,
+            }),
+            fork,
+        ),
+    );
 }
 
 fn restart(world: &mut World, n: usize, id: u64, epoch: Epoch, wanted: &Wanted, stage: u8) {

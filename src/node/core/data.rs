@@ -20,6 +20,8 @@ pub(super) struct DataDirStatus {
     pub(super) end: Option<WalEnd>,
     /// The end that was last read from disk, and how much a running standby had received then.
     pub(super) last_read: Option<(WalEnd, Option<Lsn>)>,
+    /// Whether whole records were received after the end that was last read.
+    pub(super) is_damaged: bool,
     /// Position at which the recovery of the stopped server would start.
     pub(super) redo: Option<Lsn>,
     /// Whether it was a standby when it last ran, or will be one at its next start.
@@ -41,6 +43,7 @@ impl Default for DataDirStatus {
             end_at: Moment(0),
             end: None,
             last_read: None,
+            is_damaged: false,
             redo: None,
             standby: false,
             founding: None,

@@ -5,7 +5,8 @@
 //! member does not have. Addresses prove nothing behind NAT or on a shared host. A name is suspect if
 //!
 //! - two WAL senders have it;
-//! - one has it although the member does not count and streams as `name (new)`; or
+//! - one has it although the member does not count and streams as `name (new)`;
+//! - its WAL sender has a new client address, and the member has not reported since; or
 //! - its WAL sender has confirmed a position that the member, by its own later report, has not reached.
 //!
 //! A false alarm is safe: the member is only left out of the synchronous set for a while.
@@ -28,6 +29,8 @@ pub(super) struct Impostors {
     suspects: BTreeMap<MemberName, Moment>,
     /// By name: a position confirmed under that name that the member has yet to report, and when it was first seen.
     confirmed: BTreeMap<MemberName, (Lsn, Moment)>,
+    /// By name: the last client address of its WAL sender; and when that changed, until the member has reported again.
+    addresses: BTreeMap<MemberName, (Option<String>, Option<Moment>)>,
 }
 
 impl Impostors {
@@ -46,12 +49,13 @@ impl Impostors {
     ) -> Vec<MemberName> {
         self.suspects.retain(|_, at| now.since(*at) < SUSPECT_MS);
         self.confirmed.retain(|name, _| state.member(name).is_some());
-        let flushed_by = |name: &str| -> Vec<Lsn> {
+        self.addresses.retain(|name, _| state.member(name).is_some());
+        let flushed_by = |name: &str| -> Vec<(Lsn, &WalSender)> {
             let named = |sender: &&WalSender| sender.application_name.eq_ignore_ascii_case(name);
             senders
                 .iter()
                 .filter(named)
-                .filter_map(|sender| sender.flushed)
+                .filter_map(|sender| Some((sender.flushed?, sender)))
                 .collect()
         };
         let mut found = Vec::new();
@@ -61,10 +65,11 @@ impl Impostors {
                     self.confirmed.remove(name);
                     false
                 }
-                [flushed] => {
+                [(flushed, sender)] => {
+                    let has_moved = self.has_moved(name, sender, answer, now);
                     let counts = state.sync.counts(name, member.info.incarnation);
                     let has_other_name = !counts && !flushed_by(&uncounted_name(name)).is_empty();
-                    self.is_contradicted(name, *flushed, answer, now) || has_other_name
+                    self.is_contradicted(name, *flushed, answer, now) || has_other_name || has_moved
                 }
                 _ => true,
             };
@@ -73,6 +78,24 @@ impl Impostors {
             }
         }
         found
+    }
+
+    /// Whether the stream comes from another address than before, while the member is silent and cannot contradict it.
+    fn has_moved(
+        &mut self,
+        name: &MemberName,
+        sender: &WalSender,
+        answer: &LeaderAnswer,
+        now: Moment,
+    ) -> bool {
+        let first = || (sender.client_addr.clone(), None);
+        let (address, changed_at) = self.addresses.entry(name.clone()).or_insert_with(first);
+        if *address != sender.client_addr {
+            (*address, *changed_at) = (sender.client_addr.clone(), Some(now));
+        }
+        let report = answer.digest.iter().find(|aged| aged.report.member() == name);
+        changed_at.take_if(|at| report.is_some_and(|aged| answer.at.since(*at) > aged.age_ms));
+        changed_at.is_some_and(|at| now.since(at) > MARGIN_MS)
     }
 
     /// Whether the member's own report lacks WAL that was confirmed under its name well before.
@@ -124,18 +147,21 @@ mod tests {
     use crate::decide::script::Scenario;
     use std::sync::Arc;
 
-    /// The suspects at `now`, given the WAL senders and the position in the newest report of b.
-    fn suspects(impostors: &mut Impostors, now: u64, senders: &[(&str, u64)], received: u64) -> usize {
-        let state = Scenario::healthy_cluster(&["a", "b", "c"]).state;
-        let sender = |(name, flushed): &(&str, u64)| WalSender {
+    fn sender(name: &str, flushed: u64) -> WalSender {
+        WalSender {
             usename: String::new(),
-            application_name: (*name).to_owned(),
+            application_name: name.to_owned(),
             client_addr: None,
             state: "streaming".to_owned(),
             sync_state: String::new(),
             sync_priority: 1,
-            flushed: Some(Lsn(*flushed)),
-        };
+            flushed: Some(Lsn(flushed)),
+        }
+    }
+
+    /// The suspects at `now`, given the WAL senders and the position in the newest report of b.
+    fn suspects(impostors: &mut Impostors, now: u64, senders: &[(&str, u64)], received: u64) -> usize {
+        let state = Scenario::healthy_cluster(&["a", "b", "c"]).state;
         let mut report = Report::first(state.members[&MemberName::from("b")].info.clone());
         report.postgres = Some(PostgresReport {
             state: PostgresState::Running,
@@ -147,7 +173,10 @@ mod tests {
             digest: Arc::new(vec![AgedReport { report, age_ms: 100 }]),
             ..LeaderAnswer::default()
         };
-        let senders: Vec<WalSender> = senders.iter().map(sender).collect();
+        let senders: Vec<WalSender> = senders
+            .iter()
+            .map(|(name, flushed)| sender(name, *flushed))
+            .collect();
         impostors.examine(&senders, &state, &answer, Moment(now));
         impostors.names().len()
     }
@@ -164,6 +193,37 @@ mod tests {
             assert_eq!(suspects(impostors, 5_000, &[("b", 5)], 5), 1);
             assert_eq!(suspects(impostors, 200 + SUSPECT_MS, &[("b", 5)], 5), 0);
         }
+    }
+
+    #[test]
+    fn a_stream_from_another_address_is_suspect_while_the_member_is_silent() {
+        let state = Scenario::healthy_cluster(&["a", "b", "c"]).state;
+        let report = Report::first(state.members[&MemberName::from("b")].info.clone());
+        let mut impostors = Impostors::default();
+        let mut suspects = |now: u64, address: &str, reported_at: u64| {
+            let sender = WalSender {
+                client_addr: Some(address.to_owned()),
+                ..sender("b", 5)
+            };
+            let (report, age_ms) = (report.clone(), now - reported_at);
+            let answer = LeaderAnswer {
+                at: Moment(now),
+                digest: Arc::new(vec![AgedReport { report, age_ms }]),
+                ..LeaderAnswer::default()
+            };
+            impostors.examine(&[sender], &state, &answer, Moment(now));
+            impostors.names().len()
+        };
+        assert_eq!(suspects(0, "10.0.0.2", 0), 0);
+        assert_eq!(suspects(5_000, "10.0.0.2", 0), 0, "only its daemon is silent");
+        assert_eq!(suspects(6_000, "10.0.0.3", 5_900), 0);
+        assert_eq!(
+            suspects(9_000, "10.0.0.3", 8_900),
+            0,
+            "the member has a new address"
+        );
+        assert_eq!(suspects(10_000, "10.0.0.9", 9_900), 0);
+        assert_eq!(suspects(13_000, "10.0.0.9", 9_900), 1);
     }
 
     #[test]

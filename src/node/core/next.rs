@@ -147,6 +147,7 @@ fn look(core: &Core, seen: &Seen) -> Option<Operation> {
     let reads = unread && core.process(seen) == Process::Down && core.retries.may("read-end", seen.now);
     let of_stopped = reads.then_some(Operation::ReadEnd {
         near: core.standby.last_location,
+        received: None,
         timeline: data.timeline,
     });
     of_stopped.or_else(|| core.read_received_wal(seen))

@@ -123,6 +123,8 @@ pub enum Operation {
     ReadEnd {
         /// A position near it.
         near: Option<Lsn>,
+        /// How much a running standby has received.
+        received: Option<Lsn>,
         /// The newest timeline known in the data directory.
         timeline: Option<Timeline>,
     },

@@ -138,6 +138,7 @@ fn end_read(core: &mut Core, left: Option<LeftLog>, fork: Option<Fork>, seen: &S
     core.data.set_end(left.map(|left| left.end), seen.now);
     let received = seen.probe().and_then(|probe| probe.received);
     core.data.last_read = left.map(|left| (left.end, received.filter(|_| seen.guard.postmaster.is_some())));
+    core.data.is_damaged = left.is_some_and(|left| left.is_damaged);
     core.data.redo = left.map(|left| left.redo);
     core.data.fork = fork;
 }

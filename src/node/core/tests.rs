@@ -203,7 +203,11 @@ impl Bench {
             "promoted" => Done::Promoted(Epoch(number(value("epoch").unwrap())), value("fork").map(fork)),
             "promised" => Done::Promised(Promise::new(Epoch(number(value("epoch").unwrap())), end.unwrap())),
             "read" => Done::End(
-                end.map(|end| LeftLog { end, redo: end.lsn }),
+                end.map(|end| LeftLog {
+                    end,
+                    redo: end.lsn,
+                    is_damaged: false,
+                }),
                 value("fork").map(fork),
             ),
             "found" => Done::Inspected(found(words), None),

@@ -96,9 +96,11 @@ impl Core {
     /// Takes in the recorded status of this copy, and the progress of its replay.
     pub(super) fn watch_wal(&mut self, seen: &Seen) {
         let is_down = self.process(seen) == Process::Down;
+        let was_away =
+            self.data.unavailable.is_some() || matches!(self.data.data, Data::Absent | Data::Broken(_));
         if self.server.is_primary() && !is_down {
             self.wal.saw_primary = true;
-        } else if is_down && seen.state.pause.is_on() && self.requests.again.is_none() {
+        } else if is_down && (was_away || seen.state.pause.is_on() && self.requests.again.is_none()) {
             self.wal.saw_primary = false;
         }
         if !self.caught_up || self.data.system_id() != seen.state.system_id {
@@ -125,6 +127,8 @@ impl Core {
         let diverged = match self.wal_status(seen) {
             Some(WalStatus::Lost { reached, .. }) => return self.withdraw_lost(reached, seen),
             Some(WalStatus::Diverged(_)) => true,
+            // After a restart it would replay the primary's WAL over pages of its own, and notice nothing.
+            Some(WalStatus::Reconnected(_)) if is_down => true,
             Some(WalStatus::Reconnected(_)) => is_ahead || self.is_stalled(seen) && !is_held_up(seen),
             Some(WalStatus::Unchecked(_)) | None => is_ahead,
         };
@@ -210,7 +214,7 @@ impl Core {
     /// Whether the end of the WAL is about to be known.
     pub(super) fn is_reading_wal(&self, seen: &Seen) -> bool {
         match self.data.data {
-            Data::Unknown => true,
+            Data::Unknown => self.data.unavailable.is_none(),
             Data::Present { end: None, .. } => {
                 self.process(seen) == Process::Down && self.retries.unreadable == 0
             }
@@ -234,6 +238,7 @@ impl Core {
             && self.retries.may("read-end", seen.now);
         is_due.then_some(Operation::ReadEnd {
             near: probe.replayed,
+            received: probe.received,
             timeline: self.data.timeline,
         })
     }
@@ -242,9 +247,7 @@ impl Core {
     pub(super) fn fetch_wal_again(&self, seen: &Seen) -> Option<Operation> {
         let is_due = self.cannot_replay(seen) && self.wal_status(seen).is_none() && !seen.state.pause.is_on();
         let (replayed, _) = self.wal.stalled.filter(|_| is_due)?;
-        let why = format!(
-            "the WAL that it received after {replayed} is invalid or incomplete, and is fetched again"
-        );
+        let why = format!("the WAL that it received after {replayed} is damaged, and is fetched again");
         Some(Operation::Stop(Stop::Standby { why: Some(why) }))
     }
 
@@ -289,10 +292,12 @@ impl Core {
                 .is_some_and(|(_, since)| seen.now.since(since) >= STALLED_MS)
     }
 
-    /// Whether it is stalled because no valid record follows, and not by a pause, a delay or a query.
+    /// Whether it is stalled because the next record is damaged, and not by an incomplete one, a pause, a delay or a query.
     fn cannot_replay(&self, seen: &Seen) -> bool {
         let readable = self.wal_end(seen).zip(self.wal.stalled);
-        self.is_stalled(seen) && readable.is_some_and(|(end, (replayed, _))| end.lsn <= replayed)
+        self.is_stalled(seen)
+            && self.data.is_damaged
+            && readable.is_some_and(|(end, (replayed, _))| end.lsn <= replayed)
     }
 }
 

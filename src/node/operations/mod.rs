@@ -76,7 +76,11 @@ pub(super) async fn run(
     }
     match operation {
         Operation::Inspect { founding } => upkeep::inspect(ops, founding).await,
-        Operation::ReadEnd { near, timeline } => upkeep::read_end(&ops, near, timeline).await,
+        Operation::ReadEnd {
+            near,
+            received,
+            timeline,
+        } => upkeep::read_end(&ops, near, received, timeline).await,
         Operation::Bootstrap {
             epoch,
             wanted,

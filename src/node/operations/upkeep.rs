@@ -104,9 +104,24 @@ fn saved_configuration(postgres: &Postgres) -> Result<Option<String>, PostgresEr
     }
 }
 
-/// Reads the end of a stopped server's WAL, and where its timeline began. `timeline`: the newest one known.
-pub(super) async fn read_end(ops: &PostgresOps, near: Option<Lsn>, timeline: Option<Timeline>) -> Done {
-    match ops.postgres.wal().left_log(near).await {
+/// Reads the end of the WAL, and where its timeline began. `received`: by a running standby; `timeline`: the newest one known.
+pub(super) async fn read_end(
+    ops: &PostgresOps,
+    near: Option<Lsn>,
+    received: Option<Lsn>,
+    timeline: Option<Timeline>,
+) -> Done {
+    let read = async {
+        let wal = ops.postgres.wal();
+        let Some(mut left) = wal.left_log(near).await? else {
+            return Ok(None);
+        };
+        if let Some(received) = received {
+            left.is_damaged = wal.is_damaged(left.end, received).await?;
+        }
+        Ok::<_, crate::postgres::PostgresError>(Some(left))
+    };
+    match read.await {
         Ok(None) if !ops.postgres.data().has_control_file() => Done::DataGone,
         Ok(left) => {
             let timeline = left.map(|left| left.end.timeline).or(timeline);

@@ -4,10 +4,11 @@
 //! files themselves go along when the two change places.
 
 use crate::config::is_unknown_to;
+use crate::postgres::conf_file::{Setting, settings};
 use crate::postgres::{Postgres, PostgresError, conf_file, files};
 use std::fs::{self, Metadata};
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 const BASE: &str = "postgresql.base.conf";
 const AUTO: &str = "postgresql.auto.conf";
@@ -29,18 +30,9 @@ const PRODUCED: &str = "PG_VERSION backup_label backup_label.old backup_manifest
      recovery.conf recovery.signal standby.signal tablespace_map tablespace_map.old";
 /// Size of the largest file that a second server gets, bytes: nobody has a larger certificate.
 const LARGEST: u64 = 1 << 20;
-/// How deep PostgreSQL follows files that include each other.
-const DEPTH: usize = 10;
 
 /// Whether a file or directory goes along.
 type Choice = fn(&Path, &Metadata) -> bool;
-
-/// A line of a configuration file that sets a parameter.
-struct Setting {
-    file: PathBuf,
-    name: String,
-    line: String,
-}
 
 /// The operator's files of the server that clients use.
 pub struct OperatorFiles(pub Postgres);
@@ -201,37 +193,4 @@ fn is_log(path: &Path) -> bool {
     path.ends_with("log")
         || path.ends_with("pg_log")
         || path.extension().is_some_and(|end| end == "log" || end == "csv")
-}
-
-/// The settings of a file and of those that it includes, in the order in which PostgreSQL reads them.
-fn settings(file: &Path, depth: usize) -> Result<Vec<Setting>, PostgresError> {
-    let mut all = Vec::new();
-    for line in files::read(file)?
-        .filter(|_| depth <= DEPTH)
-        .unwrap_or_default()
-        .lines()
-    {
-        let (name, word) = conf_file::parts(line);
-        let name = name.to_ascii_lowercase();
-        let named = || file.with_file_name(line.split('\'').nth(1).unwrap_or(word));
-        match name.as_str() {
-            "include" | "include_if_exists" => all.extend(settings(&named(), depth + 1)?),
-            "include_dir" => {
-                let names = files::names(&named())?.unwrap_or_default();
-                for name in names
-                    .iter()
-                    .filter(|name| name.ends_with(".conf") && !name.starts_with('.'))
-                {
-                    all.extend(settings(&named().join(name), depth + 1)?);
-                }
-            }
-            _ if conf_file::is_name(&name) => all.push(Setting {
-                file: file.to_owned(),
-                name,
-                line: line.to_owned(),
-            }),
-            _ => {}
-        }
-    }
-    Ok(all)
 }

@@ -79,6 +79,8 @@ struct Subject {
     /// The effect ends with the transaction.
     local: bool,
     all: bool,
+    /// The last word if it stands where the name begins, and `local` before it. A dot after it shows that it is no keyword.
+    prefix: Option<(Vec<u8>, bool)>,
 }
 
 /// The arguments of a set_config() call.
@@ -217,6 +219,15 @@ impl Reader {
             Token::Word | Token::Quoted => self.name(token == Token::Quoted),
             Token::Sign(b'(') => self.parenthesis(),
             Token::Sign(b'.') => {
+                let (subject, before) = (&mut self.statement.subject, self.statement.before);
+                if let Some((name, local)) = subject.prefix.take().filter(|_| before == Before::Name) {
+                    *subject = Subject {
+                        words: 1,
+                        name,
+                        local,
+                        ..Subject::default()
+                    };
+                }
                 self.statement.before = Before::Dot;
                 self.part(b".", true);
             }
@@ -329,6 +340,10 @@ impl Reader {
         statement.word = Some(if inserts { Keyword::Other } else { word });
         statement.before = Before::Name;
         statement.words = statement.words.saturating_add(1);
+        let subject = &mut statement.subject;
+        let is_setting = matches!(statement.kind, Some(StatementKind::Set | StatementKind::Reset));
+        let begins_name = is_setting && subject.name.is_empty() && !subject.whole && !subject.idle;
+        subject.prefix = begins_name.then(|| (content.to_ascii_lowercase(), subject.local));
         match statement.kind {
             Some(StatementKind::Set) => self.set(word),
             Some(StatementKind::Reset | StatementKind::Discard | StatementKind::Deallocate) => {
