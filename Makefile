@@ -113,7 +113,7 @@ chaos-sim:
 # Random faults and operator commands on a production-like cluster in its own network, then an audit of every copy. Needs root.
 # SEED=7 repeats a schedule, MODE=async|on|quorum, ONLY=kill-primary,cut-primary or EXCEPT=... (target/release/chaos --list).
 # PG=18: that version of PostgreSQL. SITES=2 adds a standby cluster. PROFILE=bare: three nodes and nothing else.
-# UPGRADE=18: meanwhile an operator upgrades to that version, and goes back and forth (bare profile).
+# UPGRADE=18: meanwhile an operator upgrades to that version, and takes a new backup; with PROFILE=bare, goes back and forth.
 MINUTES ?= 2
 chaos: prepare
 	$(if $(UPGRADE),@.ci/versions $(UPGRADE))
@@ -122,6 +122,7 @@ chaos: prepare
 	cargo build --release -p matriarch-chaos --bin chaos
 	@set -e; $(if $(PG),PG_BIN=$$(.ci/versions $(PG)); test -n "$$PG_BIN"; PGBACKREST=$${PGBACKREST:-$$(.ci/pgbackrest $(PG))}; \
 	  export PG_BIN PGBACKREST PATH="$$PG_BIN:$$PATH";) \
+	$(if $(UPGRADE),$(if $(filter bare,$(PROFILE)),,PGBACKREST=$$(.ci/pgbackrest $(UPGRADE)); export PGBACKREST;)) \
 	target/release/chaos --minutes $(MINUTES) --mode $(MODE) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
 	  $(if $(EXCEPT),--except $(EXCEPT)) $(if $(SITES),--sites $(SITES)) $(if $(PROFILE),--profile $(PROFILE)) \
 	  $(if $(UPGRADE),--upgrade $(UPGRADE))

@@ -47,12 +47,7 @@ struct Arguments {
     #[arg(long, default_value = "quorum")]
     mode: String,
     /// The kind of cluster. PG_BIN and PGBACKREST in the environment choose the binaries.
-    #[arg(
-        long,
-        value_enum,
-        default_value = "production",
-        default_value_if("upgrade", clap::builder::ArgPredicate::IsPresent, "bare")
-    )]
+    #[arg(long, value_enum, default_value = "production")]
     profile: ProfileName,
     /// 2 adds a standby cluster to the production profile.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
@@ -69,7 +64,7 @@ struct Arguments {
     /// Directory to which the nodes' logs are copied; default: beside the page.
     #[arg(long)]
     logs: Option<PathBuf>,
-    /// Meanwhile upgrade to this major version of PostgreSQL, and go back and forth; faults come a third as often. Bare profile only.
+    /// Meanwhile upgrade to this major version of PostgreSQL (bare profile: and go back and forth); faults come a third as often.
     #[arg(long)]
     upgrade: Option<u32>,
     /// List the faults and operator commands, and exit.
@@ -100,10 +95,12 @@ fn judge(arguments: &Arguments) -> Result<bool, String> {
     let (kinds, actions) = selection(arguments)?;
     let profile = match (arguments.profile, arguments.sites, arguments.upgrade) {
         (ProfileName::Bare, 1, _) => Profile::Bare,
-        (ProfileName::Production, sites, None) => Profile::Production {
-            has_standby_site: sites == 2,
-        },
-        _ => return Err("--sites 2 requires the production profile, and --upgrade the bare one".into()),
+        (ProfileName::Production, sites @ 1, _) | (ProfileName::Production, sites, None) => {
+            Profile::Production {
+                has_standby_site: sites == 2,
+            }
+        }
+        _ => return Err("--sites 2 requires the production profile, and excludes --upgrade".into()),
     };
     let seed = arguments
         .seed

@@ -186,6 +186,8 @@ impl Arena {
         // Mounts are this thread's and its children's alone, so that they end with them however they end.
         unshare(CloneFlags::CLONE_NEWNS).map_err(|error| format!("unshare of the mounts: {error}"))?;
         disk::run("mount", &["--make-rprivate", "/"])?;
+        // Killed processes leave shared memory behind: PostgreSQL's and libfaketime's.
+        disk::run("mount", &["-t", "tmpfs", "tmpfs", "/dev/shm"])?;
         let network = Network::new(if has_standby_site { 2 * NODES } else { NODES })?;
         network.join_clients()?;
         let mut missing = BTreeMap::new();

@@ -145,7 +145,9 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
         .production
         .as_ref()
         .map(|production| Workload::start(production, plan));
-    let upgrader = plan.upgrade.map(|to| Upgrader::start(&arena.cluster, to));
+    let mut upgrader = plan
+        .upgrade
+        .map(|to| Upgrader::start(&arena.cluster, arena.production.as_ref(), to));
     let mut stage = Stage {
         arena,
         begun: boot_ns(),
@@ -161,8 +163,14 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
     if let Some(workload) = &mut workload {
         workload.stop_operator(&mut stage.healed).await;
     }
-    upgrader.iter().for_each(Upgrader::stop);
     let over = boot_ns();
+    if let Some(upgrader) = &mut upgrader {
+        let unfinished = tokio::select! {
+            stopped = upgrader.stop() => stopped.err(),
+            never = stage.supervise() => never,
+        };
+        stage.arena.violations.extend(unfinished);
+    }
     let mut verdict = Verdict::default();
     let health = stage.arena.await_health(HEALTH_S).await;
     stage.tell(&format!(
@@ -310,6 +318,15 @@ impl Stage<'_> {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         self.heal_all().await;
+    }
+
+    /// Restarts daemons and readmits members for as long as it is polled.
+    async fn supervise<T>(&mut self) -> T {
+        loop {
+            self.arena.supervise();
+            hurt_members::let_in(self.arena).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     }
 
     async fn heal_all(&mut self) {

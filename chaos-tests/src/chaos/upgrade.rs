@@ -1,6 +1,11 @@
 //! An operator who upgrades to another major version while faults come, and goes back and forth whenever that is offered.
+//!
+//! In the production profile the operator follows docs/upgrade.md once instead: start, switch, a new backup, finish.
 
 use crate::chaos::history::History;
+use crate::chaos::production::Production;
+use crate::chaos::production::archive::Archive;
+use crate::chaos::production::server::Server;
 use crate::node::matriarch_binary;
 use crate::writer::Outcome;
 use crate::{Options, TestCluster, plain};
@@ -16,12 +21,14 @@ use tokio::task::JoinHandle;
 const TIMELINES: i32 = 1_000;
 /// After so long the operator tries another node.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// How long the operator may take to finish once the faults have ended.
+const COMPLETION: Duration = Duration::from_secs(240);
+/// The parameter that makes clients add the major version to their stamps.
+pub const VERSIONS: &str = "judge.versions: 1000";
 
 /// The options of a cluster that can be upgraded, and judged afterwards.
 pub fn options(mut options: Options) -> Options {
-    options
-        .shared_parameters
-        .extend(["wal_level: logical", "judge.versions: 1000"]);
+    options.shared_parameters.extend(["wal_level: logical", VERSIONS]);
     options.upgradable()
 }
 
@@ -30,24 +37,63 @@ pub struct Upgrader {
     task: JoinHandle<()>,
     /// When a version was asked to take over, and which.
     asked: mpsc::UnboundedReceiver<(u64, u32)>,
+    is_once: bool,
+}
+
+/// The backup that the new version needs.
+struct NewBackup {
+    archive: Archive,
+    /// The members, each with its node's directory.
+    members: Vec<(Server, PathBuf)>,
+}
+
+impl NewBackup {
+    /// Tries to take it from a primary of version `to`; returns whether that succeeded.
+    async fn take(&self, to: u32) -> bool {
+        let condition =
+            format!("NOT pg_is_in_recovery() AND current_setting('server_version_num')::int / 10000 = {to}");
+        for (server, dir) in &self.members {
+            if matches!(server.holds("postgres", &condition).await, Ok(true)) {
+                let (archive, dir) = (self.archive.clone(), dir.clone());
+                let work = move || archive.upgrade_stanza(&dir).and_then(|()| archive.back_up(&dir));
+                let taken = tokio::task::spawn_blocking(work)
+                    .await
+                    .expect("the backup does not panic");
+                eprintln!("backup of {} on version {to}: {taken:?}", server.name);
+                return taken.is_ok();
+            }
+        }
+        false
+    }
 }
 
 impl Upgrader {
     /// Begins an upgrade to this version.
-    pub fn start(cluster: &TestCluster, to: u32) -> Self {
+    pub fn start(cluster: &TestCluster, production: Option<&Production>, to: u32) -> Self {
+        let dirs = cluster.nodes.iter().map(|node| node.dir.clone());
+        let backup = production.map(|production| NewBackup {
+            archive: production.archive.clone(),
+            members: production.members.iter().cloned().zip(dirs).collect(),
+        });
         let files: Vec<PathBuf> = cluster.nodes.iter().map(crate::Node::file).collect();
         let (from, (asks, asked)) = (plain::major(), mpsc::unbounded_channel());
         let _ = asks.send((0, from));
         let task = tokio::spawn(async move {
+            let mut is_backed_up = false;
             for file in files.iter().cycle() {
                 tokio::time::sleep(Duration::from_millis(500)).await;
+                if let Some(backup) = backup.as_ref().filter(|_| !is_backed_up) {
+                    is_backed_up = backup.take(to).await;
+                }
                 let status = say(file, "status").await;
                 let (words, next) = match status {
+                    _ if is_backed_up && status.contains("No upgrade") => return,
+                    _ if is_backed_up => ("finish --force".to_owned(), to),
                     _ if status.contains("No upgrade") => (format!("start --to {to} --no-wait"), from),
                     _ if status.contains("Ready: `matriarch upgrade switch") => {
                         ("switch --force".to_owned(), to)
                     }
-                    _ if status.contains("Ready: `matriarch upgrade back") => {
+                    _ if backup.is_none() && status.contains("Ready: `matriarch upgrade back") => {
                         ("back --force".to_owned(), from)
                     }
                     _ => continue,
@@ -59,12 +105,24 @@ impl Upgrader {
                 );
             }
         });
-        Self { task, asked }
+        Self {
+            task,
+            asked,
+            is_once: production.is_some(),
+        }
     }
 
-    /// Gives no more orders.
-    pub fn stop(&self) {
+    /// Gives no more orders. A single upgrade is completed first; the error says that it was not.
+    pub async fn stop(&mut self) -> Result<(), String> {
+        let is_late = self.is_once && tokio::time::timeout(COMPLETION, &mut self.task).await.is_err();
         self.task.abort();
+        if is_late {
+            return Err(format!(
+                "the upgrade was not complete {} s after the last fault",
+                COMPLETION.as_secs()
+            ));
+        }
+        Ok(())
     }
 
     /// Numbers the timelines so that they grow across changes of the version, as the checker expects. Returns how often the version

@@ -23,6 +23,7 @@ pub enum Condition {
 }
 
 /// The repository.
+#[derive(Clone)]
 pub struct Archive {
     dir: PathBuf,
     pgbackrest: PathBuf,
@@ -96,9 +97,14 @@ impl Archive {
         self.run(&primary.dir, &["stanza-create"])
     }
 
-    /// Takes a full backup of the primary. A run takes only one, before the load starts.
-    pub fn back_up(&self, primary: &Node) -> Result<(), Error> {
-        self.run(&primary.dir, &["--type=full", "--archive-timeout=180", "backup"])
+    /// Begins a new series for the major version of the primary in the node directory `dir`.
+    pub fn upgrade_stanza(&self, dir: &Path) -> Result<(), Error> {
+        self.run(dir, &["stanza-upgrade"])
+    }
+
+    /// Takes a full backup of the primary in the node directory `dir`. A run takes only one of each major version.
+    pub fn back_up(&self, dir: &Path) -> Result<(), Error> {
+        self.run(dir, &["--type=full", "--archive-timeout=180", "backup"])
     }
 
     /// Restores the backup into `dir/data`, as an operator would: no target and no timeline are given. `dir` is replaced.

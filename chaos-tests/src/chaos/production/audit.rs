@@ -3,11 +3,11 @@
 //! It uses only SQL and pgBackRest, never Matriarch. It first commits a marker row; a copy that shows the marker has caught up,
 //! so a row that is missing there will not arrive any more. A copy that cannot be read is a finding too.
 
-use super::server::{Server, last_lines, run_as_postgres};
+use super::server::{Server, last_lines, pg_ctl, run_as_postgres};
 use super::{DATABASES, Error, Production, application, poll, subscriber};
 use crate::addresses::POSTGRES_PORT;
 use crate::chaos::history::{Fate, History, Step};
-use crate::{plain, processes};
+use crate::processes;
 use matriarch::clock::boot_ns;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::Path;
@@ -35,7 +35,7 @@ pub enum Part {
     StandbySite,
     /// The rows at the logical subscriber.
     Subscriber,
-    /// The rows in a restore from the first backup.
+    /// The rows in a restore from the first backup; after a major upgrade, the first one since then.
     Restore,
     /// The structure of the tables and indexes in all of these.
     Amcheck,
@@ -219,7 +219,7 @@ impl Audit<'_> {
         let (server, data) = (Server::local("the restore", POSTGRES_PORT + 2), dir.join("data"));
         let ident = format!("ident_file={}/pg_ident.conf", data.display());
         server.start(&data, &["ssl=off", "synchronous_standby_names=", &ident])?;
-        let path = data.display().to_string();
+        let (path, pg_ctl) = (data.display().to_string(), pg_ctl(&data)?);
         let is_open = poll("the end of recovery", REPLAY, async || {
             if matches!(
                 server.holds("postgres", "NOT pg_is_in_recovery()").await,
@@ -227,7 +227,7 @@ impl Audit<'_> {
             ) {
                 return Ok(Some(true));
             }
-            let status = run_as_postgres(plain::bin_dir().join("pg_ctl"), &["status", "-D", &path]);
+            let status = run_as_postgres(&pg_ctl, &["status", "-D", &path]);
             Ok(status.is_err().then_some(false))
         });
         if !is_open.await? {

@@ -116,8 +116,11 @@ impl Production {
             );
             primary.query(database, &schema).await?;
         }
-        self.archive.back_up(&cluster.nodes[index])?;
-        self.subscriber.start(cluster, &self.members).await?;
+        self.archive.back_up(&cluster.nodes[index].dir)?;
+        // An upgrade refuses subscribers, so there is none until it is finished.
+        if !is_upgraded(cluster) {
+            self.subscriber.start(cluster, &self.members).await?;
+        }
         if let Some(site) = &mut self.standby_site {
             site.start();
             site.await_following(&self.members, Duration::from_secs(FORM_S))
@@ -129,7 +132,11 @@ impl Production {
     /// Rebuilds the followers that report that they cannot follow: a diverged second site, a subscriber without its slot.
     /// Returns an error for each one that does not follow afterwards.
     pub async fn rebuild_followers(&mut self, cluster: &TestCluster, patience: Duration) -> Vec<Error> {
-        let subscriber = self.subscriber.rebuild_if_refused(cluster, &self.members).await;
+        let subscriber = if is_upgraded(cluster) {
+            self.subscriber.start(cluster, &self.members).await
+        } else {
+            self.subscriber.rebuild_if_refused(cluster, &self.members).await
+        };
         let site = match &mut self.standby_site {
             Some(site) => site.await_following(&self.members, patience).await,
             None => Ok(()),
@@ -141,6 +148,14 @@ impl Production {
     pub async fn primary(&self) -> Result<usize, Error> {
         server::await_primary(&self.members).await
     }
+}
+
+/// Whether the cluster was prepared for a major upgrade during the run.
+fn is_upgraded(cluster: &TestCluster) -> bool {
+    cluster
+        .options
+        .shared_parameters
+        .contains(&super::upgrade::VERSIONS)
 }
 
 /// Repeats `attempt` until it returns a value. After `patience` it returns the last attempt's error, or a timeout that names `what`.

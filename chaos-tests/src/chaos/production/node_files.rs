@@ -139,6 +139,13 @@ impl<'a> NodeFiles<'a> {
         ] {
             postgresql["parameters"][name] = value;
         }
+        if super::is_upgraded(cluster) {
+            let (name, value) = crate::chaos::upgrade::VERSIONS
+                .split_once(": ")
+                .expect("a parameter");
+            postgresql["parameters"][name] = json!(value);
+            postgresql["bin_dir"] = json!(plain::bin_dir_of(plain::major()).unwrap_or_else(plain::bin_dir));
+        }
         Ok(())
     }
 

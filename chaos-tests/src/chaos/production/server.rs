@@ -7,7 +7,7 @@ use crate::plain;
 use std::ffi::OsStr;
 use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
@@ -61,7 +61,7 @@ impl Server {
         let arguments = [
             "start", "-w", "-t", "240", "-D", &dir, "-l", &file, "-o", &options,
         ];
-        let started = run_as_postgres(plain::bin_dir().join("pg_ctl"), &arguments);
+        let started = run_as_postgres(pg_ctl(data_dir)?, &arguments);
         started.map(drop).map_err(|_| Error::Program {
             program: format!("starting {}", self.name),
             output: last_lines(&std::fs::read_to_string(&log).unwrap_or_default()),
@@ -136,6 +136,18 @@ pub async fn await_primary(servers: &[Server]) -> Result<usize, Error> {
         Ok(primaries.first().copied().filter(|_| primaries.len() == 1))
     })
     .await
+}
+
+/// The pg_ctl of a data directory's major version.
+pub fn pg_ctl(data_dir: &Path) -> Result<PathBuf, Error> {
+    let major = std::fs::read_to_string(data_dir.join("PG_VERSION"))?
+        .trim()
+        .parse()
+        .ok();
+    let other = major
+        .filter(|major| *major != plain::major())
+        .and_then(plain::bin_dir_of);
+    Ok(other.unwrap_or_else(plain::bin_dir).join("pg_ctl"))
 }
 
 /// Runs a program as PostgreSQL's user and returns its standard output.

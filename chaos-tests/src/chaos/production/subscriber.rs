@@ -60,11 +60,14 @@ impl Subscriber {
             "CREATE ROLE subscriber LOGIN REPLICATION PASSWORD '{PASSWORD}'; CREATE PUBLICATION cdc FOR TABLE judge"
         );
         primary.query(DATABASE, &publish).await?;
-        self.subscribe(cluster, primary, false).await?;
+        self.subscribe(cluster, primary).await?;
         // A standby's copy of a slot becomes complete only after the slot has advanced.
-        let advance = match plain::major() {
-            ..17 => "SELECT txid_current()",
-            _ => "SELECT pg_log_standby_snapshot(), txid_current()",
+        let advance = match primary
+            .holds(DATABASE, "to_regproc('pg_log_standby_snapshot') IS NULL")
+            .await?
+        {
+            true => "SELECT txid_current()",
+            false => "SELECT pg_log_standby_snapshot(), txid_current()",
         };
         poll("the logical slot on every member", PATIENCE, async || {
             primary.query(DATABASE, advance).await?;
@@ -109,10 +112,10 @@ impl Subscriber {
         primary
             .until("the removal of the slot", PATIENCE, "postgres", &is_gone)
             .await?;
-        self.subscribe(cluster, primary, true).await
+        self.subscribe(cluster, primary).await
     }
 
-    async fn subscribe(&self, cluster: &TestCluster, primary: &Server, copy_data: bool) -> Result<(), Error> {
+    async fn subscribe(&self, cluster: &TestCluster, primary: &Server) -> Result<(), Error> {
         let slot = json!({"type": "logical", "database": DATABASE, "plugin": "pgoutput"});
         configure_slot(cluster, &slot).await?;
         let exists = format!("EXISTS ({SLOT} AND confirmed_flush_lsn IS NOT NULL)");
@@ -120,7 +123,7 @@ impl Subscriber {
             .until("the logical slot", PATIENCE, "postgres", &exists)
             .await?;
         let subscribe = format!(
-            "CREATE SUBSCRIPTION cdc CONNECTION '{}' PUBLICATION cdc WITH (create_slot = false, copy_data = {copy_data})",
+            "CREATE SUBSCRIPTION cdc CONNECTION '{}' PUBLICATION cdc WITH (create_slot = false)",
             self.conninfo
         );
         self.server.query(DATABASE, &subscribe).await.map(drop)

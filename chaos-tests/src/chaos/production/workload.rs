@@ -122,7 +122,7 @@ impl Finished {
             }
         };
         // Only from PostgreSQL 17 on, and only in a synchronous mode, is a subscriber kept behind the standbys.
-        let may_skip_rows = mode == Mode::Async || plain::major() < 17;
+        let may_skip_rows = (mode == Mode::Async || plain::major() < 17) && !super::is_upgraded(cluster);
         for Finding { part, message } in findings {
             if part == Part::Subscriber && may_skip_rows {
                 verdict.excused.push(format!("audit: {message}"));
