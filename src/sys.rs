@@ -462,8 +462,9 @@ pub fn keep_capabilities() {
     unsafe { libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0) };
 }
 
-/// Hands them down to a program of ours: the guard needs real-time priority as the daemon does.
-pub fn hand_down_capabilities(command: &mut tokio::process::Command) {
+/// Hands them down to a program of ours: the guard needs real-time priority, and a daemon that restarts itself needs all.
+pub fn hand_down_capabilities(command: &mut std::process::Command) {
+    use std::os::unix::process::CommandExt;
     /// More than there are; the kernel refuses what it does not know, and what this process has not got.
     const ALL: libc::c_ulong = 64;
     let raise = || {

@@ -104,10 +104,12 @@ fn serve(config: Config, journal: &Logging) -> Result<(), CliError> {
 fn restart() -> std::io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
-    match std::env::current_exe() {
-        Ok(exe) => std::process::Command::new(exe).arg0(name).args(arguments).exec(),
-        Err(error) => error,
-    }
+    let mut command = match std::env::current_exe() {
+        Ok(exe) => std::process::Command::new(exe),
+        Err(error) => return error,
+    };
+    crate::sys::hand_down_capabilities(&mut command);
+    command.arg0(name).args(arguments).exec()
 }
 
 /// Starts a thread with its own runtime and real-time priority. Heartbeats, decisions and leases run on it without

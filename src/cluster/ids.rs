@@ -8,6 +8,11 @@ use std::fmt;
 pub struct MemberName(pub String);
 
 impl MemberName {
+    /// The `application_name` of this member while it is in no synchronous set.
+    pub fn uncounted(&self) -> String {
+        format!("{self} (new)")
+    }
+
     /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0

@@ -175,6 +175,8 @@ fn wanted(view: &View<'_>) -> Option<Quorum> {
         let name = &member.info.name;
         let now = view.fresh(name).is_some() && streams(&heard.report, epoch);
         let lately = sampled_at.since(heard.streamed_at.max(floor)) < allowed.max(1);
+        // A stream that stands still looks healthy to the standby, which would be dropped and added again without end.
+        let advances = sampled_at.since(heard.streamed_at) < allowed.max(1);
         let is_close = settings
             .maximum_lag_on_syncnode
             .is_none_or(|limit| lag(heard) <= limit);
@@ -183,7 +185,7 @@ fn wanted(view: &View<'_>) -> Option<Quorum> {
             && if counts {
                 lately
             } else {
-                now && member.fitness == crate::cluster::Fitness::Fit
+                now && advances && member.fitness == crate::cluster::Fitness::Fit
             }
     };
     Some(choose_quorum(view, holder, copy, is_eligible))

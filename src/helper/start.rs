@@ -73,7 +73,7 @@ pub(crate) async fn spawn(exe: &Path, arguments: &[&OsStr]) -> Result<bool, Stri
     for (name, _) in std::env::vars_os().filter(|(name, _)| !may_inherit(name.as_bytes())) {
         command.env_remove(name);
     }
-    crate::sys::hand_down_capabilities(&mut command);
+    crate::sys::hand_down_capabilities(command.as_std_mut());
     let status = timeout(READY_TIMEOUT, command.status())
         .await
         .map_err(|_| {

@@ -116,10 +116,10 @@ impl Inner {
             sender.streaming && (advanced || sender.flushed >= before.location)
         });
         for sender in moving {
-            let found = self
-                .heard
-                .iter_mut()
-                .find(|(name, _)| name.as_str().eq_ignore_ascii_case(&sender.name));
+            let found = self.heard.iter_mut().find(|(name, heard)| {
+                let counts = state.sync.counts(name, heard.report.info.incarnation);
+                name.as_str().eq_ignore_ascii_case(&sender.name) || !counts && sender.name == name.uncounted()
+            });
             if let Some((_, heard)) = found.filter(|(_, heard)| streams(&heard.report, epoch)) {
                 heard.streamed_at = Moment(now.0.saturating_sub(present.said_ms));
             }

@@ -134,7 +134,9 @@ pub fn orphan(world: &mut World, n: usize, pm: u64) {
     }
     let id = world.fresh();
     let pg = &mut world.nodes[n].pg;
-    let epoch = pg.log.last().map_or(Epoch(0), |record| record.epoch);
+    // A restarted primary may not have written anything in its epoch yet.
+    let last = pg.log.last().map_or(Epoch(0), |record| record.epoch);
+    let epoch = pg.epoch.filter(|_| there).unwrap_or(last);
     if there {
         let timeline = pg.timeline().0;
         pg.flushed = pg.write(id, timeline, 120, epoch);

@@ -11,7 +11,6 @@
 //!
 //! A false alarm is safe: the member is only left out of the synchronous set for a while.
 
-use super::replication::uncounted_name;
 use crate::cluster::{AgedReport, Lsn, MemberName, Moment, PostgresState, State, WalSender};
 use crate::node::core::answer::LeaderAnswer;
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,7 +67,7 @@ impl Impostors {
                 [(flushed, sender)] => {
                     let has_moved = self.has_moved(name, sender, answer, now);
                     let counts = state.sync.counts(name, member.info.incarnation);
-                    let has_other_name = !counts && !flushed_by(&uncounted_name(name)).is_empty();
+                    let has_other_name = !counts && !flushed_by(&name.uncounted()).is_empty();
                     self.is_contradicted(name, *flushed, answer, now) || has_other_name || has_moved
                 }
                 _ => true,

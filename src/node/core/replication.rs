@@ -133,12 +133,7 @@ fn alias(seen: &Seen, copy: Option<Incarnation>) -> Option<String> {
         return Some(format!("{me} (far)"));
     }
     let counts = seen.state.sync.counts(me, copy);
-    (seen.state.sync.is_on() && !counts).then(|| uncounted_name(me))
-}
-
-/// The `application_name` of a member that is in no synchronous set.
-pub(super) fn uncounted_name(member: &MemberName) -> String {
-    format!("{member} (new)")
+    (seen.state.sync.is_on() && !counts).then(|| me.uncounted())
 }
 
 /// `synchronous_standby_names`: the agreed names on the primary. A standby lists only a name that no server has: if it is

@@ -146,8 +146,6 @@ pub struct Outcome {
     pub hanging: Vec<String>,
     /// Statements without keepalives that hang for another reason than a planned action.
     pub hanging_unplanned: usize,
-    /// A message for each client that never had a row acknowledged.
-    pub unserved: Vec<String>,
 }
 
 /// The running clients.
@@ -170,6 +168,31 @@ impl Application {
             journal,
             clients,
             begun: boot_ns(),
+        }
+    }
+
+    /// Waits up to `patience` until every client has committed a new row. Returns a message for each one that has not.
+    pub async fn await_service(&self, patience: Duration) -> Vec<String> {
+        let begun = boot_ns();
+        loop {
+            let mut waiting: BTreeSet<usize> = (0..CLIENTS.len()).collect();
+            for (writer, _) in self
+                .journal
+                .lock()
+                .unwrap()
+                .acknowledged
+                .iter()
+                .filter(|(_, sent)| *sent > begun)
+            {
+                waiting.remove(writer);
+            }
+            if waiting.is_empty() || Duration::from_nanos(boot_ns() - begun) > patience {
+                return waiting
+                    .into_iter()
+                    .map(|writer| CLIENTS[writer].describe())
+                    .collect();
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 
@@ -205,13 +228,6 @@ impl Application {
         outcome.acknowledged = rows
             .map(|&(writer, seq)| (CLIENTS[writer].database, writer, seq))
             .collect();
-        for (writer, kind) in CLIENTS.iter().enumerate() {
-            if !journal.acknowledged.iter().any(|row| row.0 == writer) {
-                outcome
-                    .unserved
-                    .push(format!("{} was never served", kind.describe()));
-            }
-        }
         outcome
     }
 }

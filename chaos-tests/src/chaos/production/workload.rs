@@ -25,6 +25,8 @@ pub struct Workload {
 /// What they have done.
 pub struct Finished {
     application: application::Outcome,
+    /// The clients that could not write after the last fault.
+    unserved: Vec<String>,
     commands: Vec<Executed>,
 }
 
@@ -75,6 +77,7 @@ impl Workload {
             is_planned: true,
         }));
         Finished {
+            unserved: self.application.await_service(PATIENCE).await,
             application: self.application.stop(&faults, PATIENCE).await,
             commands: self.commands,
         }
@@ -92,7 +95,7 @@ impl Finished {
         verdict: &mut Verdict,
     ) {
         verdict.blame("a client hangs", &self.application.hanging);
-        verdict.blame("the application could not write", &self.application.unserved);
+        verdict.blame("the application could not write in the end", &self.unserved);
         verdict.count(
             "application rows acknowledged",
             self.application.acknowledged.len(),
