@@ -15,6 +15,10 @@ pub struct ArchiveReport {
     pub highest: Timeline,
     /// The primary's timeline, if the archive holds files of another server under the same number.
     pub collision: Option<Timeline>,
+    /// The highest timeline of this cluster of which the archive holds a segment with other WAL; zero if there is none.
+    pub conflict: Timeline,
+    /// The highest timeline on which a base backup was seen after such a conflict; zero if none was.
+    pub backed_up: Timeline,
 }
 
 /// A file that PostgreSQL archives. The order is the archiver's: history files first, then the oldest segment.

@@ -58,7 +58,7 @@ pub trait Store {
     /// Fetches a file from the archive and compares it.
     fn look_up(&mut self, file: &WalFile) -> impl Future<Output = Result<Lookup, Self::Error>> + Send;
 
-    /// Queues a file for the archiver, after copying it from another member if necessary. `false`: no member has it.
+    /// Queues a file for the archiver, after copying it from another member if necessary. `false`: no member has it intact.
     fn enqueue(&mut self, file: &WalFile) -> impl Future<Output = Result<bool, Self::Error>> + Send;
 
     /// Takes a file out of the archiver's queue.
@@ -189,6 +189,8 @@ struct Backlog {
     failures: u64,
     /// The archive holds files of another server under this timeline's number.
     collides: bool,
+    /// One of them is a segment: a restore would follow it, and never reach this cluster's later timelines.
+    conflicts: bool,
     /// A file of this timeline whose truncated copy in the archive blocks the archiver.
     truncated: Option<WalFile>,
 }
@@ -229,6 +231,8 @@ impl Keeper {
         for report in reports.filter(|report| report.system_id == system_id) {
             self.known.complete = self.known.complete.max(report.complete);
             self.known.highest = self.known.highest.max(report.highest);
+            self.known.conflict = self.known.conflict.max(report.conflict);
+            self.known.backed_up = self.known.backed_up.max(report.backed_up);
         }
     }
 
@@ -297,6 +301,11 @@ impl Keeper {
             self.backlog.check_number(store, &mut server).await?;
         }
         self.backlog.unblock(store, &mut server, now).await?;
+        if self.backlog.conflicts {
+            self.known.conflict = server.timeline;
+        } else if server.has_backup && self.has_conflict() {
+            self.known.backed_up = server.timeline;
+        }
         if self.backlog.collides {
             if !collided {
                 self.survey_at = now;
@@ -348,7 +357,17 @@ impl Keeper {
             ));
         }
         let complete = self.known.complete.and_then(|complete| server.resolve(complete));
-        if complete.is_some_and(|complete| complete.lsn.behind(server.position) > limit) {
+        if self.has_conflict() {
+            all.push(format!(
+                "the WAL archive has a gap: it holds other WAL on timeline {} than this cluster has. If a primary was started on an \
+                 older copy of its data, commits were lost, and a restore from an earlier backup has them. Hint: save those rows, \
+                 then take a base backup",
+                self.known.conflict
+            ));
+        }
+        // A gap holds the complete position back, however well the archiver works.
+        let is_behind = complete.is_some_and(|complete| complete.lsn.behind(server.position) > limit);
+        if is_behind && self.backlog.reported().next().is_none() {
             all.push(
                 "the WAL archive is further behind than the standbys retain WAL; a failover now would leave a gap in it. Hint: \
                  check archive_command"
@@ -360,7 +379,12 @@ impl Keeper {
 
     /// Whether a restore from an earlier backup is known to stop before the present timeline.
     pub fn has_gap(&self) -> bool {
-        self.backlog.reported().next().is_some()
+        self.backlog.reported().next().is_some() || self.has_conflict()
+    }
+
+    /// Whether no base backup was taken since the archive was found to hold other WAL under this cluster's names.
+    fn has_conflict(&self) -> bool {
+        self.known.conflict > Timeline(0) && self.known.backed_up <= self.known.conflict
     }
 }
 
@@ -407,6 +431,7 @@ impl Backlog {
             Lookup::Found => Status::Settled,
             _ if file.timeline() == server.timeline => {
                 self.collides |= found == Lookup::Different && !matches!(file, WalFile::Other(..));
+                self.conflicts |= found == Lookup::Different && matches!(file, WalFile::Segment(..));
                 self.truncated = (found == Lookup::Truncated).then_some(file);
                 return Ok(());
             }
@@ -529,7 +554,7 @@ impl Backlog {
             let name = file.name(server.segment);
             match obstacle {
                 Obstacle::Missing => format!(
-                    "the WAL archive has a gap: {name} was found neither there nor on a reachable member. A restore from an \
+                    "the WAL archive has a gap: {name} is not there, and no reachable member has an intact copy. A restore from an \
                      earlier backup stops before it. Hint: take a base backup"
                 ),
                 Obstacle::Conflict => format!(

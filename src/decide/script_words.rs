@@ -35,9 +35,9 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             report.serves = true;
             report.archive = Some(crate::cluster::ArchiveReport {
                 system_id: super::script::SYSTEM,
-                complete: None,
                 highest: timeline(value),
                 collision: (key == "collision").then(|| timeline(value)),
+                ..Default::default()
             });
         }
         "unread" => report.empty = false,

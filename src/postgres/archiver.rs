@@ -25,6 +25,8 @@ const SLOT: &str = "matriarch_archive";
 const HOLD: &str = "00000000.history.ready";
 /// Where files are fetched to, relative to the data directory; backups leave it out.
 const SCRATCH: &str = "pg_stat_tmp/matriarch_fetch";
+/// Where a file from another member is validated, relative to pg_wal.
+const STAGING: &str = "matriarch_copy";
 /// Timeouts of `restore_command` for a history file and for a segment; the latter also of a copy from another member.
 const FETCH_TIMEOUT: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(60));
 /// Turns off the prefetching of pgBackRest and WAL-G for a lookup. It would fetch segments that are not needed, and pgBackRest's
@@ -226,7 +228,38 @@ impl Archiver {
         }
     }
 
-    /// Copies a file from the first standby that has it; returns whether one did.
+    /// Whether the file in `dir` may be archived. A restore would take a damaged record for the end of the WAL, and succeed.
+    async fn is_intact(&self, file: &WalFile, dir: PathBuf) -> Result<bool, PostgresError> {
+        match file {
+            WalFile::Segment(timeline, start) => self.postgres.wal().is_intact(dir, *timeline, *start).await,
+            _ => Ok(true),
+        }
+    }
+
+    /// Puts another member's file into pg_wal if it is intact; returns whether it is.
+    async fn install(&self, file: &WalFile, name: &str, bytes: Vec<u8>) -> Result<bool, PostgresError> {
+        // Beside the target, which may be on another file system than the data directory.
+        let staging = self.postgres.wal().dir().join(STAGING);
+        let (fresh, target) = (staging.join(name), self.postgres.wal().dir().join(name));
+        let (dir, path) = (staging.clone(), fresh.clone());
+        let write = move |postgres: &Postgres| {
+            files::remove_tree(&dir)?;
+            files::make_dir_as_owner(&dir, 0o700)?;
+            files::create(&path, bytes, postgres.owner())
+        };
+        self.postgres.blocking(write).await?;
+        let is_intact = self.is_intact(file, staging.clone()).await?;
+        let conclude = move |_: &Postgres| {
+            if is_intact {
+                files::rename(&fresh, &target)?;
+            }
+            files::remove_tree(&staging)
+        };
+        self.postgres.blocking(conclude).await?;
+        Ok(is_intact)
+    }
+
+    /// Copies a file from the first standby that has it intact; returns whether one did.
     async fn copy_from_peer(&self, file: &WalFile, name: &str) -> Result<bool, PostgresError> {
         const READ: &str = "SELECT pg_catalog.pg_read_binary_file($1::text, 0, $2::bigint, true)";
         let (path, size) = (format!("pg_wal/{name}"), self.server.segment);
@@ -246,16 +279,11 @@ impl Archiver {
             };
             match with_timeout("the copy of a WAL file", FETCH_TIMEOUT.1, read).await {
                 Ok(Some(bytes)) if is_whole(file, &bytes, size) => {
-                    let target = self.postgres.wal().dir().join(name);
-                    let write = move |postgres: &Postgres| {
-                        let fresh = target.with_file_name("xlogtemp.matriarch");
-                        files::remove_file(&fresh)?;
-                        files::create(&fresh, bytes, postgres.owner())?;
-                        files::rename(&fresh, &target)
-                    };
-                    self.postgres.blocking(write).await?;
-                    tracing::info!("copied {name} from {peer} for the WAL archive");
-                    return Ok(true);
+                    if self.install(file, name, bytes).await? {
+                        tracing::info!("copied {name} from {peer} for the WAL archive");
+                        return Ok(true);
+                    }
+                    tracing::warn!("the WAL segment {name} of {peer} is damaged");
                 }
                 Ok(_) => {}
                 Err(why) => tracing::warn!("could not copy {name} from {peer} for the WAL archive: {why}"),
@@ -324,7 +352,14 @@ impl Store for Archiver {
             }
             files::try_exists(&path)
         };
-        if !self.postgres.blocking(is_local).await? && !self.copy_from_peer(file, &name).await? {
+        let is_local = self.postgres.blocking(is_local).await?;
+        let is_usable = is_local && self.is_intact(file, self.postgres.wal().dir()).await?;
+        if is_local && !is_usable {
+            tracing::warn!(
+                "the WAL segment {name} is damaged and is not archived; looking for another member's copy"
+            );
+        }
+        if !is_usable && !self.copy_from_peer(file, &name).await? {
             return Ok(false);
         }
         tracing::info!("queueing {name} for the WAL archive");

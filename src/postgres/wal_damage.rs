@@ -4,12 +4,14 @@
 //! the rest. But a standby knows how much it has flushed. If the first unreadable record lies wholly before that position, it is
 //! damaged.
 
-use super::wal_end::{Record, header_size, segment_name};
+use super::run::Program;
+use super::wal_end::{Record, header_size, segment_name, waldump};
 use super::{Control, PostgresError, Wal, files};
-use crate::cluster::{Lsn, WalEnd};
+use crate::cluster::{Lsn, Timeline, WalEnd};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 
 /// Offset of `xlp_rem_len` in a page header: how many bytes of the record that began on an earlier page are left.
 const REMAINING_LENGTH: u64 = 16;
@@ -65,7 +67,13 @@ impl Wal {
             && control.timeline == end.timeline
             && control.redo < end.lsn
         {
-            let program = self.waldump(end.timeline, control.redo.0..end.lsn.0, control.segment, true);
+            let program = waldump(
+                &self.dir(),
+                end.timeline,
+                control.redo.0..end.lsn.0,
+                control.segment,
+                true,
+            );
             if self
                 .postgres
                 .programs()
@@ -87,18 +95,66 @@ impl Wal {
         let wal = self.clone();
         let read = move || {
             let control = wal.postgres.data().control()?;
-            let word = |at: u64| {
-                let path = wal.dir().join(segment_name(end.timeline, at, control.segment));
-                let (mut bytes, _as_owner) = ([0; 4], files::as_owner());
-                File::open(path)?.read_exact_at(&mut bytes, at % control.segment.max(1))?;
-                Ok(u64::from(u32::from_ne_bytes(bytes)))
-            };
+            let word = |at| read_word(&wal.dir(), end.timeline, at, &control);
             // Flushed WAL that cannot be read is damaged too.
             Ok(!is_incomplete(&control, end.lsn, received, word).unwrap_or(false))
         };
         let failed = |why| PostgresError::file("read the WAL", &self.dir())(io::Error::other(why));
         tokio::task::spawn_blocking(read).await.map_err(failed)?
     }
+
+    /// Whether every record that lies wholly in a complete segment is valid. The segment begins at `start`, and its file is in `dir`.
+    pub(super) async fn is_intact(
+        &self,
+        dir: PathBuf,
+        timeline: Timeline,
+        start: Lsn,
+    ) -> Result<bool, PostgresError> {
+        let control = self
+            .postgres
+            .blocking(|postgres| postgres.data().control())
+            .await?;
+        let range = start.0..start.0 + control.segment;
+        let program = waldump(&dir, timeline, range, control.segment, true);
+        let finished = self.postgres.programs().watch(program, |_| (), |_| ()).await?;
+        if finished.success {
+            return Ok(true);
+        }
+        if finished.was_interrupted() {
+            return Err(Program::failed("pg_waldump", finished.last_lines));
+        }
+        // pg_waldump also fails if there is no such record.
+        self.postgres
+            .blocking(move |_| {
+                let word = |at| read_word(&dir, timeline, at, &control);
+                Ok(has_no_whole_record(&control, start, word).unwrap_or(false))
+            })
+            .await
+    }
+}
+
+/// The 32-bit number at a position of the WAL in `dir`; blocking.
+fn read_word(dir: &Path, timeline: Timeline, at: u64, control: &Control) -> io::Result<u64> {
+    let path = dir.join(segment_name(timeline, at, control.segment));
+    let (mut bytes, _as_owner) = ([0; 4], files::as_owner());
+    File::open(path)?.read_exact_at(&mut bytes, at % control.segment.max(1))?;
+    Ok(u64::from(u32::from_ne_bytes(bytes)))
+}
+
+/// Whether the segment at `start` holds only parts of records that begin or end outside of it.
+fn has_no_whole_record(
+    control: &Control,
+    start: Lsn,
+    word: impl Fn(u64) -> io::Result<u64>,
+) -> io::Result<bool> {
+    let end = Lsn(start.0 + control.segment);
+    let rest = Record {
+        at: Lsn(start.0 + header_size(start.0, control)),
+        length: word(start.0 + REMAINING_LENGTH)?,
+        switches: false,
+    };
+    let first = rest.end(control);
+    Ok(first >= end || is_incomplete(control, first, end, word)?)
 }
 
 /// Whether the record after `end` continues beyond `received`; `word` reads the 32-bit number at a position.
@@ -133,6 +189,33 @@ fn is_incomplete(
 mod tests {
     use super::super::wal_end::tests::control;
     use super::*;
+
+    #[test]
+    fn a_segment_may_hold_no_whole_record() {
+        const START: u64 = 0x0200_0000;
+        for (what, rest, (length, remaining), expected) in [
+            ("the middle of one record", 20 << 20, (0, 0), true),
+            (
+                "the end of one and the beginning of another",
+                24,
+                (20 << 20, (20 << 20) - 8128),
+                true,
+            ),
+            ("a small record", 24, (100, 0), false),
+            ("zeros", 0, (0, 0), false),
+        ] {
+            let word = |at| match at - START {
+                REMAINING_LENGTH => Ok(rest),
+                8208 => Ok(remaining),
+                _ => Ok(length),
+            };
+            assert_eq!(
+                has_no_whole_record(&control(), Lsn(START), word).unwrap(),
+                expected,
+                "{what}"
+            );
+        }
+    }
 
     #[test]
     fn only_a_record_that_continues_beyond_the_flushed_wal_is_incomplete() {

@@ -9,7 +9,7 @@ use super::{DataDir, Postgres, PostgresError, files};
 use crate::cluster::{Lsn, Timeline, WalEnd};
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Long enough to read all WAL since the last checkpoint.
@@ -186,36 +186,13 @@ impl Wal {
         segment: u64,
         each: impl FnMut(&str) + Send,
     ) -> Result<(), PostgresError> {
-        let program = self.waldump(timeline, range, segment, false);
+        let program = waldump(&self.dir(), timeline, range, segment, false);
         // pg_waldump ends with an error or at the end of the last file; the records before that count.
         let finished = self.postgres.programs().watch(program, each, |_| ()).await?;
         if finished.was_interrupted() {
             return Err(Program::failed("pg_waldump", finished.last_lines));
         }
         Ok(())
-    }
-
-    /// pg_waldump for a range; `quiet`: it only validates the records, which is several times faster.
-    pub(super) fn waldump(
-        &self,
-        timeline: Timeline,
-        range: Range<u64>,
-        segment: u64,
-        quiet: bool,
-    ) -> Program {
-        let files = [range.start, range.end.saturating_sub(1)].map(|at| segment_name(timeline, at, segment));
-        Program::new("pg_waldump", DEADLINE)
-            .args(quiet.then(|| "--quiet".to_owned()))
-            .arg("-p")
-            .arg(self.dir())
-            .args([
-                format!("-t{}", timeline.0),
-                format!("-s{}", Lsn(range.start)),
-                format!("-e{}", Lsn(range.end)),
-            ])
-            // Without file names, pg_waldump takes the segment size from any segment it finds, and fails if that one was
-            // preallocated and is still empty.
-            .args(files)
     }
 
     /// The timeline and start of every segment file, including recycled ones.
@@ -226,6 +203,29 @@ impl Wal {
             .filter_map(|name| segment_of(name, segment))
             .collect())
     }
+}
+
+/// pg_waldump for a range of the segments in `dir`; `quiet`: it only validates the records, which is several times faster.
+pub(super) fn waldump(
+    dir: &Path,
+    timeline: Timeline,
+    range: Range<u64>,
+    segment: u64,
+    quiet: bool,
+) -> Program {
+    let files = [range.start, range.end.saturating_sub(1)].map(|at| segment_name(timeline, at, segment));
+    Program::new("pg_waldump", DEADLINE)
+        .args(quiet.then(|| "--quiet".to_owned()))
+        .arg("-p")
+        .arg(dir)
+        .args([
+            format!("-t{}", timeline.0),
+            format!("-s{}", Lsn(range.start)),
+            format!("-e{}", Lsn(range.end)),
+        ])
+        // Without file names, pg_waldump takes the segment size from any segment it finds, and fails if that one was
+        // preallocated and is still empty.
+        .args(files)
 }
 
 /// The size in bytes of the page header that begins at a position; zero inside a page.

@@ -170,14 +170,25 @@ async fn a_new_primary_archives_what_the_old_one_left_or_reports_the_gap() {
     // The standbys would have removed these segments, and the successor lacks one, as a recent clone does.
     archive.set("down", true);
     let lacking = write(&cluster.nodes[first], 500).await;
-    for _ in 0..3 {
+    let damaged = write(&cluster.nodes[first], 500).await;
+    for _ in 0..2 {
         write(&cluster.nodes[first], 500).await;
     }
     checkpoint(&cluster, first).await;
     let _ = std::fs::remove_file(cluster.nodes[second].data_dir().join("pg_wal").join(lacking));
+    // Another one is damaged on the successor, after its replay.
+    crate::wal_loss::damage(&cluster.nodes[second], &(damaged.clone(), 1_000));
     cluster.switch_over(first, second).await;
     cluster.await_whole(FORM_S).await;
     write(&cluster.nodes[second], 500).await;
+    let is_replaced = async || {
+        cluster.nodes[second]
+            .log()
+            .contains(&format!("copied {damaged} from"))
+    };
+    cluster
+        .until("an intact copy is fetched", RETURN_S, is_replaced)
+        .await;
 
     // The next primary fails before it has archived anything, not even its history file, and stays down.
     cluster.nodes[second].kill_whole();
@@ -246,6 +257,22 @@ async fn neither_a_restore_drill_nor_a_hanging_restore_command_disturbs_a_failov
     let next = cluster.await_primary(FAILOVER_S, |node| node != primary).await;
     write(&cluster.nodes[next], 500).await;
     assert_eq!(cluster.told(next, "/timeline").await, (fresh + 2).to_string());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_wal_under_the_primarys_names_is_a_gap_until_the_next_backup() {
+    let archive = Archive::new();
+    let (cluster, first) = begin(&archive, 3, Options::synchronous("quorum")).await;
+    // What a primary finds that was started on an older copy of its data.
+    archive.set("down", true);
+    let segment = write(&cluster.nodes[first], 500).await;
+    std::fs::write(archive.path("wal").join(segment), vec![1; 16 << 20]).unwrap();
+    archive.set("down", false);
+
+    let next = cluster.await_primary(FAILOVER_S, |node| node != first).await;
+    await_warning(&cluster, next, "it holds other WAL on timeline", true).await;
+    archive.back_up(&cluster.nodes[next], "later");
+    await_warning(&cluster, next, "has a gap", false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -86,7 +86,7 @@ async fn insert_marked(cluster: &TestCluster, node: usize, before: u32, after: u
 }
 
 /// Overwrites the checksum of the record at this place, or a part of the page header before it.
-fn damage(node: &Node, (file, offset): &(String, u64)) {
+pub(crate) fn damage(node: &Node, (file, offset): &(String, u64)) {
     let path = node.data_dir().join("pg_wal").join(file);
     let file = std::fs::OpenOptions::new().write(true).open(path).unwrap();
     let at = if offset.is_multiple_of(8_192) {
@@ -303,4 +303,53 @@ async fn a_primary_whose_crash_recovery_would_end_early_is_not_started() {
         .until("the restart in place", FAILOVER_S, has_started)
         .await;
     assert_ne!(await_rows(&cluster, "30000").await, primary);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_without_wal_says_so_and_is_reinitialized_only_from_a_living_primary() {
+    let (mut cluster, primary) = filled(Options::synchronous("quorum")).await;
+    let (emptied, intact) = (cluster.others(primary)[0], cluster.others(primary)[1]);
+    cluster.nodes[emptied].kill_whole();
+    for file in std::fs::read_dir(cluster.nodes[emptied].data_dir().join("pg_wal")).unwrap() {
+        let _ = std::fs::remove_file(file.unwrap().path());
+    }
+    cluster.nodes[emptied].start();
+    await_log(&cluster, emptied, "pg_wal holds no valid WAL record").await;
+
+    // In a pause the dead primary remains the agreed one.
+    let pause = async |cluster: &TestCluster, on: bool| {
+        let change = format!(r#"{{"pause": {on}}}"#);
+        let is_done = async || {
+            cluster.nodes[intact]
+                .rest
+                .order("PATCH", "/config", &change)
+                .await
+                .0
+                == 200
+        };
+        cluster.until("the pause changes", RETURN_S, is_done).await;
+    };
+    pause(&cluster, true).await;
+    cluster.nodes[primary].kill_whole();
+    let is_refused = async || {
+        let (_, text) = cluster.nodes[intact]
+            .rest
+            .order("POST", "/reinitialize", "{}")
+            .await;
+        text.contains("Cluster has no leader")
+    };
+    cluster.until("reinit is refused", RETURN_S, is_refused).await;
+    cluster.nodes[primary].start();
+    pause(&cluster, false).await;
+    cluster.await_primary(FAILOVER_S, |_| true).await;
+    let is_begun = async || {
+        cluster.nodes[emptied]
+            .rest
+            .order("POST", "/reinitialize", "{}")
+            .await
+            .0
+            == 200
+    };
+    cluster.until("reinit is accepted", RETURN_S, is_begun).await;
+    await_rows(&cluster, "1000").await;
 }

@@ -8,7 +8,7 @@ use super::operation::{Operation, Slot};
 use super::requests::Again;
 use super::restart_request::Request;
 use super::seen::Seen;
-use crate::cluster::{Done, Epoch, NodeOrder};
+use crate::cluster::{Done, Epoch, EpochClaim, NodeOrder};
 use crate::decide::duty::{Data, Process};
 use serde_json::Value;
 
@@ -192,7 +192,7 @@ pub(super) fn restarted(core: &mut Core, outcome: Result<(), String>) {
 
 /// Replaces the data of a replica by a new copy.
 fn reinitialize(core: &mut Core, force: bool, from_leader: bool, seen: &Seen) -> Done {
-    let why = if seen.state.primacy.held().is_none() {
+    let why = if !has_source(seen) {
         Some("Cluster has no leader, can not reinitialize".to_owned())
     } else if seen.is_holder() && seen.elsewhere().is_none() {
         Some("I am the leader, can not reinitialize".to_owned())
@@ -220,6 +220,16 @@ fn reinitialize(core: &mut Core, force: bool, from_leader: bool, seen: &Seen) ->
     Done::text(200, "reinitialize started")
 }
 
+/// Whether a primary is known to run. The agreed one may have been dead for long: in a pause, or while no election is provable.
+fn has_source(seen: &Seen) -> bool {
+    seen.is_holder()
+        || seen.holder_report().is_some_and(|(holder, age_ms, held)| {
+            let has_ended =
+                matches!(holder.report.epoch_claim, EpochClaim::Ended { epoch, .. } if epoch == held);
+            age_ms < seen.state.ttl_ms && !has_ended
+        })
+}
+
 /// Gives the data up for the copy that an operator has asked for.
 pub(super) fn condemn(core: &mut Core) {
     if core.requests.fresh_copy {
@@ -231,7 +241,7 @@ pub(super) fn condemn(core: &mut Core) {
 /// best that is left.
 pub(super) fn spare(core: &mut Core, seen: &Seen) {
     let is_whole = core.ledger.doing.is_none() && core.under_way.is_idle();
-    if core.requests.fresh_copy && is_whole && seen.state.primacy.held().is_none() {
+    if core.requests.fresh_copy && is_whole && !has_source(seen) {
         core.requests.fresh_copy = false;
         core.data = DataDirStatus::default();
         core.actions

@@ -76,6 +76,7 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
             .chain(core.slots.problems())
             .cloned()
             .chain(divergence(core, seen))
+            .chain(damage(core))
             .chain(of_impostors)
             .collect(),
         rebuild: rebuild(core, seen),
@@ -83,6 +84,16 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
         impostors,
         late_ms: 0,
     }
+}
+
+/// The warning of a standby that has found its WAL damaged during an election.
+fn damage(core: &Core) -> Option<String> {
+    let promise = core.replication.promise?;
+    Some(format!(
+        "its WAL is damaged at {}, but was received up to {}; it cannot be promoted, and may hold up the election. Hint: bring \
+         the former primary back, or copy that segment from the archive into pg_wal and restart this daemon",
+        promise.end.lsn, promise.damaged_until?
+    ))
 }
 
 /// The warning of a standby leader that can never follow the other cluster's primary.

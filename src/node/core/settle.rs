@@ -24,6 +24,10 @@ const TIDY_RETRY_MS: u64 = 10_000;
 const COPY_SLOTS_RETRY_MS: u64 = 60_000;
 /// Shortest time without promotion after `pre_promote` has refused one, ms.
 const DECLINED_MS: u64 = 10_000;
+/// Attempts to read the WAL after which [`NO_WAL`] is reported.
+const NO_WAL_AFTER: u32 = 2;
+const NO_WAL: &str = "pg_wal holds no valid WAL record, so this copy of the data cannot be compared with the cluster's and is not \
+                      started as a standby. Hint: put the WAL back, or run `matriarch reinit CLUSTER MEMBER`";
 
 /// Applies the result of an operation.
 pub(super) fn settle(core: &mut Core, operation: &Operation, done: Done, seen: &Seen) {
@@ -131,7 +135,12 @@ fn exchanged(core: &mut Core) {
 fn end_read(core: &mut Core, left: Option<LeftLog>, fork: Option<Fork>, seen: &Seen) {
     if left.is_some() {
         core.retries.unreadable = 0;
+        core.server.trouble.take_if(|why| why == NO_WAL);
     } else {
+        if core.retries.unreadable == NO_WAL_AFTER {
+            core.actions.error(NO_WAL);
+            core.server.trouble = Some(NO_WAL.to_owned());
+        }
         core.retries.unreadable = core.retries.unreadable.saturating_add(1);
         core.retries.postpone("read-end", seen.now.plus(RETRY_MS));
     }

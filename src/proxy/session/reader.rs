@@ -176,7 +176,14 @@ impl Reader {
     }
 
     fn conclude(&mut self, kind: StatementKind, subject: Subject) {
-        let name = || subject.name.clone().into_boxed_slice();
+        let name = || match (kind, &*subject.name) {
+            // Obsolete names that PostgreSQL still accepts.
+            (StatementKind::Set | StatementKind::Reset, b"sort_mem") => Box::from(&b"work_mem"[..]),
+            (StatementKind::Set | StatementKind::Reset, b"vacuum_mem") => {
+                Box::from(&b"maintenance_work_mem"[..])
+            }
+            (_, name) => Box::from(name),
+        };
         let change = match kind {
             _ if subject.idle => return,
             StatementKind::Set if subject.local => {
@@ -442,6 +449,10 @@ impl Reader {
     /// Processes a word of a SET after the first.
     fn set(&mut self, word: Keyword) {
         let subject = &mut self.statement.subject;
+        // SET ... FROM CURRENT keeps a value that its text does not show.
+        if self.lexer.content() == b"from" && !subject.local && !subject.idle {
+            self.reading.marks.add(Fixed::Hidden);
+        }
         if subject.whole || subject.idle {
             return;
         }
@@ -474,7 +485,7 @@ impl Reader {
                 let part = self.lexer.content().to_ascii_lowercase();
                 self.part(&part, false);
                 let subject = &self.statement.subject;
-                if subject.name == b"session_authorization" && !subject.local {
+                if matches!(&*subject.name, b"session_authorization" | b"role") && !subject.local {
                     self.reading.marks.add(Fixed::Role);
                 }
                 return;
