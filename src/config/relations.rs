@@ -142,8 +142,8 @@ fn commands(reader: &mut Reader, config: &Config) {
     };
     let sslmode = section.auth.replication.sslmode.as_deref();
     if !sslmode.is_some_and(|sslmode| sslmode.starts_with("verify-")) {
-        let message = "does not verify the server, so whoever may set standby_cluster.host can have this node clone a server of \
-                       theirs, despite postgresql.dynamic_commands: false; set verify-full";
+        let message = "does not verify the server certificate, so a user who can change standby_cluster.host could make this node \
+                       clone an untrusted server with its configuration files; set it to verify-full";
         reader.warn("postgresql.authentication.replication.sslmode", message);
     }
     for key in changed_commands("{}", &config.bootstrap.dcs) {

@@ -359,9 +359,9 @@ impl Keeper {
         let complete = self.known.complete.and_then(|complete| server.resolve(complete));
         if self.has_conflict() {
             all.push(format!(
-                "the WAL archive has a gap: it holds other WAL on timeline {} than this cluster has. If a primary was started on an \
-                 older copy of its data, commits were lost, and a restore from an earlier backup has them. Hint: save those rows, \
-                 then take a base backup",
+                "the WAL archive has a gap: it holds other WAL on timeline {} than this cluster has. If a primary was started from \
+                 older data, that WAL may contain lost commits. Hint: to recover them, restore an earlier backup elsewhere with that \
+                 target timeline. Take a base backup of the primary once it is on a later timeline",
                 self.known.conflict
             ));
         }

@@ -227,9 +227,13 @@ fn await_comparison(view: &View<'_>, is_restart: bool) -> Option<Verdict> {
     let has_end = |heard: &ReceivedReport| whole_end(view, &heard.report).is_some();
     let is_comparable =
         standbys(view, holder).any(|member| view.fresh(&member.info.name).is_some_and(has_end));
-    let is_reading = postgres.reading_wal && waited < read_wait_ms;
-    if is_restart && is_cold && (is_reading || end.is_none() && is_comparable) {
+    if is_restart && is_cold && postgres.reading_wal && waited < read_wait_ms {
         return stand(format!("waiting for {holder} to read the end of its WAL"));
+    }
+    if is_restart && is_cold && end.is_none() && is_comparable {
+        return stand(format!(
+            "{holder} has not been able to read its WAL, and is not started. Hint: restore its pg_wal, or fail over to a standby"
+        ));
     }
     standbys(view, holder).find_map(|member| {
         let name = &member.info.name;

@@ -429,7 +429,7 @@ impl Daemon {
         ledger: &matriarch::node::ledger::Facts,
         seen: &Seen,
     ) -> Self {
-        let info = core::info(&seen.config, seen.group.id, &ledger);
+        let info = core::info(&seen.config, seen.group.id, ledger);
         Self {
             run,
             core: core::Core::new(run, ledger.clone(), running, seen),

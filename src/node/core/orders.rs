@@ -245,6 +245,6 @@ pub(super) fn spare(core: &mut Core, seen: &Seen) {
         core.requests.fresh_copy = false;
         core.data = DataDirStatus::default();
         core.actions
-            .warn("no new copy is made: there is no primary any more, and this data may be needed");
+            .warn("reinitialization canceled: no primary is reachable, and this data may be needed. Hint: repeat it when one is running");
     }
 }

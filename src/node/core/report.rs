@@ -76,7 +76,7 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
             .chain(core.slots.problems())
             .cloned()
             .chain(divergence(core, seen))
-            .chain(damage(core))
+            .chain(damage(core, seen))
             .chain(of_impostors)
             .collect(),
         rebuild: rebuild(core, seen),
@@ -87,12 +87,15 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
 }
 
 /// The warning of a standby that has found its WAL damaged during an election.
-fn damage(core: &Core) -> Option<String> {
-    let promise = core.replication.promise?;
+fn damage(core: &Core, seen: &Seen) -> Option<String> {
+    let promise = core
+        .replication
+        .promise
+        .filter(|promise| Some(promise.epoch) == seen.state.primacy.fencing())?;
     Some(format!(
-        "its WAL is damaged at {}, but was received up to {}; it cannot be promoted, and may hold up the election. Hint: bring \
-         the former primary back, or copy that segment from the archive into pg_wal and restart this daemon",
-        promise.end.lsn, promise.damaged_until?
+        "its WAL was received up to {}, but is damaged after {}; it cannot be promoted. Hint: start the former primary. Do not \
+         restart this member before there is a primary: the commits after the damage could then be lost unnoticed",
+        promise.damaged_until?, promise.end.lsn
     ))
 }
 

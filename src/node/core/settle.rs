@@ -26,8 +26,8 @@ const COPY_SLOTS_RETRY_MS: u64 = 60_000;
 const DECLINED_MS: u64 = 10_000;
 /// Attempts to read the WAL after which [`NO_WAL`] is reported.
 const NO_WAL_AFTER: u32 = 2;
-const NO_WAL: &str = "pg_wal holds no valid WAL record, so this copy of the data cannot be compared with the cluster's and is not \
-                      started as a standby. Hint: put the WAL back, or run `matriarch reinit CLUSTER MEMBER`";
+const NO_WAL: &str = "pg_wal holds no valid WAL record, so PostgreSQL is not started. Hint: restore pg_wal, or run `matriarch reinit \
+                      CLUSTER MEMBER` while another member is primary";
 
 /// Applies the result of an operation.
 pub(super) fn settle(core: &mut Core, operation: &Operation, done: Done, seen: &Seen) {

@@ -134,6 +134,9 @@ impl Core {
         };
         if diverged && !self.wal.diverged && !self.hosts_guest(seen) {
             self.wal.diverged = true;
+            if is_reconnected && is_down {
+                self.actions.warn("PostgreSQL stopped before its WAL was verified against the primary's, so it counts as diverged");
+            }
             self.actions
                 .error(format!("this copy of the data has diverged: {DIVERGED}"));
         }
