@@ -34,11 +34,11 @@ pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, 
                 .sql("SELECT extract(epoch FROM now())::bigint")
                 .await;
             let here = i64::try_from(matriarch::clock::wall_ms() / 1000).unwrap();
-            let there: i64 = now?.parse().map_err(|_| "no clock was read")?;
-            if (there - here - hours * 3600).abs() > 60 {
+            let there = now.as_ref().ok().and_then(|text| text.parse::<i64>().ok());
+            let Some(there) = there.filter(|there| (there - here - hours * 3600).abs() <= 60) else {
                 arena.set_clock(node, 0)?;
-                return Err(format!("the clock did not jump: {} s apart", there - here));
-            }
+                return Err(format!("the clock did not jump: {now:?} at {here}"));
+            };
             let witness = format!("PostgreSQL's clock is {} s off", there - here);
             Ok(Hurt::new(
                 fault,

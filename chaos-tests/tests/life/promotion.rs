@@ -17,7 +17,7 @@ async fn await_quorum(cluster: &TestCluster, primary: usize, standbys: usize) {
 }
 
 /// A session that has run `statement` and stays open.
-async fn session(node: &Node, statement: &str) -> Client {
+pub(crate) async fn session(node: &Node, statement: &str) -> Client {
     let (client, connection) = node.postgres.client_config().connect(NoTls).await.unwrap();
     tokio::spawn(connection);
     client.batch_execute(statement).await.unwrap();

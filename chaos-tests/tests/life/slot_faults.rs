@@ -126,3 +126,22 @@ async fn an_invalidated_logical_slot_is_recreated_only_with_consent() {
     set_slots(&cluster, new, &format!(r#""cdc": {LOGICAL}"#)).await;
     await_slots(&cluster, new, "cdc later").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_standby_is_restarted_for_a_slot_whose_creation_waits_for_a_transaction() {
+    let (cluster, primary) = grown(2).await;
+    let standby = 1 - primary;
+    let open = crate::promotion::session(&cluster.nodes[primary], "BEGIN; SELECT txid_current()").await;
+    set_slots(&cluster, primary, &format!(r#""cdc": {LOGICAL}"#)).await;
+    let begun = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    let has_begun = async || cluster.nodes[primary].postgres.sql(begun).await.as_deref() == Ok("1");
+    cluster.until("the creation has begun", RETURN_S, has_begun).await;
+    // Each physical slot shows that the standby has maintained its slots once more.
+    for (name, all) in [("one", "one"), ("two", "one two")] {
+        set_slots(&cluster, primary, &format!(r#""{name}": {{"type": "physical"}}"#)).await;
+        await_slots(&cluster, standby, all).await;
+    }
+    assert!(!cluster.nodes[standby].log().contains("restarting the standby"));
+    open.batch_execute("COMMIT").await.unwrap();
+    await_slots(&cluster, primary, "cdc one two").await;
+}

@@ -153,7 +153,13 @@ async fn follow_logical(
     let obsolete: Vec<String> = obsolete.cloned().collect();
     drop_each(ops, &obsolete, problems).await;
     ours.retain(|_, slot| !slot.is_invalid);
-    logical.retain(|name, _| !is_synchronized(name) && theirs.get(name).is_some_and(|slot| !slot.is_invalid));
+    // The creation of a slot waits for all open transactions. Until it ends there is nothing to copy, and no reason to restart.
+    let is_usable = |name: &String| {
+        theirs
+            .get(name)
+            .is_some_and(|slot| !slot.is_invalid && slot.confirmed.is_some())
+    };
+    logical.retain(|name, _| !is_synchronized(name) && is_usable(name));
     let names: Vec<String> = logical.keys().cloned().collect();
     let wal = ops.postgres.wal();
     let oldest = blocking(move || Ok(wal.oldest())).await?;

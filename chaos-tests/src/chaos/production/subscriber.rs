@@ -104,6 +104,13 @@ impl Subscriber {
         ] {
             self.server.query(DATABASE, statement).await?;
         }
+        // A new slot waits for all open transactions. Under libfaketime a deadlock among abandoned ones may never be detected.
+        let end_waiting = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+             WHERE wait_event_type = 'Lock' AND backend_xid IS NOT NULL AND datname = 'postgres'";
+        let ended = primary.query("postgres", end_waiting).await?.len();
+        if ended > 0 {
+            eprintln!("terminated {ended} transactions of the checker that were waiting for locks");
+        }
         configure_slot(cluster, &Value::Null).await?;
         // The replication origin records that the slot has existed, and keeps it from being created again.
         let is_gone = format!(
