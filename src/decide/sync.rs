@@ -175,7 +175,7 @@ fn wanted(view: &View<'_>) -> Option<Quorum> {
         let name = &member.info.name;
         let now = view.fresh(name).is_some() && streams(&heard.report, epoch);
         let lately = sampled_at.since(heard.streamed_at.max(floor)) < allowed.max(1);
-        // A stream that stands still looks healthy to the standby, which would be dropped and added again without end.
+        // A stalled stream looks healthy to the standby, which would otherwise be removed and added repeatedly.
         let advances = sampled_at.since(heard.streamed_at) < allowed.max(1);
         let is_close = settings
             .maximum_lag_on_syncnode

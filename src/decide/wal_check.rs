@@ -139,7 +139,8 @@ fn compare_unchecked(view: &View<'_>, name: &MemberName, end: WalEnd) -> Option<
         .filter(|heard| own_postgres(view, heard).is_some());
     let own = heard.and_then(|heard| whole_end(view, &heard.report));
     let is_ahead = own.is_some_and(|own| own.timeline == end.timeline && own.lsn > end.lsn);
-    let is_final = heard.is_some_and(|heard| !is_unread(view, &heard.report, Some(end)));
+    let is_final =
+        heard.is_some_and(|heard| is_current(view, heard) && !is_unread(view, &heard.report, Some(end)));
     if own.is_some() && !is_ahead && is_final {
         None
     } else if has_connected(view, name) {
@@ -245,7 +246,7 @@ fn await_comparison(view: &View<'_>, is_restart: bool) -> Option<Verdict> {
         }
         let wait_ms = match view.fresh(name) {
             Some(heard) if is_unread(view, &heard.report, end) => read_wait_ms,
-            Some(heard) if has_end(heard) => return None,
+            Some(heard) if has_end(heard) && is_current(view, heard) => return None,
             // It is unreachable, or cannot read its WAL.
             _ if is_cold && member.fitness == Fitness::Fit => UNREACHABLE_WAIT_MS,
             _ if is_cold => 0,
@@ -365,6 +366,22 @@ fn whole_end(view: &View<'_>, report: &Report) -> Option<WalEnd> {
     let replayed = replayed.map(|(timeline, lsn)| WalEnd { timeline, lsn });
     let promised = current_promise(view, report).map(|promise| promise.end);
     postgres.wal_end.max(replayed).max(promised)
+}
+
+/// Whether a standby's position was read after the primary's last stop. An older one, as in the first report of a daemon that was
+/// frozen, can show that the standby is ahead, but not that it is not.
+fn is_current(view: &View<'_>, heard: &ReceivedReport) -> bool {
+    let postgres = heard.report.postgres.as_ref();
+    let is_probed = postgres.is_some_and(|postgres| postgres.replayed.is_some());
+    let holder = view
+        .state
+        .primacy
+        .last()
+        .and_then(|(name, _)| view.heard.get(name));
+    let ended_at = holder
+        .filter(|holder| has_ended(view, holder))
+        .and_then(|holder| holder.ended_at);
+    !is_probed || heard.sampled_at() >= view.lead_since.max(ended_at.unwrap_or(view.held_since))
 }
 
 /// Whether a member may have whole records beyond `end` that its report does not show yet.

@@ -41,7 +41,7 @@ impl Wal {
 
     /// Removes the files of an [unreached timeline](Self::unreached_timeline), which a standby would otherwise try to follow.
     fn undo_promotion(&self, names: &[String]) -> Result<(), PostgresError> {
-        if !names.iter().any(|name| name.starts_with(PROMOTION)) {
+        if !names.iter().any(|name| name.starts_with(PROMOTION)) || !self.postgres.data().has_control_file() {
             return Ok(());
         }
         if let Some(timeline) = self.unreached_timeline(&self.postgres.data().control()?)? {

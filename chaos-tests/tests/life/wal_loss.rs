@@ -297,7 +297,10 @@ async fn a_primary_whose_crash_recovery_would_end_early_is_not_started() {
     cluster.nodes[primary].postgres.kill_postmaster();
     let has_started = async || {
         let log = cluster.nodes[primary].log_since(mark);
-        log.contains("its WAL is damaged") || log.contains("accepting writes")
+        // The loss is noticed before the start if the end of the WAL is read from before the damage.
+        ["its WAL is damaged", "it has lost WAL", "accepting writes"]
+            .iter()
+            .any(|text| log.contains(text))
     };
     cluster
         .until("the restart in place", FAILOVER_S, has_started)

@@ -137,7 +137,7 @@ fn end_read(core: &mut Core, left: Option<LeftLog>, fork: Option<Fork>, seen: &S
         core.retries.unreadable = 0;
         core.server.trouble.take_if(|why| why == NO_WAL);
     } else {
-        if core.retries.unreadable == NO_WAL_AFTER {
+        if core.retries.unreadable >= NO_WAL_AFTER && core.server.trouble.as_deref() != Some(NO_WAL) {
             core.actions.error(NO_WAL);
             core.server.trouble = Some(NO_WAL.to_owned());
         }
