@@ -100,9 +100,11 @@ pub fn reinitialize_diverged(world: &mut World, n: usize) {
 /// Leaves out of a report what a missing protection rests on.
 pub fn bend_report(bend: Bend, report: &mut Report) {
     match (bend, &mut report.postgres, &mut report.promise) {
-        (Bend::PrimaryWalTrusted, Some(postgres), _) => postgres.wal_end = None,
-        // Otherwise the leader waits for the former primary to start, and the second election never happens.
-        (Bend::AnyEpochLeased, Some(postgres), _) => postgres.wal_end = None,
+        // `AnyEpochLeased`: otherwise the leader waits for the former primary to start, and the second election never happens.
+        (Bend::PrimaryWalTrusted | Bend::AnyEpochLeased, Some(postgres), _) => {
+            // A primary that was found stopped is not started without the end of its WAL.
+            (postgres.wal_end, postgres.found_stopped) = (None, false);
+        }
         (Bend::AbsentStandbyUnmarked, Some(postgres), _) => postgres.found_stopped = false,
         (Bend::DamageUnreported, _, Some(promise)) => promise.damaged_until = None,
         _ => {}
