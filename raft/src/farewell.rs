@@ -7,8 +7,8 @@
 //! A node whose store was reverted (`sequence`), or whose vacant group gives way (`rivals`), does the same with another
 //! note, and asks to be started again at once.
 //!
-//! A node of a group that was given up (`recover`) stops too, but keeps its store: only the operator can know that its
-//! content is not needed.
+//! A node of a group that was given up (`recover`), or whose log contradicts the leader's (`fork`), stops too, but keeps
+//! its store: only the operator can know that its content is not needed.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -77,6 +77,12 @@ pub(crate) fn exclude(settings: &Settings, place: &Place, exclusion: &Exclusion)
             why.clone()
         }
         Exclusion::GivenUp { at } => given_up(dir, at),
+        Exclusion::Forked { at, index } => format!(
+            "the Raft log in {} and that of {at} differ at entry {index}: a machine that was restored from a snapshot has voted \
+             twice. Both nodes may have been primary, and each may have commits that the other lacks. Hint: see \"The Raft logs \
+             differ\" in the runbook",
+            dir.display()
+        ),
         Exclusion::Reverted { at } => rejoin(format!(
             "Raft directory {} was restored from an older copy: {at} remembers a later state of it",
             dir.display()

@@ -382,6 +382,7 @@ async fn start_raft(node: &Arc<Node>, machine: Box<dyn Machine>, identity: Ident
     let network = Network {
         heartbeat: Duration::from_millis(node.settings.heartbeat_ms),
         pools: node.pools.clone(),
+        log: LogStore::new(store.clone()),
         sequence: node.place.sequence.clone(),
         append: Duration::from_millis(settings.election_max_ms * 2).max(Duration::from_secs(1)),
     };

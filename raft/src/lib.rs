@@ -36,6 +36,7 @@ mod anew;
 mod courier;
 mod errors;
 mod farewell;
+mod fork;
 mod form;
 mod group;
 mod join;

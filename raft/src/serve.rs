@@ -7,8 +7,10 @@ use std::time::Duration;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
 use tokio::time::{Instant, timeout};
 
+use crate::fork;
 use crate::join;
 use crate::machine::Peer;
+use crate::net::pool::Exclusion;
 use crate::node::Node;
 use crate::portless;
 use crate::propose;
@@ -46,6 +48,9 @@ impl Session {
     pub(crate) async fn serve(&mut self, node: &Arc<Node>, request: Request) -> Response {
         if node.place.sequence.is_reverted() {
             return Response::Refused("its Raft store was restored from an older copy".to_owned());
+        }
+        if node.place.fatal.get().is_some() && matches!(request, Request::Append(_) | Request::Piece(_)) {
+            return Response::Refused("this node has stopped taking part in the group".to_owned());
         }
         if let Request::Sequence(numbers) = request {
             node.compare_numbers(self.peer.id, &self.peer.addr, numbers);
@@ -93,10 +98,11 @@ impl Session {
             Request::Append(append) => {
                 self.check_sender(&append.vote)?;
                 let at = Instant::now();
-                let answer = raft
-                    .append_entries(append_request(append)?)
-                    .await
-                    .map_err(|e| e.to_string())?;
+                let (previous, request) = (append.previous_checksum, append_request(append)?);
+                if previous.is_some() || !request.entries.is_empty() {
+                    self.check_history(node, raft, &request, previous)?;
+                }
+                let answer = raft.append_entries(request).await.map_err(|e| e.to_string())?;
                 if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
                     node.heard(at);
                 }
@@ -131,6 +137,28 @@ impl Session {
             Request::Piece(piece) => self.piece(raft, piece).await,
             other => Err(format!("not a request of Raft: {other:?}")),
         }
+    }
+
+    /// Stops this node if the leader's log contradicts what was committed here.
+    fn check_history(
+        &self,
+        node: &Node,
+        raft: &Raft,
+        request: &AppendEntriesRequest<TypeConfig>,
+        previous: Option<u32>,
+    ) -> Result<(), String> {
+        let known = metrics(raft);
+        let applied = known.last_applied.filter(|_| request.vote >= known.vote);
+        let found = node
+            .store()
+            .and_then(|store| fork::find(&LogStore::new(store), request, previous, applied));
+        let Some(index) = found.map_err(|e| e.to_string())? else {
+            return Ok(());
+        };
+        let at = self.peer.addr.clone();
+        node.place
+            .exclude(&node.settings, &Exclusion::Forked { at, index });
+        Err(format!("its log has another entry {index}"))
     }
 
     /// Checks that the peer sends its own vote and not another node's.

@@ -126,6 +126,36 @@ async fn a_reverted_store_does_not_complete_a_majority_after_all_nodes_have_stop
     cluster.close().await;
 }
 
+/// The only node that remembers the restored one's later state is down, so it completes a second majority.
+#[tokio::test(flavor = "multi_thread")]
+async fn logs_with_different_committed_entries_never_merge() {
+    let mut cluster = three().await;
+    cluster.stop(2).await;
+    snapshot(&mut cluster, 0).await;
+    agree(&cluster, b"two").await;
+    cluster.close().await;
+    restore(&mut cluster, 0).await;
+    for i in [0, 2] {
+        cluster.start(i).await;
+    }
+    for command in [b"six", b"ten"] {
+        agree(&cluster, command).await;
+    }
+    cluster.start(1).await;
+    // Whichever of the two does not lead stops.
+    let end = |i| cluster.wait(i, "its end", |s| s.fatal.is_some());
+    let (i, status) = tokio::select! {
+        status = end(1) => (1, status),
+        status = end(2) => (2, status),
+    };
+    let why = status.fatal.unwrap();
+    assert!(
+        why.contains("differ at entry") && !cluster.group(i).wants_restart(),
+        "{why}"
+    );
+    cluster.close().await;
+}
+
 /// Replaces nodes 0 and 1 by blank ones, which form a group while node 2 is down.
 async fn replace_majority() -> Cluster {
     let mut cluster = three().await;

@@ -61,6 +61,8 @@ pub(crate) enum Exclusion {
     GivenUp { at: String },
     /// Its store was restored from an older copy; the address of the peer that remembers a later state.
     Reverted { at: String },
+    /// The leader at this address has another entry at this index than was committed here.
+    Forked { at: String, index: u64 },
     /// Its group is vacant; the address of a member of the group that continues instead.
     Vacant { at: String },
     /// An operator's recovery is waiting for its store.

@@ -12,8 +12,10 @@ use openraft::raft::{
 };
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 
+use crate::fork;
 use crate::net::pool::{Pool, Pools};
 use crate::sequence::Sequence;
+use crate::store::log::LogStore;
 use crate::types::{Member, Snapshot, TypeConfig, Vote};
 use crate::wire::message::{AppendAnswer, AppendBytes, BallotBytes, Lane, PieceBytes, Request, Response};
 use crate::wire::stored::{EntryBytes, SnapshotHead};
@@ -26,6 +28,7 @@ const PIECE_DEADLINE: Duration = Duration::from_secs(10);
 /// Creates clients. It opens no connection, because openraft awaits it in its core.
 pub(crate) struct Network {
     pub(crate) pools: Arc<Pools>,
+    pub(crate) log: LogStore,
     pub(crate) sequence: Arc<Sequence>,
     /// Deadline of an append, which waits for the follower's disk. openraft's own limit (a heartbeat interval) would
     /// turn every slow sync into a retry on a new connection.
@@ -37,6 +40,8 @@ pub(crate) struct Network {
 /// Sends Raft's requests to one peer.
 pub(crate) struct Client {
     pools: Arc<Pools>,
+    /// `None` for heartbeats, which read nothing.
+    log: Option<LogStore>,
     sequence: Arc<Sequence>,
     target: u64,
     addr: String,
@@ -48,6 +53,7 @@ impl Network {
     fn client(&self, target: u64, node: &Member, lane: Lane) -> Client {
         Client {
             pools: self.pools.clone(),
+            log: (lane == Lane::Append).then(|| self.log.clone()),
             sequence: self.sequence.clone(),
             target,
             addr: node.addr.clone(),
@@ -156,7 +162,15 @@ impl RaftNetworkV2<TypeConfig> for Client {
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, Failure> {
+        let before = match (&self.log, rpc.prev_log_id) {
+            (Some(log), Some(id)) => log
+                .entry(id.index)
+                .map_err(unreachable)?
+                .filter(|entry| entry.log_id == id),
+            _ => None,
+        };
         let request = Request::Append(AppendBytes {
+            previous_checksum: before.as_ref().map(fork::checksum),
             vote: (&rpc.vote).into(),
             previous: rpc.prev_log_id.as_ref().map(Into::into),
             entries: rpc.entries.iter().map(EntryBytes::from).collect(),

@@ -36,6 +36,11 @@ impl LogStore {
             .collect()
     }
 
+    /// Returns one entry; `None` if it is purged or beyond the end.
+    pub(crate) fn entry(&self, index: u64) -> io::Result<Option<Entry>> {
+        Ok(self.entries(index, index.saturating_add(1), usize::MAX)?.pop())
+    }
+
     /// Stores a value durably: a vote must be durable before it is sent.
     async fn put<T: Sealed>(&self, key: Meta, value: &T) -> io::Result<()> {
         let (store, bytes) = (self.store.clone(), seal(value)?);

@@ -153,6 +153,7 @@ fn requests(text: &mut Text) {
         previous: Some(log_id(7)),
         entries: vec![entry(PayloadBytes::Blank)],
         commit: None,
+        previous_checksum: Some(9),
     };
     let ballot = || BallotBytes {
         vote: vote(),

@@ -123,6 +123,8 @@ pub(crate) struct AppendBytes {
     pub(crate) previous: Option<LogIdBytes>,
     pub(crate) entries: Vec<EntryBytes>,
     pub(crate) commit: Option<LogIdBytes>,
+    /// The checksum of the entry `previous` (`fork`); `None` in a heartbeat, and if that entry is purged.
+    pub(crate) previous_checksum: Option<u32>,
 }
 
 /// A RequestVote request, also used for pre-votes.
