@@ -1,10 +1,11 @@
 //! Archives the remaining WAL segments of a stopped server before its data is rewound.
 //!
-//! A server that crashed has segments that are not archived yet. Its standbys mark the segments of its timeline that they
-//! received as archived. pg_rewind removes these segments here, so the archive would keep a gap.
+//! The new primary archives what a crashed server has left, but only as far as some member has retained it. pg_rewind removes
+//! these segments here, so this is the last chance for the rest.
 
-use super::{PostgresError, Wal, files};
-use std::path::Path;
+use super::archiver::HOLD;
+use super::{Postgres, PostgresError, Wal, files};
+use crate::cluster::WalFile;
 use std::time::Duration;
 
 /// Limit for archiving one segment; a slower archive counts as failed.
@@ -14,53 +15,58 @@ const READY: &str = ".ready";
 const SCRIPT: &str = r#"cd "$1" && eval "$2""#;
 
 impl Wal {
-    /// Archives the segments marked `.ready` in `dir`, oldest first, until one fails; a failure is logged and does not stop
-    /// the caller.
-    pub(super) async fn archive_remaining(&self, dir: &Path) {
-        let (wal, place) = (self.clone(), dir.to_owned());
-        let pending_segments = tokio::task::spawn_blocking(move || wal.pending_segments(&place)).await;
-        let (command, names) = match pending_segments {
-            Ok(Ok(Some(pending))) => pending,
-            Ok(Err(why)) => {
-                return tracing::error!("could not determine which WAL is not archived yet: {why}");
-            }
-            Ok(Ok(None)) | Err(_) => return,
-        };
-        for name in names {
-            let line = expand_placeholders(&command, &name);
-            let words = ["-c", SCRIPT, "archive", &dir.to_string_lossy(), &line];
-            let args = words.map(str::to_owned);
-            if let Err(why) = self.postgres.run_command("sh", &args, &[], DEADLINE).await {
-                tracing::warn!("archive_command failed for {name}, the rest is not archived: {why}");
-                return;
-            }
-            let status = dir.join("pg_wal/archive_status");
-            let done = {
-                let _as_owner = files::as_owner();
-                std::fs::rename(
-                    status.join(format!("{name}{READY}")),
-                    status.join(format!("{name}.done")),
-                )
-            };
-            match done {
-                Ok(()) => tracing::info!("archived {name} before the data is rewound"),
-                Err(why) => tracing::warn!("{name} is archived, and could not be marked so: {why}"),
-            }
+    /// Archives the files marked `.ready`, oldest first, until one fails; a failure is logged and does not stop the caller.
+    pub(super) async fn archive_remaining(&self) {
+        if let Err(why) = self.try_archive_remaining().await {
+            tracing::warn!("could not archive the remaining WAL before the rewind: {why}");
         }
     }
 
-    /// The archive command and the names of the segments to archive; blocking.
-    fn pending_segments(&self, dir: &Path) -> Result<Option<(String, Vec<String>)>, PostgresError> {
-        let status = files::names(&dir.join("pg_wal/archive_status"))?.unwrap_or_default();
-        let ready = status.iter().filter_map(|name| name.strip_suffix(READY));
-        let names: Vec<String> = ready.map(str::to_owned).collect();
-        let conf = self.postgres.conf();
-        if names.is_empty() || conf.value_in(dir, "archive_mode")? == "off" {
-            return Ok(None);
+    async fn try_archive_remaining(&self) -> Result<(), PostgresError> {
+        let Some((command, names)) = self.postgres.blocking(pending_files).await? else {
+            return Ok(());
+        };
+        let control = self
+            .postgres
+            .blocking(|postgres| postgres.data().control())
+            .await?;
+        let (dir, status) = (self.postgres.data_dir(), self.dir().join("archive_status"));
+        for name in names {
+            // A restore would take a damaged record for the end of the WAL, and succeed.
+            if let Some(WalFile::Segment(timeline, start)) = WalFile::parse(&name, control.segment)
+                && !self.is_intact(self.dir(), timeline, start).await?
+            {
+                tracing::warn!("the WAL segment {name} is damaged and is not archived");
+                continue;
+            }
+            let line = expand_placeholders(&command, &name);
+            let args = ["-c", SCRIPT, "archive", &dir.to_string_lossy(), &line].map(str::to_owned);
+            if let Err(why) = self.postgres.run_command("sh", &args, &[], DEADLINE).await {
+                tracing::warn!("archive_command failed for {name}, the rest is not archived: {why}");
+                break;
+            }
+            let [ready, done] = [READY, ".done"].map(|suffix| status.join(format!("{name}{suffix}")));
+            self.postgres
+                .blocking(move |_| files::rename(&ready, &done))
+                .await?;
+            tracing::info!("archived {name} before the data is rewound");
         }
-        let command = conf.value_in(dir, "archive_command")?;
-        Ok((!command.is_empty()).then_some((command, names)))
+        Ok(())
     }
+}
+
+/// The archive command and the names of the files to archive; blocking. There are none while the archiver is on hold: the number of
+/// their timeline may be another server's.
+fn pending_files(postgres: &Postgres) -> Result<Option<(String, Vec<String>)>, PostgresError> {
+    let status = files::names(&postgres.wal().dir().join("archive_status"))?.unwrap_or_default();
+    let ready = status.iter().filter_map(|name| name.strip_suffix(READY));
+    let names: Vec<String> = ready.map(str::to_owned).collect();
+    let value = |name| postgres.conf().value_in(postgres.data_dir(), name);
+    if names.is_empty() || status.iter().any(|name| name == HOLD) || value("archive_mode")? == "off" {
+        return Ok(None);
+    }
+    let command = value("archive_command")?;
+    Ok((!command.is_empty()).then_some((command, names)))
 }
 
 /// The archive command for one segment, with `%p`, `%f` and `%%` replaced.

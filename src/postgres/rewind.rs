@@ -53,6 +53,8 @@ impl Rewind<'_> {
         let setup = self.postgres.setup();
         let dir = &setup.real_data_dir();
         setup.write_pgpass(self.postgres.owner())?;
+        // While the directory has its name: pgBackRest runs `archive_command` in `pg1-path`.
+        self.postgres.wal().archive_remaining().await;
         // A separate configuration refers to the data directory by this name.
         if files::cannot_be_renamed(dir) || setup.has_separate_config_dir() {
             return self.rewind_in(dir).await.map(|_| ()).map_err(|(why, _)| why);
@@ -82,7 +84,6 @@ impl Rewind<'_> {
     async fn rewind_in(&self, dir: &Path) -> Result<(), (PostgresError, bool)> {
         // The single-user server that recovers a crashed cluster refuses to run as a standby.
         set_standby_signal(dir, false, self.postgres.owner()).map_err(|why| (why, false))?;
-        self.postgres.wal().archive_remaining(dir).await;
         let result = match self.replay_remaining(dir).await {
             Ok(()) => self.pg_rewind(dir).await,
             Err(why) => Err((why, false)),

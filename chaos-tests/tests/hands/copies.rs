@@ -136,8 +136,9 @@ async fn a_rewind_gives_to_the_archive_and_takes_from_it() {
     let mut conf = old.conf(None);
     let dir = archive.display();
     conf.parameters.insert("archive_mode".to_owned(), "on".to_owned());
-    conf.parameters
-        .insert("archive_command".to_owned(), format!("cp %p {dir}/%f"));
+    // Like pgBackRest, it needs the data directory under its configured name.
+    let push = format!("cp {}/%p {dir}/%f", old.data_dir().display());
+    conf.parameters.insert("archive_command".to_owned(), push);
     conf.recovery
         .insert("restore_command".to_owned(), format!("cp {dir}/%f %p"));
     old.postgres.conf().write(&conf).await.unwrap();
