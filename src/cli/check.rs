@@ -286,7 +286,7 @@ fn tls_files(findings: &mut Findings, config: &Config) {
         .postgresql
         .as_ref()
         .and_then(|section| PostgresOps::check(config, section).ok())
-        .map(|postgres| postgres.conf().certificates());
+        .and_then(|postgres| postgres.conf().certificates().ok());
     let known = Certificates::read(config, server.unwrap_or_default());
     let before = findings.errors.len();
     for (key, file) in files {

@@ -32,6 +32,8 @@ const LOOK: Duration = Duration::from_secs(10);
 const LOOK_FOR_SERVER: Duration = Duration::from_secs(1);
 /// Interval at which unchanged files are read again, ms.
 const READ_MS: u64 = 3_600_000;
+/// The same after the server's configuration could not be read, ms.
+const RETRY_MS: u64 = 10_000;
 
 /// Parameters that name the server's certificate and its key.
 const CERTIFICATE_FILE: &str = "ssl_cert_file";
@@ -290,53 +292,69 @@ impl CertificateWatch {
         let mut config = self.renewal.watch();
         let mut said = Vec::new();
         let mut changes = std::mem::take(&mut self.changes);
+        let mut server = Vec::new();
         loop {
-            let current = config.latest_and_update();
+            let (current, settings) = (config.latest_and_update(), self.settings());
             let postgres = self.postgres.clone();
-            let read = move || {
-                let server = postgres
-                    .map(|postgres| postgres.conf().certificates())
-                    .unwrap_or_default();
-                let known = Certificates::read(&current, server.clone());
-                (current, server, known)
+            let read = move || postgres.map_or(Ok(Vec::new()), |postgres| postgres.conf().certificates());
+            let found = tokio::task::spawn_blocking(read).await;
+            // Each parameter is read by itself, and a clone begins with the parameters of its source.
+            if self.settings() != settings {
+                tokio::time::sleep(LOOK_FOR_SERVER).await;
+                continue;
+            }
+            // After a failure the files that were known last stay in use.
+            let valid_ms = match found {
+                Ok(Ok(found)) => {
+                    server = found;
+                    READ_MS
+                }
+                _ => RETRY_MS,
             };
-            if let Ok((current, server, known)) = tokio::task::spawn_blocking(read).await {
+            let (of_node, of_server) = (Arc::clone(&current), server.clone());
+            let read = move || Certificates::read(&of_node, of_server);
+            if let Ok(known) = tokio::task::spawn_blocking(read).await {
                 for warning in known.warnings.iter().filter(|warning| !said.contains(*warning)) {
                     tracing::warn!("{warning}");
                 }
                 said.clone_from(&known.warnings);
                 self.publish.send_replace(Arc::new(known));
-                changes.know(versions(&current, &server));
-                let look = || changes.look(versions(&current, &server));
-                self.await_reason(&mut config, look).await;
-            } else {
-                tokio::time::sleep(LOOK).await;
             }
+            changes.know(versions(&current, &server));
+            let look = || changes.look(versions(&current, &server));
+            self.await_reason(&mut config, &settings, valid_ms, look).await;
         }
     }
 
-    /// Waits until the files must be read again: after a change of the node file, the server's settings or the files
-    /// themselves, or after `READ_MS`.
+    /// Waits until the files must be read again: after a change of the node file, the server's `settings` or the files
+    /// themselves, or after `valid_ms`.
     async fn await_reason(
         &self,
         config: &mut watch::Receiver<Arc<Config>>,
+        settings: &[Version],
+        valid_ms: u64,
         mut have_changed: impl FnMut() -> bool,
     ) {
         let begun = clock::now();
-        let set = self.settings();
-        let is_empty = !set.is_empty() && set.iter().all(Option::is_none);
-        let pause = if is_empty { LOOK_FOR_SERVER } else { LOOK };
-        while clock::now().since(begun) < READ_MS {
+        let is_empty = !settings.is_empty() && settings.iter().all(Option::is_none);
+        while clock::now().since(begun) < valid_ms {
+            // One change of the settings is often followed by another: initdb or a clone writes them first, then the daemon.
+            let is_early = clock::now().since(begun) < RETRY_MS;
+            let pause = if is_empty || is_early {
+                LOOK_FOR_SERVER
+            } else {
+                LOOK
+            };
             if tokio::time::timeout(pause, config.changed()).await.is_ok() {
                 return;
             }
-            if have_changed() {
+            if !is_early && have_changed() {
                 tracing::info!("certificate files have changed: they are read again");
                 self.renewal.repeat();
                 return;
             }
             // The server may present another certificate now, or none.
-            if self.settings() != set {
+            if self.settings() != settings {
                 return;
             }
         }

@@ -79,17 +79,21 @@ impl ConfFiles {
         Ok(left)
     }
 
-    /// The certificate, key and CA files, each with the parameter that names it; empty if `ssl` is off or the
-    /// configuration cannot be read. For expiry warnings and reloads only. Blocking.
-    pub fn certificates(&self) -> Vec<(&'static str, PathBuf)> {
-        let dir = self.postgres.data_dir();
-        let ask = |name| self.value_in(dir, name).ok().filter(|value| !value.is_empty());
-        if !self.postgres.setup().main_conf().exists() || ask("ssl").as_deref() != Some("on") {
-            return Vec::new();
+    /// The certificate, key and CA files, each with the parameter that names it; empty if `ssl` is off or there is no
+    /// configuration. Blocking.
+    ///
+    /// # Errors
+    /// `postgres -C` failed: the files are unknown.
+    pub fn certificates(&self) -> Result<Vec<(&'static str, PathBuf)>, PostgresError> {
+        let mut found = Vec::new();
+        if self.value("ssl")?.as_deref() != Some("on") {
+            return Ok(found);
         }
-        let named = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file"];
-        let file = |name| Some((name, dir.join(ask(name)?)));
-        named.into_iter().filter_map(file).collect()
+        for name in ["ssl_cert_file", "ssl_key_file", "ssl_ca_file"] {
+            let file = self.value(name)?.filter(|file| !file.is_empty());
+            found.extend(file.map(|file| (name, self.postgres.data_dir().join(file))));
+        }
+        Ok(found)
     }
 
     /// The files in which the server's parameters are set.

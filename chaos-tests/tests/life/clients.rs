@@ -327,8 +327,15 @@ async fn a_server_that_refuses_tls_gets_no_password_of_a_tls_client() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_are_verified_with_the_ca_of_the_node_file() {
+    tokio::join!(verifies_servers(""), verifies_servers("  sslmode: require\n"));
+}
+
+/// `more`: further keys of the section `proxy`.
+async fn verifies_servers(more: &str) {
     let options = Options {
-        sections: format!("proxy:\n  listen: '{{ip}}'\n  rw: {PORT}\n  ro: 15001\n  hold_timeout: 1s\n"),
+        sections: format!(
+            "proxy:\n  listen: '{{ip}}'\n  rw: {PORT}\n  ro: 15001\n  hold_timeout: 1s\n{more}"
+        ),
         parameters: certificate::PARAMETERS.to_vec(),
         ..Options::calm()
     };
@@ -354,8 +361,10 @@ async fn servers_are_verified_with_the_ca_of_the_node_file() {
         cluster.until(text, FORM_S, is_logged).await;
     };
     logged("clients of the proxy see the certificate").await;
-    let plain = async || logs_in(at, "sslmode=disable").await;
-    cluster.until("a client without TLS logs in", FORM_S, plain).await;
+    if more.is_empty() {
+        let plain = async || logs_in(at, "sslmode=disable").await;
+        cluster.until("a client without TLS logs in", FORM_S, plain).await;
+    }
     assert!(!logs_in(at, "sslmode=require").await, "without a CA");
 
     trust(&other_ca);
