@@ -126,8 +126,8 @@ fn damage(fault: Fault, store: &Path, pick: u64) -> Result<String, String> {
     let text = |error: std::io::Error| error.to_string();
     let mut files = Vec::new();
     collect(store, &mut files);
-    // The reserved space holds no data.
-    files.retain(|(_, path)| !path.ends_with("reserve"));
+    // The reserved space holds no data, and a store that was set aside is not read.
+    files.retain(|(_, path)| !path.ends_with("reserve") && !path.starts_with(store.join("removed-store")));
     let (_, path) = files.into_iter().max().ok_or("the store has no file")?;
     let name = path.strip_prefix(store).unwrap_or(&path).display().to_string();
     // The engine writes ahead into zeros: what lies behind the last byte that is not zero says nothing to anybody.

@@ -4,6 +4,7 @@ use crate::chaos::arena::{Arena, NODES, seconds};
 use crate::chaos::fault::{Fault, Hurt};
 use crate::chaos::hurt_members;
 use crate::chaos::load::Load;
+use crate::chaos::production::Production;
 use crate::chaos::production::application::Disturbance;
 use crate::chaos::production::operator::{Action, Operator};
 use crate::chaos::production::workload::Workload;
@@ -14,6 +15,7 @@ use crate::chaos::verdict::{self, Healed, Mode, Verdict};
 use crate::chaos::watch::{Sample, Watch};
 use matriarch::clock::boot_ns;
 use std::time::Duration;
+use tokio::sync::OwnedMutexGuard;
 
 /// After the last fault everybody must be back within this time.
 const HEALTH_S: u64 = 60;
@@ -302,9 +304,12 @@ impl Stage<'_> {
                 continue;
             }
             if let Some(entry) = next.next_if(|entry| entry.at_ms + delay_ms <= now_ms.min(length_ms)) {
+                self.rebuild_subscriber(operator).await;
+                let begun_ms = (boot_ns() - self.begun) / 1_000_000;
+                delay_ms += begun_ms - now_ms;
                 if entry.fault.runs_alone() {
                     self.inject_alone(entry, operator).await;
-                    let took_ms = (boot_ns() - self.begun) / 1_000_000 - now_ms;
+                    let took_ms = (boot_ns() - self.begun) / 1_000_000 - begun_ms;
                     delay_ms += took_ms.saturating_sub(entry.hold_ms / 2);
                 } else {
                     self.inject(entry).await;
@@ -335,26 +340,53 @@ impl Stage<'_> {
         }
     }
 
+    /// Undoes all faults, and keeps the operator from running commands until the result is dropped.
+    async fn quiesce(&mut self, operator: Option<&Operator>) -> Option<OwnedMutexGuard<()>> {
+        self.heal_all().await;
+        Some(operator?.suspend().await)
+    }
+
+    /// Waits for a healthy cluster; records a violation if there is none.
+    async fn require_health(&mut self, after: &str) -> bool {
+        let is_healthy = self.arena.await_health(HEALTH_S).await.is_ok();
+        if !is_healthy {
+            let violation = format!("not healthy {HEALTH_S} s after {after}");
+            self.tell(&violation);
+            self.arena.violations.push(violation);
+        }
+        is_healthy
+    }
+
     /// Injects a fault into a healthy cluster, undoes it, and demands that the cluster becomes healthy again.
     async fn inject_alone(&mut self, entry: &Entry, operator: Option<&Operator>) {
         let name = entry.fault.name();
-        self.heal_all().await;
-        let _suspended = match operator {
-            Some(operator) => Some(operator.suspend().await),
-            None => None,
+        let _suspended = self.quiesce(operator).await;
+        if self.require_health(&format!("the faults before {name}")).await {
+            self.inject(entry).await;
+            self.heal_all().await;
+            self.require_health(name).await;
+        }
+    }
+
+    /// Rebuilds a subscriber that has lost its slot, so that the remaining faults test it too.
+    async fn rebuild_subscriber(&mut self, operator: Option<&Operator>) {
+        let Some(production) = &self.arena.production else {
+            return;
         };
-        if self.arena.await_health(HEALTH_S).await.is_err() {
-            let violation = format!("not healthy {HEALTH_S} s after the faults before {name}");
-            self.tell(&violation);
-            self.arena.violations.push(violation);
+        if !production.has_refused_subscriber(&self.arena.cluster).await {
             return;
         }
-        self.inject(entry).await;
-        self.heal_all().await;
-        if self.arena.await_health(HEALTH_S).await.is_err() {
-            let violation = format!("not healthy {HEALTH_S} s after {name}");
-            self.tell(&violation);
-            self.arena.violations.push(violation);
+        let _suspended = self.quiesce(operator).await;
+        if self.require_health("the faults that lost the logical slot").await
+            && let Some(Production {
+                subscriber, members, ..
+            }) = &mut self.arena.production
+        {
+            let rebuilt = subscriber.rebuild_if_refused(&self.arena.cluster, members).await;
+            self.arena
+                .violations
+                .extend(rebuilt.err().map(|error| error.to_string()));
+            self.tell("the subscriber had lost its slot, and was rebuilt");
         }
     }
 

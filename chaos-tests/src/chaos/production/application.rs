@@ -134,14 +134,27 @@ fn must_return(has_keepalives: bool, sent: u64, disturbances: &[Disturbance]) ->
 #[derive(Default)]
 struct Journal {
     pending: BTreeSet<(usize, u64)>,
-    acknowledged: Vec<(usize, u64)>,
+    acknowledged: Vec<Row>,
+}
+
+/// An acknowledged row. Times are nanoseconds of the boot-time clock.
+#[derive(Clone, Copy, Debug)]
+pub struct Row {
+    /// Its database.
+    pub database: &'static str,
+    /// The index of its client.
+    pub writer: usize,
+    /// When it was sent; this is its sequence number.
+    pub sent: u64,
+    /// When its commit was acknowledged.
+    pub acknowledged: u64,
 }
 
 /// What the clients have experienced.
 #[derive(Default)]
 pub struct Outcome {
-    /// Database, writer and sequence number of each acknowledged row.
-    pub acknowledged: Vec<(&'static str, usize, u64)>,
+    /// The acknowledged rows.
+    pub acknowledged: Vec<Row>,
     /// A message for each statement that must return and has not.
     pub hanging: Vec<String>,
     /// Statements without keepalives that hang for another reason than a planned action.
@@ -176,15 +189,10 @@ impl Application {
         let begun = boot_ns();
         loop {
             let mut waiting: BTreeSet<usize> = (0..CLIENTS.len()).collect();
-            for (writer, _) in self
-                .journal
-                .lock()
-                .unwrap()
-                .acknowledged
-                .iter()
-                .filter(|(_, sent)| *sent > begun)
-            {
-                waiting.remove(writer);
+            for row in &self.journal.lock().unwrap().acknowledged {
+                if row.sent > begun {
+                    waiting.remove(&row.writer);
+                }
             }
             if waiting.is_empty() || Duration::from_nanos(boot_ns() - begun) > patience {
                 return waiting
@@ -224,10 +232,7 @@ impl Application {
                 outcome.hanging_unplanned += 1;
             }
         }
-        let rows = journal.acknowledged.iter();
-        outcome.acknowledged = rows
-            .map(|&(writer, seq)| (CLIENTS[writer].database, writer, seq))
-            .collect();
+        outcome.acknowledged.clone_from(&journal.acknowledged);
         outcome
     }
 }
@@ -250,7 +255,12 @@ async fn write_rows(writer: usize, tls: MakeRustlsConnect, journal: Arc<Mutex<Jo
                 let is_committed = client.batch_execute(&sql).await.is_ok();
                 let mut journal = journal.lock().unwrap();
                 journal.pending.remove(&row);
-                journal.acknowledged.extend(is_committed.then_some(row));
+                journal.acknowledged.extend(is_committed.then(|| Row {
+                    database: kind.database,
+                    writer,
+                    sent,
+                    acknowledged: boot_ns(),
+                }));
                 is_committed
             });
             if !matches!(tokio::time::timeout(SLOW, statement).await, Ok(Ok(true))) {

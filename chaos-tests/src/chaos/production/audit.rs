@@ -58,8 +58,8 @@ impl Acknowledged {
     /// The writes that the checker's and the application's clients saw committed.
     pub fn of(history: &History, application: &application::Outcome) -> Self {
         let mut all = Self::default();
-        for (database, writer, seq) in &application.acknowledged {
-            all.add_row(database, writer, seq);
+        for row in &application.acknowledged {
+            all.add_row(row.database, row.writer, row.sent);
         }
         for row in history.rows.iter().filter(|row| row.is_acked()) {
             all.add_row("postgres", row.writer, row.seq);

@@ -144,6 +144,12 @@ impl Production {
         subscriber.err().into_iter().chain(site.err()).collect()
     }
 
+    /// Whether the subscriber has lost its slot, and is worth rebuilding before the end of the run: before PostgreSQL 17 its audit
+    /// proves nothing.
+    pub async fn has_refused_subscriber(&self, cluster: &TestCluster) -> bool {
+        crate::plain::major() >= 17 && !is_upgraded(cluster) && subscriber::seems_refused(&self.members).await
+    }
+
     /// Index of the only member that is not in recovery, according to PostgreSQL.
     pub async fn primary(&self) -> Result<usize, Error> {
         server::await_primary(&self.members).await

@@ -7,20 +7,23 @@ use crate::cluster::TestCluster;
 use crate::node_file::PASSWORD;
 use crate::plain;
 use serde_json::{Value, json};
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The published database; the subscriber has one of the same name.
 pub const DATABASE: &str = DATABASES[0];
 const PATIENCE: Duration = Duration::from_secs(90);
+/// Limit for the question whether the slot is lost, which is asked during faults.
+const GLANCE: Duration = Duration::from_millis(500);
 const SLOT: &str = "SELECT FROM pg_replication_slots WHERE slot_name = 'cdc' AND NOT temporary";
 
 /// The subscriber.
 pub struct Subscriber {
     /// Its server.
     pub server: Server,
-    /// How often it was rebuilt because its slot was lost.
-    pub rebuilds: u32,
+    /// Writer and sequence number of the rows that it had each time it was rebuilt because its slot was lost.
+    retired: Vec<HashSet<(usize, u64)>>,
     data_dir: PathBuf,
     conninfo: String,
 }
@@ -31,7 +34,7 @@ impl Subscriber {
         let hosts: Vec<String> = cluster.nodes.iter().map(|node| node.ip.to_string()).collect();
         Self {
             server: Server::local("the subscriber", POSTGRES_PORT + 1),
-            rebuilds: 0,
+            retired: Vec::new(),
             data_dir: dir.join("subscriber"),
             conninfo: format!(
                 "host={} port={POSTGRES_PORT} dbname={DATABASE} user=subscriber password={PASSWORD} sslmode=verify-full \
@@ -61,16 +64,16 @@ impl Subscriber {
         );
         primary.query(DATABASE, &publish).await?;
         self.subscribe(cluster, primary).await?;
-        // A standby's copy of a slot becomes complete only after the slot has advanced.
-        let advance = match primary
-            .holds(DATABASE, "to_regproc('pg_log_standby_snapshot') IS NULL")
-            .await?
-        {
-            true => "SELECT txid_current()",
-            false => "SELECT pg_log_standby_snapshot(), txid_current()",
-        };
+        self.await_copies(members).await
+    }
+
+    /// Waits until the initial copy is complete, which does not survive a failover, and every member has the slot.
+    async fn await_copies(&self, members: &[Server]) -> Result<(), Error> {
+        let is_ready = "EXISTS (SELECT FROM pg_subscription_rel WHERE srsubstate = 'r')";
+        self.server
+            .until("the initial copy", PATIENCE, DATABASE, is_ready)
+            .await?;
         poll("the logical slot on every member", PATIENCE, async || {
-            primary.query(DATABASE, advance).await?;
             for member in members {
                 if !member.holds("postgres", &format!("EXISTS ({SLOT})")).await? {
                     return Ok(None);
@@ -89,13 +92,16 @@ impl Subscriber {
         members: &[Server],
     ) -> Result<(), Error> {
         let primary = &members[await_primary(members).await?];
-        let is_usable = format!(
-            "EXISTS ({SLOT} AND wal_status <> 'lost' AND to_jsonb(pg_replication_slots) ->> 'invalidation_reason' IS NULL)"
-        );
-        if primary.holds("postgres", &is_usable).await? {
+        if !primary.holds("postgres", &is_lost()).await? {
             return Ok(());
         }
-        self.rebuilds += 1;
+        let rows = "SELECT writer || ' ' || seq FROM judge WHERE writer >= 0";
+        let key = |row: &String| {
+            let (writer, seq) = row.split_once(' ')?;
+            writer.parse().ok().zip(seq.parse().ok())
+        };
+        let rows = self.server.query(DATABASE, rows).await?;
+        self.retired.push(rows.iter().filter_map(key).collect());
         for statement in [
             "ALTER SUBSCRIPTION cdc DISABLE",
             "ALTER SUBSCRIPTION cdc SET (slot_name = NONE)",
@@ -119,7 +125,33 @@ impl Subscriber {
         primary
             .until("the removal of the slot", PATIENCE, "postgres", &is_gone)
             .await?;
-        self.subscribe(cluster, primary).await
+        self.subscribe(cluster, primary).await?;
+        self.await_copies(members).await
+    }
+
+    /// How often it was rebuilt.
+    pub fn rebuilds(&self) -> usize {
+        self.retired.len()
+    }
+
+    /// Audits what it had before each rebuild. Changes arrive in commit order, so a row that was acknowledged before the newest
+    /// row there was sent must have been there too.
+    pub fn skipped_before_rebuilds(&self, acknowledged: &[application::Row]) -> Vec<String> {
+        let skipped = |(index, present): (usize, &HashSet<(usize, u64)>)| {
+            let newest = present.iter().map(|(_, sent)| *sent).max()?;
+            let skipped = acknowledged
+                .iter()
+                .filter(|row| row.database == DATABASE && row.acknowledged < newest)
+                .filter(|row| !present.contains(&(row.writer, row.sent)))
+                .count();
+            (skipped > 0).then(|| {
+                format!(
+                    "the subscriber had skipped {skipped} acknowledged rows before rebuild {}",
+                    index + 1
+                )
+            })
+        };
+        self.retired.iter().enumerate().filter_map(skipped).collect()
     }
 
     async fn subscribe(&self, cluster: &TestCluster, primary: &Server) -> Result<(), Error> {
@@ -137,6 +169,24 @@ impl Subscriber {
     }
 }
 
+/// Whether a member answers at once that it is a primary without a usable slot.
+pub async fn seems_refused(members: &[Server]) -> bool {
+    for member in members {
+        if let Ok(Ok(true)) = tokio::time::timeout(GLANCE, member.holds("postgres", &is_lost())).await {
+            return true;
+        }
+    }
+    false
+}
+
+/// The SQL condition that a server is a primary without a usable slot.
+fn is_lost() -> String {
+    format!(
+        "NOT pg_is_in_recovery() AND NOT EXISTS \
+         ({SLOT} AND wal_status <> 'lost' AND to_jsonb(pg_replication_slots) ->> 'invalidation_reason' IS NULL)"
+    )
+}
+
 async fn configure_slot(cluster: &TestCluster, slot: &Value) -> Result<(), Error> {
     let change = json!({"slots": {"cdc": slot}}).to_string();
     poll("the change of the permanent slots", PATIENCE, async || {
@@ -144,4 +194,32 @@ async fn configure_slot(cluster: &TestCluster, slot: &Value) -> Result<(), Error
         Ok(matches!(answer, Ok((200, _))).then_some(()))
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_subscriber_without_its_slot_may_lag_but_never_skip() {
+        let row = |writer, sent, acknowledged| application::Row {
+            database: DATABASE,
+            writer,
+            sent,
+            acknowledged,
+        };
+        let rows = [row(0, 10, 12), row(1, 11, 25), row(0, 20, 22), row(0, 30, 32)];
+        let skipped = |present: &[(usize, u64)]| {
+            let subscriber = Subscriber {
+                server: Server::local("the subscriber", 0),
+                retired: vec![present.iter().copied().collect()],
+                data_dir: PathBuf::new(),
+                conninfo: String::new(),
+            };
+            !subscriber.skipped_before_rebuilds(&rows).is_empty()
+        };
+        assert!(!skipped(&[(0, 10), (0, 20)]));
+        assert!(skipped(&[(0, 20)]));
+        assert!(skipped(&[(0, 10), (0, 20), (0, 30)]));
+    }
 }

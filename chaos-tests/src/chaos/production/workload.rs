@@ -111,7 +111,7 @@ impl Finished {
         );
         let errors = production.rebuild_followers(cluster, PATIENCE).await;
         verdict.violations.extend(errors.iter().map(ToString::to_string));
-        verdict.count("rebuilds of the subscriber", production.subscriber.rebuilds);
+        verdict.count("rebuilds of the subscriber", production.subscriber.rebuilds());
         if let Some(site) = &production.standby_site {
             verdict.count("rebuilds of the second site", site.rebuilds);
             verdict.blame("a daemon of the second site exited", &site.exits);
@@ -126,7 +126,13 @@ impl Finished {
         };
         // Only from PostgreSQL 17 on, and only in a synchronous mode, is a subscriber kept behind the standbys.
         let may_skip_rows = (mode == Mode::Async || plain::major() < 17) && !super::is_upgraded(cluster);
-        for Finding { part, message } in findings {
+        let subscriber = &production.subscriber;
+        let skipped = subscriber.skipped_before_rebuilds(&self.application.acknowledged);
+        let skipped = skipped.into_iter().map(|message| Finding {
+            part: Part::Subscriber,
+            message,
+        });
+        for Finding { part, message } in findings.into_iter().chain(skipped) {
             if part == Part::Subscriber && may_skip_rows {
                 verdict.excused.push(format!("audit: {message}"));
             } else {
