@@ -45,8 +45,9 @@ fn three_hundred_stories_keep_every_promise() {
 }
 
 /// Each broke a promise once, in this plot or the one that it chooses: see "what was found" in README.md.
-const MENDED: [(Option<Plot>, u64); 15] = [
+const MENDED: [(Option<Plot>, u64); 16] = [
     (Some(Plot::UpgradeMix), 2_166),
+    (Some(Plot::UpgradeMix), 2_221),
     (Some(Plot::UpgradeMix), 2_631),
     (Some(Plot::UpgradeMix), 2_826),
     (None, 5_529),

@@ -21,6 +21,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Time that a member gets to stream again after its restart, ms: it may have much to replay.
 const STREAMS_MS: u64 = 600_000;
+/// How long a refused switchover is requested again, ms: a restarted standby needs time to verify its logical slots.
+const CANDIDATE_MS: u64 = 45_000;
 /// Interval of checks whether it does.
 const POLL: Duration = Duration::from_millis(200);
 
@@ -178,7 +180,14 @@ impl Restart {
         };
         let reply = {
             let _spinner = console.spinner("waiting for the switchover");
-            cluster.send_any(Some(member), &request).await?
+            let begun = clock::now();
+            loop {
+                let reply = cluster.send_any(Some(member), &request).await?;
+                if reply.status != 412 || clock::now().since(begun) >= CANDIDATE_MS {
+                    break reply;
+                }
+                tokio::time::sleep(5 * POLL).await;
+            }
         };
         let done = reply.status == 200;
         let word = if done { "Success" } else { "Failed" };

@@ -312,6 +312,9 @@ pub struct Report {
     /// Its claim about its epoch.
     #[serde(default)]
     pub epoch_claim: EpochClaim,
+    /// It cannot begin the epoch that it holds, because no lease has reached it.
+    #[serde(default)]
+    pub awaits_lease: bool,
     /// Its PostgreSQL; `None` for a witness.
     pub postgres: Option<PostgresReport>,
     /// Why this node cannot be promoted now, as far as it knows.
@@ -359,6 +362,9 @@ pub struct Report {
     /// Standby: the logical slots of which it has no usable copy.
     #[serde(default)]
     pub lacking_slots: Vec<String>,
+    /// Primary: the logical slots that it is known not to have in a usable state. No standby can get them.
+    #[serde(default)]
+    pub unusable_slots: Vec<String>,
     /// Standby leader: an operator has had it reinitialized, which rebuilds the standby cluster.
     pub rebuild: Option<Rebuild>,
     /// Expected delay of its time-critical threads, milliseconds; leases are lengthened accordingly.
@@ -383,6 +389,7 @@ impl Report {
             sent_at: Moment(0),
             revision: Revision(0),
             epoch_claim: EpochClaim::None,
+            awaits_lease: false,
             postgres: None,
             unpromotable: None,
             activity: None,
@@ -402,6 +409,7 @@ impl Report {
             vip_status: VipStatus::No,
             warnings: Vec::new(),
             lacking_slots: Vec::new(),
+            unusable_slots: Vec::new(),
             rebuild: None,
             late_ms: 0,
         }

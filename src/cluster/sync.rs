@@ -14,7 +14,7 @@
 
 use super::ids::{Incarnation, MemberName};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The set of copies that acknowledges a commit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,6 +118,19 @@ impl Sync {
         self.quorums.iter().all(|quorum| quorum.met_by(&heard))
     }
 
+    /// The members that must have flushed WAL before `primary` sends it to a logical consumer, so that the winner of any election
+    /// has it: those of the current quorum. A blocked quorum vouches for nobody, and every member of an older one can be elected.
+    pub fn ahead_of_consumers(&self, primary: &MemberName) -> BTreeSet<&MemberName> {
+        match self.current().filter(|quorum| quorum.primary == *primary) {
+            Some(quorum) if quorum.is_blocked() => {
+                let all = self.quorums.iter();
+                let electable = all.flat_map(|quorum| quorum.members.keys().chain([&quorum.primary]));
+                electable.filter(|name| *name != primary).collect()
+            }
+            own => own.iter().flat_map(|quorum| quorum.members.keys()).collect(),
+        }
+    }
+
     pub(super) fn push(&mut self, quorum: Quorum) {
         if self.current() == Some(&quorum) {
             return;
@@ -193,6 +206,20 @@ mod tests {
         assert!(!does(&sync, "a") && does(&sync, "b") && !does(&sync, "c"));
         assert!(!sync.acknowledges(&"b".into(), Some(Incarnation(2))));
         assert!(!sync.acknowledges(&"b".into(), None));
+    }
+
+    #[test]
+    fn logical_consumers_wait_while_commits_are_blocked() {
+        let mut sync = Sync::default();
+        let mut after = |next: Quorum| {
+            sync.push(next);
+            let names = sync.ahead_of_consumers(&"p".into());
+            names.iter().map(|name| name.as_str()).collect::<String>()
+        };
+        assert_eq!(after(quorum(1, &["a", "b"])), "ab");
+        assert_eq!(after(quorum(1, &["a"])), "a");
+        assert_eq!(after(quorum(1, &[])), "ab");
+        assert_eq!(after(quorum(0, &[])), "");
     }
 
     #[test]

@@ -98,8 +98,7 @@ pub(super) fn with_losses(view: &View<'_>, name: &MemberName, reason: String) ->
     match lacking.unwrap_or_default().as_str() {
         "" => reason,
         slots => format!(
-            "{reason}; {name} lacks the logical replication slots {slots}: their subscribers miss the changes that they have not \
-             read yet"
+            "{reason}; {name} lacks the logical replication slots {slots}: their consumers must be resynchronized"
         ),
     }
 }

@@ -407,8 +407,8 @@ fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
     view.fresh(&name)?;
     if let Some(trouble) = &heard.report.unpromotable {
         // The node reports when it can start again. Until then no restart is proposed, or a broken setting would fill
-        // the log; the next rules may promote a standby.
-        let nobody = candidates(view).is_empty();
+        // the log; the next rules may promote a standby. One that has every acknowledged commit may be far behind.
+        let nobody = candidates(view).is_empty() && fence::fence(view).is_none();
         return nobody.then(|| {
             Verdict::Stand(format!(
                 "{name} ended its epoch ({why}); {trouble}; nobody else can"
@@ -521,11 +521,12 @@ fn rising(view: &View<'_>) -> Option<Verdict> {
     let heard = view.holding()?;
     let (name, epoch) = view.state.primacy.held()?;
     let postgres = heard.report.postgres.as_ref()?;
-    let waits = postgres.role != Role::Primary
+    let is_late = postgres.role != Role::Primary
         && postgres.state != PostgresState::Starting
         && !view.state.primacy.is_standby()
         // It has begun its epoch, and is stopped for an upgrade.
         && !view.state.upgrade.as_ref().is_some_and(|upgrade| upgrade.switching);
+    let waits = heard.report.awaits_lease || is_late;
     let long = view.now.since(view.held_since.max(view.lead_since)) >= PROMOTION_WAIT_MS;
     (waits && long && view.state.system_id.is_some() && fence::unavailable_holder(view).is_none())
         .then_some(())?;

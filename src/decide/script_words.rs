@@ -40,6 +40,7 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
                 ..Default::default()
             });
         }
+        "awaits-lease" => report.awaits_lease = true,
         "unread" => report.empty = false,
         "addr" => value.clone_into(&mut report.info.raft_addr),
         "offer" => {

@@ -85,8 +85,13 @@ fn after_epoch_end(view: &View<'_>, asked: &Switchover, begun: &SwitchoverUnderW
     {
         return promote(view, target, loss_reason(holder, why, end, target));
     }
-    // If no candidate was named, or the holder cannot start again, the rules that follow decide.
-    (asked.to.is_some() && there).then_some(())?;
+    // The rules that follow decide if the holder cannot start again, or if no candidate was named and any member will do.
+    let any_will_do = view
+        .state
+        .members
+        .keys()
+        .all(|name| check_slots(view, name).is_ok());
+    (there && (asked.to.is_some() || !any_will_do)).then_some(())?;
     let trouble = match target {
         Ok(target) => format!("it has received {} only", target.last_lsn),
         Err(why) => why,
@@ -202,10 +207,13 @@ pub struct NotReady {
     pub why: String,
     /// It may resolve itself within seconds.
     pub is_temporary: bool,
+    /// The only obstacle is that the candidate lacks a logical replication slot.
+    pub lacks_slots: bool,
 }
 
 /// Chooses who takes over from a healthy primary: the named member if it may be promoted, else the best. It must be
-/// streaming now. Otherwise it would miss the shutdown checkpoint record, and the primary would stop for nothing.
+/// streaming now. Otherwise it would miss the shutdown checkpoint record, and the primary would stop for nothing. And it must
+/// have the logical replication slots, which would be lost for good.
 pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<MemberName, NotReady> {
     let epoch = healthy_epoch(view);
     let connected = |name: &MemberName| {
@@ -213,27 +221,42 @@ pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<Memb
         epoch.is_none_or(|epoch| heard.is_some_and(|heard| streams(&heard.report, epoch)))
     };
     let Some(to) = to else {
-        let mut fit = candidates(view)
+        let ready = candidates(view)
             .into_iter()
-            .filter(|candidate| candidate.has_streamed);
-        let best = fit.find(|candidate| connected(&candidate.name));
-        return best.map(|best| best.name).ok_or_else(|| NotReady {
-            why: "nobody can take over".to_owned(),
-            is_temporary: view
-                .state
-                .members
-                .keys()
-                .any(|name| candidate::is_nearly_ready(view, name)),
+            .filter(|candidate| candidate.has_streamed && connected(&candidate.name))
+            .map(|candidate| check_slots(view, &candidate.name));
+        return ready.min_by_key(Result::is_err).unwrap_or_else(|| {
+            let mut members = view.state.members.keys();
+            Err(NotReady {
+                why: "nobody can take over".to_owned(),
+                is_temporary: members.any(|name| candidate::is_nearly_ready(view, name)),
+                lacks_slots: false,
+            })
         });
     };
     let why = candidate::why_not(view, to).or_else(|| (!connected(to)).then(|| NO_STREAM.to_owned()));
     match why {
-        None => Ok(to.clone()),
+        None => check_slots(view, to),
         Some(why) => Err(NotReady {
             why: format!("{to} cannot take over: {why}"),
             is_temporary: candidate::is_nearly_ready(view, to),
+            lacks_slots: false,
         }),
     }
+}
+
+/// Returns the member if it has a usable copy of every logical slot.
+fn check_slots(view: &View<'_>, name: &MemberName) -> Result<MemberName, NotReady> {
+    let slot = view
+        .fresh(name)
+        .and_then(|heard| heard.report.lacking_slots.first());
+    slot.map_or(Ok(name.clone()), |slot| {
+        Err(NotReady {
+            why: format!("{name} has no usable copy of the logical replication slot {slot} yet"),
+            is_temporary: true,
+            lacks_slots: true,
+        })
+    })
 }
 
 fn cancel(asked: &Switchover, why: String) -> Option<Verdict> {

@@ -1,8 +1,8 @@
 //! Checks of switchover and failover requests: Patroni's, in its order, with its status codes and messages.
 //!
-//! The checks report at once what cannot work. Safety does not depend on them (see `decide/switchover.rs`). Two
-//! messages are not Patroni's: a failover that could lose acknowledged commits requires `accept_data_loss`, and only
-//! one switchover can be under way.
+//! The checks report at once what cannot work. Safety does not depend on them (see `decide/switchover.rs`). Three
+//! messages are not Patroni's: a failover that could lose acknowledged commits requires `accept_data_loss`, a
+//! switchover never loses a logical replication slot, and only one switchover can be under way.
 
 use super::orders::Decision;
 use crate::cluster::schedule::schedule;
@@ -235,6 +235,14 @@ fn begin_now(
     }
     let to = match to.as_ref().filter(|_| failover) {
         None => choose_candidate(view, to.as_ref()).map_err(|not_ready| {
+            if not_ready.lacks_slots {
+                let text = format!(
+                    "{action} is not possible: {}. Hint: try again when the slot's consumer has advanced, or see the runbook; \
+                     a failover would give the slot up",
+                    not_ready.why
+                );
+                return not_possible(text, not_ready.is_temporary);
+            }
             tracing::info!("{action}: {}", not_ready.why);
             none_good(not_ready.is_temporary)
         })?,

@@ -230,3 +230,18 @@ fn in_a_pause() {
     );
     assert!(failover(&silent, "b", true).starts_with("202 to b"));
 }
+
+#[test]
+fn a_switchover_never_loses_a_logical_slot() {
+    let refusal =
+        "412 switchover is not possible: b has no usable copy of the logical replication slot cdc yet.";
+    let scenario = scenario_with(&[
+        "b: priority=2 lacks-slot=cdc",
+        "c: received=0/4FFFF00 replayed=0/4FFFF00",
+    ]);
+    assert!(switchover(&scenario, "a", "b", "").starts_with(refusal));
+    assert!(switchover(&scenario, "a", "", "").starts_with("202 to c"));
+    assert!(failover(&scenario, "b", false).starts_with("202 to b"));
+    let scenario = scenario_with(&["b: lacks-slot=cdc", "c: lacks-slot=cdc"]);
+    assert!(switchover(&scenario, "a", "", "").starts_with(refusal));
+}

@@ -32,6 +32,8 @@ const ORIGIN: &str = "matriarch_slot_";
 pub enum LogicalSlotState {
     /// It can be decoded from.
     Usable,
+    /// It can be decoded from, but lacks the property `failover` of PostgreSQL 17, so its consumer does not wait for standbys.
+    Unsynchronized,
     /// Its creation is still waiting for running transactions.
     Unfinished,
     /// It lacks WAL or catalog rows that it needs.
@@ -51,6 +53,8 @@ pub struct SlotPlace {
     pub is_invalid: bool,
     /// On a standby: whether it stands beyond what was replayed. After a promotion it would pass over commits.
     pub is_ahead: bool,
+    /// Database, plugin and `two_phase` of a logical slot, for comparison only.
+    pub definition: String,
     /// The oldest WAL that it keeps.
     pub restart: Option<Lsn>,
     /// What the consumer of a logical slot has confirmed.
@@ -79,6 +83,7 @@ impl Slots {
         let state = match self.places(&[name.to_owned()]).await?.get(name) {
             Some(slot) if slot.is_invalid => LogicalSlotState::Invalidated,
             Some(slot) if slot.confirmed.is_none() => return Ok(LogicalSlotState::Unfinished),
+            Some(slot) if synchronized && !slot.fails_over => LogicalSlotState::Unsynchronized,
             Some(_) => LogicalSlotState::Usable,
             None if has_existed => LogicalSlotState::Lost,
             None => {
@@ -136,6 +141,30 @@ impl Slots {
             work,
         )
         .await
+    }
+
+    /// The logical slots that have lost WAL or catalog rows that they need.
+    pub async fn invalidated(&self) -> Result<Vec<String>, PostgresError> {
+        const LOST: &str = "SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE slot_type = 'logical' AND wal_status = 'lost'";
+        let work = async {
+            let live = self.connections.connect().await?;
+            let rows = live.client.query(LOST, &[]).await;
+            let rows = rows.map_err(refused("show its replication slots"))?;
+            Ok(rows.iter().map(|row| row.get(0)).collect())
+        };
+        with_timeout("a look at the replication slots", STATEMENT_TIMEOUT, work).await
+    }
+
+    /// Writes the running transactions to the WAL of a primary; PostgreSQL 16 and newer.
+    pub async fn log_standby_snapshot(&self) -> Result<(), PostgresError> {
+        let work = async {
+            let live = self.connections.connect().await?;
+            let logged = live
+                .client
+                .batch_execute("SELECT pg_catalog.pg_log_standby_snapshot()");
+            logged.await.map_err(refused("log the running transactions"))
+        };
+        with_timeout("pg_log_standby_snapshot()", STATEMENT_TIMEOUT, work).await
     }
 
     /// Where these slots of the local server stand.
@@ -363,6 +392,11 @@ impl SlotFiles {
         matches!(files::try_exists(&self.dirs(name).0.join(COMPLETE)), Ok(true))
     }
 
+    /// Whether a slot is known to be absent.
+    pub fn is_absent(&self, name: &str) -> bool {
+        matches!(files::try_exists(&self.dirs(name).0), Ok(false))
+    }
+
     /// The directory of a slot, and a name under which PostgreSQL clears it away: with half a slot it would not start.
     fn dirs(&self, name: &str) -> (PathBuf, PathBuf) {
         let all = self.0.data_dir().join("pg_replslot");
@@ -390,7 +424,8 @@ async fn places(client: &Client, names: &[String]) -> Result<SlotPlaces, Postgre
     // Older versions lack some of the columns.
     const PLACES: &str = r#"SELECT slot_name::text, coalesce(wal_status, 'lost') = 'lost', restart_lsn::text,
          confirmed_flush_lsn::text, catalog_xmin::text, whole @> '{"failover": true}', whole @> '{"synced": true}',
-         (confirmed_flush_lsn > pg_catalog.pg_last_wal_replay_lsn()) IS TRUE
+         (confirmed_flush_lsn > pg_catalog.pg_last_wal_replay_lsn()) IS TRUE,
+         pg_catalog.concat_ws(' ', datoid, plugin, whole ->> 'two_phase')
          FROM pg_catalog.pg_replication_slots AS slot, pg_catalog.to_jsonb(slot) AS whole WHERE slot_name = ANY($1::text[]::name[])"#;
     let rows = client.query(PLACES, &[&names]).await;
     let rows = rows.map_err(refused("show its replication slots"))?;
@@ -402,6 +437,7 @@ async fn places(client: &Client, names: &[String]) -> Result<SlotPlaces, Postgre
             is_synced: row.get(6),
             is_invalid: row.get(1),
             is_ahead: row.get(7),
+            definition: row.get(8),
             restart: lsn(row.get(2)),
             confirmed: lsn(row.get(3)),
             catalog_xmin: xmin.and_then(|xmin| xmin.parse().ok()),

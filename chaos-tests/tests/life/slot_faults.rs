@@ -145,3 +145,71 @@ async fn no_standby_is_restarted_for_a_slot_whose_creation_waits_for_a_transacti
     open.batch_execute("COMMIT").await.unwrap();
     await_slots(&cluster, primary, "cdc one two").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switchover_waits_until_the_candidate_has_the_logical_slot() {
+    let (cluster, old) = grown(3).await;
+    let new = cluster.others(old)[0];
+    // A slot that the primary cannot create prevents nothing.
+    let broken = LOGICAL.replace("postgres", "nowhere");
+    set_slots(&cluster, old, &format!(r#""broken": {broken}, "cdc": {LOGICAL}"#)).await;
+    await_slots(&cluster, old, "cdc").await;
+    let sql = async |node: usize, text: &str| cluster.nodes[node].postgres.sql(text).await.unwrap();
+    sql(
+        old,
+        "CREATE TABLE changes (id int); INSERT INTO changes VALUES (1)",
+    )
+    .await;
+    sql(old, "SELECT pg_switch_wal(); CHECKPOINT").await;
+    let (name, rest) = (|node: usize| &cluster.nodes[node].name, &cluster.nodes[new].rest);
+    cluster.await_whole(FORM_S).await;
+    let accepted = async || rest.order("POST", "/reinitialize", "{}").await.0 == 200;
+    cluster.until("reinit is accepted", RETURN_S, accepted).await;
+    let is_cloned = async || cluster.nodes[new].log().matches("copying the data").count() > 1;
+    cluster.until("the standby is cloned", RETURN_S, is_cloned).await;
+    cluster.await_whole(FORM_S).await;
+
+    // The slot stands before the clone's first WAL, and its consumer does not advance.
+    let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, name(old), name(new));
+    let is_refused = async || {
+        let (status, text) = cluster.nodes[old].rest.order("POST", "/switchover", &body).await;
+        assert_eq!(status, 412, "{text}");
+        text.contains("no usable copy of the logical replication slot cdc")
+    };
+    cluster
+        .until("the switchover is refused", RETURN_S, is_refused)
+        .await;
+
+    let take = "SELECT count(*) FROM pg_logical_slot_get_changes('cdc', NULL, NULL) WHERE data LIKE '%:2'";
+    let has_copy = async || {
+        sql(old, "INSERT INTO changes VALUES (1); CHECKPOINT").await;
+        sql(old, take).await;
+        !cluster.latest(old, "/cluster").await.contains("would lose")
+    };
+    cluster.until("the copy is usable", FORM_S, has_copy).await;
+    sql(old, "INSERT INTO changes VALUES (2)").await;
+    // It stays usable through a restart, although the consumer rests.
+    assert_eq!(rest.order("POST", "/restart", "").await.0, 200);
+    cluster.switch_over(old, new).await;
+    assert_eq!(sql(new, take).await, "1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_replaces_its_copy_of_a_slot_that_was_created_again() {
+    let (mut cluster, primary) = grown(3).await;
+    let standby = cluster.others(primary)[0];
+    set_slots(&cluster, primary, &format!(r#""cdc": {LOGICAL}"#)).await;
+    let is_copied = async || !cluster.latest(primary, "/cluster").await.contains("would lose");
+    await_slots(&cluster, standby, "cdc").await;
+    cluster.until("the copies are usable", FORM_S, is_copied).await;
+    cluster.nodes[standby].kill_whole();
+    set_slots(&cluster, primary, r#""cdc": null"#).await;
+    await_slots(&cluster, primary, "").await;
+    let other = LOGICAL.replace("test_decoding", "pgoutput");
+    set_slots(&cluster, primary, &format!(r#""cdc": {other}"#)).await;
+    await_slots(&cluster, primary, "cdc").await;
+    cluster.nodes[standby].start();
+    let plugin = "SELECT plugin FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    let is_replaced = async || cluster.nodes[standby].postgres.sql(plugin).await.as_deref() == Ok("pgoutput");
+    cluster.until("the copy is replaced", RETURN_S, is_replaced).await;
+}

@@ -30,12 +30,9 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
     // What a former primary has kept of it is not the copy that counts.
     let has_slot = "SELECT count(*) FROM pg_replication_slots \
                     WHERE slot_name = 'cdc' AND NOT temporary AND (synced OR NOT pg_is_in_recovery())";
-    // PostgreSQL copies a slot to a standby once its subscriber has moved on a little.
-    let everywhere = async |cluster: &TestCluster, primary: usize| {
+    let everywhere = async |cluster: &TestCluster| {
         cluster
             .until("every node has the slot", FORM_S, async || {
-                let moves = "SELECT pg_log_standby_snapshot(), txid_current()";
-                let _ = cluster.nodes[primary].postgres.sql(moves).await;
                 for node in &cluster.nodes {
                     if node.postgres.sql(has_slot).await.as_deref() != Ok("1") {
                         return false;
@@ -64,32 +61,37 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
     );
     sql(&subscriber, 0, &subscribe).await;
 
-    everywhere(&cluster, primary).await;
-    let lacks = async |slot: &str| {
-        cluster
-            .latest(primary, "/cluster")
-            .await
-            .contains(&format!("lose the logical replication slot {slot}"))
-    };
+    everywhere(&cluster).await;
+    let lacks = async || cluster.latest(primary, "/cluster").await.contains("would lose");
     cluster
         .until("no standby says that it lacks the slot", RETURN_S, async || {
-            !lacks("cdc").await
+            !lacks().await
         })
         .await;
-    let unborn = r#"{"slots": {"unborn": {"type": "logical", "database": "nowhere", "plugin": "pgoutput"}}}"#;
-    cluster.nodes[primary]
-        .rest
-        .order("PATCH", "/config", unborn)
-        .await;
-    cluster
-        .until("the standbys name a slot that they lack", RETURN_S, async || {
-            lacks("unborn").await
-        })
-        .await;
-    cluster.nodes[primary]
-        .rest
-        .order("PATCH", "/config", r#"{"slots": {"unborn": null}}"#)
-        .await;
+
+    // A slot that somebody else has created does not hold its consumer back.
+    sql(
+        &cluster,
+        primary,
+        "SELECT pg_create_logical_replication_slot('plain', 'pgoutput')",
+    )
+    .await;
+    for (slots, is_named) in [
+        (slots.replace("cdc", "plain"), true),
+        (r#"{"slots": {"plain": null}}"#.to_owned(), false),
+    ] {
+        assert_eq!(
+            cluster.nodes[primary]
+                .rest
+                .order("PATCH", "/config", &slots)
+                .await
+                .0,
+            200
+        );
+        let warning = "slot plain was created without the failover option";
+        let fits = async || cluster.latest(primary, "/cluster").await.contains(warning) == is_named;
+        cluster.until(warning, RETURN_S, fits).await;
+    }
 
     let (mut rows, count) = (0, "SELECT count(*) FROM rows");
     for _ in 0..failovers() {
@@ -112,6 +114,6 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
             })
             .await;
         cluster.await_whole(FORM_S).await;
-        everywhere(&cluster, primary).await;
+        everywhere(&cluster).await;
     }
 }

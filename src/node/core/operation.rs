@@ -17,7 +17,7 @@ pub struct Wanted {
     pub upstream: Option<Upstream>,
     /// `synchronous_standby_names`; `None` in asynchronous mode.
     pub names: Option<String>,
-    /// The slots of the standbys that commits wait for: no logical replication may be ahead of them. `None` without such standbys.
+    /// The slots of the standbys that may be elected: no logical replication may be ahead of them. `None` without such standbys.
     pub counted_slots: Option<String>,
     /// The cluster that a standby leader follows.
     pub elsewhere: Option<Box<StandbyCluster>>,
@@ -413,7 +413,7 @@ pub enum Done {
         raised: bool,
     },
     /// The replication slots were maintained.
-    Tidied(LogicalSlots),
+    Tidied(Box<LogicalSlots>),
     /// An operation without a result succeeded.
     Good,
     /// An operation without a result failed.

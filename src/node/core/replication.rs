@@ -154,15 +154,11 @@ fn names(seen: &Seen) -> Option<String> {
     })
 }
 
-/// The slots of the standbys that commits of this primary wait for.
+/// `synchronized_standby_slots` of a primary.
 fn counted_slots(seen: &Seen) -> Option<String> {
-    let is_own = |quorum: &&Quorum| seen.is_holder() && quorum.primary == seen.config.name;
-    let quorum = seen.state.sync.current().filter(is_own)?;
-    let slots: Vec<String> = quorum
-        .members
-        .keys()
-        .map(|name| slot_name(name.as_str()))
-        .collect();
+    seen.is_holder().then_some(())?;
+    let members = seen.state.sync.ahead_of_consumers(&seen.config.name);
+    let slots: Vec<String> = members.iter().map(|name| slot_name(name.as_str())).collect();
     (seen.settings.postgresql.use_slots && !slots.is_empty()).then(|| slots.join(","))
 }
 

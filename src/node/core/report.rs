@@ -61,6 +61,7 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
         sent_at: seen.now,
         revision: seen.state.revision,
         epoch_claim: epoch_claim(core, seen),
+        awaits_lease: matches!(core.duty, Duty::AwaitLease(_)),
         postgres: seen.has_postgres().then(|| postgres_report(core, seen)),
         unpromotable: unpromotable.map(|why| with_words(core, seen, why)),
         activity: activity(core, seen),
@@ -81,6 +82,7 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
             .collect(),
         rebuild: rebuild(core, seen),
         lacking_slots: core.slots.lacking(seen).into_iter().collect(),
+        unusable_slots: core.slots.unusable().to_vec(),
         impostors,
         late_ms: 0,
     }

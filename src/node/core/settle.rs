@@ -96,7 +96,7 @@ pub(super) fn settle(core: &mut Core, operation: &Operation, done: Done, seen: &
             }
         }
         Done::Tidied(logical) => {
-            for problem in core.slots.found(logical) {
+            for problem in core.slots.found(*logical) {
                 core.actions.warn(problem);
             }
             succeeded(core, operation, seen);

@@ -13,6 +13,14 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Bounds of the interval of the maintenance while the same slots are needed, ms; within them it is `loop_wait`, as in Patroni.
 const PACE_MS: (u64, u64) = (2_000, 10_000);
 
+/// Shortest interval of the maintenance, ms. It applies when a standby has just begun to lack a logical slot, which a failover
+/// would lose, and grows with the time for which that lasts.
+const HURRY_MS: u64 = 250;
+
+/// A standby's copies of logical slots stay complete through a restart that takes at most this long, ms. Meanwhile its slot on the
+/// primary keeps their catalog rows.
+const SHORT_RESTART_MS: u64 = 60_000;
+
 /// Bounds of the pause between two restarts for logical slots, ms.
 const RESTART_PAUSE_MS: (u64, u64) = (2_000, 600_000);
 
@@ -27,6 +35,8 @@ pub(super) struct SlotKeeper {
     /// The postmaster for which it was requested: another one may have other data.
     postmaster: Option<i32>,
     next: Moment,
+    /// Since when the same logical slots are awaited.
+    awaited_since: Moment,
     /// Standby: the permanent logical slots.
     logical: LogicalSlots,
     /// When it was last restarted for them, and the pause until the next time, ms.
@@ -41,6 +51,8 @@ pub struct LogicalSlots {
     pub missing: Vec<String>,
     /// They can be used after a promotion.
     pub complete: Vec<String>,
+    /// They were complete before a short restart, and still are if the data is the same.
+    pub before_restart: Vec<String>,
     /// While there is no primary to ask: those that were complete when there was one.
     pub marked: Vec<String>,
     /// Slots that are permanent no longer and still exist: they are in use, or PostgreSQL drops them once the primary has none.
@@ -49,6 +61,8 @@ pub struct LogicalSlots {
     pub stranded: Vec<String>,
     /// Those that are not complete yet: the catalog rows of older transactions may be gone.
     pub since: BTreeMap<String, u32>,
+    /// On a primary: logical slots that are invalidated or lost, or could not be created.
+    pub unusable: Vec<String>,
     /// One message for each slot that could not be maintained or needs an operator.
     pub problems: Vec<String>,
 }
@@ -66,6 +80,10 @@ pub struct SlotWork {
     pub permanent: BTreeMap<String, PermanentSlot>,
     /// Slots that are permanent no longer, or not here.
     pub dismissed: Vec<String>,
+    /// Logical slots of which a standby has no usable copy yet: on a primary those of every standby, else its own.
+    pub awaited: BTreeSet<(MemberName, String)>,
+    /// On a primary: whether logical consumers are meant to wait for synchronous standbys.
+    pub is_synchronous: bool,
     /// On a standby: the primary, whose slots show where the permanent ones should stand.
     pub primary: Option<Endpoint>,
     /// On a standby: the primary's slot for it, or for the member that it streams from.
@@ -93,7 +111,10 @@ impl SlotKeeper {
         self.last_heard.look(&seen.state, heard, seen.answer.at, seen.now);
         if self.postmaster != seen.guard.postmaster {
             self.postmaster = seen.guard.postmaster;
-            self.logical = LogicalSlots::default();
+            let old = std::mem::take(&mut self.logical);
+            if seen.now.since(self.next) <= SHORT_RESTART_MS {
+                self.logical.before_restart = [old.complete, old.before_restart].concat();
+            }
             self.forget();
         }
     }
@@ -127,15 +148,25 @@ impl SlotKeeper {
         } else {
             Vec::new()
         };
+        let reports = seen.answer.digest.iter().map(|seen| &seen.report);
+        let awaited = reports
+            .filter(|report| settled && streams(report.member()))
+            .flat_map(|report| {
+                let lacking = report.lacking_slots.iter();
+                lacking.map(|slot| (report.member().clone(), slot.clone()))
+            });
         let work = SlotWork {
             reached: positions(seen, &slots),
+            awaited: awaited.collect(),
+            is_synchronous: seen.state.sync.is_on(),
             dismissed,
             taken_out,
             permanent,
             slots,
             ..SlotWork::default()
         };
-        let has_permanent = !work.permanent.is_empty() || !self.logical.problems.is_empty();
+        let has_problems = !self.problems().is_empty() || !self.unusable().is_empty();
+        let has_permanent = !work.permanent.is_empty() || has_problems;
         self.is_due(&work, is_restless || has_permanent, seen)
             .then_some(work)
     }
@@ -149,10 +180,13 @@ impl SlotKeeper {
         let kept = kept
             .filter(|(epoch, _)| pledge.is_for(*epoch, seen.now))
             .map(|(_, at)| at);
+        let lacking = self.lacking(seen).into_iter();
         let work = SlotWork {
             reached: positions(seen, &slots),
             dismissed: dismissed(seen, ledger, &permanent, &slots),
             taken_out: Vec::new(),
+            is_synchronous: false,
+            awaited: lacking.map(|slot| (seen.config.name.clone(), slot)).collect(),
             primary: seen.primary_endpoint(false).or(kept),
             feeder: slot_name(source.as_str()),
             // In a pause nothing is dropped.
@@ -184,7 +218,9 @@ impl SlotKeeper {
                 && known.permanent == work.permanent
                 && known.dismissed == work.dismissed
                 && known.may_synchronize == work.may_synchronize
+                && work.awaited.is_subset(&known.awaited)
         };
+        let is_restless = is_restless || !work.awaited.is_empty();
         !self.known.as_ref().is_some_and(same) || is_restless && seen.now >= self.next
     }
 
@@ -192,7 +228,14 @@ impl SlotKeeper {
     pub(super) fn begun(&mut self, work: &SlotWork, seen: &Seen) {
         let (least, most) = PACE_MS;
         let pace_ms = seen.settings.loop_wait_s.saturating_mul(1_000).clamp(least, most);
-        self.next = seen.now.plus(pace_ms);
+        let is_known = |known: &SlotWork| work.awaited.is_subset(&known.awaited);
+        if !self.known.as_ref().is_some_and(is_known) {
+            self.awaited_since = seen.now;
+        }
+        self.next = seen.now.plus(match work.awaited.is_empty() {
+            true => pace_ms,
+            false => (seen.now.since(self.awaited_since) / 4).clamp(HURRY_MS, pace_ms),
+        });
         self.known = Some(work.clone());
         self.members.clone_from(&work.slots.keep);
     }
@@ -212,6 +255,11 @@ impl SlotKeeper {
     /// The problems that the last maintenance found.
     pub(super) fn problems(&self) -> &[String] {
         &self.logical.problems
+    }
+
+    /// The logical slots that this primary is known not to have in a usable state.
+    pub(super) fn unusable(&self) -> &[String] {
+        &self.logical.unusable
     }
 
     /// Slots that cannot be dropped yet.
@@ -263,7 +311,7 @@ impl SlotKeeper {
                 .is_some_and(|probe| probe.synced_slots.get(name) == Some(&true))
     }
 
-    /// Logical slots whose subscribers would miss changes if this standby were promoted now.
+    /// Logical slots that would be lost if this standby were promoted now.
     pub(super) fn lacking(&self, seen: &Seen) -> BTreeSet<String> {
         let Some(probe) = seen.probe().filter(|probe| probe.in_recovery && may_lead(seen)) else {
             return BTreeSet::new();
@@ -274,8 +322,12 @@ impl SlotKeeper {
             .iter()
             .filter(|(_, slot)| **slot != PermanentSlot::Physical);
         let known = logical.map(|(name, _)| name).chain(probe.synced_slots.keys());
+        let primary = seen.state.primacy.last().map(|(name, _)| name);
+        let mut reports = seen.answer.digest.iter().map(|seen| &seen.report);
+        let primary = reports.find(|report| Some(report.member()) == primary);
+        let is_lost = |name| primary.is_some_and(|report| report.unusable_slots.contains(name));
         known
-            .filter(|name| !self.is_usable(seen, name))
+            .filter(|name| !self.is_usable(seen, name) && !is_lost(*name))
             .cloned()
             .collect()
     }

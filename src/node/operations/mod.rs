@@ -132,10 +132,11 @@ pub(super) async fn run(
         Operation::Raise(wanted) => restart::raise(&ops, &wanted).await,
         Operation::Chores { checkpoint, work } => {
             let maintained = upkeep::chores(&ops, checkpoint, *work.unwrap_or_default()).await;
-            maintained.map_or_else(Done::Failed, Done::Tidied)
+            maintained.map(Box::new).map_or_else(Done::Failed, Done::Tidied)
         }
         Operation::Tidy(work) => upkeep::tidy(&ops, *work)
             .await
+            .map(Box::new)
             .map_or_else(Done::Failed, Done::Tidied),
         Operation::CopySlots {
             wanted,

@@ -147,12 +147,17 @@ async fn follow_logical(
         });
         !is_protected && theirs.get(name).is_none_or(|slot| slot.is_invalid)
     };
+    // The slot was altered, or created again while this standby was away.
+    let differs = |name: &String| {
+        let both = ours.get(name).zip(theirs.get(name));
+        both.is_some_and(|(copy, original)| copy.definition != original.definition)
+    };
     let obsolete = ours
         .keys()
-        .filter(|name| is_synchronized(name) || is_orphan(name));
+        .filter(|name| is_synchronized(name) || is_orphan(name) || differs(name));
     let obsolete: Vec<String> = obsolete.cloned().collect();
     drop_each(ops, &obsolete, problems).await;
-    ours.retain(|_, slot| !slot.is_invalid);
+    ours.retain(|name, slot| !slot.is_invalid && !obsolete.contains(name));
     // The creation of a slot waits for all open transactions. Until it ends there is nothing to copy, and no reason to restart.
     let is_usable = |name: &String| {
         theirs
@@ -163,7 +168,11 @@ async fn follow_logical(
     let names: Vec<String> = logical.keys().cloned().collect();
     let wal = ops.postgres.wal();
     let oldest = blocking(move || Ok(wal.oldest())).await?;
-    let slots = judge(&work.logical, &names, (&ours, oldest), theirs, &work.feeder);
+    // A rewind or a clone removes the mark with the slot.
+    let (mut known, files) = (work.logical.clone(), SlotFiles(ops.postgres.clone()));
+    known.complete.append(&mut known.before_restart);
+    known.complete.retain(|name| files.is_marked(name));
+    let slots = judge(&known, &names, (&ours, oldest), theirs, &work.feeder);
     mark(ops, all, slots.complete.clone()).await?;
     for (name, database) in &logical {
         let their_place = theirs.get(name).and_then(|place| place.confirmed);
@@ -185,15 +194,12 @@ async fn mark(ops: &PostgresOps, names: Vec<String>, complete: Vec<String>) -> R
     .await
 }
 
-/// Drops the `dismissed` slots on the primary, and creates the permanent ones that have never existed.
-pub(super) async fn keep_on_primary(
-    ops: &PostgresOps,
-    slots: &BTreeMap<String, PermanentSlot>,
-    dismissed: &[String],
-) -> LogicalSlots {
+/// Drops the dismissed slots on the primary, and creates the permanent ones that have never existed.
+pub(super) async fn keep_on_primary(ops: &PostgresOps, work: &SlotWork) -> LogicalSlots {
+    let slots = &work.permanent;
     let (server, mut problems) = (ops.session.slots(), Problems::default());
     let synchronized = ops.postgres.version().major >= SYNCHRONIZES_SLOTS;
-    let lingering = drop_each(ops, dismissed, &mut problems).await;
+    let lingering = drop_each(ops, &work.dismissed, &mut problems).await;
     let (physical, logical) = by_type(slots);
     let logical: Vec<String> = logical.into_keys().collect();
     if let Err(why) = server.forget_logical_except(&logical).await {
@@ -210,10 +216,20 @@ pub(super) async fn keep_on_primary(
         let Some(state) = problems.note(name, state) else {
             continue;
         };
-        let usable = (state == LogicalSlotState::Usable).then(|| name.clone());
+        let usable = matches!(state, LogicalSlotState::Usable | LogicalSlotState::Unsynchronized)
+            .then(|| name.clone());
         problems.note(name, mark(ops, vec![name.clone()], Vec::from_iter(usable)).await);
         let state = match state {
-            LogicalSlotState::Usable | LogicalSlotState::Unfinished => continue,
+            LogicalSlotState::Unsynchronized if work.is_synchronous => {
+                problems.0.push(format!(
+                    "logical replication slot {name} was created without the failover option, so its consumer can skip rows after \
+                     a failover. Hint: disable the subscription, run ALTER SUBSCRIPTION ... SET (failover = true), and enable it"
+                ));
+                continue;
+            }
+            LogicalSlotState::Usable | LogicalSlotState::Unsynchronized | LogicalSlotState::Unfinished => {
+                continue;
+            }
             LogicalSlotState::Invalidated => "invalidated",
             LogicalSlotState::Lost => "lost",
         };
@@ -222,7 +238,19 @@ pub(super) async fn keep_on_primary(
              remove it from slots, add it again, and resynchronize the consumer"
         ));
     }
+    // A copy becomes usable once the slot has passed a record of the running transactions, which is written only every 15 s.
+    if !work.awaited.is_empty()
+        && ops.postgres.version().major >= DECODES_ON_STANDBYS
+        && let Err(why) = server.log_standby_snapshot().await
+    {
+        tracing::debug!("{why}");
+    }
+    // Standbys also synchronize slots that are not permanent.
+    let mut unusable = server.invalidated().await.unwrap_or_default();
+    let files = SlotFiles(ops.postgres.clone());
+    unusable.extend(logical.into_iter().filter(|name| files.is_absent(name)));
     LogicalSlots {
+        unusable,
         lingering,
         problems: problems.0,
         ..LogicalSlots::default()

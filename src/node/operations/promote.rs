@@ -80,7 +80,8 @@ async fn verify_wal(ops: &PostgresOps, min: Lsn) -> Result<(), MissingWal> {
 
 /// Drops copies of logical slots that cannot be decoded from; their consumers get an error until an operator recreates them.
 async fn drop_incomplete(ops: &PostgresOps, mut names: Vec<String>) {
-    names.retain(|name| !SlotFiles(ops.postgres.clone()).is_marked(name));
+    let files = SlotFiles(ops.postgres.clone());
+    names.retain(|name| !files.is_marked(name) && !files.is_absent(name));
     if names.is_empty() {
         return;
     }

@@ -137,26 +137,19 @@ pub(super) async fn chores(
     checkpoint: bool,
     work: SlotWork,
 ) -> Result<LogicalSlots, String> {
-    let SlotWork {
-        slots,
-        reached,
-        taken_out,
-        permanent,
-        dismissed,
-        ..
-    } = work;
+    let slots = &work.slots;
     let dropped = ops.session.slots().remove(&slots.drop, &slots.keep).await;
     dropped.map_err(text)?;
     ops.session.slots().ensure(&slots.keep).await.map_err(text)?;
-    take_slots(ops, &taken_out).await?;
+    take_slots(ops, &work.taken_out).await?;
     // Members that stream from another standby use no slot here, which must not keep WAL for ever.
-    ops.session.slots().advance(&reached).await.map_err(text)?;
+    ops.session.slots().advance(&work.reached).await.map_err(text)?;
     if checkpoint {
         // Permanent slots are maintained from the next round on.
         ops.session.checkpoint().await.map_err(text)?;
         return Ok(LogicalSlots::default());
     }
-    Ok(permanent_slots::keep_on_primary(ops, &permanent, &dismissed).await)
+    Ok(permanent_slots::keep_on_primary(ops, &work).await)
 }
 
 /// Drops the slots of removed members, which ends their streams.
