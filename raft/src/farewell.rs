@@ -23,6 +23,8 @@ use crate::settings::Settings;
 const NOTE: &str = "removed";
 /// The name of the note of a node that joins again without an operator.
 const REJOIN: &str = "rejoin";
+/// The name of the note of a node whose log contradicts the leader's. It does not start until an operator has chosen.
+pub(crate) const FORKED: &str = "forked";
 /// The store's files in the Raft directory.
 const STORE: [&str; 4] = ["synced", "log", "snapshots", "identity"];
 /// The directory for the removed node's old store; only the last one is kept.
@@ -77,12 +79,17 @@ pub(crate) fn exclude(settings: &Settings, place: &Place, exclusion: &Exclusion)
             why.clone()
         }
         Exclusion::GivenUp { at } => given_up(dir, at),
-        Exclusion::Forked { at, index } => format!(
-            "the Raft log in {} and that of {at} differ at entry {index}: a machine that was restored from a snapshot has voted \
-             twice. Both nodes may have been primary, and each may have commits that the other lacks. Hint: see \"The Raft logs \
-             differ\" in the runbook",
-            dir.display()
-        ),
+        Exclusion::Forked { at, index } => {
+            let why = format!(
+                "the Raft log of this node and that of {at} differ at entry {index}; probably a machine was restored from a \
+                 snapshot and voted twice. Each node may have commits that the other lacks. Hint: see \"The Raft logs differ\" \
+                 in the runbook"
+            );
+            if let Err(e) = leave_note(dir, FORKED, &why) {
+                tracing::warn!("could not write file {}: {e}", dir.join(FORKED).display());
+            }
+            why
+        }
         Exclusion::Reverted { at } => rejoin(format!(
             "Raft directory {} was restored from an older copy: {at} remembers a later state of it",
             dir.display()
@@ -125,8 +132,12 @@ fn leave_note(dir: &Path, name: &str, why: &str) -> std::io::Result<()> {
     std::fs::File::open(dir)?.sync_all()
 }
 
-/// Moves the store of a removed node aside; called before the store is opened.
+/// Moves the store of a removed node aside, and refuses a forked one; called before the store is opened.
 pub(crate) fn put_aside(dir: &Path) -> Result<(), StartError> {
+    if let Ok(why) = std::fs::read_to_string(dir.join(FORKED)) {
+        let dir = dir.to_owned();
+        return Err(StartError::Store { dir, why });
+    }
     let notes = [NOTE, REJOIN].map(|name| dir.join(name));
     let Some(note) = notes.iter().find(|note| note.exists()) else {
         return Ok(());

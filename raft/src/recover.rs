@@ -148,6 +148,11 @@ pub fn recover(
         committed: false,
     };
     put(Meta::Vote, seal(&vote).map_err(|e| unusable(e.to_string()))?)?;
+    if let Err(e) = std::fs::remove_file(settings.data_dir.join(crate::farewell::FORKED))
+        && e.kind() != std::io::ErrorKind::NotFound
+    {
+        return Err(failed(e));
+    }
     Ok(recovered)
 }
 

@@ -154,6 +154,15 @@ async fn logs_with_different_committed_entries_never_merge() {
         "{why}"
     );
     cluster.close().await;
+    let refusal = cluster.start_with(i, cluster.settings(i)).await.unwrap_err();
+    assert!(refusal.to_string().contains("differ at entry"), "{refusal}");
+    let settings = cluster.settings(i);
+    let machine = Box::new(Recorder(Applied::default()));
+    let recovery = tokio::task::spawn_blocking(move || recover(&settings, machine, |_, state| Ok(state)));
+    recovery.await.unwrap().unwrap();
+    cluster.start(i).await;
+    cluster.leader().await;
+    cluster.close().await;
 }
 
 /// Replaces nodes 0 and 1 by blank ones, which form a group while node 2 is down.
