@@ -250,7 +250,10 @@ async fn neither_a_restore_drill_nor_a_hanging_restore_command_disturbs_a_failov
 
     // A drill that is noticed in time is skipped, without asking the archive during the failover.
     tokio::task::block_in_place(|| archive.restore(&cluster, true));
-    await_warning(&cluster, primary, &format!("holds timeline {}", fresh + 1), true).await;
+    // Noticed means that the primary's report has reached the others.
+    for other in cluster.others(primary) {
+        await_warning(&cluster, other, &format!("holds timeline {}", fresh + 1), true).await;
+    }
     write(&cluster.nodes[primary], 500).await;
     archive.set("hangs", true);
     cluster.nodes[primary].kill_whole();
