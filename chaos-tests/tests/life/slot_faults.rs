@@ -184,12 +184,15 @@ async fn a_switchover_waits_until_the_candidate_has_the_logical_slot() {
     let has_copy = async || {
         sql(old, "INSERT INTO changes VALUES (1); CHECKPOINT").await;
         sql(old, take).await;
-        !cluster.latest(old, "/cluster").await.contains("would lose")
+        // A standby that is restarting for the slot reports nothing about it.
+        let document = cluster.latest(old, "/cluster").await;
+        document.matches("\"streaming\"").count() == 2 && !document.contains("would lose")
     };
     cluster.until("the copy is usable", FORM_S, has_copy).await;
     sql(old, "INSERT INTO changes VALUES (2)").await;
     // It stays usable through a restart, although the consumer rests.
-    assert_eq!(rest.order("POST", "/restart", "").await.0, 200);
+    let is_restarted = async || rest.order("POST", "/restart", "").await.0 == 200;
+    cluster.until("the restart", RETURN_S, is_restarted).await;
     cluster.switch_over(old, new).await;
     assert_eq!(sql(new, take).await, "1");
 }
