@@ -10,6 +10,7 @@
 //! A node of a group that was given up (`recover`), or whose log contradicts the leader's (`fork`), stops too, but keeps
 //! its store: only the operator can know that its content is not needed.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -134,7 +135,12 @@ fn leave_note(dir: &Path, name: &str, why: &str) -> std::io::Result<()> {
 
 /// Moves the store of a removed node aside, and refuses a forked one; called before the store is opened.
 pub(crate) fn put_aside(dir: &Path) -> Result<(), StartError> {
-    if let Ok(why) = std::fs::read_to_string(dir.join(FORKED)) {
+    let forked = match std::fs::read_to_string(dir.join(FORKED)) {
+        Ok(why) => Some(why),
+        Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => None,
+        Err(e) => Some(format!("could not read file {}: {e}", dir.join(FORKED).display())),
+    };
+    if let Some(why) = forked {
         let dir = dir.to_owned();
         return Err(StartError::Store { dir, why });
     }

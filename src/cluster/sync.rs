@@ -119,7 +119,7 @@ impl Sync {
     }
 
     /// The members that must have flushed WAL before `primary` sends it to a logical consumer, so that the winner of any election
-    /// has it: those of the current quorum. A blocked quorum vouches for nobody, and every member of an older one can be elected.
+    /// has it: those of the current quorum. While commits are blocked, every member of an older quorum can be elected.
     pub fn ahead_of_consumers(&self, primary: &MemberName) -> BTreeSet<&MemberName> {
         match self.current().filter(|quorum| quorum.primary == *primary) {
             Some(quorum) if quorum.is_blocked() => {

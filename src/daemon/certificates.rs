@@ -348,7 +348,7 @@ impl CertificateWatch {
             if tokio::time::timeout(pause, config.changed()).await.is_ok() {
                 return;
             }
-            if !is_early && have_changed() {
+            if have_changed() {
                 tracing::info!("certificate files have changed: they are read again");
                 self.renewal.repeat();
                 return;

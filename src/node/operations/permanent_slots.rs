@@ -246,7 +246,10 @@ pub(super) async fn keep_on_primary(ops: &PostgresOps, work: &SlotWork) -> Logic
         tracing::debug!("{why}");
     }
     // Standbys also synchronize slots that are not permanent.
-    let mut unusable = server.invalidated().await.unwrap_or_default();
+    let mut unusable = server.invalidated().await.unwrap_or_else(|why| {
+        problems.0.push(text(why));
+        Vec::new()
+    });
     let files = SlotFiles(ops.postgres.clone());
     unusable.extend(logical.into_iter().filter(|name| files.is_absent(name)));
     LogicalSlots {
