@@ -252,6 +252,10 @@ impl TestCluster {
                 return None;
             }
         }
+        // Until a new synchronous set is settled, a failover may need the primary itself.
+        if self.nodes[primary].rest.explain("/sync/settled").await.as_deref() == Some("false") {
+            return None;
+        }
         let largest_odd = match self.options.only_witness_votes {
             true => 1,
             false => ((self.nodes.len() - 1) | 1).min(5),
@@ -307,7 +311,8 @@ impl TestCluster {
     pub async fn await_leader_elsewhere(&self, deadline_s: u64) -> (usize, usize) {
         self.find("the Raft leader away from the primary", deadline_s, async || {
             let (primary, leader) = (self.whole().await?, self.raft_leader().await?);
-            (leader != primary).then_some((primary, leader))
+            let standbys_needed = self.nodes[primary].rest.explain("/sync/quorums/0/count").await;
+            (leader != primary && standbys_needed.as_deref() != Some("0")).then_some((primary, leader))
         })
         .await
     }

@@ -309,7 +309,7 @@ async fn nobody_is_told_of_a_commit_that_a_failover_takes_back() {
         let nodes = cluster.nodes.iter().map(past).collect();
         drivers.push(tokio::spawn(driver(nodes, at, naked.clone())));
     }
-    for round in 0..2 {
+    for _ in 0..2 {
         let flowing = told.acked.lock().unwrap().len();
         cluster
             .until("rows flow", 40, async || {
@@ -335,8 +335,9 @@ async fn nobody_is_told_of_a_commit_that_a_failover_takes_back() {
         tokio::time::sleep(2 * TIMEOUT).await;
         let cancel =
             "SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-        let cancelled = cluster.nodes[primary].postgres.sql(cancel).await.unwrap();
-        assert_ne!(cancelled, "0", "round {round}: nothing waited any more");
+        // The drivers time out in step, so there are moments in which none of them waits.
+        let cancels = async || cluster.nodes[primary].postgres.sql(cancel).await.unwrap() != "0";
+        cluster.until("a waiting commit is cancelled", 20, cancels).await;
         tokio::time::sleep(TIMEOUT).await;
         cluster.nodes[primary].kill_whole();
         for (node, pid) in frozen {

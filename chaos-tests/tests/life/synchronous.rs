@@ -123,7 +123,11 @@ async fn with_one_synchronous_standby_that_one_takes_over() {
             .postgres
             .sql("SHOW synchronous_standby_names")
             .await;
-        shown.ok().filter(|shown| each.contains(shown))
+        // Until the set is settled, an election must also respect the one before it.
+        let settled = cluster.nodes[old].rest.explain("/sync/settled").await;
+        shown
+            .ok()
+            .filter(|shown| each.contains(shown) && settled.as_deref() == Some("true"))
     });
     let chosen = chosen.await;
     cluster.nodes[old].kill_whole();
