@@ -6,7 +6,7 @@ use super::member::{Endpoint, MemberInfo};
 use super::order::{Done, ForwardedOrder, Order};
 use super::wal::{Lsn, Timeline, WalEnd};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// State of the local PostgreSQL, in Patroni's words; the order is the number in `patroni_postgres_state`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -319,6 +319,9 @@ pub struct Report {
     pub postgres: Option<PostgresReport>,
     /// Why this node cannot be promoted now, as far as it knows.
     pub unpromotable: Option<String>,
+    /// Its disk is full, and much of it is WAL that waits for `archive_command`.
+    #[serde(default)]
+    pub is_full_of_wal: bool,
     /// Operation in progress (`initdb`, `basebackup 42%`), for people.
     pub activity: Option<String>,
     /// Its offer for the bootstrap, only while the cluster has no data.
@@ -362,6 +365,9 @@ pub struct Report {
     /// Standby: the logical slots of which it has no usable copy.
     #[serde(default)]
     pub lacking_slots: Vec<String>,
+    /// Primary: the definition of each logical slot, for comparison with the standbys' copies.
+    #[serde(default)]
+    pub logical_slots: BTreeMap<String, String>,
     /// Primary: the logical slots that it is known not to have in a usable state. No standby can get them.
     #[serde(default)]
     pub unusable_slots: Vec<String>,
@@ -392,6 +398,7 @@ impl Report {
             awaits_lease: false,
             postgres: None,
             unpromotable: None,
+            is_full_of_wal: false,
             activity: None,
             offer: None,
             empty: false,
@@ -409,6 +416,7 @@ impl Report {
             vip_status: VipStatus::No,
             warnings: Vec::new(),
             lacking_slots: Vec::new(),
+            logical_slots: BTreeMap::new(),
             unusable_slots: Vec::new(),
             rebuild: None,
             late_ms: 0,
@@ -432,7 +440,9 @@ impl Report {
         self.info != next.info
             || self.epoch_claim != next.epoch_claim
             || words(self) != words(next)
-            || self.unpromotable != next.unpromotable
+            || (&self.unpromotable, self.is_full_of_wal) != (&next.unpromotable, next.is_full_of_wal)
+            || self.lacking_slots != next.lacking_slots
+            || self.logical_slots != next.logical_slots
             || self.impostors != next.impostors
             || self.offer != next.offer
             || self.empty != next.empty

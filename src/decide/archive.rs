@@ -16,11 +16,11 @@
 //! repeated or cancelled, and no failover waits for one.
 
 use super::rules::{Verdict, healthy_epoch, propose};
-use super::switchover::choose_candidate;
+use super::switchover::{self, choose_candidate};
 use super::view::View;
 use crate::cluster::{
-    Act, ArchiveReport, Lsn, Moment, Origin, Revision, Switchover, SwitchoverUnderWay, Timeline, WalEnd,
-    WalFile,
+    Act, ArchiveReport, Lsn, Member, MemberName, Moment, Origin, Revision, Switchover, SwitchoverUnderWay,
+    Timeline, WalEnd, WalFile,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -626,4 +626,26 @@ pub(super) fn collision(view: &View<'_>) -> Option<Verdict> {
         asked: Revision(0),
     };
     propose(Act::Ask(switchover), reason)
+}
+
+/// Why only an operator may have this member promoted: the primary's disk is full of WAL that is not archived, the next
+/// primary's would fill up in the same way, and no third member is known to have room.
+pub(super) fn last_free_disk(view: &View<'_>, name: &MemberName) -> Option<String> {
+    let (holder, _) = view.state.primacy.last()?;
+    // Its last report stays true if it has been silent since.
+    view.heard.get(holder)?.report.is_full_of_wal.then_some(())?;
+    let has_room = |member: &Member| {
+        let other = &member.info.name;
+        let is_fit = view
+            .fresh(other)
+            .is_some_and(|heard| heard.report.unpromotable.is_none());
+        other != name && other != holder && !member.is_witness() && is_fit
+    };
+    let is_exempt = name == holder || switchover::preferred(view) == Some(name);
+    (!is_exempt && !view.state.members.values().any(has_room)).then(|| {
+        format!(
+            "it has the last disk with room, and WAL that is not archived would fill it as on {holder}. Hint: repair the \
+             archive, then add space on {holder} or run `matriarch failover --candidate {name}`"
+        )
+    })
 }

@@ -4,6 +4,7 @@
 //! slots, then `failover_priority`, least replay lag and name.
 //! A tag never outweighs an acknowledged byte (Patroni's users rely on that too).
 
+use super::archive::last_free_disk;
 use super::rules::healthy_epoch;
 use super::view::{ReceivedReport, View, last_lsn, streams};
 use crate::cluster::{Fitness, Lsn, MemberName, PostgresState, Role, WalEnd};
@@ -155,7 +156,10 @@ fn check_eligibility<'a>(
     if !counts && checks == Checks::All {
         return Err("it is not in the synchronous set".to_owned());
     }
-    Ok(heard)
+    match last_free_disk(view, name) {
+        Some(why) if checks == Checks::All => Err(why),
+        _ => Ok(heard),
+    }
 }
 
 fn check_standby(view: &View<'_>, heard: &ReceivedReport) -> Result<Candidate, String> {

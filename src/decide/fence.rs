@@ -22,6 +22,7 @@
 //! majority. A committed fence is never undone: if the last primary returns before another is proven, it starts again
 //! in a new epoch. `fence_after: 0` uses the same proof, but only after the lease has expired.
 
+use super::archive::last_free_disk;
 use super::candidate::{Candidate, rank, with_losses};
 use super::redo;
 use super::rules::{Verdict, next_timeline, promote, propose, stand};
@@ -227,7 +228,8 @@ fn may_lead<'a>(view: &'a View<'_>, member: &Member) -> Option<&'a ReceivedRepor
     let may = !member.is_witness()
         && !view.state.is_removed(name)
         && !tags.nofailover
-        && tags.failover_priority > 0;
+        && tags.failover_priority > 0
+        && last_free_disk(view, name).is_none();
     let counts = may && is_in_a_quorum(view, name, member.info.incarnation);
     view.fresh(name)
         .filter(|heard| counts && heard.report.unpromotable.is_none())

@@ -28,6 +28,7 @@ const OF_A_MEMBER: &[&str] = &[
     "none",
     "unpromotable=broken",
     "unpromotable=no",
+    "full-of-wal",
     "incarnation=9",
     "up=replica",
     "up=primary",

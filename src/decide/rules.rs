@@ -410,9 +410,16 @@ fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
         // the log; the next rules may promote a standby. One that has every acknowledged commit may be far behind.
         let nobody = candidates(view).is_empty() && fence::fence(view).is_none();
         return nobody.then(|| {
-            Verdict::Stand(format!(
-                "{name} ended its epoch ({why}); {trouble}; nobody else can"
-            ))
+            let mut others = view
+                .state
+                .members
+                .keys()
+                .filter(|other| named(view, other).is_ok());
+            let spared = others.find_map(|other| {
+                archive::last_free_disk(view, other).map(|why| format!("{other} is not promoted: {why}"))
+            });
+            let others = spared.as_deref().unwrap_or("nobody else can");
+            Verdict::Stand(format!("{name} ended its epoch ({why}); {trouble}; {others}"))
         });
     }
     if awaits_final_positions(view, heard.ended_at.unwrap_or(heard.at), |other| *other != name) {

@@ -55,6 +55,10 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             });
         }
         "ends" => report.offer.as_mut().unwrap().end = Some(wal_end(value)),
+        "full-of-wal" => {
+            report.is_full_of_wal = true;
+            report.unpromotable = Some("its disk is full".to_owned());
+        }
         "lacks-slot" => report.lacking_slots.push(value.to_owned()),
         "copying" => report.rebuild = Some(crate::cluster::Rebuild::Copying),
         "following" => report.rebuild = Some(crate::cluster::Rebuild::Following),

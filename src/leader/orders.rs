@@ -20,8 +20,8 @@ use super::switchover;
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{
-    Act, Command, Done, Order, Outcome, PeerMessage, PeerReply, Revision, Settings, State, Switchover,
-    UpgradeOrder, Vote,
+    Act, Command, Done, Moment, Order, Outcome, PeerMessage, PeerReply, Revision, Settings, State,
+    Switchover, UpgradeOrder, Vote,
 };
 use crate::decide::bootstrap;
 use crate::decide::rules::{self, Verdict};
@@ -188,7 +188,8 @@ impl Orders {
     /// Carries out an order if this node leads. `None` if it does not; then nothing was changed.
     pub(super) async fn execute(&self, order: &Order) -> Option<Done> {
         let mut scope: Option<Scope> = None;
-        let until = clock::now().plus(CANDIDATE_WAIT_MS);
+        let received = clock::now();
+        let until = received.plus(CANDIDATE_WAIT_MS + 2 * self.settings.latest().report_interval_ms);
         let mut attempts = 0;
         while attempts < ATTEMPTS {
             let lead = self.group.status().latest().lead?;
@@ -199,7 +200,7 @@ impl Orders {
             if scope.get_or_insert_with(|| found.clone()) != &found {
                 return Some(Done::text(409, "something else was changed at the same time"));
             }
-            let (act, rule, reason, done) = match self.check(order, &state, &settings) {
+            let (act, rule, reason, done) = match self.check(order, received, &state, &settings) {
                 Decision::NotYet(_) if clock::now() < until => {
                     tokio::time::sleep(POLL_EVERY).await;
                     continue;
@@ -245,7 +246,7 @@ impl Orders {
     }
 
     /// Checks an order, in Patroni's order of checks, and decides what to propose.
-    fn check(&self, order: &Order, state: &State, settings: &Settings) -> Decision {
+    fn check(&self, order: &Order, received: Moment, state: &State, settings: &Settings) -> Decision {
         let partners = partners(&self.group, state);
         let agreed = Agreed {
             state,
@@ -259,9 +260,9 @@ impl Orders {
                 whole,
                 if_match,
             } => Some(configure(config, *whole, if_match.as_deref(), state, false)),
-            Order::Handover(asked) => self
-                .reports
-                .look(&agreed, now, wall_ms, |view| switchover::ask(view, asked)),
+            Order::Handover(asked) => self.reports.look(&agreed, now, wall_ms, |view| {
+                switchover::ask(view, asked, received)
+            }),
             Order::Remove { member, force } => {
                 let votes = Votes::of(&self.group.status().latest());
                 Some(membership::remove(state, &votes, member, *force))

@@ -7,15 +7,15 @@
 use super::orders::Decision;
 use crate::cluster::schedule::schedule;
 use crate::cluster::{
-    Act, Done, MemberName, Revision, Switchover, SwitchoverOrder, SwitchoverUnderWay, SyncMode, When,
+    Act, Done, MemberName, Moment, Revision, Switchover, SwitchoverOrder, SwitchoverUnderWay, SyncMode, When,
 };
 use crate::decide::candidate;
 use crate::decide::switchover::{choose_candidate, data_loss_risk};
 use crate::decide::view::View;
 
-/// Checks the request and decides what to propose.
-pub(super) fn ask(view: &View<'_>, order: &SwitchoverOrder) -> Decision {
-    match check(view, order) {
+/// Checks a request that arrived at `received`, and decides what to propose.
+pub(super) fn ask(view: &View<'_>, order: &SwitchoverOrder, received: Moment) -> Decision {
+    match check(view, order).and_then(|asked| check_evidence(view, asked, received)) {
         Err(Rejection {
             done,
             is_temporary: true,
@@ -30,6 +30,22 @@ pub(super) fn ask(view: &View<'_>, order: &SwitchoverOrder) -> Decision {
             let (word, reason) = (asked.word(), describe(&asked));
             Decision::Propose(Box::new(Act::Ask(asked)), word, reason, done)
         }
+    }
+}
+
+/// Where a logical slot could be lost, the candidate's report counts only if its server was probed after the request arrived.
+fn check_evidence(view: &View<'_>, asked: Switchover, received: Moment) -> Result<Switchover, Rejection> {
+    let has_slots = view
+        .holding()
+        .is_some_and(|heard| !heard.report.logical_slots.is_empty());
+    let is_current = |to| view.fresh(to).is_some_and(|heard| heard.sampled_at() > received);
+    match &asked.under_way {
+        Some(SwitchoverUnderWay { to, .. }) if has_slots && !asked.failover && !is_current(to) => {
+            let text =
+                format!("switchover is not possible: {to} has not confirmed its logical replication slots");
+            Err(not_possible(text, true))
+        }
+        _ => Ok(asked),
     }
 }
 

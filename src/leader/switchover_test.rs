@@ -17,7 +17,7 @@ fn order(failover: bool, leader: &str, candidate: &str, at: &str, loss: bool) ->
 }
 
 fn answer(scenario: &Scenario, order: &SwitchoverOrder) -> String {
-    match ask(&scenario.view(), order) {
+    match ask(&scenario.view(), order, crate::cluster::Moment(0)) {
         Decision::NotYet(done) => format!("{} {}, in a moment perhaps", done.status, done.text),
         Decision::Answer(done) => format!("{} {}", done.status, done.text),
         Decision::Propose(act, _, reason, done) => match *act {
@@ -183,7 +183,11 @@ fn a_failover_needs_a_candidate_and_sometimes_a_word() {
 #[test]
 fn one_at_a_time() {
     let mut scenario = scenario_with(&[]);
-    let Decision::Propose(act, ..) = ask(&scenario.view(), &order(false, "a", "b", "", false)) else {
+    let Decision::Propose(act, ..) = ask(
+        &scenario.view(),
+        &order(false, "a", "b", "", false),
+        crate::cluster::Moment(0),
+    ) else {
         panic!("it was refused");
     };
     let Act::Ask(asked) = *act else {

@@ -1,7 +1,7 @@
 //! Checks whether PostgreSQL could write to a directory: free space, mount options and, if no server runs there, a real
 //! write.
 
-use super::core::Need;
+use super::core::{DiskCheck, Need};
 use crate::postgres::{self, Tablespace};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use std::fs::OpenOptions;
@@ -17,6 +17,8 @@ const RUNNING_NEEDS: u64 = 2 * MIB;
 const START_NEEDS: u64 = 24 * MIB;
 /// Free space with which a full disk counts as usable again, bytes; with less it would be full again within a minute.
 const RETURN_NEEDS: u64 = 48 * MIB;
+/// WAL that waits for the archiver counts as the cause of a full disk from this size on, or from a tenth of the disk, bytes.
+const BACKLOG: u64 = 1_024 * MIB;
 
 /// Checks each directory, or its nearest existing parent; returns the first error.
 fn judge(dirs: &[PathBuf], need: Need) -> Result<(), String> {
@@ -25,13 +27,35 @@ fn judge(dirs: &[PathBuf], need: Need) -> Result<(), String> {
     })
 }
 
-/// Checks whether PostgreSQL can use these directories, of which the first holds its data, and its tablespaces; returns
-/// these too. Blocks while a disk does not answer.
-pub fn check(dirs: &[PathBuf], need: Need) -> (Result<(), String>, Vec<Tablespace>) {
-    let found = dirs.first().map(|data| postgres::tablespaces(data));
-    let found = found.unwrap_or_default();
-    let judged = judge(dirs, need).and_then(|()| has_tablespaces(&found));
-    (judged, found)
+/// Checks whether PostgreSQL can use this data directory, its pg_wal and its tablespaces. Blocks while a disk does not answer.
+pub fn check(data_dir: &Path, need: Need) -> DiskCheck {
+    let (wal, tablespaces) = (data_dir.join("pg_wal"), postgres::tablespaces(data_dir));
+    let judged = judge(&[data_dir.to_owned(), wal.clone()], need);
+    let fault = judged.and_then(|()| has_tablespaces(&tablespaces)).err();
+    let backlog = fault.as_ref().and_then(|_| filling_backlog(&wal));
+    DiskCheck {
+        fault: fault.map(|why| match backlog {
+            Some(bytes) => format!("{why}, with {} MB of WAL that is not archived", bytes / MIB),
+            None => why,
+        }),
+        is_full_of_wal: backlog.is_some(),
+        tablespaces,
+    }
+}
+
+/// Bytes of WAL that wait for the archiver, if they are the reason why the disk of `wal` is full.
+fn filling_backlog(wal: &Path) -> Option<u64> {
+    let stat = statvfs(wal).ok()?;
+    let size = stat.blocks().saturating_mul(stat.fragment_size());
+    (size > 0 && free_in(wal)? < RETURN_NEEDS).then_some(())?;
+    let marks = std::fs::read_dir(wal.join("archive_status")).ok()?.flatten();
+    let queued = marks.filter_map(|mark| {
+        wal.join(mark.file_name().to_str()?.strip_suffix(".ready")?)
+            .metadata()
+            .ok()
+    });
+    let bytes = queued.map(|file| file.len()).sum();
+    (bytes >= BACKLOG.min(size / 10)).then_some(bytes)
 }
 
 /// Checks that every tablespace exists. PostgreSQL starts without one whose disk is not mounted, and its rows are

@@ -34,7 +34,6 @@ use crate::vip::Hold;
 use matriarch_raft::{Awaited, Group, Latest};
 use nix::unistd::Pid;
 use std::collections::{BTreeMap, VecDeque};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -459,10 +458,9 @@ impl Driver {
         match action {
             Action::Callback(action, role) => self.callbacks.run(&self.workers, &ops, action, role),
             Action::CheckDisk(need) => {
-                let dirs = dirs(&self.parts.config);
+                let data_dir = ops.postgres.setup().data_dir.clone();
                 self.workers.spawn_blocking(move || {
-                    let (found, tablespaces) = disk::check(&dirs, need);
-                    let _ = results.blocking_send(Event::DiskChecked(found, tablespaces));
+                    let _ = results.blocking_send(Event::DiskChecked(disk::check(&data_dir, need)));
                     ops.discarded_wal().expire();
                 });
             }
@@ -573,13 +571,6 @@ impl Driver {
             tracing::warn!("the guard goes on watching PostgreSQL: {why}");
         }
     }
-}
-
-/// The directories that PostgreSQL must be able to write; the first one holds its data.
-fn dirs(config: &Config) -> Vec<PathBuf> {
-    let section = config.postgresql.as_ref();
-    let dirs = section.map(|section| vec![section.data_dir.clone(), section.data_dir.join("pg_wal")]);
-    dirs.unwrap_or_default()
 }
 
 fn server_seen(ops: &PostgresOps, archive: Option<cluster::ArchiveReport>) -> ServerSeen {

@@ -113,7 +113,7 @@ pub use new_data::NewData;
 pub use old_data::OldData;
 pub use permanent_slots::{LogicalSlotState, SlotFiles, SlotPlace, SlotPlaces};
 pub use postmaster::Postmaster;
-pub use probe::{InForce, Probe};
+pub use probe::{InForce, Probe, ProbedSlot};
 pub use progress::Progress;
 pub use proof::Proof;
 pub use recovery::recovery_parameters;

@@ -31,9 +31,11 @@ SELECT s.standby,
   (SELECT coalesce(json_agg(json_build_array(usename, application_name, host(client_addr), state, sync_state,
       sync_priority, flush_lsn::text) ORDER BY application_name, pid), '[]')::text
     FROM pg_catalog.pg_stat_replication) AS walsenders,
-  CASE WHEN s.standby AND pg_catalog.current_setting('sync_replication_slots', true) IS NOT NULL THEN
-    (SELECT json_object_agg(slot_name, NOT temporary AND wal_status IS DISTINCT FROM 'lost')::text
-    FROM pg_catalog.pg_replication_slots l WHERE slot_type = 'logical' AND to_jsonb(l)->>'synced' = 'true') END AS synced_slots,
+  (SELECT json_object_agg(slot_name, json_build_object(
+      'is_synced', s.standby AND (to_jsonb(l)->>'synced' = 'true') IS TRUE,
+      'is_durable', NOT temporary AND wal_status IS DISTINCT FROM 'lost',
+      'definition', concat_ws(' ', datoid, plugin, to_jsonb(l)->>'two_phase')))::text
+    FROM pg_catalog.pg_replication_slots l WHERE slot_type = 'logical') AS logical_slots,
   coalesce(pg_catalog.current_setting('restore_command', true), '') <> '' AS restores,
   pg_catalog.current_setting('synchronous_standby_names') AS names,
   pg_catalog.current_setting('primary_conninfo') AS conninfo,
@@ -94,6 +96,17 @@ pub(super) struct Loaded {
     commits: String,
 }
 
+/// A logical replication slot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+pub struct ProbedSlot {
+    /// Standby: PostgreSQL has copied it from the primary.
+    pub is_synced: bool,
+    /// It is neither temporary nor invalidated.
+    pub is_durable: bool,
+    /// Its database, plugin and `two_phase`, for comparison only.
+    pub definition: String,
+}
+
 /// The result of a probe.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Probe {
@@ -129,8 +142,8 @@ pub struct Probe {
     pub server_version: u32,
     /// Database system identifier.
     pub system_id: Option<u64>,
-    /// Standby: the logical slots that PostgreSQL has synchronized, and whether each would outlast a promotion.
-    pub synced_slots: BTreeMap<String, bool>,
+    /// The logical replication slots, by name.
+    pub logical_slots: BTreeMap<String, ProbedSlot>,
     /// The WAL senders of the server.
     pub walsenders: Vec<WalSender>,
     /// Settings that wait for a restart: name, current value, value after the restart.
@@ -155,6 +168,12 @@ impl Probe {
         self.in_recovery && self.wal_receiver.as_deref() == Some("streaming")
     }
 
+    /// Standby: the names of the logical slots that PostgreSQL has synchronized.
+    pub fn synced_slots(&self) -> impl Iterator<Item = &String> {
+        let synced = self.logical_slots.iter().filter(|(_, slot)| slot.is_synced);
+        synced.map(|(name, _)| name)
+    }
+
     pub(super) fn read(row: &Row, loaded: Loaded) -> Result<Self, tokio_postgres::Error> {
         let lsn = |name: &str| -> Result<Option<Lsn>, tokio_postgres::Error> {
             Ok(row
@@ -163,7 +182,7 @@ impl Probe {
         };
         // The statement above produces this JSON in exactly these shapes.
         let senders: Vec<SenderRow> = serde_json::from_str(row.try_get("walsenders")?).unwrap_or_default();
-        let synced: Option<&str> = row.try_get("synced_slots")?;
+        let slots: Option<&str> = row.try_get("logical_slots")?;
         let number = |name: &str| row.try_get::<_, Option<i64>>(name);
         Ok(Self {
             in_recovery: row.try_get("standby")?,
@@ -177,7 +196,7 @@ impl Probe {
             replay_paused: row.try_get("replay_paused")?,
             replay_conflict: row.try_get("replay_conflict")?,
             wal_receiver: row.try_get("wal_receiver")?,
-            synced_slots: synced
+            logical_slots: slots
                 .and_then(|text| serde_json::from_str(text).ok())
                 .unwrap_or_default(),
             restores: row.try_get("restores")?,

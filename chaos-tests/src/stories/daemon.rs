@@ -168,7 +168,7 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
         } => publish(world, n, *report, urgent, renews),
         Action::Probe => probe_now(world, n),
         Action::Say(_, line) => world.say(|| format!("{n}: {line}")),
-        Action::CheckDisk(_) => return Some(core::Event::DiskChecked(Ok(()), Vec::new())),
+        Action::CheckDisk(_) => return Some(core::Event::DiskChecked(core::DiskCheck::default())),
         Action::SaveConfiguration(_) => return Some(core::Event::ConfigurationSaved),
         Action::Reach(primary) => reach(world, n, primary),
         Action::Kill { .. } => {

@@ -330,3 +330,52 @@ async fn a_promoted_standby_cluster_completes_the_archive_and_its_skipped_timeli
     write(&second.nodes[0], 500).await;
     archive.await_complete(&second, 0).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_archive_does_not_fill_the_last_disk() {
+    if let Some(why) = matriarch_chaos::disk::unavailable() {
+        return eprintln!("skipped: {why}");
+    }
+    let archive = Archive::new();
+    let mut options = Options::synchronous("quorum").with("loop_wait: 2");
+    options.disk_mib = Some(448);
+    options.parameters.push("max_slot_wal_keep_size: 192MB");
+    let (cluster, first) = begin(&archive, 3, options).await;
+    archive.set("down", true);
+    let fill = async |node: usize| {
+        let is_full = async || {
+            // The standbys advance their slots once per loop_wait, and have room for a few seconds of this.
+            let statement = "INSERT INTO rows VALUES (0); SELECT pg_switch_wal(), pg_sleep(0.5)";
+            let _ = cluster.nodes[node].postgres.sql(statement).await;
+            cluster
+                .latest(node, "/cluster")
+                .await
+                .matches("MB of WAL that is not archived")
+                .count()
+                > usize::from(node != first)
+        };
+        cluster.until("the primary's disk is full", FORM_S, is_full).await;
+    };
+    fill(first).await;
+    let second = cluster.await_primary(RETURN_S, |node| node != first).await;
+    let last = 3 - first - second;
+    let before = sql(&cluster.nodes[second], "SELECT count(*) FROM rows").await;
+    fill(second).await;
+    let is_spared = async || {
+        cluster
+            .latest(last, "/explain")
+            .await
+            .contains("the last disk with room")
+    };
+    cluster
+        .until("the last member is spared", RETURN_S, is_spared)
+        .await;
+    assert_eq!(sql(&cluster.nodes[last], "SELECT pg_is_in_recovery()").await, "t");
+
+    archive.set("down", false);
+    let body = format!(r#"{{"candidate": "{}"}}"#, cluster.nodes[last].name);
+    let (status, text) = cluster.nodes[last].rest.order("POST", "/failover", &body).await;
+    assert_eq!(status, 200, "{text}");
+    let kept = format!("SELECT count(*) > {before} FROM rows");
+    assert_eq!(sql(&cluster.nodes[last], &kept).await, "t");
+}

@@ -198,6 +198,34 @@ async fn a_switchover_waits_until_the_candidate_has_the_logical_slot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switchover_notices_a_copy_that_was_dropped_a_moment_ago() {
+    let (cluster, old) = grown(3).await;
+    let new = cluster.others(old)[0];
+    set_slots(&cluster, old, &format!(r#""cdc": {LOGICAL}"#)).await;
+    await_slots(&cluster, new, "cdc").await;
+    let has_copy = async || {
+        let advance = "CHECKPOINT; SELECT pg_replication_slot_advance('cdc', pg_current_wal_lsn())";
+        let _ = cluster.nodes[old].postgres.sql(advance).await;
+        let document = cluster.latest(old, "/cluster").await;
+        document.matches("\"streaming\"").count() == 2 && !document.contains("would lose")
+    };
+    cluster.until("the copies are usable", FORM_S, has_copy).await;
+    let drop = "SELECT pg_drop_replication_slot('cdc')";
+    // PostgreSQL 17 and later refuse to drop the copies that they make.
+    let _ = cluster.nodes[new].postgres.sql(drop).await;
+    let name = |node: usize| &cluster.nodes[node].name;
+    let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, name(old), name(new));
+    let (status, text) = cluster.nodes[old].rest.order("POST", "/switchover", &body).await;
+    assert!([200, 412].contains(&status), "{status}: {text}");
+    let primary = cluster.await_primary(RETURN_S, |_| true).await;
+    let slots = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    assert_eq!(
+        cluster.nodes[primary].postgres.sql(slots).await.as_deref(),
+        Ok("1")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_replaces_its_copy_of_a_slot_that_was_created_again() {
     let (mut cluster, primary) = grown(3).await;
     let standby = cluster.others(primary)[0];

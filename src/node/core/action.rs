@@ -1,11 +1,10 @@
 //! What a node's core hears, and what it has its driver do.
 
-use super::health::Need;
+use super::health::{DiskCheck, Need};
 use super::operation::{Done, Operation, Slot};
 use super::primary::Primary;
 use crate::cluster::{self, Epoch, NodeOrder, Reachability, Report, Role};
 use crate::node::ledger::Facts;
-use crate::postgres::Tablespace;
 use tracing::Level;
 
 /// Something that happened. What can be looked at any time is in [`Seen`](super::Seen).
@@ -19,8 +18,8 @@ pub enum Event {
     Finished(Slot, Done),
     /// The guard did not take the deadline of this epoch; what followed in the same step was not done.
     Unarmed(Epoch),
-    /// The disk was checked: whether PostgreSQL can use it, and the tablespaces found.
-    DiskChecked(Result<(), String>, Vec<Tablespace>),
+    /// The disk was checked.
+    DiskChecked(DiskCheck),
     /// The node of a silent primary was connected to.
     Reached(Primary, Reachability),
     /// The dynamic configuration was saved beside the data.

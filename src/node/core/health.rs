@@ -49,6 +49,17 @@ pub enum Need {
     Return,
 }
 
+/// The result of a disk check.
+#[derive(Clone, Debug, Default)]
+pub struct DiskCheck {
+    /// Why PostgreSQL cannot use the disk.
+    pub fault: Option<String>,
+    /// The disk of pg_wal is full, and much of it is WAL that waits for `archive_command`.
+    pub is_full_of_wal: bool,
+    /// The tablespaces found.
+    pub tablespaces: Vec<Tablespace>,
+}
+
 /// Results of the fitness checks.
 #[derive(Debug, Default)]
 pub(super) struct Health {
@@ -56,6 +67,8 @@ pub(super) struct Health {
     pub(super) spared: Backoff,
     /// The tablespaces found by the last check.
     pub(super) tablespaces: Vec<Tablespace>,
+    /// The last check found the disk full of WAL that is not archived.
+    pub(super) is_full_of_wal: bool,
     postmaster: Option<i32>,
     /// Whether this node is stopping the postmaster, so that its end is expected.
     ours: bool,

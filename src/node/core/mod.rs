@@ -48,7 +48,7 @@ mod wal_check;
 
 pub use action::{Action, Event, Unfit};
 pub use answer::LeaderAnswer;
-pub use health::Need;
+pub use health::{DiskCheck, Need};
 pub use operation::{Before, Done, Operation, Slot, Source, Stop, VersionChange, Wanted};
 pub use primary::Primary;
 pub use report::info;
@@ -264,10 +264,11 @@ impl Core {
                 self.replication.configured = None;
                 self.server.ended = Some((epoch, "the guard did not take its deadline".to_owned()));
             }
-            Event::DiskChecked(found, tablespaces) => {
-                self.health.tablespaces = tablespaces;
-                let why = found.as_ref().err().cloned();
-                match (self.health.checked(found, now), why) {
+            Event::DiskChecked(check) => {
+                self.health.tablespaces = check.tablespaces;
+                self.health.is_full_of_wal = check.is_full_of_wal;
+                let found = check.fault.clone().map_or(Ok(()), Err);
+                match (self.health.checked(found, now), check.fault) {
                     (true, Some(why)) => self.actions.warn(why),
                     (true, None) => self.actions.info("the disk is usable again"),
                     _ => {}

@@ -4,7 +4,9 @@
 use super::failsafe::Pledge;
 use super::operation::{Operation, Wanted};
 use super::seen::Seen;
-use crate::cluster::{Endpoint, Epoch, Lsn, MemberName, Moment, PermanentSlot, Settings, SlotPattern};
+use crate::cluster::{
+    Endpoint, Epoch, Lsn, MemberName, Moment, PermanentSlot, Report, Settings, SlotPattern,
+};
 use crate::decide::slots::{LastHeard, Slots, is_promotable, reached, slots};
 use crate::node::ledger::Facts;
 use crate::postgres::slot_name;
@@ -302,13 +304,18 @@ impl SlotKeeper {
         self.last_restart = (now, pause_ms.clamp(least, most));
     }
 
-    /// Whether a logical slot would serve its subscriber after a promotion.
+    /// Whether a logical slot would serve its subscriber after a promotion. The last maintenance may be seconds old, so the
+    /// probe must confirm that the copy still exists, and matches the primary's slot.
     fn is_usable(&self, seen: &Seen, name: &String) -> bool {
-        self.logical.complete.contains(name)
-            || self.logical.marked.contains(name)
-            || seen
-                .probe()
-                .is_some_and(|probe| probe.synced_slots.get(name) == Some(&true))
+        let was_complete = self.logical.complete.contains(name) || self.logical.marked.contains(name);
+        let Some(probe) = seen.probe() else {
+            return was_complete;
+        };
+        let original = primary_report(seen).and_then(|report| report.logical_slots.get(name));
+        probe.logical_slots.get(name).is_some_and(|copy| {
+            let matches = original.is_none_or(|original| *original == copy.definition);
+            copy.is_durable && (copy.is_synced || was_complete && matches)
+        })
     }
 
     /// Logical slots that would be lost if this standby were promoted now.
@@ -321,10 +328,8 @@ impl SlotKeeper {
             .slots
             .iter()
             .filter(|(_, slot)| **slot != PermanentSlot::Physical);
-        let known = logical.map(|(name, _)| name).chain(probe.synced_slots.keys());
-        let primary = seen.state.primacy.last().map(|(name, _)| name);
-        let mut reports = seen.answer.digest.iter().map(|seen| &seen.report);
-        let primary = reports.find(|report| Some(report.member()) == primary);
+        let known = logical.map(|(name, _)| name).chain(probe.synced_slots());
+        let primary = primary_report(seen);
         let is_lost = |name| primary.is_some_and(|report| report.unusable_slots.contains(name));
         known
             .filter(|name| !self.is_usable(seen, name) && !is_lost(*name))
@@ -340,6 +345,23 @@ impl SlotKeeper {
         names.retain(|name| !self.is_usable(seen, name));
         names
     }
+}
+
+/// The newest report of the present or last primary.
+fn primary_report(seen: &Seen) -> Option<&Report> {
+    let (primary, _) = seen.state.primacy.last()?;
+    let mut reports = seen.answer.digest.iter().map(|seen| &seen.report);
+    reports.find(|report| report.member() == primary)
+}
+
+/// On a primary, the definition of each logical slot that can outlast a switchover.
+pub(super) fn definitions(seen: &Seen) -> BTreeMap<String, String> {
+    let primary = seen.probe().filter(|probe| !probe.in_recovery);
+    let slots = primary.into_iter().flat_map(|probe| &probe.logical_slots);
+    let durable = slots.filter(|(_, slot)| slot.is_durable);
+    durable
+        .map(|(name, slot)| (name.clone(), slot.definition.clone()))
+        .collect()
 }
 
 /// Whether this node may become a primary that subscribers use.
@@ -360,7 +382,9 @@ pub(super) fn synchronization(seen: &Seen) -> Option<bool> {
     if !is_direct(seen) {
         return Some(false);
     }
-    let has_copies = seen.probe().is_some_and(|probe| !probe.synced_slots.is_empty());
+    let has_copies = seen
+        .probe()
+        .is_some_and(|probe| probe.synced_slots().next().is_some());
     (has_copies || seen.settings.has_logical_slots() && may_lead(seen)).then_some(true)
 }
 

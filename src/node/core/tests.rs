@@ -141,7 +141,10 @@ impl Bench {
         while let Some(event) = events.pop() {
             for action in self.core.step(event, &self.seen) {
                 match &action {
-                    Action::CheckDisk(_) => events.push(Event::DiskChecked(self.disk.clone(), Vec::new())),
+                    Action::CheckDisk(_) => events.push(Event::DiskChecked(super::DiskCheck {
+                        fault: self.disk.clone().err(),
+                        ..Default::default()
+                    })),
                     Action::SaveConfiguration(_) => events.push(Event::ConfigurationSaved),
                     Action::Publish { .. } => {}
                     _ => writeln!(text, "{}", self.action(&action)).unwrap(),
