@@ -644,7 +644,7 @@ pub(super) fn last_free_disk(view: &View<'_>, name: &MemberName) -> Option<Strin
     let is_exempt = name == holder || switchover::preferred(view) == Some(name);
     (!is_exempt && !view.state.members.values().any(has_room)).then(|| {
         format!(
-            "it has the last disk with room, and WAL that is not archived would fill it as on {holder}. Hint: repair the \
+            "the disk of {holder} is full of unarchived WAL, and no other standby is known to have free space. Hint: repair the \
              archive, then add space on {holder} or run `matriarch failover --candidate {name}`"
         )
     })

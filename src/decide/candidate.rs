@@ -21,9 +21,29 @@ pub struct Candidate {
     pub has_streamed: bool,
 }
 
-/// Why a member may not be promoted; `None` if it may.
+/// Why a member may not be promoted automatically; `None` if it may.
 pub fn why_not(view: &View<'_>, name: &MemberName) -> Option<String> {
+    why_unfit(view, name).or_else(|| last_free_disk(view, name))
+}
+
+/// Why a member may not be the candidate of a switchover; `None` if it may.
+pub(super) fn why_unfit(view: &View<'_>, name: &MemberName) -> Option<String> {
     check(view, name, Checks::All).err()
+}
+
+/// The member that would be promoted but for [`last_free_disk`], with that reason.
+pub(super) fn withheld(view: &View<'_>) -> Option<String> {
+    let mut fit = view
+        .state
+        .members
+        .keys()
+        .filter(|name| why_unfit(view, name).is_none());
+    fit.find_map(|name| {
+        Some(format!(
+            "{name} is not promoted automatically: {}",
+            last_free_disk(view, name)?
+        ))
+    })
 }
 
 /// Checks a member that an operator named. It may be unfit, outside the synchronous set and far behind; the caller
@@ -58,6 +78,7 @@ enum Checks {
 pub fn candidates(view: &View<'_>) -> Vec<Candidate> {
     let names = view.state.members.keys();
     let mut found: Vec<Candidate> = names
+        .filter(|name| last_free_disk(view, name).is_none())
         .filter_map(|name| check(view, name, Checks::All).ok())
         .collect();
     found.sort_by_key(|candidate| rank(view, &candidate.name, candidate.last_lsn));
@@ -156,10 +177,7 @@ fn check_eligibility<'a>(
     if !counts && checks == Checks::All {
         return Err("it is not in the synchronous set".to_owned());
     }
-    match last_free_disk(view, name) {
-        Some(why) if checks == Checks::All => Err(why),
-        _ => Ok(heard),
-    }
+    Ok(heard)
 }
 
 fn check_standby(view: &View<'_>, heard: &ReceivedReport) -> Result<Candidate, String> {

@@ -23,7 +23,7 @@
 //! in a new epoch. `fence_after: 0` uses the same proof, but only after the lease has expired.
 
 use super::archive::last_free_disk;
-use super::candidate::{Candidate, rank, with_losses};
+use super::candidate::{Candidate, rank, with_losses, withheld};
 use super::redo;
 use super::rules::{Verdict, next_timeline, promote, propose, stand};
 use super::switchover;
@@ -81,6 +81,9 @@ pub(super) fn unprovable(view: &View<'_>) -> Option<Verdict> {
     let (name, _) = unavailable_holder(view)?;
     if !may_begin(view) {
         return None;
+    }
+    if let Some(why) = withheld(view).filter(|_| is_provable(view)) {
+        return stand(format!("{name} is gone; {why}"));
     }
     let missing = missing(view, |name, copy| running_copy(view, name, copy));
     stand(format!(
@@ -334,9 +337,9 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
         return restart(view, holder, reason);
     }
     let name = &first.member.info.name;
-    stand(format!(
-        "{name} has everything that was acknowledged, but it cannot be promoted now"
-    ))
+    stand(withheld(view).unwrap_or_else(|| {
+        format!("{name} has everything that was acknowledged, but it cannot be promoted now")
+    }))
 }
 
 /// Whether the copies whose logs are no longer than this one share a copy with every set that could have

@@ -4,7 +4,7 @@
 //! a healthy primary, then a silent one. The table is dumped to a golden file, so that every change of rules is a
 //! reviewable diff.
 
-use super::candidate::{Candidate, candidates, check_inherited, named, preference, with_losses};
+use super::candidate::{Candidate, candidates, check_inherited, named, preference, with_losses, withheld};
 use super::lease::PATRONI_LEAST_TTL_MS;
 use super::view::{ReceivedReport, View};
 use super::{
@@ -410,15 +410,7 @@ fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
         // the log; the next rules may promote a standby. One that has every acknowledged commit may be far behind.
         let nobody = candidates(view).is_empty() && fence::fence(view).is_none();
         return nobody.then(|| {
-            let mut others = view
-                .state
-                .members
-                .keys()
-                .filter(|other| named(view, other).is_ok());
-            let spared = others.find_map(|other| {
-                archive::last_free_disk(view, other).map(|why| format!("{other} is not promoted: {why}"))
-            });
-            let others = spared.as_deref().unwrap_or("nobody else can");
+            let others = withheld(view).unwrap_or_else(|| "nobody else can".to_owned());
             Verdict::Stand(format!("{name} ended its epoch ({why}); {trouble}; {others}"))
         });
     }

@@ -234,7 +234,7 @@ pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<Memb
             })
         });
     };
-    let why = candidate::why_not(view, to).or_else(|| (!connected(to)).then(|| NO_STREAM.to_owned()));
+    let why = candidate::why_unfit(view, to).or_else(|| (!connected(to)).then(|| NO_STREAM.to_owned()));
     match why {
         None => check_slots(view, to),
         Some(why) => Err(NotReady {

@@ -173,7 +173,15 @@ impl Orders {
         let leader = self.group.status().latest().leader.as_ref().map(|peer| peer.id);
         let leader = leader.filter(|id| *id != me)?;
         let message = envelope::seal(Kind::Message, &PeerMessage::Order(Box::new(order.clone())));
-        match self.group.ask(leader, message, FORWARD).await {
+        match self
+            .group
+            .ask(
+                leader,
+                message,
+                FORWARD + Duration::from_millis(self.fresh_report_ms()),
+            )
+            .await
+        {
             Ok(bytes) => match envelope::open::<PeerReply>(Kind::Reply, &bytes) {
                 Ok(PeerReply::Done(done)) => Some(done),
                 Ok(_) => None,
@@ -189,7 +197,7 @@ impl Orders {
     pub(super) async fn execute(&self, order: &Order) -> Option<Done> {
         let mut scope: Option<Scope> = None;
         let received = clock::now();
-        let until = received.plus(CANDIDATE_WAIT_MS + 2 * self.settings.latest().report_interval_ms);
+        let until = received.plus(CANDIDATE_WAIT_MS + self.fresh_report_ms());
         let mut attempts = 0;
         while attempts < ATTEMPTS {
             let lead = self.group.status().latest().lead?;
@@ -234,6 +242,11 @@ impl Orders {
             }
         }
         Some(Done::text(409, "something else was changed at the same time"))
+    }
+
+    /// How long it may take until a member reports a probe that is newer than an order, ms.
+    fn fresh_report_ms(&self) -> u64 {
+        3 * self.settings.latest().report_interval_ms
     }
 
     async fn propose(&self, command: &Command) -> Result<Outcome, Done> {

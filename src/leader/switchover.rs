@@ -13,6 +13,9 @@ use crate::decide::candidate;
 use crate::decide::switchover::{choose_candidate, data_loss_risk};
 use crate::decide::view::View;
 
+/// Longest usual time between the making of a report and its arrival, ms. The age of its probe does not include it.
+const REPORT_DELAY_MS: u64 = 300;
+
 /// Checks a request that arrived at `received`, and decides what to propose.
 pub(super) fn ask(view: &View<'_>, order: &SwitchoverOrder, received: Moment) -> Decision {
     match check(view, order).and_then(|asked| check_evidence(view, asked, received)) {
@@ -38,11 +41,13 @@ fn check_evidence(view: &View<'_>, asked: Switchover, received: Moment) -> Resul
     let has_slots = view
         .holding()
         .is_some_and(|heard| !heard.report.logical_slots.is_empty());
-    let is_current = |to| view.fresh(to).is_some_and(|heard| heard.sampled_at() > received);
+    let after = received.plus(view.settings.report_interval_ms + REPORT_DELAY_MS);
+    let is_current = |to| view.fresh(to).is_some_and(|heard| heard.sampled_at() > after);
     match &asked.under_way {
         Some(SwitchoverUnderWay { to, .. }) if has_slots && !asked.failover && !is_current(to) => {
-            let text =
-                format!("switchover is not possible: {to} has not confirmed its logical replication slots");
+            let text = format!(
+                "switchover is not possible: {to} has not reported the current state of its logical replication slots. Hint: try again"
+            );
             Err(not_possible(text, true))
         }
         _ => Ok(asked),

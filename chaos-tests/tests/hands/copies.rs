@@ -148,6 +148,48 @@ async fn a_rewind_gives_to_the_archive_and_takes_from_it() {
     assert_same_rows(&new, &old).await;
 }
 
+/// Rewinds a server whose oldest segment waits for the archiver, after `spoil` has changed that file or its surroundings. Returns
+/// whether the segment was archived.
+async fn is_archived_before_a_rewind(spoil: impl Fn(&Path)) -> bool {
+    let site = Site::new();
+    let archive = site.path().join("archive");
+    std::fs::create_dir(&archive).unwrap();
+    give_to_postgres(&archive);
+    let (old, new) = diverged(&site).await;
+    let (log, name) = (old.data_dir().join("pg_wal"), "000000010000000000000001");
+    std::fs::write(log.join(format!("archive_status/{name}.ready")), "").unwrap();
+    spoil(&log.join(name));
+    let mut conf = old.conf(None);
+    conf.parameters.insert("archive_mode".to_owned(), "on".to_owned());
+    let push = format!("cp %p {}/%f", archive.display());
+    conf.parameters.insert("archive_command".to_owned(), push);
+    old.postgres.conf().write(&conf).await.unwrap();
+    old.postgres.rewind(&new.endpoint()).await.unwrap();
+    archive.join(name).exists()
+}
+
+#[tokio::test]
+async fn a_rewind_archives_no_damaged_segment_and_nothing_while_the_archiver_is_on_hold() {
+    use std::os::unix::fs::FileExt;
+    assert!(is_archived_before_a_rewind(|_| {}).await);
+    let damage = |segment: &Path| {
+        let file = std::fs::OpenOptions::new().write(true).open(segment).unwrap();
+        file.write_all_at(&[0xa5; 64], 100_000).unwrap();
+    };
+    let hold = |segment: &Path| {
+        std::fs::write(
+            segment.with_file_name("archive_status/00000000.history.ready"),
+            "",
+        )
+        .unwrap();
+    };
+    let archived = (
+        is_archived_before_a_rewind(damage).await,
+        is_archived_before_a_rewind(hold).await,
+    );
+    assert_eq!(archived, (false, false));
+}
+
 #[tokio::test]
 async fn an_interrupted_rewind_leaves_nothing_that_starts() {
     let site = Site::new();

@@ -365,7 +365,7 @@ async fn a_dead_archive_does_not_fill_the_last_disk() {
         cluster
             .latest(last, "/explain")
             .await
-            .contains("the last disk with room")
+            .contains("known to have free space")
     };
     cluster
         .until("the last member is spared", RETURN_S, is_spared)
