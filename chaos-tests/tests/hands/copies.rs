@@ -161,7 +161,8 @@ async fn is_archived_before_a_rewind(spoil: impl Fn(&Path)) -> bool {
     spoil(&log.join(name));
     let mut conf = old.conf(None);
     conf.parameters.insert("archive_mode".to_owned(), "on".to_owned());
-    let push = format!("cp %p {}/%f", archive.display());
+    // It succeeds also for the mark of the hold, which names no file.
+    let push = format!("cp %p {}/%f; true", archive.display());
     conf.parameters.insert("archive_command".to_owned(), push);
     old.postgres.conf().write(&conf).await.unwrap();
     old.postgres.rewind(&new.endpoint()).await.unwrap();
