@@ -58,6 +58,7 @@
 //! `cli`, because only commands draw them.
 
 pub mod api;
+mod certificates;
 pub mod cli;
 pub mod clock;
 pub mod cluster;
@@ -72,6 +73,7 @@ pub mod node;
 pub mod notify;
 pub mod postgres;
 pub mod proxy;
+mod rest_client;
 pub mod sys;
 mod tls;
 pub mod vip;

@@ -1,10 +1,34 @@
-//! Rules of architecture: the folders that make decisions stay pure. `make lint` runs this.
+//! Rules of architecture: the folders of `src/` form layers, and those that make decisions stay pure. `make lint` runs this.
 #![allow(
     clippy::expect_used,
     reason = "a rule that cannot be checked ends with its message"
 )]
 
 use std::path::{Path, PathBuf};
+
+/// The modules of `src/`, lowest first. Outside its tests, each may use only those before it.
+const LAYERS: [&str; 20] = [
+    "sys",
+    "cluster",
+    "clock",
+    "decide",
+    "config",
+    "log",
+    "tls",
+    "helper",
+    "rest_client",
+    "guard",
+    "postgres",
+    "certificates",
+    "vip",
+    "notify",
+    "proxy",
+    "leader",
+    "node",
+    "api",
+    "daemon",
+    "cli",
+];
 
 /// Folders that decide and touch nothing: what they may not mention.
 const PURE: [&str; 5] = [
@@ -38,7 +62,7 @@ fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
     for entry in entries.flatten() {
         let path = entry.path();
         let name = entry.file_name().to_string_lossy().into_owned();
-        let is_test = ["_test.rs", "_tests.rs", "tests.rs", "golden.rs"]
+        let is_test = ["_test.rs", "_tests.rs", "tests.rs", "golden.rs", "fixtures.rs"]
             .iter()
             .any(|end| name.ends_with(end));
         if path.is_dir() && name != "target" && name != "tests" && name != "testdata" {
@@ -49,29 +73,63 @@ fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
+/// Each line of code outside tests, without its comment: the file relative to the repository, the line number and the text.
+fn code_lines(folder: &str) -> Vec<(String, usize, String)> {
+    let (root, mut files, mut lines) = (root(), Vec::new(), Vec::new());
+    sources(&root.join(folder), &mut files);
+    assert!(!files.is_empty(), "{folder} does not exist");
+    for path in files {
+        let text = std::fs::read_to_string(&path).expect("a source file");
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        let file = path.strip_prefix(&root).unwrap_or(&path).display().to_string();
+        for (index, line) in code.lines().enumerate() {
+            let line = line.split("//").next().unwrap_or_default();
+            lines.push((file.clone(), index + 1, line.to_owned()));
+        }
+    }
+    lines
+}
+
 #[test]
-fn judgement_is_pure() {
-    let root = root();
+fn decisions_are_pure() {
     let mut wrong = Vec::new();
-    for folder in PURE {
-        let mut files = Vec::new();
-        sources(&root.join(folder), &mut files);
-        assert!(!files.is_empty(), "{folder} is gone");
-        for path in files {
-            let text = std::fs::read_to_string(&path).expect("a source file");
-            let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-            for (number, line) in code.lines().enumerate() {
-                let line = line.split("//").next().unwrap_or_default();
-                if let Some(word) = IMPURE.iter().find(|word| line.contains(**word)) {
-                    let path = path.strip_prefix(&root).unwrap_or(&path).display();
-                    wrong.push(format!("{path}:{}: {word}", number + 1));
-                }
-            }
+    for (file, number, line) in PURE.into_iter().flat_map(code_lines) {
+        if let Some(word) = IMPURE.iter().find(|word| line.contains(**word)) {
+            wrong.push(format!("{file}:{number}: {word}"));
         }
     }
     assert!(
         wrong.is_empty(),
-        "these files decide, and may touch neither clock, disk, network nor task:\n{}",
+        "these files decide, and may use no clock, disk, network or task:\n{}",
+        wrong.join("\n")
+    );
+}
+
+#[test]
+fn modules_use_only_lower_layers() {
+    let layer = |text: &str| {
+        let name = text.split(|c: char| !c.is_alphanumeric() && c != '_').next();
+        LAYERS.iter().position(|layer| Some(*layer) == name)
+    };
+    let mut wrong = Vec::new();
+    for (file, number, line) in code_lines("src") {
+        if ["src/lib.rs", "src/main.rs"].contains(&file.as_str()) {
+            continue;
+        }
+        let own = file.strip_prefix("src/").and_then(layer);
+        assert!(
+            own.is_some(),
+            "{file} belongs to no layer: add its module to LAYERS"
+        );
+        // A group such as `crate::{a, b}` names no single layer, and is reported too.
+        let mut used = line.split("crate::").skip(1).map(layer);
+        if used.any(|used| used.is_none() || used > own) {
+            wrong.push(format!("{file}:{number}: {}", line.trim()));
+        }
+    }
+    assert!(
+        wrong.is_empty(),
+        "these lines use a higher layer; move what they need down, or pass it in:\n{}",
         wrong.join("\n")
     );
 }

@@ -5,7 +5,8 @@
 //! may read. The check is pure: host names on the allowlist are resolved in `resolve`.
 
 use super::wire::Reply;
-use crate::config::{Allowed, Credentials, RestApi, Secret, VerifyClient};
+use crate::config::{Allowed, Credentials, RestApi};
+use crate::rest_client::basic;
 use axum::http::{HeaderValue, StatusCode, header};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -51,12 +52,8 @@ impl Access {
         Self {
             list: rest.allowlist.clone(),
             members: rest.allowlist_include_members,
-            certificate: rest.certfile.is_some() && rest.verify_client != VerifyClient::None,
-            // A password from the example configuration is public and counts as none.
-            credentials: rest
-                .authentication
-                .clone()
-                .filter(|login| !login.passwords().any(Secret::is_example)),
+            certificate: rest.requires_certificate(),
+            credentials: rest.required_login().cloned(),
         }
     }
 
@@ -187,15 +184,11 @@ pub(super) fn username(authorization: &str) -> Option<String> {
     Some(name.chars().take(63).flat_map(char::escape_debug).collect())
 }
 
-/// User name and password, encoded as they follow `Basic ` in the header.
-pub fn basic(username: &str, password: &Secret) -> String {
-    BASE64_STANDARD.encode(format!("{username}:{}", password.reveal()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::api::socket_tests::rest;
+    use crate::config::Secret;
 
     fn outcome(access: &Access, segment: &str, from: &str, certificate: bool, auth: Option<&str>) -> String {
         let caller = Caller {

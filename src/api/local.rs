@@ -1,8 +1,8 @@
 //! The API's unix socket in the Raft data directory, for commands on the node itself. Only the daemon's user and root can open
 //! it, so it needs neither TLS nor a password, and no setting of `restapi` stands between them and the daemon.
 
-use crate::helper::{ControlSocket, Names, connect_unchecked, is_ours};
-use std::ffi::CString;
+use crate::helper::{ControlSocket, is_ours};
+use crate::rest_client::socket_names;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use tokio::net::{UnixListener, UnixStream};
@@ -17,7 +17,7 @@ impl LocalSocket {
     /// Opens the socket of the node `name`. If that fails, the log says why, and commands use TCP.
     pub(super) fn open(dir: &Path, name: &str) -> Option<Self> {
         let open = || -> io::Result<Self> {
-            let socket = ControlSocket::open(dir, names(name)?)?;
+            let socket = ControlSocket::open(dir, socket_names(name)?)?;
             let listener = UnixListener::from_std(socket.listener()?)?;
             Ok(Self { socket, listener })
         };
@@ -51,17 +51,4 @@ impl Drop for LocalSocket {
     fn drop(&mut self) {
         self.socket.close();
     }
-}
-
-/// Connects to the daemon of the node `name`, which runs on this machine with the Raft data directory `dir`.
-pub(crate) async fn connect_local(dir: &Path, name: &str) -> io::Result<UnixStream> {
-    connect_unchecked(dir, &names(name)?).await
-}
-
-/// The socket is named after the node: a command may be given the file of another node, whose directory has the same path.
-fn names(node: &str) -> io::Result<Names> {
-    Ok(Names {
-        socket: CString::new(format!("api-{node}.sock"))?.into(),
-        lock: "api.lock",
-    })
 }

@@ -2,7 +2,7 @@
 //! unchanged.
 //!
 //! ```text
-//! socket -> gate (limits, TLS) -> serve (access) -> operate (body) -> orders: changes, leader/orders.rs and node::NodeOrders
+//! socket -> gate (limits, TLS) -> serve (access) -> operate (body) -> orders: changes, leader/orders.rs and leader::NodeOrders
 //!                                                -> route (one table) -> health     200 or 503
 //!                                                                     -> documents  JSON, formatted as Patroni does
 //!                                                                     -> metrics    Prometheus text
@@ -30,7 +30,6 @@
 //! [`Facts`]: crate::cluster::Facts
 
 mod access;
-pub(crate) mod client;
 mod crowd;
 mod documents;
 mod explain;
@@ -58,7 +57,7 @@ mod ui;
 mod view;
 mod wire;
 
-pub use access::{Access, Caller, Resolved, basic};
+pub use access::{Access, Caller, Resolved};
 pub use documents::{
     CONTRACT, cluster_document, config_document, history_document, starting_document, status_document,
 };

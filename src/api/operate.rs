@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! request, authorized -> body (411, 413, 400) -> read(body) -> cluster: leader::Orders, the node that leads Raft
-//!                                                           -> node:    node::NodeOrders, this node's own loop
+//!                                                           -> node:    leader::NodeOrders, this node's own loop
 //! ```
 //!
 //! An order is a pure function of the body; whether the cluster allows it is checked where it is executed.
@@ -14,8 +14,8 @@ use super::query::decoded;
 use super::wire::Reply;
 use crate::cluster::{Done, Epoch, Lsn, NodeOrder, Order, Revision, SwitchoverOrder, UpgradeOrder};
 use crate::config;
+use crate::leader::NodeOrders;
 use crate::leader::Orders;
-use crate::node::NodeOrders;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::request::Parts;

@@ -2,9 +2,10 @@
 
 use super::crowd::MAX_CONNECTIONS;
 use super::fixtures::facts;
-use super::{Access, ApiError, ApiHandle, ApiOptions, Identity, Operator, local::connect_local, serve};
+use super::{Access, ApiError, ApiHandle, ApiOptions, Identity, Operator, serve};
 use crate::cluster::Facts;
 use crate::config::{Allowed, Credentials, RestApi, Secret, VerifyClient};
+use crate::rest_client::connect_local;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;

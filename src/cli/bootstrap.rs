@@ -9,7 +9,7 @@ use super::document::text;
 use super::out::CliError;
 use super::talk::Console;
 use super::target::Target;
-use crate::api::client::ApiRequest;
+use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::Args;
 use serde_json::{Value, json};

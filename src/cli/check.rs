@@ -5,12 +5,13 @@
 use super::out::CliError;
 use super::talk::Console;
 use super::{check_programs, yaml};
+use crate::api;
+use crate::certificates::Certificates;
 use crate::cluster::SyncMode;
 use crate::config::{self, Config, Problem, WatchdogMode};
-use crate::daemon::certificates::Certificates;
+use crate::daemon;
 use crate::node::PostgresOps;
 use crate::postgres::Postgres;
-use crate::{api, daemon};
 use clap::Args;
 use nix::unistd::{AccessFlags, access};
 use std::collections::BTreeMap;

@@ -2,8 +2,8 @@
 
 use super::out::CliError;
 use super::target::ClusterAddress;
-use crate::api::client::Trust;
-use crate::api::client::{self as http, ApiRequest, ApiResponse, RequestError};
+use crate::rest_client::Trust;
+use crate::rest_client::{self as http, ApiRequest, ApiResponse, RequestError};
 use serde_json::Value;
 
 /// Status of a node that refuses changes from this address; nothing was done.

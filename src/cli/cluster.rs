@@ -7,7 +7,7 @@ use super::out::CliError;
 use super::sheet::Format;
 use super::talk::Console;
 use super::target::Target;
-use crate::api::client::{ApiRequest, ApiResponse, RequestError};
+use crate::rest_client::{ApiRequest, ApiResponse, RequestError};
 use serde_json::Value;
 use tokio::task::JoinSet;
 

@@ -3,10 +3,10 @@
 use super::client::Client;
 use super::out::CliError;
 use super::target::ClusterAddress;
-use crate::api::client::Trust;
 use crate::api::fixtures::facts;
 use crate::api::{Access, ApiHandle, ApiOptions, Identity, Operator, TlsOptions, VerifyClient, serve};
 use crate::config::OwnDaemon;
+use crate::rest_client::Trust;
 use crate::tls::client::ClientIdentity;
 use std::path::Path;
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use super::patch;
 use super::talk::Console;
 use super::target::Target;
 use super::yaml;
-use crate::api::client::{ApiRequest, ApiResponse};
+use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use clap::Args;
 use serde_json::{Map, Value};

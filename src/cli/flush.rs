@@ -8,7 +8,7 @@ use super::restart::unanswered;
 use super::role::Role;
 use super::talk::Console;
 use super::target::Target;
-use crate::api::client::{ApiRequest, ApiResponse};
+use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use clap::Args;
 use std::time::Duration;

@@ -6,7 +6,7 @@ use super::out::CliError;
 use super::planned;
 use super::sheet::Format;
 use super::talk::{Console, local_time};
-use crate::api::client::{ApiRequest, ApiResponse};
+use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use serde_json::{Map, Value};
 use std::time::Duration;

@@ -7,7 +7,7 @@ use super::out::CliError;
 use super::sheet::{Column, Format, Sheet};
 use super::talk::Console;
 use super::target::Target;
-use crate::api::client::ApiRequest;
+use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};

@@ -9,7 +9,7 @@ use super::restart::unanswered;
 use super::role::Role;
 use super::talk::Console;
 use super::target::Target;
-use crate::api::client::{ApiRequest, ApiResponse, REQUEST_TIMEOUT};
+use crate::rest_client::{ApiRequest, ApiResponse, REQUEST_TIMEOUT};
 use axum::http::Method;
 use clap::Args;
 

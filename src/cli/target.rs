@@ -2,9 +2,9 @@
 
 use super::out::CliError;
 use super::talk::Console;
-use crate::api::client::{Trust, addresses};
+use crate::certificates::Certificates;
 use crate::config::{self, Operator};
-use crate::daemon::certificates::Certificates;
+use crate::rest_client::{Trust, addresses};
 use clap::Args;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;

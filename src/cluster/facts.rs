@@ -9,6 +9,17 @@ use super::vitals::{CertificateStatus, Vitals};
 use super::wal::Lsn;
 use std::sync::Arc;
 
+/// Whether the primary accepts clients, from a report that it sent to this node itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Gate {
+    /// The primary.
+    pub member: MemberName,
+    /// The epoch in which it accepts clients; `None` while it does not.
+    pub epoch: Option<Epoch>,
+    /// When the report arrived.
+    pub at: Moment,
+}
+
 /// A connection that receives WAL from the local PostgreSQL (`pg_stat_replication`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalSender {

@@ -32,7 +32,7 @@ pub mod wal_check;
 
 pub use archive::{ArchiveReport, WalFile};
 pub use command::{Act, Command, Outcome, Vote};
-pub use facts::{Facts, LeaseStatus, RaftStatus, WalSender};
+pub use facts::{Facts, Gate, LeaseStatus, RaftStatus, WalSender};
 pub use history::{Event, Promotion};
 pub use ids::{Epoch, Incarnation, MemberName, Moment, Revision};
 pub use member::{Endpoint, Fitness, Member, MemberInfo, Tags};
@@ -52,7 +52,7 @@ pub use site_token::SiteToken;
 pub use state::State;
 pub use switchover::{Switchover, SwitchoverUnderWay, When};
 pub use sync::{Quorum, Sync, waits_for_standbys};
-pub use upgrade::{SecondLeader, SecondStatus, Upgrade};
+pub use upgrade::{MAJORS, SecondLeader, SecondStatus, Upgrade};
 pub use vitals::{CertificateStatus, GuardStatus, ProxyStatus, UNMOVED, Vitals, WatchdogStatus};
 pub use wal::{Lsn, Timeline, WalEnd};
 pub use wal_check::{WalCheck, WalStatus};

@@ -7,6 +7,9 @@ use super::wal::Timeline;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// The supported major versions of PostgreSQL.
+pub const MAJORS: std::ops::RangeInclusive<u32> = 13..=18;
+
 /// The second server that follows the primary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecondLeader {

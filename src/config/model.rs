@@ -110,6 +110,28 @@ pub struct RestApi {
     pub allowlist_include_members: bool,
 }
 
+impl RestApi {
+    /// The credentials that unsafe methods require. A password from the example configuration is public and counts as none.
+    pub fn required_login(&self) -> Option<&Credentials> {
+        self.authentication
+            .as_ref()
+            .filter(|login| !login.passwords().any(Secret::is_example))
+    }
+
+    /// Whether unsafe methods require a client certificate.
+    pub fn requires_certificate(&self) -> bool {
+        self.certfile.is_some() && self.verify_client != VerifyClient::None
+    }
+
+    /// Whether nothing restricts the callers of unsafe methods. Only those on this machine are then allowed.
+    pub fn is_open(&self) -> bool {
+        self.allowlist.is_empty()
+            && !self.allowlist_include_members
+            && !self.requires_certificate()
+            && self.required_login().is_none()
+    }
+}
+
 /// `raft:`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RaftConfig {

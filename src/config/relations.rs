@@ -4,7 +4,6 @@ use super::commands::changed_commands;
 use super::model::{Config, RaftConfig, VipRole};
 use super::reader::Reader;
 use super::units;
-use crate::api::Access;
 use crate::cluster::{Settings, SyncMode};
 use crate::decide::lease;
 
@@ -54,7 +53,7 @@ pub fn notes(config: &Config) -> Vec<String> {
 /// Without authentication, anyone who reaches the REST API could change something; so only callers on this machine may.
 fn open_api(config: &Config) -> Option<String> {
     let (host, _) = units::address(&config.restapi.listen, None).ok()?;
-    let is_open = Access::new(&config.restapi).is_open() && !units::is_loopback(&host);
+    let is_open = config.restapi.is_open() && !units::is_loopback(&host);
     is_open.then(|| {
         "restapi: orders are taken from this machine only; restapi.authentication lets others give some, with a password"
             .to_owned()

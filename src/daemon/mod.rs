@@ -12,11 +12,11 @@
 //! transferred, the group closes its store, and the guard exits if no PostgreSQL runs. The REST API closes last, so that
 //! a load balancer gets a refusal instead of no answer.
 
-pub(crate) mod certificates;
 mod reload;
 mod systemd;
 
 use crate::api::{self, Access, ApiControl, ApiError, ApiHandle, ApiOptions, Identity, Operator, TlsOptions};
+use crate::certificates::{CertificateWatch, Changes};
 use crate::clock;
 use crate::cluster::{Facts, Report, Settings, State};
 use crate::config::{Config, PostgresConfig, RaftConfig, Renewal, VerifyClient};
@@ -40,7 +40,6 @@ use crate::postgres::{PostgresError, only_root_can_change};
 use crate::proxy::ProxySupervisor;
 use crate::sys;
 use crate::vip;
-use certificates::{CertificateWatch, Changes};
 use matriarch_raft::{Group, Latest, StartError, TlsFiles};
 use reload::Reload;
 use std::path::PathBuf;
@@ -395,7 +394,7 @@ async fn live(
         state_seen.clone(),
         settings_seen.clone(),
     );
-    let (node_orders, asked) = crate::node::orders::channel();
+    let (node_orders, asked) = crate::leader::node_orders::channel();
     peer_service.open(
         group.clone(),
         orders.clone(),

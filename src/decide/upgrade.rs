@@ -3,10 +3,9 @@
 
 use super::view::{View, streams};
 use crate::cluster::{
-    Act, Epoch, Incarnation, MemberName, Quorum, Revision, SecondLeader, Settings, State, SyncMode, Upgrade,
-    UpgradeOrder,
+    Act, Epoch, Incarnation, MAJORS, MemberName, Quorum, Revision, SecondLeader, Settings, State, SyncMode,
+    Upgrade, UpgradeOrder,
 };
-use crate::postgres::MAJORS;
 
 /// The change to propose with its reason, or why a step is refused.
 pub type Proposal = Result<(Act, String), String>;

@@ -1,6 +1,7 @@
 //! Starts a postmaster: what happens between fork and exec, and how an error is reported.
 
 use super::wire::{Identity, Launch};
+use crate::helper::may_inherit;
 use crate::sys::{self, Fork};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
@@ -44,29 +45,6 @@ fn for_postgres(mut all: Vec<(OsString, OsString)>) -> Vec<(OsString, OsString)>
         }
     }
     all
-}
-
-/// Whether PostgreSQL may inherit this variable: not the daemon's secrets and settings, nor those of its supervisor. libpq
-/// variables from the operator's shell are dropped too: a standby's WAL receiver would use them for whatever
-/// `primary_conninfo` omits, and `PGPASSWORD` instead of the password file.
-pub(crate) fn may_inherit(name: &[u8]) -> bool {
-    const PREFIXES: [&[u8]; 5] = [
-        b"PATRONI_",
-        b"MATRIARCH_",
-        b"KUBERNETES_",
-        b"LISTEN_",
-        b"WATCHDOG_",
-    ];
-    const NAMES: [&[u8]; 7] = [
-        b"NOTIFY_SOCKET",
-        b"PGPASSWORD",
-        b"PGOPTIONS",
-        b"PGSERVICE",
-        b"PGTARGETSESSIONATTRS",
-        b"PGREQUIREAUTH",
-        b"PGCHANNELBINDING",
-    ];
-    !NAMES.contains(&name) && !PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// If the postmaster is protected from the OOM killer like the daemon, these variables remove the protection from its

@@ -82,7 +82,6 @@ mod wire;
 
 pub use handle::{Guard, GuardOptions};
 pub use launch::hidden_variables;
-pub(crate) use launch::may_inherit;
 pub use nix::sys::signal::Signal;
 pub use state::{
     GuardError, GuardState, Messenger, StartSpec, WatchdogDriver, WatchdogFault, WatchdogOrder, WatchdogState,

@@ -1,7 +1,7 @@
 //! Starts a helper process, and connects to a running one.
 
+use super::may_inherit;
 use super::socket::{Names, is_ours, proc_path};
-use crate::guard::may_inherit;
 use crate::sys::{self, Fork};
 use nix::fcntl::OFlag;
 use std::ffi::OsStr;

@@ -8,11 +8,11 @@
 //! A member carries out each ticket at most once. It refuses an unknown ticket that it may have received before: then
 //! it was restarted meanwhile, and the outcome is unknown.
 
+use super::NodeOrders;
 use super::orders::Orders;
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{Done, ForwardedOrder, MemberName, NodeOrder, PeerMessage, PeerReply};
-use crate::node::NodeOrders;
 use matriarch_raft::{AskError, Awaited, Latest};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};

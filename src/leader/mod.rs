@@ -18,6 +18,7 @@ pub mod core;
 mod driver;
 mod forwarded;
 mod membership;
+pub mod node_orders;
 mod orders;
 pub mod peer_service;
 #[cfg(test)]
@@ -30,7 +31,8 @@ mod switchover_outcome;
 pub use driver::{run, watch_lead, watch_state};
 pub use forwarded::ForwardedOrders;
 pub use membership::see_off;
+pub use node_orders::NodeOrders;
 pub use orders::Orders;
-pub use peer_service::{Gate, PeerService};
+pub use peer_service::PeerService;
 pub use reports::MemberReports;
 pub use switchover::check_request as asked_handover;

@@ -7,8 +7,8 @@ use super::reports::MemberReports;
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{
-    Epoch, EpochClaim, MemberName, Moment, Order, PeerMessage, PeerReply, Report, ReportResponse, Settings,
-    State, VipStatus,
+    Epoch, EpochClaim, Gate, MemberName, Moment, Order, PeerMessage, PeerReply, Report, ReportResponse,
+    Settings, State, VipStatus,
 };
 use crate::config;
 use matriarch_raft::{Group, Inbox, Latest, Peer};
@@ -16,17 +16,6 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
-
-/// Whether the primary accepts clients, from a report that it sent to this node itself.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Gate {
-    /// The primary.
-    pub member: MemberName,
-    /// The epoch in which it accepts clients; `None` while it does not.
-    pub epoch: Option<Epoch>,
-    /// When the report arrived.
-    pub at: Moment,
-}
 
 /// This node's endpoint for messages from other daemons.
 pub struct PeerService {

@@ -14,21 +14,22 @@ use super::gap::Gap;
 use super::held_lease::HeldLease;
 use super::ledger::{self, Ledger, LedgerError};
 use super::operations::{self, Successors};
-use super::orders::{self, PendingOrder};
+use super::orders;
 use super::postgres_ops::PostgresOps;
 use super::remote::RemotePoller;
 use super::second;
 use super::vip_lease::VipLease;
 use super::{disk, probe, reach};
+use crate::certificates::Certificates;
 use crate::clock;
 use crate::cluster::{
     self, Facts, Moment, NodeOrder, PostgresState, ProxyStatus, Report, Settings, State, VipStatus,
 };
 use crate::config::{Config, Effective, Renewal, VipRole};
-use crate::daemon::certificates::Certificates;
 use crate::decide::remote::RemoteServer;
 use crate::guard::{GuardState, Signal};
 use crate::leader::MemberReports;
+use crate::leader::node_orders::PendingOrder;
 use crate::postgres::Postgres;
 use crate::vip::Hold;
 use matriarch_raft::{Awaited, Group, Latest};

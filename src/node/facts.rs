@@ -2,11 +2,11 @@
 
 use super::core::Seen;
 use super::gap::Gap;
+use crate::certificates::Certificates;
 use crate::cluster::{
     AgedReport, Facts, GuardStatus, LeaderStatus, LeaseStatus, MemberName, Moment, ProxyStatus, RaftStatus,
     Report, SecondStatus, State, Vitals, WatchdogStatus,
 };
-use crate::daemon::certificates::Certificates;
 use crate::guard::{GuardState, WatchdogState};
 use crate::leader::MemberReports;
 use matriarch_raft::{Peer, Status};

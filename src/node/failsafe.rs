@@ -5,10 +5,10 @@
 //! `docs/design.md`, section 3.
 
 use super::held_lease::HeldLease;
-use crate::api::client::{ApiRequest, Trust, exchange};
 use crate::clock;
 use crate::cluster::{Epoch, Facts, LeaseGrant, Moment};
 use crate::config::Renewal;
+use crate::rest_client::{ApiRequest, Trust, exchange};
 use axum::http::Method;
 use matriarch_raft::Latest;
 use serde_json::{Value, json};

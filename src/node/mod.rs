@@ -31,7 +31,7 @@ pub mod ledger;
 mod local_settings;
 pub mod machine;
 mod operations;
-pub mod orders;
+mod orders;
 mod postgres_ops;
 mod probe;
 mod reach;
@@ -46,7 +46,6 @@ mod volumes;
 
 pub use core::info;
 pub use driver::{Driver, NodeError, NodeParts};
-pub use orders::NodeOrders;
 pub use postgres_ops::PostgresOps;
 
 /// A random number that identifies a run of the daemon.

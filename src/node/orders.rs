@@ -1,55 +1,10 @@
-//! Requests of operators to this node: a bounded queue into the node loop, with a response to each.
+//! Requests of operators that are handled beside the node loop: the validation of a configuration change, and a reload.
 
 use super::core::Seen;
 use super::postgres_ops::PostgresOps;
-use crate::cluster::{Done, NodeOrder, Settings};
+use crate::cluster::{Done, Settings};
 use crate::config::{self, Config, NewParameters, Renewal};
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
-
-/// Capacity of the queue; more concurrent requests are a mistake.
-const WAITING: usize = 16;
-/// Timeout of a response. A restart and the comparison of two versions take longer, and have their own deadlines.
-const ANSWERED: Duration = Duration::from_secs(600);
-
-/// A request with the channel for its response.
-pub struct PendingOrder {
-    /// The request.
-    pub order: NodeOrder,
-    /// The channel for the response.
-    pub answer: oneshot::Sender<Done>,
-}
-
-/// The sending end of the queue, for the REST API; clones share it.
-#[derive(Clone)]
-pub struct NodeOrders(mpsc::Sender<PendingOrder>);
-
-/// Creates the queue.
-pub fn channel() -> (NodeOrders, mpsc::Receiver<PendingOrder>) {
-    let (sender, receiver) = mpsc::channel(WAITING);
-    (NodeOrders(sender), receiver)
-}
-
-impl NodeOrders {
-    /// Sends a request to the node loop and waits for its response.
-    pub async fn ask(&self, order: NodeOrder) -> Done {
-        let (answer, mut answered) = oneshot::channel();
-        let is_long = matches!(order, NodeOrder::Restart { .. } | NodeOrder::CompareVersions);
-        if self.0.try_send(PendingOrder { order, answer }).is_err() {
-            return Done::text(503, "this node is busy or stopping, try again");
-        }
-        let said = match is_long {
-            true => (&mut answered).await.ok(),
-            false => tokio::time::timeout(ANSWERED, &mut answered)
-                .await
-                .ok()
-                .and_then(Result::ok),
-        };
-        let silent = "this node did not answer, it is unknown whether anything was done";
-        said.unwrap_or_else(|| Done::text(503, silent))
-    }
-}
 
 /// Checks a change of the dynamic configuration against this node's timings and its PostgreSQL, so that an unusable change
 /// is refused before it is agreed on.

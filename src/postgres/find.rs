@@ -3,6 +3,7 @@
 use super::error::PostgresError;
 use super::files::{self, Owner};
 use crate::clock;
+use crate::cluster::MAJORS;
 use crate::cluster::Moment;
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,8 +20,6 @@ pub const PROGRAMS: [&str; 6] = [
     "pg_controldata",
     "pg_waldump",
 ];
-/// The supported major versions.
-pub const MAJORS: std::ops::RangeInclusive<u32> = 13..=18;
 
 /// A version of PostgreSQL.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -96,6 +96,7 @@ mod wal_end;
 mod wal_kept;
 mod ways;
 
+pub use crate::cluster::MAJORS;
 pub use archiver::{Archiver, Retention};
 pub use command::words;
 pub use conf::ConfFiles;
@@ -107,7 +108,7 @@ pub use drain::SCAN_APPLICATION;
 pub use error::PostgresError;
 pub use external_dirs::{Tablespace, tablespaces};
 pub(crate) use files::only_root_can_change;
-pub use find::{MAJORS, PROGRAMS, Version};
+pub use find::{PROGRAMS, Version};
 pub use memory::free_below as free_memory_below;
 pub use new_data::NewData;
 pub use old_data::OldData;

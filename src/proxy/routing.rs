@@ -2,11 +2,10 @@
 
 use super::messages::{Certificate, Lease, ProxyOptions, ProxyRole, Routes};
 use crate::cluster::{
-    AgedReport, Endpoint, Epoch, EpochClaim, Facts, Lsn, MemberInfo, MemberName, Moment, Origin,
+    AgedReport, Endpoint, Epoch, EpochClaim, Facts, Gate, Lsn, MemberInfo, MemberName, Moment, Origin,
     PostgresState, Report, Role, State,
 };
 use crate::config::{PostgresConfig, Proxy};
-use crate::leader::Gate;
 use std::path::PathBuf;
 
 /// Each proxy may use one in `SHARE` of a server's connections for log-ins in progress, within the bounds `LOGINS`.

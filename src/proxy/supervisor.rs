@@ -3,12 +3,11 @@
 
 use super::messages::{self, Event, NAMES, Order, PROTOCOL, ProxyOptions, Routes};
 use super::routing::{self, Local};
+use crate::certificates::Certificates;
 use crate::clock;
-use crate::cluster::{Facts, Moment, ProxyStatus};
+use crate::cluster::{Facts, Gate, Moment, ProxyStatus};
 use crate::config::Config;
-use crate::daemon::certificates::Certificates;
 use crate::helper;
-use crate::leader::Gate;
 use crate::postgres::Postgres;
 use matriarch_raft::{Awaited, Latest};
 use std::ffi::OsStr;

@@ -1,10 +1,10 @@
 //! State of the demo's nodes, read with the command line's own client.
 
 use super::ground::{DemoNode, Workspace};
-use crate::api::client::Trust;
 use crate::cli::client::Client;
 use crate::cli::document::array;
 use crate::cli::target::ClusterAddress;
+use crate::rest_client::Trust;
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::timeout;

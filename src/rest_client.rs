@@ -1,10 +1,11 @@
 //! One HTTP request to one node: of the command line, and of a node to another one.
 
-use super::access::basic;
-use super::local::connect_local;
-use crate::config::{Credentials, Ctl, OwnDaemon};
+use crate::config::{Credentials, Ctl, OwnDaemon, Secret};
+use crate::helper::{Names, connect_unchecked};
 use crate::tls::client::{Belief, ClientIdentity, client_config};
 use axum::http::{Method, Uri, header};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::Request;
 use hyper::body::Bytes;
@@ -13,8 +14,10 @@ use hyper_util::rt::TokioIo;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use rustls_pki_types::ServerName;
 use serde_json::Value;
+use std::ffi::CString;
+use std::io;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -320,6 +323,24 @@ fn error_message(body: &str) -> &str {
         Some((message, _)) if body.starts_with("<!DOCTYPE") => message,
         _ => body,
     }
+}
+
+/// User name and password, encoded as they follow `Basic ` in the header.
+pub(crate) fn basic(username: &str, password: &Secret) -> String {
+    BASE64_STANDARD.encode(format!("{username}:{}", password.reveal()))
+}
+
+/// Connects to the daemon of the node `name`, which runs on this machine with the Raft data directory `dir`.
+pub(crate) async fn connect_local(dir: &Path, name: &str) -> io::Result<UnixStream> {
+    connect_unchecked(dir, &socket_names(name)?).await
+}
+
+/// The socket is named after the node: a command may be given the file of another node, whose directory has the same path.
+pub(crate) fn socket_names(node: &str) -> io::Result<Names> {
+    Ok(Names {
+        socket: CString::new(format!("api-{node}.sock"))?.into(),
+        lock: "api.lock",
+    })
 }
 
 #[cfg(test)]
