@@ -1,6 +1,6 @@
 //! `GET /metrics`: Patroni's metrics, then ours (`metrics_ours.rs`).
 
-use super::metrics_ours::our_metrics;
+use super::metrics_matriarch::our_metrics;
 use super::view::View;
 use crate::cluster::{Facts, Lsn, Moment, PostgresReport, PostgresState, Role, SyncMode};
 use std::fmt::{Display, Write};

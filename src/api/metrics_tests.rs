@@ -136,7 +136,7 @@ fn names_follow_the_conventions() {
 #[test]
 fn a_counter_of_failovers_starts_with_every_rule_that_promotes() {
     let text = everything();
-    for rule in super::metrics_ours::PROMOTING {
+    for rule in super::metrics_matriarch::PROMOTING {
         assert!(
             crate::decide::rules::RULES.iter().any(|row| row.name == rule),
             "{rule}"

@@ -30,24 +30,24 @@
 //! [`Facts`]: crate::cluster::Facts
 
 mod access;
-mod crowd;
+mod auth_rate_limit;
+mod connection_limit;
 mod documents;
 mod explain;
 mod explain_sync;
 #[cfg(test)]
 pub(crate) mod fixtures;
-mod gate;
-mod guesses;
 mod health;
+mod listener;
 mod local;
 mod majority;
 mod members;
 mod metrics;
-mod metrics_ours;
+mod metrics_matriarch;
 mod metrics_proxy;
-mod operate;
 mod origin;
 mod query;
+mod requests;
 mod resolve;
 mod route;
 mod serve;
@@ -64,8 +64,8 @@ pub use documents::{
 pub use explain::explain_document;
 pub use health::{health, liveness, readiness};
 pub use metrics::{Refused, metrics_text};
-pub use operate::Operator;
 pub use query::Query;
+pub use requests::Operator;
 pub use route::{ApiRequest, Identity, answer};
 pub use serve::{ApiControl, ApiError, ApiHandle, ApiOptions, serve};
 pub(crate) use tls::check as check_tls;

@@ -8,8 +8,8 @@ use super::explain::explain_document;
 use super::health::{health, liveness, readiness};
 use super::members::members_document;
 use super::metrics::{Refused, metrics_text};
-use super::operate;
 use super::query::Query;
+use super::requests;
 use super::wire::Reply;
 use crate::cluster::{Facts, Moment};
 use crate::config;
@@ -88,7 +88,7 @@ pub(super) fn guarded_endpoint(method: &Method, path: &str) -> Option<&'static s
     if method.is_safe() {
         return None;
     }
-    match operate::find(method, path) {
+    match requests::find(method, path) {
         Some(verb) => Some(verb.segment),
         None => row(method, path).map(|(_, segment, _)| *segment),
     }

@@ -1,14 +1,14 @@
 //! The running API: its settings, changing them at run time, and answering a request.
 
 use super::access::{Access, Caller, Resolved, username};
-use super::crowd::ConnectionLimit;
-use super::gate::{AcceptLoop, Listener, bind};
-use super::guesses::PasswordThrottle;
+use super::auth_rate_limit::PasswordThrottle;
+use super::connection_limit::ConnectionLimit;
+use super::listener::{AcceptLoop, Listener, bind};
 use super::local::LocalSocket;
 use super::metrics::Refused;
-use super::operate::{self, Operator, Verb};
 use super::origin;
 use super::query::Query;
+use super::requests::{self, Operator, Verb};
 use super::resolve;
 use super::route::{ApiRequest, Identity, answer, guarded_endpoint, is_role_probe, segment};
 use super::stream::{ConnectionPhase, EventStreams};
@@ -527,7 +527,7 @@ async fn respond(
         api.wait_for_role().await;
     }
     let facts = api.facts.latest();
-    let verb = operate::find(request.method(), request.uri().path());
+    let verb = requests::find(request.method(), request.uri().path());
     let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
     let admitted = api
         .authorize(&client, method, path, headers, facts.as_deref())

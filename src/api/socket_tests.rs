@@ -1,6 +1,6 @@
 //! Tests the API over real sockets: exact bytes, concurrent clients, and hostile ones.
 
-use super::crowd::MAX_CONNECTIONS;
+use super::connection_limit::MAX_CONNECTIONS;
 use super::fixtures::facts;
 use super::{Access, ApiError, ApiHandle, ApiOptions, Identity, Operator, serve};
 use crate::cluster::Facts;

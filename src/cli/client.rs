@@ -1,7 +1,7 @@
 //! HTTP client for a cluster's REST API; any node can answer.
 
-use super::out::CliError;
-use super::target::ClusterAddress;
+use super::args::target::ClusterAddress;
+use super::error::CliError;
 use crate::rest_client::Trust;
 use crate::rest_client::{self as http, ApiRequest, ApiResponse, RequestError};
 use serde_json::Value;

@@ -1,12 +1,12 @@
 //! The cluster that a command acts on, as one of its nodes reports it.
 
+use super::args::target::Target;
 use super::client::{Answer, Client};
 use super::document::{array, flag, text};
-use super::members::Members;
-use super::out::CliError;
-use super::sheet::Format;
-use super::talk::Console;
-use super::target::Target;
+use super::error::CliError;
+use super::output::console::Console;
+use super::output::member_table::Members;
+use super::output::rows::Format;
 use crate::rest_client::{ApiRequest, ApiResponse, RequestError};
 use serde_json::Value;
 use tokio::task::JoinSet;

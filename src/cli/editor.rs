@@ -1,6 +1,6 @@
 //! Lets the user edit settings in `$EDITOR`.
 
-use super::out::CliError;
+use super::error::CliError;
 use super::patch;
 use serde_json::{Map, Value};
 use std::fs::OpenOptions;

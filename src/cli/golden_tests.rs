@@ -1,10 +1,10 @@
 //! Output of the commands for documents recorded from a test cluster (`testdata/`).
 
-use super::explain::Explanation;
-use super::history::history_sheet;
-use super::members::Members;
-use super::out::Style;
-use super::sheet::Format;
+use super::commands::explain::Explanation;
+use super::commands::history::history_sheet;
+use super::error::Style;
+use super::output::member_table::Members;
+use super::output::rows::Format;
 use crate::api::fixtures::{NOW, add_witness, facts, make_synchronous, name, postgres, promotion, recorded};
 use crate::api::{cluster_document, explain_document, history_document};
 use crate::cluster::{Facts, Lsn, Moment, Primacy, Role, SyncMode};

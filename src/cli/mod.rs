@@ -18,74 +18,32 @@
 //! Caveats: prompts that scripts are known to wait for have Patroni's wording, the others are ours. A password is sent
 //! only with requests that change something, and is never shown.
 
-mod bootstrap;
-mod called;
-mod change_of_sites;
-mod check;
-mod check_programs;
-mod check_proxy;
-mod check_start;
-mod choose;
+mod args;
 mod client;
+#[cfg(test)]
+mod client_tests;
 mod cluster;
-mod demo;
-mod demote_cluster;
+mod commands;
 mod document;
-mod dsn;
-mod edit_config;
 mod editor;
-mod explain;
-mod explain_sync;
-mod failover;
-mod flush;
-mod generate;
-mod handover;
-mod history;
-mod init;
-mod last_word;
-mod list;
-mod member;
-mod members;
-mod migrate;
-mod out;
+mod error;
+mod output;
 mod patch;
-mod patroni;
-mod pause;
 mod pgpass;
-mod planned;
-mod promote_cluster;
-mod query;
-mod recover;
-mod reinit;
-mod reload;
-mod remove;
-mod restart;
-mod role;
-mod run;
 mod secrets;
-mod sheet;
-mod show_config;
 mod sql;
-mod switchover;
-mod table;
-mod talk;
-mod target;
-mod upgrade;
-mod version;
-mod watching;
-mod yaml;
 
-pub use out::CliError;
-pub use sheet::Format;
-pub use target::{ClusterAddress, Target};
+pub use args::target::{ClusterAddress, Target};
+pub use error::CliError;
+pub use output::rows::Format;
 
-use called::{CommandStatus, ProgramName};
+use args::program_name::{CommandStatus, ProgramName};
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use output::console::Console;
 use std::ffi::OsString;
 use std::future::Future;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
-use talk::Console;
 
 /// Exit code of invalid arguments.
 const USAGE: u8 = 2;
@@ -119,70 +77,70 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Make node files, certificates and passwords for a new cluster
-    Init(init::Init),
+    Init(commands::init::Init),
     /// Run this node's daemon until SIGTERM
-    Run(run::Run),
+    Run(commands::run::Run),
     /// Show the members of the cluster
-    List(At<list::List>),
+    List(At<commands::list::List>),
     /// Show who follows whom
-    Topology(At<list::Topology>),
+    Topology(At<commands::list::Topology>),
     /// Switch over to a replica
-    Switchover(At<switchover::Switchover>),
+    Switchover(At<commands::switchover::Switchover>),
     /// Fail over to a replica, also without a healthy primary
-    Failover(At<failover::Failover>),
+    Failover(At<commands::failover::Failover>),
     /// Restart PostgreSQL on members
-    Restart(At<restart::Restart>),
+    Restart(At<commands::restart::Restart>),
     /// Have members read their node files again
-    Reload(At<reload::Reload>),
+    Reload(At<commands::reload::Reload>),
     /// Have replicas make a new copy of the data
-    Reinit(At<reinit::Reinit>),
+    Reinit(At<commands::reinit::Reinit>),
     /// Switch automatic failover off
-    Pause(At<pause::Pause>),
+    Pause(At<commands::pause::Pause>),
     /// Switch automatic failover on again
-    Resume(At<pause::Resume>),
+    Resume(At<commands::pause::Resume>),
     /// Have a whole cluster follow the primary of another one
-    DemoteCluster(At<demote_cluster::DemoteCluster>),
+    DemoteCluster(At<commands::demote_cluster::DemoteCluster>),
     /// Have a cluster follow no other one any more
-    PromoteCluster(At<promote_cluster::PromoteCluster>),
+    PromoteCluster(At<commands::promote_cluster::PromoteCluster>),
     /// Upgrade PostgreSQL to another major version, with a way back
-    Upgrade(At<upgrade::UpgradeCommand>),
+    Upgrade(At<commands::upgrade::UpgradeCommand>),
     /// Change the settings that all members share
-    EditConfig(At<edit_config::EditConfig>),
+    EditConfig(At<commands::edit_config::EditConfig>),
     /// Show the settings that all members share
-    ShowConfig(At<show_config::ShowConfig>),
+    ShowConfig(At<commands::show_config::ShowConfig>),
     /// Show the timelines that ended, and why
-    History(At<history::History>),
+    History(At<commands::history::History>),
     /// Forget a planned restart or switchover
-    Flush(At<flush::Flush>),
+    Flush(At<commands::flush::Flush>),
     /// Say where a member's PostgreSQL is
-    Dsn(At<dsn::Dsn>),
+    Dsn(At<commands::dsn::Dsn>),
     /// Run SQL on a member
-    Query(query::Query),
+    Query(commands::query::Query),
     /// Say the version of this program, or what runs on the members
-    Version(At<version::Version>),
+    Version(At<commands::version::Version>),
     /// Say how a cluster is removed
-    Remove(At<remove::Remove>),
+    Remove(At<commands::remove::Remove>),
     /// Say all that is wrong with a node file, and with this machine for it
-    Check(check::Check),
+    Check(commands::check::Check),
     /// Say what becomes of a node file of Patroni, and make one for Matriarch of it
-    Migrate(migrate::Migrate),
+    Migrate(commands::migrate::Migrate),
     /// Start three nodes on this machine and watch them heal
-    Demo(demo::Demo),
+    Demo(commands::demo::Demo),
     /// Show, add and remove members of the group
-    Member(At<member::MemberCommand>),
+    Member(At<commands::member::MemberCommand>),
     /// Begin although a node is missing, or every Raft directory is lost
-    Bootstrap(At<bootstrap::Bootstrap>),
+    Bootstrap(At<commands::bootstrap::Bootstrap>),
     /// Go on with one survivor, when the majority is lost for good
-    Recover(recover::Recover),
+    Recover(commands::recover::Recover),
     /// Say which rule holds now, and who may be promoted
-    Explain(At<explain::Explain>),
+    Explain(At<commands::explain::Explain>),
     /// Print completions for a shell
-    Completions(generate::Completions),
+    Completions(commands::generate::Completions),
     /// Print the manual page
-    Man(generate::Man),
+    Man(commands::generate::Man),
     /// What a guard starts
     #[command(hide = true)]
-    LastWord(last_word::LastWord),
+    LastWord(commands::last_word::LastWord),
 }
 
 /// A command that asks a cluster: which one may be said before the command or behind it.
@@ -281,7 +239,7 @@ pub fn main() -> ExitCode {
 
 /// Runs a command with the given arguments and streams.
 fn run(arguments: &[OsString], console: &mut Console<'_>) -> u8 {
-    let matches = patroni::translated(arguments)
+    let matches = commands::patroni::translated(arguments)
         .and_then(|arguments| definition(console.program).try_get_matches_from(arguments));
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
@@ -295,7 +253,7 @@ fn run(arguments: &[OsString], console: &mut Console<'_>) -> u8 {
         Ok(code) => code,
         Err(CliError::OutputClosed) => 0,
         Err(error) => {
-            out::print_error(console.notes, &error);
+            error::print_error(console.notes, &error);
             if matches!(error, CliError::Usage(_)) {
                 USAGE
             } else {
@@ -316,7 +274,7 @@ fn definition(program: ProgramName) -> clap::Command {
                 command.mut_subcommand(name, |subcommand| subcommand.hide(true))
             });
             command.mut_subcommand("flush", |flush| {
-                flush.override_usage(flush::usage(program.as_str()))
+                flush.override_usage(commands::flush::usage(program.as_str()))
             })
         }
     }
@@ -331,8 +289,6 @@ fn block_on<T>(future: impl Future<Output = Result<T, CliError>>) -> Result<T, C
         .block_on(future)
 }
 
-#[cfg(test)]
-mod door_tests;
 #[cfg(test)]
 mod golden_tests;
 #[cfg(test)]

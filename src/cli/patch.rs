@@ -1,7 +1,7 @@
 //! Changes of the shared settings as a JSON document: `--set` and `--pg`, merging, and the difference of two documents.
 //! Pure.
 
-use super::out::CliError;
+use super::error::CliError;
 use crate::config;
 use serde_json::{Map, Value};
 

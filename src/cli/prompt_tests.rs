@@ -1,6 +1,6 @@
 //! Commands that prompt before they act, and the exit codes of their refusals.
 
-use super::called::ProgramName::{self, Matriarch, Patronictl};
+use super::args::program_name::ProgramName::{self, Matriarch, Patronictl};
 use super::replay::{CONFIG_TAG, TestCluster};
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;

@@ -1,7 +1,7 @@
 //! Test support: HTTP servers on loopback that replay a cluster's responses, and the program run against them.
 
-use super::called::ProgramName;
-use super::talk::Console;
+use super::args::program_name::ProgramName;
+use super::output::console::Console;
 use serde_json::{Value, json};
 use std::cell::RefCell;
 use std::ffi::OsString;

@@ -1,7 +1,7 @@
 //! Output of a real patronictl (`testdata/patronictl.txt`), reproduced from the same responses. One difference is ours:
 //! the primary is restarted last.
 
-use super::called::ProgramName;
+use super::args::program_name::ProgramName;
 use super::replay::{ReceivedRequest, TestCluster};
 use serde_json::{Value, json};
 

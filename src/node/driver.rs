@@ -19,7 +19,7 @@ use super::postgres_ops::PostgresOps;
 use super::remote::RemotePoller;
 use super::second;
 use super::vip_lease::VipLease;
-use super::{disk, probe, reach};
+use super::{disk, probe, reachability};
 use crate::certificates::Certificates;
 use crate::clock;
 use crate::cluster::{
@@ -450,7 +450,7 @@ impl Driver {
         if let Action::Reach(primary) = action {
             let group = self.parts.group.clone();
             self.workers.spawn(async move {
-                let found = reach::reach(&primary, &group).await;
+                let found = reachability::reach(&primary, &group).await;
                 let _ = results.send(Event::Reached(primary, found)).await;
             });
             return;

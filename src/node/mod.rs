@@ -34,13 +34,13 @@ mod operations;
 mod orders;
 mod postgres_ops;
 mod probe;
-mod reach;
+mod reachability;
 mod remote;
 pub mod reporter;
 mod scripts;
 pub mod second;
-mod sound;
-mod start_words;
+mod settings_filter;
+mod start_error;
 pub mod vip_lease;
 mod volumes;
 

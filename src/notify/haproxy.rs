@@ -1,6 +1,6 @@
 //! HAProxy's runtime socket: marks the servers named like the members as up or down.
 
-use super::picture::WriterStatus;
+use super::topology::WriterStatus;
 use super::{FactsReceiver, RETRY_DELAY, WarnOnce, current_status, wait};
 use crate::cluster::MemberName;
 use crate::config::{Haproxy, SocketAddress};
@@ -154,8 +154,8 @@ async fn exchange(
 
 #[cfg(test)]
 mod tests {
-    use super::super::picture::ServingPrimary;
     use super::*;
+    use crate::notify::topology::ServingPrimary;
 
     fn status(serving: Option<&str>, not_serving: &[&str]) -> WriterStatus {
         WriterStatus {

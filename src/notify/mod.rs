@@ -21,7 +21,7 @@
 mod console;
 mod haproxy;
 mod pgbouncer;
-mod picture;
+mod topology;
 
 use crate::clock;
 use crate::cluster::Facts;
@@ -29,12 +29,12 @@ use crate::config::Notify;
 use haproxy::HaproxyClient;
 use matriarch_raft::{Awaited, Latest};
 use pgbouncer::PgbouncerClient;
-use picture::WriterStatus;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use topology::WriterStatus;
 
 /// How often the status is evaluated if the facts do not change: a lease ends without an event.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,7 +1,7 @@
 //! pgBouncer: pauses clients during a switchover and changes the host it connects to.
 
 use super::console::Console;
-use super::picture::WriterStatus;
+use super::topology::WriterStatus;
 use super::{FactsReceiver, RETRY_DELAY, WarnOnce, current_status, wait};
 use crate::clock;
 use crate::cluster::{Endpoint, Moment, Revision};
@@ -259,8 +259,8 @@ fn replace(file: &Path, text: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::picture::ServingPrimary;
     use super::*;
+    use crate::notify::topology::ServingPrimary;
 
     fn at(host: &str) -> Endpoint {
         Endpoint {

@@ -1,7 +1,7 @@
 //! Runs PostgreSQL's programs: as the right user, with a deadline, keeping the last lines of their standard error.
 
 use super::files::Owner;
-use super::{PostgresError, Setup, Version, find, sys};
+use super::{PostgresError, Setup, Version, binaries, sys};
 use crate::clock;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -154,20 +154,21 @@ pub(super) struct Programs {
 impl Programs {
     /// Finds the programs and checks their version and the owner of the data directory.
     pub(super) fn find(setup: &Setup) -> Result<Self, PostgresError> {
-        let configured = find::programs(setup.bin_dir.as_deref(), &setup.bin_names)?;
-        let (dir, version) = find::fitting(configured, &setup.data_dir, &setup.bin_names);
+        let configured = binaries::programs(setup.bin_dir.as_deref(), &setup.bin_names)?;
+        let (dir, version) = binaries::fitting(configured, &setup.data_dir, &setup.bin_names);
         Ok(Self {
             dir,
             names: setup.bin_names.clone(),
             version,
-            owner: find::owner(&setup.data_dir)?,
+            owner: binaries::owner(&setup.data_dir)?,
         })
     }
 
     /// The same programs under the file names of other settings.
     pub(super) fn renewed(&self, setup: &Setup) -> Self {
         let names = setup.bin_names.clone();
-        let (dir, version) = find::fitting((self.dir.clone(), self.version.clone()), &setup.data_dir, &names);
+        let (dir, version) =
+            binaries::fitting((self.dir.clone(), self.version.clone()), &setup.data_dir, &names);
         Self {
             dir,
             names,
@@ -178,7 +179,7 @@ impl Programs {
 
     /// The path of a program.
     pub(super) fn path(&self, name: &str) -> PathBuf {
-        find::program_path(&self.dir, &self.names, name)
+        binaries::program_path(&self.dir, &self.names, name)
     }
 
     /// Runs a program that prints little, and returns its output; blocking.

@@ -14,6 +14,7 @@
 //! an unknown user, an expired password), only the server can check the client's answer, in a new connection.
 
 use super::client::Client;
+use super::error_response::{self, Refusal};
 use super::first_packet::ConnectionRequest;
 use super::relay;
 use super::server::{self, LoginConnection};
@@ -22,7 +23,6 @@ use super::session::{
     nonce,
 };
 use super::state::ProxyState;
-use super::words::{self, Refusal};
 use crate::cluster::Epoch;
 use matriarch_raft::Awaited;
 use std::io;
@@ -68,7 +68,7 @@ impl From<ScramError> for Rejection {
             ScramError::Unbound => "28000",
             _ => "08P01",
         };
-        Self::Error(words::error("FATAL", code, &why.to_string(), None))
+        Self::Error(error_response::error("FATAL", code, &why.to_string(), None))
     }
 }
 

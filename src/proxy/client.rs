@@ -12,6 +12,7 @@
 //! down (57P03). It then looks for another one for as long as the client may wait; the client notices only the delay.
 
 use super::authentication::{Authenticated, Authentication, Identity, Rejection};
+use super::error_response::Refusal;
 use super::first_packet::{self, ConnectionRequest, Parsed};
 use super::logins::Login;
 use super::proxy_protocol::{self, ProxyHeader};
@@ -22,7 +23,6 @@ use super::session_end::End;
 use super::state::{Counters, ProxyState};
 use super::stream::{Stream, is_local};
 use super::tls::ClientTls;
-use super::words::Refusal;
 use super::{cancel, messages::ProxyOptions, peers};
 use crate::clock;
 use crate::cluster::Moment;

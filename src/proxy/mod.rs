@@ -84,6 +84,8 @@
 //! key unknown here (the session runs through another node's proxy, or its TLS passes through) is sent to every server; a server
 //! that does not know the key ignores it.
 
+mod auth_filter;
+mod error_response;
 pub mod process;
 
 mod authentication;
@@ -109,7 +111,5 @@ mod superuser;
 mod supervisor;
 mod tls;
 mod users;
-mod wary;
-mod words;
 
 pub use supervisor::ProxySupervisor;

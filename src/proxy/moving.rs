@@ -9,6 +9,7 @@
 //! promotion.
 
 use super::authentication::Identity;
+use super::error_response;
 use super::messages::{Lease, Routes};
 use super::server::{self, ServerConnection};
 use super::session::{
@@ -17,7 +18,6 @@ use super::session::{
 use super::state::{KeyedCounterGuard, ProxyState};
 use super::stream::Stream;
 use super::superuser::Scan;
-use super::words;
 use crate::cluster::{Endpoint, Epoch, Moment};
 use matriarch_raft::{Awaited, Latest};
 use std::io;
@@ -168,7 +168,7 @@ async fn accepts_logins(proxy: &ProxyState, endpoint: &Endpoint, session: &Movin
         std::io::Result::Ok(answer)
     };
     let answer = tokio::time::timeout(LEASE_CHECK, asked).await;
-    matches!(answer, Ok(Ok(answer)) if !answer.is_empty() && words::sqlstate(&answer) != Some(b"57P03"))
+    matches!(answer, Ok(Ok(answer)) if !answer.is_empty() && error_response::sqlstate(&answer) != Some(b"57P03"))
 }
 
 /// Whether the primary of this epoch was granted a lease well after `before` was read.

@@ -11,6 +11,7 @@
 //! A read that does not fill the buffer has emptied the socket, so a query costs two waits, two reads and two writes.
 
 use super::authentication::Identity;
+use super::error_response;
 use super::logins::Login;
 use super::moving::{self, MoveCause, MoveError, MoveOutcome, Moved, MovingSession, OldConnection};
 use super::server::ServerConnection;
@@ -18,7 +19,6 @@ use super::session::{Fixed, Forward, Insertion, SessionState, SessionTracker, wi
 use super::session_end::End;
 use super::state::{Counters, ProxyState, Registration};
 use super::stream::Stream;
-use super::words;
 use crate::config::MoveSessions;
 use matriarch_raft::Latest;
 use std::cell::RefCell;
@@ -332,7 +332,7 @@ impl Relay {
             self.counters.bytes_in.add(bytes.len());
             // An incomplete message is not an answer yet.
             if let Some(login) = &self.client.login
-                && words::is_whole(bytes)
+                && error_response::is_whole(bytes)
             {
                 login.set_waiting_for_client(false);
             }
@@ -419,8 +419,8 @@ impl Relay {
             tracker.commit_confirmed();
         }
         self.dismissed |= forward.final_error;
-        let leaves =
-            forward.final_error && words::sqlstate(kept).is_some_and(|state| SERVER_CLOSED.contains(&state));
+        let leaves = forward.final_error
+            && error_response::sqlstate(kept).is_some_and(|state| SERVER_CLOSED.contains(&state));
         if leaves && now.is_empty() {
             self.dismissed = false;
             if self.start_move(MoveCause::ServerClosed, kept) {
@@ -451,7 +451,7 @@ impl Relay {
         let forward = tracker.backend(bytes).ok()?;
         match &self.client.login {
             Some(_) if tracker.is_ready() => self.client.login = None,
-            Some(login) if words::asks(bytes) => login.set_waiting_for_client(true),
+            Some(login) if error_response::asks(bytes) => login.set_waiting_for_client(true),
             _ => {}
         }
         if !was_ready

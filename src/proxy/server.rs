@@ -1,6 +1,7 @@
 //! Finds a server for a client, waiting for one as long as the client may wait.
 
 use super::client::{Client, Port};
+use super::error_response::{self, Refusal};
 use super::first_packet::ConnectionRequest;
 use super::messages::{ProxyOptions, Routes};
 use super::relay;
@@ -8,7 +9,6 @@ use super::session::startup_option;
 use super::state::{KeyedCounterGuard, ProxyState};
 use super::stream::Stream;
 use super::superuser::RoleRecord;
-use super::words::{self, Refusal};
 use crate::clock;
 use crate::cluster::{Endpoint, Epoch, Moment};
 use matriarch_raft::{Awaited, Latest};
@@ -377,7 +377,7 @@ pub(crate) async fn exchange(
     }
     loop {
         relay::read_more(stream, &mut answer).await?;
-        match (answer.first(), words::sqlstate(&answer)) {
+        match (answer.first(), error_response::sqlstate(&answer)) {
             (Some(b'E'), Some(CANNOT_CONNECT_NOW)) => return Err(io::ErrorKind::ConnectionRefused.into()),
             (Some(b'E'), None) if answer.len() < ERROR_BYTES => {}
             _ => return Ok(answer),

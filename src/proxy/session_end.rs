@@ -1,9 +1,9 @@
 //! Ends a session: the reason, and the one error message that its client gets.
 
+use super::error_response::Refusal;
 use super::moving::MoveError;
 use super::relay::{Relay, Suspension};
 use super::session::{self, Fixed};
-use super::words::Refusal;
 
 /// Why a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,12 +5,12 @@
 //! functions are the same on every member, so if a server admits no superuser from here, the local one is queried through its
 //! Unix socket.
 
+use super::auth_filter::{AuthFilter, AuthFilterTls};
 use super::messages::ProxyRole;
 use super::server;
 use super::session::{Effects, Stored, Verifier};
 use super::state::ProxyState;
 use super::stream::is_local;
-use super::wary::{AuthFilter, AuthFilterTls};
 use crate::clock;
 use crate::cluster::{Endpoint, Epoch, Moment};
 use crate::postgres::{SCAN_APPLICATION, connect_as};

@@ -2,7 +2,7 @@
 //! time of a lease. With the promises of all members the primary goes on; see [`crate::node::failsafe`].
 
 use super::Core;
-use super::seen::Seen;
+use super::observation::Seen;
 use crate::cluster::{Done, Epoch, Lsn, MemberName, Moment};
 use crate::decide::lease;
 

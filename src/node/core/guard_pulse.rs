@@ -2,7 +2,7 @@
 
 use super::Actions;
 use super::action::Action;
-use super::seen::Seen;
+use super::observation::Seen;
 use crate::cluster::Moment;
 
 /// Time without a tick after which the guard counts as hung, ms; two are at most 100 ms apart while a deadline is set.

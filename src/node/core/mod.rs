@@ -19,14 +19,15 @@ pub mod answer;
 mod begin;
 mod callbacks;
 mod data;
+mod duty;
 mod failsafe;
+mod finish;
 mod guard_pulse;
 mod health;
 mod impostors;
-mod judge;
 pub mod lease;
-mod lines;
 mod next;
+mod observation;
 mod operation;
 mod orders;
 mod pause;
@@ -37,11 +38,10 @@ mod report;
 mod requests;
 mod restart_request;
 mod restore;
-mod seen;
 mod server;
-mod settle;
 mod slots;
 mod standby;
+mod status_messages;
 #[cfg(test)]
 mod tests;
 mod wal_check;
@@ -49,10 +49,10 @@ mod wal_check;
 pub use action::{Action, Event, Unfit};
 pub use answer::LeaderAnswer;
 pub use health::{DiskCheck, Need};
+pub use observation::{GroupSeen, HolderSeen, LeaseSeen, Probed, Seen, ServerSeen};
 pub use operation::{Before, Done, Operation, Slot, Source, Stop, VersionChange, Wanted};
 pub use primary::Primary;
 pub use report::info;
-pub use seen::{GroupSeen, HolderSeen, LeaseSeen, Probed, Seen, ServerSeen};
 pub use slots::{LogicalSlots, SlotWork};
 
 use super::ledger::Facts;
@@ -65,7 +65,6 @@ use data::DataDirStatus;
 use failsafe::Pledge;
 use guard_pulse::GuardPulse;
 use health::Health;
-use lines::Lines;
 use operation::UnderWay;
 use primary::PrimaryWatch;
 use read_back::{Finding, ReadBack};
@@ -74,6 +73,7 @@ use requests::Requests;
 use server::{Ending, Server};
 use slots::SlotKeeper;
 use standby::Standby;
+use status_messages::Lines;
 use std::collections::BTreeMap;
 use tracing::Level;
 
@@ -255,7 +255,7 @@ impl Core {
             }
             Event::Finished(slot, done) => {
                 if let Some(ended) = self.under_way.at(slot).take() {
-                    settle::settle(self, &ended.operation, done, seen);
+                    finish::settle(self, &ended.operation, done, seen);
                 }
             }
             Event::Unarmed(epoch) => {
@@ -296,7 +296,7 @@ impl Core {
         let is_primary = self.server.running.is_some();
         let renews = self.pulse.look(seen, is_primary, &mut self.actions);
         if let Some(why) = &seen.group.fatal
-            && !judge::is_withdrawing(self, seen)
+            && !duty::is_withdrawing(self, seen)
         {
             return Err(Unfit::Raft(why.clone()));
         }
@@ -310,7 +310,7 @@ impl Core {
         pause::bind_lease(self, seen);
         pause::note_repair(self, seen);
         orders::spare(self, seen);
-        self.duty = self.restrict_by_wal(judge::judge(self, seen), seen);
+        self.duty = self.restrict_by_wal(duty::judge(self, seen), seen);
         orders::look(self, seen);
         if !matches!(self.duty, Duty::Fence(_)) {
             next::drop_stale(self, seen);
@@ -362,7 +362,7 @@ impl Core {
 
     /// Takes in what the guard, the probe and the leader have reported; fails if this node must not take part.
     fn take_in(&mut self, seen: &Seen) -> Result<(), String> {
-        judge::may_take_part(self, seen)?;
+        duty::may_take_part(self, seen)?;
         let (answer, state) = (&seen.answer, &seen.state);
         if self.ledger.guest && self.process(seen) == Process::Down && self.under_way.is_idle() {
             self.record(|facts| facts.guest = false);
@@ -399,7 +399,7 @@ impl Core {
         }
         self.note_end(seen);
         self.watch_wal(seen);
-        judge::holds_another(self, seen).map_or(Ok(()), Err)?;
+        duty::holds_another(self, seen).map_or(Ok(()), Err)?;
         if state.system_id.is_some() && self.data.system_id() == state.system_id {
             self.record(|facts| facts.system_id = state.system_id);
         }

@@ -2,9 +2,9 @@
 
 use super::Core;
 use super::data::DataDirStatus;
+use super::observation::Seen;
 use super::operation::{Before, Operation, Slot, Source, Stop, VersionChange, Wanted};
 use super::replication::{owed, wanted};
-use super::seen::Seen;
 use crate::cluster::{Endpoint, Epoch, Incarnation, Origin, Role, Timeline};
 use crate::decide::duty::{Data, Duty, Process};
 use crate::decide::sync::may_acknowledge;

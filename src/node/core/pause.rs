@@ -12,7 +12,7 @@
 use super::Core;
 use super::action::Action;
 use super::data::DataDirStatus;
-use super::seen::Seen;
+use super::observation::Seen;
 use crate::cluster::Pause;
 use crate::decide::duty::{Data, Process};
 use crate::decide::lease;

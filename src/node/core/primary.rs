@@ -7,7 +7,7 @@
 //! millisecond. Safety does not depend on the result: an answer lets the leader wait for the lease to expire, a refusal
 //! lets it begin sooner (`decide/fence.rs`).
 
-use super::seen::Seen;
+use super::observation::Seen;
 use crate::cluster::{Endpoint, Epoch, Moment, Reachability};
 
 /// Age after which the primary's report is late, ms: 1.5 default intervals.

@@ -17,8 +17,8 @@
 //! takes with it what it has acknowledged since.
 
 use super::impostors::{self, Impostors};
+use super::observation::Seen;
 use super::operation::Wanted;
-use super::seen::Seen;
 use crate::cluster::{MemberName, Moment, State, waits_for_standbys};
 use crate::decide::sync;
 use crate::postgres::{InForce, Probe};

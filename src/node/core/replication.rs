@@ -1,8 +1,8 @@
 //! The node's part in synchronous replication: the configuration it writes, its promise in a fence, and its proof as primary.
 
 use super::failsafe::Pledge;
+use super::observation::Seen;
 use super::operation::{Operation, Wanted};
-use super::seen::Seen;
 use crate::cluster::{Endpoint, Epoch, Incarnation, MemberName, Promise, Quorum, State, SyncMode, SyncProof};
 use crate::decide::sync;
 use crate::node::ledger::Facts;

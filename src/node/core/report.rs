@@ -2,8 +2,8 @@
 
 use super::Core;
 use super::failsafe;
+use super::observation::Seen;
 use super::operation::{Operation, Stop};
-use super::seen::Seen;
 use crate::cluster::{
     BootstrapOffer, EpochClaim, MemberInfo, PostgresReport, PostgresState, Rebuild, Report, Revision, Role,
     Sender, WalEnd, WalSender, command,

@@ -2,7 +2,7 @@
 //! hanging archive would keep it from following a new primary, and from being promoted.
 
 use super::Core;
-use super::seen::Seen;
+use super::observation::Seen;
 use crate::cluster::{Epoch, Lsn, Moment};
 use crate::postgres::RestoreGate;
 

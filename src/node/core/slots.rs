@@ -2,8 +2,8 @@
 //! are needed, periodically while there are slots to advance, to drop or to repair.
 
 use super::failsafe::Pledge;
+use super::observation::Seen;
 use super::operation::{Operation, Wanted};
-use super::seen::Seen;
 use crate::cluster::{
     Endpoint, Epoch, Lsn, MemberName, Moment, PermanentSlot, Report, Settings, SlotPattern,
 };

@@ -1,7 +1,7 @@
 //! What this node remembers of its running standby: its stream, the timelines it has seen, and whether its WAL is doubted.
 
 use super::data::DataDirStatus;
-use super::seen::Seen;
+use super::observation::Seen;
 use crate::cluster::{Epoch, Lsn, Moment, Timeline, WalEnd};
 use crate::decide::duty::Data;
 use crate::postgres::Probe;

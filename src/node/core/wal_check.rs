@@ -2,8 +2,8 @@
 //! its copy, and notices a standby that cannot replay the primary's WAL.
 
 use super::Core;
+use super::observation::Seen;
 use super::operation::{Operation, Stop};
-use super::seen::Seen;
 use crate::cluster::{Fork, Lsn, Moment, WalEnd, WalStatus};
 use crate::decide::duty::{Data, Duty, Process};
 use crate::decide::view;

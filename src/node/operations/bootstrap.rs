@@ -4,11 +4,11 @@
 //! ledger says so: interrupted data is recognized, and moved aside before the next attempt. Existing data is never removed.
 
 use super::restart::serve_from_disk;
+use super::start_deadline::Patience;
 use super::{Successors, blocking, in_epoch, text};
 use crate::cluster::{Epoch, Timeline};
 use crate::config::Restore;
 use crate::node::core::{Done, Wanted};
-use crate::node::operations::patience::Patience;
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::recovery_parameters;
 use tokio::sync::watch;

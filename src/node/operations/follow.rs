@@ -3,8 +3,8 @@
 //! Nothing here is in the ledger but the fencing promise, which is recorded before the stream is ended and kept by every
 //! later start. An interruption is repeated.
 
-use super::patience::Patience;
 use super::promote::STREAM_END_MS;
+use super::start_deadline::Patience;
 use super::{ASK_EVERY, text, until};
 use crate::clock;
 use crate::cluster::{Epoch, Lsn, Moment, Promise};

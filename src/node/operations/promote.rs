@@ -5,7 +5,7 @@
 //! restarted daemon goes on only with a primary that has reached the reserved timeline, and stops any other.
 
 use super::follow::received_nothing;
-use super::patience::Patience;
+use super::start_deadline::Patience;
 use super::{ASK_EVERY, Successors, fork_of, in_epoch, text, until};
 use crate::clock;
 use crate::cluster::{Epoch, Lsn, MemberName, Timeline};

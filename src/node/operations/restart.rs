@@ -4,7 +4,7 @@
 //! operator. The signal file that makes every other start of this directory a standby is absent only during this start: an
 //! interruption leaves a server that comes up as a standby.
 
-use super::patience::Patience;
+use super::start_deadline::Patience;
 use super::{Successors, demote, follow, in_epoch, text, until};
 use crate::clock;
 use crate::cluster::{Epoch, Settings, WalEnd};

@@ -5,8 +5,8 @@
 
 use super::{Contents, LONG};
 use crate::postgres::PostgresError;
-use crate::postgres::connections::Connection;
-use crate::postgres::session::{refused, with_timeout};
+use crate::postgres::sql::connections::Connection;
+use crate::postgres::sql::session::{refused, with_timeout};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 
 use super::{Contents, SHORT};
 use crate::postgres::PostgresError;
-use crate::postgres::session::{refused, with_timeout};
+use crate::postgres::sql::session::{refused, with_timeout};
 use std::collections::BTreeMap;
 
 /// Every role, membership and setting: a name, and the statements that create it, give it its present form, and remove it. Whatever a

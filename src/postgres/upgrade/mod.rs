@@ -20,7 +20,7 @@ pub use operator_files::OperatorFiles;
 pub use replication::Begin;
 pub use second_data::SecondData;
 
-use super::session::{refused, with_timeout};
+use super::sql::session::{refused, with_timeout};
 use super::{PostgresError, Session};
 use std::time::Duration;
 use tokio_postgres::SimpleQueryMessage;

@@ -4,8 +4,9 @@
 //! files themselves go along when the two change places.
 
 use crate::config::is_unknown_to;
-use crate::postgres::conf_file::{Setting, settings};
-use crate::postgres::{Postgres, PostgresError, conf_file, files};
+use crate::postgres::conf::syntax;
+use crate::postgres::conf::syntax::{Setting, settings};
+use crate::postgres::{Postgres, PostgresError, files};
 use std::fs::{self, Metadata};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -84,10 +85,7 @@ impl OperatorFiles {
             }
             let text = files::read(&from)?.unwrap_or_default();
             let is_known = |line: &&str| {
-                !is_unknown_to(
-                    &conf_file::parts(line).0.to_ascii_lowercase(),
-                    next.version().major,
-                )
+                !is_unknown_to(&syntax::parts(line).0.to_ascii_lowercase(), next.version().major)
             };
             let kept: String = text.split_inclusive('\n').filter(is_known).collect();
             files::replace_changed(&to, &kept, next.owner())?;

@@ -2,7 +2,7 @@
 
 use super::{Database, LONG, NAME, SHORT};
 use crate::cluster::{Incarnation, Lsn, MemberName};
-use crate::postgres::session::{parse_lsn, refused, with_timeout};
+use crate::postgres::sql::session::{parse_lsn, refused, with_timeout};
 use crate::postgres::{PostgresError, Session};
 use postgres_protocol::escape::escape_literal;
 use std::collections::{BTreeMap, HashSet};

@@ -4,9 +4,11 @@ use super::replication::quoted;
 use super::{Contents, SHORT};
 use crate::clock;
 use crate::cluster::Lsn;
-use crate::postgres::data::set_standby_signal;
+use crate::postgres::datadir::contents::set_standby_signal;
 use crate::postgres::run::Program;
-use crate::postgres::{Postgres, PostgresError, files, find, memory, ways};
+use crate::postgres::server::shared_memory;
+use crate::postgres::sql::routes;
+use crate::postgres::{Postgres, PostgresError, binaries, files};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -69,7 +71,7 @@ impl SecondData {
     /// The connection string of a server on this machine that follows the local one by logical replication, without a database.
     pub fn local_conninfo(&self) -> String {
         let setup = self.postgres.setup();
-        let host = ways::hosts(setup).into_iter().next().unwrap_or_default();
+        let host = routes::hosts(setup).into_iter().next().unwrap_or_default();
         let user = quoted(&setup.superuser.username);
         let (host, passfile) = (quoted(&host), quoted(&setup.pgpass.to_string_lossy()));
         let port = setup.port;
@@ -96,7 +98,7 @@ impl SecondData {
     /// # Errors
     /// They are not installed.
     pub fn programs_of(&self, major: u32) -> Result<PathBuf, PostgresError> {
-        find::programs_of(major, &self.postgres.programs().dir, &self.postgres.setup().bin_names).ok_or_else(|| {
+        binaries::programs_of(major, &self.postgres.programs().dir, &self.postgres.setup().bin_names).ok_or_else(|| {
             PostgresError::Misconfigured(format!(
                 "the programs of PostgreSQL {major} are not installed: they are looked for in /usr/lib/postgresql/{major}/bin, \
                  /usr/pgsql-{major}/bin and beside {}",
@@ -238,7 +240,7 @@ impl SecondData {
             let _ = kill(Pid::from_raw(pid), Signal::SIGQUIT);
             std::thread::sleep(Duration::from_millis(20));
         }
-        memory::free(&dir);
+        shared_memory::free(&dir);
         files::remove_tree(&self.postgres.new_data().staging_dir())?;
         // What is left of an interrupted removal is taken for nobody's data.
         files::remove_file(&dir.join("global/pg_control"))?;
@@ -253,7 +255,7 @@ impl SecondData {
     /// Moves the data of this server's stopped second one there. Blocking.
     pub fn retire(&self, second: &Postgres) -> Result<(), PostgresError> {
         second.data().set_standby_signal(true)?;
-        memory::free(second.data_dir());
+        shared_memory::free(second.data_dir());
         files::remove_file(&second.data_dir().join("postmaster.pid"))?;
         files::replace(
             &second.data_dir().join(RETIRED_AT),

@@ -4,10 +4,10 @@
 //! operators run code that no statement names. `objects.sql` returns the definitions, and they are read here token by token.
 //! Code that cannot be read, such as dynamic SQL or another language, may leave anything.
 
+use super::keywords::hides_state;
 use super::lexer::{Lexer, Token};
 use super::marks::Fixed;
 use super::state::SessionState;
-use super::words::hides_state;
 use std::collections::BTreeSet;
 
 /// The maximum number of custom parameters that are read back from a session.

@@ -49,6 +49,7 @@ mod examination;
 mod final_error;
 mod frame;
 mod key;
+mod keywords;
 mod lexer;
 mod login;
 mod marks;
@@ -62,7 +63,6 @@ mod scram;
 mod state;
 mod tracker;
 mod userlist;
-mod words;
 
 pub use answers::SECRET;
 pub use backend::BackendState;

@@ -3,9 +3,9 @@
 //! It looks at words, not at a grammar, and errs only on the safe side. Code that runs unseen is not evaluated: a trigger, a rule
 //! or a view that calls a function, the check of a domain, the operator of a type.
 
+use super::keywords::{Keyword, StatementKind, hides_state, is_harmless};
 use super::lexer::{Lexer, Token};
 use super::marks::{Fixed, Marks};
-use super::words::{Keyword, StatementKind, hides_state, is_harmless};
 
 /// The maximum length of a SET that is kept, in bytes.
 const LONGEST: usize = 1024;

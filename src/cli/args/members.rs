@@ -1,0 +1,117 @@
+//! Selects the members that a command acts on, and prompts where the arguments do not name them.
+
+use super::role::Role;
+use crate::cli::cluster::{Cluster, Member};
+use crate::cli::error::CliError;
+use crate::cli::output::console::Console;
+use crate::cli::output::rows::Format;
+
+/// The selection on the command line.
+pub(crate) struct MemberSelection<'a> {
+    /// Names of members; empty selects all or prompts, see below.
+    pub(crate) names: &'a [String],
+    /// `--role`.
+    pub(crate) role: Option<Role>,
+    /// The role that applies without `--role`.
+    pub(crate) default_role: Role,
+    /// Whether a standby leader that is named fits whatever the role.
+    pub(crate) takes_standby_leader: bool,
+    /// The verb for prompts and messages.
+    pub(crate) action: &'static str,
+    /// Whether an empty list of names selects every member; otherwise the user is prompted.
+    pub(crate) empty_selects_all: bool,
+    /// `--force`: no prompts.
+    pub(crate) force: bool,
+}
+
+impl MemberSelection<'_> {
+    /// Prints the members and returns the selected ones in the table's order.
+    pub(crate) fn resolve(
+        &self,
+        cluster: &Cluster,
+        console: &mut Console<'_>,
+    ) -> Result<Vec<Member>, CliError> {
+        console.print(&cluster.table(Format::Pretty))?;
+        let role = self.role.unwrap_or(self.default_role);
+        let mut members = cluster.members();
+        let is_named_leader = |member: &Member| {
+            self.takes_standby_leader && Role::StandbyLeader.fits(member) && self.names.contains(&member.name)
+        };
+        members.retain(|member| role.fits(member) || is_named_leader(member));
+        if members.is_empty() && self.names.is_empty() {
+            return Err(CliError::Refused(format!(
+                "cluster {} has no member to {}",
+                cluster.name(),
+                self.action
+            )));
+        }
+        let mut names = self.names.to_vec();
+        if !names.is_empty() {
+            let is_member = |name: &String| members.iter().any(|member| member.name == *name);
+            let unknown: Vec<String> = names.extract_if(.., |name| !is_member(name)).collect();
+            if names.is_empty() {
+                return Err(CliError::Refused(format!(
+                    "No {} among provided members",
+                    self.shown(role)
+                )));
+            }
+            for unknown_name in unknown {
+                console.note(&format!(
+                    "note: {unknown_name} is passed over, no member of this name fits"
+                ));
+            }
+        } else if self.empty_selects_all {
+            return Ok(members);
+        } else if !self.force {
+            let all: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+            let question = format!(
+                "Which member do you want to {} [{}]?",
+                self.action,
+                all.join(", ")
+            );
+            let name = console.ask(&question, Some(""))?;
+            if !all.contains(&name.as_str()) {
+                return Err(CliError::Refused(format!("{name} is not a member of cluster")));
+            }
+            names.push(name);
+        }
+        members.retain(|member| names.contains(&member.name));
+        Ok(members)
+    }
+
+    /// A default role is quoted in the message, as patronictl quotes it.
+    fn shown(&self, role: Role) -> String {
+        match self.role {
+            None if role == Role::Any => format!("'{role}'"),
+            _ => role.to_string(),
+        }
+    }
+}
+
+/// Names separated by commas.
+pub(crate) fn names(members: &[Member]) -> String {
+    let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+    names.join(", ")
+}
+
+/// Asks the user to confirm the action on these members.
+pub(crate) fn confirm_members(
+    console: &mut Console<'_>,
+    force: bool,
+    action: &str,
+    members: &[Member],
+    when: &str,
+) -> Result<(), CliError> {
+    if force {
+        return Ok(());
+    }
+    let question = format!(
+        "Are you sure you want to {action} members {}{when}?",
+        names(members)
+    );
+    if console.confirm(&question)? {
+        Ok(())
+    } else {
+        Err(CliError::Refused(format!("Aborted {action}")))
+    }
+}

@@ -1,0 +1,33 @@
+//! `--watch` and `-W`: commands that repeat.
+
+use clap::Args;
+use std::time::Duration;
+
+/// Interval of `-W`, seconds.
+const OFTEN_S: f64 = 2.0;
+
+/// Options of a command that can be watched.
+#[derive(Args, Clone, Debug, Default)]
+pub(crate) struct Watching {
+    /// Look again after this many seconds, for ever
+    #[arg(short, long, value_name = "SECONDS", value_parser = seconds)]
+    watch: Option<f64>,
+    /// The same every 2 seconds
+    #[arg(short = 'W')]
+    watch_often: bool,
+}
+
+impl Watching {
+    /// Time until the next run; `None` runs once.
+    pub(crate) fn period(&self) -> Option<Duration> {
+        let seconds = self.watch.or(self.watch_often.then_some(OFTEN_S));
+        seconds.map(Duration::from_secs_f64)
+    }
+}
+
+fn seconds(text: &str) -> Result<f64, String> {
+    match text.parse::<f64>() {
+        Ok(value) if (0.1..=86_400.0).contains(&value) => Ok(value),
+        _ => Err("a number of seconds is needed, from 0.1 to 86400 (a day)".to_owned()),
+    }
+}

@@ -1,0 +1,272 @@
+//! The demo's daemons as child processes, with every process that they start.
+
+use super::DemoError;
+use super::screen::print_error;
+use super::setup::{DemoNode, Workspace};
+use crate::clock;
+use crate::cluster::Moment;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::fs::OpenOptions;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+/// Delay before a dead daemon is restarted, as systemd would.
+const RESTART_AFTER_MS: u64 = 3_000;
+/// Time that daemons get to stop their PostgreSQL after SIGTERM.
+const END_DEADLINE_MS: u64 = 15_000;
+/// Time within which the remaining processes must die of SIGKILL; those that do not are reported.
+const KILL_DEADLINE_MS: u64 = 5_000;
+
+/// One daemon of the demo.
+pub(super) struct DaemonProcess {
+    pub(crate) name: String,
+
+    dir: PathBuf,
+    data_dir: PathBuf,
+    node_file: PathBuf,
+    log: PathBuf,
+    child: Option<Child>,
+    died_at: Option<Moment>,
+}
+
+/// Process ids of one node that the user may want to kill.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Pids {
+    pub(crate) daemon: Option<i32>,
+    pub(super) guard: Option<i32>,
+    pub(crate) postmaster: Option<i32>,
+}
+
+impl Pids {
+    /// Whether all three processes run.
+    pub(super) fn is_complete(self) -> bool {
+        self.daemon.is_some() && self.guard.is_some() && self.postmaster.is_some()
+    }
+}
+
+/// All daemons of the demo.
+pub(super) struct Daemons {
+    pub(super) processes: Vec<DaemonProcess>,
+    dir: PathBuf,
+}
+
+impl Daemons {
+    /// Starts one daemon per node.
+    pub(crate) fn start(workspace: &Workspace) -> Result<Self, DemoError> {
+        let mut daemons = Self {
+            processes: workspace.nodes.iter().map(DaemonProcess::new).collect(),
+            dir: workspace.dir.clone(),
+        };
+        let started = daemons.processes.iter_mut().try_for_each(DaemonProcess::start);
+        if let Err(error) = started {
+            daemons.kill_rest();
+            return Err(error);
+        }
+        Ok(daemons)
+    }
+
+    /// Restarts dead daemons after their delay and returns what happened. Before the cluster has formed, a dead daemon is an
+    /// error: it would die again.
+    pub(super) fn restart_dead(&mut self, has_formed: bool) -> Result<Vec<String>, DemoError> {
+        let mut events = Vec::new();
+        for process in &mut self.processes {
+            if let Some(how) = process.reap() {
+                if !has_formed {
+                    let words = process.log_tail();
+                    return Err(DemoError::Failed(format!(
+                        "{} did not start ({how}):\n{words}",
+                        process.name
+                    )));
+                }
+                events.push(format!(
+                    "the daemon of {} has died ({how}); restart in 3 s",
+                    process.name
+                ));
+            }
+            if process
+                .died_at
+                .is_some_and(|at| clock::now().since(at) >= RESTART_AFTER_MS)
+            {
+                process.start()?;
+                events.push(format!("the daemon of {} is started again", process.name));
+            }
+        }
+        Ok(events)
+    }
+
+    /// The last lines of every log.
+    pub(super) fn log_tail(&self) -> String {
+        self.processes
+            .iter()
+            .map(|process| format!("{}:\n{}\n", process.name, process.log_tail()))
+            .collect()
+    }
+
+    /// Stops every daemon, and kills what is left after the deadline.
+    pub(crate) async fn end(&mut self) {
+        for pid in self.processes.iter().filter_map(DaemonProcess::daemon_pid) {
+            // A daemon stopped with SIGSTOP handles SIGTERM only after SIGCONT.
+            send(pid, Signal::SIGTERM);
+            send(pid, Signal::SIGCONT);
+        }
+        let begun = clock::now();
+        while self
+            .processes
+            .iter_mut()
+            .any(|process| process.reap().is_none() && process.child.is_some())
+        {
+            if clock::now().since(begun) > END_DEADLINE_MS {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        self.kill_rest();
+    }
+
+    /// Kills the demo's remaining processes repeatedly: the guard of a killed daemon may start others.
+    fn kill_rest(&mut self) {
+        let begun = clock::now();
+        loop {
+            let left = processes_of(&self.dir);
+            if left.is_empty() {
+                break;
+            }
+            if clock::now().since(begun) > KILL_DEADLINE_MS {
+                print_error(&format!("these processes do not end: {left:?}"));
+                break;
+            }
+            left.iter().for_each(|pid| send(*pid, Signal::SIGKILL));
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        for process in &mut self.processes {
+            process.reap();
+        }
+    }
+}
+
+impl DaemonProcess {
+    fn new(node: &DemoNode) -> Self {
+        Self {
+            name: node.name.clone(),
+
+            dir: node.dir.clone(),
+            data_dir: node.data_dir(),
+            node_file: node.node_file(),
+            log: node.log(),
+            child: None,
+            died_at: None,
+        }
+    }
+
+    fn start(&mut self) -> Result<(), DemoError> {
+        let refused = |error: std::io::Error| {
+            DemoError::Failed(format!("the daemon of {} cannot be started: {error}", self.name))
+        };
+        let log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&self.log)
+            .map_err(refused)?;
+        let child = Command::new(std::env::current_exe().map_err(refused)?)
+            .arg("run")
+            .arg(&self.node_file)
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().map_err(refused)?)
+            .stderr(log)
+            // Its own process group: Ctrl-C reaches only the demo, which then stops the daemons in order.
+            .process_group(0)
+            .spawn()
+            .map_err(refused)?;
+        self.child = Some(child);
+        self.died_at = None;
+        Ok(())
+    }
+
+    /// The exit status of the daemon, returned once after it ended.
+    fn reap(&mut self) -> Option<String> {
+        let status = self.child.as_mut()?.try_wait().ok()??;
+        self.child = None;
+        self.died_at = Some(clock::now());
+        Some(status.to_string())
+    }
+
+    fn daemon_pid(&self) -> Option<i32> {
+        self.child
+            .as_ref()
+            .and_then(|child| i32::try_from(child.id()).ok())
+    }
+
+    /// Process ids of this node's running daemon, guard and postmaster.
+    pub(super) fn pids(&self) -> Pids {
+        let is_guard = |pid: &i32| arguments(*pid).get(1).is_some_and(|argument| argument == "guard");
+        Pids {
+            daemon: self.daemon_pid(),
+            guard: processes_of(&self.dir).into_iter().find(is_guard),
+            postmaster: postmaster(&self.data_dir),
+        }
+    }
+
+    fn log_tail(&self) -> String {
+        let log = std::fs::read(&self.log).unwrap_or_default();
+        let text = String::from_utf8_lossy(&log);
+        let lines: Vec<&str> = text.lines().collect();
+        let end = lines.get(lines.len().saturating_sub(5)..).unwrap_or_default();
+        end.iter().map(|line| format!("  {line}\n")).collect()
+    }
+}
+
+/// The postmaster named in `postmaster.pid`, if it runs.
+fn postmaster(data_dir: &Path) -> Option<i32> {
+    let text = std::fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
+    let pid = text.lines().next()?.trim().parse().ok()?;
+    let cwd = std::fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
+    (cwd == data_dir).then_some(pid)
+}
+
+/// Every process of the demo that works in `dir` or has a path below it in its arguments. The user's shells and pagers
+/// there are left out.
+fn processes_of(dir: &Path) -> Vec<i32> {
+    let Ok(entries) = std::fs::read_dir("/proc") else {
+        return Vec::new();
+    };
+    let inside = format!("{}/", dir.display());
+    entries
+        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok())
+        .filter(|pid| is_ours(*pid))
+        .filter(|pid| {
+            let cwd = std::fs::read_link(format!("/proc/{pid}/cwd"));
+            cwd.is_ok_and(|cwd| cwd.starts_with(dir))
+                || arguments(*pid).iter().any(|argument| argument.contains(&inside))
+        })
+        .collect()
+}
+
+/// Whether the process is Matriarch, PostgreSQL, or one of its tools.
+fn is_ours(pid: i32) -> bool {
+    let Ok(program) = std::fs::read_link(format!("/proc/{pid}/exe")) else {
+        return false;
+    };
+    let name = program
+        .file_name()
+        .and_then(|name| name.to_str())
+        .unwrap_or_default();
+    std::env::current_exe().is_ok_and(|me| me == program)
+        || ["postgres", "initdb"].contains(&name)
+        || name.starts_with("pg_")
+}
+
+fn arguments(pid: i32) -> Vec<String> {
+    let bytes = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    bytes
+        .split(|byte| *byte == 0)
+        .map(|argument| String::from_utf8_lossy(argument).into_owned())
+        .collect()
+}
+
+/// Sends a signal; a process that has already ended is no error.
+fn send(pid: i32, signal: Signal) {
+    let _ = kill(Pid::from_raw(pid), signal);
+}

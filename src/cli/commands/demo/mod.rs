@@ -1,0 +1,167 @@
+//! `matriarch demo`: three nodes on this machine, a live table, and the process ids to kill.
+//!
+//! ```text
+//!   Workspace       a temporary directory, three node files, free ports
+//!   Daemons         three `matriarch run` as children; one that dies is restarted after 3 s, as systemd would
+//!   TestWriter      a client that commits one row after another and measures interruptions
+//!   Screen          instructions once, then a block that is rewritten in place (plain lines without a terminal)
+//! ```
+//!
+//! Apart from that restart the demo makes no decision and repairs nothing. Ctrl-C (or SIGTERM, or a closed terminal)
+//! stops the daemons with their PostgreSQL, kills what is left, and removes the directory.
+//!
+//! Caveat: a demo that is killed with SIGKILL leaves its nodes running and its directory behind.
+
+mod daemons;
+mod screen;
+mod setup;
+mod status;
+mod writer;
+
+use crate::cli::{CliError, block_on};
+use crate::clock;
+use crate::cluster::Moment;
+use clap::Args;
+use daemons::Daemons;
+use screen::{Frame, Screen, say};
+use setup::Workspace;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+use thiserror::Error;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use writer::TestWriter;
+
+/// Interval between two updates of the screen.
+const TICK: Duration = Duration::from_millis(250);
+/// Time within which three empty nodes must have formed a cluster.
+const FORMING_DEADLINE_MS: u64 = 120_000;
+
+/// Start three nodes on this machine and watch them heal
+#[derive(Args, Debug)]
+pub struct Demo {
+    /// Loopback address on which the three nodes listen
+    #[arg(long, default_value_t = Ipv4Addr::LOCALHOST)]
+    address: Ipv4Addr,
+}
+
+impl Demo {
+    pub(crate) fn execute(self) -> Result<(), CliError> {
+        block_on(async { Ok(run(self.address).await?) })
+    }
+}
+
+/// Why the demo ended; each text is a sentence for the user.
+#[derive(Debug, Error)]
+pub enum DemoError {
+    /// Nothing was started: something on this machine must change first.
+    #[error("{0}")]
+    Refused(String),
+    /// The demo started and failed; everything has been stopped and removed.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// Runs the demo until the user ends it.
+async fn run(address: Ipv4Addr) -> Result<(), DemoError> {
+    let mut signals = StopSignals::listen()?;
+    let workspace = Workspace::create(address)?;
+    let outcome = match Daemons::start(&workspace) {
+        Ok(mut daemons) => {
+            let outcome = show(&workspace, &mut daemons, &mut signals).await;
+            say("\nStopping everything ...");
+            daemons.end().await;
+            outcome
+        }
+        Err(error) => Err(error),
+    };
+    workspace.remove();
+    if outcome.is_ok() {
+        say(&format!(
+            "All processes have ended and {} is removed.",
+            workspace.dir.display()
+        ));
+    }
+    outcome
+}
+
+/// Updates the screen until the user ends the demo or the nodes fail to form a cluster.
+async fn show(
+    workspace: &Workspace,
+    daemons: &mut Daemons,
+    signals: &mut StopSignals,
+) -> Result<(), DemoError> {
+    let mut screen = Screen::new();
+    say(&format!(
+        "Starting three nodes in {} ...",
+        workspace.dir.display()
+    ));
+    let writer = TestWriter::start(workspace);
+    let begun = clock::now();
+    let mut has_formed = false;
+    let mut system_id = None;
+    let mut tick = tokio::time::interval(TICK);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            () = signals.received() => return Ok(()),
+            _ = tick.tick() => {}
+        }
+        for event in daemons.restart_dead(has_formed)? {
+            screen.event(event);
+        }
+        let view = status::cluster_view(workspace, system_id.take()).await;
+        system_id.clone_from(&view.system_id);
+        if !has_formed && view.is_complete() {
+            has_formed = true;
+            screen.introduce(workspace);
+        }
+        if has_formed {
+            screen.draw(&Frame {
+                view: &view,
+                daemons,
+                writes: writer.stats(),
+            });
+        } else {
+            check_progress(begun, daemons)?;
+        }
+    }
+}
+
+fn check_progress(begun: Moment, daemons: &Daemons) -> Result<(), DemoError> {
+    if clock::now().since(begun) < FORMING_DEADLINE_MS {
+        return Ok(());
+    }
+    Err(DemoError::Failed(format!(
+        "the three nodes have not become a cluster within {} s; their last words:\n{}",
+        FORMING_DEADLINE_MS / 1000,
+        daemons.log_tail()
+    )))
+}
+
+/// Signals that end the demo. They are handled from the start, so that an early Ctrl-C leaves nothing behind.
+struct StopSignals {
+    interrupt: Signal,
+    terminate: Signal,
+    hangup: Signal,
+}
+
+impl StopSignals {
+    fn listen() -> Result<Self, DemoError> {
+        let listen = |kind| {
+            signal(kind).map_err(|error| DemoError::Refused(format!("signals cannot be received: {error}")))
+        };
+        Ok(Self {
+            interrupt: listen(SignalKind::interrupt())?,
+            terminate: listen(SignalKind::terminate())?,
+            hangup: listen(SignalKind::hangup())?,
+        })
+    }
+
+    async fn received(&mut self) {
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+            _ = self.hangup.recv() => {}
+        }
+    }
+}

@@ -1,0 +1,294 @@
+//! The demo's output: instructions once, then a block rewritten in place, or plain lines without a terminal.
+
+use super::daemons::{DaemonProcess, Daemons, Pids};
+use super::setup::{DemoNode, Workspace};
+use super::status::{ClusterView, Member};
+use super::writer::WriteStats;
+use crate::cli::output::member_table::{Members, titled};
+use crate::cli::output::rows::Format;
+use crate::clock;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use std::collections::VecDeque;
+use std::io::{IsTerminal, Write};
+
+/// Number of events on the screen.
+const EVENTS: usize = 5;
+/// A border, the heading, a border, three members, a border.
+const TABLE_LINES: usize = 7;
+
+/// The state that one update shows.
+pub(super) struct Frame<'a> {
+    pub(crate) view: &'a ClusterView,
+    pub(super) daemons: &'a Daemons,
+    pub(crate) writes: WriteStats,
+}
+
+/// The screen and the state it showed last.
+pub(super) struct Screen {
+    is_terminal: bool,
+    drawn: Vec<String>,
+    events: VecDeque<String>,
+    table: Vec<Member>,
+    interruptions: u64,
+    suggested: Pids,
+}
+
+impl Screen {
+    pub(crate) fn new() -> Self {
+        Self {
+            is_terminal: std::io::stdout().is_terminal(),
+            drawn: Vec::new(),
+            events: VecDeque::new(),
+            table: Vec::new(),
+            interruptions: 0,
+            suggested: Pids::default(),
+        }
+    }
+
+    /// Prints once how to connect and what to try, so that it can be copied.
+    pub(super) fn introduce(&self, workspace: &Workspace) {
+        let hosts: Vec<String> = workspace
+            .nodes
+            .iter()
+            .map(|node| format!("{}:{}", node.address, node.postgres))
+            .collect();
+        let exe = std::env::current_exe()
+            .map_or_else(|_| "matriarch".to_owned(), |path| path.display().to_string());
+        let first = workspace.nodes.first();
+        let rest = first.map(DemoNode::url).unwrap_or_default();
+        let (secret, file) = first
+            .map(|node| (node.secret.clone(), node.node_file().display().to_string()))
+            .unwrap_or_default();
+        say(&format!(
+            "
+Three nodes stream. A client commits a row every few milliseconds into table demo.
+
+Connect (goes wherever writes are accepted):
+  psql \"postgresql://postgres:{secret}@{}/postgres?target_session_attrs=read-write\"
+Look at it in a browser:
+  {rest}/ui
+Or from another terminal:
+  {exe} -c {file} list
+  {exe} -c {file} explain
+  curl -s {rest}/cluster
+Logs:
+  {}/node*/matriarch.log
+
+Kill what you like, from another terminal; the lines below always name the present processes.
+  The primary's PostgreSQL killed: writes go on within about half a second.
+  Its daemon killed or stopped:    its guard ends PostgreSQL when the lease of 2 s runs out, another node takes over.
+                                   The demo starts a dead daemon again after 3 s, as systemd would.
+  Its whole node killed:           the same, and the node returns as a replica.
+  A replica killed:                the writing client notices nothing.
+Ctrl-C stops everything and removes {}.
+",
+            hosts.join(","),
+            workspace.dir.display(),
+            workspace.dir.display(),
+        ));
+    }
+
+    /// Records an event with the time of day.
+    pub(crate) fn event(&mut self, what: String) {
+        let line = format!("{}  {what}", time_of_day());
+        if !self.is_terminal {
+            say(&line);
+        }
+        if self.events.len() == EVENTS {
+            self.events.pop_front();
+        }
+        self.events.push_back(line);
+    }
+
+    /// Shows the present state: rewrites changed lines on a terminal, else prints changes.
+    pub(super) fn draw(&mut self, frame: &Frame<'_>) {
+        self.notice(frame);
+        if self.is_terminal {
+            let lines = self.block(frame);
+            self.rewrite(lines);
+            return;
+        }
+        let (primary, replica) = kill_targets(frame);
+        if primary.is_complete() && replica.is_complete() && primary != self.suggested {
+            self.suggested = primary;
+            suggestions(primary, replica).iter().for_each(|line| say(line));
+        }
+    }
+
+    /// Turns differences from the previous update into events.
+    fn notice(&mut self, frame: &Frame<'_>) {
+        if frame.writes.interruptions > self.interruptions
+            && let Some((ms, node)) = &frame.writes.last_interruption
+        {
+            self.interruptions = frame.writes.interruptions;
+            self.event(format!(
+                "writes had stopped for {} s and go on at {node}",
+                seconds(*ms)
+            ));
+        }
+        // If no node answers, the last table remains the one to compare with.
+        if frame.view.members.is_empty() {
+            return;
+        }
+        let changes: Vec<String> = frame
+            .view
+            .members
+            .iter()
+            .filter(|member| !self.table.iter().any(|before| is_same(before, member)))
+            .map(|member| {
+                // As in the table; an unreachable member has no timeline.
+                let mut change = format!("{} is {}, {}", member.name, titled(&member.role), member.state);
+                if !member.timeline.is_empty() {
+                    change.push_str(&format!(", timeline {}", member.timeline));
+                }
+                change
+            })
+            .collect();
+        self.table = frame.view.members.to_vec();
+        changes.into_iter().for_each(|change| self.event(change));
+    }
+
+    fn block(&self, frame: &Frame<'_>) -> Vec<String> {
+        let table = Members {
+            name: "demo",
+            cluster: &frame.view.cluster,
+            witnesses: &[],
+        };
+        let text = table.render(frame.view.system_id.as_deref(), false, Format::Pretty);
+        let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+        // The block keeps its height while the table is shorter.
+        lines.resize(lines.len().max(TABLE_LINES), String::new());
+        lines.push(String::new());
+        let (primary, replica) = kill_targets(frame);
+        lines.extend(suggestions(primary, replica));
+        lines.push(String::new());
+        lines.push(writes_line(&frame.writes));
+        lines.push(String::new());
+        lines.extend((0..EVENTS).map(|i| {
+            self.events
+                .get(i)
+                .map_or(String::new(), |event| format!("  {event}"))
+        }));
+        lines
+    }
+
+    /// Writes only changed lines, so that text selected elsewhere stays selected.
+    fn rewrite(&mut self, lines: Vec<String>) {
+        let mut out = String::from("\x1b[?7l");
+        if self.drawn.len() != lines.len() {
+            // The old block is erased: a notice below the table changes the height.
+            if !self.drawn.is_empty() {
+                out.push_str(&format!("\x1b[{}A\r\x1b[J", self.drawn.len()));
+            }
+            self.drawn = vec![String::new(); lines.len()];
+            out.push_str(&"\n".repeat(lines.len()));
+        }
+        for (i, (new, old)) in lines.iter().zip(&self.drawn).enumerate() {
+            if new != old {
+                let up = lines.len() - i;
+                out.push_str(&format!("\x1b[{up}A\r\x1b[K{new}\r\x1b[{up}B"));
+            }
+        }
+        out.push_str("\x1b[?7h");
+        self.drawn = lines;
+        let mut stdout = std::io::stdout();
+        // A closed terminal sends SIGHUP, which ends the demo.
+        let _ = stdout.write_all(out.as_bytes()).and_then(|()| stdout.flush());
+    }
+}
+
+/// Prints a line. A closed terminal or pipe must not keep the demo from cleaning up.
+pub(crate) fn say(line: &str) {
+    let _ = writeln!(std::io::stdout(), "{line}");
+}
+
+/// Prints an error line.
+pub(crate) fn print_error(line: &str) {
+    let _ = writeln!(std::io::stderr(), "{line}");
+}
+
+/// Process ids of the primary and of one replica.
+fn kill_targets(frame: &Frame<'_>) -> (Pids, Pids) {
+    let of = |is_wanted: fn(&Member) -> bool| {
+        let member = frame.view.members.iter().find(|member| is_wanted(member));
+        let process = frame
+            .daemons
+            .processes
+            .iter()
+            .find(|process| member.is_some_and(|member| member.name == process.name));
+        process.map(DaemonProcess::pids).unwrap_or_default()
+    };
+    (
+        of(Member::is_primary),
+        of(|member| !member.is_primary() && member.state == "streaming"),
+    )
+}
+
+/// For display only.
+fn time_of_day() -> String {
+    let ms = i64::try_from(clock::wall_ms()).unwrap_or(0);
+    let now = Timestamp::from_millisecond(ms).unwrap_or(Timestamp::UNIX_EPOCH);
+    now.to_zoned(TimeZone::system()).strftime("%H:%M:%S").to_string()
+}
+
+/// Compares everything but the lag, which changes all the time.
+fn is_same(before: &Member, now: &Member) -> bool {
+    (&before.name, &before.role, &before.state, &before.timeline)
+        == (&now.name, &now.role, &now.state, &now.timeline)
+}
+
+/// Commands to copy, for the present primary and one replica.
+fn suggestions(primary: Pids, replica: Pids) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut suggest = |what: &str, pids: &[Option<i32>], why: &str| {
+        let known: Option<Vec<String>> = pids.iter().map(|pid| pid.map(|pid| pid.to_string())).collect();
+        lines.push(match known {
+            Some(pids) => format!("  {:<34} # {why}", format!("{what} {}", pids.join(" "))),
+            None => format!("  {:<34} # {why}: not all of it runs now", ""),
+        });
+    };
+    let Pids {
+        daemon,
+        guard,
+        postmaster,
+    } = primary;
+    suggest("kill -9", &[postmaster], "the primary's PostgreSQL");
+    suggest("kill -9", &[daemon], "its daemon");
+    suggest("kill -9", &[daemon, guard, postmaster], "its whole node");
+    suggest("kill -STOP", &[daemon], "its daemon hangs; kill -CONT wakes it");
+    suggest(
+        "kill -9",
+        &[replica.daemon, replica.guard, replica.postmaster],
+        "a replica's whole node",
+    );
+    lines
+}
+
+fn writes_line(stats: &WriteStats) -> String {
+    let Some((_, node)) = &stats.last else {
+        return "  no row committed yet".to_owned();
+    };
+    let last_interruption = stats
+        .last_interruption
+        .as_ref()
+        .map_or("none yet".to_owned(), |(ms, _)| format!("{} s", seconds(*ms)));
+    match stats.since_last_ms() {
+        gap if gap >= 200 => {
+            format!(
+                "  {} rows committed; no commit for {}.{} s",
+                stats.rows,
+                gap / 1_000,
+                gap % 1_000 / 100
+            )
+        }
+        _ => format!(
+            "  {} rows committed, now at {node}; last interruption: {last_interruption}",
+            stats.rows
+        ),
+    }
+}
+
+fn seconds(ms: u64) -> String {
+    format!("{}.{:02}", ms / 1000, ms % 1000 / 10)
+}

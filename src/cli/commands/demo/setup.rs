@@ -1,0 +1,249 @@
+//! The demo's directory, ports and three node files.
+
+use super::DemoError;
+use super::screen::print_error;
+use nix::unistd::{Uid, User, chown};
+use std::fs::Permissions;
+use std::io::Write;
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+/// Short enough to be copied from the screen.
+const SECRET_BYTES: usize = 9;
+const NODES: u16 = 3;
+const FIRST_REST: u16 = 8008;
+const FIRST_POSTGRES: u16 = 5532;
+const FIRST_PEER: u16 = 2222;
+
+/// Name, addresses and directory of one node.
+pub(super) struct DemoNode {
+    pub(crate) name: String,
+    pub(crate) address: Ipv4Addr,
+    pub(crate) dir: PathBuf,
+    rest: u16,
+    pub(crate) postgres: u16,
+    peer: u16,
+    /// The password for everything in the demo. Without one, any user of this machine could run commands as ours.
+    pub(crate) secret: String,
+}
+
+impl DemoNode {
+    pub(crate) fn url(&self) -> String {
+        format!("http://{}:{}", self.address, self.rest)
+    }
+
+    pub(crate) fn node_file(&self) -> PathBuf {
+        self.dir.join("node.yml")
+    }
+
+    pub(crate) fn log(&self) -> PathBuf {
+        self.dir.join("matriarch.log")
+    }
+
+    pub(crate) fn data_dir(&self) -> PathBuf {
+        self.dir.join("data")
+    }
+}
+
+/// The demo's directory and its nodes.
+pub(super) struct Workspace {
+    pub(crate) dir: PathBuf,
+    pub(crate) nodes: Vec<DemoNode>,
+}
+
+impl Workspace {
+    /// Checks the ports, creates the directory and writes the node files.
+    pub(crate) fn create(address: Ipv4Addr) -> Result<Self, DemoError> {
+        if !address.is_loopback() {
+            return Err(DemoError::Refused(format!(
+                "the demo listens on loopback only: {address} is not 127.x.x.x"
+            )));
+        }
+        let dir = std::env::temp_dir().join(format!("matriarch-demo-{}", std::process::id()));
+        let nodes = nodes(&dir, address);
+        let workspace = Self { dir, nodes };
+        workspace.check_ports()?;
+        let owner = owner_of_data()?;
+        workspace
+            .write(owner.as_ref())
+            .inspect_err(|_| workspace.remove())?;
+        Ok(workspace)
+    }
+
+    /// Removes the directory; reports what cannot be removed.
+    pub(crate) fn remove(&self) {
+        crate::postgres::free_memory_below(&self.dir);
+        if let Err(error) = std::fs::remove_dir_all(&self.dir) {
+            print_error(&format!("{} could not be removed: {error}", self.dir.display()));
+        }
+    }
+
+    fn check_ports(&self) -> Result<(), DemoError> {
+        let taken: Vec<String> = self
+            .nodes
+            .iter()
+            .flat_map(|node| [node.rest, node.postgres, node.peer].map(|port| (node.address, port)))
+            .filter(|address| TcpListener::bind(address).is_err())
+            .map(|(_, port)| port.to_string())
+            .collect();
+        if taken.is_empty() {
+            return Ok(());
+        }
+        Err(DemoError::Refused(format!(
+            "the demo needs the ports 8008-8010, 5532-5534 and 2222-2224; in use: {} \
+             (is another demo running?)",
+            taken.join(", ")
+        )))
+    }
+
+    fn write(&self, owner: Option<&User>) -> Result<(), DemoError> {
+        make_dir(&self.dir, owner)?;
+        for node in &self.nodes {
+            make_dir(&node.dir, owner)?;
+            make_dir(&node.dir.join("socket"), owner)?;
+            let file = node.node_file();
+            let mut options = std::fs::File::options();
+            let opened = options.write(true).create_new(true).mode(0o600).open(&file);
+            let written = opened.and_then(|mut opened| opened.write_all(self.node_file(node).as_bytes()));
+            written.map_err(|error| cannot("write", &file, &error))?;
+        }
+        Ok(())
+    }
+
+    fn node_file(&self, node: &DemoNode) -> String {
+        let DemoNode {
+            name,
+            address,
+            dir,
+            rest,
+            postgres,
+            peer,
+            secret,
+        } = node;
+        let dir = dir.display();
+        let partners: Vec<String> = self
+            .nodes
+            .iter()
+            .filter(|other| other.name != *name)
+            .map(|other| format!("'{}:{}'", other.address, other.peer))
+            .collect();
+        let partners = partners.join(", ");
+        format!(
+            "scope: demo
+name: {name}
+restapi:
+  listen: {address}:{rest}
+  connect_address: {address}:{rest}
+  authentication: {{username: demo, password: '{secret}'}}
+raft:
+  self_addr: {address}:{peer}
+  partner_addrs: [{partners}]
+  data_dir: {dir}/raft
+  password: '{secret}'
+bootstrap:
+  dcs:
+    ttl: 2
+    synchronous_mode: quorum
+    postgresql:
+      use_pg_rewind: true
+      use_slots: true
+  initdb:
+  - encoding: UTF8
+  - data-checksums
+  pg_hba:
+  - local all all trust
+  - host all all 127.0.0.0/8 scram-sha-256
+  - host replication all 127.0.0.0/8 scram-sha-256
+postgresql:
+  listen: {address}:{postgres}
+  connect_address: {address}:{postgres}
+  data_dir: {dir}/data
+  pgpass: {dir}/pgpass
+  authentication:
+    superuser:
+      username: postgres
+      password: '{secret}'
+    replication:
+      username: replicator
+      password: '{secret}'
+    rewind:
+      username: rewinder
+      password: '{secret}'
+  parameters:
+    unix_socket_directories: '{dir}/socket'
+    password_encryption: scram-sha-256
+    shared_buffers: 32MB
+"
+        )
+    }
+}
+
+fn nodes(dir: &Path, address: Ipv4Addr) -> Vec<DemoNode> {
+    let secret = crate::cli::secrets::secret(SECRET_BYTES);
+    let node = |i| DemoNode {
+        secret: secret.clone(),
+        name: format!("node{}", i + 1),
+        address,
+        dir: dir.join(format!("node{}", i + 1)),
+        rest: FIRST_REST + i,
+        postgres: FIRST_POSTGRES + i,
+        peer: FIRST_PEER + i,
+    };
+    (0..NODES).map(node).collect()
+}
+
+/// The user that owns the data: `postgres` if the demo runs as root, because PostgreSQL refuses to run as root.
+fn owner_of_data() -> Result<Option<User>, DemoError> {
+    if !Uid::effective().is_root() {
+        return Ok(None);
+    }
+    match User::from_name("postgres") {
+        Ok(Some(user)) => Ok(Some(user)),
+        Ok(None) | Err(_) => Err(DemoError::Refused(
+            "there is no user postgres: install PostgreSQL first (on Debian and Ubuntu: apt-get install postgresql)"
+                .to_owned(),
+        )),
+    }
+}
+
+fn make_dir(dir: &Path, owner: Option<&User>) -> Result<(), DemoError> {
+    std::fs::DirBuilder::new()
+        .mode(0o755)
+        .create(dir)
+        .map_err(|error| cannot("create", dir, &error))?;
+    // The umask restricts the mode above, and the user postgres must reach its data.
+    std::fs::set_permissions(dir, Permissions::from_mode(0o755))
+        .map_err(|error| cannot("open", dir, &error))?;
+    if let Some(user) = owner {
+        chown(dir, Some(user.uid), Some(user.gid))
+            .map_err(|error| cannot("give to user postgres", dir, &error.into()))?;
+    }
+    Ok(())
+}
+
+fn cannot(what: &str, path: &Path, error: &std::io::Error) -> DemoError {
+    DemoError::Refused(format!("cannot {what} {}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn the_node_files_are_understood_without_a_warning() {
+        let dir = tempfile::tempdir().unwrap().keep();
+        let workspace = Workspace {
+            nodes: nodes(&dir, Ipv4Addr::LOCALHOST),
+            dir,
+        };
+        for node in &workspace.nodes {
+            let file = workspace.dir.join(&node.name);
+            std::fs::write(&file, workspace.node_file(node)).unwrap();
+            let loaded = crate::config::load(&file, &BTreeMap::new()).expect("a good node file");
+            assert_eq!(loaded.warnings, Vec::<String>::new());
+        }
+        workspace.remove();
+    }
+}

@@ -1,0 +1,92 @@
+//! `demote-cluster`: a whole cluster follows another one. It prints the token that `promote-cluster` asks for at the other site, so
+//! that there are never two primaries.
+
+use super::site_switch::Change;
+use crate::cli::args::program_name::CommandStatus;
+use crate::cli::args::target::Target;
+use crate::cli::cluster::Cluster;
+use crate::cli::document::number;
+use crate::cli::error::CliError;
+use crate::cli::output::console::Console;
+use crate::cluster::{Lsn, SiteToken, Timeline, WalEnd};
+use axum::http::Method;
+use clap::Args;
+use serde_json::{Map, Value, json};
+
+/// Have a whole cluster follow the primary of another one.
+#[derive(Args, Debug)]
+pub struct DemoteCluster {
+    /// Name of the cluster
+    cluster: Option<String>,
+    /// Address of the other cluster's primary; several, with commas between them, are tried in turn
+    #[arg(long)]
+    host: Option<String>,
+    /// Its port
+    #[arg(long)]
+    port: Option<u16>,
+    /// Command that fetches the other cluster's WAL from an archive
+    #[arg(long)]
+    restore_command: Option<String>,
+    /// Replication slot to use on the other cluster's primary
+    #[arg(long)]
+    primary_slot_name: Option<String>,
+    /// Ask nothing
+    #[arg(long)]
+    force: bool,
+}
+
+impl DemoteCluster {
+    pub(crate) async fn execute(
+        self,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        let section: Map<String, Value> = [
+            ("host", self.host.map(Value::from)),
+            ("port", self.port.map(Value::from)),
+            ("restore_command", self.restore_command.map(Value::from)),
+            ("primary_slot_name", self.primary_slot_name.map(Value::from)),
+        ]
+        .into_iter()
+        .filter_map(|(key, value)| Some((key.to_owned(), value?)))
+        .collect();
+        if !["host", "port", "restore_command"]
+            .iter()
+            .any(|key| section.contains_key(*key))
+        {
+            return Err(CliError::Refused(
+                "At least --host, --port or --restore-command should be specified".to_owned(),
+            ));
+        }
+        let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
+        let body = json!({"standby_cluster": section});
+        let change = Change {
+            verb: "demot",
+            role: "standby_leader",
+            method: Method::PATCH,
+            path: "/config",
+        };
+        change.confirm(&cluster, self.force, console)?;
+        change.carry_out(&mut cluster, &body, console).await?;
+        match token(&cluster).await {
+            Some(token) => console.say(&format!(
+                "At the other site: matriarch promote-cluster --token {token}"
+            ))?,
+            None => console.note("note: its leader does not say up to where it has the log; list shows it"),
+        }
+        Ok(CommandStatus::Success)
+    }
+}
+
+/// Where the log of a cluster ends that has just been demoted: nothing can be added to it before the other one is promoted.
+async fn token(cluster: &Cluster) -> Option<SiteToken> {
+    let status = cluster.get_from(&cluster.leader()?, "/patroni").await.ok()?;
+    let location = status.get("xlog").map(|xlog| number(xlog, "replayed_location"));
+    Some(SiteToken {
+        system_id: cluster.system_id()?.parse().ok()?,
+        end: WalEnd {
+            timeline: Timeline(u32::try_from(number(&status, "timeline")).ok()?),
+            lsn: Lsn(location.filter(|lsn| *lsn > 0)?),
+        },
+    })
+}

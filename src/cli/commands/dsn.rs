@@ -1,0 +1,66 @@
+//! `dsn`: prints host and port of a member's PostgreSQL.
+
+use crate::cli::args::program_name::CommandStatus;
+use crate::cli::args::role::Role;
+use crate::cli::args::target::Target;
+use crate::cli::cluster::{Cluster, Member};
+use crate::cli::error::CliError;
+use crate::cli::output::console::Console;
+use clap::Args;
+
+/// Say where a member's PostgreSQL is; the leader's when nothing else is asked for.
+#[derive(Args, Debug)]
+pub struct Dsn {
+    /// Name of the cluster
+    cluster: Option<String>,
+    #[command(flatten)]
+    which: Which,
+}
+
+/// One member, by its role or by its name.
+#[derive(Args, Debug)]
+pub(crate) struct Which {
+    /// A member of this role
+    #[arg(short, long, value_enum, ignore_case = true)]
+    pub(crate) role: Option<Role>,
+    /// The member of this name
+    #[arg(short, long, value_name = "NAME")]
+    pub(crate) member: Option<String>,
+}
+
+impl Dsn {
+    pub(crate) async fn execute(
+        self,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        self.which.check()?;
+        let cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
+        let Some(member) = self.which.find(&cluster) else {
+            return Err(CliError::Refused("Can not find a suitable member".to_owned()));
+        };
+        console.say(&format!("host={} port={}", member.host, member.port))?;
+        Ok(CommandStatus::Success)
+    }
+}
+
+impl Which {
+    /// `--role` and `--member` exclude each other.
+    pub(crate) fn check(&self) -> Result<(), CliError> {
+        match (self.role, &self.member) {
+            (Some(_), Some(_)) => Err(CliError::Refused(
+                "--role and --member are mutually exclusive options".to_owned(),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// The first matching member; the leader by default.
+    pub(crate) fn find(&self, cluster: &Cluster) -> Option<Member> {
+        let role = self.role.unwrap_or(Role::Leader);
+        cluster.members().into_iter().find(|member| match &self.member {
+            Some(name) => member.name == *name,
+            None => role.fits(member),
+        })
+    }
+}

@@ -1,0 +1,44 @@
+//! `failover`: promotes a chosen replica, even if there is no working primary.
+
+use super::primary_change::{Kind, SwitchoverCommand};
+use crate::cli::args::program_name::CommandStatus;
+use crate::cli::args::target::Target;
+use crate::cli::cluster::Cluster;
+use crate::cli::error::CliError;
+use crate::cli::output::console::Console;
+use clap::Args;
+
+/// Fail over to a replica, also without a healthy primary.
+#[derive(Args, Debug)]
+pub struct Failover {
+    /// Name of the cluster
+    cluster: Option<String>,
+    /// Who takes over
+    #[arg(long, value_name = "NAME")]
+    candidate: Option<String>,
+    /// Also where acknowledged commits may be lost by it
+    #[arg(long)]
+    accept_data_loss: bool,
+    /// Ask nothing
+    #[arg(long)]
+    force: bool,
+}
+
+impl Failover {
+    pub(crate) async fn execute(
+        self,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        let cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
+        let command = SwitchoverCommand {
+            kind: Kind::Failover,
+            leader: None,
+            candidate: self.candidate,
+            scheduled: None,
+            accept_loss: self.accept_data_loss,
+            force: self.force,
+        };
+        command.execute(cluster, console).await
+    }
+}

@@ -1,0 +1,119 @@
+//! `flush`: cancels scheduled restarts or a scheduled switchover.
+
+use super::restart::unanswered;
+use crate::cli::args::members::{MemberSelection, confirm_members};
+use crate::cli::args::program_name::CommandStatus;
+use crate::cli::args::role::Role;
+use crate::cli::args::target::Target;
+use crate::cli::cluster::Cluster;
+use crate::cli::error::CliError;
+use crate::cli::output::console::Console;
+use crate::rest_client::{ApiRequest, ApiResponse};
+use axum::http::Method;
+use clap::Args;
+use std::time::Duration;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Forget a planned restart or switchover.
+#[derive(Args, Debug)]
+#[command(override_usage = usage("matriarch"))]
+pub struct Flush {
+    /// Name of the cluster, names of members, and last what is to be forgotten: `restart` or `switchover`
+    #[arg(required = true, num_args = 2.., value_name = "CLUSTER [MEMBER]... TARGET")]
+    words: Vec<String>,
+    /// Only members of this role
+    #[arg(short, long, value_enum, ignore_case = true)]
+    role: Option<Role>,
+    /// Ask nothing
+    #[arg(long)]
+    force: bool,
+}
+
+/// Written by hand, because clap cannot express that the last word selects the target.
+pub(crate) fn usage(program: &str) -> String {
+    format!("{program} flush [OPTIONS] CLUSTER [MEMBER]... <restart|switchover>")
+}
+
+impl Flush {
+    pub(crate) async fn execute(
+        mut self,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        let last = self.words.pop().unwrap_or_default();
+        if !matches!(last.as_str(), "restart" | "switchover") {
+            return Err(CliError::Usage(format!(
+                "'{last}' is neither restart nor switchover, which stands last"
+            )));
+        }
+        let mut names = self.words.into_iter();
+        let name = names.next();
+        let members: Vec<String> = names.collect();
+        let cluster = Cluster::find(target, name.as_deref(), console).await?;
+        if last == "switchover" {
+            return switchover(&cluster, console).await;
+        }
+        let selection = MemberSelection {
+            names: &members,
+            role: self.role,
+            default_role: Role::Any,
+            takes_standby_leader: false,
+            action: "flush",
+            empty_selects_all: true,
+            force: self.force,
+        };
+        let members = selection.resolve(&cluster, console)?;
+        confirm_members(console, self.force, "flush scheduled restarts of", &members, "")?;
+        let mut well = true;
+        for member in &members {
+            let name = &member.name;
+            let line = if member.scheduled_restart {
+                let (line, success) = match cluster.send(member, &delete("/restart")).await {
+                    Ok(ApiResponse { status, text, .. }) if status >= 400 => (
+                        format!(
+                            "Failed: flush scheduled restart for member {name}, status code={status}, ({text})"
+                        ),
+                        false,
+                    ),
+                    Ok(_) => (
+                        format!("Success: flush scheduled restart for member {name}"),
+                        true,
+                    ),
+                    Err(error) => (unanswered("flush scheduled restart", name, error), false),
+                };
+                well &= success;
+                line
+            } else {
+                format!("No scheduled restart for member {name}")
+            };
+            console.say(&line)?;
+        }
+        Ok(CommandStatus::from_success(well))
+    }
+}
+
+async fn switchover(cluster: &Cluster, console: &mut Console<'_>) -> Result<CommandStatus, CliError> {
+    if !cluster.plans_switchover() {
+        console.say("No pending scheduled switchover")?;
+        return Ok(CommandStatus::Success);
+    }
+    let ApiResponse { status, text, .. } = cluster.send_any(None, &delete("/switchover")).await?;
+    let line = match status {
+        200 => format!("Success: {text}"),
+        404 => format!("Failed: {text}"),
+        _ => format!("Failed: flush switchover, status code={status}, ({text})"),
+    };
+    console.say(&line)?;
+    Ok(CommandStatus::from_success(status == 200))
+}
+
+fn delete(path: &str) -> ApiRequest<'_> {
+    ApiRequest {
+        method: Method::DELETE,
+        path,
+        body: None,
+        request_timeout: REQUEST_TIMEOUT,
+        if_match: None,
+    }
+}

@@ -1,0 +1,67 @@
+//! `history`: the timelines that ended, where, by which rule, and the next primary.
+
+use crate::cli::args::program_name::CommandStatus;
+use crate::cli::args::target::Target;
+use crate::cli::cluster::Cluster;
+use crate::cli::error::CliError;
+use crate::cli::output::console::Console;
+use crate::cli::output::rows::{Column, Format, Sheet};
+use clap::Args;
+use serde_json::Value;
+
+/// Show the timelines that ended, and why.
+#[derive(Args, Debug)]
+pub struct History {
+    /// Name of the cluster
+    cluster: Option<String>,
+    /// How to show it
+    #[arg(short, long, value_enum, default_value_t)]
+    format: Format,
+}
+
+impl History {
+    pub(crate) async fn execute(
+        self,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
+        let answer = cluster.get("/history").await?;
+        match answer.document.as_array() {
+            Some(rows) => console.print(&history_sheet(rows).render(self.format))?,
+            None => {
+                return Err(CliError::Answer {
+                    url: answer.url,
+                    what: "a history",
+                });
+            }
+        }
+        Ok(CommandStatus::Success)
+    }
+}
+
+/// The table of the `/history` document.
+pub(crate) fn history_sheet(rows: &[Value]) -> Sheet {
+    let column = |name, right| Column {
+        name,
+        heading: Some(name),
+        right,
+    };
+    let columns = vec![
+        column("TL", true),
+        column("LSN", true),
+        column("Reason", false),
+        column("Timestamp", false),
+        column("New Leader", false),
+    ];
+    let whole = |row: &Value| {
+        let mut cells = row.as_array().cloned().unwrap_or_default();
+        cells.resize(columns.len(), "".into());
+        cells
+    };
+    Sheet {
+        title: None,
+        rows: rows.iter().map(whole).collect(),
+        columns,
+    }
+}

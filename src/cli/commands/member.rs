@@ -1,0 +1,177 @@
+//! `member list|add|remove`: the members of the Raft group and their votes.
+
+use crate::cli::args::program_name::CommandStatus;
+use crate::cli::args::target::Target;
+use crate::cli::cluster::Cluster;
+use crate::cli::document::{array, flag, text};
+use crate::cli::error::CliError;
+use crate::cli::output::console::Console;
+use crate::cli::output::rows::{Column, Format, Sheet};
+use crate::rest_client::ApiRequest;
+use axum::http::Method;
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Silence after which the time is shown in seconds instead of milliseconds.
+const AWAY_MS: u64 = 10_000;
+
+/// Show, add and remove members of the group.
+#[derive(Args, Debug)]
+pub struct MemberCommand {
+    #[command(subcommand)]
+    what: What,
+}
+
+#[derive(Debug, Subcommand)]
+enum What {
+    /// Show who votes, who learns, and when each was last heard
+    List {
+        /// Name of the cluster
+        cluster: Option<String>,
+        /// How to show it
+        #[arg(short, long, value_enum, default_value_t)]
+        format: Format,
+    },
+    /// Let a member that was removed join again
+    Add {
+        /// Its name
+        name: String,
+    },
+    /// Take a member out: its vote, its replication slot, its place in the synchronous set
+    Remove {
+        /// Its name
+        name: String,
+        /// Also when no further loss would be survived; asks nothing
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+impl MemberCommand {
+    pub(crate) async fn execute(
+        self,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        match self.what {
+            What::List { cluster, format } => {
+                let mut cluster = Cluster::find(target, cluster.as_deref(), console).await?;
+                let answer = cluster.get("/members").await?;
+                console.print(&sheet(&answer.document).render(format))?;
+                if format == Format::Pretty {
+                    for name in array(&answer.document, "removed")
+                        .iter()
+                        .filter_map(Value::as_str)
+                    {
+                        console.say(&format!(
+                            " Removed: {name} (`matriarch member add {name}` lets it join again)"
+                        ))?;
+                    }
+                }
+                Ok(CommandStatus::Success)
+            }
+            What::Add { name } => {
+                let body = json!({"name": name});
+                ask(target, console, Method::POST, &body).await
+            }
+            What::Remove { name, force } => {
+                let question = format!("Do you want to take {name} out of the cluster?");
+                if !force && !console.confirm(&question)? {
+                    console.say("Nothing was changed.")?;
+                    return Ok(CommandStatus::Refused);
+                }
+                let body = json!({"name": name, "force": force});
+                ask(target, console, Method::DELETE, &body).await
+            }
+        }
+    }
+}
+
+async fn ask(
+    target: &Target,
+    console: &mut Console<'_>,
+    method: Method,
+    body: &Value,
+) -> Result<CommandStatus, CliError> {
+    let cluster = Cluster::find(target, None, console).await?;
+    let request = ApiRequest {
+        method,
+        path: "/members",
+        body: Some(body),
+        request_timeout: REQUEST_TIMEOUT,
+        if_match: None,
+    };
+    let reply = cluster.send_any(None, &request).await?;
+    let well = reply.status == 200;
+    let word = if well { "Success" } else { "Failed" };
+    console.say(&format!("{word}: {}", reply.text))?;
+    Ok(CommandStatus::from_success(well))
+}
+
+fn sheet(document: &Value) -> Sheet {
+    let column = |name, right| Column {
+        name,
+        heading: Some(name),
+        right,
+    };
+    Sheet {
+        title: Some(format!("Members of {}", text(document, "scope"))),
+        columns: vec![
+            column("Member", false),
+            column("Raft id", false),
+            column("Address", false),
+            column("Vote", false),
+            column("Data", false),
+            column("Last heard", true),
+            column("Level", true),
+        ],
+        rows: array(document, "members").iter().map(row).collect(),
+    }
+}
+
+fn row(member: &Value) -> Vec<Value> {
+    let vote = match flag(member, "leaving") {
+        true => format!("{} (leaving)", text(member, "vote")),
+        false => text(member, "vote").to_owned(),
+    };
+    let heard = match member.get("last_heard_ms").and_then(Value::as_u64) {
+        Some(ms) if ms < AWAY_MS => format!("{ms} ms"),
+        Some(ms) => format!("{} s", ms / 1_000),
+        None => "never".to_owned(),
+    };
+    let address = match text(member, "address") {
+        "" => "none",
+        address => address,
+    };
+    vec![
+        text(member, "name").into(),
+        text(member, "raft_id").into(),
+        address.into(),
+        vote.into(),
+        if flag(member, "data") { "yes" } else { "witness" }.into(),
+        heard.into(),
+        member.get("level").cloned().unwrap_or_default(),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_member_is_a_row() {
+        let document = json!({"scope": "herd", "members": [
+            {"name": "n1", "raft_id": "18446744073709551615", "address": "10.0.0.1:2222", "vote": "leader", "data": true,
+             "level": 3, "last_heard_ms": 120, "leaving": false},
+            {"name": "n2", "raft_id": "7", "address": "", "vote": "none", "data": false,
+             "level": 3, "last_heard_ms": 61_000, "leaving": true},
+        ], "removed": []});
+        let table = sheet(&document).render(Format::Tsv);
+        let expected = "Member\tRaft id\tAddress\tVote\tData\tLast heard\tLevel\n\
+                        n1\t18446744073709551615\t10.0.0.1:2222\tleader\tyes\t120 ms\t3\n\
+                        n2\t7\tnone\tnone (leaving)\twitness\t61 s\t3\n";
+        assert_eq!(table, expected);
+    }
+}

@@ -1,0 +1,381 @@
+//! `matriarch migrate FILE`: reports what happens to each key of a Patroni node file, and writes the file for Matriarch.
+//!
+//! Without `--output` everything goes to standard output, the report as comments above the file: `matriarch migrate
+//! patroni.yml > node.yml` gives a valid node file, once the lines under "to do" are done.
+
+use crate::cli::CliError;
+use crate::cli::output::console::Console;
+use crate::config::{self, Migration, MigrationWishes, Problem};
+use clap::Args;
+use nix::unistd::{Uid, User, geteuid};
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::fs::{DirBuilder, File, Permissions};
+use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+
+/// Longest line in the list of keys, characters.
+const WIDTH: usize = 100;
+
+/// Say what becomes of a node file of Patroni, and make one for Matriarch of it
+#[derive(Args, Debug)]
+pub struct Migrate {
+    /// The file of Patroni
+    file: PathBuf,
+    /// Write the new file here, which must not be there yet; otherwise it is printed
+    #[arg(short, long)]
+    output: Option<PathBuf>,
+    /// Peer address of another node, host:port; once for each
+    #[arg(long = "partner", value_name = "HOST:PORT")]
+    partners: Vec<String>,
+    /// Change ttl to this many seconds
+    #[arg(long, value_name = "SECONDS")]
+    ttl: Option<f64>,
+}
+
+impl Migrate {
+    /// Exits with 1 if the file has a key that Matriarch refuses.
+    pub(crate) fn execute(
+        self,
+        env: &BTreeMap<String, String>,
+        console: &mut Console<'_>,
+    ) -> Result<u8, CliError> {
+        let wishes = MigrationWishes {
+            partners: self.partners,
+            ttl: self.ttl.map(|ttl| ttl.to_string()),
+        };
+        let done = config::migration(&self.file, env, &wishes)
+            .map_err(|problems| CliError::Config(problems.iter().map(Problem::to_string).collect()))?;
+        let report = report(&self.file, &done);
+        match &self.output {
+            None => console.print(&format!("{}\n{}", commented(&report), done.text))?,
+            Some(output) => {
+                let reader = Reader::of(&self.file, done.data_dir.as_deref());
+                let next = write(output, &done.text, &reader)?;
+                console.print(&format!(
+                    "{report}\n{} is written. Next: {next}\n",
+                    output.display()
+                ))?;
+            }
+        }
+        Ok(u8::from(!done.refused.is_empty()))
+    }
+}
+
+/// Owner and mode of the new file, which holds passwords.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Reader {
+    uid: u32,
+    gid: u32,
+    mode: u32,
+}
+
+impl Reader {
+    /// The owner of the data directory, as whom the daemon runs. Without data on this machine, owner and group of Patroni's
+    /// file, but never all users.
+    fn of(patroni: &Path, data_dir: Option<&Path>) -> Self {
+        let owner = data_dir.and_then(|dir| dir.metadata().ok());
+        if let Some(owner) = owner.filter(|owner| owner.uid() != 0) {
+            return Self {
+                uid: owner.uid(),
+                gid: owner.gid(),
+                mode: 0o600,
+            };
+        }
+        patroni.metadata().map_or(
+            Self {
+                uid: geteuid().as_raw(),
+                gid: nix::unistd::getegid().as_raw(),
+                mode: 0o600,
+            },
+            |file| Self {
+                uid: file.uid(),
+                gid: file.gid(),
+                mode: 0o600 | file.mode() & 0o040,
+            },
+        )
+    }
+
+    fn name(self) -> String {
+        let user = User::from_uid(Uid::from_raw(self.uid)).ok().flatten();
+        user.map_or_else(|| self.uid.to_string(), |user| user.name)
+    }
+}
+
+/// Writes the file, never over an existing one, and creates its directory. Returns the command to run next.
+fn write(output: &Path, text: &str, reader: &Reader) -> Result<String, CliError> {
+    let refuse = |path: &Path, error: std::io::Error| {
+        CliError::Target(format!("--output: {}: {error}", path.display()))
+    };
+    if let Some(dir) = output.parent() {
+        make(dir).map_err(|error| refuse(dir, error))?;
+    }
+    let written = || {
+        let mut file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(output)?;
+        file.write_all(text.as_bytes())?;
+        let given = fchown(&file, Some(reader.uid), Some(reader.gid)).is_ok();
+        file.set_permissions(Permissions::from_mode(reader.mode))?;
+        Ok(given)
+    };
+    let given = written().map_err(|error| refuse(output, error))?;
+    let (file, user) = (output.display(), reader.name());
+    Ok(match given {
+        false => format!("as root, chown {user} {file}; then, as {user}, matriarch check {file}"),
+        true if geteuid().as_raw() == reader.uid => format!("matriarch check {file}"),
+        true => format!("sudo -u {user} matriarch check {file}"),
+    })
+}
+
+/// Creates a directory, and those above it, that the daemon's user can enter, whatever the umask is.
+fn make(dir: &Path) -> std::io::Result<()> {
+    if dir.as_os_str().is_empty() || dir.exists() {
+        return Ok(());
+    }
+    if let Some(above) = dir.parent() {
+        make(above)?;
+    }
+    DirBuilder::new().mode(0o755).create(dir)?;
+    std::fs::set_permissions(dir, Permissions::from_mode(0o755))
+}
+
+fn commented(report: &str) -> String {
+    report.lines().fold(String::new(), |mut text, line| {
+        let _ = writeln!(text, "# {line}");
+        text.replace("# \n", "#\n")
+    })
+}
+
+/// The report, section by section; empty sections are left out.
+fn report(file: &Path, done: &Migration) -> String {
+    let mut text = format!("What becomes of {}\n", file.display());
+    let place = format!("{}:", file.display());
+    let plain = |lines: &[String]| -> Vec<String> {
+        // The heading already names the file.
+        let short = |line: &String| line.strip_prefix(&place).map(|rest| format!("line {rest}"));
+        lines
+            .iter()
+            .map(|line| short(line).unwrap_or_else(|| line.clone()))
+            .collect()
+    };
+    let obeyed = format!("Obeyed as written ({} keys)", done.obeyed.len());
+    section(&mut text, &obeyed, &wrapped(&done.obeyed));
+    section(
+        &mut text,
+        "Without effect, may stay or go",
+        &plain(&done.without_effect),
+    );
+    section(
+        &mut text,
+        "Refused: a node does not start before this is changed",
+        &plain(&done.refused),
+    );
+    section(&mut text, "Good to know", &done.notes);
+    let added: Vec<String> = done
+        .added
+        .iter()
+        .flat_map(|added| added.lines())
+        .map(str::to_owned)
+        .collect();
+    section(&mut text, "Added", &added);
+    section(&mut text, "To do", &done.to_do);
+    text
+}
+
+fn section(text: &mut String, title: &str, lines: &[String]) {
+    if lines.is_empty() {
+        return;
+    }
+    let _ = writeln!(text, "\n{title}:");
+    for line in lines.iter().flat_map(|line| line.lines()) {
+        let _ = writeln!(text, "  {line}");
+    }
+}
+
+fn wrapped(words: &[String]) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in words {
+        match lines.last_mut() {
+            Some(line) if line.len() + word.len() + 2 <= WIDTH => {
+                line.push_str(", ");
+                line.push_str(word);
+            }
+            _ => lines.push(word.clone()),
+        }
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::fixtures::recorded;
+
+    fn migrated(file: &str, wishes: &MigrationWishes) -> (String, Migration) {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/cli/testdata/migrate");
+        let file = dir.join(file);
+        let env = [("HOME".to_owned(), "/var/lib/pgsql".to_owned())].into();
+        let done = config::migration(&file, &env, wishes).unwrap();
+        let shown = report(&file, &done).replace(&format!("{}/", dir.display()), "");
+        (shown, done)
+    }
+
+    /// Typical Patroni files: report and new file as one text.
+    #[test]
+    fn files_of_patroni_as_people_have_them() {
+        for (file, wishes) in [
+            (
+                "etcd3",
+                MigrationWishes {
+                    ttl: Some("2".into()),
+                    ..MigrationWishes::default()
+                },
+            ),
+            (
+                "consul",
+                MigrationWishes {
+                    partners: vec!["10.2.0.2".into(), "10.2.0.3:2223".into()],
+                    ttl: Some("3".into()),
+                },
+            ),
+            ("refused", MigrationWishes::default()),
+        ] {
+            let (shown, done) = migrated(&format!("{file}.yml"), &wishes);
+            recorded(
+                &format!("cli/testdata/migrate/{file}.txt"),
+                &format!("{}\n{}", commented(&shown), done.text),
+            );
+        }
+    }
+
+    /// What `check` and `migrate` say of files like those that the best-known templates make. A file that is refused for nothing
+    /// but its example of a secret becomes a valid one.
+    #[test]
+    fn files_as_templates_make_them() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/cli/testdata/templates");
+        let env = [("HOME".to_owned(), "/var/lib/postgresql".to_owned())].into();
+        let files = dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
+        for file in files.filter(|file| file.extension().is_some_and(|end| end == "yml")) {
+            let (loaded, problems) = config::load_all(&file, &env);
+            let mut text = String::from("matriarch check\n\n");
+            problems
+                .iter()
+                .for_each(|why| writeln!(text, "error: {why}").unwrap());
+            let warnings = loaded.into_iter().flat_map(|loaded| loaded.warnings);
+            warnings.for_each(|why| writeln!(text, "warning: {why}").unwrap());
+            let wishes = MigrationWishes {
+                ttl: Some("2".to_owned()),
+                ..MigrationWishes::default()
+            };
+            let done = config::migration(&file, &env, &wishes).unwrap();
+            write!(text, "\nmatriarch migrate --ttl 2\n\n{}", report(&file, &done)).unwrap();
+            let name = file.file_stem().unwrap().to_str().unwrap();
+            recorded(
+                &format!("cli/testdata/templates/{name}.txt"),
+                &text.replace(&format!("{}/", dir.display()), ""),
+            );
+            let own = tempfile::tempdir().unwrap();
+            let made = own.path().join("node.yml");
+            let whole = format!("{}\n{}", commented(&report(&file, &done)), done.text);
+            std::fs::write(&made, whole.replace("change-me", "secret")).unwrap();
+            let left = config::load_all(&made, &env).1;
+            let refused = done.refused.iter().filter(|why| !why.contains("change-me"));
+            assert_eq!(left.len(), refused.count(), "{name}: {left:?}");
+        }
+    }
+
+    /// Every input is kept, and the output is a valid node file.
+    #[test]
+    fn what_is_printed_is_a_node_file() {
+        let wishes = MigrationWishes::default();
+        let (shown, done) = migrated("etcd3.yml", &wishes);
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("node.yml");
+        let text = format!("{}\n{}", commented(&shown), done.text);
+        // As the first line under "to do" says.
+        std::fs::write(&file, text.replace("change-me", "secret")).unwrap();
+        let loaded = config::load(&file, &BTreeMap::new()).unwrap();
+        assert_eq!(
+            loaded.config.raft.partner_addrs,
+            ["10.1.0.12:2222", "10.1.0.13:2222"]
+        );
+        // A second run finds the section and adds nothing.
+        let again = config::migration(&file, &BTreeMap::new(), &wishes).unwrap();
+        assert_eq!(again.added, None);
+    }
+
+    /// The directory is created, and only the user that runs the daemon can read the file.
+    #[test]
+    fn the_file_is_for_the_daemon_and_never_written_over() {
+        let dir = tempfile::tempdir().unwrap();
+        let (patroni, data) = (dir.path().join("patroni.yml"), dir.path().join("data"));
+        std::fs::write(&patroni, "").unwrap();
+        std::fs::set_permissions(&patroni, Permissions::from_mode(0o644)).unwrap();
+        std::fs::create_dir(&data).unwrap();
+        let root = geteuid().is_root();
+        if root {
+            std::os::unix::fs::chown(&data, Some(65_534), Some(65_534)).unwrap();
+        }
+        let file = dir.path().join("etc/matriarch/node.yml");
+        let reader = Reader::of(&patroni, Some(&data));
+        let next = write(&file, "one", &reader).unwrap();
+        let made = file.metadata().unwrap();
+        assert_eq!(
+            (made.uid(), made.mode() & 0o777),
+            (data.metadata().unwrap().uid(), 0o600)
+        );
+        assert_eq!(next.starts_with("sudo -u "), root, "{next}");
+        let entered = file.parent().unwrap().metadata().unwrap();
+        assert_eq!(entered.mode() & 0o777, 0o755);
+        assert!(
+            write(&file, "two", &reader)
+                .unwrap_err()
+                .to_string()
+                .contains("--output")
+        );
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), "one");
+        // Without data: owner and group of Patroni's file, but not all users.
+        assert_eq!(Reader::of(&patroni, None).mode, 0o640);
+    }
+
+    /// A given `ttl` is written if the file has none, and the values that Patroni keeps beside the data are reported.
+    #[test]
+    fn a_wished_ttl_is_written_and_holds_over_what_patroni_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().display();
+        let text = format!(
+            "scope: s\nname: n1\nbootstrap:\n  dcs:\n    # seconds\n    loop_wait: 10\npostgresql:\n  \
+             data_dir: {data}\n  listen: 10.0.0.1:5432\n"
+        );
+        let file = dir.path().join("patroni.yml");
+        std::fs::write(&file, &text).unwrap();
+        let kept = r#"{"ttl":30,"slots":{"My Slot":0}}"#;
+        std::fs::write(dir.path().join(config::KEPT_BY_PATRONI), kept).unwrap();
+        let migrated = |ttl: &str| {
+            let wishes = MigrationWishes {
+                ttl: Some(ttl.to_owned()),
+                ..MigrationWishes::default()
+            };
+            config::migration(&file, &BTreeMap::new(), &wishes).unwrap()
+        };
+        let done = migrated("2");
+        assert!(
+            done.text
+                .contains("    # seconds\n    ttl: 2\n    loop_wait: 10\n"),
+            "{}",
+            done.text
+        );
+        let notes = done.notes.join("\n");
+        assert!(
+            notes.contains("begins with the dynamic configuration in")
+                && notes.contains("not taken over: slots.My Slot"),
+            "{notes}"
+        );
+        assert!(!notes.contains("30"), "{notes}");
+        assert!(migrated("25").text.contains("ttl: 25s\n"));
+    }
+}

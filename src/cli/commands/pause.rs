@@ -1,0 +1,136 @@
+//! `pause` and `resume`: maintenance mode, in which PostgreSQL is left alone.
+
+use super::reload::loop_wait_s;
+use crate::cli::args::program_name::CommandStatus;
+use crate::cli::args::target::Target;
+use crate::cli::cluster::Cluster;
+use crate::cli::document::flag;
+use crate::cli::error::CliError;
+use crate::cli::output::console::Console;
+use crate::clock;
+use crate::rest_client::ApiRequest;
+use axum::http::Method;
+use clap::Args;
+use serde_json::json;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// Interval between two checks of `--wait`.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Longer than a change of the settings takes to commit.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Switch automatic failover off.
+#[derive(Args, Debug)]
+pub struct Pause {
+    #[command(flatten)]
+    switch: Switch,
+}
+
+/// Switch automatic failover on again.
+#[derive(Args, Debug)]
+pub struct Resume {
+    #[command(flatten)]
+    switch: Switch,
+}
+
+#[derive(Args, Debug)]
+struct Switch {
+    /// Name of the cluster
+    cluster: Option<String>,
+    /// Wait until every member has heard of it
+    #[arg(long)]
+    wait: bool,
+}
+
+impl Pause {
+    pub(crate) async fn execute(
+        self,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        self.switch.turn(true, target, console).await
+    }
+}
+
+impl Resume {
+    pub(crate) async fn execute(
+        self,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        self.switch.turn(false, target, console).await
+    }
+}
+
+impl Switch {
+    async fn turn(
+        self,
+        paused: bool,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
+        if cluster.is_paused() == paused {
+            let state = if paused { "already" } else { "not" };
+            return Err(CliError::Refused(format!("Cluster is {state} paused")));
+        }
+        let (verb, state) = if paused {
+            ("pause", "paused")
+        } else {
+            ("resume", "resumed")
+        };
+        let body = json!({"pause": paused.then_some(true)});
+        let request = ApiRequest {
+            method: Method::PATCH,
+            path: "/config",
+            body: Some(&body),
+            request_timeout: REQUEST_TIMEOUT,
+            if_match: None,
+        };
+        let reply = cluster.send_any(None, &request).await?;
+        if reply.status != 200 {
+            console.say(&format!(
+                "Failed: {verb} cluster management status code={}, ({})",
+                reply.status, reply.text
+            ))?;
+            return Ok(CommandStatus::Refused);
+        }
+        if self.wait {
+            console.say(&format!(
+                "'{verb}' request sent, waiting until it is recognized by all nodes"
+            ))?;
+            let pending = wait(&mut cluster, paused).await;
+            if !pending.is_empty() {
+                console.say(&format!(
+                    "Failed: the cluster is {state}, but not yet on: {}",
+                    pending.join(", ")
+                ))?;
+                return Ok(CommandStatus::Refused);
+            }
+        }
+        console.say(&format!("Success: cluster management is {state}"))?;
+        Ok(CommandStatus::Success)
+    }
+}
+
+/// Waits until every member reports the new mode, as long as Patroni does; returns the names of those that have not.
+async fn wait(cluster: &mut Cluster, paused: bool) -> Vec<String> {
+    let timeout_ms = (loop_wait_s(cluster).await + 1) * 1000;
+    let begun = clock::now();
+    let mut members = cluster.members();
+    loop {
+        let mut pending = Vec::new();
+        for member in members {
+            let status = cluster.get_from(&member, "/patroni").await;
+            if status.map_or(true, |status| flag(&status, "pause") != paused) {
+                pending.push(member);
+            }
+        }
+        if pending.is_empty() || clock::now().since(begun) > timeout_ms {
+            return pending.into_iter().map(|member| member.name).collect();
+        }
+        members = pending;
+        sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,274 @@
+//! What `switchover` and `failover` share; prompts for what the arguments do not say.
+
+use crate::cli::args::program_name::CommandStatus;
+use crate::cli::args::schedule;
+use crate::cli::cluster::{Cluster, Member};
+use crate::cli::error::CliError;
+use crate::cli::output::console::{Console, local_time};
+use crate::cli::output::rows::Format;
+use crate::rest_client::{ApiRequest, ApiResponse};
+use axum::http::Method;
+use serde_json::{Map, Value};
+use std::time::Duration;
+
+/// Longer than a node takes to give up.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The key that accepts data loss, in the request and in the refusal that asks for it.
+const LOSS: &str = "accept_data_loss";
+
+/// Which of the two commands runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Planned change of a working primary.
+    Switchover,
+    /// Promotion of a chosen member, whatever state the primary is in.
+    Failover,
+}
+
+impl Kind {
+    fn word(self) -> &'static str {
+        match self {
+            Self::Switchover => "switchover",
+            Self::Failover => "failover",
+        }
+    }
+}
+
+/// The options of both commands.
+pub(super) struct SwitchoverCommand {
+    pub(crate) kind: Kind,
+    /// `--leader`.
+    pub(crate) leader: Option<String>,
+    /// `--candidate`.
+    pub(crate) candidate: Option<String>,
+    /// `--scheduled`.
+    pub(crate) scheduled: Option<String>,
+    /// `--accept-data-loss`: acknowledged commits may be lost.
+    pub(super) accept_loss: bool,
+    /// `--force`: no prompts.
+    pub(crate) force: bool,
+}
+
+/// The request to the cluster.
+struct SwitchoverRequest {
+    leader: Option<String>,
+    candidate: Option<String>,
+    at: Option<String>,
+    accept_loss: bool,
+}
+
+impl SwitchoverCommand {
+    /// Checks and confirms the options, sends the request, and prints the result.
+    pub(crate) async fn execute(
+        self,
+        mut cluster: Cluster,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        console.say("Current cluster topology")?;
+        console.print(&cluster.table(Format::Pretty))?;
+        let mut request = self.request(&cluster, console)?;
+        if !self.force {
+            self.confirm(&mut request, &cluster, console)?;
+        }
+        let mut reply = self.send(&cluster, &request, console).await?;
+        if reply.status == 412 && reply.text.contains(LOSS) && !request.accept_loss && !self.force {
+            console.say(&reply.text)?;
+            if !console.confirm("Are you sure you want to accept that loss?")? {
+                return Err(self.aborted());
+            }
+            request.accept_loss = true;
+            reply = self.send(&cluster, &request, console).await?;
+        }
+        if !matches!(reply.status, 200 | 202) {
+            let word = match self.kind {
+                Kind::Switchover => "Switchover",
+                Kind::Failover => "Failover",
+            };
+            console.say(&format!(
+                "{word} failed, details: {}, {}",
+                reply.status, reply.text
+            ))?;
+            if reply.text.contains(LOSS) {
+                console.note("note: with --accept-data-loss the loss is accepted");
+            }
+            return Ok(CommandStatus::Refused);
+        }
+        console.say(&format!("{} {}", local_time(5), reply.text))?;
+        cluster.refresh().await?;
+        console.print(&cluster.table(Format::Pretty))?;
+        Ok(CommandStatus::Success)
+    }
+
+    async fn send(
+        &self,
+        cluster: &Cluster,
+        request: &SwitchoverRequest,
+        console: &Console<'_>,
+    ) -> Result<ApiResponse, CliError> {
+        // Without a leader the candidate answers best.
+        let candidate = request.candidate.as_deref();
+        let to = candidate.and_then(|name| cluster.members().into_iter().find(|m| m.name == name));
+        let first = cluster.leader().or(to);
+        let path = format!("/{}", self.kind.word());
+        let body = Value::Object(request.body());
+        let api_request = ApiRequest {
+            method: Method::POST,
+            path: &path,
+            body: Some(&body),
+            request_timeout: REQUEST_TIMEOUT,
+            if_match: None,
+        };
+        let _spinner = console.spinner(&format!("waiting for the {}", self.kind.word()));
+        cluster.send_any(first.as_ref(), &api_request).await
+    }
+
+    fn aborted(&self) -> CliError {
+        CliError::Refused(format!("Aborted {}", self.kind.word()))
+    }
+
+    fn request(&self, cluster: &Cluster, console: &mut Console<'_>) -> Result<SwitchoverRequest, CliError> {
+        let scope = cluster.name();
+        let refused = |why: String| Err(CliError::Refused(why));
+        let present = cluster.leader();
+        let leader = match (self.kind, &present) {
+            (Kind::Failover, _) => None,
+            (Kind::Switchover, None) => return refused("This cluster has no leader".to_owned()),
+            (Kind::Switchover, Some(present)) => {
+                let named = match &self.leader {
+                    Some(name) => name.clone(),
+                    None if self.force => present.name.clone(),
+                    None => console.ask("Primary", Some(&present.name))?,
+                };
+                if named != present.name {
+                    return refused(format!("Member {named} is not the leader of cluster {scope}"));
+                }
+                Some(named)
+            }
+        };
+        let names = candidates(cluster);
+        if names.is_empty() {
+            return refused(format!("No candidates found to {} to", self.kind.word()));
+        }
+        let candidate = self.candidate(&names, console)?;
+        match &candidate {
+            None if self.kind == Kind::Failover => {
+                return refused("Failover could be performed only to a specific candidate".to_owned());
+            }
+            Some(name) if present.as_ref().is_some_and(|present| present.name == *name) => {
+                return refused(format!("Member {name} is already the leader of cluster {scope}"));
+            }
+            Some(name) if !names.contains(name) => {
+                return refused(format!(
+                    "Member {name} does not exist in cluster {scope} or is tagged as nofailover"
+                ));
+            }
+            _ => {}
+        }
+        let at = self.scheduled_at(console)?;
+        if at.is_some() && cluster.is_paused() {
+            return refused("Can't schedule switchover in the paused state".to_owned());
+        }
+        Ok(SwitchoverRequest {
+            leader,
+            candidate,
+            at,
+            accept_loss: self.accept_loss,
+        })
+    }
+
+    fn candidate(&self, names: &[String], console: &mut Console<'_>) -> Result<Option<String>, CliError> {
+        let named = match &self.candidate {
+            Some(name) => name.clone(),
+            None if self.force => return Ok(None),
+            None => {
+                let quoted: Vec<String> = names.iter().map(|name| format!("'{name}'")).collect();
+                console.ask(&format!("Candidate [{}]", quoted.join(", ")), Some(""))?
+            }
+        };
+        Ok(Some(named).filter(|name| !name.is_empty()))
+    }
+
+    fn scheduled_at(&self, console: &mut Console<'_>) -> Result<Option<String>, CliError> {
+        match &self.scheduled {
+            _ if self.kind == Kind::Failover => Ok(None),
+            Some(text) => schedule::parse(text),
+            None if self.force => Ok(None),
+            None => {
+                let question = format!(
+                    "When should the switchover take place (e.g. {})",
+                    schedule::example()
+                );
+                schedule::parse(&console.ask(&question, Some("now"))?)
+            }
+        }
+    }
+
+    fn confirm(
+        &self,
+        request: &mut SwitchoverRequest,
+        cluster: &Cluster,
+        console: &mut Console<'_>,
+    ) -> Result<(), CliError> {
+        let (word, scope) = (self.kind.word(), cluster.name());
+        let require_yes = |question: String, console: &mut Console<'_>| match console.confirm(&question) {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(self.aborted()),
+            Err(error) => Err(error),
+        };
+        let members = cluster.members();
+        let chosen = members
+            .iter()
+            .find(|m| Some(m.name.as_str()) == request.candidate.as_deref());
+        let is_synchronous = members.iter().any(Member::is_synchronous);
+        if let Some(chosen) = chosen
+            && self.kind == Kind::Failover
+            && is_synchronous
+            && !chosen.is_synchronous()
+        {
+            let question = format!(
+                "{} is asynchronous and may lack acknowledged commits. Are you sure you want to failover to it?",
+                chosen.name
+            );
+            require_yes(question, console)?;
+            request.accept_loss = true;
+        }
+        let demoting = cluster.leader().map_or_else(String::new, |leader| {
+            format!(", demoting current leader {}", leader.name)
+        });
+        let what = match &request.at {
+            Some(at) => format!("schedule {word} of cluster {scope} at {at}{demoting}"),
+            None => format!("{word} cluster {scope}{demoting}"),
+        };
+        require_yes(format!("Are you sure you want to {what}?"), console)
+    }
+}
+
+impl SwitchoverRequest {
+    fn body(&self) -> Map<String, Value> {
+        let pairs = [
+            ("leader", &self.leader),
+            ("candidate", &self.candidate),
+            ("scheduled_at", &self.at),
+        ];
+        let mut body: Map<String, Value> = pairs
+            .into_iter()
+            .filter_map(|(key, value)| Some((key.to_owned(), value.as_ref()?.as_str().into())))
+            .collect();
+        if self.accept_loss {
+            body.insert(LOSS.to_owned(), true.into());
+        }
+        body
+    }
+}
+
+fn candidates(cluster: &Cluster) -> Vec<String> {
+    let mut names: Vec<String> = cluster
+        .members()
+        .into_iter()
+        .filter(|member| !member.leads() && !member.nofailover)
+        .map(|member| member.name)
+        .collect();
+    names.sort();
+    names
+}

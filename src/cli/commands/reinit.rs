@@ -1,0 +1,186 @@
+//! `reinit`: replicas delete their data and copy it again.
+
+use super::restart::unanswered;
+use crate::cli::args::members::{MemberSelection, confirm_members};
+use crate::cli::args::program_name::CommandStatus;
+use crate::cli::args::role::Role;
+use crate::cli::args::target::Target;
+use crate::cli::cluster::{Cluster, Member};
+use crate::cli::document::{array, text};
+use crate::cli::error::CliError;
+use crate::cli::output::console::Console;
+use crate::rest_client::{ApiRequest, REQUEST_TIMEOUT};
+use axum::http::Method;
+use clap::Args;
+use serde_json::{Map, Value};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// Interval between two checks of `--wait`.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A member's state while it copies the data.
+const COPYING: &str = "creating replica";
+
+/// Number of checks after which a member that neither copies nor runs counts as failed.
+const IDLE_POLLS: u32 = 5;
+
+/// Reinitialize replicas, or rebuild a standby cluster by naming its leader.
+#[derive(Args, Debug)]
+pub struct Reinit {
+    /// Name of the cluster
+    cluster: String,
+    /// Names of members
+    member: Vec<String>,
+    /// Ask nothing, and stop whatever a member is busy with
+    #[arg(long)]
+    force: bool,
+    /// Wait until the new copies are complete
+    #[arg(long)]
+    wait: bool,
+    /// Copy from the leader, not from a replica
+    #[arg(long)]
+    from_leader: bool,
+}
+
+impl Reinit {
+    pub(crate) async fn execute(
+        self,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        let cluster = Cluster::find(target, Some(&self.cluster), console).await?;
+        let selection = MemberSelection {
+            names: &self.member,
+            role: None,
+            default_role: Role::Replica,
+            takes_standby_leader: true,
+            action: "reinitialize",
+            empty_selects_all: false,
+            force: self.force,
+        };
+        let members = selection.resolve(&cluster, console)?;
+        if let Some(leader) = members.iter().find(|member| member.leads()) {
+            console.note(&format!(
+                "note: {} is the standby leader. It is cloned from the upstream cluster; afterwards every member that cannot follow \
+                 it is cloned as well. Transactions that the upstream cluster does not have are discarded.",
+                leader.name
+            ));
+        }
+        confirm_members(console, self.force, "reinitialize", &members, "")?;
+        let mut begun = Vec::new();
+        for member in &members {
+            if self.begin(&cluster, member, console).await? {
+                begun.push(member.clone());
+            }
+        }
+        let mut well = begun.len() == members.len();
+        if self.wait {
+            well &= wait(&cluster, begun, console).await?;
+        }
+        Ok(CommandStatus::from_success(well))
+    }
+
+    /// Requests a new copy from one member; if it is busy, the user may have that operation stopped.
+    async fn begin(
+        &self,
+        cluster: &Cluster,
+        member: &Member,
+        console: &mut Console<'_>,
+    ) -> Result<bool, CliError> {
+        let name = &member.name;
+        let mut force = self.force;
+        loop {
+            let mut body = Map::from_iter([("force".to_owned(), force.into())]);
+            if self.from_leader {
+                body.insert("from_leader".to_owned(), true.into());
+            }
+            let request = ApiRequest {
+                method: Method::POST,
+                path: "/reinitialize",
+                body: Some(&Value::Object(body)),
+                request_timeout: REQUEST_TIMEOUT * 5,
+                if_match: None,
+            };
+            let reply = match cluster.send(member, &request).await {
+                Ok(reply) => reply,
+                Err(error) => {
+                    console.say(&unanswered("reinitialize", name, error))?;
+                    return Ok(false);
+                }
+            };
+            if reply.status < 400 {
+                console.say(&format!("Success: reinitialize for member {name}"))?;
+                return Ok(true);
+            }
+            console.say(&format!(
+                "Failed: reinitialize for member {name}, status code={}, ({})",
+                reply.status, reply.text
+            ))?;
+            let is_busy = reply.text.ends_with("already in progress");
+            if force
+                || !is_busy
+                || !console.confirm("Do you want to stop that and reinitialize all the same?")?
+            {
+                return Ok(false);
+            }
+            force = true;
+        }
+    }
+}
+
+/// Waits until every copy is complete, without a timeout; the user may interrupt it.
+async fn wait(cluster: &Cluster, begun: Vec<Member>, console: &mut Console<'_>) -> Result<bool, CliError> {
+    let mut waiting: Vec<(Member, u32)> = begun.into_iter().map(|member| (member, 0)).collect();
+    let mut printed = usize::MAX;
+    let mut well = true;
+    let spinner = console.spinner(COPYING);
+    while !waiting.is_empty() {
+        if waiting.len() != printed {
+            let names: Vec<&str> = waiting.iter().map(|(member, _)| member.name.as_str()).collect();
+            let line = format!("Waiting for reinitialize to complete on: {}", names.join(", "));
+            spinner.suspend(|| console.say(&line))?;
+            printed = waiting.len();
+        }
+        sleep(POLL_INTERVAL).await;
+        let mut left = Vec::new();
+        for (member, idle) in waiting {
+            let state = cluster.get_from(&member, "/patroni").await;
+            match state.as_ref().map(|status| text(status, "state")) {
+                Ok("running") => {
+                    let line = format!("Reinitialize is completed on: {}", member.name);
+                    spinner.suspend(|| console.say(&line))?;
+                }
+                Ok(state) if state != COPYING && idle + 1 >= IDLE_POLLS => {
+                    let line = format!(
+                        "Failed: reinitialize for member {}, it is now: {state}",
+                        member.name
+                    );
+                    spinner.suspend(|| console.say(&line))?;
+                    well = false;
+                }
+                Ok(state) if state != COPYING => left.push((member, idle + 1)),
+                Ok(_) => {
+                    if console.is_terminal
+                        && let Some(activity) = activity(cluster, &member).await
+                    {
+                        spinner.show(&format!("{}: {activity}", member.name));
+                    }
+                    left.push((member, 0));
+                }
+                // Unreachable for a moment.
+                Err(_) => left.push((member, 0)),
+            }
+        }
+        waiting = left;
+    }
+    Ok(well)
+}
+
+/// The node's description of the copy's progress.
+async fn activity(cluster: &Cluster, member: &Member) -> Option<String> {
+    let document = cluster.get_from(member, "/explain").await.ok()?;
+    let own = array(&document, "members")
+        .iter()
+        .find(|one| text(one, "name") == member.name)?;
+    Some(text(own, "activity").to_owned()).filter(|activity| !activity.is_empty())
+}

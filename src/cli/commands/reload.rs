@@ -1,0 +1,98 @@
+//! `reload`: members read their node files again.
+
+use super::restart::unanswered;
+use crate::cli::args::members::{MemberSelection, confirm_members};
+use crate::cli::args::program_name::CommandStatus;
+use crate::cli::args::role::Role;
+use crate::cli::args::target::Target;
+use crate::cli::cluster::Cluster;
+use crate::cli::document::number;
+use crate::cli::error::CliError;
+use crate::cli::output::console::Console;
+use crate::rest_client::{ApiRequest, ApiResponse, REQUEST_TIMEOUT};
+use axum::http::Method;
+use clap::Args;
+
+/// Default of `loop_wait`, seconds.
+pub(super) const LOOP_WAIT_S: u64 = 10;
+
+/// Have members read their node files again.
+#[derive(Args, Debug)]
+pub struct Reload {
+    /// Name of the cluster
+    cluster: String,
+    /// Names of members; all of them when left out
+    member: Vec<String>,
+    /// Only members of this role
+    #[arg(short, long, value_enum, ignore_case = true)]
+    role: Option<Role>,
+    /// Ask nothing
+    #[arg(long)]
+    force: bool,
+}
+
+impl Reload {
+    pub(crate) async fn execute(
+        self,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        let mut cluster = Cluster::find(target, Some(&self.cluster), console).await?;
+        let selection = MemberSelection {
+            names: &self.member,
+            role: self.role,
+            default_role: Role::Any,
+            takes_standby_leader: false,
+            action: "reload",
+            empty_selects_all: true,
+            force: self.force,
+        };
+        let members = selection.resolve(&cluster, console)?;
+        confirm_members(console, self.force, "reload", &members, "")?;
+        let wait_s = loop_wait_s(&mut cluster).await;
+        let request = ApiRequest {
+            method: Method::POST,
+            path: "/reload",
+            body: None,
+            request_timeout: REQUEST_TIMEOUT,
+            if_match: None,
+        };
+        let mut well = true;
+        for member in &members {
+            let name = &member.name;
+            let (line, success) = match cluster.send(member, &request).await {
+                Ok(ApiResponse { status: 200, .. }) => {
+                    (format!("No changes to apply on member {name}"), true)
+                }
+                Ok(ApiResponse {
+                    status: 202, text, ..
+                }) if text.starts_with("not reloaded") => {
+                    (format!("Failed: reload for member {name}, {text}"), false)
+                }
+                Ok(ApiResponse { status: 202, .. }) => (
+                    format!(
+                        "Reload request received for member {name} and will be processed within {wait_s} seconds"
+                    ),
+                    true,
+                ),
+                Ok(ApiResponse { status, text, .. }) => (
+                    format!("Failed: reload for member {name}, status code={status}, ({text})"),
+                    false,
+                ),
+                Err(error) => (unanswered("reload", name, error), false),
+            };
+            console.say(&line)?;
+            well &= success;
+        }
+        Ok(CommandStatus::from_success(well))
+    }
+}
+
+/// `loop_wait` of the cluster's settings, seconds.
+pub(super) async fn loop_wait_s(cluster: &mut Cluster) -> u64 {
+    let settings = cluster.get("/config").await.map(|answer| answer.document);
+    match settings.map(|settings| number(&settings, "loop_wait")) {
+        Ok(seconds) if seconds > 0 => seconds,
+        _ => LOOP_WAIT_S,
+    }
+}

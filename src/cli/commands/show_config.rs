@@ -1,0 +1,29 @@
+//! `show-config`: prints the settings that all members share.
+
+use crate::cli::args::program_name::CommandStatus;
+use crate::cli::args::target::Target;
+use crate::cli::cluster::Cluster;
+use crate::cli::error::CliError;
+use crate::cli::output::console::Console;
+use crate::cli::output::yaml;
+use clap::Args;
+
+/// Show the settings that all members share.
+#[derive(Args, Debug)]
+pub struct ShowConfig {
+    /// Name of the cluster
+    cluster: Option<String>,
+}
+
+impl ShowConfig {
+    pub(crate) async fn execute(
+        self,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
+        let settings = cluster.get("/config").await?.document;
+        console.say(&yaml::block(&settings))?;
+        Ok(CommandStatus::Success)
+    }
+}

@@ -1,0 +1,136 @@
+//! Errors of commands, and colours of the output.
+
+use super::commands::demo::DemoError;
+use super::output::console::local_time;
+use crate::daemon::DaemonError;
+use crate::log::LogError;
+use std::io::{self, IsTerminal, Write};
+use std::path::PathBuf;
+
+/// Why a command did not do what was asked.
+#[derive(Debug, thiserror::Error)]
+pub enum CliError {
+    /// The reader of the output has closed it.
+    #[error("nobody reads the output")]
+    OutputClosed,
+    /// The output cannot be written.
+    #[error("cannot write the output: {0}")]
+    Output(io::Error),
+    /// No node of the cluster answered.
+    #[error("no node answers: {}", .0.join("; "))]
+    Unreachable(Vec<String>),
+    /// The cluster cannot be determined from the arguments and the file.
+    #[error("{0}")]
+    Target(String),
+    /// The configuration file cannot be used.
+    #[error("{}", .0.join("\n  "))]
+    Config(Vec<String>),
+    /// A node's response has an unexpected format.
+    #[error("{url} answers something else than {what}")]
+    Answer {
+        /// REST address of the node.
+        url: String,
+        /// The expected document.
+        what: &'static str,
+    },
+    /// The demo failed.
+    #[error(transparent)]
+    Demo(#[from] DemoError),
+    /// The daemon did not start, or ended by itself.
+    #[error(transparent)]
+    Daemon(#[from] DaemonError),
+    /// A request was sent, and no response came: the change may have happened.
+    #[error(
+        "{url} was asked and has not answered ({reason}): whether it happened is not known, look with `list`"
+    )]
+    ResponseLost {
+        /// REST address of the node.
+        url: String,
+        /// Why there is no response.
+        reason: String,
+    },
+    /// The arguments contradict each other.
+    #[error("{0}")]
+    Usage(String),
+    /// The cluster refused, or the user did.
+    #[error("{0}")]
+    Refused(String),
+    /// A file that the user named cannot be read or written.
+    #[error("{}: {why}", path.display())]
+    File {
+        /// The path.
+        path: PathBuf,
+        /// The cause.
+        why: String,
+    },
+    /// The user's input cannot be read.
+    #[error("cannot read the answer: {0}")]
+    Input(io::Error),
+    /// The input ended before a prompt was answered.
+    #[error("Aborted!")]
+    Aborted,
+    /// The log cannot be written.
+    #[error(transparent)]
+    Journal(#[from] LogError),
+    /// The async runtime cannot start.
+    #[error("cannot start: {0}")]
+    Runtime(io::Error),
+}
+
+/// Prints an error on standard error; what ends a daemon, with the level that monitoring of Patroni's log looks for.
+pub(super) fn print_error(notes: &mut dyn Write, error: &CliError) {
+    let _ = match error {
+        CliError::Aborted => writeln!(notes, "{error}"),
+        CliError::Daemon(error) => writeln!(notes, "{} CRITICAL: {error}", local_time(0)),
+        error => writeln!(notes, "Error: {error}"),
+    };
+}
+
+/// Colours for a terminal; none otherwise.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Style {
+    coloured: bool,
+}
+
+impl Style {
+    pub(super) const PLAIN: Self = Self { coloured: false };
+
+    /// Colours if standard output is a terminal and `NO_COLOR` is not set.
+    pub(super) fn of_stdout() -> Self {
+        Self {
+            coloured: io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none(),
+        }
+    }
+
+    pub(super) fn bold(self, text: &str) -> String {
+        self.wrapped("1", text)
+    }
+
+    /// An added line of a diff.
+    pub(super) fn added(self, text: &str) -> String {
+        self.wrapped("32", text)
+    }
+
+    /// A removed line of a diff.
+    pub(super) fn removed(self, text: &str) -> String {
+        self.wrapped("31", text)
+    }
+
+    /// The position line of a diff (`@@`).
+    pub(super) fn hunk(self, text: &str) -> String {
+        self.wrapped("36", text)
+    }
+
+    /// A value that needs attention.
+    pub(super) fn warning(self, text: &str) -> String {
+        self.wrapped("33", text)
+    }
+
+    fn wrapped(self, code: &str, text: &str) -> String {
+        if self.coloured {
+            format!("\x1b[{code}m{text}\x1b[0m")
+        } else {
+            text.to_owned()
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! Output and prompts of a command.
+
+use crate::cli::args::program_name::ProgramName;
+use crate::cli::error::{CliError, Style};
+use crate::clock;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
+use std::io::{self, BufRead, ErrorKind, IsTerminal, Write};
+use std::time::Duration;
+
+/// Refresh interval of the spinner.
+const SPINNER_INTERVAL: Duration = Duration::from_millis(120);
+
+/// The streams of a command.
+pub(crate) struct Console<'a> {
+    /// The name under which the program was called.
+    pub(crate) program: ProgramName,
+    /// Standard input: answers to prompts.
+    pub(crate) input: &'a mut dyn BufRead,
+    /// Standard output: what was asked for.
+    pub(crate) output: &'a mut dyn Write,
+    /// Standard error: errors and notes.
+    pub(crate) notes: &'a mut dyn Write,
+    /// Whether standard output is a terminal.
+    pub(crate) is_terminal: bool,
+}
+
+impl Console<'_> {
+    /// Writes `text` as it is.
+    pub(crate) fn print(&mut self, text: &str) -> Result<(), CliError> {
+        self.output
+            .write_all(text.as_bytes())
+            .and_then(|()| self.output.flush())
+            .map_err(unwritable)
+    }
+
+    /// Writes a line.
+    pub(crate) fn say(&mut self, line: &str) -> Result<(), CliError> {
+        self.print(&format!("{line}\n"))
+    }
+
+    /// Writes a line to standard error.
+    pub(crate) fn note(&mut self, line: &str) {
+        let _ = writeln!(self.notes, "{line}");
+    }
+
+    /// Colours, if standard output is a terminal.
+    pub(in crate::cli) fn style(&self) -> Style {
+        if self.is_terminal {
+            Style::of_stdout()
+        } else {
+            Style::PLAIN
+        }
+    }
+
+    /// Clears the screen of a terminal.
+    pub(crate) fn clear(&mut self) -> Result<(), CliError> {
+        if self.is_terminal {
+            self.print("\x1b[2J\x1b[H")
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Prompts for a text. An empty answer selects `default`; without one the prompt is repeated.
+    pub(crate) fn ask(&mut self, question: &str, default: Option<&str>) -> Result<String, CliError> {
+        let shown = default.map_or_else(String::new, |default| format!(" [{default}]"));
+        loop {
+            self.print(&format!("{question}{shown}: "))?;
+            let answer = self.answer()?;
+            match (answer.is_empty(), default) {
+                (false, _) => return Ok(answer),
+                (true, Some(default)) => return Ok(default.to_owned()),
+                (true, None) => {}
+            }
+        }
+    }
+
+    /// Prompts for yes or no; an empty answer means no.
+    pub(crate) fn confirm(&mut self, question: &str) -> Result<bool, CliError> {
+        loop {
+            self.print(&format!("{question} [y/N]: "))?;
+            match self.answer()?.to_ascii_lowercase().as_str() {
+                "y" | "yes" => return Ok(true),
+                "" | "n" | "no" => return Ok(false),
+                _ => self.say("Error: invalid input")?,
+            }
+        }
+    }
+
+    /// Prompts for a text without echoing it.
+    pub(crate) fn ask_secretly(&mut self, question: &str) -> Result<String, CliError> {
+        let _echo_off = EchoOff::new();
+        let answer = self.ask(question, None)?;
+        self.say("")?;
+        Ok(answer)
+    }
+
+    fn answer(&mut self) -> Result<String, CliError> {
+        let mut line = String::new();
+        match self.input.read_line(&mut line) {
+            Ok(0) => {
+                self.say("")?;
+                Err(CliError::Aborted)
+            }
+            Ok(_) => Ok(line.trim().to_owned()),
+            Err(error) => Err(CliError::Input(error)),
+        }
+    }
+
+    /// Starts a spinner, shown only on a terminal until it is dropped.
+    pub(crate) fn spinner(&self, text: &str) -> Spinner {
+        let target = if self.is_terminal {
+            ProgressDrawTarget::stderr()
+        } else {
+            ProgressDrawTarget::hidden()
+        };
+        let bar = ProgressBar::with_draw_target(None, target).with_message(text.to_owned());
+        if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} ({elapsed})") {
+            bar.set_style(style);
+        }
+        bar.enable_steady_tick(SPINNER_INTERVAL);
+        Spinner(bar)
+    }
+}
+
+/// See [`Console::spinner`].
+pub(crate) struct Spinner(ProgressBar);
+
+impl Spinner {
+    /// Shows the current operation, with a bar if the text has a percentage.
+    pub(crate) fn show(&self, text: &str) {
+        if let Some(percent) = percent(text) {
+            self.0.set_length(100);
+            self.0.set_position(percent);
+            if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} [{bar:30}] ({elapsed})") {
+                self.0.set_style(style.progress_chars("=> "));
+            }
+        } else if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} ({elapsed})") {
+            self.0.set_style(style);
+        }
+        self.0.set_message(text.to_owned());
+    }
+
+    /// Hides the spinner while `print` writes.
+    pub(crate) fn suspend<T>(&self, print: impl FnOnce() -> T) -> T {
+        self.0.suspend(print)
+    }
+}
+
+impl Drop for Spinner {
+    fn drop(&mut self) {
+        self.0.finish_and_clear();
+    }
+}
+
+/// The number before the first `%`.
+fn percent(text: &str) -> Option<u64> {
+    let (before, _) = text.split_once('%')?;
+    let digits = before.rsplit(|c: char| !c.is_ascii_digit()).next()?;
+    digits.parse().ok().filter(|percent| *percent <= 100)
+}
+
+/// Switches the terminal's echo off until dropped.
+struct EchoOff(Option<nix::sys::termios::Termios>);
+
+impl EchoOff {
+    fn new() -> Self {
+        let stdin = io::stdin();
+        if !stdin.is_terminal() {
+            return Self(None);
+        }
+        let Ok(usual) = tcgetattr(&stdin) else {
+            return Self(None);
+        };
+        let mut blind = usual.clone();
+        blind.local_flags.remove(LocalFlags::ECHO);
+        let _ = tcsetattr(&stdin, SetArg::TCSAFLUSH, &blind);
+        Self(Some(usual))
+    }
+}
+
+impl Drop for EchoOff {
+    fn drop(&mut self) {
+        if let Some(usual) = &self.0 {
+            let _ = tcsetattr(io::stdin(), SetArg::TCSAFLUSH, usual);
+        }
+    }
+}
+
+fn unwritable(error: io::Error) -> CliError {
+    match error.kind() {
+        ErrorKind::BrokenPipe => CliError::OutputClosed,
+        _ => CliError::Output(error),
+    }
+}
+
+/// The local time with `digits` fractional digits of a second.
+pub(crate) fn local_time(digits: usize) -> String {
+    let time = i64::try_from(clock::wall_ms())
+        .ok()
+        .and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    let zoned = time.map(|time| time.to_zoned(jiff::tz::TimeZone::system()));
+    let pattern = match digits {
+        0 => "%Y-%m-%d %H:%M:%S".to_owned(),
+        digits => format!("%Y-%m-%d %H:%M:%S.%{digits}f"),
+    };
+    zoned
+        .map(|zoned| zoned.strftime(&pattern).to_string())
+        .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::percent;
+
+    #[test]
+    fn how_far_a_copy_is() {
+        assert_eq!(percent("copying the data 42%: there is no data yet"), Some(42));
+        assert_eq!(percent("copying the data"), None);
+        assert_eq!(percent("100%"), Some(100));
+        assert_eq!(percent("a value of 900%"), None);
+    }
+}

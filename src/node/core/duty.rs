@@ -1,0 +1,178 @@
+//! Decides this node's present duty: what is agreed comes from `decide::duty`, what only this node knows comes first.
+
+use super::observation::Seen;
+use super::{Core, pause};
+use crate::cluster::Role;
+use crate::decide::duty::{self, Duty, Local, Process};
+use crate::decide::lease;
+
+/// The present duty.
+pub(super) fn judge(core: &Core, seen: &Seen) -> Duty {
+    if !seen.has_postgres() {
+        return Duty::Rest("a witness only votes".to_owned());
+    }
+    let (ledger, now) = (&core.ledger, seen.now);
+    let promise = core.replication.promise;
+    let local = Local {
+        me: &seen.config.name,
+        data: &core.data.data,
+        fork: core.data.fork,
+        reached: ledger.reached,
+        primary: seen.primary_position(core.data.end_at),
+        unconfirmed_ms: core.primary.unconfirmed_ms(now),
+        process: core.process(seen),
+        promised: (
+            ledger.promised,
+            promise.is_some_and(|promise| promise.epoch == ledger.promised),
+        ),
+        used: ledger.used,
+        running: core.server.running,
+        lease_epoch: seen.lease.epoch,
+        lease_until: seen.lease.until,
+        guest: core.hosts_guest(seen),
+        leaving: core.is_leaving(),
+        hands_off: pause::leaves_alone(core, seen),
+        follows_elsewhere: seen.settings.standby_cluster.is_some(),
+    };
+    let expelled = seen.group.expelled.as_ref();
+    if let Some(owed) = expelled.and_then(|why| duty::out_of_place(&local, why)) {
+        return owed;
+    }
+    if !core.caught_up {
+        return before_the_group_is_heard(&local, seen);
+    }
+    let own = (!seen.state.pause.is_on())
+        .then(|| why_to_stop(core, seen))
+        .flatten();
+    if let Some(owed) = exchange(core, seen) {
+        return owed;
+    }
+    match own.map_or_else(|| duty::duty(&seen.state, &local, now), Duty::Fence) {
+        Duty::Rise { epoch, .. } if core.replication.pledge.forbids(epoch, now) => {
+            Duty::Rest("it has promised the last primary not to take over yet (failsafe mode)".to_owned())
+        }
+        Duty::Serve(epoch) if changes_version(seen) => Duty::ChangeVersion(epoch),
+        owed => owed,
+    }
+}
+
+/// Whether an operator wants the servers of a major upgrade to change places.
+fn changes_version(seen: &Seen) -> bool {
+    // Every new epoch ends that, so it is meant for the present primary.
+    seen.state
+        .upgrade
+        .as_ref()
+        .is_some_and(|upgrade| upgrade.switching)
+}
+
+/// What follows from data that the cluster no longer uses, while its second server may have the right one.
+fn exchange(core: &Core, seen: &Seen) -> Option<Duty> {
+    let (found, agreed) = (core.data.system_id()?, seen.state.system_id?);
+    if !seen.state.is_superseded(found) {
+        return None;
+    }
+    match seen.state.upgrade.as_ref().map(|_| seen.server.second) {
+        Some(Some(second)) if second == agreed => Some(Duty::Exchange),
+        Some(None) => Some(Duty::Rest("looking at the second server".to_owned())),
+        // Another member's primary can be copied.
+        _ => seen
+            .state
+            .primacy
+            .held()
+            .is_none()
+            .then(|| Duty::Rest("its data is from before a major upgrade".to_owned())),
+    }
+}
+
+/// Before the group is heard only the lease counts: a primary taken over from an earlier daemon may run until it expires.
+fn before_the_group_is_heard(local: &Local<'_>, seen: &Seen) -> Duty {
+    let is_over = local.running.is_some() && seen.now >= lease::stop_at(seen.lease.until);
+    let is_stray =
+        local.running.is_none() && local.process == Process::Up(Some(Role::Primary)) && !local.guest;
+    match (is_over, is_stray) {
+        (true, _) => Duty::Fence("its lease is running out and the group was not heard".to_owned()),
+        (_, true) => Duty::Fence("it is a primary of no epoch".to_owned()),
+        _ => Duty::Rest("waiting to hear from the group".to_owned()),
+    }
+}
+
+/// Why this node's primary must stop although it has its lease.
+fn why_to_stop(core: &Core, seen: &Seen) -> Option<String> {
+    if let Some(ms) = core.hangs_ms(seen) {
+        return Some(format!("PostgreSQL has not answered for {} s", ms / 1_000));
+    }
+    // It steps down for a full disk only if another member can take over.
+    let full = core.health.lasting_fault().filter(|_| seen.has_successor());
+    if let Some(why) = full.filter(|_| core.server.is_primary()) {
+        return Some(why.clone());
+    }
+    let unwatched = seen.server.unwatched.clone();
+    unwatched.filter(|_| core.server.promoted_in.is_some())
+}
+
+/// Whether a node without a place in its group still has to stop its standby before the daemon ends.
+pub(super) fn is_withdrawing(core: &Core, seen: &Seen) -> bool {
+    let process = core.process(seen);
+    let is_primary = core.server.running.is_some() || process == Process::Up(Some(Role::Primary));
+    let is_over = process == Process::Down && core.under_way.is_idle();
+    let stays = is_primary || is_over || core.hosts_guest(seen);
+    seen.group.expelled.is_some() && seen.has_postgres() && !stays
+}
+
+/// Fails if another node has this node's name, or if two primaries claim this cluster, between which only a person can
+/// decide.
+pub(super) fn may_take_part(core: &Core, seen: &Seen) -> Result<(), String> {
+    let (me, state) = (&seen.config.name, &seen.state);
+    if let Some(other) = &seen.answer.duplicate_of
+        && core.server.running.is_none()
+    {
+        return Err(format!(
+            "Can't start; there is already a node named '{me}' running at {other}; give this one another name"
+        ));
+    }
+    let other = state.namesake(me).filter(|_| state.member(me).is_none());
+    if let Some(other) = other {
+        return Err(format!(
+            "Can't start; there is a member named '{other}', and PostgreSQL does not tell '{me}' from it; give this one \
+             another name"
+        ));
+    }
+    let guest = core.hosts_guest(seen) && core.process(seen) == Process::Up(Some(Role::Primary));
+    let primary = state.primacy.last().map(|(holder, _)| holder);
+    match primary.filter(|holder| guest && state.system_id.is_some() && *holder != me) {
+        None => Ok(()),
+        Some(primary) => Err(format!(
+            "postgresql.data_dir: a primary runs in {}, but the primary of this cluster is {primary}; stop the one that \
+             is not wanted, and move its directory away",
+            data_dir(seen)
+        )),
+    }
+}
+
+/// Why the data directory must not be touched: it belongs to another cluster, or holds something else.
+pub(super) fn holds_another(core: &Core, seen: &Seen) -> Option<String> {
+    if let (Some(found), Some(agreed)) = (core.data.system_id(), seen.state.system_id)
+        && found != agreed
+        // A major upgrade changes what is agreed, and this node may not have heard of it yet.
+        && core.caught_up
+        && !(seen.state.is_superseded(found) && (exchange(core, seen).is_some() || !seen.was_primary()))
+    {
+        return Some(format!(
+            "postgresql.data_dir: {} holds database cluster {found}, this cluster's is {agreed}; move the directory away \
+             or correct the setting",
+            data_dir(seen)
+        ));
+    }
+    // A member keeps its vote, and waits until the directory can be used.
+    core.data
+        .foreign
+        .clone()
+        .filter(|_| core.ledger.system_id.is_none())
+}
+
+fn data_dir(seen: &Seen) -> String {
+    let section = seen.config.postgresql.as_ref();
+    section
+        .map(|section| section.data_dir.display().to_string())
+        .unwrap_or_default()
+}

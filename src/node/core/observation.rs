@@ -1,0 +1,403 @@
+//! What a node sees of the cluster and of its own machine when it decides, and what follows from that alone.
+
+use super::answer::LeaderAnswer;
+use crate::cluster::{
+    AgedReport, Endpoint, Epoch, Lsn, MemberName, Moment, Role, Settings, StandbyCluster, State, Timeline,
+    VipStatus,
+};
+use crate::config::{Config, Effective};
+use crate::decide::duty::Process;
+use crate::decide::remote::RemoteServer;
+use crate::decide::view;
+use crate::guard::GuardState;
+use crate::postgres::{Probe, ServerStatus, Tablespace};
+use std::sync::Arc;
+
+/// Age after which a report says nothing about a primary, ms.
+const STALE_MS: u64 = 3_000;
+/// Age of its report after which a primary is not copied from, and does not prove that a standby's stream fails, ms.
+const THERE_MS: u64 = 1_000;
+/// Age after which the leader's opinion on who may be promoted counts no longer, ms.
+const OPINION_MS: u64 = 2_000;
+
+/// Everything that a decision depends on besides the node's own memory; collected anew for every step.
+#[derive(Clone, Debug)]
+pub struct Seen {
+    /// This machine's clock.
+    pub now: Moment,
+    /// The wall clock, milliseconds since 1970; for schedules only.
+    pub wall_ms: u64,
+    /// The node file.
+    pub config: Arc<Config>,
+    /// The replicated state.
+    pub state: Arc<State>,
+    /// Its dynamic configuration.
+    pub settings: Arc<Settings>,
+    /// PostgreSQL's settings on this node.
+    pub effective: Arc<Effective>,
+    /// The Raft leader's newest answer.
+    pub answer: LeaderAnswer,
+    /// The Raft group.
+    pub group: GroupSeen,
+    /// The primary's own reports, as they arrive at this node.
+    pub holder: HolderSeen,
+    /// The guard.
+    pub guard: GuardState,
+    /// The number of the guard's ticks.
+    pub heartbeat: u64,
+    /// The last probe of the local PostgreSQL.
+    pub probed: Probed,
+    /// What else is known of the local PostgreSQL.
+    pub server: ServerSeen,
+    /// Standby leader: the server of the other cluster to follow, as it last answered.
+    pub remote: Option<Arc<RemoteServer>>,
+    /// This node's lease as primary.
+    pub lease: LeaseSeen,
+    /// Progress of the running operation, for display.
+    pub progress: Option<String>,
+    /// Status of the proxies' virtual IP address.
+    pub vip: VipStatus,
+    /// Problems that need an operator although this node works.
+    pub warnings: Vec<String>,
+}
+
+/// The Raft group as far as decisions depend on it.
+#[derive(Clone, Debug, Default)]
+pub struct GroupSeen {
+    /// This node's Raft id.
+    pub id: u64,
+    /// Why the group has no place for this node.
+    pub expelled: Option<String>,
+    /// Why Raft has stopped here.
+    pub fatal: Option<String>,
+}
+
+/// What this node hears from the agreed primary directly.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HolderSeen {
+    /// Time since its last report, ms.
+    pub silence_ms: Option<u64>,
+    /// Whether its newest report says that its epoch has ended.
+    pub has_ended: bool,
+}
+
+/// This node's lease as primary.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LeaseSeen {
+    /// The epoch of the newest grant.
+    pub epoch: Epoch,
+    /// When it expires.
+    pub until: Moment,
+    /// Whether it has a deadline; it has none during a pause.
+    pub is_bound: bool,
+    /// Whether the members keep it, because no voter answers (failsafe mode).
+    pub is_vouched: bool,
+}
+
+/// What is known of the local PostgreSQL besides its probe.
+#[derive(Clone, Debug, Default)]
+pub struct ServerSeen {
+    /// PostgreSQL's own message about its failed start.
+    pub why_not_started: Option<String>,
+    /// Why the running server refuses this daemon's login.
+    pub refuses_login: Option<String>,
+    /// What this node knows about the WAL archive.
+    pub archive: Option<crate::cluster::ArchiveReport>,
+    /// `primary_conninfo` as this node wrote it last.
+    pub conninfo: String,
+    /// Why this node may not become primary where a watchdog is required.
+    pub barred: Option<String>,
+    /// Why a running primary must step down where a watchdog is required.
+    pub unwatched: Option<String>,
+    /// System identifier of the second server's data (major upgrade): `None` until it is known, zero if there is none.
+    pub second: Option<u64>,
+}
+
+/// Result of the last probe.
+#[derive(Clone, Debug, Default)]
+pub struct Probed {
+    /// The probed postmaster; a result says nothing about a later one.
+    pub postmaster: Option<i32>,
+    /// Its last answer.
+    pub probe: Option<Arc<Probe>>,
+    /// Where the newest timeline on which it was seen began.
+    pub fork: Option<crate::cluster::Fork>,
+    /// Primary: beginning of the oldest WAL that it still has.
+    pub oldest: Option<Lsn>,
+    /// Since when it has not answered, if the last probe failed.
+    pub failing_since: Option<Moment>,
+    /// Like `failing_since`, but not during a start or a recovery, when no server answers.
+    pub hanging_since: Option<Moment>,
+    /// Its state according to `postmaster.pid`.
+    pub status: Option<ServerStatus>,
+    /// When `probe` was obtained.
+    pub at: Moment,
+    /// When the last probe was sent, answered or not.
+    pub asked_at: Moment,
+}
+
+impl Probed {
+    /// Records that this postmaster has not answered, and its state.
+    pub fn unanswered(self, postmaster: Option<i32>, status: Option<ServerStatus>, now: Moment) -> Self {
+        let before = if self.postmaster == postmaster {
+            self
+        } else {
+            Self::default()
+        };
+        let starts = status == Some(ServerStatus::Starting);
+        Self {
+            postmaster,
+            failing_since: Some(before.failing_since.unwrap_or(now)),
+            hanging_since: (!starts).then(|| before.hanging_since.unwrap_or(now)),
+            status,
+            ..before
+        }
+    }
+}
+
+impl Seen {
+    /// Whether this node has a PostgreSQL; a witness has none.
+    pub(super) fn has_postgres(&self) -> bool {
+        self.config.postgresql.is_some()
+    }
+
+    /// The last answer of the postmaster that runs now.
+    pub fn probe(&self) -> Option<&Arc<Probe>> {
+        let is_this = self.probed.postmaster == self.guard.postmaster;
+        self.probed.probe.as_ref().filter(|_| is_this)
+    }
+
+    /// State of the PostgreSQL process, as far as a duty depends on it. pg_rewind runs a server for crash recovery, which
+    /// ends with it.
+    pub(super) fn process(&self, rewinds: bool) -> Process {
+        match (self.guard.postmaster, self.guard.clean) {
+            (Some(_), _) => Process::Up(self.probe().map(|probe| {
+                if probe.in_recovery {
+                    Role::Replica
+                } else {
+                    Role::Primary
+                }
+            })),
+            (None, clean) if clean || rewinds => Process::Down,
+            (None, _) => Process::Ending,
+        }
+    }
+
+    /// The agreed primary's report in the leader's answer, its age in ms, and its epoch.
+    pub(super) fn holder_report(&self) -> Option<(&AgedReport, u64, Epoch)> {
+        let (holder, epoch) = self.state.primacy.held()?;
+        let digest = &self.answer.digest;
+        let seen = digest.iter().find(|seen| seen.report.member() == holder)?;
+        Some((seen, seen.age_ms + self.now.since(self.answer.at), epoch))
+    }
+
+    /// The last reported WAL position of the serving primary, and whether it was reported after `read_at`, when the end of
+    /// the local WAL was read.
+    pub(super) fn primary_position(&self, read_at: Moment) -> Option<(Lsn, bool)> {
+        let (seen, age_ms, epoch) = self.holder_report()?;
+        if !view::leads(&self.state, &seen.report, epoch) {
+            return None;
+        }
+        let position = seen.report.postgres.as_ref()?.location?;
+        if age_ms > STALE_MS {
+            return None;
+        }
+        // The report itself may be up to one probe older.
+        let older_ms = seen.age_ms + 2 * self.settings.report_interval_ms;
+        Some((position, self.answer.at.0.saturating_sub(older_ms) > read_at.0))
+    }
+
+    /// Address of the primary, if its newest report is recent and shows that it serves; with `checkpointed`, only after its
+    /// first checkpoint. If the primary is gone, no WAL is doubted and no data is replaced.
+    pub(super) fn primary_endpoint(&self, checkpointed: bool) -> Option<Endpoint> {
+        if let Some(elsewhere) = self.elsewhere() {
+            return self.remote_endpoint(elsewhere);
+        }
+        let (seen, age_ms, epoch) = self.holder_report()?;
+        let serves = view::leads(&self.state, &seen.report, epoch);
+        let ready = !checkpointed || seen.report.postgres.as_ref().is_some_and(|p| p.checkpointed);
+        let there_ms = (5 * self.settings.report_interval_ms).max(THERE_MS);
+        if !(serves && ready && age_ms < there_ms) {
+            return None;
+        }
+        self.state.member(seen.report.member())?.info.postgres.clone()
+    }
+
+    /// The agreed primary and where its PostgreSQL accepts connections, whether or not it serves.
+    pub(super) fn agreed_primary(&self) -> Option<(Epoch, Endpoint)> {
+        let (holder, epoch) = self.state.primacy.held()?;
+        Some((epoch, self.state.member(holder)?.info.postgres.clone()?))
+    }
+
+    /// The cluster that this node follows as the leader of a standby cluster.
+    pub(super) fn elsewhere(&self) -> Option<&StandbyCluster> {
+        let leads = self.state.primacy.is_standby() && self.is_holder();
+        self.settings.standby_cluster.as_ref().filter(|_| leads)
+    }
+
+    /// The server of the other cluster that was chosen, or all of them until one has answered.
+    fn remote_endpoint(&self, cluster: &StandbyCluster) -> Option<Endpoint> {
+        let chosen = self.remote.as_ref().map(|server| server.endpoint.clone());
+        chosen
+            .filter(|chosen| cluster.endpoints().contains(chosen))
+            .or_else(|| cluster.endpoint())
+    }
+
+    /// Whether this node streams from nobody, and follows by its `restore_command`.
+    pub(super) fn has_no_upstream(&self) -> bool {
+        let elsewhere = self.elsewhere().map(|elsewhere| elsewhere.host.is_none());
+        elsewhere.unwrap_or(self.config.tags.nostream)
+    }
+
+    /// The address that this standby streams from: its source, else the agreed primary, whether or not it serves, if it is another
+    /// node.
+    pub(super) fn upstream(&self) -> Option<Endpoint> {
+        if self.has_no_upstream() {
+            return None;
+        }
+        if let Some(elsewhere) = self.elsewhere() {
+            return self.remote_endpoint(elsewhere);
+        }
+        if let Some(source) = self.source() {
+            return self.state.member(source)?.info.postgres.clone();
+        }
+        let (holder, _) = self.state.primacy.held()?;
+        let holder = Some(holder).filter(|holder| **holder != self.config.name)?;
+        self.state.member(holder)?.info.postgres.clone()
+    }
+
+    /// The standby that this one streams from by its tag `replicatefrom`: only while that one follows the primary, and does not
+    /// itself depend on this node.
+    pub(super) fn source(&self) -> Option<&MemberName> {
+        let (_, epoch) = self.state.primacy.held()?;
+        let wanted = self.config.tags.replicatefrom.clone()?;
+        let source = self.state.members.get_key_value(&wanted).map(|(name, _)| name)?;
+        let age_ms = self.now.since(self.answer.at);
+        let seen = self
+            .answer
+            .digest
+            .iter()
+            .find(|seen| seen.report.member() == source)?;
+        let follows = view::streams(&seen.report, epoch) || view::restores(&seen.report);
+        (follows && seen.age_ms + age_ms < STALE_MS && !self.depends_on_this(source)).then_some(source)
+    }
+
+    /// Whether this member streams from this node, directly or by way of others.
+    fn depends_on_this(&self, member: &MemberName) -> bool {
+        let mut next = member.clone();
+        for _ in 0..self.state.members.len() {
+            match self
+                .state
+                .member(&next)
+                .and_then(|member| member.info.tags.replicatefrom.clone())
+            {
+                Some(from) if from == self.config.name => return true,
+                Some(from) => next = from,
+                None => return false,
+            }
+        }
+        true
+    }
+
+    /// Tablespaces of the server at this address, from the last report of its node.
+    pub(super) fn tablespaces_of(&self, endpoint: &Endpoint) -> Vec<Tablespace> {
+        let mut reports = self.answer.digest.iter().map(|seen| &seen.report);
+        let found = reports.find(|report| report.info.postgres.as_ref() == Some(endpoint));
+        found
+            .and_then(|report| report.postgres.as_ref())
+            .map(|postgres| postgres.tablespaces.clone())
+            .unwrap_or_default()
+    }
+
+    /// The servers to clone from, in order of preference: streaming standbys with the tag `clonefrom`, the primary, and the other
+    /// streaming standbys. Never empty.
+    pub(super) fn clone_sources(&self, primary: Endpoint) -> Vec<Endpoint> {
+        let age_ms = self.now.since(self.answer.at);
+        let standbys = |clonefrom: bool| {
+            self.answer.digest.iter().filter_map(move |seen| {
+                let name = seen.report.member();
+                let (member, (_, epoch)) = (self.state.member(name)?, self.state.primacy.held()?);
+                let there = seen.age_ms + age_ms < STALE_MS && *name != self.config.name;
+                let fits = member.info.tags.clonefrom == clonefrom && view::streams(&seen.report, epoch);
+                member.info.postgres.clone().filter(|_| there && fits)
+            })
+        };
+        standbys(true).chain([primary]).chain(standbys(false)).collect()
+    }
+
+    /// The newest timeline of any member's data.
+    pub(super) fn newest_timeline(&self) -> Option<Timeline> {
+        let reports = self.answer.digest.iter().map(|seen| &seen.report);
+        let others = reports.filter(|report| *report.member() != self.config.name);
+        others
+            .filter_map(|report| report.postgres.as_ref()?.timeline)
+            .max()
+    }
+
+    /// Whether a copy can be made without a primary.
+    pub(super) fn restores_alone(&self) -> bool {
+        let shared = &self.settings.postgresql.shared.replica_methods;
+        let own = self
+            .config
+            .postgresql
+            .as_ref()
+            .map(|section| &section.replica_methods);
+        let methods = own.map(|own| own.merged(shared)).unwrap_or_default();
+        let mut commands = methods.iter().filter_map(|(_, command)| command.as_ref());
+        commands.any(|command| command.no_leader)
+    }
+
+    /// Beginning of the oldest WAL that the agreed primary has reported to have.
+    pub(super) fn primary_oldest(&self) -> Option<(&MemberName, Lsn)> {
+        let (seen, ..) = self.holder_report()?;
+        Some((seen.report.member(), seen.report.postgres.as_ref()?.oldest?))
+    }
+
+    /// Whether the leader has recently said that another member may be promoted.
+    pub(super) fn has_successor(&self) -> bool {
+        self.answer.has_successor(&self.config.name, self.now)
+    }
+
+    /// Whether this node holds, or last held, primacy.
+    pub(super) fn was_primary(&self) -> bool {
+        let last = self.state.primacy.last();
+        last.is_some_and(|(holder, _)| *holder == self.config.name)
+    }
+
+    /// Whether this node holds primacy.
+    pub(super) fn is_holder(&self) -> bool {
+        let held = self.state.primacy.held();
+        held.is_some_and(|(holder, _)| *holder == self.config.name)
+    }
+}
+
+impl LeaderAnswer {
+    /// Whether the leader has recently said that a member other than `me` may be promoted.
+    pub fn has_successor(&self, me: &MemberName, now: Moment) -> bool {
+        let is_recent = now.since(self.at) < OPINION_MS;
+        let candidates = self.standing.iter().flat_map(|standing| &standing.candidates);
+        let mut others = candidates.filter(|(name, why_not)| why_not.is_none() && name != me);
+        is_recent && others.next().is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_start_and_a_recovery_are_no_hang() {
+        let mut probed = Probed::default();
+        let mut look = |pid, status, ms| {
+            probed = std::mem::take(&mut probed).unanswered(Some(pid), status, Moment(ms));
+            (probed.failing_since, probed.hanging_since)
+        };
+        let (at, starting) = (|ms| Some(Moment(ms)), Some(ServerStatus::Starting));
+        assert_eq!(look(7, starting, 1_000), (at(1_000), None));
+        assert_eq!(look(7, starting, 60_000), (at(1_000), None));
+        let ready = Some(ServerStatus::Ready);
+        assert_eq!(look(7, ready, 60_020), (at(1_000), at(60_020)));
+        assert_eq!(look(7, ready, 61_000), (at(1_000), at(60_020)));
+        assert_eq!(look(8, starting, 62_000), (at(62_000), None), "another server");
+    }
+}

@@ -1,0 +1,60 @@
+//! Patroni's messages about this node's state, each when the state is reached.
+
+use super::observation::Seen;
+use crate::cluster::{Epoch, MemberName, SyncMode};
+use crate::decide::lines::{NOT_ALLOWED, not_me};
+use crate::decide::slots::is_promotable;
+
+const DELAYED: &str = "No active replication connections from Patroni members and synchronous_mode_strict is requested. Commits \
+    will be delayed.";
+
+/// The messages last logged.
+#[derive(Debug, Default)]
+pub(super) struct Lines {
+    holder: Option<MemberName>,
+    calm: String,
+    /// The epoch whose end this node has watched without a right to take over.
+    watched: Option<Epoch>,
+    /// This primary acknowledges nothing before a standby is there.
+    delays: bool,
+}
+
+impl Lines {
+    /// The messages that have become true; `calm`: what this node does while it has no action to take.
+    pub(super) fn look(&mut self, seen: &Seen, calm: Option<String>) -> Vec<String> {
+        let mut lines = Vec::new();
+        let me = &seen.config.name;
+        if let Some((holder, _)) = seen.state.primacy.held()
+            && self.holder.as_ref() != Some(holder)
+            && let Some(before) = self.holder.replace(holder.clone())
+        {
+            let reports = seen.answer.digest.iter().map(|seen| &seen.report);
+            lines.extend(not_me(me, &before, &seen.state, &seen.settings, reports));
+        }
+        if let Some((_, epoch)) = seen.state.primacy.held()
+            && seen.holder.has_ended
+            && !seen.is_holder()
+            && !seen.state.member(me).is_none_or(is_promotable)
+            && self.watched.replace(epoch) != Some(epoch)
+        {
+            lines.push(NOT_ALLOWED.to_owned());
+        }
+        if let Some(line) = calm.filter(|line| *line != self.calm) {
+            lines.push(line.clone());
+            self.calm = line;
+        }
+        lines
+    }
+
+    /// The warning of a strict primary without standbys, when it becomes one.
+    pub(super) fn delays(&mut self, seen: &Seen) -> Option<&'static str> {
+        let settings = &seen.settings;
+        let quorum = seen.state.sync.current().filter(|_| seen.is_holder());
+        let delays = settings.synchronous_mode_strict
+            && settings.synchronous_mode != SyncMode::Off
+            && quorum.is_some_and(|quorum| quorum.count == 0 || quorum.is_blocked());
+        let begins = delays && !std::mem::replace(&mut self.delays, delays);
+        self.delays = delays;
+        begins.then_some(DELAYED)
+    }
+}

@@ -1,0 +1,8 @@
+//! PostgreSQL's configuration files: reading, validating and writing them.
+
+pub(super) mod placement;
+pub(super) mod read;
+pub(super) mod start_check;
+pub(super) mod syntax;
+pub(super) mod validate;
+pub(super) mod write;

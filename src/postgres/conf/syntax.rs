@@ -1,0 +1,214 @@
+//! Reads and writes the subset of PostgreSQL's configuration file syntax that Matriarch uses.
+
+use crate::postgres::{PostgresError, files};
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+
+/// How deep PostgreSQL follows files that include each other.
+const DEPTH: usize = 10;
+
+/// A line of a configuration file that sets a parameter.
+pub(crate) struct Setting {
+    pub(crate) file: PathBuf,
+    /// The parameter, in lower case.
+    pub(crate) name: String,
+    pub(crate) line: String,
+}
+
+impl Setting {
+    /// The value, without its quotes and escapes.
+    pub(crate) fn value(&self) -> String {
+        let Some((_, quoted)) = self
+            .line
+            .split_once('\'')
+            .filter(|(before, _)| !before.contains('#'))
+        else {
+            return parts(&self.line).1.to_owned();
+        };
+        let (mut value, mut rest) = (String::new(), quoted.chars().peekable());
+        while let Some(next) = rest.next() {
+            value.push(match next {
+                '\'' if rest.next_if_eq(&'\'').is_none() => break,
+                '\\' => match rest.next() {
+                    Some('n') => '\n',
+                    Some('t') => '\t',
+                    escaped => escaped.unwrap_or(next),
+                },
+                plain => plain,
+            });
+        }
+        value
+    }
+}
+
+/// The settings of a file and of those that it includes, in the order in which PostgreSQL reads them.
+pub(crate) fn settings(file: &Path, depth: usize) -> Result<Vec<Setting>, PostgresError> {
+    let mut all = Vec::new();
+    for line in files::read(file)?
+        .filter(|_| depth <= DEPTH)
+        .unwrap_or_default()
+        .lines()
+    {
+        let (name, word) = parts(line);
+        let name = name.to_ascii_lowercase();
+        let named = || file.with_file_name(line.split('\'').nth(1).unwrap_or(word));
+        match name.as_str() {
+            "include" | "include_if_exists" => all.extend(settings(&named(), depth + 1)?),
+            "include_dir" => {
+                let names = files::names(&named())?.unwrap_or_default();
+                for name in names
+                    .iter()
+                    .filter(|name| name.ends_with(".conf") && !name.starts_with('.'))
+                {
+                    all.extend(settings(&named().join(name), depth + 1)?);
+                }
+            }
+            _ if is_name(&name) => all.push(Setting {
+                file: file.to_owned(),
+                name,
+                line: line.to_owned(),
+            }),
+            _ => {}
+        }
+    }
+    Ok(all)
+}
+
+/// One `name = 'value'` line.
+pub(crate) fn line(name: &str, value: &str) -> String {
+    format!("{name} = {}\n", quote(value))
+}
+
+/// Quotes a value; a line break becomes an escape.
+pub(super) fn quote(value: &str) -> String {
+    let mut text = String::with_capacity(value.len() + 2);
+    text.push('\'');
+    for c in value.chars() {
+        match c {
+            '\'' => text.push_str("''"),
+            '\\' => text.push_str("\\\\"),
+            '\n' => text.push_str("\\n"),
+            '\r' => text.push_str("\\r"),
+            other => text.push(other),
+        }
+    }
+    text.push('\'');
+    text
+}
+
+/// Whether this is a valid parameter name: an identifier, or two joined by a dot for an extension's parameter.
+pub(super) fn is_name(name: &str) -> bool {
+    let word = |word: &str| {
+        word.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+            && word.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+    };
+    match name.split_once('.') {
+        Some((class, name)) => word(class) && word(name),
+        None => word(name),
+    }
+}
+
+/// One line for each parameter, sorted by name.
+pub(crate) fn lines(parameters: &BTreeMap<String, String>) -> String {
+    let mut text = String::new();
+    for (name, value) in parameters {
+        // Writing to a String cannot fail.
+        let _ = text.write_str(&line(name, value));
+    }
+    text
+}
+
+/// Parses the parameters of a file that PostgreSQL itself wrote (postgresql.auto.conf).
+pub(crate) fn values(text: &str) -> BTreeMap<String, String> {
+    let value = |line: &str| {
+        let (name, value) = line.split_once('=')?;
+        let quoted = value.trim().strip_prefix('\'')?.strip_suffix('\'')?;
+        let plain = quoted.replace("''", "'").replace("\\\\", "\\");
+        Some((name.trim().to_ascii_lowercase(), plain))
+    };
+    let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+    lines.filter_map(value).collect()
+}
+
+/// Removes the lines that set one of `names`.
+pub(crate) fn without(text: &str, names: &[&str]) -> String {
+    let sets = |line: &str| {
+        let (name, _) = parts(line);
+        names.iter().any(|unwanted| name.eq_ignore_ascii_case(unwanted))
+    };
+    text.split_inclusive('\n').filter(|line| !sets(line)).collect()
+}
+
+/// The first word of the last value that the text gives to a parameter; included files are not read.
+pub(crate) fn word<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    let of = text
+        .lines()
+        .map(parts)
+        .rfind(|(of, _)| of.eq_ignore_ascii_case(name));
+    of.map(|(_, value)| value)
+}
+
+/// The name in a line, and the first word of its value without quotes.
+pub(crate) fn parts(line: &str) -> (&str, &str) {
+    let line = line.trim_start();
+    let (name, rest) = line
+        .split_once(|c: char| c == '=' || c.is_whitespace())
+        .unwrap_or((line, ""));
+    let rest = rest.trim_start_matches(|c: char| c == '=' || c == '\'' || c.is_whitespace());
+    let end = rest.find(|c: char| c == '\'' || c == '#' || c.is_whitespace());
+    (name, end.and_then(|end| rest.get(..end)).unwrap_or(rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quoting() {
+        assert_eq!(line("a", "it's C:\\x\ny"), "a = 'it''s C:\\\\x\\ny'\n");
+        assert!(is_name("shared_buffers") && is_name("pg_stat_statements.max"));
+        assert!(!is_name("a b") && !is_name("") && !is_name("a.b.c") && !is_name("x='1'\ny"));
+    }
+
+    #[test]
+    fn what_alter_system_wrote_is_read() {
+        let text = "# Do not edit\nwork_mem = '5MB'\nlog_line_prefix = '%m it''s \\\\ '\n";
+        let expected = [("log_line_prefix", "%m it's \\ "), ("work_mem", "5MB")];
+        let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        assert_eq!(values(text), expected.into());
+    }
+
+    #[test]
+    fn an_operators_setting_is_found_in_every_notation() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("conf.d")).unwrap();
+        let main = "a = 'cp %f \"%p\"'\t\t# it's a comment\nb 'it''s \\'x\\''\nc=off # 'on'\ninclude_dir = 'conf.d'\n";
+        std::fs::write(dir.path().join("main.conf"), main).unwrap();
+        std::fs::write(dir.path().join("conf.d/1.conf"), "D = ''").unwrap();
+        let found = settings(&dir.path().join("main.conf"), 0).unwrap();
+        let found: Vec<String> = found
+            .iter()
+            .map(|it| format!("{}: {}", it.name, it.value()))
+            .collect();
+        assert_eq!(found, ["a: cp %f \"%p\"", "b: it's 'x'", "c: off", "d: "]);
+    }
+
+    #[test]
+    fn removing() {
+        let text = "# keep\nwork_mem = '1MB'\nPrimary_conninfo = 'x'\nprimary_conninfo='y'\nprimary_conninfo_x = 1\n";
+        assert_eq!(
+            without(text, &["primary_conninfo"]),
+            "# keep\nwork_mem = '1MB'\nprimary_conninfo_x = 1\n"
+        );
+    }
+
+    #[test]
+    fn the_last_word_counts() {
+        let text =
+            "synchronous_commit = on\n#synchronous_commit = local\nSynchronous_Commit='remote_apply' # so\n";
+        assert_eq!(word(text, "synchronous_commit"), Some("remote_apply"));
+        assert_eq!(word("synchronous_commit off", "synchronous_commit"), Some("off"));
+        assert_eq!(word("work_mem = 1", "synchronous_commit"), None);
+    }
+}

@@ -1,0 +1,130 @@
+//! Copies the data of a running server with pg_basebackup.
+
+use super::contents::set_standby_signal;
+use super::external_dirs::copy_links;
+use super::old_data::is_ours;
+use crate::cluster::Endpoint;
+use crate::postgres::run::Program;
+use crate::postgres::sql::conninfo::Remote;
+use crate::postgres::{NewData, PostgresError, SecondData, Tablespace, files};
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Long enough for a large database; a source that stops responding is detected by the connection itself.
+const DEADLINE: Duration = Duration::from_secs(48 * 3600);
+
+impl NewData {
+    /// Copies into `<data_dir>.matriarch-new` and renames it when complete. Where the data directory cannot be renamed, the
+    /// copy is made inside it and its files are moved. `spaces` are the source's tablespaces.
+    pub async fn base_backup(
+        &self,
+        from: &Endpoint,
+        spaces: &[Tablespace],
+        progress: watch::Sender<Option<String>>,
+    ) -> Result<(), PostgresError> {
+        let (setup, owner) = (self.postgres.setup(), self.postgres.owner());
+        let dir = &setup.real_data_dir();
+        setup.write_pgpass(owner)?;
+        let in_place = files::cannot_be_renamed(dir);
+        let target = self.staging_dir();
+        if files::names(dir)?.is_some_and(|names| names.iter().any(|name| !is_ours(name))) {
+            return Err(PostgresError::Misconfigured(format!(
+                "{} is not empty; move it aside first",
+                dir.display()
+            )));
+        }
+        self.remove_staged(&target).await?;
+        let (external_dirs, old_data) = (self.postgres.external_dirs(), self.postgres.old_data());
+        let layout = external_dirs.plan(&setup.basebackup_options, spaces, &old_data.all()?)?;
+        for fresh in &layout.fresh {
+            files::remove_tree_async(fresh).await?;
+        }
+        files::make_private_dir(&target, owner)?;
+        let program = || {
+            let program = Program::new("pg_basebackup", DEADLINE).arg("-D").arg(&target);
+            setup
+                .with_connection(program, "-d", Remote::Replication, from)
+                .args(["-X", "stream", "-c", "fast", "--progress", "--no-password"].map(str::to_owned))
+                .arg(format!("--label={}", crate::postgres::wal::archiver::CLONE_LABEL))
+                .args(layout.options.clone())
+        };
+        let show = |line: &str| {
+            if let Some(percent) = percent(line) {
+                progress.send_replace(Some(percent));
+            }
+        };
+        let programs = self.postgres.programs();
+        let mut finished = programs.watch(program(), |_| (), show).await?;
+        // After a major upgrade this node may still have the programs of the former version.
+        if let Some(major) = incompatible(&finished.last_lines) {
+            let dir = SecondData::of(&self.postgres).programs_of(major)?;
+            let programs = crate::postgres::run::Programs {
+                dir,
+                ..programs.clone()
+            };
+            finished = programs.watch(program(), |_| (), show).await?;
+        }
+        progress.send_replace(None);
+        if !finished.success {
+            for fresh in &layout.fresh {
+                files::remove_tree_async(fresh).await?;
+            }
+            self.remove_staged(&target).await?;
+            return Err(Program::failed("pg_basebackup", finished.last_lines));
+        }
+        // The source may have had no signal file at that moment; a copy must only ever start as a standby.
+        set_standby_signal(&target, true, owner)?;
+        external_dirs.install(&target)?;
+        if let Some(old) = old_data.newest()? {
+            copy_links(&old, &target)?;
+        }
+        if in_place {
+            return self.install(&target);
+        }
+        // The rename replaces an empty directory.
+        files::rename(&target, dir)
+    }
+}
+
+/// The major version of a server that this pg_basebackup cannot copy.
+fn incompatible(words: &str) -> Option<u32> {
+    let (_, version) = words.split_once("incompatible server version ")?;
+    let digits = version.split(|letter: char| !letter.is_ascii_digit()).next()?;
+    digits.parse().ok()
+}
+
+/// Parses the percentage from `12345/67890 kB (18%), 0/1 tablespace`.
+fn percent(line: &str) -> Option<String> {
+    let (_, rest) = line.split_once(" kB (")?;
+    let (number, _) = rest.split_once("%)")?;
+    number
+        .trim()
+        .parse::<u32>()
+        .ok()
+        .map(|number| format!("{number}%"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_version_that_is_needed() {
+        let words = "pg_basebackup: error: incompatible server version 18.1 (Debian 18.1-1)";
+        assert_eq!(incompatible(words), Some(18));
+        assert_eq!(incompatible("pg_basebackup: error: connection refused"), None);
+    }
+
+    #[test]
+    fn percentages() {
+        assert_eq!(
+            percent("12345/67890 kB (18%), 0/1 tablespace"),
+            Some("18%".to_owned())
+        );
+        assert_eq!(
+            percent("    0/22831 kB (  0%), 0/1 tablespace"),
+            Some("0%".to_owned())
+        );
+        assert_eq!(percent("waiting for checkpoint"), None);
+    }
+}

@@ -1,0 +1,95 @@
+//! Has an operator's command fill the data directory: a replica method, or the restore of a backup.
+
+use super::old_data::is_ours;
+use crate::cluster::{CopyCommand, Endpoint};
+use crate::postgres::{Control, DataDir, NewData, files};
+use std::path::Path;
+use std::time::Duration;
+
+/// Long enough for the restore of a large database.
+const DEADLINE: Duration = Duration::from_secs(48 * 3600);
+
+impl NewData {
+    /// Runs a replica method, which may copy from the server at `from`, and checks what it has made.
+    ///
+    /// # Errors
+    /// Why there is no new copy. What the command has left is removed, unless it was given old data.
+    pub async fn replica_by(
+        &self,
+        command: &CopyCommand,
+        from: Option<&Endpoint>,
+    ) -> Result<Control, String> {
+        let setup = self.postgres.setup();
+        let source = from.map(|from| setup.copy_conninfo(from)).unwrap_or_default();
+        let args = ["--role=replica".to_owned(), format!("--connstring={source}")];
+        self.filled_by(command, &args).await
+    }
+
+    /// Runs the command that restores a backup into a data directory that does not exist.
+    ///
+    /// # Errors
+    /// The same as for [`Self::replica_by`].
+    pub async fn restored_by(&self, command: &CopyCommand) -> Result<Control, String> {
+        self.filled_by(command, &[]).await
+    }
+
+    async fn filled_by(&self, command: &CopyCommand, more: &[String]) -> Result<Control, String> {
+        let setup = self.postgres.setup();
+        setup
+            .write_pgpass(self.postgres.owner())
+            .map_err(|why| why.to_string())?;
+        let place = [
+            format!("--scope={}", setup.scope),
+            format!("--datadir={}", setup.data_dir.display()),
+        ];
+        let args: Vec<String> = if command.no_params {
+            Vec::new()
+        } else {
+            place
+                .iter()
+                .chain(more)
+                .chain(&command.options)
+                .cloned()
+                .collect()
+        };
+        let env = [("PGPASSFILE", setup.pgpass.clone().into_os_string())];
+        let ran = self
+            .postgres
+            .run_command(&command.line, &args, &env, DEADLINE)
+            .await;
+        let looked = match ran {
+            Ok(()) => self.look().await,
+            Err(why) => Err(why),
+        };
+        if looked.is_err() && !command.keep_data {
+            let (new_data, dir) = (self.postgres.new_data(), setup.real_data_dir());
+            let emptied = files::run_blocking(move || new_data.remove_unfinished(&dir)).await;
+            emptied.map_err(|why| why.to_string())?;
+        }
+        looked
+    }
+
+    async fn look(&self) -> Result<Control, String> {
+        let data = self.postgres.data();
+        let looked = tokio::task::spawn_blocking(move || data.inspect()).await;
+        let found = looked
+            .map_err(|why| why.to_string())?
+            .map_err(|why| why.to_string())?;
+        match found {
+            DataDir::Present(control) => Ok(control),
+            DataDir::Absent | DataDir::Empty => Err("it ended well, but left no data".to_owned()),
+            DataDir::Incomplete(why) | DataDir::NotOurs(why) => Err(format!("it ended well, but {why}")),
+        }
+    }
+
+    /// Removes what a command has left. A directory that cannot be renamed is emptied; old data that was moved aside into it stays.
+    fn remove_unfinished(&self, dir: &Path) -> Result<(), crate::postgres::PostgresError> {
+        if !files::cannot_be_renamed(dir) {
+            return self.postgres.external_dirs().remove_copy(dir);
+        }
+        let names = files::names(dir)?.unwrap_or_default().into_iter();
+        let left = names.filter(|name| !is_ours(name));
+        left.into_iter()
+            .try_for_each(|name| files::remove(&dir.join(name)))
+    }
+}

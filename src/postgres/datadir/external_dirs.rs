@@ -1,0 +1,411 @@
+//! Directories of a database cluster outside its data directory, to which links lead: tablespaces, and pg_wal on another
+//! disk.
+//!
+//! Such a directory may be a mount point, serve several major versions of PostgreSQL, or have a parent that is not writable.
+//! So the directory stays in place, and its contents are moved into a subdirectory that carries this node's name:
+//!
+//! ```text
+//!   /srv/fast/PG_15_202209061                            in use
+//!   /srv/fast/main_node1.moved-1/PG_15_202209061         old data that is kept until its replacement is complete
+//!   /srv/fast/main_node1.matriarch-new/PG_15_202209061   an unfinished copy
+//! ```
+//!
+//! The links of a data directory always lead to its own data, also after it was moved aside. Every step can be interrupted
+//! at any point and repeated.
+
+use crate::postgres::{Postgres, PostgresError, files, slot_name};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// Suffix of the subdirectory for an unfinished copy.
+const NEW: &str = ".matriarch-new";
+const WAL: &str = "pg_wal";
+pub(super) const SPACES: &str = "pg_tblspc";
+
+/// A tablespace: its OID and the directory that its link leads to.
+pub type Tablespace = (u32, String);
+
+/// The tablespaces outside a data directory; blocking.
+pub fn tablespaces(data_dir: &Path) -> Vec<Tablespace> {
+    let found = external_dirs(data_dir).unwrap_or_default().into_iter();
+    found
+        .filter_map(|part| Some((part.oid()?, part.place.to_str()?.to_owned())))
+        .collect()
+}
+
+/// A link in a data directory and its target.
+struct ExternalDir {
+    /// The link's path in the data directory: `pg_wal` or `pg_tblspc/16384`.
+    link: String,
+    place: PathBuf,
+    is_relative: bool,
+}
+
+impl ExternalDir {
+    fn new(link: String, place: PathBuf) -> Self {
+        Self {
+            link,
+            place,
+            is_relative: false,
+        }
+    }
+
+    fn oid(&self) -> Option<u32> {
+        self.link.strip_prefix(SPACES)?.strip_prefix('/')?.parse().ok()
+    }
+}
+
+fn external_dirs(root: &Path) -> Result<Vec<ExternalDir>, PostgresError> {
+    let spaces = files::names(&root.join(SPACES))?.unwrap_or_default();
+    let links = spaces.iter().map(|name| format!("{SPACES}/{name}"));
+    let mut found = Vec::new();
+    for link in links.chain([WAL.to_owned()]) {
+        let path = root.join(&link);
+        let target = match fs::read_link(&path) {
+            Ok(target) => target,
+            // `InvalidInput`: it is not a link.
+            Err(why) if matches!(why.kind(), ErrorKind::InvalidInput | ErrorKind::NotFound) => continue,
+            Err(why) => return Err(PostgresError::file("read the link", &path)(why)),
+        };
+        let is_relative = target.is_relative();
+        let mut place = path.parent().unwrap_or(root).join(target);
+        if is_relative {
+            place = fs::canonicalize(&place).unwrap_or(place);
+        }
+        found.push(ExternalDir {
+            link,
+            place,
+            is_relative,
+        });
+    }
+    Ok(found)
+}
+
+/// Whether PostgreSQL created this name in pg_wal. The names of segments, history files and backup labels begin with a
+/// timeline; other files are left alone.
+fn is_wal_entry(name: &str) -> bool {
+    let timeline = name.get(..8);
+    timeline.is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
+        || ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY"].contains(&name)
+        || name.starts_with("xlogtemp.")
+}
+
+/// Makes relative links absolute, so that they keep their targets when the data directory is moved.
+pub(super) fn make_links_absolute(root: &Path) -> Result<(), PostgresError> {
+    let relative = external_dirs(root)?.into_iter().filter(|part| part.is_relative);
+    relative
+        .into_iter()
+        .try_for_each(|part| repoint_link(root, &part, &part.place))
+}
+
+/// Copies links to other directories, such as that of the server's log files, which a base backup omits.
+pub(super) fn copy_links(old: &Path, new: &Path) -> Result<(), PostgresError> {
+    for name in files::names(old)?.unwrap_or_default() {
+        let (was, path) = (old.join(&name), new.join(&name));
+        if let Ok(target) = fs::read_link(&was)
+            && was.is_dir()
+            && !files::exists(&path)
+        {
+            files::link(&target, &path)?;
+        }
+    }
+    Ok(())
+}
+
+/// Points the link to `to` atomically.
+fn repoint_link(root: &Path, part: &ExternalDir, to: &Path) -> Result<(), PostgresError> {
+    let fresh = root.join("matriarch-link.tmp");
+    files::remove_file(&fresh)?;
+    files::link(to, &fresh)?;
+    files::rename(&fresh, &root.join(&part.link))
+}
+
+/// Where pg_basebackup or initdb creates the external directories of a new data directory until it is complete.
+pub(super) struct CopyLayout {
+    /// The program's options: the operator's, with the directories replaced by staging directories.
+    pub(crate) options: Vec<String>,
+    /// The staging directories that the program creates.
+    pub(crate) fresh: Vec<PathBuf>,
+}
+
+/// This node's use of such directories.
+pub(crate) struct ExternalDirs {
+    pub(crate) postgres: Postgres,
+}
+
+impl ExternalDirs {
+    /// Moves the contents of the external directories of `root` into subdirectories with this suffix and updates its links.
+    /// A directory that another server on this machine also uses stays: that server replayed a `CREATE TABLESPACE` for the
+    /// same path.
+    pub(super) fn move_aside(&self, root: &Path, suffix: &str) -> Result<(), PostgresError> {
+        for part in external_dirs(root)? {
+            let base_dir = self.base_dir(&part.place);
+            let (moved, new) = (self.node_dir(&base_dir, suffix), self.node_dir(&base_dir, NEW));
+            // Only directories in use, or about to be used, are moved.
+            if (part.place != base_dir && part.place != new) || self.other_server_using(&base_dir).is_some() {
+                continue;
+            }
+            files::make_private_dir(&moved, self.postgres.owner())?;
+            self.move_part(&part, &part.place, &moved)?;
+            repoint_link(root, &part, &moved)?;
+        }
+        Ok(())
+    }
+
+    /// The highest number among the `.moved-<n>` subdirectories of this node in the external directories of `root`.
+    pub(super) fn last_number(&self, root: &Path) -> Result<u32, PostgresError> {
+        let mut last = 0;
+        for part in external_dirs(root)? {
+            let base_dir = self.base_dir(&part.place);
+            let prefix = self.node_dir(Path::new(""), ".moved-");
+            let names = files::names(&base_dir)?.unwrap_or_default();
+            let numbers = names
+                .iter()
+                .filter_map(|name| name.strip_prefix(&*prefix.to_string_lossy())?.parse().ok());
+            last = numbers.fold(last, u32::max);
+        }
+        Ok(last)
+    }
+
+    /// Moves the external directories of a new data directory from their staging directories to their final places.
+    pub(crate) fn install(&self, root: &Path) -> Result<(), PostgresError> {
+        for part in external_dirs(root)? {
+            let base_dir = self.base_dir(&part.place);
+            if part.place == self.node_dir(&base_dir, NEW) {
+                // The link is updated first: the cleanup after an interruption follows it.
+                repoint_link(root, &part, &base_dir)?;
+                self.move_part(&part, &part.place, &base_dir)?;
+                files::remove_tree(&part.place)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a data directory that was moved aside, with its external directories.
+    pub(crate) fn remove_data(&self, root: &Path) -> Result<(), PostgresError> {
+        self.remove(root)?;
+        files::remove_tree(root)
+    }
+
+    /// Removes the external directories of `root` that are subdirectories of this node.
+    pub(crate) fn remove(&self, root: &Path) -> Result<(), PostgresError> {
+        let mut moved = external_dirs(root)?;
+        moved.retain(|part| self.base_dir(&part.place) != part.place);
+        moved.iter().try_for_each(|part| files::remove_tree(&part.place))
+    }
+
+    /// Removes an unfinished copy. This node has no other data to which the links of the copy could lead.
+    pub(super) fn remove_copy(&self, root: &Path) -> Result<(), PostgresError> {
+        for part in external_dirs(root)? {
+            if self.base_dir(&part.place) == part.place && self.other_server_using(&part.place).is_none() {
+                for name in self.contents(&part, &part.place)? {
+                    files::remove(&part.place.join(name))?;
+                }
+                files::remove_tree(&self.node_dir(&part.place, NEW))?;
+            }
+        }
+        self.remove_data(root)
+    }
+
+    /// Chooses the external directories of a copy: the operator's choice, else the previous ones of this node, else those of
+    /// the source.
+    pub(super) fn plan(
+        &self,
+        given: &[String],
+        spaces: &[Tablespace],
+        old: &[PathBuf],
+    ) -> Result<CopyLayout, PostgresError> {
+        let mut layout = CopyLayout {
+            options: Vec::new(),
+            fresh: Vec::new(),
+        };
+        let mut mapped = BTreeMap::new();
+        let mut previous = BTreeMap::new();
+        for root in old {
+            previous.extend(
+                external_dirs(root)?
+                    .into_iter()
+                    .map(|part| (part.link, self.base_dir(&part.place))),
+            );
+        }
+        let mut wal = previous.remove(WAL);
+        for option in given {
+            let (name, value) = option.split_once('=').unwrap_or((option, ""));
+            match (name, unescaped(value)) {
+                ("--waldir" | "--xlogdir", (place, _)) => wal = Some(place.into()),
+                ("--tablespace-mapping", (from, to)) => {
+                    mapped.insert(from, to);
+                }
+                _ => layout.options.push(option.clone()),
+            }
+        }
+        if let Some(place) = wal {
+            let new = self.staging_dir(&ExternalDir::new(WAL.to_owned(), place))?;
+            layout.options.push(format!("--waldir={}", new.display()));
+            layout.fresh.push(new);
+        }
+        for (oid, from) in spaces {
+            let link = format!("{SPACES}/{oid}");
+            let place = mapped.remove(from).map(PathBuf::from);
+            let place = place
+                .or_else(|| previous.remove(&link))
+                .unwrap_or_else(|| from.into());
+            let new = self.staging_dir(&ExternalDir::new(link, place))?;
+            layout.options.push(mapping(from, &new.to_string_lossy()));
+            layout.fresh.push(new);
+        }
+        // The source may have created a tablespace in the meantime.
+        layout
+            .options
+            .extend(mapped.iter().map(|(from, to)| mapping(from, to)));
+        Ok(layout)
+    }
+
+    /// The staging directory for an external directory, if that directory is free for this node.
+    fn staging_dir(&self, part: &ExternalDir) -> Result<PathBuf, PostgresError> {
+        let place = &part.place;
+        let shown = place.display();
+        let (what, option) = match part.oid() {
+            Some(_) => (
+                format!("the tablespace {shown}"),
+                format!("postgresql.basebackup: [tablespace-mapping: '{shown}=/another/place']"),
+            ),
+            None => (
+                format!("the log's directory {shown}"),
+                "postgresql.basebackup: [waldir: /another/place]".to_owned(),
+            ),
+        };
+        let refused = |why: String| Err(PostgresError::Misconfigured(format!("{what} {why}")));
+        let setup = self.postgres.setup();
+        if place.starts_with(&setup.data_dir) || place.starts_with(setup.real_data_dir()) {
+            return refused(format!(
+                "would lie inside the data directory, which cannot be copied so; set {option}"
+            ));
+        }
+        if let Some(other) = self.other_server_using(place) {
+            return refused(format!(
+                "is in use by the PostgreSQL of {} on this machine; set {option}",
+                other.display()
+            ));
+        }
+        if let Some(name) = self.contents(part, place)?.first() {
+            return refused(format!(
+                "holds {name}, which no data directory of this node leads to; remove it if nobody needs it"
+            ));
+        }
+        Ok(self.node_dir(place, NEW))
+    }
+
+    /// The subdirectory of this node in an external directory.
+    fn node_dir(&self, base_dir: &Path, suffix: &str) -> PathBuf {
+        let setup = self.postgres.setup();
+        let tag = slot_name(&format!("{}_{}", setup.scope, setup.name));
+        base_dir.join(format!("{tag}{suffix}"))
+    }
+
+    /// The external directory itself, also if `place` is a subdirectory of this node in it.
+    fn base_dir(&self, place: &Path) -> PathBuf {
+        let ours = self.node_dir(Path::new(""), ".");
+        let name = place.file_name().unwrap_or_default().to_string_lossy();
+        match place.parent() {
+            Some(base_dir) if name.starts_with(&*ours.to_string_lossy()) => base_dir.to_owned(),
+            _ => place.to_owned(),
+        }
+    }
+
+    /// The names in `dir` that belong to this external directory.
+    fn contents(&self, part: &ExternalDir, dir: &Path) -> Result<Vec<String>, PostgresError> {
+        let version = format!("PG_{}_", self.postgres.version().major);
+        let mut names = files::names(dir)?.unwrap_or_default();
+        names.retain(|name| match part.oid() {
+            Some(_) => name.starts_with(&version),
+            None => is_wal_entry(name),
+        });
+        Ok(names)
+    }
+
+    fn move_part(&self, part: &ExternalDir, from: &Path, to: &Path) -> Result<(), PostgresError> {
+        files::move_all(&self.contents(part, from)?, from, to)
+    }
+
+    /// The data directory of another running server of the same major version on this machine that uses the same external
+    /// directory; blocking, some microseconds for each process.
+    fn other_server_using(&self, place: &Path) -> Option<PathBuf> {
+        let id = |path: &Path| fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()));
+        let (wanted, own) = (id(place)?, id(&self.postgres.setup().real_data_dir()));
+        let mut seen = BTreeSet::new();
+        for entry in fs::read_dir("/proc").ok()?.flatten() {
+            let process = entry.path();
+            let dir = process.join("cwd");
+            let Ok(shown) = fs::read_link(&dir) else { continue };
+            // Servers in containers may have different data directories of the same name.
+            if !seen.insert((shown.clone(), id(&dir))) || id(&dir) == own {
+                continue;
+            }
+            let version = files::read(&dir.join("PG_VERSION")).ok().flatten();
+            if version.is_none_or(|version| version.trim() != self.postgres.version().major.to_string()) {
+                continue;
+            }
+            let as_seen_there = |part: &ExternalDir| {
+                let path = part.place.strip_prefix("/").ok()?;
+                id(&process.join("root").join(path))
+            };
+            let uses = |part: ExternalDir| as_seen_there(&part) == Some(wanted);
+            if external_dirs(&dir).unwrap_or_default().into_iter().any(uses) {
+                return Some(shown);
+            }
+        }
+        None
+    }
+}
+
+/// The option `--tablespace-mapping=old=new`; a `=` in a path is escaped with a backslash.
+fn mapping(from: &str, to: &str) -> String {
+    let escaped = |path: &str| path.replace('=', "\\=");
+    format!("--tablespace-mapping={}={}", escaped(from), escaped(to))
+}
+
+/// Splits `old=new` and removes the escapes; the second path is empty if there is only one.
+fn unescaped(value: &str) -> (String, String) {
+    let (mut from, mut to) = (String::new(), None::<String>);
+    let mut rest = value.chars().peekable();
+    while let Some(c) = rest.next() {
+        let c = match c {
+            '\\' if rest.peek() == Some(&'=') => rest.next().unwrap_or(c),
+            '=' if to.is_none() => {
+                to = Some(String::new());
+                continue;
+            }
+            other => other,
+        };
+        to.as_mut().unwrap_or(&mut from).push(c);
+    }
+    (from, to.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_of_the_log() {
+        for name in ["000000010000000000000001", "00000002.history", "archive_status"] {
+            assert!(is_wal_entry(name), "{name}");
+        }
+        for name in ["lost+found", "backups", "herd_node1.moved-1"] {
+            assert!(!is_wal_entry(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn mappings() {
+        let option = mapping("/a=b", "/c");
+        assert_eq!(option, r"--tablespace-mapping=/a\=b=/c");
+        let value = option.split_once('=').unwrap().1;
+        assert_eq!(unescaped(value), ("/a=b".to_owned(), "/c".to_owned()));
+        assert_eq!(unescaped("/wal"), ("/wal".to_owned(), String::new()));
+    }
+}

@@ -1,0 +1,107 @@
+//! Creates a database cluster with initdb.
+
+use crate::postgres::files::Owner;
+use crate::postgres::run::Program;
+use crate::postgres::{DataDir, NewData, PostgresError, files};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Long enough for a slow disk to flush a few thousand files.
+const DEADLINE: Duration = Duration::from_secs(600);
+
+/// A file with the superuser's password; removed when dropped.
+pub(super) struct PasswordFile(PathBuf);
+
+impl PasswordFile {
+    /// Writes a new file that only the owner can read.
+    pub(crate) fn new(text: &str, owner: Option<Owner>) -> Result<Self, PostgresError> {
+        let unique = crate::clock::boot_ns();
+        let path = std::env::temp_dir().join(format!("matriarch-{}-{unique}", std::process::id()));
+        files::create(&path, text, owner)?;
+        Ok(Self(path))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for PasswordFile {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
+    }
+}
+
+impl NewData {
+    /// Creates the database cluster with these long options of initdb; returns its system identifier.
+    pub async fn initdb(&self, options: &[String]) -> Result<u64, PostgresError> {
+        let setup = self.postgres.setup();
+        let (superuser, place) = (&setup.superuser, setup.real_data_dir());
+        // initdb requires an empty directory, and a mount point has a lost+found.
+        let in_place = files::cannot_be_renamed(&place);
+        let dir = if in_place { self.staging_dir() } else { place };
+        if in_place {
+            self.remove_staged(&dir).await?;
+        }
+        let external_dirs = self.postgres.external_dirs();
+        let layout = external_dirs.plan(options, &[], &[])?;
+        layout
+            .fresh
+            .iter()
+            .try_for_each(|path| files::remove_tree(path))?;
+        files::make_private_dir(&dir, self.postgres.owner())?;
+        let mut program = Program::new("initdb", DEADLINE)
+            .keep_locale()
+            .arg("-D")
+            .arg(&dir)
+            .arg(format!("--username={}", superuser.username));
+        let secret = match &superuser.password {
+            Some(password) => Some(PasswordFile::new(
+                &format!("{password}\n"),
+                self.postgres.owner(),
+            )?),
+            None => None,
+        };
+        if let Some(PasswordFile(path)) = &secret {
+            let mut option = std::ffi::OsString::from("--pwfile=");
+            option.push(path);
+            program = program.arg(option);
+        }
+        // Without a password, the superuser connects through the Unix socket, or over TCP from this machine if there is
+        // none.
+        let local = if secret.is_some() {
+            "scram-sha-256"
+        } else {
+            "trust"
+        };
+        let host = match (&secret, &setup.unix_socket_dir) {
+            (None, None) => "trust",
+            _ => "scram-sha-256",
+        };
+        let has_option = |name: &str| {
+            options
+                .iter()
+                .any(|option| option == name || option.starts_with(&format!("{name}=")))
+        };
+        if !has_option("--auth") {
+            for (name, value) in [("--auth-local", local), ("--auth-host", host)] {
+                if !has_option(name) {
+                    program = program.arg(format!("{name}={value}"));
+                }
+            }
+        }
+        let program = program.args(layout.options);
+        self.postgres.programs().run(program).await?;
+        external_dirs.install(&dir)?;
+        if in_place {
+            self.install(&dir)?;
+        }
+        match self.postgres.data().inspect()? {
+            DataDir::Present(control) => Ok(control.system_id),
+            other => Err(Program::failed(
+                "initdb",
+                format!("it ended well, but left {other:?}"),
+            )),
+        }
+    }
+}

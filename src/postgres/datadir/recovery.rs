@@ -1,0 +1,109 @@
+//! Recovers a restored backup in PostgreSQL's single-user mode, before the server of the new cluster starts.
+//!
+//! Nobody can connect meanwhile, and nothing is archived. The recovery always ends on a new timeline: data of the backup's origin
+//! must not be taken for a standby's. The superuser gets the password of the node file, which the backup may not have.
+
+use super::initdb::PasswordFile;
+use crate::postgres::run::Program;
+use crate::postgres::{Postgres, PostgresError, files};
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Long enough for the log of weeks.
+const DEADLINE: Duration = Duration::from_secs(48 * 3600);
+/// Settings for this run: no messages but those that are read here, no secrets in them, and no standby to wait for.
+const SETTINGS: [&str; 9] = [
+    "hot_standby=off",
+    "logging_collector=off",
+    "log_destination=stderr",
+    "lc_messages=C",
+    "log_statement=none",
+    "log_min_error_statement=panic",
+    "log_min_duration_statement=-1",
+    "synchronous_standby_names=",
+    "recovery_target_action=promote",
+];
+/// How the server begins the name of a restored segment in its log.
+const RESTORED: &str = "restored log file \"";
+
+impl Postgres {
+    /// Replays the log of a restored data directory as its configuration files say, then sets the superuser's password.
+    /// `progress` receives the name of the newest segment.
+    ///
+    /// # Errors
+    /// The recovery fails or ends before its target.
+    pub async fn recover(&self, progress: watch::Sender<Option<String>>) -> Result<(), PostgresError> {
+        let (setup, owner) = (self.setup(), self.owner());
+        let data_dir = setup.real_data_dir();
+        files::remove_file(&data_dir.join("standby.signal"))?;
+        files::remove_file(&data_dir.join("recovery.signal"))?;
+        files::create(&data_dir.join("recovery.signal"), "", owner)?;
+        let input = PasswordFile::new(&self.first_statements(), owner)?;
+        let stdin =
+            std::fs::File::open(input.path()).map_err(PostgresError::file("read the file", input.path()))?;
+        let settings = SETTINGS
+            .iter()
+            .flat_map(|setting| ["-c".to_owned(), (*setting).to_owned()]);
+        let program = Program::new("postgres", DEADLINE)
+            .arg("--single")
+            .arg("-D")
+            .arg(&data_dir)
+            .arg(format!("--config-file={}", setup.main_conf().display()))
+            .args(settings)
+            .arg(&setup.database)
+            .stdin(stdin);
+        let mut refusal = None;
+        let look = |line: &str| {
+            let restored = line
+                .split_once(RESTORED)
+                .and_then(|(_, rest)| rest.split_once('"'));
+            if let Some((segment, _)) = restored {
+                progress.send_replace(Some(format!("(log {segment})")));
+            }
+            // The role usually exists already.
+            if let Some((_, why)) = line.split_once("ERROR:  ")
+                && !why.ends_with("already exists")
+            {
+                refusal.get_or_insert_with(|| why.to_owned());
+            }
+        };
+        let finished = self.programs().watch(program, |_| (), look).await?;
+        progress.send_replace(None);
+        match refusal {
+            _ if !finished.success => Err(Program::failed("postgres", finished.last_lines)),
+            Some(why) => Err(Program::failed("postgres", why)),
+            None => Ok(()),
+        }
+    }
+
+    /// One statement in each line.
+    fn first_statements(&self) -> String {
+        let superuser = &self.setup().superuser;
+        let Some(password) = &superuser.password else {
+            return String::new();
+        };
+        let (role, password) = (escape_identifier(&superuser.username), escape_literal(password));
+        format!("CREATE ROLE {role}\nALTER ROLE {role} WITH SUPERUSER LOGIN PASSWORD {password}\n")
+    }
+}
+
+/// The recovery parameters for a restored backup: the operator's, with what makes PostgreSQL end the recovery by itself.
+pub fn recovery_parameters(given: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let mut parameters: BTreeMap<String, String> = given
+        .into_iter()
+        .map(|(name, value)| (name.to_ascii_lowercase(), value))
+        .filter(|(name, _)| {
+            !matches!(
+                name.as_str(),
+                "standby_mode" | "primary_conninfo" | "primary_slot_name"
+            )
+        })
+        .collect();
+    // Without a command, what the backup brings in pg_wal is replayed.
+    parameters
+        .entry("restore_command".to_owned())
+        .or_insert_with(|| "false".to_owned());
+    parameters
+}

@@ -1,0 +1,163 @@
+//! Rewinds diverged data to its last common point with another server's, using pg_rewind.
+
+use super::contents::set_standby_signal;
+use crate::cluster::Endpoint;
+use crate::postgres::run::Program;
+use crate::postgres::sql::conninfo::Remote;
+use crate::postgres::sql::routes::connect_to_member;
+use crate::postgres::sql::session::{STATEMENT_TIMEOUT, refused, with_timeout};
+use crate::postgres::{Control, Postgres, PostgresError, files};
+use std::path::Path;
+use std::time::Duration;
+
+/// pg_rewind reads all WAL since the fork and may begin with a crash recovery.
+const DEADLINE: Duration = Duration::from_secs(24 * 3600);
+/// After printing this line, pg_rewind may have changed the data.
+const POINT_OF_NO_RETURN: &str = "rewinding from last common checkpoint";
+/// Since this version, pg_rewind accepts `--config-file` for its single-user server.
+const CONFIG_FILE_SINCE: u32 = 15;
+/// The control file's state of a standby that was stopped cleanly; a crashed server is recovered by pg_rewind itself.
+const STOPPED_STANDBY: &str = "shut down in recovery";
+
+impl Postgres {
+    /// Runs pg_rewind against a primary. Meanwhile the data is in `<data_dir>.rewinding`, so that no server can start after
+    /// an interruption; after a failure that changed nothing, the directory is renamed back.
+    pub async fn rewind(&self, from: &Endpoint) -> Result<(), PostgresError> {
+        Rewind { postgres: self, from }.run().await?;
+        if let Err(why) = self.write_record(from).await {
+            tracing::info!("the rewound data can be read once the primary has written something: {why}");
+        }
+        Ok(())
+    }
+
+    /// Has the primary write a record. A standby lets nobody in before it has replayed up to where the primary stood at the end of
+    /// pg_rewind, and just after the beginning of a segment that is where its next record will end.
+    async fn write_record(&self, primary: &Endpoint) -> Result<(), PostgresError> {
+        let work = async {
+            let live = connect_to_member(self.setup(), primary).await?;
+            let written = live.query("SELECT pg_catalog.txid_current()", &[]).await;
+            written.map(|_| ()).map_err(refused("write a record"))
+        };
+        with_timeout("a record on the primary", STATEMENT_TIMEOUT, work).await
+    }
+}
+
+/// One run of pg_rewind, with what comes before and after it.
+struct Rewind<'a> {
+    postgres: &'a Postgres,
+    from: &'a Endpoint,
+}
+
+impl Rewind<'_> {
+    async fn run(&self) -> Result<(), PostgresError> {
+        let setup = self.postgres.setup();
+        let dir = &setup.real_data_dir();
+        setup.write_pgpass(self.postgres.owner())?;
+        // While the directory has its name: pgBackRest runs `archive_command` in `pg1-path`.
+        self.postgres.wal().archive_remaining().await;
+        // A separate configuration refers to the data directory by this name.
+        if files::cannot_be_renamed(dir) || setup.has_separate_config_dir() {
+            return self.rewind_in(dir).await.map(|_| ()).map_err(|(why, _)| why);
+        }
+        let aside = files::with_suffix(dir, ".rewinding");
+        if !files::exists(dir) {
+            return Err(PostgresError::Misconfigured(format!(
+                "there is no {} to rewind",
+                dir.display()
+            )));
+        }
+        files::remove_tree_async(&aside).await?;
+        files::rename(dir, &aside)?;
+        match self.rewind_in(&aside).await {
+            Ok(()) => files::rename(&aside, dir),
+            Err((why, changed)) => {
+                if !changed {
+                    files::rename(&aside, dir)?;
+                }
+                Err(why)
+            }
+        }
+    }
+
+    /// Rewinds `dir`. In any case the directory can then start only as a standby. The error says whether the data may have
+    /// changed.
+    async fn rewind_in(&self, dir: &Path) -> Result<(), (PostgresError, bool)> {
+        // The single-user server that recovers a crashed cluster refuses to run as a standby.
+        set_standby_signal(dir, false, self.postgres.owner()).map_err(|why| (why, false))?;
+        let result = match self.replay_remaining(dir).await {
+            Ok(()) => self.pg_rewind(dir).await,
+            Err(why) => Err((why, false)),
+        };
+        let signal = set_standby_signal(dir, true, self.postgres.owner());
+        match (result, signal) {
+            (Ok(()), Err(why)) => Err((why, true)),
+            (result, _) => result,
+        }
+    }
+
+    /// Replays the remaining WAL of a standby that was stopped before it had replayed all of it. pg_rewind compares data
+    /// pages, not WAL: it would report that nothing is to be done, and the diverged WAL would be replayed later.
+    async fn replay_remaining(&self, dir: &Path) -> Result<(), PostgresError> {
+        let (postgres, place) = (self.postgres.clone(), dir.to_owned());
+        let read = move || Control::read(postgres.programs(), &place);
+        let inspected = tokio::task::spawn_blocking(read).await;
+        match inspected {
+            Ok(Ok(control)) if control.state == STOPPED_STANDBY => {}
+            Ok(Err(why)) => return Err(why),
+            // A panic of the reader ends the daemon; a primary's clean stop or crash is handled by pg_rewind.
+            Ok(Ok(_)) | Err(_) => return Ok(()),
+        }
+        let program = Program::new("postgres", DEADLINE)
+            .arg("--single")
+            .arg("-F")
+            .arg("-D")
+            .arg(dir);
+        let program = if self.postgres.setup().has_separate_config_dir() {
+            let config = self.postgres.setup().main_conf().display().to_string();
+            program
+                .arg(format!("--config-file={config}"))
+                .arg(format!("--data-directory={}", dir.display()))
+        } else {
+            program
+        };
+        let program = program.arg("template1");
+        self.postgres.programs().run(program).await
+    }
+
+    async fn restores(&self, dir: &Path) -> bool {
+        let (conf, place) = (self.postgres.conf(), dir.to_owned());
+        let asked = tokio::task::spawn_blocking(move || conf.value_in(&place, "restore_command")).await;
+        if let Ok(Err(why)) = &asked {
+            // pg_rewind fails by itself if it lacks WAL.
+            tracing::warn!("could not read restore_command, rewinding without the archive: {why}");
+        }
+        matches!(asked, Ok(Ok(command)) if !command.is_empty())
+    }
+
+    async fn pg_rewind(&self, dir: &Path) -> Result<(), (PostgresError, bool)> {
+        let program = Program::new("pg_rewind", DEADLINE).arg("-D").arg(dir);
+        let setup = self.postgres.setup();
+        let program = setup
+            .with_connection(program, "--source-server", Remote::Rewind, self.from)
+            .args(setup.rewind_options.iter().cloned());
+        let names_conf =
+            setup.has_separate_config_dir() && self.postgres.version().major >= CONFIG_FILE_SINCE;
+        let program_knows_conf = names_conf || !setup.has_separate_config_dir();
+        let program = if names_conf {
+            program.arg(format!("--config-file={}", setup.main_conf().display()))
+        } else {
+            program
+        };
+        // WAL that the server has removed is fetched from the archive, if a `restore_command` is set.
+        let restores = program_knows_conf && self.restores(dir).await;
+        let program = program.args(restores.then(|| "--restore-target-wal".to_owned()));
+        let mut changed = false;
+        let watch = |line: &str| changed |= line.contains(POINT_OF_NO_RETURN);
+        let finished = self.postgres.programs().watch(program, |_| (), watch).await;
+        match finished {
+            Ok(finished) if finished.success => Ok(()),
+            Ok(finished) => Err((Program::failed("pg_rewind", finished.last_lines), changed)),
+            Err(why) => Err((why, true)),
+        }
+    }
+}

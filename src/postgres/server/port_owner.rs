@@ -1,0 +1,180 @@
+//! Finds the process that occupies the port or the socket of the local server, through /proc; blocking.
+
+use crate::postgres::Postmaster;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs};
+use std::path::Path;
+
+/// The state `LISTEN` in /proc/net/tcp.
+const LISTENS: &str = "0A";
+
+impl Postmaster {
+    /// Names the process that prevents this server from listening and says what to do about it.
+    pub fn in_the_way(&self) -> Option<String> {
+        let setup = self.postgres.setup();
+        let socket_dir = setup.unix_socket_dir.as_deref();
+        taken(&setup.listen_addresses, setup.port, socket_dir, &setup.data_dir)
+    }
+}
+
+/// Names another process that listens on this port at one of these addresses or holds the socket's lock file; a server of
+/// `data_dir` does not count.
+fn taken(addresses: &str, port: u16, socket_dir: Option<&Path>, data_dir: &Path) -> Option<String> {
+    let is_ours = |pid: i32| {
+        let place = std::fs::read_link(format!("/proc/{pid}/cwd")).ok();
+        place.is_some_and(|place| data_dir.canonicalize().is_ok_and(|dir| dir == place))
+    };
+    let message =
+        |what: String, who: String| format!("{what} is taken by {who}; stop it or change postgresql.listen");
+    let socket = socket_dir.map(|dir| dir.join(format!(".s.PGSQL.{port}")));
+    if let Some(socket) = socket
+        && let Some(pid) = locked_by(&socket)
+        && !is_ours(pid)
+    {
+        return Some(message(format!("the socket {}", socket.display()), process(pid)));
+    }
+    let inodes = listening(&wanted(addresses), port);
+    if inodes.is_empty() {
+        return None;
+    }
+    let what = format!("port {port}");
+    let owners = owners(&inodes);
+    let other = owners.iter().copied().find(|pid| !is_ours(*pid));
+    match (other, owners.is_empty()) {
+        (Some(pid), _) => Some(message(what, process(pid))),
+        (None, true) => Some(message(what, "a process that only root can see".to_owned())),
+        (None, false) => None,
+    }
+}
+
+/// Describes a process by its id and command line.
+pub(crate) fn process(pid: i32) -> String {
+    let bytes = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let words: Vec<String> = bytes
+        .split(|byte| *byte == 0)
+        .filter(|word| !word.is_empty())
+        .map(|word| String::from_utf8_lossy(word).into_owned())
+        .collect();
+    match words.is_empty() {
+        true => format!("process {pid}"),
+        false => format!("process {pid} ({})", words.join(" ")),
+    }
+}
+
+/// The process that holds the lock file of a socket, if it is alive.
+fn locked_by(socket: &Path) -> Option<i32> {
+    let lock = socket.with_file_name(format!("{}.lock", socket.file_name()?.to_str()?));
+    let text = std::fs::read_to_string(lock).ok()?;
+    let pid: i32 = text.lines().next()?.trim().parse().ok()?;
+    Path::new(&format!("/proc/{pid}")).exists().then_some(pid)
+}
+
+/// The addresses that the server listens on; `*` becomes the unspecified address.
+fn wanted(addresses: &str) -> Vec<IpAddr> {
+    let hosts = addresses
+        .split(',')
+        .map(str::trim)
+        .filter(|host| !host.is_empty());
+    let mut all = Vec::new();
+    for host in hosts {
+        match host.parse() {
+            _ if host == "*" => all.push(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+            Ok(ip) => all.push(ip),
+            Err(_) => all.extend(
+                (host, 0)
+                    .to_socket_addrs()
+                    .into_iter()
+                    .flatten()
+                    .map(|it| it.ip()),
+            ),
+        }
+    }
+    all
+}
+
+/// The inodes of listening sockets that conflict with one of these addresses.
+fn listening(wanted: &[IpAddr], port: u16) -> BTreeSet<u64> {
+    let text = |name: &str| std::fs::read_to_string(name).unwrap_or_default();
+    let tables = text("/proc/self/net/tcp") + &text("/proc/self/net/tcp6");
+    let listener = |line: &str| {
+        let mut fields = line.split_whitespace();
+        let (ip, on) = fields.nth(1)?.split_once(':')?;
+        let is_it = fields.nth(1)? == LISTENS && u16::from_str_radix(on, 16).ok()? == port;
+        let ip = address(ip)?;
+        let clash = |ours: &IpAddr| ours.is_unspecified() || ip.is_unspecified() || *ours == ip;
+        let inode = fields.nth(5)?.parse().ok()?;
+        (is_it && wanted.iter().any(clash)).then_some(inode)
+    };
+    tables.lines().filter_map(listener).collect()
+}
+
+/// Parses an address from /proc/net/tcp: words of four bytes in native byte order.
+fn address(hex: &str) -> Option<IpAddr> {
+    let word = |at: usize| Some(u32::from_str_radix(hex.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
+    if hex.len() == 8 {
+        return Some(Ipv4Addr::from(word(0)?).into());
+    }
+    let mut bytes = [0; 16];
+    for (part, at) in bytes.chunks_exact_mut(4).zip([0, 8, 16, 24]) {
+        part.copy_from_slice(&word(at)?);
+    }
+    let ip = Ipv6Addr::from(bytes);
+    Some(ip.to_ipv4_mapped().map_or(ip.into(), IpAddr::V4))
+}
+
+/// The processes that hold one of these sockets open.
+fn owners(inodes: &BTreeSet<u64>) -> BTreeSet<i32> {
+    let names: BTreeSet<String> = inodes.iter().map(|inode| format!("socket:[{inode}]")).collect();
+    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+    let holds = |pid: &i32| {
+        let open = std::fs::read_dir(format!("/proc/{pid}/fd"));
+        let mut links = open
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(|entry| std::fs::read_link(entry.path()).ok());
+        links.any(|link| link.to_str().is_some_and(|name| names.contains(name)))
+    };
+    pids.filter(holds).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::TcpListener;
+
+    #[test]
+    fn whoever_listens_on_the_port_is_named_and_what_is_elsewhere_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let found = |addresses: &str| taken(addresses, port, None, dir.path());
+        let me = format!("port {port} is taken by process {} (", std::process::id());
+        for addresses in ["127.0.0.1", "*", "10.0.0.1, localhost"] {
+            let said = found(addresses).unwrap();
+            assert!(
+                said.starts_with(&me) && said.ends_with("change postgresql.listen"),
+                "{said}"
+            );
+        }
+        assert_eq!(found("127.0.0.2"), None);
+        let ours = std::env::current_dir().unwrap();
+        assert_eq!(taken("*", port, None, &ours), None, "a server of this directory");
+        let lock = dir.path().join(format!(".s.PGSQL.{port}.lock"));
+        std::fs::write(&lock, format!("{}\n/data\n", std::process::id())).unwrap();
+        let said = taken("127.0.0.2", port, Some(dir.path()), dir.path()).unwrap();
+        assert!(said.starts_with("the socket "), "{said}");
+    }
+
+    #[test]
+    fn addresses_as_the_kernel_writes_them() {
+        let v6 = "0000000000000000FFFF00000100007F";
+        assert_eq!(address("0100007F"), Some(Ipv4Addr::LOCALHOST.into()));
+        assert_eq!(address(v6), Some(Ipv4Addr::LOCALHOST.into()));
+        assert_eq!(
+            address("00000000000000000000000001000000"),
+            Some(Ipv6Addr::LOCALHOST.into())
+        );
+    }
+}

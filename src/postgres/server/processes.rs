@@ -1,0 +1,28 @@
+//! The child processes of a postmaster.
+
+use crate::postgres::Postgres;
+use std::collections::BTreeMap;
+use std::fs;
+
+impl Postgres {
+    /// The [`children`] of this server's postmaster; empty if none is known to run.
+    pub(crate) fn server_processes(&self) -> BTreeMap<i32, String> {
+        let postmaster = self.postmaster().running().ok().flatten();
+        postmaster.map(children).unwrap_or_default()
+    }
+}
+
+/// The process ids and titles of the children; blocking, some microseconds for each. Empty on a kernel that does not list
+/// children.
+pub(crate) fn children(postmaster: i32) -> BTreeMap<i32, String> {
+    let list = fs::read_to_string(format!("/proc/{postmaster}/task/{postmaster}/children"));
+    let pids = list.unwrap_or_default();
+    let title = |pid: i32| {
+        let bytes = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+        Some((pid, String::from_utf8_lossy(&bytes).into_owned()))
+    };
+    pids.split_whitespace()
+        .filter_map(|pid| pid.parse().ok())
+        .filter_map(title)
+        .collect()
+}

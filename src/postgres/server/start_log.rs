@@ -1,0 +1,253 @@
+//! Finds the reason why a server does not start, in its own log messages.
+//!
+//! The server writes them to its standard error, which is the daemon's: a journal or a pipe that cannot be read back. So
+//! after a failed start, the next attempt writes to a file, whose lines are forwarded to the daemon's standard error. A file
+//! does not block its writer and outlives its reader; what was forwarded is punched out of it, so it uses no space however
+//! long the server runs. A shell opens the file and then executes the server, which keeps the process id.
+//!
+//! With PostgreSQL's logging collector, the last messages may be in its files instead, in any of its three formats.
+
+use crate::clock;
+use crate::postgres::{Postmaster, StartSpec, files};
+use nix::fcntl::{FallocateFlags, fallocate};
+use nix::unistd::{Gid, Uid, Whence, chown, lseek};
+use std::collections::VecDeque;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+const SHELL: &str = "/bin/sh";
+/// If the file cannot be written, the server starts without it.
+const SCRIPT: &str = r#"if true 2>>"$0"; then exec "$@" 2>>"$0"; fi; exec "$@""#;
+/// How many of the last lines are searched for the reason.
+const LAST_LINES: usize = 40;
+/// How many bytes at the end of the collector's file are read.
+const TAIL: u64 = 64 * 1024;
+/// Parts of messages that every start prints, or that clients get who connect too early.
+const IRRELEVANT: [&str; 9] = [
+    "starting PostgreSQL",
+    "listening on",
+    "database system",
+    "log output",
+    "aborting startup",
+    "startup process",
+    "redo ",
+    "shutting down",
+    "terminating ",
+];
+
+/// The file to which a server writes its standard error.
+#[derive(Debug)]
+pub struct StartLog {
+    path: PathBuf,
+    file: File,
+    last: VecDeque<String>,
+    /// The beginning of a line that is not complete yet.
+    partial_line: Vec<u8>,
+}
+
+impl Postmaster {
+    /// The reason why the last start failed, from `log` and from the files of PostgreSQL's logging collector; blocking.
+    pub fn why_not_started(&self, log: &StartLog) -> Option<String> {
+        reason(log.last.iter().map(String::as_str)).or_else(|| {
+            let text = self.collector_tail().ok()?;
+            let begins = text.rfind("starting PostgreSQL").unwrap_or_default();
+            reason(text.get(begins..)?.lines())
+        })
+    }
+
+    /// The end of the current file of the logging collector.
+    fn collector_tail(&self) -> io::Result<String> {
+        // A superuser of the database can name any file there.
+        let _as_owner = files::as_owner();
+        let named = std::fs::read_to_string(self.postgres.data_dir().join("current_logfiles"))?;
+        let files = || named.lines().filter_map(|line| line.split_once(' '));
+        let plain = files().find(|(format, _)| *format == "stderr");
+        let Some((_, path)) = plain.or_else(|| files().next()) else {
+            return Err(io::ErrorKind::NotFound.into());
+        };
+        let mut file = File::open(self.postgres.data_dir().join(path))?;
+        let length = file.metadata()?.len();
+        file.seek(SeekFrom::Start(length.saturating_sub(TAIL)))?;
+        let mut bytes = Vec::new();
+        file.take(TAIL).read_to_end(&mut bytes)?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+}
+
+impl StartLog {
+    /// Redirects the server's standard error to a file; returns `None` and the unchanged command if that is not possible.
+    pub fn redirect(spec: StartSpec) -> (StartSpec, Option<Self>) {
+        let name = format!("matriarch-postgres-{}-{}", std::process::id(), clock::boot_ns());
+        let path = std::env::temp_dir().join(name);
+        let made = Path::new(SHELL)
+            .exists()
+            .then(|| Self::make(path.clone(), spec.user));
+        let Some(Ok(log)) = made else {
+            return (spec, None);
+        };
+        let words = ["-c", SCRIPT, &path.display().to_string()].map(str::to_owned);
+        let program = spec.program.display().to_string();
+        let spec = StartSpec {
+            program: SHELL.into(),
+            args: words.into_iter().chain([program]).chain(spec.args).collect(),
+            ..spec
+        };
+        (spec, Some(log))
+    }
+
+    fn make(path: PathBuf, user: Option<(u32, u32)>) -> io::Result<Self> {
+        let mut options = OpenOptions::new();
+        let file = options
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)?;
+        if let Some((uid, gid)) = user {
+            chown(&path, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
+        }
+        Ok(Self::of(path, file))
+    }
+
+    fn of(path: PathBuf, file: File) -> Self {
+        Self {
+            path,
+            file,
+            last: VecDeque::new(),
+            partial_line: Vec::new(),
+        }
+    }
+
+    /// The file of a running server whose standard error an earlier run of the daemon redirected.
+    pub fn found(postmaster: i32) -> Option<Self> {
+        let handle = format!("/proc/{postmaster}/fd/2");
+        let path = std::fs::read_link(&handle).ok()?;
+        let is_ours = path.file_name()?.to_str()?.starts_with("matriarch-postgres-");
+        // The file may have no name any more.
+        let open = || OpenOptions::new().read(true).write(true).open(handle);
+        let file = is_ours.then(open)?.ok()?;
+        let mut log = Self::of(path, file);
+        // What was forwarded already is a hole.
+        let begins = lseek(&log.file, 0, Whence::SeekData).unwrap_or(0);
+        log.file
+            .seek(SeekFrom::Start(u64::try_from(begins).unwrap_or(0)))
+            .ok()?;
+        Some(log)
+    }
+
+    /// Forwards new lines to the daemon's standard error; blocking.
+    pub fn pass_on(&mut self) {
+        let mut bytes = Vec::new();
+        if self.file.read_to_end(&mut bytes).is_err() || bytes.is_empty() {
+            return;
+        }
+        let _ = io::stderr().lock().write_all(&bytes);
+        // The server keeps the file open. Without a name, the file disappears with its last reader and writer, even if all
+        // are killed.
+        let _ = std::fs::remove_file(&self.path);
+        if let Ok(read) = self.file.stream_position().map(i64::try_from)
+            && let Ok(read) = read
+        {
+            let hole = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+            // On a file system without holes, the file keeps growing.
+            let _ = fallocate(&self.file, hole, 0, read);
+        }
+        self.partial_line.extend(bytes);
+        while let Some(end) = self.partial_line.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = self.partial_line.drain(..=end).collect();
+            if self.last.len() == LAST_LINES {
+                self.last.pop_front();
+            }
+            self.last
+                .push_back(String::from_utf8_lossy(&line).trim_end().to_owned());
+        }
+    }
+}
+
+impl Drop for StartLog {
+    fn drop(&mut self) {
+        // The server has exited, or a later run of the daemon finds the file through the server's open descriptor.
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
+
+/// The last fatal error, with the message right before it.
+fn reason<'a>(lines: impl Iterator<Item = &'a str>) -> Option<String> {
+    let (mut before, mut found) = (None, None);
+    for (severity, message) in lines.filter_map(message) {
+        if IRRELEVANT.iter().any(|words| message.contains(words)) {
+            before = None;
+            continue;
+        }
+        if matches!(severity, "FATAL" | "PANIC") {
+            found = Some(match before.take() {
+                Some(before) => format!("{before}; {message}"),
+                None => message,
+            });
+        } else {
+            before = Some(message);
+        }
+    }
+    found
+}
+
+/// Parses severity and message of a log line: plain text with any prefix, CSV or JSON.
+fn message(line: &str) -> Option<(&'static str, String)> {
+    const SEVERITIES: [&str; 5] = ["PANIC", "FATAL", "ERROR", "WARNING", "LOG"];
+    if line.starts_with('{') {
+        let line: serde_json::Value = serde_json::from_str(line).ok()?;
+        let said = line.get("error_severity")?.as_str()?;
+        let severity = SEVERITIES.into_iter().find(|severity| *severity == said)?;
+        return Some((severity, line.get("message")?.as_str()?.to_owned()));
+    }
+    SEVERITIES.into_iter().find_map(|severity| {
+        if let Some((_, said)) = line.split_once(&format!("{severity}:  ")) {
+            return Some((severity, said.trim().to_owned()));
+        }
+        // In CSV, the message follows the SQLSTATE, in quotes that are doubled inside.
+        let (_, rest) = line.split_once(&format!(",{severity},"))?;
+        let (_, quoted) = rest.split_once(",\"")?;
+        let said = quoted.replace("\"\"", "\u{1}");
+        let said = said.split('"').next().unwrap_or_default();
+        Some((severity, said.replace('\u{1}', "\"")))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reason_is_the_last_error_with_what_led_to_it() {
+        for (said, expected) in [
+            (
+                "2026-12-18 16:29:07.521 UTC [1] LOG:  starting PostgreSQL 15.18\n\
+                 2026-12-18 16:29:07.521 UTC [1] LOG:  invalid connection type \"no\"\n\
+                 2026-12-18 16:29:07.521 UTC [1] CONTEXT:  line 1 of configuration file\n\
+                 2026-12-18 16:29:07.521 UTC [1] FATAL:  could not load /x/pg_hba.conf\n\
+                 2026-12-18 16:29:07.522 UTC [1] LOG:  database system is shut down",
+                Some("invalid connection type \"no\"; could not load /x/pg_hba.conf"),
+            ),
+            (
+                "PANIC:  could not locate a valid checkpoint record\n\
+                 LOG:  startup process (PID 7) was terminated by signal 6: Aborted\n\
+                 LOG:  aborting startup due to startup process failure",
+                Some("could not locate a valid checkpoint record"),
+            ),
+            (
+                "2026-12-18 16:29:07 UTC,,,7,,x,1,,,0,FATAL,58P01,\"could not access file \"\"nosuch\"\": No such file\",,,",
+                Some("could not access file \"nosuch\": No such file"),
+            ),
+            (
+                r#"{"timestamp":"x","error_severity":"FATAL","message":"could not map memory"}"#,
+                Some("could not map memory"),
+            ),
+            ("FATAL:  the database system is starting up", None),
+            ("LOG:  starting PostgreSQL 15.18", None),
+        ] {
+            assert_eq!(reason(said.lines()).as_deref(), expected, "{said}");
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Terminates WAL senders that delay a shutdown because their standby does not confirm the last record.
+//!
+//! A fast shutdown ends when every connected standby has confirmed the record of the shutdown checkpoint, or its connection
+//! has timed out, which takes a minute. A healthy standby confirms within milliseconds; a stalled one must not delay a
+//! switchover to another standby. Its WAL sender is terminated with SIGTERM; the standby can still read what was sent
+//! before.
+
+use super::processes::children;
+use crate::cluster::Moment;
+use crate::postgres::Postmaster;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::collections::BTreeMap;
+
+/// A WAL sender whose title shows the same position for this long, in milliseconds, is stalled.
+const STALLED_MS: u64 = 1_000;
+
+/// The WAL senders of a server that is shutting down, by process id: their titles, and since when these have not changed.
+#[derive(Debug, Default)]
+pub struct Streams(BTreeMap<i32, (String, Moment)>);
+
+impl Streams {
+    /// Records the present titles; returns the process ids of the stalled WAL senders.
+    fn observe(&mut self, shown: BTreeMap<i32, String>, now: Moment) -> Vec<i32> {
+        let old = std::mem::take(&mut self.0);
+        for (pid, title) in shown {
+            let since = old.get(&pid).filter(|(before, _)| *before == title);
+            let since = since.map_or(now, |(_, since)| *since);
+            self.0.insert(pid, (title, since));
+        }
+        let stalled = |(_, since): &(String, Moment)| now.since(*since) >= STALLED_MS;
+        self.0
+            .iter()
+            .filter(|(_, seen)| stalled(seen))
+            .map(|(pid, _)| *pid)
+            .collect()
+    }
+}
+
+impl Postmaster {
+    /// Terminates the stalled WAL senders once the shutdown checkpoint is written, and not before; blocking, a few
+    /// milliseconds.
+    pub fn end_still_streams(&self, postmaster: i32, streams: &mut Streams, now: Moment) {
+        let stalled = streams.observe(walsenders(postmaster), now);
+        let data = self.postgres.data();
+        let written = || data.control().is_ok_and(|control| control.state == "shut down");
+        if stalled.is_empty() || !written() {
+            return;
+        }
+        for pid in stalled {
+            tracing::warn!(
+                "a standby does not take the last of the log, its stream is ended (process {pid})"
+            );
+            // It may have exited in the meantime.
+            let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
+        }
+    }
+}
+
+/// The process ids and titles of the WAL senders.
+fn walsenders(postmaster: i32) -> BTreeMap<i32, String> {
+    let mut all = children(postmaster);
+    all.retain(|_, title| title.starts_with("postgres: ") && title.contains("walsender "));
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stream_that_moves_is_left_alone() {
+        let mut streams = Streams::default();
+        let mut observe = |ms: u64, shown: &[(i32, &str)]| {
+            let shown = shown.iter().map(|(pid, title)| (*pid, (*title).to_owned()));
+            streams.observe(shown.collect(), Moment(ms))
+        };
+        assert_eq!(observe(0, &[(1, "0/1"), (2, "0/1")]), Vec::<i32>::new());
+        assert_eq!(observe(600, &[(1, "0/1"), (2, "0/2")]), Vec::<i32>::new());
+        assert_eq!(observe(1_000, &[(1, "0/1"), (2, "0/3"), (3, "0/3")]), [1]);
+        assert_eq!(observe(2_000, &[(2, "0/3"), (3, "0/4")]), [2]);
+    }
+}

@@ -1,0 +1,448 @@
+//! Permanent replication slots (`slots`): created on the primary, kept in step with it on every standby that may be promoted.
+//!
+//! A physical slot exists on every such server, and is advanced on a standby to where it stands on the primary. PostgreSQL 17 and
+//! newer do the same with logical slots by themselves (`sync_replication_slots`), if the slot has `failover` and the standby streams
+//! from the primary. Everywhere else the slot's file is copied from the primary while the standby is down, which reads slots only when
+//! it starts, and the slot is advanced from then on.
+//!
+//! A logical slot is created only once: a new one begins at the end of the WAL, and its consumer would skip changes without an error.
+//! That it has existed is recorded as a replication origin, `matriarch_slot_<name>`. Unlike the slot, that catalog row reaches every
+//! standby, clone and backup.
+
+use crate::cluster::{Endpoint, Lsn};
+use crate::postgres::server::processes::children;
+use crate::postgres::sql::routes::connect_to_member;
+use crate::postgres::sql::session::{STATEMENT_TIMEOUT, refused, with_timeout};
+use crate::postgres::{Postgres, PostgresError, Slots, files};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use tokio_postgres::Client;
+use tokio_postgres::types::ToSql;
+
+/// The mark of a complete slot.
+const COMPLETE: &str = "matriarch.complete";
+
+/// Prefix of the replication origin that records that a logical slot has existed.
+const ORIGIN: &str = "matriarch_slot_";
+
+/// The state of a permanent logical slot on the primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogicalSlotState {
+    /// It can be decoded from.
+    Usable,
+    /// It can be decoded from, but lacks the property `failover` of PostgreSQL 17, so its consumer does not wait for standbys.
+    Unsynchronized,
+    /// Its creation is still waiting for running transactions.
+    Unfinished,
+    /// It lacks WAL or catalog rows that it needs.
+    Invalidated,
+    /// It has existed, and this server does not have it.
+    Lost,
+}
+
+/// Where a slot stands.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SlotPlace {
+    /// Whether PostgreSQL synchronizes it to standbys.
+    pub fails_over: bool,
+    /// Whether it is a copy that PostgreSQL has made: nobody else can advance that on a standby.
+    pub is_synced: bool,
+    /// Whether it has lost WAL or catalog rows that it needs.
+    pub is_invalid: bool,
+    /// On a standby: whether it stands beyond what was replayed. After a promotion it would pass over commits.
+    pub is_ahead: bool,
+    /// Database, plugin and `two_phase` of a logical slot, for comparison only.
+    pub definition: String,
+    /// The oldest WAL that it keeps.
+    pub restart: Option<Lsn>,
+    /// What the consumer of a logical slot has confirmed.
+    pub confirmed: Option<Lsn>,
+    /// The oldest transaction whose catalog rows it keeps.
+    pub catalog_xmin: Option<u32>,
+}
+
+/// The slots of a server by name, of those that were asked for.
+pub type SlotPlaces = BTreeMap<String, SlotPlace>;
+
+impl Slots {
+    /// Creates a logical slot on the primary unless it exists or has existed. `synchronized`: standbys copy it by themselves.
+    pub async fn ensure_logical(
+        &self,
+        name: &str,
+        database: &str,
+        plugin: &str,
+        synchronized: bool,
+    ) -> Result<LogicalSlotState, PostgresError> {
+        const RECORDED: &str = "SELECT FROM pg_catalog.pg_replication_origin WHERE roname = $1";
+        const RECORD: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'local', true), \
+             pg_catalog.pg_replication_origin_create($1)";
+        let origin = format!("{ORIGIN}{name}");
+        let has_existed = self.on_origins(RECORDED, &origin).await? > 0;
+        let state = match self.places(&[name.to_owned()]).await?.get(name) {
+            Some(slot) if slot.is_invalid => LogicalSlotState::Invalidated,
+            Some(slot) if slot.confirmed.is_none() => return Ok(LogicalSlotState::Unfinished),
+            Some(slot) if synchronized && !slot.fails_over => LogicalSlotState::Unsynchronized,
+            Some(_) => LogicalSlotState::Usable,
+            None if has_existed => LogicalSlotState::Lost,
+            None => {
+                self.create_logical(name, database, plugin, synchronized).await?;
+                LogicalSlotState::Usable
+            }
+        };
+        if !has_existed {
+            self.on_origins(RECORD, &origin).await?;
+        }
+        Ok(state)
+    }
+
+    /// Forgets that logical slots other than these have existed, so that they are created when they are configured again.
+    pub async fn forget_logical_except(&self, names: &[String]) -> Result<(), PostgresError> {
+        let forget = format!(
+            "SELECT pg_catalog.set_config('synchronous_commit', 'local', true), pg_catalog.pg_replication_origin_drop(roname) \
+             FROM pg_catalog.pg_replication_origin WHERE pg_catalog.starts_with(roname, '{ORIGIN}') AND roname <> ALL($1)"
+        );
+        let origins: Vec<String> = names.iter().map(|name| format!("{ORIGIN}{name}")).collect();
+        self.on_origins(&forget, &origins).await.map(drop)
+    }
+
+    /// Runs a statement on replication origins; returns the number of its rows.
+    async fn on_origins(&self, sql: &str, parameter: &(dyn ToSql + Sync)) -> Result<u64, PostgresError> {
+        let work = async {
+            let live = self.connections.connect().await?;
+            let rows = live.client.execute(sql, &[parameter]).await;
+            rows.map_err(refused("keep the record of logical replication slots"))
+        };
+        with_timeout("the record of logical replication slots", STATEMENT_TIMEOUT, work).await
+    }
+
+    async fn create_logical(
+        &self,
+        name: &str,
+        database: &str,
+        plugin: &str,
+        synchronized: bool,
+    ) -> Result<(), PostgresError> {
+        let more = if synchronized { ", failover => true" } else { "" };
+        let create = format!(
+            "SELECT pg_catalog.pg_create_logical_replication_slot($1::text::name, $2::text::name{more}) \
+             WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = $1::text::name)"
+        );
+        let work = async {
+            let live = self.connections.connect_to(database).await?;
+            let made = live.execute(&create, &[&name, &plugin]).await;
+            made.map(|_| ())
+                .map_err(refused("create a logical replication slot"))
+        };
+        with_timeout(
+            "the creation of a logical replication slot",
+            6 * STATEMENT_TIMEOUT,
+            work,
+        )
+        .await
+    }
+
+    /// The logical slots that have lost WAL or catalog rows that they need.
+    pub async fn invalidated(&self) -> Result<Vec<String>, PostgresError> {
+        const LOST: &str = "SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE slot_type = 'logical' AND wal_status = 'lost'";
+        let work = async {
+            let live = self.connections.connect().await?;
+            let rows = live.client.query(LOST, &[]).await;
+            let rows = rows.map_err(refused("show its replication slots"))?;
+            Ok(rows.iter().map(|row| row.get(0)).collect())
+        };
+        with_timeout("a look at the replication slots", STATEMENT_TIMEOUT, work).await
+    }
+
+    /// Writes the running transactions to the WAL of a primary; PostgreSQL 16 and newer.
+    pub async fn log_standby_snapshot(&self) -> Result<(), PostgresError> {
+        let work = async {
+            let live = self.connections.connect().await?;
+            let logged = live
+                .client
+                .batch_execute("SELECT pg_catalog.pg_log_standby_snapshot()");
+            logged.await.map_err(refused("log the running transactions"))
+        };
+        with_timeout("pg_log_standby_snapshot()", STATEMENT_TIMEOUT, work).await
+    }
+
+    /// Where these slots of the local server stand.
+    pub async fn places(&self, names: &[String]) -> Result<SlotPlaces, PostgresError> {
+        let work = async {
+            let live = self.connections.connect().await?;
+            places(&live.client, names).await
+        };
+        with_timeout("a look at the replication slots", STATEMENT_TIMEOUT, work).await
+    }
+
+    /// Advances a logical slot on a standby, which connects to the slot's database for that.
+    pub async fn advance_logical(&self, name: &str, database: &str, to: Lsn) -> Result<(), PostgresError> {
+        const ADVANCE: &str = "SELECT pg_catalog.pg_replication_slot_advance(slot_name, least($2::text::pg_lsn, \
+             pg_catalog.pg_last_wal_replay_lsn())) FROM pg_catalog.pg_replication_slots WHERE slot_name = $1::text::name \
+             AND NOT active AND confirmed_flush_lsn < least($2::text::pg_lsn, pg_catalog.pg_last_wal_replay_lsn())";
+        let work = async {
+            let live = self.connections.connect_to(database).await?;
+            let moved = live.execute(ADVANCE, &[&name, &to.to_string()]).await;
+            moved
+                .map(|_| ())
+                .map_err(refused("advance a logical replication slot"))
+        };
+        // It decodes what it passes over.
+        with_timeout(
+            "the advance of a logical replication slot",
+            12 * STATEMENT_TIMEOUT,
+            work,
+        )
+        .await
+    }
+
+    /// Drops slots that are permanent no longer. An absent one is no error.
+    ///
+    /// # Errors
+    /// One of them is in use.
+    pub async fn drop_permanent(&self, names: &[String]) -> Result<(), PostgresError> {
+        const DROP: &str = "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots \
+             WHERE slot_name = ANY($1::text[]::name[])";
+        if names.is_empty() {
+            return Ok(());
+        }
+        let work = async {
+            let live = self.connections.connect().await?;
+            let dropped = live.client.execute(DROP, &[&names]).await;
+            dropped.map(|_| ()).map_err(refused(
+                "drop a replication slot that is not among `slots` any more",
+            ))
+        };
+        with_timeout("the removal of replication slots", STATEMENT_TIMEOUT, work).await
+    }
+
+    /// Whether this standby synchronizes slots by itself, and the copies that it has made: only PostgreSQL itself drops them.
+    pub async fn synchronized(&self) -> Result<(bool, Vec<String>), PostgresError> {
+        const SYNCED: &str = "SELECT pg_catalog.current_setting('sync_replication_slots')::bool, \
+             ARRAY(SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE synced)";
+        let work = async {
+            let live = self.connections.connect().await?;
+            let row = live.client.query_one(SYNCED, &[]).await;
+            let row = row.map_err(refused("show its replication slots"))?;
+            Ok((row.get(0), row.get(1)))
+        };
+        with_timeout("a look at the replication slots", STATEMENT_TIMEOUT, work).await
+    }
+
+    /// Drops logical slots that a standby has kept from its time as primary, except those that `keeps` names: they would keep WAL for
+    /// ever. Up to version 15 a standby can have no others; later only those are meant that stand before `end`, where that time ended,
+    /// and those with `failover`, which only a primary can create.
+    pub async fn drop_left(
+        &self,
+        end: Option<Lsn>,
+        keeps: impl Fn(&str, &str, &str) -> bool,
+    ) -> Result<(), PostgresError> {
+        // Only version 17 and newer have `synced`.
+        const LEFT: &str = "SELECT slot_name::text, coalesce(database::text, ''), plugin::text \
+             FROM pg_catalog.pg_replication_slots AS slot \
+             WHERE slot_type = 'logical' AND NOT active AND pg_catalog.pg_is_in_recovery() \
+               AND NOT coalesce((pg_catalog.to_jsonb(slot)->>'synced')::bool, false) \
+               AND ($1::text IS NULL OR restart_lsn < $1::text::pg_lsn OR pg_catalog.to_jsonb(slot)->>'failover' = 'true')";
+        let end = end.map(|end| end.to_string());
+        let work = async {
+            let live = self.connections.connect().await?;
+            let rows = live.client.query(LEFT, &[&end]).await;
+            let rows = rows.map_err(refused("show its replication slots"))?;
+            let left = rows
+                .iter()
+                .filter(|row| !keeps(row.get(0), row.get(1), row.get(2)));
+            Ok(left.map(|row| row.get(0)).collect::<Vec<String>>())
+        };
+        let left = with_timeout("a look at the replication slots", STATEMENT_TIMEOUT, work).await?;
+        if !left.is_empty() {
+            tracing::warn!(
+                "dropping the logical replication slots {}, which this standby has kept from its time as primary; slots: and \
+                 ignore_slots: protect a slot",
+                left.join(", ")
+            );
+        }
+        self.drop_permanent(&left).await
+    }
+
+    /// Has this standby synchronize its slots now; left alone it rests for up to 30 s, in which a new slot would not survive a failover.
+    /// Slots of the same names, from its time as primary, stand in the way and are dropped.
+    pub async fn synchronize(&self, postmaster: i32) -> Result<(), PostgresError> {
+        const DROP: &str = "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots \
+             WHERE slot_type = 'logical' AND failover AND NOT synced AND NOT active AND pg_catalog.pg_is_in_recovery()";
+        let work = async {
+            let live = self.connections.connect().await?;
+            let dropped = live.client.execute(DROP, &[]).await;
+            dropped
+                .map(|_| ())
+                .map_err(refused("drop an outdated replication slot"))
+        };
+        with_timeout("the removal of replication slots", STATEMENT_TIMEOUT, work).await?;
+        for (pid, _) in children(postmaster)
+            .iter()
+            .filter(|(_, title)| title.contains(": slotsync worker"))
+        {
+            // The signal only wakes it. If it has ended, the next one begins with a round.
+            let _ = kill(Pid::from_raw(*pid), Signal::SIGUSR1);
+        }
+        Ok(())
+    }
+
+    /// Stands in for PostgreSQL's worker, which stays away for ten seconds after an error.
+    pub async fn synchronize_once(&self) -> Result<(), PostgresError> {
+        // A promotion would wait for it.
+        const SYNC: &str = "SET LOCAL statement_timeout = 500; SELECT pg_catalog.pg_sync_replication_slots() \
+             WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_stat_activity WHERE backend_type = 'slotsync worker')";
+        let work = async {
+            let live = self.connections.connect_new().await?;
+            live.client
+                .batch_execute(SYNC)
+                .await
+                .map_err(refused("synchronize its replication slots"))
+        };
+        with_timeout(
+            "the synchronization of replication slots",
+            STATEMENT_TIMEOUT,
+            work,
+        )
+        .await
+    }
+}
+
+impl Postgres {
+    /// Where these slots of the primary at this address stand.
+    pub async fn places_on(&self, primary: &Endpoint, names: &[String]) -> Result<SlotPlaces, PostgresError> {
+        let work = async {
+            let live = connect_to_member(self.setup(), primary).await?;
+            places(&live, names).await
+        };
+        with_timeout(
+            "a look at the primary's replication slots",
+            STATEMENT_TIMEOUT,
+            work,
+        )
+        .await
+    }
+
+    /// The files of these logical slots of the primary at this address.
+    pub async fn slot_files_of(
+        &self,
+        primary: &Endpoint,
+        names: &[String],
+    ) -> Result<BTreeMap<String, Vec<u8>>, PostgresError> {
+        const READ: &str = "SELECT slot_name::text, pg_catalog.pg_read_binary_file('pg_replslot/' || slot_name || '/state') \
+             FROM pg_catalog.pg_replication_slots WHERE slot_name = ANY($1::text[]::name[]) AND slot_type = 'logical' \
+             AND NOT pg_catalog.pg_is_in_recovery()";
+        let work = async {
+            let live = connect_to_member(self.setup(), primary).await?;
+            let rows = live.query(READ, &[&names]).await;
+            let rows = rows.map_err(refused("show the files of its replication slots"))?;
+            Ok(rows
+                .iter()
+                .map(|row| (row.get(0), without_synced(row.get(1))))
+                .collect())
+        };
+        with_timeout(
+            "the files of the primary's replication slots",
+            STATEMENT_TIMEOUT,
+            work,
+        )
+        .await
+    }
+}
+
+/// The files of a server's replication slots. Everything here blocks.
+pub struct SlotFiles(pub Postgres);
+
+impl SlotFiles {
+    /// Writes the file of a replication slot; the server must be down.
+    pub fn write(&self, name: &str, state: &[u8]) -> Result<(), PostgresError> {
+        let (dir, unfinished) = self.dirs(name);
+        self.remove(name)?;
+        files::make_private_dir(&unfinished, self.0.owner())?;
+        files::create(&unfinished.join("state"), state, self.0.owner())?;
+        files::sync_dir(&unfinished)?;
+        files::rename(&unfinished, &dir)
+    }
+
+    /// Removes a replication slot if it exists; the server must be down.
+    pub fn remove(&self, name: &str) -> Result<(), PostgresError> {
+        let (dir, unfinished) = self.dirs(name);
+        files::remove_tree(&unfinished)?;
+        if files::exists(&dir) {
+            files::rename(&dir, &unfinished)?;
+        }
+        files::remove_tree(&unfinished)
+    }
+
+    /// Notes whether a logical slot can be decoded from. The mark is in the slot's directory, so that it outlasts restarts and goes with
+    /// the slot, also in a rewind.
+    pub fn mark(&self, name: &str, is_complete: bool) -> Result<(), PostgresError> {
+        let (dir, _) = self.dirs(name);
+        match is_complete {
+            _ if is_complete == self.is_marked(name) => return Ok(()),
+            true => files::create(&dir.join(COMPLETE), "", self.0.owner())?,
+            false => files::remove_file(&dir.join(COMPLETE))?,
+        }
+        files::sync_dir(&dir)
+    }
+
+    /// Whether a logical slot was complete when that could last be told.
+    pub fn is_marked(&self, name: &str) -> bool {
+        matches!(files::try_exists(&self.dirs(name).0.join(COMPLETE)), Ok(true))
+    }
+
+    /// Whether a slot is known to be absent.
+    pub fn is_absent(&self, name: &str) -> bool {
+        matches!(files::try_exists(&self.dirs(name).0), Ok(false))
+    }
+
+    /// The directory of a slot, and a name under which PostgreSQL clears it away: with half a slot it would not start.
+    fn dirs(&self, name: &str) -> (PathBuf, PathBuf) {
+        let all = self.0.data_dir().join("pg_replslot");
+        (all.join(name), all.join(format!("{name}.tmp")))
+    }
+}
+
+/// A slot's file without the flag `synced`, which a slot keeps through a promotion. The layout is `ReplicationSlotOnDisk` in version 5,
+/// that of PostgreSQL 17 and 18; older ones have no such flag.
+fn without_synced(mut state: Vec<u8>) -> Vec<u8> {
+    const HEAD: usize = 8;
+    const SYNCED: usize = 193;
+    if let Some(([_, _, _, _, checksum @ ..], covered)) = state.split_first_chunk_mut::<HEAD>()
+        && covered.starts_with(&5_u32.to_ne_bytes())
+        && *checksum == crc32c::crc32c(covered).to_ne_bytes()
+        && let Some(synced) = covered.get_mut(SYNCED - HEAD)
+    {
+        *synced = 0;
+        *checksum = crc32c::crc32c(covered).to_ne_bytes();
+    }
+    state
+}
+
+async fn places(client: &Client, names: &[String]) -> Result<SlotPlaces, PostgresError> {
+    // Older versions lack some of the columns.
+    const PLACES: &str = r#"SELECT slot_name::text, coalesce(wal_status, 'lost') = 'lost', restart_lsn::text,
+         confirmed_flush_lsn::text, catalog_xmin::text, whole @> '{"failover": true}', whole @> '{"synced": true}',
+         (confirmed_flush_lsn > pg_catalog.pg_last_wal_replay_lsn()) IS TRUE,
+         pg_catalog.concat_ws(' ', datoid, plugin, whole ->> 'two_phase')
+         FROM pg_catalog.pg_replication_slots AS slot, pg_catalog.to_jsonb(slot) AS whole WHERE slot_name = ANY($1::text[]::name[])"#;
+    let rows = client.query(PLACES, &[&names]).await;
+    let rows = rows.map_err(refused("show its replication slots"))?;
+    let lsn = |text: Option<String>| text.and_then(|text| text.parse().ok());
+    let place = |row: &tokio_postgres::Row| {
+        let xmin: Option<String> = row.get(4);
+        let place = SlotPlace {
+            fails_over: row.get(5),
+            is_synced: row.get(6),
+            is_invalid: row.get(1),
+            is_ahead: row.get(7),
+            definition: row.get(8),
+            restart: lsn(row.get(2)),
+            confirmed: lsn(row.get(3)),
+            catalog_xmin: xmin.and_then(|xmin| xmin.parse().ok()),
+        };
+        (row.get(0), place)
+    };
+    Ok(rows.iter().map(place).collect())
+}

@@ -1,0 +1,213 @@
+//! Connections to the local server, each opened over the first route that works.
+
+use super::probe::{self, Loaded};
+use super::routes::{Route, routes};
+use super::spare_connections::{Purpose, SpareConnections};
+use crate::postgres::{Postgres, PostgresError, Probe};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
+use tokio::task::JoinHandle;
+use tokio_postgres::{Client, Statement};
+
+/// The most connections that are reused: they are taken from `max_connections`.
+const MOST_REUSED: usize = 8;
+/// Time in which the server notices that connections were closed.
+const CLOSED_WITHIN: Duration = Duration::from_millis(50);
+
+/// Open connections by their database; the usual one has an empty name.
+type Reused = BTreeMap<String, Arc<Connection>>;
+
+/// The connections to the local server as its superuser.
+pub struct Connections {
+    /// The data directory of the server, which identifies it.
+    data_dir: PathBuf,
+    /// The routes to the server, the preferred one first.
+    routes: RwLock<Vec<Route>>,
+    pub(super) spares: Mutex<SpareConnections>,
+    /// `None` if every statement gets a new connection.
+    pub(super) reused: Option<Mutex<Reused>>,
+}
+
+impl Connections {
+    pub(crate) fn new(postgres: &Postgres) -> Self {
+        Self {
+            data_dir: postgres.data_dir().to_owned(),
+            routes: RwLock::new(routes(postgres.setup(), postgres.owner())),
+            spares: Mutex::default(),
+            reused: None,
+        }
+    }
+
+    /// Uses the settings of `postgres` for new connections; open ones are kept.
+    pub fn renew(&self, postgres: &Postgres) {
+        *self.routes.write().unwrap_or_else(PoisonError::into_inner) =
+            routes(postgres.setup(), postgres.owner());
+    }
+
+    /// A connection for short statements: a new one, or a spare one if the server rejects logins.
+    pub(crate) async fn connect(&self) -> Result<OpenConnection, PostgresError> {
+        self.connect_for(Purpose::Short).await
+    }
+
+    /// A connection to another database than the usual one.
+    pub(crate) async fn connect_to(&self, database: &str) -> Result<Arc<Connection>, PostgresError> {
+        self.reuse(database, || async {
+            self.log_in_to(database).await.map(Arc::new)
+        })
+        .await
+    }
+
+    /// The open connection to this database if connections are reused, else a new one.
+    pub(super) async fn reuse<F: Future<Output = Result<Arc<Connection>, PostgresError>>>(
+        &self,
+        database: &str,
+        open: impl Fn() -> F,
+    ) -> Result<Arc<Connection>, PostgresError> {
+        let reused = || {
+            Some(
+                self.reused
+                    .as_ref()?
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner),
+            )
+        };
+        let known = reused().and_then(|all| all.get(database).cloned());
+        if let Some(known) = known.filter(|known| !known.is_closed()) {
+            return Ok(known);
+        }
+        let new = match open().await {
+            // The server may have no room for more.
+            Err(PostgresError::LogIn { .. })
+                if reused().is_some_and(|mut all| !std::mem::take(&mut *all).is_empty()) =>
+            {
+                tokio::time::sleep(CLOSED_WITHIN).await;
+                open().await
+            }
+            new => new,
+        }?;
+        if let Some(mut all) = reused().filter(|all| all.len() < MOST_REUSED) {
+            all.insert(database.to_owned(), new.clone());
+        }
+        Ok(new)
+    }
+
+    async fn log_in_to(&self, database: &str) -> Result<Connection, PostgresError> {
+        let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut last = (String::new(), "the server listens nowhere".to_owned());
+        for route in &routes {
+            match route.to_database(database).connect(&self.data_dir).await {
+                Ok((client, task)) => return Ok(Connection { client, task }),
+                Err(failure) => last = (route.at.clone(), failure.why),
+            }
+        }
+        let (at, why) = last;
+        Err(PostgresError::LogIn {
+            at,
+            why: format!("database {database}: {why}"),
+        })
+    }
+
+    /// Opens a new connection over the first route that works: pg_hba.conf may reject one route and accept the next, and the
+    /// socket may have moved since the node file was last read.
+    pub(crate) async fn connect_new(&self) -> Result<OpenConnection, PostgresError> {
+        let mut failed: Option<(u8, PostgresError)> = None;
+        let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner).clone();
+        for route in &routes {
+            let (at, failure) = match route.connect(&self.data_dir).await {
+                Ok((client, task)) => {
+                    return Ok(OpenConnection::new(Arc::new(Connection { client, task }), false));
+                }
+                Err(failure) => (route.at.clone(), failure),
+            };
+            let why = failure.why;
+            // The most informative error wins: another server at the address, then a rejected login, then no server at all.
+            let (weight, error) = match failure.code {
+                // The server is starting or stopping (class 57) and says so on every route.
+                Some(code) if code.code().starts_with("57") => {
+                    return Err(PostgresError::Unreachable { at, why });
+                }
+                Some(_) => (1, PostgresError::LogIn { at, why }),
+                None => (
+                    2 * u8::from(failure.other_server),
+                    PostgresError::Unreachable { at, why },
+                ),
+            };
+            if failed.as_ref().is_none_or(|(known, _)| weight >= *known) {
+                failed = Some((weight, error));
+            }
+        }
+        Err(failed.map(|(_, why)| why).unwrap_or_else(|| {
+            PostgresError::Misconfigured("postgresql.listen: the server listens nowhere".to_owned())
+        }))
+    }
+}
+
+/// A client and the task that serves its connection; closed when dropped.
+pub(crate) struct Connection {
+    pub(crate) client: Client,
+    pub(crate) task: JoinHandle<()>,
+}
+
+impl std::ops::Deref for Connection {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.client
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+pub(crate) struct OpenConnection {
+    pub(crate) client: Arc<Connection>,
+    /// It is a spare connection, which others may use at the same time.
+    pub(super) is_spare: bool,
+    statement: Option<Statement>,
+    /// The settings that only a reload changes, with the time when the server loaded its configuration.
+    loaded: Option<(String, Loaded)>,
+}
+
+impl OpenConnection {
+    fn new(client: Arc<Connection>, is_spare: bool) -> Self {
+        Self {
+            client,
+            is_spare,
+            statement: None,
+            loaded: None,
+        }
+    }
+
+    /// Wraps a spare connection.
+    pub(super) fn spare(client: Arc<Connection>) -> Self {
+        Self::new(client, true)
+    }
+
+    /// Probes the server. Reading the view of settings takes ten times as long as the rest, and its result changes only with
+    /// a reload.
+    pub(crate) async fn probe(&mut self) -> Result<Probe, tokio_postgres::Error> {
+        let statement = match self.statement.take() {
+            Some(statement) => statement,
+            None => self.client.prepare(probe::SQL).await?,
+        };
+        let row = self.client.query_one(&statement, &[]).await?;
+        self.statement = Some(statement);
+        let at: String = row.try_get("loaded")?;
+        let loaded = match self.loaded.take().filter(|(of, _)| *of == at) {
+            Some((_, loaded)) => loaded,
+            None => probe::loaded(&self.client.query_one(probe::LOADED, &[]).await?)?,
+        };
+        self.loaded = Some((at, loaded.clone()));
+        Probe::read(&row, loaded)
+    }
+
+    /// The answer to a query for one text.
+    pub(crate) async fn text(&self, sql: &str) -> Result<String, tokio_postgres::Error> {
+        self.client.query_one(sql, &[]).await?.try_get(0)
+    }
+}

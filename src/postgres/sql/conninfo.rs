@@ -1,0 +1,246 @@
+//! Connection strings, the password file and the service file for libpq.
+
+use crate::cluster::Endpoint;
+use crate::postgres::files::Owner;
+use crate::postgres::run::Program;
+use crate::postgres::{Login, PostgresError, Setup, Upstream, files};
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+
+/// Timeouts with which libpq gives up an unresponsive server after about two seconds.
+const TIMEOUTS: [(&str, &str); 6] = [
+    ("connect_timeout", "2"),
+    ("keepalives", "1"),
+    ("keepalives_idle", "1"),
+    ("keepalives_interval", "1"),
+    ("keepalives_count", "2"),
+    ("tcp_user_timeout", "2000"),
+];
+
+/// libpq's defaults, written out because operators look for them in `primary_conninfo`.
+const LIBPQ_DEFAULTS: [(&str, &str); 3] = [
+    ("sslmode", "prefer"),
+    ("gssencmode", "prefer"),
+    ("channel_binding", "prefer"),
+];
+
+/// Builds `key=value key='other value'`.
+#[derive(Default)]
+struct Conninfo(String);
+
+impl Conninfo {
+    fn set(&mut self, key: &str, value: &str) {
+        let plain =
+            !value.is_empty() && !value.contains(|c: char| c.is_whitespace() || c == '\'' || c == '\\');
+        let space = if self.0.is_empty() { "" } else { " " };
+        // Writing to a String cannot fail.
+        let _ = if plain {
+            write!(self.0, "{space}{key}={value}")
+        } else {
+            write!(
+                self.0,
+                "{space}{key}='{}'",
+                value.replace('\\', "\\\\").replace('\'', "\\'")
+            )
+        };
+    }
+}
+
+impl Setup {
+    /// The connection string of a standby. `synchronous_standby_names` refers to its `application_name`, so no other
+    /// connection may use that name.
+    pub fn standby_conninfo(&self, upstream: &Upstream) -> String {
+        let login = &self.replication;
+        let name = upstream.alias.as_ref().unwrap_or(&self.name);
+        let mut text = self.conninfo(login, &upstream.host, upstream.port, Some(name));
+        if let Some(password) = &login.key_password {
+            // libpq reads `sslpassword` from no file other than a service file; only the server's user can read its
+            // configuration.
+            text.set("sslpassword", password);
+        }
+        text.0
+    }
+
+    /// Adds the arguments with which a program connects to `from`. Any user can read a command line, so the password of a
+    /// certificate's key is passed in a service file.
+    pub(in crate::postgres) fn with_connection(
+        &self,
+        program: Program,
+        option: &str,
+        role: Remote,
+        from: &Endpoint,
+    ) -> Program {
+        let text = self.conninfo(self.remote(role), &from.host, from.port, None);
+        self.with_conninfo(program, option, role, text)
+    }
+
+    /// Adds the arguments with which psql opens a physical replication connection to `to`.
+    pub(super) fn with_replication_connection(&self, psql: Program, to: &Endpoint) -> Program {
+        let mut text = self.conninfo(&self.replication, &to.host, to.port, None);
+        text.set("replication", "true");
+        self.with_conninfo(psql, "-d", Remote::Replication, text)
+    }
+
+    fn with_conninfo(&self, program: Program, option: &str, role: Remote, mut text: Conninfo) -> Program {
+        if self.remote(role).key_password.is_none() {
+            return program.arg(option).arg(text.0);
+        }
+        text.set("service", role.section());
+        program
+            .arg(option)
+            .arg(text.0)
+            .env("PGSERVICEFILE", self.service_file())
+    }
+
+    fn remote(&self, role: Remote) -> &Login {
+        match role {
+            Remote::Replication => &self.replication,
+            Remote::Rewind => &self.rewind,
+        }
+    }
+
+    fn service_file(&self) -> PathBuf {
+        files::with_suffix(&self.pgpass, ".service")
+    }
+
+    /// The connection string of a command that copies the data of another server.
+    pub(crate) fn copy_conninfo(&self, from: &Endpoint) -> String {
+        self.conninfo(&self.replication, &from.host, from.port, None).0
+    }
+
+    /// The connection string of a script that administers the local server.
+    pub(crate) fn script_conninfo(&self, host: &str) -> String {
+        self.conninfo(&self.superuser, host, self.port, None).0
+    }
+
+    /// Builds a connection string that refers to the password file.
+    fn conninfo(&self, login: &Login, host: &str, port: u16, name: Option<&str>) -> Conninfo {
+        let mut text = Conninfo::default();
+        text.set("dbname", &self.database);
+        text.set("user", &login.username);
+        text.set("passfile", &self.pgpass.to_string_lossy());
+        text.set("host", host);
+        text.set("port", &port.to_string());
+        if let Some(name) = name {
+            text.set("application_name", name);
+        }
+        for (key, value) in LIBPQ_DEFAULTS.into_iter().chain(TIMEOUTS) {
+            if !login.options.contains_key(key) {
+                text.set(key, value);
+            }
+        }
+        for (key, value) in &login.options {
+            text.set(key, value);
+        }
+        text
+    }
+
+    /// Writes the password file and, if a key has a password, the service file.
+    pub(in crate::postgres) fn write_pgpass(&self, owner: Option<Owner>) -> Result<(), PostgresError> {
+        let mut text = String::new();
+        for login in [&self.replication, &self.rewind, &self.superuser] {
+            if let Some(password) = &login.password {
+                text.push_str(&pgpass_entry(&login.username, password)?);
+            }
+        }
+        if let Some(dir) = self
+            .pgpass
+            .parent()
+            .filter(|dir| !dir.as_os_str().is_empty() && !dir.exists())
+        {
+            files::make_private_dir(dir, owner)?;
+        }
+        write_secret(&self.pgpass, &text, owner)?;
+        let mut services = String::new();
+        for role in [Remote::Replication, Remote::Rewind] {
+            if let Some(password) = &self.remote(role).key_password {
+                services.push_str(&service_section(role, password)?);
+            }
+        }
+        if services.is_empty() {
+            return files::remove_file(&self.service_file());
+        }
+        write_secret(&self.service_file(), &services, owner)
+    }
+}
+
+/// The role with which a program connects to another node.
+#[derive(Clone, Copy)]
+pub(crate) enum Remote {
+    Replication,
+    Rewind,
+}
+
+impl Remote {
+    /// The name of its section in the service file.
+    fn section(self) -> &'static str {
+        match self {
+            Self::Replication => "replication",
+            Self::Rewind => "rewind",
+        }
+    }
+}
+
+fn service_section(role: Remote, key_password: &str) -> Result<String, PostgresError> {
+    let name = role.section();
+    // libpq reads a line literally, without trailing blanks.
+    if key_password.contains('\n') || key_password.trim_end() != key_password {
+        return Err(PostgresError::Misconfigured(format!(
+            "postgresql.authentication.{name}.sslpassword ends with a blank or contains a line break; use one without"
+        )));
+    }
+    Ok(format!("[{name}]\nsslpassword={key_password}\n"))
+}
+
+fn write_secret(path: &Path, text: &str, owner: Option<Owner>) -> Result<(), PostgresError> {
+    files::replace_changed(path, text, owner)?;
+    make_private(path)?;
+    files::chown(path, owner)
+}
+
+/// Sets mode 0600: libpq ignores a password file that others may read.
+fn make_private(path: &Path) -> Result<(), PostgresError> {
+    use std::os::unix::fs::PermissionsExt;
+    // The file already belongs to the owner.
+    let _as_owner = files::as_owner();
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))
+        .map_err(PostgresError::file("set the mode of the file", path))
+}
+
+fn pgpass_entry(user: &str, password: &str) -> Result<String, PostgresError> {
+    if user.contains('\n') || password.contains('\n') {
+        return Err(PostgresError::Misconfigured(format!(
+            "postgresql.authentication: the name or password of '{}' contains a line break; use one without",
+            user.escape_default()
+        )));
+    }
+    let escape = |text: &str| text.replace('\\', "\\\\").replace(':', "\\:");
+    Ok(format!("*:*:*:{}:{}\n", escape(user), escape(password)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quoting() {
+        let mut text = Conninfo::default();
+        text.set("user", "replicator");
+        text.set("application_name", "o'neil \\ co");
+        text.set("sslcert", "");
+        assert_eq!(
+            text.0,
+            r"user=replicator application_name='o\'neil \\ co' sslcert=''"
+        );
+        assert_eq!(pgpass_entry("a:b", "c\\d:e").unwrap(), "*:*:*:a\\:b:c\\\\d\\:e\n");
+        assert!(pgpass_entry("a", "b\nc").is_err());
+        assert_eq!(
+            service_section(Remote::Rewind, "a = b").unwrap(),
+            "[rewind]\nsslpassword=a = b\n"
+        );
+        assert!(
+            service_section(Remote::Rewind, "a ").is_err()
+                && service_section(Remote::Rewind, "a\nb").is_err()
+        );
+    }
+}

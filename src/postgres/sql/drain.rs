@@ -1,0 +1,147 @@
+//! Waits for running transactions and logins to end before a switchover stops the server.
+
+use super::session::{refused, with_timeout};
+use crate::clock;
+use crate::cluster::Moment;
+use crate::postgres::server::processes::children;
+use crate::postgres::{PostgresError, Session};
+use std::time::Duration;
+
+/// Within this time every proxy has learned that the primary accepts no clients, and what the proxies forwarded before has
+/// begun.
+const GATE_PROPAGATION: Duration = Duration::from_millis(60);
+/// How long open transactions are awaited at least, in milliseconds; other clients wait for the next primary meanwhile. Those
+/// that are still open are then broken off, unless others keep ending.
+const MIN_WAIT_MS: u64 = 400;
+/// The number of open transactions must reach a new minimum within this time, in milliseconds.
+const STALLED_MS: u64 = 200;
+/// Maximum wait in milliseconds.
+const MAX_WAIT_MS: u64 = 2_000;
+/// Deadline of the whole drain; longer than all the waits together.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// How long logins are awaited, in milliseconds; a client that takes longer may be slow or no PostgreSQL client.
+const LOGIN_WAIT_MS: u64 = 100;
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The `application_name` with which a proxy reads what it must ask the old primary about its sessions.
+pub const SCAN_APPLICATION: &str = "matriarch proxy scan";
+
+/// Counts the clients that are in a transaction or are beginning one, and the connections named `$1`.
+const BUSY_CLIENTS: &str = "SELECT count(*) FROM pg_catalog.pg_stat_activity WHERE backend_type = 'client backend' \
+     AND pid <> pg_catalog.pg_backend_pid() \
+     AND (state <> 'idle' AND application_name NOT LIKE 'matriarch%' OR application_name = $1)";
+
+impl Session {
+    /// Waits until no client is in a transaction or logging in, for 2 s at most. `postmaster` is the server's process id.
+    ///
+    /// # Errors
+    /// The server does not answer; the caller stops it all the same.
+    pub async fn drain(&self, postmaster: Option<i32>) -> Result<(), PostgresError> {
+        let work = async {
+            let ((), live) = tokio::join!(tokio::time::sleep(GATE_PROPAGATION), self.connections.connect());
+            let (live, begun) = (live?, clock::now());
+            let mut deadline = DrainDeadline::new(begun);
+            loop {
+                let row = live.client.query_one(BUSY_CLIENTS, &[&SCAN_APPLICATION]).await;
+                let at_work: i64 = row
+                    .and_then(|row| row.try_get(0))
+                    .map_err(refused("say who is at work"))?;
+                let now = clock::now();
+                let late = now.since(begun) >= LOGIN_WAIT_MS;
+                let is_logging_in = !late && postmaster.is_some_and(is_login_in_progress);
+                if at_work == 0 && !is_logging_in {
+                    return Ok(());
+                }
+                if deadline.has_passed(at_work, now) {
+                    tracing::info!("{at_work} transactions are broken off: they did not end in time");
+                    return Ok(());
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        with_timeout("the end of transactions under way", DRAIN_TIMEOUT, work).await
+    }
+}
+
+/// Decides when to stop waiting: later on a busy server, where transactions wait for each other, than when none of them
+/// ends.
+#[derive(Debug)]
+struct DrainDeadline {
+    begun: Moment,
+    fewest: i64,
+    progress: Moment,
+}
+
+impl DrainDeadline {
+    fn new(begun: Moment) -> Self {
+        Self {
+            begun,
+            fewest: i64::MAX,
+            progress: begun,
+        }
+    }
+
+    /// Whether the wait is over, given `at_work` open transactions at `now`.
+    fn has_passed(&mut self, at_work: i64, now: Moment) -> bool {
+        if at_work < self.fewest {
+            (self.fewest, self.progress) = (at_work, now);
+        }
+        let stands = now.since(self.progress) >= STALLED_MS;
+        let spent = now.since(self.begun);
+        spent >= MAX_WAIT_MS || spent >= MIN_WAIT_MS && stands
+    }
+}
+
+/// Whether a server process is between its start and its first idle state; pg_stat_activity does not show it yet.
+fn is_login_in_progress(postmaster: i32) -> bool {
+    children(postmaster).iter().any(|(_, title)| is_logging_in(title))
+}
+
+fn is_logging_in(title: &str) -> bool {
+    let stages = ["initializing", "authentication", "startup"];
+    let stage = title.trim_end_matches([' ', '\0']).rsplit(' ').next();
+    let client = title.starts_with("postgres: ") && title.contains('(') && !title.contains("walsender ");
+    client && stage.is_some_and(|it| stages.contains(&it))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_server_gets_longer_than_a_transaction_that_stands_still() {
+        let over = |shown: &dyn Fn(u64) -> i64| {
+            let mut deadline = DrainDeadline::new(Moment(0));
+            let mut looks = (0..5_000).step_by(5);
+            looks.find(|ms| deadline.has_passed(shown(*ms), Moment(*ms)))
+        };
+        assert_eq!(over(&|_| 1), Some(MIN_WAIT_MS));
+        assert_eq!(over(&|ms| if ms < 300 { 2 } else { 1 }), Some(300 + STALLED_MS));
+        // One transaction ends every 100 ms, of more than can end in time.
+        assert_eq!(
+            over(&|ms| 1_000 - i64::try_from(ms / 100).unwrap()),
+            Some(MAX_WAIT_MS)
+        );
+    }
+
+    #[test]
+    fn a_log_in_is_known_by_its_title() {
+        assert!(is_logging_in(
+            "postgres: herd: app shop 10.0.0.9(41234) authentication\0"
+        ));
+        assert!(is_logging_in("postgres: app shop 10.0.0.9(41234) startup "));
+        assert!(!is_logging_in(
+            "postgres: herd: app shop 10.0.0.9(41234) idle\0\0"
+        ));
+        assert!(!is_logging_in(
+            "postgres: walsender replicator 10.0.0.9(41234) authentication\0"
+        ));
+        assert!(!is_logging_in(
+            "postgres: startup recovering 000000010000000000000003\0"
+        ));
+        assert!(
+            !is_logging_in("postgres: herd: startup \0"),
+            "the process that recovers"
+        );
+    }
+}

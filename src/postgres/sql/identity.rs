@@ -1,0 +1,75 @@
+//! Verifies that the server that answers at the configured address runs in this node's data directory.
+//!
+//! Another server may use the port or the socket: the distribution's own, or one that was started by hand. Matriarch must
+//! not act on it. Over the socket, the kernel names the postmaster before any byte is sent. Over TCP, the backend must be a
+//! child of the local postmaster, which costs one query. `postmaster.pid` in the data directory names the local postmaster;
+//! PostgreSQL exits when that file no longer names it.
+
+use crate::postgres::files::is_same_path;
+use std::path::Path;
+use tokio::net::UnixStream;
+use tokio_postgres::{Client, SimpleQueryMessage};
+
+const WHO: &str = "SELECT pg_catalog.pg_backend_pid(), pg_catalog.current_setting('data_directory')";
+
+/// The process id of the postmaster, from postmaster.pid in the data directory.
+pub(crate) async fn postmaster(data_dir: &Path) -> Option<i32> {
+    let text = tokio::fs::read_to_string(data_dir.join("postmaster.pid"))
+        .await
+        .ok()?;
+    text.lines().next()?.trim().parse().ok().filter(|pid| *pid > 0)
+}
+
+/// The process that listens on the socket; `None` if the kernel cannot name it here (another PID namespace).
+pub(crate) fn listener(stream: &UnixStream) -> Option<i32> {
+    stream.peer_cred().ok()?.pid().filter(|pid| *pid > 0)
+}
+
+/// Checks that the backend of this connection is a child of `postmaster`. The error names the other server.
+pub(super) async fn verify_server(
+    client: &Client,
+    postmaster: Option<i32>,
+    data_dir: &Path,
+) -> Result<(), OtherServer> {
+    let rows = client.simple_query(WHO).await.unwrap_or_default();
+    let row = rows.iter().find_map(|message| match message {
+        SimpleQueryMessage::Row(row) => Some(row),
+        _ => None,
+    });
+    let backend = row.and_then(|row| row.get(0)?.parse().ok());
+    let dir = row.and_then(|row| row.get(1)).map(Path::new);
+    let parent = backend.and_then(parent);
+    let is_ours = match (parent, dir) {
+        (Some(parent), Some(dir)) => postmaster == Some(parent) && is_same_path(dir, data_dir),
+        // `/proc` may hide the processes of other users.
+        (None, Some(dir)) => postmaster.is_some() && is_same_path(dir, data_dir),
+        _ => false,
+    };
+    match is_ours {
+        true => Ok(()),
+        false => Err(OtherServer(parent)),
+    }
+}
+
+fn parent(pid: i32) -> Option<i32> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // The program's name is in parentheses and may contain any character; the fields after the last one are regular.
+    stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
+}
+
+/// Another server, by the process id of its postmaster if known.
+pub(super) struct OtherServer(pub(crate) Option<i32>);
+
+impl OtherServer {
+    /// A message for the operator that says what to do.
+    pub(crate) fn text(&self, data_dir: &Path) -> String {
+        let who = self.0.map_or(
+            "another PostgreSQL".to_owned(),
+            crate::postgres::server::port_owner::process,
+        );
+        format!(
+            "{who} answers there, not the PostgreSQL of {}; stop it or change postgresql.listen",
+            data_dir.display()
+        )
+    }
+}

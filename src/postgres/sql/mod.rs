@@ -1,0 +1,13 @@
+//! Connections to servers, and the statements that are run on them.
+
+pub(super) mod connections;
+pub(super) mod conninfo;
+pub(super) mod drain;
+pub(super) mod identity;
+pub(super) mod probe;
+pub(super) mod proof;
+pub(super) mod remote;
+pub(super) mod roles;
+pub(super) mod routes;
+pub(super) mod session;
+pub(super) mod spare_connections;

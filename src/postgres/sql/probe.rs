@@ -1,0 +1,248 @@
+//! The state of a running server, read with one SQL statement.
+
+use crate::cluster::{Lsn, Timeline, WalSender};
+use std::collections::BTreeMap;
+use tokio_postgres::Row;
+
+/// The statement works on primaries and standbys of every supported version.
+///
+/// `CASE` prevents functions that work only on one side of recovery from being called on the other. A standby without a WAL
+/// receiver knows its timeline only as of its last restart point.
+pub(crate) const SQL: &str = "
+SELECT s.standby,
+  CASE WHEN s.standby
+    THEN coalesce(r.received_tli, (SELECT greatest(timeline_id, min_recovery_end_timeline)
+      FROM pg_catalog.pg_control_checkpoint(), pg_catalog.pg_control_recovery()))::bigint
+    ELSE ('x' || substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8))::bit(32)::bigint
+  END AS timeline,
+  CASE WHEN NOT s.standby THEN pg_catalog.pg_current_wal_flush_lsn() END::text AS location,
+  CASE WHEN s.standby THEN pg_catalog.pg_last_wal_receive_lsn() END::text AS received,
+  CASE WHEN s.standby THEN pg_catalog.pg_last_wal_replay_lsn() END::text AS replayed,
+  CASE WHEN s.standby THEN to_char(pg_catalog.pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC',
+    'YYYY-MM-DD HH24:MI:SS.US') || '+00:00' END AS replayed_timestamp,
+  CASE WHEN s.standby THEN pg_catalog.pg_is_wal_replay_paused() ELSE false END AS replay_paused,
+  s.standby AND EXISTS (SELECT FROM pg_catalog.pg_stat_get_activity(NULL) WHERE backend_type = 'startup'
+    AND (wait_event_type IN ('Lock', 'BufferPin') OR wait_event LIKE 'RecoveryConflict%')) AS replay_conflict,
+  r.status AS wal_receiver, r.latest_end_lsn::text AS latest_end, r.sender_host, r.sender_port,
+  to_char(pg_catalog.pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US') || '+00:00'
+    AS start_time,
+  pg_catalog.current_setting('server_version_num')::bigint AS server_version,
+  (SELECT system_identifier FROM pg_catalog.pg_control_system()) AS system_id,
+  (SELECT coalesce(json_agg(json_build_array(usename, application_name, host(client_addr), state, sync_state,
+      sync_priority, flush_lsn::text) ORDER BY application_name, pid), '[]')::text
+    FROM pg_catalog.pg_stat_replication) AS walsenders,
+  (SELECT json_object_agg(slot_name, json_build_object(
+      'is_synced', s.standby AND (to_jsonb(l)->>'synced' = 'true') IS TRUE,
+      'is_durable', NOT temporary AND wal_status IS DISTINCT FROM 'lost',
+      'definition', concat_ws(' ', datoid, plugin, to_jsonb(l)->>'two_phase')))::text
+    FROM pg_catalog.pg_replication_slots l WHERE slot_type = 'logical') AS logical_slots,
+  coalesce(pg_catalog.current_setting('restore_command', true), '') <> '' AS restores,
+  pg_catalog.current_setting('synchronous_standby_names') AS names,
+  pg_catalog.current_setting('primary_conninfo') AS conninfo,
+  pg_catalog.current_setting('restart_after_crash')::boolean AS restarts,
+  pg_catalog.current_setting('fsync')::boolean AS fsync,
+  pg_catalog.current_setting('full_page_writes')::boolean AS full_pages,
+  pg_catalog.pg_conf_load_time()::text AS loaded
+FROM (SELECT pg_catalog.pg_is_in_recovery() AS standby OFFSET 0) s
+LEFT JOIN (SELECT * FROM pg_catalog.pg_stat_wal_receiver LIMIT 1) r ON true";
+
+/// Reads what only a reload changes: settings that wait for a restart, and the server's `synchronous_commit`. The new value
+/// of a setting is read from the files only if one is pending. The role that runs this may have its own
+/// `synchronous_commit`, which hides the server's; then the files are read.
+pub(super) const LOADED: &str = "
+SELECT coalesce((SELECT setting FROM pg_catalog.pg_settings WHERE name = 'synchronous_commit'
+    AND source IN ('default', 'environment variable', 'configuration file', 'command line', 'override')),
+  (SELECT setting FROM pg_catalog.pg_file_settings WHERE name = 'synchronous_commit' AND applied
+    ORDER BY seqno DESC LIMIT 1), 'on') AS commits,
+  coalesce(json_agg(json_build_array(name, pg_catalog.current_setting(name), coalesce(
+    (SELECT f.setting FROM pg_catalog.pg_file_settings f WHERE f.name = g.name ORDER BY f.seqno DESC LIMIT 1),
+    g.boot_val)) ORDER BY name), '[]')::text AS pending_restart
+FROM pg_catalog.pg_settings g WHERE pending_restart";
+
+/// A setting that waits for a restart: its name, its current value and its value after the restart.
+pub(super) type Pending = (String, String, String);
+
+/// The current values of the settings on which durability and failover depend.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct InForce {
+    /// `synchronous_standby_names`.
+    pub names: String,
+    /// The server's `synchronous_commit`, for sessions that do not set their own.
+    pub commits: String,
+    /// `primary_conninfo`.
+    pub conninfo: String,
+    /// `restart_after_crash`.
+    pub restarts: bool,
+    /// `fsync`.
+    pub fsync: bool,
+    /// `full_page_writes`.
+    pub full_pages: bool,
+}
+
+impl std::fmt::Debug for InForce {
+    /// Omits the connection string, which may hold a password.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("InForce")
+            .field("names", &self.names)
+            .field("commits", &self.commits)
+            .finish_non_exhaustive()
+    }
+}
+
+/// What is read once after each reload.
+#[derive(Clone, Default)]
+pub(super) struct Loaded {
+    pending: Vec<Pending>,
+    commits: String,
+}
+
+/// A logical replication slot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+pub struct ProbedSlot {
+    /// Standby: PostgreSQL has copied it from the primary.
+    pub is_synced: bool,
+    /// It is neither temporary nor invalidated.
+    pub is_durable: bool,
+    /// Its database, plugin and `two_phase`, for comparison only.
+    pub definition: String,
+}
+
+/// The result of a probe.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Probe {
+    /// The server is a standby.
+    pub in_recovery: bool,
+    /// The timeline that a primary writes or a standby receives.
+    pub timeline: Option<Timeline>,
+    /// Primary: the end of the flushed WAL.
+    pub location: Option<Lsn>,
+    /// Standby: the end of the WAL received and flushed since its start.
+    pub received: Option<Lsn>,
+    /// Standby: the end of the replayed WAL.
+    pub replayed: Option<Lsn>,
+    /// Standby: the commit time of the last replayed transaction.
+    pub replayed_timestamp: Option<String>,
+    /// Standby: replay is paused.
+    pub replay_paused: bool,
+    /// Standby: replay waits for a query that conflicts with it.
+    pub replay_conflict: bool,
+    /// Standby: the status of its WAL receiver, if one runs.
+    pub wal_receiver: Option<String>,
+    /// `restore_command` is set.
+    pub restores: bool,
+    /// Standby: the end of the primary's WAL as last reported by it.
+    pub latest_end: Option<Lsn>,
+    /// Standby: the host from which it streams.
+    pub sender_host: Option<String>,
+    /// Standby: the port from which it streams.
+    pub sender_port: Option<i32>,
+    /// The start time of the postmaster, as `2026-11-21 02:41:13.370277+00:00`.
+    pub start_time: String,
+    /// `server_version_num`.
+    pub server_version: u32,
+    /// Database system identifier.
+    pub system_id: Option<u64>,
+    /// The logical replication slots, by name.
+    pub logical_slots: BTreeMap<String, ProbedSlot>,
+    /// The WAL senders of the server.
+    pub walsenders: Vec<WalSender>,
+    /// Settings that wait for a restart: name, current value, value after the restart.
+    pub pending_restart: Vec<(String, String, String)>,
+    /// The settings on which durability and failover depend.
+    pub in_force: InForce,
+}
+
+type SenderRow = (
+    Option<String>,
+    Option<String>,
+    Option<String>,
+    Option<String>,
+    Option<String>,
+    Option<i32>,
+    Option<String>,
+);
+
+impl Probe {
+    /// Whether the server is a standby that is streaming.
+    pub fn is_streaming(&self) -> bool {
+        self.in_recovery && self.wal_receiver.as_deref() == Some("streaming")
+    }
+
+    /// Standby: the names of the logical slots that PostgreSQL has synchronized.
+    pub fn synced_slots(&self) -> impl Iterator<Item = &String> {
+        let synced = self.logical_slots.iter().filter(|(_, slot)| slot.is_synced);
+        synced.map(|(name, _)| name)
+    }
+
+    pub(super) fn read(row: &Row, loaded: Loaded) -> Result<Self, tokio_postgres::Error> {
+        let lsn = |name: &str| -> Result<Option<Lsn>, tokio_postgres::Error> {
+            Ok(row
+                .try_get::<_, Option<String>>(name)?
+                .and_then(|text| text.parse().ok()))
+        };
+        // The statement above produces this JSON in exactly these shapes.
+        let senders: Vec<SenderRow> = serde_json::from_str(row.try_get("walsenders")?).unwrap_or_default();
+        let slots: Option<&str> = row.try_get("logical_slots")?;
+        let number = |name: &str| row.try_get::<_, Option<i64>>(name);
+        Ok(Self {
+            in_recovery: row.try_get("standby")?,
+            timeline: number("timeline")?
+                .and_then(|number| u32::try_from(number).ok())
+                .map(Timeline),
+            location: lsn("location")?,
+            received: lsn("received")?,
+            replayed: lsn("replayed")?,
+            replayed_timestamp: row.try_get("replayed_timestamp")?,
+            replay_paused: row.try_get("replay_paused")?,
+            replay_conflict: row.try_get("replay_conflict")?,
+            wal_receiver: row.try_get("wal_receiver")?,
+            logical_slots: slots
+                .and_then(|text| serde_json::from_str(text).ok())
+                .unwrap_or_default(),
+            restores: row.try_get("restores")?,
+            latest_end: lsn("latest_end")?,
+            sender_host: row.try_get("sender_host")?,
+            sender_port: row.try_get("sender_port")?,
+            start_time: row.try_get("start_time")?,
+            server_version: number("server_version")?
+                .and_then(|number| u32::try_from(number).ok())
+                .unwrap_or(0),
+            system_id: number("system_id")?.map(i64::cast_unsigned),
+            walsenders: senders.into_iter().map(sender).collect(),
+            pending_restart: loaded.pending,
+            in_force: InForce {
+                names: row.try_get("names")?,
+                commits: loaded.commits,
+                conninfo: row.try_get("conninfo")?,
+                restarts: row.try_get("restarts")?,
+                fsync: row.try_get("fsync")?,
+                full_pages: row.try_get("full_pages")?,
+            },
+        })
+    }
+}
+
+pub(super) fn loaded(row: &Row) -> Result<Loaded, tokio_postgres::Error> {
+    let rows: Vec<(String, Option<String>, Option<String>)> =
+        serde_json::from_str(row.try_get("pending_restart")?).unwrap_or_default();
+    let pending = rows
+        .into_iter()
+        .map(|(name, old, new)| (name, old.unwrap_or_default(), new.unwrap_or_default()))
+        .collect();
+    let commits = row.try_get("commits")?;
+    Ok(Loaded { pending, commits })
+}
+
+fn sender(
+    (usename, application_name, client_addr, state, sync_state, sync_priority, flushed): SenderRow,
+) -> WalSender {
+    WalSender {
+        usename: usename.unwrap_or_default(),
+        application_name: application_name.unwrap_or_default(),
+        client_addr,
+        state: state.unwrap_or_default(),
+        sync_state: sync_state.unwrap_or_default(),
+        sync_priority: sync_priority.unwrap_or(0),
+        flushed: flushed.and_then(|text| text.parse().ok()),
+    }
+}

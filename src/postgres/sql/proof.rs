@@ -1,0 +1,153 @@
+//! Proves on the primary that its synchronous standbys have all WAL that any former synchronous standby acknowledged.
+
+use super::connections::OpenConnection;
+use super::session::{parse_lsn, refused, with_timeout};
+use crate::postgres::{Connections, PostgresError, Session};
+use std::time::Duration;
+
+/// How often the standbys' positions are read.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Timeout of one read.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of one attempt; a standby that is disconnected may need several attempts.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The change of synchronous standbys to prove.
+#[derive(Clone, Debug)]
+pub struct Proof {
+    /// The value of `synchronous_standby_names` that was written.
+    pub names: String,
+    /// The names of the synchronous standbys.
+    pub members: Vec<String>,
+    /// How many of them must have all WAL.
+    pub count: u32,
+    /// The former synchronous standbys that no longer are; all former ones if the required number has grown.
+    pub dropped: Vec<String>,
+    /// The server ran without synchronous standbys before.
+    pub first: bool,
+}
+
+impl Session {
+    /// Carries out the proof on a connection of its own, in these steps:
+    ///
+    /// 1. Wait until a backend that was forked after the postmaster read the new names shows them: every process has then
+    ///    been signalled. If no login is possible, an older backend shows the names, and a backend forked afterwards rejects
+    ///    the login.
+    /// 2. After a start without names, backends wait for standbys only once the checkpointer has noticed the change; a
+    ///    checkpoint requested afterwards is begun by a checkpointer that has.
+    /// 3. Terminate the WAL senders of names that are no longer synchronous and wait until they are gone: they might still
+    ///    use the names that they had read, and new ones cannot.
+    /// 4. Write a record and wait until `count` of the members have flushed it, and with it all WAL that was acknowledged
+    ///    before.
+    ///
+    /// The proof polls the positions instead of committing synchronously: a cancelled commit leaves a backend that waits for
+    /// ever.
+    pub async fn prove(&self, proof: &Proof) -> Result<(), PostgresError> {
+        with_timeout(
+            "the proof of the synchronous standbys",
+            ATTEMPT_TIMEOUT,
+            proof.attempt(&self.connections),
+        )
+        .await
+    }
+
+    /// Whether a standby has loaded an empty `primary_conninfo` and has no WAL receiver process, not even one that is still
+    /// connecting, which `pg_stat_wal_receiver` does not show.
+    pub async fn receives_nothing(&self) -> Result<bool, PostgresError> {
+        const SQL: &str = "SELECT (pg_catalog.current_setting('primary_conninfo') = '' AND NOT EXISTS (SELECT FROM \
+             pg_catalog.pg_stat_get_activity(NULL) WHERE backend_type = 'walreceiver'))::text";
+        let work = async { Ok(text(&self.connections.connect().await?, SQL).await? == "true") };
+        with_timeout("a look at the receiver", LOOK_TIMEOUT, work).await
+    }
+}
+
+impl Proof {
+    async fn attempt(&self, connections: &Connections) -> Result<(), PostgresError> {
+        let live = loop {
+            let live = connections.connect().await?;
+            if text(
+                &live,
+                "SELECT pg_catalog.current_setting('synchronous_standby_names')",
+            )
+            .await?
+                == self.names
+                && (!live.is_spare || is_answered(connections).await)
+            {
+                break live;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        };
+        let sql = |what| refused(what);
+        if self.count == 0 {
+            return Ok(());
+        }
+        if self.first {
+            live.client
+                .batch_execute("CHECKPOINT")
+                .await
+                .map_err(sql("write a checkpoint"))?;
+        }
+        end_streams(&live, &self.dropped).await?;
+        let mark = "SET synchronous_commit = local; \
+             SELECT pg_catalog.pg_logical_emit_message(true, 'matriarch', 'synchronous standbys')";
+        live.client
+            .batch_execute(mark)
+            .await
+            .map_err(sql("write a record"))?;
+        let position = text(&live, "SELECT pg_catalog.pg_current_wal_flush_lsn()::text").await?;
+        let mark = parse_lsn("report its WAL position", &position)?;
+        const HAVE: &str = "SELECT count(DISTINCT lower(application_name)) FROM pg_catalog.pg_stat_replication \
+             WHERE lower(application_name) = ANY($1) AND state = 'streaming' AND flush_lsn >= $2::text::pg_lsn";
+        let members: Vec<String> = self.members.iter().map(|name| name.to_lowercase()).collect();
+        loop {
+            let row = live.client.query_one(HAVE, &[&members, &mark.to_string()]).await;
+            let have: i64 = row
+                .and_then(|row| row.try_get(0))
+                .map_err(sql("say what its standbys have"))?;
+            if have >= i64::from(self.count) {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Whether a new backend answers, even by rejecting the login.
+async fn is_answered(connections: &Connections) -> bool {
+    matches!(
+        connections.log_in().await,
+        Ok(_) | Err(PostgresError::LogIn { .. })
+    )
+}
+
+async fn end_streams(live: &OpenConnection, names: &[String]) -> Result<(), PostgresError> {
+    if names.is_empty() {
+        return Ok(());
+    }
+    const END: &str = "SELECT pid, pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_replication \
+         WHERE lower(application_name) = ANY($1)";
+    const LEFT: &str = "SELECT count(*) FROM pg_catalog.pg_stat_get_activity(NULL) WHERE pid = ANY($1)";
+    let names: Vec<String> = names.iter().map(|name| name.to_lowercase()).collect();
+    let rows = live
+        .client
+        .query(END, &[&names])
+        .await
+        .map_err(refused("end a stream"))?;
+    let pids: Result<Vec<i32>, _> = rows.iter().map(|row| row.try_get(0)).collect();
+    let pids = pids.map_err(refused("end a stream"))?;
+    loop {
+        let row = live.client.query_one(LEFT, &[&pids]).await;
+        let left: i64 = row
+            .and_then(|row| row.try_get(0))
+            .map_err(refused("say who streams"))?;
+        if left == 0 {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn text(live: &OpenConnection, sql: &str) -> Result<String, PostgresError> {
+    let row = live.client.query_one(sql, &[]).await;
+    row.and_then(|row| row.try_get(0)).map_err(refused("answer"))
+}

@@ -1,0 +1,83 @@
+//! Asks a server of another cluster for its role, position and timeline history.
+//!
+//! psql makes the replication connection, so that it is authenticated and encrypted exactly like the WAL stream.
+
+use crate::cluster::{Endpoint, Timeline, WalEnd};
+use crate::decide::remote::RemoteServer;
+use crate::postgres::run::Program;
+use crate::postgres::wal::timelines::history_line;
+use crate::postgres::{Postgres, PostgresError};
+use std::time::Duration;
+
+/// Deadline of one connection with its commands.
+const DEADLINE: Duration = Duration::from_secs(5);
+
+impl Postgres {
+    /// The state of the server at `endpoint`. `known`: an earlier answer, whose history is reused on the same timeline.
+    ///
+    /// # Errors
+    ///
+    /// The server cannot be reached, refuses the replication user, or does not answer within five seconds.
+    pub async fn identify_remote(
+        &self,
+        endpoint: Endpoint,
+        known: Option<&RemoteServer>,
+    ) -> Result<RemoteServer, PostgresError> {
+        let commands = ["IDENTIFY_SYSTEM", "SHOW transaction_read_only"];
+        let lines = self.replication_commands(&endpoint, &commands).await?;
+        let (system_id, end, is_primary) = identified(&lines)
+            .ok_or_else(|| Program::failed("psql", format!("unexpected answer: {}", lines.join(" "))))?;
+        let history = match known.filter(|known| known.end.timeline == end.timeline) {
+            Some(known) => known.history.clone(),
+            None if end.timeline == Timeline(1) => Vec::new(),
+            None => {
+                let command = format!("TIMELINE_HISTORY {}", end.timeline);
+                let lines = self.replication_commands(&endpoint, &[&command]).await?;
+                // The first line begins with the name of the file.
+                let entry =
+                    |line: &String| history_line(line.split_once(".history|").map_or(line, |(_, rest)| rest));
+                lines.iter().filter_map(entry).collect()
+            }
+        };
+        Ok(RemoteServer {
+            endpoint,
+            system_id,
+            is_primary,
+            end,
+            history,
+        })
+    }
+
+    /// The lines that these commands print.
+    async fn replication_commands(
+        &self,
+        endpoint: &Endpoint,
+        commands: &[&str],
+    ) -> Result<Vec<String>, PostgresError> {
+        let program =
+            Program::new("psql", DEADLINE).args(["-XAtw", "-v", "ON_ERROR_STOP=1"].map(str::to_owned));
+        let program = commands
+            .iter()
+            .fold(program, |program, command| program.arg("-c").arg(command));
+        let program = self.setup().with_replication_connection(program, endpoint);
+        let mut lines = Vec::new();
+        let outcome = self
+            .programs()
+            .watch(program, |line| lines.push(line.to_owned()), |_| ())
+            .await?;
+        match outcome.success {
+            true => Ok(lines),
+            false => Err(Program::failed("psql", outcome.last_lines)),
+        }
+    }
+}
+
+/// Reads `system identifier|timeline|position|` and `off` or `on`.
+fn identified(lines: &[String]) -> Option<(u64, WalEnd, bool)> {
+    let [system, read_only] = lines else { return None };
+    let mut fields = system.split('|');
+    let system_id = fields.next()?.parse().ok()?;
+    let timeline = Timeline(fields.next()?.parse().ok()?);
+    let lsn = fields.next()?.parse().ok()?;
+    Some((system_id, WalEnd { timeline, lsn }, read_only.trim() == "off"))
+}

@@ -1,0 +1,275 @@
+//! Routes to the local server: over its Unix socket, and over TCP according to the superuser's `sslmode`.
+
+use super::connections::Connection;
+use super::identity::{self, OtherServer};
+use super::session::{PROBE_TIMEOUT, words};
+use crate::cluster::Endpoint;
+use crate::config::Secret;
+use crate::postgres::files::Owner;
+use crate::postgres::{Login, PostgresError, Setup};
+use crate::sys::as_effective_user;
+use crate::tls::client::{Belief, ClientIdentity, client_config};
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, socket};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use tokio::net::UnixStream;
+use tokio::task::JoinHandle;
+use tokio_postgres::config::SslMode;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, Config, Error, NoTls};
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+/// The session has superuser rights: no user's function may replace a system function. Timeouts are enforced by the caller.
+const SETTINGS: &str = "-c search_path=pg_catalog -c statement_timeout=0 -c lock_timeout=0";
+
+/// A way to connect to the local server.
+#[derive(Clone)]
+pub(super) struct Route {
+    config: Config,
+    /// The Unix socket; `None` connects over TCP.
+    socket: Option<PathBuf>,
+    /// The user to connect as if the daemon runs as root: the owner of the data directory, whom `peer` authentication
+    /// accepts.
+    owner: Option<u32>,
+    /// The TLS configuration, or why it is unusable; `None` connects without TLS.
+    tls: Option<Result<MakeRustlsConnect, String>>,
+    /// The address for error messages.
+    pub(crate) at: String,
+}
+
+/// The reason why a route does not work.
+pub(super) struct ConnectError {
+    pub(crate) why: String,
+    /// Another server answers at this address.
+    pub(super) other_server: bool,
+    /// The SQLSTATE if the local server rejected the connection.
+    pub(crate) code: Option<SqlState>,
+}
+
+impl From<String> for ConnectError {
+    fn from(why: String) -> Self {
+        Self {
+            why,
+            other_server: false,
+            code: None,
+        }
+    }
+}
+
+impl Route {
+    /// The same way to another database.
+    pub(super) fn to_database(&self, database: &str) -> Self {
+        let mut route = self.clone();
+        route.config.dbname(database);
+        route
+    }
+
+    /// Connects to the server that runs in `data_dir`; returns the client and the task that serves it. Another server that
+    /// answers receives nothing but, over TCP, the login and one query.
+    pub(crate) async fn connect(&self, data_dir: &Path) -> Result<(Client, JoinHandle<()>), ConnectError> {
+        let postmaster = identity::postmaster(data_dir).await;
+        let refusal = |other_server: &OtherServer| ConnectError {
+            why: other_server.text(data_dir),
+            other_server: true,
+            code: None,
+        };
+        if let Some(socket) = &self.socket {
+            let stream = match self.owner {
+                Some(uid) => connect_as(socket, uid),
+                None => UnixStream::connect(socket).await,
+            };
+            let stream = stream.map_err(|why| why.to_string())?;
+            let listener = identity::listener(&stream);
+            if listener.is_some() && listener != postmaster {
+                return Err(refusal(&OtherServer(listener)));
+            }
+            let (client, connection) = self
+                .config
+                .connect_raw(stream, NoTls)
+                .await
+                .map_err(connect_error)?;
+            let task = tokio::spawn(async move { drop(connection.await) });
+            if listener.is_none() {
+                let proof = identity::verify_server(&client, postmaster, data_dir).await;
+                proof.map_err(|other_server| refusal(&other_server))?;
+            }
+            return Ok((client, task));
+        }
+        let (client, task) = self.connect_tcp().await?;
+        let proof = identity::verify_server(&client, postmaster, data_dir).await;
+        proof.map_err(|other_server| refusal(&other_server))?;
+        Ok((client, task))
+    }
+
+    async fn connect_tcp(&self) -> Result<(Client, JoinHandle<()>), ConnectError> {
+        // The client reports the end of its connection to its user.
+        match &self.tls {
+            Some(Ok(tls)) => {
+                let (client, connection) = self.config.connect(tls.clone()).await.map_err(connect_error)?;
+                Ok((client, tokio::spawn(async move { drop(connection.await) })))
+            }
+            Some(Err(why)) => Err(format!("postgresql.authentication.superuser: {why}").into()),
+            None => {
+                let (client, connection) = self.config.connect(NoTls).await.map_err(connect_error)?;
+                Ok((client, tokio::spawn(async move { drop(connection.await) })))
+            }
+        }
+    }
+}
+
+fn connect_error(why: Error) -> ConnectError {
+    ConnectError {
+        why: words(&why),
+        other_server: false,
+        code: why.code().cloned(),
+    }
+}
+
+/// Connects to another member's server with the login of pg_rewind, which may read files there.
+pub(crate) async fn connect_to_member(setup: &Setup, at: &Endpoint) -> Result<Connection, PostgresError> {
+    let login = &setup.rewind;
+    let mut config = Config::new();
+    config
+        .host(&at.host)
+        .port(at.port)
+        .user(&login.username)
+        .dbname(&setup.database)
+        .application_name("matriarch")
+        .connect_timeout(PROBE_TIMEOUT)
+        .options(SETTINGS);
+    if let Some(password) = &login.password {
+        config.password(password);
+    }
+    let failed = |why: String| PostgresError::LogIn {
+        at: at.to_string(),
+        why,
+    };
+    let mut last = String::new();
+    for mode in modes(login) {
+        config.ssl_mode(mode);
+        let route = Route {
+            config: config.clone(),
+            socket: None,
+            owner: None,
+            tls: (mode != SslMode::Disable).then(|| tls(login, belief(login))),
+            at: at.to_string(),
+        };
+        match route.connect_tcp().await {
+            Ok((client, task)) => return Ok(Connection { client, task }),
+            Err(failure) => last = failure.why,
+        }
+    }
+    Err(failed(last))
+}
+
+/// What libpq checks of a server's certificate under the login's `sslmode`.
+fn belief(login: &Login) -> Belief {
+    match login.options.get("sslmode").map_or("prefer", String::as_str) {
+        "verify-full" => Belief::Named,
+        "verify-ca" => Belief::Signed,
+        "require" if login.options.contains_key("sslrootcert") => Belief::Signed,
+        _ => Belief::Anybody,
+    }
+}
+
+/// Connects to a socket as another user if the daemon runs as root; the server sees that user. The call never blocks, so the
+/// thread does no other work as that user.
+pub(crate) fn connect_as(path: &Path, uid: u32) -> io::Result<UnixStream> {
+    let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
+    let socket = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
+    let address = UnixAddr::new(path)?;
+    let connect = || nix::sys::socket::connect(socket.as_raw_fd(), &address);
+    // Without the privilege to change the user, the connection is made as the current one.
+    as_effective_user(uid, connect).unwrap_or_else(connect)?;
+    UnixStream::from_std(socket.into())
+}
+
+/// All routes, the preferred one first. pg_hba.conf may reject one route (`peer`, `hostssl`) and accept the next. If the
+/// daemon runs as root, it first connects as the `owner` of the data directory, whom `peer` accepts.
+pub(super) fn routes(setup: &Setup, owner: Option<Owner>) -> Vec<Route> {
+    let mut common = Config::new();
+    common
+        .port(setup.port)
+        .user(&setup.superuser.username)
+        .dbname(&setup.database)
+        .application_name("matriarch")
+        .connect_timeout(PROBE_TIMEOUT)
+        .options(SETTINGS);
+    if let Some(password) = &setup.superuser.password {
+        common.password(password);
+    }
+    let route = |host: &str, mode: SslMode, tls: Option<Result<MakeRustlsConnect, String>>| {
+        let mut config = common.clone();
+        config.host(host).ssl_mode(mode);
+        let at = format!("{host}:{}", setup.port);
+        let dir = host.starts_with('/').then(|| Path::new(host));
+        Route {
+            config,
+            socket: dir.map(|dir| dir.join(format!(".s.PGSQL.{}", setup.port))),
+            owner: None,
+            tls,
+            at,
+        }
+    };
+    let (mut found, mut last) = (Vec::new(), None);
+    for host in hosts(setup) {
+        if host.starts_with('/') {
+            let own = route(&host, SslMode::Disable, None);
+            // A map in pg_ident.conf may accept root instead.
+            last = owner.is_some().then(|| own.clone());
+            found.push(Route {
+                owner: owner.map(|owner| owner.uid),
+                ..own
+            });
+            continue;
+        }
+        for mode in modes(&setup.superuser) {
+            // The connection goes to an address of this machine, which the server's certificate need not name.
+            let tls = (mode != SslMode::Disable).then(|| tls(&setup.superuser, Belief::Anybody));
+            found.push(route(&host, mode, tls));
+        }
+    }
+    found.extend(last);
+    found
+}
+
+/// The TLS modes that libpq would try, in its order. `prefer` begins with TLS.
+fn modes(login: &Login) -> Vec<SslMode> {
+    match login.options.get("sslmode").map_or("prefer", String::as_str) {
+        "disable" => vec![SslMode::Disable],
+        "allow" => vec![SslMode::Disable, SslMode::Require],
+        "prefer" => vec![SslMode::Prefer, SslMode::Disable],
+        _ => vec![SslMode::Require],
+    }
+}
+
+/// The TLS configuration of a login.
+fn tls(login: &Login, belief: Belief) -> Result<MakeRustlsConnect, String> {
+    let file = |name: &str| login.options.get(name).map(PathBuf::from);
+    let identity = file("sslcert")
+        .zip(file("sslkey"))
+        .map(|(certificate, key)| ClientIdentity {
+            certificate,
+            key,
+            password: login.key_password.clone().map(Secret::new),
+        });
+    client_config(belief, file("sslrootcert").as_deref(), identity.as_ref())
+        .map(MakeRustlsConnect::new)
+        // This setting has libpq's name for the key's password.
+        .map_err(|why| why.replace("keyfile_password", "sslpassword"))
+}
+
+/// The socket directory and the TCP address of the local server, the preferred one first.
+pub(crate) fn hosts(setup: &Setup) -> Vec<String> {
+    let socket = setup.unix_socket_dir.iter().map(|dir| dir.display().to_string());
+    let first = setup.listen_addresses.split(',').map(str::trim).next();
+    let tcp = match first.unwrap_or_default() {
+        "*" | "0.0.0.0" | "localhost" => Some("127.0.0.1"),
+        "::" => Some("::1"),
+        // An empty value means no TCP, which leaves only the socket.
+        "" => None,
+        other => Some(other),
+    };
+    socket.chain(tcp.map(str::to_owned)).collect()
+}

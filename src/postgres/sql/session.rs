@@ -1,0 +1,245 @@
+//! The SQL session with the local server: one connection is kept and replaced when it fails, and every statement has a
+//! timeout.
+
+use super::connections::OpenConnection;
+use super::spare_connections::Purpose;
+use crate::cluster::MemberName;
+use crate::postgres::{Connections, Postgres, PostgresError, Probe, Slots};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio_postgres::Row;
+
+/// Timeout of a probe; a server that needs longer is unhealthy.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of a short statement.
+pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of a checkpoint, which writes all dirty buffers.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Timeout of the wait for a standby to stream, and the interval between two checks.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Timeout of the wait until the server has reloaded its configuration, which takes about a millisecond, and the interval
+/// between two checks.
+const RELOAD_TIMEOUT: Duration = Duration::from_millis(500);
+const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// A SQL session with the local server as its superuser.
+#[derive(Clone)]
+pub struct Session {
+    /// Its connections.
+    pub connections: Arc<Connections>,
+    /// The connection that is used again.
+    kept: Arc<Mutex<Option<OpenConnection>>>,
+}
+
+impl Session {
+    /// Creates a session that connects when it is first used.
+    pub fn new(postgres: &Postgres) -> Self {
+        Self {
+            connections: Arc::new(Connections::new(postgres)),
+            kept: Arc::default(),
+        }
+    }
+
+    /// Creates a session for work that clients wait for: its statements share a connection for each database, with the server's caches
+    /// and with whatever they SET. While it exists, these databases cannot be dropped.
+    pub fn reusing(postgres: &Postgres) -> Self {
+        let mut connections = Connections::new(postgres);
+        connections.reused = Some(std::sync::Mutex::default());
+        Self {
+            connections: Arc::new(connections),
+            kept: Arc::default(),
+        }
+    }
+
+    /// The replication slots.
+    pub fn slots(&self) -> Slots {
+        Slots {
+            connections: self.connections.clone(),
+        }
+    }
+
+    /// Reads the state of the server.
+    pub async fn probe(&self) -> Result<Probe, PostgresError> {
+        self.probe_within(PROBE_TIMEOUT).await
+    }
+
+    /// Reads the state of the server with this timeout. Other statements do not wait for the result.
+    pub async fn probe_within(&self, timeout: Duration) -> Result<Probe, PostgresError> {
+        let work = async {
+            let kept = self.kept.lock().await.take();
+            let mut live = match kept.filter(|live| !live.client.is_closed()) {
+                Some(live) => live,
+                None => self.connections.connect().await?,
+            };
+            let answer = live.probe().await.map_err(refused("answer a probe"))?;
+            *self.kept.lock().await = Some(live);
+            Ok(answer)
+        };
+        with_timeout("a probe of the local PostgreSQL", timeout, work).await
+    }
+
+    /// Promotes the standby, without waiting until recovery has ended.
+    pub async fn promote(&self) -> Result<(), PostgresError> {
+        self.execute("promote", "SELECT pg_catalog.pg_promote(false)")
+            .await
+    }
+
+    /// Reloads the server's configuration and waits until this session has seen the new load time: a later probe then shows
+    /// the settings that were written, unless somebody else changed them.
+    pub async fn reload(&self) -> Result<(), PostgresError> {
+        const AT: &str = "SELECT pg_catalog.pg_conf_load_time()::text";
+        let what = "reload its configuration";
+        let work = async {
+            let mut kept = self.kept.lock().await;
+            let mut live = self.take(&mut kept).await?;
+            // The server may have closed the kept connection unnoticed; then a new one is used.
+            let before = match live.text(AT).await {
+                Err(why) if why.is_closed() => {
+                    live = self.connections.connect().await?;
+                    live.text(AT).await
+                }
+                answer => answer,
+            };
+            let before = before.map_err(refused(what))?;
+            let result = live
+                .client
+                .batch_execute("SELECT pg_catalog.pg_reload_conf()")
+                .await;
+            result.map_err(refused(what))?;
+            // The load time never changes if the files contain an error.
+            let load_time_changed = async {
+                while live.text(AT).await.is_ok_and(|at| at == before) {
+                    tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
+                }
+            };
+            let _ = tokio::time::timeout(RELOAD_TIMEOUT, load_time_changed).await;
+            *kept = Some(live);
+            Ok(())
+        };
+        with_timeout(what, STATEMENT_TIMEOUT, work).await
+    }
+
+    /// Performs a checkpoint on a separate connection, so that probes can continue.
+    pub async fn checkpoint(&self) -> Result<(), PostgresError> {
+        let work = async {
+            let live = self.connections.connect_for(Purpose::Long).await?;
+            live.client
+                .batch_execute("CHECKPOINT")
+                .await
+                .map_err(refused("write a checkpoint"))
+        };
+        with_timeout("a checkpoint", CHECKPOINT_TIMEOUT, work).await
+    }
+
+    /// Waits until this member streams from the local server, for one second at most.
+    pub async fn await_stream(&self, member: &MemberName) -> Result<(), PostgresError> {
+        const STREAMS: &str = "SELECT EXISTS (SELECT FROM pg_catalog.pg_stat_replication \
+             WHERE lower(application_name) = lower($1) AND state = 'streaming')";
+        let work = async {
+            let live = self.connections.connect().await?;
+            loop {
+                let row = live.client.query_one(STREAMS, &[&member.as_str()]).await;
+                let streams = row.and_then(|row| row.try_get(0));
+                if streams.map_err(refused("say who streams"))? {
+                    return Ok(());
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        with_timeout("the stream of the next primary", STREAM_TIMEOUT, work).await
+    }
+
+    /// The values of these numeric parameters; those that the server does not know are left out.
+    pub async fn numbers(&self, names: &[&str]) -> Result<BTreeMap<String, u64>, PostgresError> {
+        const VALUES: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE name = ANY($1::text[])";
+        let work = async {
+            let live = self.connections.connect().await?;
+            let rows = live.client.query(VALUES, &[&names]).await;
+            let rows = rows.map_err(refused("show its parameters"))?;
+            let pair = |row: &Row| {
+                Some((
+                    row.try_get(0).ok()?,
+                    row.try_get::<_, String>(1).ok()?.parse().ok()?,
+                ))
+            };
+            Ok(rows.iter().filter_map(pair).collect())
+        };
+        with_timeout("a look at parameters", STATEMENT_TIMEOUT, work).await
+    }
+
+    async fn execute(&self, what: &'static str, sql: &str) -> Result<(), PostgresError> {
+        let work = async {
+            let mut kept = self.kept.lock().await;
+            // The server may have closed the kept connection unnoticed; then a new one is used.
+            if let Some(live) = kept.take().filter(|live| !live.client.is_closed()) {
+                match live.client.batch_execute(sql).await {
+                    Err(why) if why.is_closed() => {}
+                    answer => {
+                        *kept = Some(live);
+                        return answer.map_err(refused(what));
+                    }
+                }
+            }
+            let live = self.connections.connect().await?;
+            live.client.batch_execute(sql).await.map_err(refused(what))?;
+            *kept = Some(live);
+            Ok(())
+        };
+        with_timeout(what, STATEMENT_TIMEOUT, work).await
+    }
+
+    /// Takes the kept connection or opens a new one. The caller puts it back only after success: a connection that failed,
+    /// or whose user was cancelled, is dropped.
+    async fn take(&self, kept: &mut Option<OpenConnection>) -> Result<OpenConnection, PostgresError> {
+        match kept.take() {
+            Some(live) if !live.client.is_closed() => Ok(live),
+            _ => self.connections.connect().await,
+        }
+    }
+}
+
+/// Runs `work` with a deadline.
+pub(crate) async fn with_timeout<T>(
+    what: &str,
+    deadline: Duration,
+    work: impl Future<Output = Result<T, PostgresError>>,
+) -> Result<T, PostgresError> {
+    match tokio::time::timeout(deadline, work).await {
+        Ok(result) => result,
+        Err(_) => Err(PostgresError::Late {
+            what: what.to_owned(),
+            seconds: deadline.as_secs(),
+        }),
+    }
+}
+
+/// Returns a closure for `map_err` on SQL statements.
+pub(crate) fn refused(what: &'static str) -> impl FnOnce(tokio_postgres::Error) -> PostgresError {
+    move |why| PostgresError::Refused {
+        what,
+        why: words(&why),
+    }
+}
+
+/// Parses a WAL position that the server returned for the statement `what`.
+pub(crate) fn parse_lsn(what: &'static str, text: &str) -> Result<crate::cluster::Lsn, PostgresError> {
+    text.parse().map_err(|_| PostgresError::Refused {
+        what,
+        why: format!("invalid WAL position \"{text}\""),
+    })
+}
+
+/// The server's message if there is one; never the statement, which may hold a password.
+pub(crate) fn words(why: &tokio_postgres::Error) -> String {
+    use std::error::Error;
+    match (why.as_db_error(), why.source()) {
+        (Some(db), _) => format!("{} ({})", db.message(), db.code().code()),
+        (None, Some(source)) => source.to_string(),
+        (None, None) => why.to_string(),
+    }
+}

@@ -1,0 +1,311 @@
+//! Keeps a copy of the WAL that a rewind or a reinitialization discards, bounded by size and age.
+//!
+//! Each copy is a directory `<timeline>-<end of WAL>` in `<data_dir>.discarded-wal`. Where nothing can be created beside the data
+//! directory, they are in `discarded-wal` in the daemon's own directory: pg_rewind would remove them from the data directory.
+
+use super::end::{contiguous_range, segment_name};
+use crate::clock;
+use crate::cluster::{Fork, Lsn, Timeline, WalEnd};
+use crate::postgres::{DataDir, Postgres, PostgresError, files};
+use std::collections::BTreeSet;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+const NAME: &str = "discarded-wal";
+/// Size limit of all copies together, bytes.
+const MAX_BYTES: u64 = 1 << 30;
+/// They also take at most this part of the space that would be free without them.
+const FREE_SPACE_DIVISOR: u64 = 4;
+/// Age at which a copy is removed, seconds.
+const MAX_AGE_S: u64 = 7 * 24 * 3600;
+
+/// The cluster's history, which tells where the local WAL departs from it.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterHistory {
+    /// The cluster's first timeline.
+    pub first: Option<Timeline>,
+    /// The beginnings of its later timelines, oldest first.
+    pub forks: Vec<Fork>,
+    /// Where the local WAL may differ from the cluster's on the same timeline.
+    pub diverged_at: Option<Lsn>,
+}
+
+impl ClusterHistory {
+    /// Where a WAL leaves this history, if that is known. `own`: its timelines, oldest first, each with its end.
+    fn departure(&self, own: &[(Timeline, Lsn)]) -> Option<Lsn> {
+        let successors = own.iter().skip(1).map(|(timeline, _)| Some(*timeline));
+        let mut steps = own.iter().zip(successors.chain([None]));
+        let fork = steps.find_map(|((timeline, end), next)| {
+            match self.forks.iter().rfind(|fork| fork.parent == *timeline) {
+                Some(fork) if (Some(fork.timeline), fork.switch) == (next, *end) => None,
+                Some(fork) => Some(fork.switch.min(*end)),
+                None => (next > self.first).then_some(*end),
+            }
+        });
+        fork.into_iter().chain(self.diverged_at).min()
+    }
+}
+
+/// What was kept.
+#[derive(Debug)]
+pub struct KeptWal {
+    /// The directory.
+    pub dir: PathBuf,
+    /// The first position that the cluster lacks; `None` if the WAL is not known to differ, and is kept from its last checkpoint on.
+    pub departure: Option<Lsn>,
+    /// The end of the WAL.
+    pub end: WalEnd,
+    /// Commit records from the departure or the checkpoint on.
+    pub commits: u64,
+    /// The number of segments that were kept, and of those that are discarded.
+    pub segments: (usize, usize),
+}
+
+/// The copies of one server.
+#[derive(Clone)]
+pub struct DiscardedWal {
+    postgres: Postgres,
+    daemon_dir: PathBuf,
+}
+
+/// A directory of copies.
+struct Store {
+    dir: PathBuf,
+    /// Whether it belongs to the owner of the data directory, and is accessed as that user.
+    is_owners: bool,
+}
+
+impl DiscardedWal {
+    /// `daemon_dir`: a directory that only the daemon writes to.
+    pub fn new(postgres: Postgres, daemon_dir: PathBuf) -> Self {
+        Self { postgres, daemon_dir }
+    }
+
+    /// Copies the WAL of the stopped server that is not part of `history`; `None` if there is none.
+    pub async fn keep(&self, history: &ClusterHistory) -> Result<Option<KeptWal>, PostgresError> {
+        let (wal, data) = (self.postgres.wal(), self.postgres.data());
+        let inspected = self.blocking(move || data.inspect()).await?;
+        let DataDir::Present(control) = inspected else {
+            return Ok(None);
+        };
+        let Some(end) = wal.end(None).await? else {
+            return Ok(None);
+        };
+        let mut own = wal.ancestors(end.timeline)?;
+        own.push((end.timeline, end.lsn));
+        let departure = history.departure(&own);
+        let (present, size) = (wal.segments(control.segment)?, control.segment);
+        let (mut from, mut names, mut commits) = (departure.unwrap_or(control.redo).0, Vec::new(), 0);
+        for (timeline, until) in own {
+            if until.0 <= from {
+                continue;
+            }
+            let is_discarded =
+                |(of, at): &&(Timeline, u64)| *of == timeline && at + size > from && *at < until.0;
+            let starts: BTreeSet<u64> = present.iter().filter(is_discarded).map(|(_, at)| *at).collect();
+            if let Some((start, stop)) = contiguous_range(&starts, from, size) {
+                let count = |line: &str| commits += u64::from(is_commit(line));
+                wal.dump(timeline, start..stop.min(until.0), size, count).await?;
+            }
+            names.extend(starts.iter().map(|at| segment_name(timeline, *at, size)));
+            from = until.0;
+        }
+        if names.is_empty() {
+            return Ok(None);
+        }
+        let (this, discarded) = (self.clone(), names.len());
+        let (dir, kept) = self.blocking(move || this.copy(end, &names, size)).await?;
+        Ok(Some(KeptWal {
+            dir,
+            departure,
+            end,
+            commits,
+            segments: (kept, discarded),
+        }))
+    }
+
+    /// Removes the copies that are too old; blocking.
+    pub fn expire(&self) {
+        let now_s = clock::wall_ms() / 1_000;
+        for store in self.stores() {
+            let _as_owner = store.is_owners.then(files::as_owner);
+            let is_old = |copy: &Saved| now_s.saturating_sub(copy.made_s) > MAX_AGE_S;
+            store
+                .copies()
+                .into_iter()
+                .filter(is_old)
+                .for_each(|copy| copy.remove("expired"));
+        }
+    }
+
+    /// Copies as many of these segments as may be kept, oldest first, and the history files. Returns the directory and the number
+    /// of segments.
+    fn copy(&self, end: WalEnd, names: &[String], size: u64) -> Result<(PathBuf, usize), PostgresError> {
+        let [beside, fallback] = self.stores();
+        let is_fixed = files::cannot_be_renamed(&self.postgres.setup().real_data_dir());
+        let store = if is_fixed { fallback } else { beside };
+        if store.is_owners {
+            files::make_private_dir(&store.dir, self.postgres.owner())?;
+        }
+        let dir = store
+            .dir
+            .join(format!("{:08X}-{:016X}", end.timeline.0, end.lsn.0));
+        let failed = |why| PostgresError::file("keep the discarded WAL", &dir)(why);
+        let kept = store.prepare(&dir, names.len(), size).map_err(failed)?;
+        let source = self.postgres.wal().dir();
+        let mut histories = files::names(&source)?.unwrap_or_default();
+        histories.retain(|name| name.ends_with(".history"));
+        for name in names.iter().take(kept).chain(&histories) {
+            store
+                .copy_file(&source.join(name), &dir.join(name))
+                .map_err(failed)?;
+        }
+        let _as_owner = store.is_owners.then(files::as_owner);
+        for made in [&dir, &store.dir] {
+            File::open(made)
+                .and_then(|made| made.sync_all())
+                .map_err(failed)?;
+        }
+        Ok((dir, kept))
+    }
+
+    fn stores(&self) -> [Store; 2] {
+        let beside = files::with_suffix(&self.postgres.setup().real_data_dir(), &format!(".{NAME}"));
+        [(beside, true), (self.daemon_dir.join(NAME), false)].map(|(dir, is_owners)| Store { dir, is_owners })
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, PostgresError> + Send + 'static,
+    ) -> Result<T, PostgresError> {
+        let failed = |why| {
+            PostgresError::file("keep the discarded WAL", self.postgres.data_dir())(io::Error::other(why))
+        };
+        tokio::task::spawn_blocking(work).await.map_err(failed)?
+    }
+}
+
+/// One directory of kept WAL.
+struct Saved {
+    dir: PathBuf,
+    /// When it was last changed, seconds since 1970.
+    made_s: u64,
+}
+
+impl Saved {
+    fn bytes(&self) -> u64 {
+        let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        files.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
+    }
+
+    fn remove(&self, why: &str) {
+        match fs::remove_dir_all(&self.dir) {
+            Ok(()) => tracing::info!("removed the discarded WAL in {}: {why}", self.dir.display()),
+            Err(error) => tracing::debug!("could not remove {}: {error}", self.dir.display()),
+        }
+    }
+}
+
+impl Store {
+    /// The copies, oldest first.
+    fn copies(&self) -> Vec<Saved> {
+        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let saved = |entry: fs::DirEntry| {
+            let made_s = u64::try_from(entry.metadata().ok()?.mtime()).ok()?;
+            Some(Saved {
+                dir: entry.path(),
+                made_s,
+            })
+        };
+        let mut copies: Vec<Saved> = entries.filter_map(saved).collect();
+        copies.sort_by_key(|copy| copy.made_s);
+        copies
+    }
+
+    /// Creates `dir`, and makes room for `wanted` segments of `size` bytes by removing the oldest copies. Returns how many fit.
+    fn prepare(&self, dir: &Path, wanted: usize, size: u64) -> io::Result<usize> {
+        let _as_owner = self.is_owners.then(files::as_owner);
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        let stat = nix::sys::statvfs::statvfs(dir)?;
+        let mut copies = self.copies();
+        let free = stat.blocks_available().saturating_mul(stat.fragment_size());
+        let without = free.saturating_add(copies.iter().map(Saved::bytes).sum());
+        let limit = MAX_BYTES.min(without / FREE_SPACE_DIVISOR);
+        let fit = (limit / size.max(1)).min(wanted as u64);
+        // An earlier attempt on the same WAL is overwritten.
+        copies.retain(|copy| copy.dir != dir);
+        let mut used: u64 = copies.iter().map(Saved::bytes).sum();
+        for copy in copies.iter().filter(|_| fit > 0) {
+            if used + fit * size > limit {
+                used = used.saturating_sub(copy.bytes());
+                copy.remove("its space is needed for newer WAL");
+            }
+        }
+        usize::try_from(fit).map_err(io::Error::other)
+    }
+
+    fn copy_file(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let as_owner = files::as_owner();
+        let mut source = File::open(from)?;
+        let _as_owner = as_owner.filter(|_| self.is_owners);
+        let mut target = File::create(to)?;
+        io::copy(&mut source, &mut target)?;
+        target.sync_all()
+    }
+}
+
+/// Whether a line of pg_waldump is a commit record.
+fn is_commit(line: &str) -> bool {
+    line.starts_with("rmgr: Transaction ") && line.contains(", desc: COMMIT")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_departure_is_the_first_position_outside_the_history() {
+        let mut history = ClusterHistory {
+            first: Some(Timeline(2)),
+            forks: vec![Fork {
+                timeline: Timeline(4),
+                parent: Timeline(2),
+                switch: Lsn(500),
+            }],
+            diverged_at: None,
+        };
+        let departure = |history: &ClusterHistory, own: &[(u32, u64)]| {
+            let own: Vec<_> = own.iter().map(|(of, end)| (Timeline(*of), Lsn(*end))).collect();
+            history.departure(&own).map(|lsn| lsn.0)
+        };
+        assert_eq!(departure(&history, &[(1, 100), (2, 600)]), Some(500));
+        assert_eq!(departure(&history, &[(1, 100), (2, 400)]), Some(400), "nothing");
+        assert_eq!(departure(&history, &[(1, 100), (2, 300), (3, 900)]), Some(300));
+        assert_eq!(
+            departure(&history, &[(1, 100), (2, 500), (4, 700), (5, 900)]),
+            Some(700)
+        );
+        let follower = [(1, 100), (2, 500), (4, 700)];
+        assert_eq!(departure(&history, &follower), None);
+        history.diverged_at = Some(Lsn(650));
+        assert_eq!(departure(&history, &follower), Some(650));
+    }
+
+    #[test]
+    fn the_oldest_copies_make_room() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store {
+            dir: dir.path().to_owned(),
+            is_owners: false,
+        };
+        let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
+        assert_eq!(store.prepare(&old, 1, 1_024).unwrap(), 1);
+        File::create(old.join("segment")).unwrap().set_len(2_048).unwrap();
+        assert_eq!(store.prepare(&new, 1, 1_024).unwrap(), 1);
+        assert!(old.exists());
+        let fit = store.prepare(&new, usize::MAX, 1_024).unwrap();
+        assert!(fit as u64 * 1_024 <= MAX_BYTES && !old.exists());
+    }
+}

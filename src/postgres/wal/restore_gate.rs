@@ -1,0 +1,154 @@
+//! Decides when the server's `restore_command` may run, so that a slow archive never delays a failover.
+//!
+//! A standby calls the command whenever its stream breaks, and several times during a promotion. The command is therefore
+//! written with a prefix that consults a file, the restore gate. Removing the setting instead would not work: PostgreSQL 13
+//! reads it only at its start, and no reload ends a call that is running.
+//!
+//! The file lists the names that may be fetched, as patterns for grep; without the file, all may. It is in pg_stat_tmp, which
+//! backups and pg_rewind leave out, and it does not apply beside `recovery.signal`: a restored copy must never be cut off
+//! from the archive by it.
+
+use crate::cluster::Timeline;
+use crate::postgres::conf::syntax;
+use crate::postgres::server::processes::children;
+use crate::postgres::{Postgres, PostgresError, files};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const NAME: &str = "restore_command";
+/// Relative to the data directory, in which PostgreSQL runs the command.
+const GATE: &str = "pg_stat_tmp/matriarch_restore";
+/// Recovery fails if its shell dies of a signal; exit code 1 only means that the file is not there.
+const TRAP: &str = "trap 'exit 1' USR1; ";
+/// How often running calls are interrupted, and the pause in between.
+const INTERRUPTS: (u32, Duration) = (40, Duration::from_millis(2));
+
+/// What the server may fetch from the archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestoreGate {
+    /// Nothing.
+    Closed,
+    /// Segments, and history files up to this timeline: it must not follow a timeline that another server has archived.
+    UpTo(Timeline),
+    /// Everything.
+    Open,
+}
+
+fn prefix() -> String {
+    format!(
+        "{TRAP}[ ! -e {GATE} ] || [ -e recovery.signal ] || {{ [ -s {GATE} ] && echo %f | grep -qf {GATE}; }} || exit 1; "
+    )
+}
+
+/// The operator's command, without the prefix.
+pub(super) fn ungated(command: &str) -> &str {
+    command.strip_prefix(&prefix()).unwrap_or(command)
+}
+
+impl Postgres {
+    /// Puts the `restore_command` of `recovery`, else of `parameters`, else of the operator's file behind the gate and into
+    /// `recovery`, which is returned, and sets the gate.
+    ///
+    /// # Errors
+    /// A file cannot be read or written.
+    pub async fn gate_restore(
+        &self,
+        mut recovery: BTreeMap<String, String>,
+        parameters: &BTreeMap<String, String>,
+        gate: RestoreGate,
+    ) -> Result<BTreeMap<String, String>, PostgresError> {
+        let given = recovery.get(NAME).or(parameters.get(NAME)).cloned();
+        self.blocking(move |postgres| {
+            let command = match (given, postgres.conf().operators_conf()?) {
+                (None, Some(file)) => {
+                    let all = syntax::settings(&file, 0)?;
+                    all.iter()
+                        .rfind(|setting| setting.name == NAME)
+                        .map(syntax::Setting::value)
+                }
+                (given, _) => given,
+            };
+            if let Some(command) = command.filter(|command| !command.is_empty()) {
+                postgres.set_gate(gate)?;
+                recovery.insert(NAME.to_owned(), prefix() + ungated(&command));
+            }
+            Ok(recovery)
+        })
+        .await
+    }
+
+    /// Whether the server may fetch anything; `None` if it has no `restore_command` behind the gate. Blocking.
+    pub(super) fn is_gate_open(&self) -> Result<Option<bool>, PostgresError> {
+        if !files::read(&self.setup().main_conf())?.is_some_and(|text| text.contains(GATE)) {
+            return Ok(None);
+        }
+        Ok(Some(
+            files::read(&self.gate_path())?.is_none_or(|text| !text.is_empty()),
+        ))
+    }
+
+    /// Sets the gate; closing it also ends a call that is running. Blocking.
+    pub(super) fn set_gate(&self, gate: RestoreGate) -> Result<(), PostgresError> {
+        let path = self.gate_path();
+        let patterns = match gate {
+            RestoreGate::Open => return files::remove_file(&path),
+            RestoreGate::Closed => String::new(),
+            RestoreGate::UpTo(Timeline(last)) => {
+                let histories = (1..=last).map(|number| format!("{number:08X}.history\n"));
+                histories.chain(["^[0-9A-F]*$\n".to_owned()]).collect()
+            }
+        };
+        if let Some(dir) = path.parent().filter(|dir| !dir.exists()) {
+            files::make_private_dir(dir, self.owner())?;
+        }
+        if files::replace_changed(&path, &patterns, self.owner())? && gate == RestoreGate::Closed {
+            self.interrupt_restore();
+        }
+        Ok(())
+    }
+
+    fn gate_path(&self) -> PathBuf {
+        self.data_dir().join(GATE)
+    }
+
+    /// The shells in which the startup process runs `restore_command`; blocking.
+    pub(super) fn restore_calls(&self) -> Vec<i32> {
+        let processes = self.server_processes();
+        let startup = processes
+            .into_iter()
+            .filter(|(_, title)| title.contains("startup"));
+        let calls = startup.flat_map(|(pid, _)| children(pid));
+        calls
+            .filter(|(_, title)| title.contains(TRAP))
+            .map(|(pid, _)| pid)
+            .collect()
+    }
+
+    fn interrupt_restore(&self) {
+        for _ in 0..INTERRUPTS.0 {
+            let shells = self.restore_calls();
+            if shells.is_empty() {
+                return;
+            }
+            for shell in shells {
+                // A shell that has a child has set its trap. Any of these processes may have exited meanwhile.
+                let commands = descendants(shell);
+                if !commands.is_empty() {
+                    let _ = kill(Pid::from_raw(shell), Signal::SIGUSR1);
+                }
+                for pid in commands {
+                    let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+                }
+            }
+            std::thread::sleep(INTERRUPTS.1);
+        }
+    }
+}
+
+fn descendants(pid: i32) -> Vec<i32> {
+    let family = |child| std::iter::once(child).chain(descendants(child));
+    children(pid).into_keys().flat_map(family).collect()
+}

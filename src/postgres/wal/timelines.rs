@@ -1,0 +1,138 @@
+//! The timeline history files in pg_wal: where timelines forked off, and which numbers are in use.
+
+use crate::cluster::{Fork, Lsn, Timeline};
+use crate::postgres::{Control, PostgresError, Wal, files};
+use std::path::{Path, PathBuf};
+
+/// An empty file in pg_wal whose name continues with the timeline that a promotion of this server was to begin.
+const PROMOTION: &str = "matriarch_promotion.";
+
+impl Wal {
+    /// Makes the next promotion use the timeline `target`: unused lower numbers get an empty history file.
+    pub fn reserve_timelines(&self, current: Timeline, target: Timeline) -> Result<(), PostgresError> {
+        for number in current.0.saturating_add(1)..target.0 {
+            let path = self.history_path(Timeline(number));
+            if !files::try_exists(&path)? {
+                files::create(&path, "", self.postgres.owner())?;
+            }
+        }
+        self.forget_promotion()?;
+        let note = self.dir().join(format!("{PROMOTION}{target}"));
+        files::create(&note, "", self.postgres.owner())?;
+        files::sync_dir(&self.dir())
+    }
+
+    /// The timeline of a promotion that was interrupted after PostgreSQL had created its files.
+    ///
+    /// PostgreSQL removes `standby.signal`, writes the history file and the end-of-recovery record, and records the timeline in the
+    /// control file, in this order. It accepts no write and sends nothing of that timeline before the last step, and crash recovery
+    /// ignores the timeline without it.
+    pub(super) fn unreached_timeline(&self, control: &Control) -> Result<Option<Timeline>, PostgresError> {
+        let names = files::names(&self.dir())?.unwrap_or_default();
+        let target = names
+            .iter()
+            .find_map(|name| name.strip_prefix(PROMOTION)?.parse().ok());
+        let target = target
+            .map(Timeline)
+            .filter(|target| control.timeline.max(control.recovery_timeline) < *target);
+        let is_standby = files::try_exists(&self.postgres.data_dir().join("standby.signal"))?;
+        Ok(target.filter(|_| !is_standby))
+    }
+
+    /// Removes the files of an [unreached timeline](Self::unreached_timeline), which a standby would otherwise try to follow.
+    fn undo_promotion(&self, names: &[String]) -> Result<(), PostgresError> {
+        if !names.iter().any(|name| name.starts_with(PROMOTION)) || !self.postgres.data().has_control_file() {
+            return Ok(());
+        }
+        if let Some(timeline) = self.unreached_timeline(&self.postgres.data().control()?)? {
+            tracing::warn!(
+                "the promotion to timeline {timeline} was interrupted before it accepted writes; removing the files of that timeline"
+            );
+            for dir in [self.dir().join("archive_status"), self.dir()] {
+                remove_with_prefix(&dir, &format!("{:08X}", timeline.0))?;
+                files::sync_dir(&dir)?;
+            }
+        }
+        self.forget_promotion()
+    }
+
+    fn forget_promotion(&self) -> Result<(), PostgresError> {
+        remove_with_prefix(&self.dir(), PROMOTION)
+    }
+
+    /// Removes the reservations that no promotion used. A standby follows the timeline with the highest number when it
+    /// starts, and refuses one whose empty history does not include its own timeline.
+    pub(crate) fn release_timelines(&self) -> Result<(), PostgresError> {
+        // A running server may be using the reservations.
+        if self.postgres.postmaster().running()?.is_some() {
+            return Ok(());
+        }
+        let names = files::names(&self.dir())?.unwrap_or_default();
+        self.undo_promotion(&names)?;
+        let mut empty = Vec::new();
+        // Names are sorted, so `empty` finally holds the files after the last history file with content.
+        for name in names.iter().filter(|name| name.ends_with(".history")) {
+            let path = self.dir().join(name);
+            match files::read(&path)? {
+                Some(text) if text.is_empty() => empty.push(path),
+                Some(_) => empty.clear(),
+                None => {}
+            }
+        }
+        if empty.is_empty() {
+            return Ok(());
+        }
+        empty.iter().try_for_each(|path| files::remove_file(path))?;
+        files::sync_dir(&self.dir())
+    }
+
+    /// The parent of a timeline and the position where it forked off, from its history file; `None` if that is
+    /// missing or unreadable.
+    pub fn fork_of(&self, timeline: Timeline) -> Option<Fork> {
+        self.ancestors(timeline)
+            .ok()?
+            .last()
+            .map(|(parent, switch)| Fork {
+                timeline,
+                parent: *parent,
+                switch: *switch,
+            })
+    }
+
+    /// The ancestors of a timeline, oldest first, each with the position where the next one forked off.
+    pub(crate) fn ancestors(&self, timeline: Timeline) -> Result<Vec<(Timeline, Lsn)>, PostgresError> {
+        let text = files::read(&self.history_path(timeline))?.unwrap_or_default();
+        Ok(text.lines().filter_map(history_line).collect())
+    }
+
+    fn history_path(&self, timeline: Timeline) -> PathBuf {
+        self.dir().join(format!("{:08X}.history", timeline.0))
+    }
+}
+
+fn remove_with_prefix(dir: &Path, prefix: &str) -> Result<(), PostgresError> {
+    let names = files::names(dir)?.unwrap_or_default();
+    let mut matching = names.iter().filter(|name| name.starts_with(prefix));
+    matching.try_for_each(|name| files::remove_file(&dir.join(name)))
+}
+
+pub(crate) fn history_line(line: &str) -> Option<(Timeline, Lsn)> {
+    let mut words = line.split_whitespace();
+    let parent = words.next()?.parse().ok()?;
+    Some((Timeline(parent), words.next()?.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines() {
+        assert_eq!(
+            history_line("1\t0/3000060\tno recovery target specified"),
+            Some((Timeline(1), Lsn(0x0300_0060)))
+        );
+        assert_eq!(history_line(""), None);
+        assert_eq!(history_line("# comment"), None);
+    }
+}
