@@ -12,8 +12,8 @@ demo: prepare
 check: prepare
 	cargo fmt --all -- --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
-	cargo test --workspace --locked --lib --test house
-	cargo run --locked -p matriarch-chaos --bin stories -- --runs 30
+	cargo test --workspace --locked --lib --test architecture
+	cargo run --locked -p matriarch-chaos --bin simulator -- --runs 30
 
 # Everything. The integration tests run target/debug/matriarch, so it is built first; those of major upgrades need a newer PostgreSQL.
 test: prepare
@@ -27,7 +27,7 @@ test-versions: prepare
 	cargo build --workspace --locked
 	@set -e; for bin in $$(.ci/versions); do \
 	  echo "=== $$($$bin/postgres --version)"; \
-	  PG_BIN=$$bin PATH=$$bin:$$PATH cargo test -p matriarch-chaos --test life --locked -- $(ONLY); \
+	  PG_BIN=$$bin PATH=$$bin:$$PATH cargo test -p matriarch-chaos --test cluster --locked -- $(ONLY); \
 	done
 
 # Sessions of every driver that is known here, through a switchover and a killed server; then random streams of statements, directly
@@ -44,11 +44,11 @@ test-drivers: prepare
 deb rpm tarball:
 	@.ci/package $@
 
-# Format, lints, the rules of style of chaos-tests/tests/house.rs, licences and advisories.
+# Format, lints, the rules of style of chaos-tests/tests/architecture.rs, licences and advisories.
 lint:
 	cargo fmt --all -- --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
-	cargo test -p matriarch-chaos --test house --locked
+	cargo test -p matriarch-chaos --test architecture --locked
 	@if ! cargo deny --version >/dev/null 2>&1; then \
 	  echo "cargo-deny is not installed: licences and advisories are not checked (cargo install cargo-deny)."; \
 	elif cargo deny fetch db; then cargo deny --locked check; \
@@ -105,10 +105,10 @@ bench-proxy: prepare
 # Seeded lives of a cluster in a modelled world. SEEDS=100 for fewer.
 SEEDS ?= 10000
 chaos-sim:
-	cargo build --release -p matriarch-chaos --bin stories
-	target/release/stories --runs $(SEEDS)
-	target/release/stories --runs $(SEEDS) --plot upgradestep
-	target/release/stories --runs $(SEEDS) --plot upgrademix
+	cargo build --release -p matriarch-chaos --bin simulator
+	target/release/simulator --runs $(SEEDS)
+	target/release/simulator --runs $(SEEDS) --scenario upgradestep
+	target/release/simulator --runs $(SEEDS) --scenario upgrademix
 
 # Random faults and operator commands on a production-like cluster in its own network, then an audit of every copy. Needs root.
 # SEED=7 repeats a schedule, MODE=async|on|quorum, ONLY=kill-primary,cut-primary or EXCEPT=... (target/release/chaos --list).

@@ -2,7 +2,7 @@
 
 use crate::config::{Credentials, Ctl, OwnDaemon, Secret};
 use crate::helper::{Names, connect_unchecked};
-use crate::tls::client::{Belief, ClientIdentity, client_config};
+use crate::tls::client::{ClientIdentity, Verification, client_config};
 use axum::http::{Method, Uri, header};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -191,9 +191,9 @@ fn connector(trust: &Trust) -> Result<TlsConnector, String> {
         );
     }
     let belief = if trust.insecure {
-        Belief::Anybody
+        Verification::Anybody
     } else {
-        Belief::Named
+        Verification::Named
     };
     let config = client_config(belief, trust.cacert.as_deref(), trust.identity.as_ref())?;
     Ok(TlsConnector::from(Arc::new(config)))

@@ -1,7 +1,7 @@
 //! The judge: whole clusters of real daemons and real PostgreSQL, faults that prove they happened, and an oracle.
 //!
 //! ```text
-//!   tests/life/*        bin/bench
+//!   tests/cluster/*        bin/bench
 //!        \________________/
 //!                |
 //!              Cluster ------------- until(what, deadline, condition)
@@ -34,11 +34,11 @@
 )]
 
 pub mod addresses;
-pub mod burden;
 pub mod certificate;
 pub mod chaos;
 pub mod cluster;
 pub mod companions;
+pub mod cpu_load;
 pub mod crowd;
 pub mod disk;
 pub mod freezer;
@@ -50,8 +50,8 @@ pub mod plain;
 pub mod postgres;
 pub mod processes;
 pub mod rest;
+pub mod simulator;
 pub mod sink;
-pub mod stories;
 mod sys;
 pub mod watchdog_device;
 pub mod writer;

@@ -6,7 +6,7 @@
     reason = "test code: an expectation that fails ends the test with its message"
 )]
 
-use matriarch_chaos::burden::{self, Burden, Load};
+use matriarch_chaos::cpu_load::{self, Burden, Load};
 use matriarch_chaos::{Options, TestCluster, Writer, writer};
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ async fn forty_busy_processes_cost_no_lease() {
         eprintln!("skipped: real-time priority is not permitted here");
         return;
     }
-    burden::to_one_processor();
+    cpu_load::to_one_processor();
     let options = Options {
         synchronous_mode: Some("quorum"),
         services: true,

@@ -12,7 +12,7 @@
 
 use super::query::decoded;
 use super::wire::Reply;
-use crate::cluster::{Done, Epoch, Lsn, NodeOrder, Order, Revision, SwitchoverOrder, UpgradeOrder};
+use crate::cluster::{Epoch, Lsn, NodeOrder, Order, OrderResponse, Revision, SwitchoverOrder, UpgradeOrder};
 use crate::config;
 use crate::leader::NodeOrders;
 use crate::leader::Orders;
@@ -76,7 +76,7 @@ pub(super) struct Verb {
     /// The endpoint.
     pub(super) segment: &'static str,
     body_rule: BodyRule,
-    read: fn(&Object) -> Result<Command, Done>,
+    read: fn(&Object) -> Result<Command, OrderResponse>,
 }
 
 const VERBS: &[Verb] = &[
@@ -126,7 +126,10 @@ const VERBS: &[Verb] = &[
         read: |body| {
             let (token, without) = (string(body, "token")?, is_true(body, "without_token"));
             if token.is_some() == without {
-                return Err(Done::text(400, "either token or without_token is needed"));
+                return Err(OrderResponse::text(
+                    400,
+                    "either token or without_token is needed",
+                ));
             }
             Ok(Command::Cluster(Order::PromoteCluster { token }))
         },
@@ -205,7 +208,7 @@ const VERBS: &[Verb] = &[
 ];
 
 /// `POST /upgrade`: `action` says which step.
-fn upgrade(body: &Object) -> Result<Command, Done> {
+fn upgrade(body: &Object) -> Result<Command, OrderResponse> {
     let version = || number(body, "to").map(|to| u32::try_from(to).unwrap_or(u32::MAX));
     let step = match string(body, "action")?.as_deref() {
         Some("check") if is_true(body, "in_place") => {
@@ -220,7 +223,7 @@ fn upgrade(body: &Object) -> Result<Command, Done> {
                 None | Some(Value::Null) => None,
                 Some(_) => Some(
                     u16::try_from(number(body, "port")?)
-                        .map_err(|_| Done::text(400, "port is at most 65535"))?,
+                        .map_err(|_| OrderResponse::text(400, "port is at most 65535"))?,
                 ),
             },
         },
@@ -229,7 +232,7 @@ fn upgrade(body: &Object) -> Result<Command, Done> {
         Some("finish") => UpgradeOrder::Finish,
         _ => {
             let known = "action must be one of check, start, compare, switch, back, finish";
-            return Err(Done::text(400, known));
+            return Err(OrderResponse::text(400, known));
         }
     };
     Ok(Command::Cluster(Order::Upgrade(step)))
@@ -244,7 +247,7 @@ fn configure(body: &Object, whole: bool) -> Command {
     })
 }
 
-fn switchover(body: &Object, failover: bool) -> Result<Command, Done> {
+fn switchover(body: &Object, failover: bool) -> Result<Command, OrderResponse> {
     Ok(Command::Cluster(Order::Handover(SwitchoverOrder {
         failover,
         leader: string(body, "leader")?,
@@ -258,22 +261,26 @@ fn switchover(body: &Object, failover: bool) -> Result<Command, Done> {
 }
 
 /// The member that the order names.
-fn member_name(body: &Object) -> Result<String, Done> {
-    string(body, "name")?.ok_or_else(|| Done::text(400, "name is missing; it says which member is meant"))
+fn member_name(body: &Object) -> Result<String, OrderResponse> {
+    string(body, "name")?
+        .ok_or_else(|| OrderResponse::text(400, "name is missing; it says which member is meant"))
 }
 
 /// A text; `None` if absent, null or empty, because templates often produce empty texts.
-fn string(body: &Object, key: &str) -> Result<Option<String>, Done> {
+fn string(body: &Object, key: &str) -> Result<Option<String>, OrderResponse> {
     match body.get(key) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) if text.is_empty() => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
-        Some(other) => Err(Done::text(400, format!("{key} must be a text, not {other}"))),
+        Some(other) => Err(OrderResponse::text(
+            400,
+            format!("{key} must be a text, not {other}"),
+        )),
     }
 }
 
 /// A list of texts; empty if absent or null.
-fn strings(body: &Object, key: &str) -> Result<Vec<String>, Done> {
+fn strings(body: &Object, key: &str) -> Result<Vec<String>, OrderResponse> {
     let list = match body.get(key) {
         None | Some(Value::Null) => Some(Vec::new()),
         Some(Value::Array(list)) => list
@@ -282,12 +289,12 @@ fn strings(body: &Object, key: &str) -> Result<Vec<String>, Done> {
             .collect(),
         Some(_) => None,
     };
-    list.ok_or_else(|| Done::text(400, format!("{key} must be a list of texts")))
+    list.ok_or_else(|| OrderResponse::text(400, format!("{key} must be a list of texts")))
 }
 
-fn number(body: &Object, key: &str) -> Result<u64, Done> {
+fn number(body: &Object, key: &str) -> Result<u64, OrderResponse> {
     let found = body.get(key).and_then(Value::as_u64);
-    found.ok_or_else(|| Done::text(400, format!("{key} must be a whole number")))
+    found.ok_or_else(|| OrderResponse::text(400, format!("{key} must be a whole number")))
 }
 
 fn is_true(body: &Object, key: &str) -> bool {
@@ -350,13 +357,13 @@ impl Verb {
         me: &str,
         head: &Parts,
         body: &Object,
-    ) -> (Done, Option<String>) {
+    ) -> (OrderResponse, Option<String>) {
         let command = match (self.read)(body).and_then(|command| with_if_match(command, &head.headers)) {
             Ok(command) => command,
             Err(done) => return (done, None),
         };
         let Some((cluster, node)) = operator.0.get() else {
-            return (Done::text(503, "The node is still starting"), None);
+            return (OrderResponse::text(503, "The node is still starting"), None);
         };
         match command {
             Command::Cluster(order) => {
@@ -407,7 +414,7 @@ impl Verb {
 }
 
 /// Adds the condition of the `If-Match` header to the order.
-fn with_if_match(command: Command, headers: &HeaderMap) -> Result<Command, Done> {
+fn with_if_match(command: Command, headers: &HeaderMap) -> Result<Command, OrderResponse> {
     let Some(tag) = headers.get(header::IF_MATCH) else {
         return Ok(command);
     };
@@ -415,14 +422,14 @@ fn with_if_match(command: Command, headers: &HeaderMap) -> Result<Command, Done>
         Command::Cluster(Order::Configure { config, whole, .. }) => {
             let tag = tag
                 .to_str()
-                .map_err(|_| Done::text(400, "If-Match must be an ETag of GET /config"))?;
+                .map_err(|_| OrderResponse::text(400, "If-Match must be an ETag of GET /config"))?;
             Ok(Command::Cluster(Order::Configure {
                 config,
                 whole,
                 if_match: Some(tag.to_owned()),
             }))
         }
-        _ => Err(Done::text(
+        _ => Err(OrderResponse::text(
             400,
             "If-Match is for /config only; nothing else has an ETag",
         )),
@@ -430,7 +437,7 @@ fn with_if_match(command: Command, headers: &HeaderMap) -> Result<Command, Done>
 }
 
 /// Why this node rejects a new configuration; `None` if it accepts it.
-async fn validate(order: &Order, node: &NodeOrders) -> Option<Done> {
+async fn validate(order: &Order, node: &NodeOrders) -> Option<OrderResponse> {
     let Order::Configure { config, whole, .. } = order else {
         return None;
     };
@@ -459,7 +466,7 @@ fn bad_request() -> Reply {
 mod tests {
     use super::*;
 
-    fn command(method: &str, path: &str, body: &str) -> Result<Command, Done> {
+    fn command(method: &str, path: &str, body: &str) -> Result<Command, OrderResponse> {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
         let verb = find(&method, path).unwrap();
         (verb.read)(&object(body.as_bytes(), true).unwrap())
@@ -485,7 +492,7 @@ mod tests {
         assert_eq!(command("POST", "/failover/x", body), switchover(order));
         assert_eq!(
             command("POST", "/failover", r#"{"candidate": 1}"#),
-            Err(Done::text(400, "candidate must be a text, not 1"))
+            Err(OrderResponse::text(400, "candidate must be a text, not 1"))
         );
         let order = Order::Configure {
             config: r#"{"ttl":21}"#.into(),

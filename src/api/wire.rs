@@ -1,6 +1,6 @@
 //! Formatting of answers: status, body, JSON in Patroni's style, and the HTML error page.
 
-use crate::cluster::Done;
+use crate::cluster::OrderResponse;
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use serde::Serialize;
 use serde_json::ser::{Formatter, Serializer};
@@ -76,7 +76,7 @@ impl Reply {
     }
 
     /// The outcome of an order.
-    pub fn done(done: Done) -> Self {
+    pub fn done(done: OrderResponse) -> Self {
         let status = StatusCode::from_u16(done.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         match (done.json, status) {
             (true, _) => Self::json(status, spaced(done.text)),

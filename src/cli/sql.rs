@@ -3,7 +3,7 @@
 use super::cluster::Member;
 use super::pgpass;
 use crate::config::Secret;
-use crate::tls::client::{Belief, client_config};
+use crate::tls::client::{Verification, client_config};
 use serde_json::{Number, Value};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -169,7 +169,7 @@ async fn connect(member: &Member, login: &Login) -> Result<Client, String> {
         Ssl::Verify(root) => (SslMode::Require, Some(root)),
     };
     config.ssl_mode(mode);
-    let belief = trust.map_or(Belief::Anybody, |_| Belief::Named);
+    let belief = trust.map_or(Verification::Anybody, |_| Verification::Named);
     let tls = client_config(belief, trust.map(PathBuf::as_path), None)?;
     let reached = config.connect(MakeRustlsConnect::new(tls));
     let (client, connection) = match tokio::time::timeout(CONNECT, reached).await {

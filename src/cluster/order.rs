@@ -201,7 +201,7 @@ pub struct SwitchoverOrder {
 
 /// The result of an order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Done {
+pub struct OrderResponse {
     /// HTTP status.
     pub status: u16,
     /// One sentence for people, or a JSON document.
@@ -212,7 +212,7 @@ pub struct Done {
     pub revision: Revision,
 }
 
-impl Done {
+impl OrderResponse {
     /// A result with a sentence.
     pub fn text(status: u16, text: impl Into<String>) -> Self {
         Self {

@@ -3,7 +3,7 @@
 use super::archive::ArchiveReport;
 use super::ids::{Epoch, MemberName, Moment, Revision};
 use super::member::{Endpoint, MemberInfo};
-use super::order::{Done, ForwardedOrder, Order};
+use super::order::{ForwardedOrder, Order, OrderResponse};
 use super::wal::{Lsn, Timeline, WalEnd};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -572,7 +572,7 @@ pub enum PeerReply {
     /// The request for a report was received.
     Heard,
     /// The result of an order.
-    Done(Done),
+    Done(OrderResponse),
     /// Age of the member's newest report, milliseconds; `None` without one.
     HeardOf(Option<u64>),
     /// The forwarded order is still in progress.

@@ -1,15 +1,15 @@
 //! Parses the time of a scheduled action; errors are Patroni's messages.
 
-use super::order::Done;
+use super::order::OrderResponse;
 use super::switchover::When;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
 
 /// Parses the time for a scheduled `action` (`switchover`, `restart`); `now_ms` is the wall clock.
-pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, Done> {
+pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, OrderResponse> {
     let unclear = || {
         let why = "Unable to parse scheduled timestamp. It should be in an unambiguous format, e.g. ISO 8601";
-        Done::text(422, why)
+        OrderResponse::text(422, why)
     };
     let text = text.trim();
     let text = text
@@ -22,7 +22,7 @@ pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, Done> {
     let time = pieces.time().ok_or_else(unclear)?;
     let Some(offset) = pieces.to_numeric_offset() else {
         let why = format!("Timezone information is mandatory for the scheduled {action}");
-        return Err(Done::text(400, why));
+        return Err(OrderResponse::text(400, why));
     };
     let zoned = pieces
         .date()
@@ -31,7 +31,10 @@ pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, Done> {
         .map_err(|_| unclear())?;
     let ms = u64::try_from(zoned.timestamp().as_millisecond()).unwrap_or(0);
     if ms < now_ms {
-        return Err(Done::text(422, format!("Cannot schedule {action} in the past")));
+        return Err(OrderResponse::text(
+            422,
+            format!("Cannot schedule {action} in the past"),
+        ));
     }
     let fraction = if zoned.subsec_nanosecond() == 0 {
         ""
@@ -78,7 +81,7 @@ mod tests {
                 "Unable to parse scheduled timestamp. It should be in an unambiguous format, e.g. ISO 8601",
             ),
         ] {
-            assert_eq!(iso(text), Err(Done::text(status, why)), "{text}");
+            assert_eq!(iso(text), Err(OrderResponse::text(status, why)), "{text}");
         }
         let when = schedule("2026-11-21T03:41:33+01:00", "restart", now).unwrap();
         assert_eq!(when.ms, now + 1_000);

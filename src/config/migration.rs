@@ -18,7 +18,7 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Choices made by the operator.
 #[derive(Clone, Debug, Default)]
-pub struct MigrationWishes {
+pub struct MigrationOptions {
     /// The peer addresses of the other nodes; if empty, taken from the file's external store.
     pub partners: Vec<String>,
     /// A new `ttl` for `bootstrap.dcs`, as it is to be written.
@@ -53,7 +53,7 @@ pub struct Migration {
 pub fn migration(
     path: &Path,
     env: &BTreeMap<String, String>,
-    wishes: &MigrationWishes,
+    wishes: &MigrationOptions,
 ) -> Result<Migration, Vec<Problem>> {
     let text = sources::text(path).map_err(|problem| vec![problem])?;
     let text = text.trim_start_matches(BYTE_ORDER_MARK).replace("\r\n", "\n");
@@ -126,7 +126,7 @@ fn obeyed(node: &Node, path: &str) -> Vec<String> {
 }
 
 /// The text with the requested `ttl` in its line.
-fn with_ttl(done: &mut Migration, text: String, root: &Node, wishes: &MigrationWishes) -> String {
+fn with_ttl(done: &mut Migration, text: String, root: &Node, wishes: &MigrationOptions) -> String {
     let Some(ttl) = wishes.ttl.as_deref().map(bootstrap::ttl_for_us) else {
         return text;
     };
@@ -183,7 +183,7 @@ fn with_first_line(text: &str, section: &Node, new: &str) -> Option<String> {
     Some(format!("{before}{indent}{new}\n{}", text.get(before.len()..)?))
 }
 
-fn add_raft(done: &mut Migration, root: &Node, wishes: &MigrationWishes) {
+fn add_raft(done: &mut Migration, root: &Node, wishes: &MigrationOptions) {
     if matches!(root.at("raft").map(|node| &node.value), Some(Value::Map(_))) {
         done.to_do.push(
             "see that the section `raft` names the nodes of this cluster, all on one free port".to_owned(),

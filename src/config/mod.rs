@@ -78,7 +78,7 @@ pub use commands::{changed_commands, without_commands};
 pub use effective::{Effective, SYNCHRONIZES_SLOTS, effective};
 pub(crate) use gucs::is_unknown_to;
 pub use log_format::{LogField, LogFormat, LogPiece};
-pub use migration::{Migration, MigrationWishes, migration};
+pub use migration::{Migration, MigrationOptions, migration};
 pub use model::{
     Authentication, Bootstrap, CommandOption, Config, Credentials, Ctl, InitdbOption, Listen, Log, Login,
     MoveSessions, PostgresConfig, Proxy, RaftConfig, RestApi, Restore, VerifyClient, Vip, VipRole, Watchdog,

@@ -56,7 +56,7 @@ pub(super) fn bootstrap(view: &View<'_>) -> Option<Verdict> {
 /// Bootstraps on an operator's word that the members in `without` (names or addresses) hold nothing that is needed.
 pub fn bootstrap_without(view: &View<'_>, without: &[String]) -> Verdict {
     if let Some(id) = view.state.system_id {
-        return Verdict::Stand(format!(
+        return Verdict::Wait(format!(
             "the database cluster exists, its system identifier is {id}"
         ));
     }
@@ -64,7 +64,7 @@ pub fn bootstrap_without(view: &View<'_>, without: &[String]) -> Verdict {
     let restores = candidates.iter().any(|one| one.offer.restores);
     let called = |one: &&Candidate<'_>| without.iter().any(|given| one.is_called(view, given));
     if let Some(one) = candidates.iter().filter(|one| one.serves).find(called) {
-        return Verdict::Stand(format!("{} runs a primary: stop its PostgreSQL first", one.name));
+        return Verdict::Wait(format!("{} runs a primary: stop its PostgreSQL first", one.name));
     }
     let is_missing = |given: &String| missing.iter().any(|one| one.matches_name(given));
     // What a member has is replaced by what another one restores.
@@ -76,13 +76,13 @@ pub fn bootstrap_without(view: &View<'_>, without: &[String]) -> Verdict {
         .iter()
         .find(|given| !is_missing(given) && !is_replaced(given))
     {
-        return Verdict::Stand(format!(
+        return Verdict::Wait(format!(
             "{stranger} is not missing: either it is heard, or no node file names it"
         ));
     }
     bootstrap_under_way(view)
         .or_else(|| choose(view, without))
-        .unwrap_or_else(|| Verdict::Stand("no member can create the database cluster yet".to_owned()))
+        .unwrap_or_else(|| Verdict::Wait("no member can create the database cluster yet".to_owned()))
 }
 
 fn choose(view: &View<'_>, without: &[String]) -> Option<Verdict> {
@@ -329,5 +329,5 @@ fn bootstrap_under_way(view: &View<'_>) -> Option<Verdict> {
     }
     let over = view.failover_at();
     (view.now < over)
-        .then(|| Verdict::Stand(format!("{name} was creating the database cluster and is silent")))
+        .then(|| Verdict::Wait(format!("{name} was creating the database cluster and is silent")))
 }

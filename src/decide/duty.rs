@@ -81,11 +81,11 @@ pub struct Local<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Duty {
     /// Wait, for this reason.
-    Rest(String),
+    Wait(String),
     /// Ask for a lease for the epoch; start nothing before it is granted.
     AwaitLease(Epoch),
     /// Become primary in this epoch.
-    Rise {
+    BecomePrimary {
         /// The epoch.
         epoch: Epoch,
         /// By bootstrap, promotion or restart.
@@ -96,7 +96,7 @@ pub enum Duty {
     /// Continue as primary of this epoch.
     Serve(Epoch),
     /// Continue as primary of this epoch until the switchover's candidate is ready, then stop.
-    Yield(Epoch),
+    StepDown(Epoch),
     /// Stop cleanly as primary of this epoch, to follow the primary of another cluster.
     Demote(Epoch),
     /// Stop as primary of this epoch once the second server has everything, which then goes on (major upgrade).
@@ -114,7 +114,7 @@ pub enum Duty {
     /// Run as a standby of this member.
     Follow(MemberName),
     /// Run as a standby without upstream: there is no primary to follow yet.
-    Stand,
+    StandbyWithoutUpstream,
     /// Run pg_rewind against this member for this reason, then follow it.
     Rewind(MemberName, String),
     /// Replace the data with a base backup of this member for this reason, then follow it.
@@ -137,11 +137,11 @@ impl Local<'_> {
 /// Decides what this node must do.
 pub fn duty(state: &State, local: &Local<'_>, now: Moment) -> Duty {
     if local.leaving {
-        return Duty::Rest("the daemon is stopping".to_owned());
+        return Duty::Wait("the daemon is stopping".to_owned());
     }
     let decided = duty_by_primacy(state, local, now);
     if local.hands_off && is_forbidden_in_pause(&decided, local) {
-        return Duty::Rest("the cluster is paused: PostgreSQL is left to its operators".to_owned());
+        return Duty::Wait("the cluster is paused: PostgreSQL is left to its operators".to_owned());
     }
     decided
 }
@@ -152,7 +152,7 @@ pub fn duty(state: &State, local: &Local<'_>, now: Moment) -> Duty {
 fn is_forbidden_in_pause(decided: &Duty, local: &Local<'_>) -> bool {
     let down = local.process == Process::Down;
     match decided {
-        Duty::Follow(_) | Duty::Stand => down,
+        Duty::Follow(_) | Duty::StandbyWithoutUpstream => down,
         Duty::Rewind(..) => true,
         Duty::Clone(..) => !matches!(local.data, Data::Absent),
         _ => false,
@@ -169,7 +169,7 @@ pub fn out_of_place(local: &Local<'_>, why: &str) -> Option<Duty> {
         Process::Up(Some(Role::Primary)) => None,
         // A postmaster that does not answer was started as a standby: our primaries have an epoch.
         Process::Up(_) => Some(Duty::Withdraw(why.to_owned())),
-        Process::Ending | Process::Down => Some(Duty::Rest(why.to_owned())),
+        Process::Ending | Process::Down => Some(Duty::Wait(why.to_owned())),
     }
 }
 
@@ -197,10 +197,10 @@ fn duty_by_primacy(state: &State, local: &Local<'_>, now: Moment) -> Duty {
 fn duty_before_bootstrap(local: &Local<'_>) -> Duty {
     match local.process {
         Process::Up(_) if local.guest => {
-            Duty::Rest("PostgreSQL goes on as it is until the cluster has formed".to_owned())
+            Duty::Wait("PostgreSQL goes on as it is until the cluster has formed".to_owned())
         }
         Process::Up(_) => Duty::Fence("no primary was ever agreed in this cluster".to_owned()),
-        _ => Duty::Rest("waiting for the cluster to choose who creates the database cluster".to_owned()),
+        _ => Duty::Wait("waiting for the cluster to choose who creates the database cluster".to_owned()),
     }
 }
 
@@ -220,7 +220,7 @@ fn duty_of_holder(
         (Process::Up(_), Some(running))
             if running == epoch && leased && is_switching_over(state, local.me, epoch) =>
         {
-            Duty::Yield(epoch)
+            Duty::StepDown(epoch)
         }
         (Process::Up(_), Some(running)) if running == epoch && leased => Duty::Serve(epoch),
         (Process::Up(_), Some(running)) if running == epoch => {
@@ -230,11 +230,11 @@ fn duty_of_holder(
         (Process::Up(Some(Role::Primary)), None) if !(local.guest && origin == Origin::Bootstrap) => {
             Duty::Fence("it is a primary of no epoch".to_owned())
         }
-        (Process::Ending, _) => Duty::Rest("PostgreSQL is going down".to_owned()),
+        (Process::Ending, _) => Duty::Wait("PostgreSQL is going down".to_owned()),
         _ if local.used >= epoch => duty_in_used_epoch(state, local, epoch),
-        _ if *local.data == Data::Unknown => Duty::Rest("looking at the data directory".to_owned()),
-        (Process::Up(None), _) => Duty::Rest("waiting for PostgreSQL to say what it is".to_owned()),
-        _ if leased => Duty::Rise {
+        _ if *local.data == Data::Unknown => Duty::Wait("looking at the data directory".to_owned()),
+        (Process::Up(None), _) => Duty::Wait("waiting for PostgreSQL to say what it is".to_owned()),
+        _ if leased => Duty::BecomePrimary {
             epoch,
             origin,
             timeline,
@@ -259,16 +259,16 @@ fn duty_in_standby_cluster(
     }
     let me = || local.me.clone();
     match (local.process, local.data) {
-        (Process::Ending, _) => Duty::Rest("PostgreSQL is going down".to_owned()),
+        (Process::Ending, _) => Duty::Wait("PostgreSQL is going down".to_owned()),
         _ if local.used >= epoch => duty_in_used_epoch(state, local, epoch),
-        _ if origin != Origin::Standby => Duty::Rest("it is to lead a standby cluster".to_owned()),
-        (_, Data::Unknown) => Duty::Rest("looking at the data directory".to_owned()),
-        (Process::Down, _) if !local.follows_elsewhere => Duty::Stand,
-        _ if !local.follows_elsewhere => Duty::Rest("it is to be promoted".to_owned()),
+        _ if origin != Origin::Standby => Duty::Wait("it is to lead a standby cluster".to_owned()),
+        (_, Data::Unknown) => Duty::Wait("looking at the data directory".to_owned()),
+        (Process::Down, _) if !local.follows_elsewhere => Duty::StandbyWithoutUpstream,
+        _ if !local.follows_elsewhere => Duty::Wait("it is to be promoted".to_owned()),
         (_, Data::Absent) => Duty::Clone(me(), "there is no data yet".to_owned()),
         (_, Data::Broken(why)) => Duty::Clone(me(), why.clone()),
         (_, Data::Present { system_id: found, .. }) if state.system_id.is_some_and(|ours| ours != *found) => {
-            Duty::Rest(format!("its data belongs to database cluster {found}"))
+            Duty::Wait(format!("its data belongs to database cluster {found}"))
         }
         (_, Data::Present { .. }) => Duty::Follow(me()),
     }
@@ -294,21 +294,21 @@ fn duty_while_fencing(
         return Duty::Fence(format!("epoch {last} is over"));
     }
     if local.runs_adopted_primary() {
-        return Duty::Rest("the primary that was here before goes on as it is".to_owned());
+        return Duty::Wait("the primary that was here before goes on as it is".to_owned());
     }
     match (local.process, local.data) {
-        (_, Data::Unknown) => Duty::Rest("looking at the data directory".to_owned()),
+        (_, Data::Unknown) => Duty::Wait("looking at the data directory".to_owned()),
         (_, Data::Absent | Data::Broken(_)) => {
-            Duty::Rest("there is no primary to copy the data from".to_owned())
+            Duty::Wait("there is no primary to copy the data from".to_owned())
         }
-        (Process::Ending, _) => Duty::Rest("PostgreSQL is going down".to_owned()),
-        (Process::Up(None), _) => Duty::Rest("waiting for PostgreSQL to say what it is".to_owned()),
+        (Process::Ending, _) => Duty::Wait("PostgreSQL is going down".to_owned()),
+        (Process::Up(None), _) => Duty::Wait("waiting for PostgreSQL to say what it is".to_owned()),
         _ if local.promised != (epoch, true) => Duty::Promise(epoch),
         (Process::Down, _) if holder == local.me && state.is_confirmed() => {
-            Duty::Rest("it may be started again as primary, or follow another".to_owned())
+            Duty::Wait("it may be started again as primary, or follow another".to_owned())
         }
-        (Process::Down, _) => Duty::Stand,
-        _ => Duty::Rest(format!(
+        (Process::Down, _) => Duty::StandbyWithoutUpstream,
+        _ => Duty::Wait(format!(
             "it promised to stream from nothing older than epoch {epoch}"
         )),
     }
@@ -319,7 +319,7 @@ fn duty_after_promise(local: &Local<'_>, primary: &MemberName, epoch: Epoch) -> 
     if local.runs_primary() {
         return Duty::Fence(format!("epoch {epoch} of {primary} is over"));
     }
-    Duty::Rest(format!(
+    Duty::Wait(format!(
         "it promised not to stream from an epoch below {}, and has not heard of more than {epoch} yet",
         local.promised.0
     ))
@@ -332,9 +332,9 @@ fn duty_in_used_epoch(state: &State, local: &Local<'_>, epoch: Epoch) -> Duty {
         (Process::Down, Data::Present { end: Some(end), .. })
             if !state.is_confirmed() && Some(end.timeline) == state.timeline() =>
         {
-            Duty::Stand
+            Duty::StandbyWithoutUpstream
         }
-        (Process::Up(_), _) => Duty::Stand,
+        (Process::Up(_), _) => Duty::StandbyWithoutUpstream,
         _ => Duty::End(epoch),
     }
 }
@@ -344,15 +344,15 @@ fn duty_of_other(state: &State, local: &Local<'_>, primary: &MemberName) -> Duty
         return Duty::Fence(format!("{primary} is the primary"));
     }
     if local.runs_adopted_primary() {
-        return Duty::Rest(format!(
+        return Duty::Wait(format!(
             "{primary} is the primary; the one that was here before goes on as it is"
         ));
     }
     let Some(system_id) = state.system_id else {
-        return Duty::Rest(format!("waiting for {primary} to create the database cluster"));
+        return Duty::Wait(format!("waiting for {primary} to create the database cluster"));
     };
     let end = match local.data {
-        Data::Unknown => return Duty::Rest("looking at the data directory".to_owned()),
+        Data::Unknown => return Duty::Wait("looking at the data directory".to_owned()),
         Data::Absent => return Duty::Clone(primary.clone(), "there is no data yet".to_owned()),
         Data::Broken(why) => return Duty::Clone(primary.clone(), why.clone()),
         Data::Present { system_id: found, .. } if state.is_superseded(*found) => {
@@ -360,18 +360,18 @@ fn duty_of_other(state: &State, local: &Local<'_>, primary: &MemberName) -> Duty
             return Duty::Clone(primary.clone(), why);
         }
         Data::Present { system_id: found, .. } if *found != system_id => {
-            return Duty::Rest(format!(
+            return Duty::Wait(format!(
                 "its data belongs to database cluster {found}, this is {system_id}"
             ));
         }
         Data::Present { end, .. } => *end,
     };
     if local.process == Process::Ending {
-        return Duty::Rest("PostgreSQL is going down".to_owned());
+        return Duty::Wait("PostgreSQL is going down".to_owned());
     }
     if local.guest && local.process == Process::Up(None) {
         // It may be a primary.
-        return Duty::Rest("waiting for PostgreSQL to say what it is".to_owned());
+        return Duty::Wait("waiting for PostgreSQL to say what it is".to_owned());
     }
     // The cluster that is followed may be on a newer timeline than what is agreed here.
     let is_newer =
@@ -391,18 +391,18 @@ fn duty_of_other(state: &State, local: &Local<'_>, primary: &MemberName) -> Duty
             },
         )
     }) {
-        None if local.process == Process::Down => Duty::Rest("reading where its log ends".to_owned()),
+        None if local.process == Process::Down => Duty::Wait("reading where its log ends".to_owned()),
         None | Some(Rejoin::Follow) => Duty::Follow(primary.clone()),
-        Some(Rejoin::Ahead(why)) => Duty::Rest(why),
-        Some(Rejoin::Unsure) => Duty::Rest(format!("waiting to hear where the log of {primary} ends")),
+        Some(Rejoin::Ahead(why)) => Duty::Wait(why),
+        Some(Rejoin::Unsure) => Duty::Wait(format!("waiting to hear where the log of {primary} ends")),
         // A former primary that starts as a standby before pg_rewind hides its diverged end from it. But if the
         // promotion fails, its data may be the best, and only a running standby can be promoted.
         Some(Rejoin::Wait)
             if local.process == Process::Down && local.unconfirmed_ms < PROMOTION_TIMEOUT_MS =>
         {
-            Duty::Rest(format!("waiting for the promotion of {primary}"))
+            Duty::Wait(format!("waiting for the promotion of {primary}"))
         }
-        Some(Rejoin::Wait) => Duty::Stand,
+        Some(Rejoin::Wait) => Duty::StandbyWithoutUpstream,
         Some(Rejoin::Rewind(why)) => Duty::Rewind(primary.clone(), why),
         Some(Rejoin::Clone(why)) => Duty::Clone(primary.clone(), why),
     }

@@ -25,17 +25,17 @@ proptest! {
         let runs_as_primary = matches!(local.process, Process::Up(Some(Role::Primary)))
             || local.running.is_some() && matches!(local.process, Process::Up(_));
         if local.leaving {
-            prop_assert!(matches!(decided, Duty::Rest(_)));
+            prop_assert!(matches!(decided, Duty::Wait(_)));
         } else if runs_as_primary {
-            let right = matches!(decided, Duty::Serve(_) | Duty::Yield(_) | Duty::Demote(_) | Duty::Fence(_));
+            let right = matches!(decided, Duty::Serve(_) | Duty::StepDown(_) | Duty::Demote(_) | Duty::Fence(_));
             prop_assert!(right, "{decided:?}");
         }
         match decided {
-            Duty::Serve(epoch) | Duty::Yield(epoch) | Duty::Demote(epoch) => {
+            Duty::Serve(epoch) | Duty::StepDown(epoch) | Duty::Demote(epoch) => {
                 prop_assert!(leased(epoch), "served without a lease");
                 prop_assert_eq!(local.running, Some(epoch));
             }
-            Duty::Rise { epoch, .. } => {
+            Duty::BecomePrimary { epoch, .. } => {
                 prop_assert!(leased(epoch), "rose without a lease");
                 prop_assert!(local.used < epoch, "rose in a used epoch");
                 prop_assert!(matches!(local.process, Process::Down | Process::Up(Some(_))));
@@ -61,7 +61,7 @@ proptest! {
                 prop_assert!(local.running.is_none(), "promised while a primary of its own may run");
             }
             Duty::ChangeVersion(_) | Duty::Exchange => prop_assert!(false, "no upgrade is under way"),
-            Duty::Rest(_) | Duty::Fence(_) | Duty::Stand | Duty::Withdraw(_) => {}
+            Duty::Wait(_) | Duty::Fence(_) | Duty::StandbyWithoutUpstream | Duty::Withdraw(_) => {}
         }
         let why = "it was taken out";
         let stops = matches!(out_of_place(&local, why), Some(Duty::Withdraw(_)));

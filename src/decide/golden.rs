@@ -98,7 +98,7 @@ fn answer(scenario: &Scenario, question: &str, fired: &mut BTreeSet<&'static str
             let (rule, verdict) = plan(&view);
             fired.insert(rule);
             match verdict {
-                Verdict::Stand(reason) => format!("{rule}: stand, {reason}"),
+                Verdict::Wait(reason) => format!("{rule}: stand, {reason}"),
                 Verdict::Propose(act, reason) => {
                     format!("{rule}: {}\nbecause {reason}", act_text(&act))
                 }
@@ -107,7 +107,7 @@ fn answer(scenario: &Scenario, question: &str, fired: &mut BTreeSet<&'static str
         without if without.starts_with("without ") => {
             let without: Vec<String> = without.split(' ').skip(1).map(str::to_owned).collect();
             match bootstrap::bootstrap_without(&view, &without) {
-                Verdict::Stand(reason) => format!("stand, {reason}"),
+                Verdict::Wait(reason) => format!("stand, {reason}"),
                 Verdict::Propose(act, _) => act_text(&act),
             }
         }

@@ -24,7 +24,7 @@ pub(super) const PROMOTION_WAIT_MS: u64 = 8_000;
 #[allow(clippy::large_enum_variant, reason = "one short-lived value per evaluation")]
 pub enum Verdict {
     /// Change nothing, for this reason.
-    Stand(String),
+    Wait(String),
     /// Propose this change, for this reason.
     Propose(Act, String),
 }
@@ -257,7 +257,7 @@ pub fn plan(view: &View<'_>) -> (&'static str, Verdict) {
         })
         .unwrap_or((
             "nobody",
-            Verdict::Stand("nobody may be promoted; see the reason of each member".to_owned()),
+            Verdict::Wait("nobody may be promoted; see the reason of each member".to_owned()),
         ))
 }
 
@@ -266,7 +266,7 @@ fn supported_by_all(view: &View<'_>, verdict: Verdict) -> Verdict {
     let Verdict::Propose(act, _) = &verdict else {
         return verdict;
     };
-    needs_upgrade(view.state, act).map_or(verdict, Verdict::Stand)
+    needs_upgrade(view.state, act).map_or(verdict, Verdict::Wait)
 }
 
 /// The member whose version cannot apply this act, as a sentence.
@@ -280,7 +280,7 @@ pub fn needs_upgrade(state: &State, act: &Act) -> Option<String> {
 }
 
 pub(super) fn stand(reason: impl Into<String>) -> Option<Verdict> {
-    Some(Verdict::Stand(reason.into()))
+    Some(Verdict::Wait(reason.into()))
 }
 
 pub(super) fn propose(act: Act, reason: impl Into<String>) -> Option<Verdict> {
@@ -411,7 +411,7 @@ fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
         let nobody = candidates(view).is_empty() && fence::fence(view).is_none();
         return nobody.then(|| {
             let others = withheld(view).unwrap_or_else(|| "nobody else can".to_owned());
-            Verdict::Stand(format!("{name} ended its epoch ({why}); {trouble}; {others}"))
+            Verdict::Wait(format!("{name} ended its epoch ({why}); {trouble}; {others}"))
         });
     }
     if awaits_final_positions(view, heard.ended_at.unwrap_or(heard.at), |other| *other != name) {

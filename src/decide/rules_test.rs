@@ -221,5 +221,5 @@ fn nothing_is_decided_that_a_member_could_not_apply() {
         &scenario.view(),
         Verdict::Propose(Act::TtlSettled { ttl_ms: 2_000 }, String::new()),
     );
-    assert!(matches!(verdict, Verdict::Stand(why) if why.contains("must be upgraded")));
+    assert!(matches!(verdict, Verdict::Wait(why) if why.contains("must be upgraded")));
 }

@@ -1,7 +1,7 @@
 //! Changes the dynamic configuration for an operator: merges, checks and proposes the change on the Raft leader.
 
 use super::orders::Decision;
-use crate::cluster::{Act, Done, MemberName, State};
+use crate::cluster::{Act, MemberName, OrderResponse, State};
 use crate::config;
 use crate::decide::rules;
 
@@ -23,29 +23,29 @@ pub(super) fn configure(
     promotes: bool,
 ) -> Decision {
     if state.config.is_empty() {
-        return Decision::Answer(Done::text(503, "the cluster has no configuration yet"));
+        return Decision::Answer(OrderResponse::text(503, "the cluster has no configuration yet"));
     }
     if if_match.is_some_and(|meant| !config::is_meant(meant, &state.config)) {
-        return Decision::Answer(Done::text(409, CONFIG_CHANGED));
+        return Decision::Answer(OrderResponse::text(409, CONFIG_CHANGED));
     }
     let text = match config::amended(&state.config, change, whole) {
         Ok(Some(text)) => text,
-        Ok(None) => return Decision::Answer(Done::json(200, state.config.clone())),
-        Err(why) => return Decision::Answer(Done::text(400, why)),
+        Ok(None) => return Decision::Answer(OrderResponse::json(200, state.config.clone())),
+        Err(why) => return Decision::Answer(OrderResponse::text(400, why)),
     };
     let mistyped = config::mistyped(&state.config, &text);
     if !mistyped.is_empty() {
-        return Decision::Answer(Done::text(422, mistyped.join("; ")));
+        return Decision::Answer(OrderResponse::text(422, mistyped.join("; ")));
     }
     let settings = match config::settings(&text) {
         Ok(settings) => settings,
         Err(problems) => {
             let sentences: Vec<String> = problems.iter().map(ToString::to_string).collect();
-            return Decision::Answer(Done::text(422, sentences.join("; ")));
+            return Decision::Answer(OrderResponse::text(422, sentences.join("; ")));
         }
     };
     if settings.standby_cluster.is_none() && state.primacy.is_standby() && !promotes {
-        return Decision::Answer(Done::text(412, ENDS_STANDBY_CLUSTER));
+        return Decision::Answer(OrderResponse::text(412, ENDS_STANDBY_CLUSTER));
     }
     let lead = Act::Lead {
         member: MemberName::from(""),
@@ -56,7 +56,7 @@ pub(super) fn configure(
         .as_ref()
         .and_then(|_| rules::needs_upgrade(state, &lead))
     {
-        return Decision::Answer(Done::text(503, why));
+        return Decision::Answer(OrderResponse::text(503, why));
     }
     let act = Act::Configure {
         config: text.clone(),
@@ -69,7 +69,7 @@ pub(super) fn configure(
         Box::new(act),
         "configure",
         format!("an operator {verb} the dynamic configuration: {difference}"),
-        Done::json(200, text),
+        OrderResponse::json(200, text),
     )
 }
 
@@ -77,7 +77,7 @@ pub(super) fn configure(
 mod tests {
     use super::*;
 
-    fn answered(change: &str, whole: bool) -> (Option<Act>, Done) {
+    fn answered(change: &str, whole: bool) -> (Option<Act>, OrderResponse) {
         let state = State {
             config: r#"{"ttl":20,"loop_wait":2}"#.to_owned(),
             ..State::default()
@@ -92,7 +92,7 @@ mod tests {
     fn what_is_asked_is_proposed_whole() {
         let (act, done) = answered(r#"{"ttl":"2.5","foo":{"bar":1}}"#, false);
         let config = r#"{"ttl":"2.5","loop_wait":2,"foo":{"bar":1}}"#.to_owned();
-        assert_eq!(done, Done::json(200, config.clone()));
+        assert_eq!(done, OrderResponse::json(200, config.clone()));
         assert_eq!(
             act,
             Some(Act::Configure {
@@ -103,7 +103,7 @@ mod tests {
         );
         let (act, done) = answered(r#"{"ttl":3}"#, true);
         let config = r#"{"ttl":3}"#.to_owned();
-        assert_eq!(done, Done::json(200, config.clone()));
+        assert_eq!(done, OrderResponse::json(200, config.clone()));
         assert_eq!(
             act,
             Some(Act::Configure {
@@ -116,12 +116,18 @@ mod tests {
 
     #[test]
     fn what_changes_nothing_or_cannot_be_is_not_proposed() {
-        let kept = Done::json(200, r#"{"ttl":20,"loop_wait":2}"#);
+        let kept = OrderResponse::json(200, r#"{"ttl":20,"loop_wait":2}"#);
         assert_eq!(answered(r#"{"ttl":"20","foo":null}"#, false), (None, kept));
         let why = "dynamic configuration: ttl: 400 s is more than 300 s";
-        assert_eq!(answered(r#"{"ttl":400}"#, false), (None, Done::text(422, why)));
+        assert_eq!(
+            answered(r#"{"ttl":400}"#, false),
+            (None, OrderResponse::text(422, why))
+        );
         let why = "dynamic configuration: tttl: is an unknown key and has no effect; the nearest known key is \"ttl\"";
-        assert_eq!(answered(r#"{"tttl":5}"#, false), (None, Done::text(422, why)));
+        assert_eq!(
+            answered(r#"{"tttl":5}"#, false),
+            (None, OrderResponse::text(422, why))
+        );
         let empty = configure("{}", false, None, &State::default(), false);
         assert!(matches!(empty, Decision::Answer(done) if done.status == 503));
     }

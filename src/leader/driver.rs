@@ -1,6 +1,6 @@
 //! The leader's loop: evaluates the rules when reports arrive, and carries out what `core` decides.
 
-use super::core::{ANSWER_MS, Action, Core, LeaderSeen, VoterAnswer};
+use super::core::{ANSWER_MS, Action, Core, LeaderObservation, VoterAnswer};
 use super::reports::{Agreed, MemberReports};
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
@@ -61,7 +61,7 @@ pub async fn run(
         let caught_up = raft.peers_level.iter().filter(|(_, caught_up)| *caught_up);
         let caught_up: Vec<u64> = caught_up.map(|(id, _)| *id).filter(|id| *id != raft.id).collect();
         let holder = now.primacy.held().and_then(|(holder, _)| now.member(holder));
-        let seen = LeaderSeen {
+        let seen = LeaderObservation {
             me: &me,
             now: clock::now(),
             wall_ms: clock::wall_ms(),

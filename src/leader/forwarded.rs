@@ -12,7 +12,7 @@ use super::NodeOrders;
 use super::orders::Orders;
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
-use crate::cluster::{Done, ForwardedOrder, MemberName, NodeOrder, PeerMessage, PeerReply};
+use crate::cluster::{ForwardedOrder, MemberName, NodeOrder, OrderResponse, PeerMessage, PeerReply};
 use matriarch_raft::{AskError, Awaited, Latest};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -31,7 +31,7 @@ const RETRY_EVERY: Duration = Duration::from_millis(200);
 const OUTCOME_KEPT: Duration = Duration::from_secs(120);
 
 /// Outcome of each order, by ticket.
-type Outcomes = Arc<Mutex<HashMap<u64, watch::Receiver<Option<Done>>>>>;
+type Outcomes = Arc<Mutex<HashMap<u64, watch::Receiver<Option<OrderResponse>>>>>;
 
 /// Orders that this node received from others.
 pub struct ForwardedOrders {
@@ -52,7 +52,7 @@ impl ForwardedOrders {
     pub(super) async fn receive(&self, errand: ForwardedOrder) -> PeerReply {
         let Some(mut done) = self.begun(errand) else {
             let why = "the daemon was restarted meanwhile, it is unknown whether anything was done";
-            return PeerReply::Done(Done::text(503, why));
+            return PeerReply::Done(OrderResponse::text(503, why));
         };
         match tokio::time::timeout(ANSWER_WITHIN, done.when(Option::is_some)).await {
             Ok(Ok(Some(done))) => PeerReply::Done(done),
@@ -60,7 +60,7 @@ impl ForwardedOrders {
         }
     }
 
-    fn begun(&self, errand: ForwardedOrder) -> Option<watch::Receiver<Option<Done>>> {
+    fn begun(&self, errand: ForwardedOrder) -> Option<watch::Receiver<Option<OrderResponse>>> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = open.get(&errand.ticket) {
             return Some(known.clone());
@@ -88,18 +88,18 @@ impl ForwardedOrders {
 
 impl Orders {
     /// Forwards an order to another member and returns its outcome.
-    pub async fn pass_on(&self, member: &str, order: NodeOrder) -> Done {
+    pub async fn pass_on(&self, member: &str, order: NodeOrder) -> OrderResponse {
         let state = self.state.latest();
         let Some(found) = state.member(&MemberName::from(member)) else {
-            return Done::text(404, format!("no member is named {member}"));
+            return OrderResponse::text(404, format!("no member is named {member}"));
         };
         if found.info.raft_addr.is_empty() {
             let url = &found.info.api_url;
             let why = format!("{member} listens for no peers (raft.self_addr): ask it itself, at {url}");
-            return Done::text(421, why);
+            return OrderResponse::text(421, why);
         }
         let Ok(ticket) = getrandom::u64() else {
-            return Done::text(503, "this system has no random numbers yet");
+            return OrderResponse::text(503, "this system has no random numbers yet");
         };
         let id = found.info.raft_id;
         let mut begins = true;
@@ -120,11 +120,14 @@ impl Orders {
                         continue;
                     }
                     _ if begins => {
-                        return Done::text(503, format!("{member} is still starting; nothing was done"));
+                        return OrderResponse::text(
+                            503,
+                            format!("{member} is still starting; nothing was done"),
+                        );
                     }
                     _ => {
                         let why = format!("{member} was restarted, it is unknown whether anything was done");
-                        return Done::text(503, why);
+                        return OrderResponse::text(503, why);
                     }
                 },
                 Err(why) => {
@@ -137,7 +140,7 @@ impl Orders {
                     true => "nothing was done",
                     false => "it is unknown whether anything was done",
                 };
-                return Done::text(503, format!("{member} does not answer, {known}: {why}"));
+                return OrderResponse::text(503, format!("{member} does not answer, {known}: {why}"));
             }
             tokio::time::sleep(RETRY_EVERY).await;
         }

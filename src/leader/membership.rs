@@ -9,7 +9,7 @@
 //! ```
 
 use super::orders::Decision;
-use crate::cluster::{Act, Done, Member, MemberName, State};
+use crate::cluster::{Act, Member, MemberName, OrderResponse, State};
 use matriarch_raft::{Awaited, Group, Latest, Peer, Status};
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,11 +70,11 @@ impl Votes {
 /// Checks whether a member may be removed.
 pub(super) fn remove(state: &State, votes: &Votes, member: &str, force: bool) -> Decision {
     let name = MemberName::from(member);
-    let refuse = |status, text: String| Decision::Answer(Done::text(status, text));
+    let refuse = |status, text: String| Decision::Answer(OrderResponse::text(status, text));
     let Some(found) = state.member(&name) else {
         if state.invited.contains(&name) {
             let reason = format!("the invitation of {name} is withdrawn by an operator");
-            let done = Done::text(200, format!("{name} may not join any more"));
+            let done = OrderResponse::text(200, format!("{name} may not join any more"));
             return Decision::Propose(
                 Box::new(Act::Dismiss { member: name }),
                 "member-remove",
@@ -115,7 +115,12 @@ pub(super) fn remove(state: &State, votes: &Votes, member: &str, force: bool) ->
     let reason = format!("{name} is taken out by an operator");
     let text = format!("{name} is taken out; `matriarch member add {name}` lets it join again");
     let act = Act::Dismiss { member: name };
-    Decision::Propose(Box::new(act), "member-remove", reason, Done::text(200, text))
+    Decision::Propose(
+        Box::new(act),
+        "member-remove",
+        reason,
+        OrderResponse::text(200, text),
+    )
 }
 
 /// Whether no other replica could take over.
@@ -140,16 +145,21 @@ pub(super) fn add(state: &State, member: &str) -> Decision {
     let name = MemberName::from(member);
     if !state.is_removed(&name) {
         if state.member(&name).is_some() {
-            return Decision::Answer(Done::text(200, format!("{name} is a member")));
+            return Decision::Answer(OrderResponse::text(200, format!("{name} is a member")));
         }
         let text =
             format!("{name} may join: start it with raft.partner_addrs naming a member of this cluster");
         if state.invited.contains(&name) {
-            return Decision::Answer(Done::text(200, text));
+            return Decision::Answer(OrderResponse::text(200, text));
         }
         let reason = format!("{name} is invited by an operator");
         let act = Act::Invite { member: name };
-        return Decision::Propose(Box::new(act), "member-add", reason, Done::text(200, text));
+        return Decision::Propose(
+            Box::new(act),
+            "member-add",
+            reason,
+            OrderResponse::text(200, text),
+        );
     }
     let reason = format!("{name} is let in by an operator");
     let text = match state.member(&name) {
@@ -157,7 +167,12 @@ pub(super) fn add(state: &State, member: &str) -> Decision {
         None => format!("{name} may join again; start it, if it does not run"),
     };
     let act = Act::Readmit { member: name };
-    Decision::Propose(Box::new(act), "member-add", reason, Done::text(200, text))
+    Decision::Propose(
+        Box::new(act),
+        "member-add",
+        reason,
+        OrderResponse::text(200, text),
+    )
 }
 
 /// Why this peer is not, or no longer, a member; `None` if it may connect.

@@ -1,6 +1,6 @@
 //! Requests of operators to this node: a bounded queue into the node loop, with a response to each.
 
-use crate::cluster::{Done, NodeOrder};
+use crate::cluster::{NodeOrder, OrderResponse};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
@@ -14,7 +14,7 @@ pub struct PendingOrder {
     /// The request.
     pub order: NodeOrder,
     /// The channel for the response.
-    pub answer: oneshot::Sender<Done>,
+    pub answer: oneshot::Sender<OrderResponse>,
 }
 
 /// The sending end of the queue, for the REST API; clones share it.
@@ -29,11 +29,11 @@ pub fn channel() -> (NodeOrders, mpsc::Receiver<PendingOrder>) {
 
 impl NodeOrders {
     /// Sends a request to the node loop and waits for its response.
-    pub async fn ask(&self, order: NodeOrder) -> Done {
+    pub async fn ask(&self, order: NodeOrder) -> OrderResponse {
         let (answer, mut answered) = oneshot::channel();
         let is_long = matches!(order, NodeOrder::Restart { .. } | NodeOrder::CompareVersions);
         if self.0.try_send(PendingOrder { order, answer }).is_err() {
-            return Done::text(503, "this node is busy or stopping, try again");
+            return OrderResponse::text(503, "this node is busy or stopping, try again");
         }
         let said = match is_long {
             true => (&mut answered).await.ok(),
@@ -43,6 +43,6 @@ impl NodeOrders {
                 .and_then(Result::ok),
         };
         let silent = "this node did not answer, it is unknown whether anything was done";
-        said.unwrap_or_else(|| Done::text(503, silent))
+        said.unwrap_or_else(|| OrderResponse::text(503, silent))
     }
 }

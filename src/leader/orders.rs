@@ -20,7 +20,7 @@ use super::switchover;
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{
-    Act, Command, Done, Moment, Order, Outcome, PeerMessage, PeerReply, Revision, Settings, State,
+    Act, Command, Moment, Order, OrderResponse, Outcome, PeerMessage, PeerReply, Revision, Settings, State,
     Switchover, UpgradeOrder, Vote,
 };
 use crate::decide::bootstrap;
@@ -58,11 +58,11 @@ pub struct Orders {
 /// The result of checking an order.
 pub(super) enum Decision {
     /// Answer without a change.
-    Answer(Done),
+    Answer(OrderResponse),
     /// Not possible now, but perhaps in a moment; the answer if that lasts.
-    NotYet(Done),
+    NotYet(OrderResponse),
     /// The change to propose, the rule's name, the reason, and the answer once it is applied.
-    Propose(Box<Act>, &'static str, String, Done),
+    Propose(Box<Act>, &'static str, String, OrderResponse),
 }
 
 impl Orders {
@@ -82,7 +82,7 @@ impl Orders {
     }
 
     /// Carries out an order that this node's API received.
-    pub async fn ask(&self, order: Order) -> Done {
+    pub async fn ask(&self, order: Order) -> OrderResponse {
         let before = self
             .state
             .latest()
@@ -107,23 +107,23 @@ impl Orders {
 
     /// Creates a new Raft group if none is left. The others join and report what data they have; then the order is
     /// processed like any other.
-    async fn create_group(&self, order: &Order, without: &[String]) -> Done {
+    async fn create_group(&self, order: &Order, without: &[String]) -> OrderResponse {
         let founds = match self.group.found_anew(without).await {
             Ok(founds) => founds,
-            Err(why) => return Done::text(412, why),
+            Err(why) => return OrderResponse::text(412, why),
         };
         let until = clock::now().plus(CREATE_GROUP_MS);
         loop {
             let done = self.send_to_leader(order).await;
             let begun = self.state.latest().primacy.held().is_some();
             if done.status == 200 || begun {
-                return Done { status: 200, ..done };
+                return OrderResponse { status: 200, ..done };
             }
             if !founds {
                 return done;
             }
             if clock::now() >= until {
-                return Done::text(202, format!("a new group is founded; {}", done.text));
+                return OrderResponse::text(202, format!("a new group is founded; {}", done.text));
             }
             tokio::time::sleep(POLL_EVERY).await;
         }
@@ -151,21 +151,21 @@ impl Orders {
         (done.status == 200).then_some(done.revision)
     }
 
-    async fn send_to_leader(&self, order: &Order) -> Done {
+    async fn send_to_leader(&self, order: &Order) -> OrderResponse {
         let until = clock::now().plus(FIND_LEADER_MS);
         loop {
             if let Some(done) = self.try_once(order).await {
                 return done;
             }
             if clock::now() >= until {
-                return Done::text(503, "no node leads the cluster, nothing was changed");
+                return OrderResponse::text(503, "no node leads the cluster, nothing was changed");
             }
             tokio::time::sleep(POLL_EVERY).await;
         }
     }
 
     /// Sends the order to the leader once; `None` if it certainly changed nothing.
-    async fn try_once(&self, order: &Order) -> Option<Done> {
+    async fn try_once(&self, order: &Order) -> Option<OrderResponse> {
         if let Some(done) = self.execute(order).await {
             return Some(done);
         }
@@ -194,7 +194,7 @@ impl Orders {
     }
 
     /// Carries out an order if this node leads. `None` if it does not; then nothing was changed.
-    pub(super) async fn execute(&self, order: &Order) -> Option<Done> {
+    pub(super) async fn execute(&self, order: &Order) -> Option<OrderResponse> {
         let mut scope: Option<Scope> = None;
         let received = clock::now();
         let until = received.plus(CANDIDATE_WAIT_MS + self.fresh_report_ms());
@@ -206,7 +206,10 @@ impl Orders {
             let settings = self.settings.latest();
             let found = Scope::of(order, &state);
             if scope.get_or_insert_with(|| found.clone()) != &found {
-                return Some(Done::text(409, "something else was changed at the same time"));
+                return Some(OrderResponse::text(
+                    409,
+                    "something else was changed at the same time",
+                ));
             }
             let (act, rule, reason, done) = match self.check(order, received, &state, &settings) {
                 Decision::NotYet(_) if clock::now() < until => {
@@ -217,7 +220,7 @@ impl Orders {
                 Decision::Propose(act, rule, reason, done) => (act, rule, reason, done),
             };
             if let Some(why) = rules::needs_upgrade(&state, &act) {
-                return Some(Done::text(503, why));
+                return Some(OrderResponse::text(503, why));
             }
             let command = Command {
                 expected: Some(state.revision),
@@ -236,12 +239,15 @@ impl Orders {
                     self.reports.wake();
                     return Some(done.at(revision));
                 }
-                Ok(Outcome::Refused(why)) => return Some(Done::text(412, why)),
+                Ok(Outcome::Refused(why)) => return Some(OrderResponse::text(412, why)),
                 Ok(Outcome::Stale(_)) => attempts += 1,
                 Err(done) => return Some(done),
             }
         }
-        Some(Done::text(409, "something else was changed at the same time"))
+        Some(OrderResponse::text(
+            409,
+            "something else was changed at the same time",
+        ))
     }
 
     /// How long it may take until a member reports a probe that is newer than an order, ms.
@@ -249,7 +255,7 @@ impl Orders {
         3 * self.settings.latest().report_interval_ms
     }
 
-    async fn propose(&self, command: &Command) -> Result<Outcome, Done> {
+    async fn propose(&self, command: &Command) -> Result<Outcome, OrderResponse> {
         let bytes = self
             .group
             .propose(envelope::seal(Kind::Command, command))
@@ -295,15 +301,18 @@ impl Orders {
                             Box::new(act),
                             "upgrade",
                             reason.clone(),
-                            Done::text(200, reason),
+                            OrderResponse::text(200, reason),
                         ),
-                        Err(why) => Decision::Answer(Done::text(412, why)),
+                        Err(why) => Decision::Answer(OrderResponse::text(412, why)),
                     })
             }
-            Order::Look => Some(Decision::Answer(Done::text(200, "").at(state.revision))),
+            Order::Look => Some(Decision::Answer(OrderResponse::text(200, "").at(state.revision))),
         };
         decision.unwrap_or_else(|| {
-            Decision::Answer(Done::text(503, "this node has only begun to lead, try again"))
+            Decision::Answer(OrderResponse::text(
+                503,
+                "this node has only begun to lead, try again",
+            ))
         })
     }
 
@@ -319,19 +328,19 @@ impl Orders {
 fn bootstrap(view: &View<'_>, without: &[String]) -> Decision {
     match bootstrap::bootstrap_without(view, without) {
         Verdict::Propose(act, reason) => {
-            let done = Done::text(200, reason.clone());
+            let done = OrderResponse::text(200, reason.clone());
             let reason = match without {
                 [] => reason,
                 _ => format!("{reason}; an operator goes on without {}", without.join(" and ")),
             };
             Decision::Propose(Box::new(act), "bootstrap", reason, done)
         }
-        Verdict::Stand(why) => Decision::NotYet(Done::text(412, why)),
+        Verdict::Wait(why) => Decision::NotYet(OrderResponse::text(412, why)),
     }
 }
 
-fn unknown(why: &dyn std::fmt::Display) -> Done {
-    Done::text(503, format!("it is unknown whether anything was changed: {why}"))
+fn unknown(why: &dyn std::fmt::Display) -> OrderResponse {
+    OrderResponse::text(503, format!("it is unknown whether anything was changed: {why}"))
 }
 
 /// What an order changes: a concurrent change of the same scope is a conflict.

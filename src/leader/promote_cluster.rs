@@ -4,13 +4,13 @@
 
 use super::configure::configure;
 use super::orders::Decision;
-use crate::cluster::{Act, Done, SiteToken};
+use crate::cluster::{Act, OrderResponse, SiteToken};
 use crate::decide::view::View;
 
 /// Removes `standby_cluster` once this cluster has all that the other one wrote; `None`: on the operator's word.
 pub(super) fn promote_cluster(token: Option<&str>, view: &View<'_>) -> Decision {
     let state = view.state;
-    let refused = |status, why: String| Decision::Answer(Done::text(status, why));
+    let refused = |status, why: String| Decision::Answer(OrderResponse::text(status, why));
     let Some((holder, _)) = state.primacy.held().filter(|_| state.primacy.is_standby()) else {
         return refused(
             412,
@@ -34,7 +34,7 @@ pub(super) fn promote_cluster(token: Option<&str>, view: &View<'_>) -> Decision 
                 let has = view
                     .primary_position()
                     .map_or("nothing yet".to_owned(), |lsn| lsn.to_string());
-                return Decision::NotYet(Done::text(
+                return Decision::NotYet(OrderResponse::text(
                     412,
                     format!(
                         "the other cluster wrote up to {} on timeline {}, {holder} has {has}: let it catch up first",

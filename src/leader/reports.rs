@@ -139,7 +139,7 @@ pub struct Agreed<'a> {
 }
 
 /// A verdict and the circumstances in which it was reached.
-pub struct Judgement {
+pub struct Evaluation {
     /// The rule that fired.
     pub rule: &'static str,
     /// Its verdict.
@@ -369,7 +369,7 @@ impl MemberReports {
     }
 
     /// Evaluates the rules. With `acts`, a verdict that ends the current epoch also withholds its lease.
-    pub fn judge(&self, agreed: &Agreed<'_>, now: Moment, wall_ms: u64, acts: bool) -> Option<Judgement> {
+    pub fn judge(&self, agreed: &Agreed<'_>, now: Moment, wall_ms: u64, acts: bool) -> Option<Evaluation> {
         let mut inner = self.lock();
         let state = agreed.state;
         if !inner.note_agreed(state, now) {
@@ -381,7 +381,7 @@ impl MemberReports {
             .ended()
             .is_some_and(|(heard, ..)| heard.ended_at == Some(heard.at));
         let reason = match &verdict {
-            Verdict::Stand(reason) | Verdict::Propose(_, reason) => reason.clone(),
+            Verdict::Wait(reason) | Verdict::Propose(_, reason) => reason.clone(),
         };
         let checked = |name: &MemberName| (name.clone(), candidate::why_not(&view, name));
         let candidates = state.members.keys().map(checked).collect();
@@ -407,7 +407,7 @@ impl MemberReports {
         if is_late {
             inner.late_at = now;
         }
-        Some(Judgement {
+        Some(Evaluation {
             rule,
             verdict,
             vote,

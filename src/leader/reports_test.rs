@@ -70,7 +70,7 @@ impl TestLeader {
             .grant(&name.into(), epoch, &scenario.state, scenario.now)
     }
 
-    fn judge(&self) -> Option<Judgement> {
+    fn judge(&self) -> Option<Evaluation> {
         let scenario = &self.scenario;
         self.reports.judge(
             &agreed(&scenario.state, &scenario.settings),
@@ -85,7 +85,7 @@ impl TestLeader {
     }
 
     /// Applies the verdict without recording the new state in the reports.
-    fn apply_verdict(&mut self, judgement: Judgement) {
+    fn apply_verdict(&mut self, judgement: Evaluation) {
         let Verdict::Propose(act, reason) = judgement.verdict else {
             panic!("{} proposes nothing", judgement.rule);
         };

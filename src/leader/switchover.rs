@@ -7,7 +7,8 @@
 use super::orders::Decision;
 use crate::cluster::schedule::schedule;
 use crate::cluster::{
-    Act, Done, MemberName, Moment, Revision, Switchover, SwitchoverOrder, SwitchoverUnderWay, SyncMode, When,
+    Act, MemberName, Moment, OrderResponse, Revision, Switchover, SwitchoverOrder, SwitchoverUnderWay,
+    SyncMode, When,
 };
 use crate::decide::candidate;
 use crate::decide::switchover::{choose_candidate, data_loss_risk};
@@ -26,9 +27,9 @@ pub(super) fn ask(view: &View<'_>, order: &SwitchoverOrder, received: Moment) ->
         Err(Rejection { done, .. }) => Decision::Answer(done),
         Ok(asked) => {
             let done = match &asked.at {
-                Some(_) => Done::text(202, format!("{} scheduled", title(asked.word()))),
+                Some(_) => OrderResponse::text(202, format!("{} scheduled", title(asked.word()))),
                 // The node that received the request waits for the outcome.
-                None => Done::text(202, String::new()),
+                None => OrderResponse::text(202, String::new()),
             };
             let (word, reason) = (asked.word(), describe(&asked));
             Decision::Propose(Box::new(Act::Ask(asked)), word, reason, done)
@@ -56,13 +57,13 @@ fn check_evidence(view: &View<'_>, asked: Switchover, received: Moment) -> Resul
 
 /// A refused request.
 struct Rejection {
-    done: Done,
+    done: OrderResponse,
     /// It may succeed in a moment.
     is_temporary: bool,
 }
 
-impl From<Done> for Rejection {
-    fn from(done: Done) -> Self {
+impl From<OrderResponse> for Rejection {
+    fn from(done: OrderResponse) -> Self {
         Self {
             done,
             is_temporary: false,
@@ -71,7 +72,7 @@ impl From<Done> for Rejection {
 }
 
 fn not_possible(text: String, is_temporary: bool) -> Rejection {
-    let done = Done::text(412, text);
+    let done = OrderResponse::text(412, text);
     Rejection { done, is_temporary }
 }
 
@@ -79,12 +80,12 @@ fn not_possible(text: String, is_temporary: bool) -> Rejection {
 pub(super) fn cancel(view: &View<'_>) -> Decision {
     let scheduled = view.state.handover.as_ref();
     match scheduled.filter(|asked| asked.under_way.is_none()) {
-        None => Decision::Answer(Done::text(404, "no switchover is scheduled")),
+        None => Decision::Answer(OrderResponse::text(404, "no switchover is scheduled")),
         Some(asked) => Decision::Propose(
             Box::new(Act::CallOff { asked: asked.asked }),
             "switchover",
             "an operator deleted the scheduled switchover".to_owned(),
-            Done::text(200, "scheduled switchover deleted"),
+            OrderResponse::text(200, "scheduled switchover deleted"),
         ),
     }
 }
@@ -121,12 +122,12 @@ pub(super) fn title(word: &str) -> String {
 ///
 /// # Errors
 /// Patroni's status code and message if the request is refused.
-pub fn check_request(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switchover, Done> {
+pub fn check_request(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switchover, OrderResponse> {
     check(view, order).map_err(|rejection| rejection.done)
 }
 
 fn check(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switchover, Rejection> {
-    let refused = |text: String| Err(Rejection::from(Done::text(400, text)));
+    let refused = |text: String| Err(Rejection::from(OrderResponse::text(400, text)));
     let candidate = order.candidate.as_deref();
     if order.failover && candidate.is_none() {
         return refused("Failover could be performed only to a specific candidate".to_owned());
@@ -160,7 +161,7 @@ fn check(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switchover, Rejecti
         && !(failover && view.holding().is_none())
     {
         let text = format!("a {} is under way already", present.word());
-        return Err(Done::text(409, text).into());
+        return Err(OrderResponse::text(409, text).into());
     }
     let to = candidate.map(MemberName::from);
     let under_way = match at {
@@ -185,10 +186,10 @@ fn check_names(
     order: &SwitchoverOrder,
     to: &Option<MemberName>,
     at: &Option<When>,
-) -> Result<(), Done> {
+) -> Result<(), OrderResponse> {
     let is_member = |name: &MemberName| view.state.member(name).is_some();
     if at.is_some() && !to.iter().all(is_member) {
-        return Err(Done::text(412, "candidate does not exists"));
+        return Err(OrderResponse::text(412, "candidate does not exists"));
     }
     if at.is_some()
         && !order
@@ -198,7 +199,7 @@ fn check_names(
             .iter()
             .all(is_member)
     {
-        return Err(Done::text(412, "leader name does not match"));
+        return Err(OrderResponse::text(412, "leader name does not match"));
     }
     Ok(())
 }

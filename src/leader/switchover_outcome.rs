@@ -2,7 +2,7 @@
 
 use super::orders::Orders;
 use super::switchover::title;
-use crate::cluster::{Done, MemberName, Primacy, Revision, State, SwitchoverOrder};
+use crate::cluster::{MemberName, OrderResponse, Primacy, Revision, State, SwitchoverOrder};
 use matriarch_raft::{Awaited, Latest};
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ impl Orders {
         order: &SwitchoverOrder,
         before: Option<MemberName>,
         asked: Revision,
-    ) -> Done {
+    ) -> OrderResponse {
         let patience = 2 * self.settings.latest().loop_wait_s.max(LEAST_S);
         let mut state = self.state.clone();
         let over = state.when(|state| state.revision >= asked && is_over(state, asked));
@@ -39,14 +39,14 @@ fn is_over(state: &State, asked: Revision) -> bool {
 }
 
 /// Patroni's status code and message.
-fn answer(order: &SwitchoverOrder, before: Option<&MemberName>, settled: Option<&State>) -> Done {
+fn answer(order: &SwitchoverOrder, before: Option<&MemberName>, settled: Option<&State>) -> OrderResponse {
     let (verb, word) = if order.failover && order.leader.is_none() {
         ("failed", "failover")
     } else {
         ("switched", "switchover")
     };
     let Some(state) = settled else {
-        return Done::text(503, format!("{} status unknown", title(word)));
+        return OrderResponse::text(503, format!("{} status unknown", title(word)));
     };
     let now = state
         .primacy
@@ -54,12 +54,12 @@ fn answer(order: &SwitchoverOrder, before: Option<&MemberName>, settled: Option<
         .map(|(holder, _)| holder)
         .filter(|now| before != Some(*now));
     match (now, order.candidate.as_deref()) {
-        (None, _) => Done::text(503, format!("{} failed", title(word))),
-        (Some(now), Some(wanted)) if wanted != now.as_str() => Done::text(
+        (None, _) => OrderResponse::text(503, format!("{} failed", title(word))),
+        (Some(now), Some(wanted)) if wanted != now.as_str() => OrderResponse::text(
             200,
             format!("{} over to \"{now}\" instead of \"{wanted}\"", title(verb)),
         ),
-        (Some(now), _) => Done::text(200, format!("Successfully {verb} over to \"{now}\"")),
+        (Some(now), _) => OrderResponse::text(200, format!("Successfully {verb} over to \"{now}\"")),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The task that keeps the WAL archive complete. It runs beside the node loop, which never waits for it, and leaves every
 //! decision to [`Keeper`].
 
-use super::core::Seen;
+use super::core::Observation;
 use super::postgres_ops::PostgresOps;
 use crate::clock;
 use crate::cluster::{AgedReport, ArchiveReport, Endpoint, Lsn, MemberName, Report, State};
@@ -62,7 +62,7 @@ impl ArchiveTask {
     }
 
     /// Passes on what the node loop has seen and reported. The task works only on a running server of this cluster.
-    pub(super) fn show(&self, ops: Option<&PostgresOps>, seen: &Seen, report: &Arc<Report>) {
+    pub(super) fn show(&self, ops: Option<&PostgresOps>, seen: &Observation, report: &Arc<Report>) {
         let is_ours = seen
             .probe()
             .is_some_and(|probe| probe.system_id.is_some() && probe.system_id == seen.state.system_id);

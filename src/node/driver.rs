@@ -6,8 +6,8 @@
 use super::archive::ArchiveTask;
 use super::callbacks::Callbacks;
 use super::core::{
-    Action, Core, Done, Event, GroupSeen, HolderSeen, LeaderAnswer, Operation, Probed, Seen, ServerSeen,
-    Slot, Unfit,
+    Action, Core, Event, GroupObservation, HolderObservation, LeaderAnswer, Observation, Operation,
+    OperationResult, Probed, ServerObservation, Slot, Unfit,
 };
 use super::facts::{self, Shown};
 use super::gap::Gap;
@@ -111,7 +111,7 @@ pub struct NodeParts {
 /// A running operation; dropping it aborts it.
 struct Job {
     progress: watch::Receiver<Option<String>>,
-    task: JoinHandle<Done>,
+    task: JoinHandle<OperationResult>,
 }
 
 impl Drop for Job {
@@ -121,13 +121,13 @@ impl Drop for Job {
 }
 
 /// Waits for the operation's result; never returns without one.
-async fn finished(job: &mut Option<Job>) -> Done {
+async fn finished(job: &mut Option<Job>) -> OperationResult {
     let done = match job {
         Some(job) => (&mut job.task).await,
         None => std::future::pending().await,
     };
     *job = None;
-    done.unwrap_or_else(|why| Done::Failed(why.to_string()))
+    done.unwrap_or_else(|why| OperationResult::Failed(why.to_string()))
 }
 
 /// Waits until an operation has ended.
@@ -161,7 +161,7 @@ pub struct Driver {
     callbacks: Callbacks,
     archive: ArchiveTask,
     /// Requests that are not answered yet.
-    tickets: BTreeMap<u64, oneshot::Sender<cluster::Done>>,
+    tickets: BTreeMap<u64, oneshot::Sender<cluster::OrderResponse>>,
     /// PostgreSQL's settings on this node, and the dynamic configuration from which they follow.
     effective: (Arc<Settings>, Arc<Effective>),
     gap: Gap,
@@ -349,7 +349,7 @@ impl Driver {
     }
 
     /// Collects what is seen now.
-    fn see(&mut self) -> Seen {
+    fn see(&mut self) -> Observation {
         let parts = &mut self.parts;
         let (now, guard) = (clock::now(), self.inputs.guard.latest_and_update());
         // The settings are published before the state that they belong to.
@@ -364,7 +364,7 @@ impl Driver {
         self.postmaster
             .send_if_modified(|pid| std::mem::replace(pid, guard.postmaster) != guard.postmaster);
         let holder = state.primacy.held().map(|(holder, _)| holder);
-        let holder = holder.map(|holder| HolderSeen {
+        let holder = holder.map(|holder| HolderObservation {
             silence_ms: parts.member_reports.silence_ms(holder, now),
             has_ended: parts.member_reports.has_ended(holder),
         });
@@ -378,14 +378,14 @@ impl Driver {
         let conflict = status.conflict.as_ref();
         warnings.extend(conflict.map(|it| super::group_conflict::describe(it, &parts.config, &state)));
         let running = self.jobs[0].as_ref();
-        Seen {
+        Observation {
             now,
             wall_ms: clock::wall_ms(),
             config: parts.config.clone(),
             settings,
             effective: self.effective.1.clone(),
             answer: parts.answer.latest_and_update(),
-            group: GroupSeen {
+            group: GroupObservation {
                 id: status.id,
                 expelled: status.expelled,
                 fatal: status.fatal,
@@ -406,7 +406,7 @@ impl Driver {
         }
     }
 
-    async fn carry_out(&mut self, action: Action, seen: &Seen) -> Result<Outcome, NodeError> {
+    async fn carry_out(&mut self, action: Action, seen: &Observation) -> Result<Outcome, NodeError> {
         let lease = &self.parts.held_lease;
         match action {
             Action::Record(facts) => self.record(facts).await?,
@@ -519,7 +519,7 @@ impl Driver {
         *self.job(slot) = Some(Job { progress, task });
     }
 
-    fn publish(&mut self, report: Arc<Report>, urgent: bool, renews: bool, seen: &Seen) {
+    fn publish(&mut self, report: Arc<Report>, urgent: bool, renews: bool, seen: &Observation) {
         let parts = &self.parts;
         if renews {
             parts.held_lease.passed(seen.now);
@@ -543,7 +543,7 @@ impl Driver {
     }
 
     /// Answers a request; with `runs` only when every node can know that the server runs.
-    fn answer(&mut self, ticket: u64, done: cluster::Done, runs: bool) {
+    fn answer(&mut self, ticket: u64, done: cluster::OrderResponse, runs: bool) {
         let Some(answer) = self.tickets.remove(&ticket) else {
             return;
         };
@@ -574,8 +574,8 @@ impl Driver {
     }
 }
 
-fn server_seen(ops: &PostgresOps, archive: Option<cluster::ArchiveReport>) -> ServerSeen {
-    ServerSeen {
+fn server_seen(ops: &PostgresOps, archive: Option<cluster::ArchiveReport>) -> ServerObservation {
+    ServerObservation {
         archive,
         why_not_started: ops.why_not_started(),
         refuses_login: ops.session.connections.refused(),

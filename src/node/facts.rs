@@ -1,6 +1,6 @@
 //! Builds this node's view of the cluster, which the REST API, the command line and the proxy read.
 
-use super::core::Seen;
+use super::core::Observation;
 use super::gap::Gap;
 use crate::certificates::Certificates;
 use crate::cluster::{
@@ -29,7 +29,7 @@ pub(super) struct Shown<'a> {
 }
 
 /// This node's view of the cluster.
-pub(super) fn facts(seen: &Seen, report: Arc<Report>, shown: &Shown<'_>, gap: &mut Gap) -> Facts {
+pub(super) fn facts(seen: &Observation, report: Arc<Report>, shown: &Shown<'_>, gap: &mut Gap) -> Facts {
     let (state, answer) = (&seen.state, &seen.answer);
     let lease = LeaseStatus {
         epoch: seen.lease.epoch,
@@ -79,7 +79,7 @@ pub(super) fn facts(seen: &Seen, report: Arc<Report>, shown: &Shown<'_>, gap: &m
     facts
 }
 
-fn guard_status(seen: &Seen) -> GuardStatus {
+fn guard_status(seen: &Observation) -> GuardStatus {
     let GuardState {
         connected,
         exits,
@@ -111,7 +111,7 @@ fn members(digest: &[AgedReport], own: &Report) -> Vec<AgedReport> {
     members
 }
 
-fn raft_status(seen: &Seen, shown: &Shown<'_>) -> RaftStatus {
+fn raft_status(seen: &Observation, shown: &Shown<'_>) -> RaftStatus {
     let status = shown.raft;
     let name_of = |id: u64| {
         let known = seen

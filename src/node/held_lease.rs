@@ -3,7 +3,7 @@
 //! A grant moves the guard's deadline as soon as it arrives, so that a slow step of the node loop does not cost the
 //! lease. If the loop hangs, `may_report` returns false, and the lease is no longer renewed.
 
-use super::core::LeaseSeen;
+use super::core::LeaseObservation;
 use super::core::lease::{Enforcer, Lease};
 use crate::cluster::{Epoch, LeaseGrant, Lsn, Moment};
 use crate::guard::Guard;
@@ -65,9 +65,9 @@ impl HeldLease {
     }
 
     /// The lease as decisions depend on it.
-    pub fn seen(&self) -> LeaseSeen {
+    pub fn seen(&self) -> LeaseObservation {
         let inner = self.lock();
-        LeaseSeen {
+        LeaseObservation {
             is_vouched: inner.vouched,
             ..inner.lease.seen()
         }

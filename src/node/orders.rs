@@ -1,24 +1,29 @@
 //! Requests of operators that are handled beside the node loop: the validation of a configuration change, and a reload.
 
-use super::core::Seen;
+use super::core::Observation;
 use super::postgres_ops::PostgresOps;
-use crate::cluster::{Done, Settings};
+use crate::cluster::{OrderResponse, Settings};
 use crate::config::{self, Config, NewParameters, Renewal};
 use std::sync::Arc;
 
 /// Checks a change of the dynamic configuration against this node's timings and its PostgreSQL, so that an unusable change
 /// is refused before it is agreed on.
-pub(super) async fn vet(seen: Seen, ops: Option<PostgresOps>, change: String, whole: bool) -> Done {
+pub(super) async fn vet(
+    seen: Observation,
+    ops: Option<PostgresOps>,
+    change: String,
+    whole: bool,
+) -> OrderResponse {
     let old = &seen.settings;
     let found = match suitable(&seen.config, &seen.state.config, old, &change, whole) {
         Ok(found) => found,
-        Err(why) => return Done::text(422, why),
+        Err(why) => return OrderResponse::text(422, why),
     };
     for line in &found.parameters.idle {
         tracing::warn!("{line}");
     }
     let (Some(ops), Some(new)) = (ops, &found.new) else {
-        return Done::text(200, "");
+        return OrderResponse::text(200, "");
     };
     let (before, mut after) = (ops.effective(old), ops.effective(new));
     // Also checked if this node's file overrides it: that of another node may not.
@@ -31,14 +36,18 @@ pub(super) async fn vet(seen: Seen, ops: Option<PostgresOps>, change: String, wh
     }
     let refused = ops.filter.refuses(&found.parameters.fresh, &before, &after).await;
     match refused.is_empty() {
-        true => Done::text(200, ""),
-        false => Done::text(422, refused.join("; ")),
+        true => OrderResponse::text(200, ""),
+        false => OrderResponse::text(422, refused.join("; ")),
     }
 }
 
 /// Reads the node file again. A file that is invalid, or with which PostgreSQL would not start, changes nothing; the status
 /// code is Patroni's in any case.
-pub(super) async fn reload(seen: Seen, ops: Option<PostgresOps>, renewal: Arc<Renewal>) -> Done {
+pub(super) async fn reload(
+    seen: Observation,
+    ops: Option<PostgresOps>,
+    renewal: Arc<Renewal>,
+) -> OrderResponse {
     let reader = renewal.clone();
     let read = tokio::task::spawn_blocking(move || reader.read()).await;
     let outcome = match read {
@@ -55,13 +64,13 @@ pub(super) async fn reload(seen: Seen, ops: Option<PostgresOps>, renewal: Arc<Re
     match outcome {
         Ok(loaded) => {
             renewal.take(loaded);
-            Done::text(202, "reload scheduled")
+            OrderResponse::text(202, "reload scheduled")
         }
         Err(problems) => {
             for problem in &problems {
                 tracing::error!("not reloaded: {problem}");
             }
-            Done::text(202, format!("not reloaded: {}", problems.join("; ")))
+            OrderResponse::text(202, format!("not reloaded: {}", problems.join("; ")))
         }
     }
 }

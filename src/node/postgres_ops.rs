@@ -1,11 +1,11 @@
 //! Operations on the local PostgreSQL, with this node's configuration applied.
 
-use super::core::Wanted;
+use super::core::DesiredConfig;
 use super::local_settings::{LocalSettings, setup};
 use super::scripts::Scripts;
 use super::second::Second;
 use super::settings_filter::SettingsFilter;
-use super::start_error::StartWords;
+use super::start_error::StartErrorCapture;
 use crate::clock;
 use crate::cluster::{Settings, Shared};
 use crate::config::{self, CommandOption, Config, Effective, PostgresConfig, SYNCHRONIZES_SLOTS};
@@ -36,7 +36,7 @@ pub struct PostgresOps {
     pub(super) settings: LocalSettings,
     /// Keeps settings from it with which it would not start.
     pub(super) filter: SettingsFilter,
-    start_words: StartWords,
+    start_words: StartErrorCapture,
     /// `primary_conninfo` as it was written last.
     conninfo: watch::Sender<String>,
     /// The second server, while a major upgrade is under way.
@@ -64,7 +64,7 @@ impl PostgresOps {
         };
         let postgres = Postgres::new(settings.setup())?;
         let session = Session::new(&postgres);
-        let start_words = StartWords::default();
+        let start_words = StartErrorCapture::default();
         start_words.go_on(postgres.postmaster(), &guard);
         let old_data = postgres.old_data();
         tokio::task::spawn_blocking(move || {
@@ -146,14 +146,14 @@ impl PostgresOps {
     }
 
     /// Writes PostgreSQL's configuration files.
-    pub async fn configure(&self, wanted: &Wanted) -> Result<(), String> {
+    pub async fn configure(&self, wanted: &DesiredConfig) -> Result<(), String> {
         self.configure_recovery(wanted, None).await
     }
 
     /// Like [`configure`](Self::configure), with recovery parameters for the restore of a backup.
     pub async fn configure_recovery(
         &self,
-        wanted: &Wanted,
+        wanted: &DesiredConfig,
         recovery: Option<BTreeMap<String, String>>,
     ) -> Result<(), String> {
         let mut effective = self.filter.sound(self.effective(&wanted.settings)).await;
@@ -216,7 +216,7 @@ impl PostgresOps {
 
     /// Like [`configure`](Self::configure), for a new database cluster: `bootstrap.pg_hba` is appended to initdb's file, as
     /// Patroni does.
-    pub async fn configure_first(&self, wanted: &Wanted) -> Result<(), String> {
+    pub async fn configure_first(&self, wanted: &DesiredConfig) -> Result<(), String> {
         self.configure(wanted).await?;
         let replaced = self.effective(&wanted.settings).pg_hba.is_some();
         if !replaced && !self.settings.config.bootstrap.pg_hba.is_empty() {

@@ -15,7 +15,7 @@ const PASS_ON: Duration = Duration::from_secs(1);
 
 /// The error message of the last failed start.
 #[derive(Clone, Default)]
-pub(super) struct StartWords(Arc<Mutex<Kept>>);
+pub(super) struct StartErrorCapture(Arc<Mutex<Kept>>);
 
 #[derive(Default)]
 struct Kept {
@@ -24,7 +24,7 @@ struct Kept {
     why: Option<String>,
 }
 
-impl StartWords {
+impl StartErrorCapture {
     /// Why PostgreSQL did not start, as far as it has said so.
     pub(super) fn why(&self) -> Option<String> {
         self.with(|kept| kept.why.clone())

@@ -55,7 +55,7 @@ mod wal;
 
 pub use crate::cluster::MAJORS;
 pub use binaries::{PROGRAMS, Version};
-pub use conf::start_check::{Objections, StartCheck, Trial};
+pub use conf::start_check::{StartCheck, StartProblems, Trial};
 pub use conf::validate::Refused;
 pub use conf::write::ConfFiles;
 pub use datadir::contents::{DataDir, PgData};
@@ -89,7 +89,7 @@ pub use upgrade::{
 pub use wal::archiver::{Archiver, Retention};
 pub use wal::damage::MissingWal;
 pub use wal::discarded::{ClusterHistory, DiscardedWal, KeptWal};
-pub use wal::end::{LeftLog, Wal};
+pub use wal::end::{Wal, WalOnDisk};
 pub use wal::restore_gate::RestoreGate;
 
 use datadir::external_dirs::ExternalDirs;

@@ -14,7 +14,7 @@ use super::stream::is_local;
 use crate::clock;
 use crate::cluster::{Endpoint, Epoch, Moment};
 use crate::postgres::{SCAN_APPLICATION, connect_as};
-use crate::tls::client::{Belief, client_config};
+use crate::tls::client::{Verification, client_config};
 use matriarch_raft::Latest;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -329,11 +329,11 @@ async fn connect(
 async fn connect_tcp(asker: &ProxyRole, mut config: Config, server: &Endpoint) -> Result<Client, Failure> {
     let sslmode = asker.sslmode.as_deref().unwrap_or("prefer");
     let belief = match sslmode {
-        "verify-ca" => Belief::Signed,
-        "verify-full" => Belief::Named,
-        _ => Belief::Anybody,
+        "verify-ca" => Verification::Signed,
+        "verify-full" => Verification::Named,
+        _ => Verification::Anybody,
     };
-    let is_proven = belief != Belief::Anybody;
+    let is_proven = belief != Verification::Anybody;
     let tls = client_config(belief, asker.sslrootcert.as_deref(), None).map_err(|_| Failure::Refused)?;
     let mut tls = MakeRustlsConnect::new(tls);
     // Whether to use TLS, for each attempt.

@@ -8,7 +8,7 @@ use super::messages::{Certificate, ProxyOptions};
 use super::state::ProxyState;
 use super::stream::{Rewind, Stream};
 use crate::config::Secret;
-use crate::tls::client::{Belief, client_config};
+use crate::tls::client::{Verification, client_config};
 use crate::tls::keys::private_key;
 use matriarch_raft::Latest;
 use rustls::ServerConfig;
@@ -118,18 +118,18 @@ impl ServerTls {
     fn load(options: &ProxyOptions) -> Result<Self, String> {
         let belief = match (options.sslmode.as_deref(), &options.sslrootcert) {
             (Some("disable"), _) => return Ok(Self::unloaded(options)),
-            (None | Some("require"), None) => Belief::Anybody,
-            (None, Some(_)) if options.ignores_server_name => Belief::Signed,
+            (None | Some("require"), None) => Verification::Anybody,
+            (None, Some(_)) if options.ignores_server_name => Verification::Signed,
             // As in libpq, `require` verifies the certificate if a CA is given.
-            (Some("require" | "verify-ca"), _) => Belief::Signed,
-            _ => Belief::Named,
+            (Some("require" | "verify-ca"), _) => Verification::Signed,
+            _ => Verification::Named,
         };
         let mut config = client_config(belief, options.sslrootcert.as_deref(), None)
             .map_err(|why| format!("the proxy could not load the CA of the servers (sslrootcert): {why}"))?;
         config.alpn_protocols = vec![ALPN.to_vec()];
         config.resumption = rustls::client::Resumption::disabled();
         Ok(Self {
-            is_proven: belief != Belief::Anybody,
+            is_proven: belief != Verification::Anybody,
             connector: Some(TlsConnector::from(Arc::new(config))),
             ..Self::unloaded(options)
         })

@@ -26,7 +26,7 @@ pub struct ClientIdentity {
 
 /// How a server's certificate is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Belief {
+pub(crate) enum Verification {
     /// Any certificate is accepted.
     Anybody,
     /// The certificate must be signed by a trusted authority; its names are ignored.
@@ -38,7 +38,7 @@ pub(crate) enum Belief {
 /// Builds a client configuration that trusts the certificates in `authorities` and presents `identity` to servers that
 /// request a certificate.
 pub(crate) fn client_config(
-    belief: Belief,
+    belief: Verification,
     authorities: Option<&Path>,
     identity: Option<&ClientIdentity>,
 ) -> Result<ClientConfig, String> {
@@ -46,7 +46,7 @@ pub(crate) fn client_config(
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
-    let builder = if belief == Belief::Anybody {
+    let builder = if belief == Verification::Anybody {
         builder
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(AcceptAny { provider }))
@@ -58,7 +58,7 @@ pub(crate) fn client_config(
         let verifier: Arc<dyn ServerCertVerifier> = verifier.build().map_err(|error| error.to_string())?;
         let pinned: Arc<dyn ServerCertVerifier> = Arc::new(Pinned::new(pins, provider, verifier));
         let verifier = match belief {
-            Belief::Signed => Arc::new(IgnoreName(pinned)),
+            Verification::Signed => Arc::new(IgnoreName(pinned)),
             _ => pinned,
         };
         builder.dangerous().with_custom_certificate_verifier(verifier)
@@ -192,13 +192,13 @@ mod tests {
         let authority = dir.path().join("authority.pem");
         std::fs::write(&authority, other.pem()).unwrap();
         let client = |belief| client_config(belief, Some(&authority), None).unwrap();
-        greet(client(Belief::Signed), other.der(), &key, &TLS13)
+        greet(client(Verification::Signed), other.der(), &key, &TLS13)
             .await
             .unwrap();
-        greet(client(Belief::Named), other.der(), &key, &TLS13)
+        greet(client(Verification::Named), other.der(), &key, &TLS13)
             .await
             .unwrap_err();
-        greet(client(Belief::Signed), unknown.der(), &strange, &TLS13)
+        greet(client(Verification::Signed), unknown.der(), &strange, &TLS13)
             .await
             .unwrap_err();
     }
@@ -214,7 +214,7 @@ mod tests {
         let authority = dir.path().join("authority.pem");
         std::fs::write(&authority, made.pem()).unwrap();
         for version in [&TLS12, &TLS13] {
-            for belief in [Belief::Anybody, Belief::Signed, Belief::Named] {
+            for belief in [Verification::Anybody, Verification::Signed, Verification::Named] {
                 let client = || client_config(belief, Some(&authority), None).unwrap();
                 greet(client(), made.der(), &its, version).await.unwrap();
                 let why = greet(client(), made.der(), &stolen, version).await.unwrap_err();

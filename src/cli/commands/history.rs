@@ -5,7 +5,7 @@ use crate::cli::args::target::Target;
 use crate::cli::cluster::Cluster;
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
-use crate::cli::output::rows::{Column, Format, Sheet};
+use crate::cli::output::rows::{Column, Format, ResultTable};
 use clap::Args;
 use serde_json::Value;
 
@@ -41,7 +41,7 @@ impl History {
 }
 
 /// The table of the `/history` document.
-pub(crate) fn history_sheet(rows: &[Value]) -> Sheet {
+pub(crate) fn history_sheet(rows: &[Value]) -> ResultTable {
     let column = |name, right| Column {
         name,
         heading: Some(name),
@@ -59,7 +59,7 @@ pub(crate) fn history_sheet(rows: &[Value]) -> Sheet {
         cells.resize(columns.len(), "".into());
         cells
     };
-    Sheet {
+    ResultTable {
         title: None,
         rows: rows.iter().map(whole).collect(),
         columns,

@@ -6,7 +6,7 @@ use crate::cli::cluster::Cluster;
 use crate::cli::document::{array, flag, text};
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
-use crate::cli::output::rows::{Column, Format, Sheet};
+use crate::cli::output::rows::{Column, Format, ResultTable};
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::{Args, Subcommand};
@@ -110,13 +110,13 @@ async fn ask(
     Ok(CommandStatus::from_success(well))
 }
 
-fn sheet(document: &Value) -> Sheet {
+fn sheet(document: &Value) -> ResultTable {
     let column = |name, right| Column {
         name,
         heading: Some(name),
         right,
     };
-    Sheet {
+    ResultTable {
         title: Some(format!("Members of {}", text(document, "scope"))),
         columns: vec![
             column("Member", false),

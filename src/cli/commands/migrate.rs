@@ -5,7 +5,7 @@
 
 use crate::cli::CliError;
 use crate::cli::output::console::Console;
-use crate::config::{self, Migration, MigrationWishes, Problem};
+use crate::config::{self, Migration, MigrationOptions, Problem};
 use clap::Args;
 use nix::unistd::{Uid, User, geteuid};
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ impl Migrate {
         env: &BTreeMap<String, String>,
         console: &mut Console<'_>,
     ) -> Result<u8, CliError> {
-        let wishes = MigrationWishes {
+        let wishes = MigrationOptions {
             partners: self.partners,
             ttl: self.ttl.map(|ttl| ttl.to_string()),
         };
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
     use crate::api::fixtures::recorded;
 
-    fn migrated(file: &str, wishes: &MigrationWishes) -> (String, Migration) {
+    fn migrated(file: &str, wishes: &MigrationOptions) -> (String, Migration) {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/cli/testdata/migrate");
         let file = dir.join(file);
         let env = [("HOME".to_owned(), "/var/lib/pgsql".to_owned())].into();
@@ -230,19 +230,19 @@ mod tests {
         for (file, wishes) in [
             (
                 "etcd3",
-                MigrationWishes {
+                MigrationOptions {
                     ttl: Some("2".into()),
-                    ..MigrationWishes::default()
+                    ..MigrationOptions::default()
                 },
             ),
             (
                 "consul",
-                MigrationWishes {
+                MigrationOptions {
                     partners: vec!["10.2.0.2".into(), "10.2.0.3:2223".into()],
                     ttl: Some("3".into()),
                 },
             ),
-            ("refused", MigrationWishes::default()),
+            ("refused", MigrationOptions::default()),
         ] {
             let (shown, done) = migrated(&format!("{file}.yml"), &wishes);
             recorded(
@@ -267,9 +267,9 @@ mod tests {
                 .for_each(|why| writeln!(text, "error: {why}").unwrap());
             let warnings = loaded.into_iter().flat_map(|loaded| loaded.warnings);
             warnings.for_each(|why| writeln!(text, "warning: {why}").unwrap());
-            let wishes = MigrationWishes {
+            let wishes = MigrationOptions {
                 ttl: Some("2".to_owned()),
-                ..MigrationWishes::default()
+                ..MigrationOptions::default()
             };
             let done = config::migration(&file, &env, &wishes).unwrap();
             write!(text, "\nmatriarch migrate --ttl 2\n\n{}", report(&file, &done)).unwrap();
@@ -291,7 +291,7 @@ mod tests {
     /// Every input is kept, and the output is a valid node file.
     #[test]
     fn what_is_printed_is_a_node_file() {
-        let wishes = MigrationWishes::default();
+        let wishes = MigrationOptions::default();
         let (shown, done) = migrated("etcd3.yml", &wishes);
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("node.yml");
@@ -356,9 +356,9 @@ mod tests {
         let kept = r#"{"ttl":30,"slots":{"My Slot":0}}"#;
         std::fs::write(dir.path().join(config::KEPT_BY_PATRONI), kept).unwrap();
         let migrated = |ttl: &str| {
-            let wishes = MigrationWishes {
+            let wishes = MigrationOptions {
                 ttl: Some(ttl.to_owned()),
-                ..MigrationWishes::default()
+                ..MigrationOptions::default()
             };
             config::migration(&file, &BTreeMap::new(), &wishes).unwrap()
         };

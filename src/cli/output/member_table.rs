@@ -1,6 +1,6 @@
 //! The table of members, in Patroni's layout, from the `/cluster` document.
 
-use super::rows::{Column, Format, Sheet};
+use super::rows::{Column, Format, ResultTable};
 use super::yaml;
 use crate::cli::document::{array, flag, text};
 use serde_json::Value;
@@ -68,7 +68,7 @@ impl Members<'_> {
         tree.render(system_id, false, Format::Pretty)
     }
 
-    fn sheet(&self, system_id: Option<&str>, extended: bool, format: Format) -> Sheet {
+    fn sheet(&self, system_id: Option<&str>, extended: bool, format: Format) -> ResultTable {
         let gone = array(self.cluster, "unreachable");
         let members: Vec<&Value> = array(self.cluster, "members").iter().chain(gone).collect();
         let with_port = shows_ports(&members);
@@ -98,7 +98,7 @@ impl Members<'_> {
             None if members.is_empty() => format!("Cluster: {} (uninitialized)", self.name),
             None => format!("Cluster: {} (initializing)", self.name),
         };
-        Sheet {
+        ResultTable {
             title: Some(title),
             columns: chosen(columns, keep),
             rows: rows.into_iter().map(|row| chosen(row, keep)).collect(),

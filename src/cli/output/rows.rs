@@ -35,14 +35,14 @@ pub(crate) struct Column {
 
 /// Rows of values with their columns.
 #[derive(Clone, Debug)]
-pub(crate) struct Sheet {
+pub(crate) struct ResultTable {
     pub(crate) title: Option<String>,
     pub(crate) columns: Vec<Column>,
     /// The values; an empty string means no value.
     pub(crate) rows: Vec<Vec<Value>>,
 }
 
-impl Sheet {
+impl ResultTable {
     /// The text in the given format, with a final newline.
     pub(crate) fn render(&self, format: Format) -> String {
         match format {

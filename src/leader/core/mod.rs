@@ -11,7 +11,7 @@ mod reachability;
 
 pub use reachability::{ANSWER_MS, VoterAnswer};
 
-use super::reports::Judgement;
+use super::reports::Evaluation;
 use crate::cluster::{Command, MemberName, Moment, Settings, State};
 use crate::decide::rules::Verdict;
 use crate::decide::view::SilentHolder;
@@ -21,7 +21,7 @@ use reachability::ReachabilityCheck;
 
 /// How often to evaluate the rules when no report arrives, ms: silence counts too.
 const TICK_MS: u64 = 50;
-/// The same while the cluster is healthy: no report can become late meanwhile (`Judgement::calm`).
+/// The same while the cluster is healthy: no report can become late meanwhile (`Evaluation::calm`).
 const CALM_TICK_MS: u64 = 150;
 /// The same while another node leads: only a change of leadership matters, and it wakes the loop itself.
 const FOLLOWER_TICK_MS: u64 = 200;
@@ -39,7 +39,7 @@ const TRANSFER_EVERY_MS: u64 = 5_000;
 
 /// What the leader sees besides the members' reports.
 #[derive(Clone, Copy, Debug)]
-pub struct LeaderSeen<'a> {
+pub struct LeaderObservation<'a> {
     /// This node.
     pub me: &'a MemberName,
     /// Its clock.
@@ -135,7 +135,7 @@ impl Core {
     }
 
     /// Decides what follows from an evaluation of the rules; without one this node does not lead.
-    pub fn step(&mut self, judgement: Option<Judgement>, seen: &LeaderSeen<'_>) -> Vec<Action> {
+    pub fn step(&mut self, judgement: Option<Evaluation>, seen: &LeaderObservation<'_>) -> Vec<Action> {
         let Some(judgement) = judgement else {
             return self.follow(seen);
         };
@@ -168,7 +168,7 @@ impl Core {
                     act,
                 })));
             }
-            Verdict::Stand(_) => {
+            Verdict::Wait(_) => {
                 let transfer = match &judgement.silent_holder {
                     Some(silent_holder) => self.seek_hearer(silent_holder, seen, &mut actions),
                     None => None,
@@ -180,7 +180,7 @@ impl Core {
     }
 
     /// Forgets what only a leader needs.
-    fn follow(&mut self, seen: &LeaderSeen<'_>) -> Vec<Action> {
+    fn follow(&mut self, seen: &LeaderObservation<'_>) -> Vec<Action> {
         *self = Self {
             throttle: std::mem::take(&mut self.throttle),
             transferred_at: self.transferred_at,
@@ -201,7 +201,7 @@ impl Core {
 
     /// Whether the primary's daemon has begun to refuse connections a moment ago, and the primary may be fenced before its lease
     /// expires.
-    fn is_newly_refused(&mut self, seen: &LeaderSeen<'_>) -> bool {
+    fn is_newly_refused(&mut self, seen: &LeaderObservation<'_>) -> bool {
         let since = self.refused_since.unwrap_or(seen.now);
         self.refused_since = seen.holder_refuses.then_some(since);
         seen.holder_refuses
@@ -209,11 +209,11 @@ impl Core {
             && fence::may_fence_early(seen.state, seen.settings)
     }
 
-    fn line(&mut self, judgement: &Judgement, now: Moment) -> Option<Action> {
+    fn line(&mut self, judgement: &Evaluation, now: Moment) -> Option<Action> {
         let rule = judgement.rule;
         let line = match &judgement.verdict {
             Verdict::Propose(_, reason) => Some(reason.clone()),
-            Verdict::Stand(reason) => {
+            Verdict::Wait(reason) => {
                 // The remaining lease time in the reason changes each time, so only the rule is compared.
                 let line = match rule {
                     "lease-running" => rule.to_owned(),
@@ -234,7 +234,7 @@ impl Core {
         })
     }
 
-    fn poke(&mut self, judgement: &Judgement, refused: bool, now: Moment) -> Option<Action> {
+    fn poke(&mut self, judgement: &Evaluation, refused: bool, now: Moment) -> Option<Action> {
         let pause_ms = match (judgement.wants_news, refused) {
             (true, _) => POKE_EVERY_MS,
             (_, true) => POKE_REFUSED_EVERY_MS,
@@ -252,7 +252,7 @@ impl Core {
     fn seek_hearer(
         &mut self,
         silent_holder: &SilentHolder,
-        seen: &LeaderSeen<'_>,
+        seen: &LeaderObservation<'_>,
         actions: &mut Vec<Action>,
     ) -> Option<Action> {
         let voters = eligible_voters(seen, &silent_holder.holder);
@@ -272,7 +272,7 @@ impl Core {
     }
 
     /// Whether another node should lead although nothing is wrong with Raft.
-    fn stand(&mut self, rule: &str, seen: &LeaderSeen<'_>) -> Option<Action> {
+    fn stand(&mut self, rule: &str, seen: &LeaderObservation<'_>) -> Option<Action> {
         if !is_stuck(rule) {
             self.stuck_since = None;
         } else if seen.now.since(*self.stuck_since.get_or_insert(seen.now)) > patience_ms(seen.state) {
@@ -302,7 +302,7 @@ impl Core {
 }
 
 /// Voters that could lead.
-fn eligible_voters(seen: &LeaderSeen<'_>, holder: &MemberName) -> Vec<u64> {
+fn eligible_voters(seen: &LeaderObservation<'_>, holder: &MemberName) -> Vec<u64> {
     let members = seen.state.members.values().map(|member| &member.info);
     members
         .filter(|info| info.name != *holder)

@@ -1,13 +1,13 @@
 //! What a node's core hears, and what it has its driver do.
 
 use super::health::{DiskCheck, Need};
-use super::operation::{Done, Operation, Slot};
+use super::operation::{Operation, OperationResult, Slot};
 use super::primary::Primary;
 use crate::cluster::{self, Epoch, NodeOrder, Reachability, Report, Role};
 use crate::node::ledger::Facts;
 use tracing::Level;
 
-/// Something that happened. What can be looked at any time is in [`Seen`](super::Seen).
+/// Something that happened. What can be looked at any time is in [`Observation`](super::Observation).
 #[derive(Debug)]
 pub enum Event {
     /// Time has passed, or something that is seen has changed.
@@ -15,7 +15,7 @@ pub enum Event {
     /// The Raft leader requests a report at once.
     Poked,
     /// An operation has ended.
-    Finished(Slot, Done),
+    Finished(Slot, OperationResult),
     /// The guard did not take the deadline of this epoch; what followed in the same step was not done.
     Unarmed(Epoch),
     /// The disk was checked.
@@ -71,7 +71,7 @@ pub enum Action {
         /// Its number.
         ticket: u64,
         /// The answer.
-        done: cluster::Done,
+        done: cluster::OrderResponse,
         /// Whether every node must be able to see first that PostgreSQL runs.
         runs: bool,
     },

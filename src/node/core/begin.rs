@@ -8,8 +8,8 @@ use super::Core;
 use super::action::Action;
 use super::data::DataDirStatus;
 use super::next::Step;
-use super::observation::Seen;
-use super::operation::{Before, Operation, Running, Slot, Stop, Wanted};
+use super::observation::Observation;
+use super::operation::{Before, DesiredConfig, Operation, Running, Slot, Stop};
 use super::slots::SlotWork;
 use crate::cluster::{Epoch, Incarnation, Origin};
 use crate::decide::duty::Data;
@@ -21,15 +21,15 @@ const RAISE_EVERY_MS: u64 = 5_000;
 const UNBLOCK_EVERY_MS: u64 = 100;
 
 /// Takes a step.
-pub(super) fn take(core: &mut Core, step: Step, seen: &Seen) {
+pub(super) fn take(core: &mut Core, step: Step, seen: &Observation) {
     match step {
         Step::Begin(operation) => begin(core, operation, seen),
         Step::Inspect => core.data = DataDirStatus::default(),
-        Step::Condemn(why) => {
+        Step::RequireReinit(why) => {
             core.retries.rewound = None;
             core.data.data = Data::Broken(why);
         }
-        Step::Waste(epoch) => {
+        Step::AbandonEpoch(epoch) => {
             core.record(|facts| facts.used = epoch);
             core.server.begin(epoch);
             core.server.trouble = Some(format!("was no match for epoch {epoch}"));
@@ -40,13 +40,13 @@ pub(super) fn take(core: &mut Core, step: Step, seen: &Seen) {
             );
         }
         Step::End(epoch) => core.server.end(epoch, "its PostgreSQL does not run"),
-        Step::Own => core.record(|facts| facts.guest = false),
-        Step::Despair(why) => core.server.trouble = Some(why),
+        Step::TakeOwnership => core.record(|facts| facts.guest = false),
+        Step::Blocked(why) => core.server.trouble = Some(why),
     }
 }
 
 /// Begins an operation.
-pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Seen) {
+pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Observation) {
     let now = seen.now;
     match &operation {
         Operation::Inspect { .. }
@@ -68,7 +68,7 @@ pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Seen) {
         Operation::Adopt { epoch, wanted } => use_epoch(core, *epoch, Origin::Bootstrap, wanted),
         Operation::Restart { epoch, wanted, .. } => use_epoch(core, *epoch, Origin::Restart, wanted),
         Operation::Promote { epoch, wanted, .. } => use_epoch(core, *epoch, Origin::Promotion, wanted),
-        Operation::Standby(wanted) => {
+        Operation::StartStandby(wanted) => {
             core.actions.push(Action::Disarm);
             core.replication.configured = Some(wanted.clone());
         }
@@ -76,20 +76,20 @@ pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Seen) {
             core.replication.configure(wanted.clone());
             core.replication.reread &= !*answers;
         }
-        Operation::Again { wanted, .. } => {
+        Operation::RestartStandby { wanted, .. } => {
             core.replication.configured = Some(wanted.clone());
             if let Some(again) = &mut core.requests.again {
                 again.begun = true;
             }
         }
-        Operation::Raise(_) => core.retries.postpone("raise", now.plus(RAISE_EVERY_MS)),
+        Operation::RestartForParameters(_) => core.retries.postpone("raise", now.plus(RAISE_EVERY_MS)),
         Operation::Unblock { .. } => core.retries.postpone("unblock", now.plus(UNBLOCK_EVERY_MS)),
-        Operation::Chores { work, .. } => {
+        Operation::MaintainPrimary { work, .. } => {
             if let Some(work) = work {
                 begin_slots(core, work, seen);
             }
         }
-        Operation::Tidy(work) => begin_slots(core, work, seen),
+        Operation::SyncStandbySlots(work) => begin_slots(core, work, seen),
         Operation::CopySlots {
             wanted,
             missing,
@@ -167,12 +167,12 @@ pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Seen) {
 }
 
 /// A permanent slot is in the ledger before it exists, so that it is dropped once it is permanent no longer.
-fn begin_slots(core: &mut Core, work: &SlotWork, seen: &Seen) {
+fn begin_slots(core: &mut Core, work: &SlotWork, seen: &Observation) {
     core.record(|facts| facts.slots.extend(work.permanent.keys().cloned()));
     core.slots.begun(work, seen);
 }
 
-fn start(core: &mut Core, operation: Operation, seen: &Seen) {
+fn start(core: &mut Core, operation: Operation, seen: &Observation) {
     core.actions.push(Action::Begin(operation.clone()));
     let slot = operation.slot();
     *core.under_way.at(slot) = Some(Running {
@@ -182,7 +182,7 @@ fn start(core: &mut Core, operation: Operation, seen: &Seen) {
 }
 
 /// Begins an epoch as primary: first the ledger, then the guard's deadline, then PostgreSQL.
-fn use_epoch(core: &mut Core, epoch: Epoch, origin: Origin, wanted: &Wanted) {
+fn use_epoch(core: &mut Core, epoch: Epoch, origin: Origin, wanted: &DesiredConfig) {
     core.record(|facts| facts.used = epoch);
     core.actions.push(Action::Arm(epoch));
     core.server.begin(epoch);
@@ -208,7 +208,7 @@ fn replace_data(core: &mut Core, doing: Doing, copy: Incarnation) {
     });
 }
 
-fn begin_stop(core: &mut Core, stop: &Stop, seen: &Seen) {
+fn begin_stop(core: &mut Core, stop: &Stop, seen: &Observation) {
     match stop {
         Stop::Standby { why } => {
             if let Some(why) = why {

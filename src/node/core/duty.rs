@@ -1,15 +1,15 @@
 //! Decides this node's present duty: what is agreed comes from `decide::duty`, what only this node knows comes first.
 
-use super::observation::Seen;
+use super::observation::Observation;
 use super::{Core, pause};
 use crate::cluster::Role;
 use crate::decide::duty::{self, Duty, Local, Process};
 use crate::decide::lease;
 
 /// The present duty.
-pub(super) fn judge(core: &Core, seen: &Seen) -> Duty {
+pub(super) fn judge(core: &Core, seen: &Observation) -> Duty {
     if !seen.has_postgres() {
-        return Duty::Rest("a witness only votes".to_owned());
+        return Duty::Wait("a witness only votes".to_owned());
     }
     let (ledger, now) = (&core.ledger, seen.now);
     let promise = core.replication.promise;
@@ -48,8 +48,8 @@ pub(super) fn judge(core: &Core, seen: &Seen) -> Duty {
         return owed;
     }
     match own.map_or_else(|| duty::duty(&seen.state, &local, now), Duty::Fence) {
-        Duty::Rise { epoch, .. } if core.replication.pledge.forbids(epoch, now) => {
-            Duty::Rest("it has promised the last primary not to take over yet (failsafe mode)".to_owned())
+        Duty::BecomePrimary { epoch, .. } if core.replication.pledge.forbids(epoch, now) => {
+            Duty::Wait("it has promised the last primary not to take over yet (failsafe mode)".to_owned())
         }
         Duty::Serve(epoch) if changes_version(seen) => Duty::ChangeVersion(epoch),
         owed => owed,
@@ -57,7 +57,7 @@ pub(super) fn judge(core: &Core, seen: &Seen) -> Duty {
 }
 
 /// Whether an operator wants the servers of a major upgrade to change places.
-fn changes_version(seen: &Seen) -> bool {
+fn changes_version(seen: &Observation) -> bool {
     // Every new epoch ends that, so it is meant for the present primary.
     seen.state
         .upgrade
@@ -66,38 +66,38 @@ fn changes_version(seen: &Seen) -> bool {
 }
 
 /// What follows from data that the cluster no longer uses, while its second server may have the right one.
-fn exchange(core: &Core, seen: &Seen) -> Option<Duty> {
+fn exchange(core: &Core, seen: &Observation) -> Option<Duty> {
     let (found, agreed) = (core.data.system_id()?, seen.state.system_id?);
     if !seen.state.is_superseded(found) {
         return None;
     }
     match seen.state.upgrade.as_ref().map(|_| seen.server.second) {
         Some(Some(second)) if second == agreed => Some(Duty::Exchange),
-        Some(None) => Some(Duty::Rest("looking at the second server".to_owned())),
+        Some(None) => Some(Duty::Wait("looking at the second server".to_owned())),
         // Another member's primary can be copied.
         _ => seen
             .state
             .primacy
             .held()
             .is_none()
-            .then(|| Duty::Rest("its data is from before a major upgrade".to_owned())),
+            .then(|| Duty::Wait("its data is from before a major upgrade".to_owned())),
     }
 }
 
 /// Before the group is heard only the lease counts: a primary taken over from an earlier daemon may run until it expires.
-fn before_the_group_is_heard(local: &Local<'_>, seen: &Seen) -> Duty {
+fn before_the_group_is_heard(local: &Local<'_>, seen: &Observation) -> Duty {
     let is_over = local.running.is_some() && seen.now >= lease::stop_at(seen.lease.until);
     let is_stray =
         local.running.is_none() && local.process == Process::Up(Some(Role::Primary)) && !local.guest;
     match (is_over, is_stray) {
         (true, _) => Duty::Fence("its lease is running out and the group was not heard".to_owned()),
         (_, true) => Duty::Fence("it is a primary of no epoch".to_owned()),
-        _ => Duty::Rest("waiting to hear from the group".to_owned()),
+        _ => Duty::Wait("waiting to hear from the group".to_owned()),
     }
 }
 
 /// Why this node's primary must stop although it has its lease.
-fn why_to_stop(core: &Core, seen: &Seen) -> Option<String> {
+fn why_to_stop(core: &Core, seen: &Observation) -> Option<String> {
     if let Some(ms) = core.hangs_ms(seen) {
         return Some(format!("PostgreSQL has not answered for {} s", ms / 1_000));
     }
@@ -111,7 +111,7 @@ fn why_to_stop(core: &Core, seen: &Seen) -> Option<String> {
 }
 
 /// Whether a node without a place in its group still has to stop its standby before the daemon ends.
-pub(super) fn is_withdrawing(core: &Core, seen: &Seen) -> bool {
+pub(super) fn is_withdrawing(core: &Core, seen: &Observation) -> bool {
     let process = core.process(seen);
     let is_primary = core.server.running.is_some() || process == Process::Up(Some(Role::Primary));
     let is_over = process == Process::Down && core.under_way.is_idle();
@@ -121,7 +121,7 @@ pub(super) fn is_withdrawing(core: &Core, seen: &Seen) -> bool {
 
 /// Fails if another node has this node's name, or if two primaries claim this cluster, between which only a person can
 /// decide.
-pub(super) fn may_take_part(core: &Core, seen: &Seen) -> Result<(), String> {
+pub(super) fn may_take_part(core: &Core, seen: &Observation) -> Result<(), String> {
     let (me, state) = (&seen.config.name, &seen.state);
     if let Some(other) = &seen.answer.duplicate_of
         && core.server.running.is_none()
@@ -150,7 +150,7 @@ pub(super) fn may_take_part(core: &Core, seen: &Seen) -> Result<(), String> {
 }
 
 /// Why the data directory must not be touched: it belongs to another cluster, or holds something else.
-pub(super) fn holds_another(core: &Core, seen: &Seen) -> Option<String> {
+pub(super) fn holds_another(core: &Core, seen: &Observation) -> Option<String> {
     if let (Some(found), Some(agreed)) = (core.data.system_id(), seen.state.system_id)
         && found != agreed
         // A major upgrade changes what is agreed, and this node may not have heard of it yet.
@@ -170,7 +170,7 @@ pub(super) fn holds_another(core: &Core, seen: &Seen) -> Option<String> {
         .filter(|_| core.ledger.system_id.is_none())
 }
 
-fn data_dir(seen: &Seen) -> String {
+fn data_dir(seen: &Observation) -> String {
     let section = seen.config.postgresql.as_ref();
     section
         .map(|section| section.data_dir.display().to_string())

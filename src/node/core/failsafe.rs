@@ -2,8 +2,8 @@
 //! time of a lease. With the promises of all members the primary goes on; see [`crate::node::failsafe`].
 
 use super::Core;
-use super::observation::Seen;
-use crate::cluster::{Done, Epoch, Lsn, MemberName, Moment};
+use super::observation::Observation;
+use crate::cluster::{Epoch, Lsn, MemberName, Moment, OrderResponse};
 use crate::decide::lease;
 
 /// A voter that has answered within this time is there, and leases come from it alone, ms.
@@ -48,24 +48,24 @@ pub(super) fn promise(
     primary: &str,
     (epoch, position): (Epoch, Lsn),
     ttl_ms: u64,
-    seen: &Seen,
-) -> Done {
+    seen: &Observation,
+) -> OrderResponse {
     let now = seen.now;
     let held = seen.state.primacy.held();
     if !seen.settings.failsafe_mode {
-        return Done::text(502, "failsafe_mode is off");
+        return OrderResponse::text(502, "failsafe_mode is off");
     }
     if core.server.running.is_some() {
-        return Done::text(500, "Running as a leader");
+        return OrderResponse::text(500, "Running as a leader");
     }
     if held != Some((&MemberName::from(primary), epoch)) {
-        return Done::text(409, format!("{primary} does not hold epoch {epoch}"));
+        return OrderResponse::text(409, format!("{primary} does not hold epoch {epoch}"));
     }
     if now.since(seen.answer.at) < HEARD_MS {
-        return Done::text(409, "the voters answer here, and leases come from them");
+        return OrderResponse::text(409, "the voters answer here, and leases come from them");
     }
     if ttl_ms > seen.state.wait_ttl_ms {
-        return Done::text(409, format!("no lease lasts {ttl_ms} ms"));
+        return OrderResponse::text(409, format!("no lease lasts {ttl_ms} ms"));
     }
     let known = core.ledger.kept.filter(|(of, _)| *of == epoch).map(|(_, at)| at);
     let limit = seen.settings.maximum_lag_on_failover;
@@ -83,11 +83,11 @@ pub(super) fn promise(
     }
     let until = lease::move_at(now, None, ttl_ms).max(core.replication.pledge.until);
     core.replication.pledge = Pledge { epoch, until };
-    Done::text(200, "Accepted")
+    OrderResponse::text(200, "Accepted")
 }
 
 /// Why this node must not be promoted: it lacks what the last primary wrote while no voter heard it.
-pub(super) fn lacks(core: &Core, seen: &Seen) -> Option<String> {
+pub(super) fn lacks(core: &Core, seen: &Observation) -> Option<String> {
     let (_, last) = seen.state.primacy.last()?;
     let (_, kept) = core.ledger.kept.filter(|(epoch, _)| *epoch == last)?;
     let probe = seen.probe()?;

@@ -4,13 +4,13 @@ use super::Core;
 use super::action::{Action, Unfit};
 use super::begin::begin;
 use super::data::DataDirStatus;
-use super::observation::Seen;
-use super::operation::{Done, Operation};
+use super::observation::Observation;
+use super::operation::{Operation, OperationResult};
 use super::orders::{self, restarted};
 use super::slots::SlotWork;
 use crate::cluster::{Epoch, Fork};
 use crate::decide::duty::Data;
-use crate::postgres::LeftLog;
+use crate::postgres::WalOnDisk;
 
 /// Pause before a failed operation is repeated, ms.
 const RETRY_MS: u64 = 1_000;
@@ -30,12 +30,12 @@ const NO_WAL: &str = "pg_wal holds no valid WAL record, so PostgreSQL is not sta
                       CLUSTER MEMBER` while another member is primary";
 
 /// Applies the result of an operation.
-pub(super) fn settle(core: &mut Core, operation: &Operation, done: Done, seen: &Seen) {
+pub(super) fn settle(core: &mut Core, operation: &Operation, done: OperationResult, seen: &Observation) {
     if operation.configures() {
         core.read_back.written(seen.now);
     }
     match done {
-        Done::Inspected(found, founding) => {
+        OperationResult::Inspected(found, founding) => {
             core.data.inspected(found, founding, &core.ledger);
             if let Some(why) = core.data.foreign.clone() {
                 // No reinitialization replaces files that are not ours. Data of another version may need other programs.
@@ -61,13 +61,13 @@ pub(super) fn settle(core: &mut Core, operation: &Operation, done: Done, seen: &
                 core.record(|facts| (facts.incarnation, facts.found_data) = (Some(copy), true));
             }
         }
-        Done::End(left, fork) => end_read(core, left, fork, seen),
+        OperationResult::End(left, fork) => end_read(core, left, fork, seen),
         // In a pause an operator may be working on the directory.
-        Done::DataGone if seen.state.pause.is_on() => end_read(core, None, core.data.fork, seen),
-        Done::DataGone => core.data = DataDirStatus::default(),
-        Done::Promoted(epoch, fork) => promoted(core, operation, epoch, fork, seen),
-        Done::Declined(epoch, why) => declined(core, epoch, why, seen),
-        Done::NotPromoted(epoch, why) => {
+        OperationResult::DataGone if seen.state.pause.is_on() => end_read(core, None, core.data.fork, seen),
+        OperationResult::DataGone => core.data = DataDirStatus::default(),
+        OperationResult::Promoted(epoch, fork) => promoted(core, operation, epoch, fork, seen),
+        OperationResult::Declined(epoch, why) => declined(core, epoch, why, seen),
+        OperationResult::NotPromoted(epoch, why) => {
             core.actions
                 .error(format!("did not become primary of epoch {epoch}: {why}"));
             core.health.doubt(seen.now);
@@ -82,36 +82,36 @@ pub(super) fn settle(core: &mut Core, operation: &Operation, done: Done, seen: &
             // Its WAL may be damaged: it is read again from the checkpoint, and compared with every standby's.
             (core.standby.last_location, core.wal.saw_primary) = (None, false);
         }
-        Done::Promised(promise) => {
+        OperationResult::Promised(promise) => {
             // If a newer promise was made meanwhile, this one is void.
             core.replication.promise = Some(promise).filter(|promise| promise.epoch == core.ledger.promised);
             core.replication.configured = None;
         }
-        Done::Started { raised } => {
+        OperationResult::Started { raised } => {
             core.server.trouble = None;
             // Only a reload tells the server that its file has other values.
             core.replication.reread |= raised;
-            if matches!(operation, Operation::Again { .. }) {
+            if matches!(operation, Operation::RestartStandby { .. }) {
                 restarted(core, Ok(()));
             }
         }
-        Done::Tidied(logical) => {
+        OperationResult::SlotsMaintained(logical) => {
             for problem in core.slots.found(*logical) {
                 core.actions.warn(problem);
             }
             succeeded(core, operation, seen);
         }
-        Done::Good => succeeded(core, operation, seen),
-        Done::Failed(why) if matches!(operation, Operation::Inspect { .. }) => {
+        OperationResult::Succeeded => succeeded(core, operation, seen),
+        OperationResult::Failed(why) if matches!(operation, Operation::Inspect { .. }) => {
             core.health.doubt(seen.now);
             unavailable(core, why, seen);
         }
-        Done::Failed(why) => failed(core, operation, why, seen),
+        OperationResult::Failed(why) => failed(core, operation, why, seen),
     }
 }
 
 /// The data stays unknown: nothing is started or replaced, the node keeps its vote, and the inspection is repeated.
-fn unavailable(core: &mut Core, why: String, seen: &Seen) {
+fn unavailable(core: &mut Core, why: String, seen: &Observation) {
     let why = format!("the data directory is unavailable: {why}");
     if core.data.unavailable.as_ref() != Some(&why) {
         core.actions.warn(why.clone());
@@ -132,7 +132,7 @@ fn exchanged(core: &mut Core) {
     });
 }
 
-fn end_read(core: &mut Core, left: Option<LeftLog>, fork: Option<Fork>, seen: &Seen) {
+fn end_read(core: &mut Core, left: Option<WalOnDisk>, fork: Option<Fork>, seen: &Observation) {
     if left.is_some() {
         core.retries.unreadable = 0;
         core.server.trouble.take_if(|why| why == NO_WAL);
@@ -152,7 +152,7 @@ fn end_read(core: &mut Core, left: Option<LeftLog>, fork: Option<Fork>, seen: &S
     core.data.fork = fork;
 }
 
-fn promoted(core: &mut Core, operation: &Operation, epoch: Epoch, fork: Option<Fork>, seen: &Seen) {
+fn promoted(core: &mut Core, operation: &Operation, epoch: Epoch, fork: Option<Fork>, seen: &Observation) {
     core.data.fork = fork;
     if let Some(min) = seen.state.min_wal
         && fork.is_none_or(|fork| seen.state.is_short(fork))
@@ -197,7 +197,7 @@ fn promoted(core: &mut Core, operation: &Operation, epoch: Epoch, fork: Option<F
 }
 
 /// Handles a refusal by `pre_promote`, before anything was changed: the standby continues as one.
-fn declined(core: &mut Core, epoch: Epoch, why: String, seen: &Seen) {
+fn declined(core: &mut Core, epoch: Epoch, why: String, seen: &Observation) {
     core.actions.warn(format!("not promoted in epoch {epoch}: {why}"));
     let spared_ms = seen.settings.ttl_ms.max(DECLINED_MS);
     let until = seen.now.plus(spared_ms);
@@ -208,13 +208,13 @@ fn declined(core: &mut Core, epoch: Epoch, why: String, seen: &Seen) {
     core.server.ended = Some((epoch, why));
 }
 
-fn succeeded(core: &mut Core, operation: &Operation, seen: &Seen) {
+fn succeeded(core: &mut Core, operation: &Operation, seen: &Observation) {
     match operation {
-        Operation::Chores { work, .. } => {
+        Operation::MaintainPrimary { work, .. } => {
             core.server.checkpointed = core.server.running;
             forget_dismissed(core, work.as_deref());
         }
-        Operation::Tidy(work) => forget_dismissed(core, Some(work)),
+        Operation::SyncStandbySlots(work) => forget_dismissed(core, Some(work)),
         Operation::Prepare { epoch, .. } => core.server.prepared = Some(*epoch),
         Operation::Configure { .. } => {
             let due = core.callbacks.reloaded();
@@ -274,7 +274,7 @@ fn forget_dismissed(core: &mut Core, work: Option<&SlotWork>) {
     });
 }
 
-fn failed(core: &mut Core, operation: &Operation, why: String, seen: &Seen) {
+fn failed(core: &mut Core, operation: &Operation, why: String, seen: &Observation) {
     let what = operation.label();
     core.health.doubt(seen.now);
     core.actions.warn(format!("{what} failed: {why}"));
@@ -292,7 +292,7 @@ fn failed(core: &mut Core, operation: &Operation, why: String, seen: &Seen) {
         Operation::Rewind { .. } if seen.effective.remove_on_rewind_failure != Some(false) => {
             core.data.data = Data::Broken(format!("pg_rewind failed: {why}"));
         }
-        Operation::Again { .. } => {
+        Operation::RestartStandby { .. } => {
             if seen.guard.postmaster.is_some() {
                 // It runs with its former settings, and its report says which ones were refused.
                 core.server.trouble = None;
@@ -300,7 +300,7 @@ fn failed(core: &mut Core, operation: &Operation, why: String, seen: &Seen) {
             restarted(core, Err(why));
         }
         Operation::Configure { .. } => core.replication.configured = None,
-        Operation::Tidy(_) | Operation::Chores { .. } => core.slots.forget(),
+        Operation::SyncStandbySlots(_) | Operation::MaintainPrimary { .. } => core.slots.forget(),
         _ => {}
     }
 }
@@ -310,8 +310,8 @@ fn pause_after_failure(core: &mut Core, operation: &Operation) -> u64 {
     match operation {
         Operation::Clone { .. } | Operation::Rewind { .. } => {}
         // Nothing waits for it.
-        Operation::Tidy(_)
-        | Operation::Chores {
+        Operation::SyncStandbySlots(_)
+        | Operation::MaintainPrimary {
             checkpoint: false, ..
         } => return TIDY_RETRY_MS,
         Operation::CopySlots { .. } => return COPY_SLOTS_RETRY_MS,

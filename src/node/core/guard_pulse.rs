@@ -2,7 +2,7 @@
 
 use super::Actions;
 use super::action::Action;
-use super::observation::Seen;
+use super::observation::Observation;
 use crate::cluster::Moment;
 
 /// Time without a tick after which the guard counts as hung, ms; two are at most 100 ms apart while a deadline is set.
@@ -20,7 +20,7 @@ pub(super) struct GuardPulse {
 }
 
 impl GuardPulse {
-    pub(super) fn new(seen: &Seen) -> Self {
+    pub(super) fn new(seen: &Observation) -> Self {
         Self {
             ticks: (seen.heartbeat, seen.now),
             killing: None,
@@ -29,7 +29,7 @@ impl GuardPulse {
 
     /// Returns whether the guard is alive; if it is not, PostgreSQL is stopped without it, and the lease is not renewed until
     /// the guard recovers. `is_primary`: there is a deadline to enforce.
-    pub(super) fn look(&mut self, seen: &Seen, is_primary: bool, actions: &mut Actions) -> bool {
+    pub(super) fn look(&mut self, seen: &Observation, is_primary: bool, actions: &mut Actions) -> bool {
         let now = seen.now;
         if self.ticks.0 != seen.heartbeat || !is_primary || seen.state.pause.is_on() {
             self.ticks = (seen.heartbeat, now);

@@ -1,6 +1,6 @@
 //! The lease on the side of its holder: the leader's grants, and the guard's deadline that follows them.
 
-use super::LeaseSeen;
+use super::LeaseObservation;
 use crate::cluster::{Epoch, LeaseGrant, Moment};
 use crate::decide::lease;
 
@@ -43,8 +43,8 @@ pub struct Lease {
 
 impl Lease {
     /// What decisions depend on.
-    pub fn seen(&self) -> LeaseSeen {
-        LeaseSeen {
+    pub fn seen(&self) -> LeaseObservation {
+        LeaseObservation {
             epoch: self.epoch,
             until: self.until,
             is_bound: self.bound == Bound::Deadline,

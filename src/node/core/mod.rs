@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Every step recomputes the duty from what is true now; events only make it happen sooner. `node/driver.rs` collects what
-//! is seen and carries out the actions. The simulator (`chaos-tests/src/stories`) does the same with a modelled world.
+//! is seen and carries out the actions. The simulator (`chaos-tests/src/simulator`) does the same with a modelled world.
 
 mod action;
 pub mod answer;
@@ -49,8 +49,10 @@ mod wal_check;
 pub use action::{Action, Event, Unfit};
 pub use answer::LeaderAnswer;
 pub use health::{DiskCheck, Need};
-pub use observation::{GroupSeen, HolderSeen, LeaseSeen, Probed, Seen, ServerSeen};
-pub use operation::{Before, Done, Operation, Slot, Source, Stop, VersionChange, Wanted};
+pub use observation::{
+    GroupObservation, HolderObservation, LeaseObservation, Observation, Probed, ServerObservation,
+};
+pub use operation::{Before, DesiredConfig, Operation, OperationResult, Slot, Source, Stop, VersionChange};
 pub use primary::Primary;
 pub use report::info;
 pub use slots::{LogicalSlots, SlotWork};
@@ -186,7 +188,7 @@ struct Told {
 
 impl Core {
     /// Starts with the facts of the ledger. `running`: the epoch of a primary that ran on while there was no daemon.
-    pub fn new(run: u64, ledger: Facts, running: Option<Epoch>, seen: &Seen) -> Self {
+    pub fn new(run: u64, ledger: Facts, running: Option<Epoch>, seen: &Observation) -> Self {
         let report = Report::first(info(&seen.config, seen.group.id, &ledger));
         Self {
             run,
@@ -211,7 +213,7 @@ impl Core {
             pulse: GuardPulse::new(seen),
             under_way: UnderWay::default(),
             retries: Retries::default(),
-            duty: Duty::Rest("starting".to_owned()),
+            duty: Duty::Wait("starting".to_owned()),
             caught_up: false,
             leaving: None,
             told: Told {
@@ -229,7 +231,7 @@ impl Core {
     }
 
     /// For how long nothing needs to be done unless an event comes, ms: the end of the lease and silence bring none.
-    pub fn rest_ms(&self, lease: LeaseSeen, now: Moment) -> u64 {
+    pub fn rest_ms(&self, lease: LeaseObservation, now: Moment) -> u64 {
         let ends = Some(decide::lease::stop_at(lease.until));
         let due = ends.into_iter().chain(self.primary.late_at());
         let left = due.map(|at| at.since(now)).filter(|ms| *ms > 0);
@@ -237,7 +239,7 @@ impl Core {
     }
 
     /// Takes in an event and what is seen now; returns what to do, in this order.
-    pub fn step(&mut self, event: Event, seen: &Seen) -> Vec<Action> {
+    pub fn step(&mut self, event: Event, seen: &Observation) -> Vec<Action> {
         self.hear(event, seen);
         if let Err(why) = self.pass(seen) {
             self.actions.push(Action::Exit(Err(why)));
@@ -245,7 +247,7 @@ impl Core {
         std::mem::take(&mut self.actions).0
     }
 
-    fn hear(&mut self, event: Event, seen: &Seen) {
+    fn hear(&mut self, event: Event, seen: &Observation) {
         let now = seen.now;
         match event {
             Event::Look => {}
@@ -292,7 +294,7 @@ impl Core {
     }
 
     /// One pass: takes in what is seen, decides the duty, begins the next operations, reports.
-    fn pass(&mut self, seen: &Seen) -> Result<(), Unfit> {
+    fn pass(&mut self, seen: &Observation) -> Result<(), Unfit> {
         let is_primary = self.server.running.is_some();
         let renews = self.pulse.look(seen, is_primary, &mut self.actions);
         if let Some(why) = &seen.group.fatal
@@ -316,7 +318,7 @@ impl Core {
             next::drop_stale(self, seen);
         }
         let steps = next::next(self, seen);
-        let owns = matches!(steps[..], [next::Step::Own]);
+        let owns = matches!(steps[..], [next::Step::TakeOwnership]);
         steps.into_iter().for_each(|step| begin::take(self, step, seen));
         if owns {
             let steps = next::next(self, seen);
@@ -338,7 +340,7 @@ impl Core {
     }
 
     /// Takes in crashes, hangs and the state of the disk.
-    fn look_at_health(&mut self, seen: &Seen) {
+    fn look_at_health(&mut self, seen: &Observation) {
         let Some(section) = &seen.config.postgresql else {
             return;
         };
@@ -361,7 +363,7 @@ impl Core {
     }
 
     /// Takes in what the guard, the probe and the leader have reported; fails if this node must not take part.
-    fn take_in(&mut self, seen: &Seen) -> Result<(), String> {
+    fn take_in(&mut self, seen: &Observation) -> Result<(), String> {
         duty::may_take_part(self, seen)?;
         let (answer, state) = (&seen.answer, &seen.state);
         if self.ledger.guest && self.process(seen) == Process::Down && self.under_way.is_idle() {
@@ -407,7 +409,7 @@ impl Core {
     }
 
     /// Records how a postmaster would end, and that it has.
-    fn note_end(&mut self, seen: &Seen) {
+    fn note_end(&mut self, seen: &Observation) {
         let process = self.process(seen);
         if process != Process::Ending || !seen.guard.connected {
             self.server.ending_since = None;
@@ -429,7 +431,7 @@ impl Core {
     }
 
     /// Compares the newest probe with the written and the agreed settings.
-    fn compare_settings(&mut self, seen: &Seen) {
+    fn compare_settings(&mut self, seen: &Observation) {
         self.read_back.look(seen);
         let writes = self.under_way.main().is_some_and(Operation::configures);
         let Some(probe) = self.read_back.probe(seen).filter(|_| !writes) else {
@@ -467,7 +469,7 @@ impl Core {
     }
 
     /// Publishes the report; an important change is sent at once.
-    fn publish(&mut self, seen: &Seen, renews: bool) {
+    fn publish(&mut self, seen: &Observation, renews: bool) {
         if seen.guard.postmaster.is_some() {
             self.server.ending = Ending::now(&self.under_way);
         }
@@ -485,7 +487,7 @@ impl Core {
     }
 
     /// Whether a stopping daemon may exit: PostgreSQL is down, and the leader has had time to learn so.
-    fn may_exit(&mut self, seen: &Seen) -> bool {
+    fn may_exit(&mut self, seen: &Observation) -> bool {
         // An adopted PostgreSQL that this cluster has not changed keeps running.
         let is_down = self.process(seen) == Process::Down || self.hosts_guest(seen);
         let is_over = is_down && self.under_way.is_idle();
@@ -502,14 +504,14 @@ impl Core {
     }
 
     /// State of the PostgreSQL process, as far as a duty depends on it.
-    fn process(&self, seen: &Seen) -> Process {
+    fn process(&self, seen: &Observation) -> Process {
         let rewinds = matches!(self.under_way.main(), Some(Operation::Rewind { .. }));
         seen.process(rewinds)
     }
 
     /// Whether the running PostgreSQL is an adopted one that this cluster has not changed yet: it already ran here when this
     /// node joined its first cluster.
-    fn hosts_guest(&self, seen: &Seen) -> bool {
+    fn hosts_guest(&self, seen: &Observation) -> bool {
         let runs = matches!(self.process(seen), Process::Up(_));
         self.ledger.guest && runs && self.server.running.is_none()
     }
@@ -522,7 +524,7 @@ impl Core {
     fn is_serving(&self) -> bool {
         match self.duty {
             Duty::Serve(epoch) => self.requests.restarts_after() != Some(epoch),
-            Duty::Yield(_) | Duty::ChangeVersion(_) => {
+            Duty::StepDown(_) | Duty::ChangeVersion(_) => {
                 let running = self.under_way.main();
                 !matches!(
                     running,
@@ -535,7 +537,7 @@ impl Core {
 
     /// Whether acknowledged commits are safe and, with `stale_reads_wait`, whether no other node can still serve an older
     /// state.
-    fn gate_is_open(&self, seen: &Seen) -> bool {
+    fn gate_is_open(&self, seen: &Observation) -> bool {
         let (state, settings) = (&seen.state, &seen.settings);
         let proved = self.replication.barrier.is_some() && self.replication.barrier == self.server.running;
         let synchronous = state.sync.is_on() || settings.synchronous_mode != SyncMode::Off;
@@ -548,7 +550,7 @@ impl Core {
 
     /// Whether someone else is stopping PostgreSQL: a person, an init system or a distribution's tool. The node does not
     /// interfere during a pause or with an adopted server.
-    fn is_stopped_by_others(&self, seen: &Seen) -> bool {
+    fn is_stopped_by_others(&self, seen: &Observation) -> bool {
         let is_this = seen.guard.postmaster.is_some() && seen.probed.postmaster == seen.guard.postmaster;
         let hands_off = self.under_way.stops() || seen.state.pause.is_on() || self.hosts_guest(seen);
         is_this && seen.probed.status == Some(ServerStatus::Stopping) && !hands_off
@@ -556,7 +558,7 @@ impl Core {
 
     /// For how long a serving primary has not answered SQL, ms, if longer than `primary_hang_timeout`. A start or a recovery
     /// does not count.
-    fn hangs_ms(&self, seen: &Seen) -> Option<u64> {
+    fn hangs_ms(&self, seen: &Observation) -> Option<u64> {
         let limit = seen.settings.primary_hang_timeout_ms;
         let ms = seen.now.since(seen.probed.hanging_since?);
         (limit > 0 && self.server.promoted_in.is_some() && ms > limit).then_some(ms)
@@ -564,7 +566,7 @@ impl Core {
 
     /// A new identity for a copy of the data: no two are the same, because a daemon draws `run` anew and makes at most one
     /// copy in a millisecond.
-    fn new_copy(&self, seen: &Seen) -> Incarnation {
+    fn new_copy(&self, seen: &Observation) -> Incarnation {
         // SplitMix64's output function, which maps different numbers to different ones.
         let mut x = self.run.wrapping_add(seen.now.0);
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -2,8 +2,8 @@
 
 use super::Core;
 use super::data::DataDirStatus;
-use super::observation::Seen;
-use super::operation::{Before, Operation, Slot, Source, Stop, VersionChange, Wanted};
+use super::observation::Observation;
+use super::operation::{Before, DesiredConfig, Operation, Slot, Source, Stop, VersionChange};
 use super::replication::{owed, wanted};
 use crate::cluster::{Endpoint, Epoch, Incarnation, Origin, Role, Timeline};
 use crate::decide::duty::{Data, Duty, Process};
@@ -24,19 +24,19 @@ pub(super) enum Step {
     /// The data directory must be inspected again: an operation on it was interrupted.
     Inspect,
     /// The data is of no use, for this reason; a copy replaces it.
-    Condemn(String),
+    RequireReinit(String),
     /// The server is not in the state for which this epoch was granted: the epoch is used up, and the leader decides again.
-    Waste(Epoch),
+    AbandonEpoch(Epoch),
     /// This epoch has ended here: its PostgreSQL does not run.
     End(Epoch),
     /// An adopted standby follows this cluster from now on.
-    Own,
+    TakeOwnership,
     /// Nothing can be done, for this reason.
-    Despair(String),
+    Blocked(String),
 }
 
 /// What to begin now: at most one operation in each slot.
-pub(super) fn next(core: &Core, seen: &Seen) -> Vec<Step> {
+pub(super) fn next(core: &Core, seen: &Observation) -> Vec<Step> {
     let begin = |operation| vec![Step::Begin(operation)];
     if !seen.has_postgres() {
         return Vec::new();
@@ -84,7 +84,7 @@ pub(super) fn next(core: &Core, seen: &Seen) -> Vec<Step> {
     }
 }
 
-fn leave(core: &Core, seen: &Seen) -> Stop {
+fn leave(core: &Core, seen: &Observation) -> Stop {
     let bound = core
         .server
         .running
@@ -95,12 +95,12 @@ fn leave(core: &Core, seen: &Seen) -> Stop {
 }
 
 /// Aborts an operation whose duty has ended, or whose server someone else is stopping.
-pub(super) fn drop_stale(core: &mut Core, seen: &Seen) {
+pub(super) fn drop_stale(core: &mut Core, seen: &Observation) {
     if is_proof_stale(core, seen) {
         core.abort(Slot::Proof);
     }
     // A stop that was called off needs a checkpoint of its own when it is asked for again.
-    if !matches!(core.duty, Duty::Yield(_) | Duty::ChangeVersion(_)) && core.requests.again.is_none() {
+    if !matches!(core.duty, Duty::StepDown(_) | Duty::ChangeVersion(_)) && core.requests.again.is_none() {
         core.server.prepared = None;
         core.abort(Slot::Checkpoint);
     }
@@ -114,10 +114,13 @@ pub(super) fn drop_stale(core: &mut Core, seen: &Seen) {
         (_, _) if core.is_stopped_by_others(seen) => true,
         (Operation::Clone { .. }, duty) => !matches!(duty, Duty::Clone(..)),
         // While this operation has the server down, the end of its WAL is unknown and the duty is `Rest`.
-        (Operation::Again { .. } | Operation::CopySlots { .. }, duty) => {
-            !matches!(duty, Duty::Follow(_) | Duty::Stand | Duty::Rest(_))
+        (Operation::RestartStandby { .. } | Operation::CopySlots { .. }, duty) => !matches!(
+            duty,
+            Duty::Follow(_) | Duty::StandbyWithoutUpstream | Duty::Wait(_)
+        ),
+        (Operation::SyncStandbySlots(_) | Operation::Unblock { .. }, duty) => {
+            !matches!(duty, Duty::Follow(_))
         }
-        (Operation::Tidy(_) | Operation::Unblock { .. }, duty) => !matches!(duty, Duty::Follow(_)),
         (Operation::Rewind { .. }, duty) => !matches!(duty, Duty::Rewind(..) | Duty::Clone(..)),
         _ => false,
     };
@@ -137,7 +140,7 @@ pub(super) fn drop_stale(core: &mut Core, seen: &Seen) {
 }
 
 /// Reads missing information.
-fn look(core: &Core, seen: &Seen) -> Option<Operation> {
+fn look(core: &Core, seen: &Observation) -> Option<Operation> {
     let data = &core.data;
     if data.data == Data::Unknown && core.retries.may("inspect", seen.now) {
         let founding = seen.state.system_id.is_none();
@@ -154,10 +157,10 @@ fn look(core: &Core, seen: &Seen) -> Option<Operation> {
 }
 
 /// Whether a start is postponed because it would only fail, and fill the disk or damage the data.
-fn is_held_back(core: &Core, seen: &Seen) -> bool {
+fn is_held_back(core: &Core, seen: &Observation) -> bool {
     let starts = matches!(
         core.duty,
-        Duty::Follow(_) | Duty::Stand | Duty::Rewind(..) | Duty::Clone(..)
+        Duty::Follow(_) | Duty::StandbyWithoutUpstream | Duty::Rewind(..) | Duty::Clone(..)
     );
     // An operator who requests a new copy knows what is wrong with the old one.
     let asked = core.requests.fresh_copy && matches!(core.duty, Duty::Clone(..));
@@ -168,7 +171,7 @@ fn is_held_back(core: &Core, seen: &Seen) -> bool {
 }
 
 /// The next operation of a restart that an operator has requested.
-fn restart(core: &Core, seen: &Seen) -> Option<Operation> {
+fn restart(core: &Core, seen: &Observation) -> Option<Operation> {
     let again = core.requests.again.as_ref().filter(|again| !again.only_start)?;
     match (&core.duty, core.process(seen)) {
         (Duty::Serve(epoch), _) if again.ending.is_none() && core.server.promoted_in == Some(*epoch) => {
@@ -177,52 +180,54 @@ fn restart(core: &Core, seen: &Seen) -> Option<Operation> {
             }
             checkpoint(core, seen, *epoch, Before::Restart)
         }
-        (Duty::Follow(_) | Duty::Stand, Process::Up(Some(Role::Replica))) if !again.begun => {
+        (Duty::Follow(_) | Duty::StandbyWithoutUpstream, Process::Up(Some(Role::Replica)))
+            if !again.begun =>
+        {
             let wanted = configuration(core, seen, seen.upstream().as_ref());
             let timeout_s = again.timeout_s.unwrap_or(wanted.settings.primary_start_timeout_s);
-            Some(Operation::Again { wanted, timeout_s })
+            Some(Operation::RestartStandby { wanted, timeout_s })
         }
         _ => None,
     }
 }
 
 /// The checkpoint before a stop, unless it is being written.
-fn checkpoint(core: &Core, seen: &Seen, epoch: Epoch, before: Before) -> Option<Operation> {
+fn checkpoint(core: &Core, seen: &Observation, epoch: Epoch, before: Before) -> Option<Operation> {
     let is_due = core.under_way.checkpoint.is_none() && core.retries.may("checkpoint", seen.now);
     is_due.then_some(Operation::Prepare { epoch, before })
 }
 
-fn configuration(core: &Core, seen: &Seen, upstream: Option<&Endpoint>) -> Wanted {
+fn configuration(core: &Core, seen: &Observation, upstream: Option<&Endpoint>) -> DesiredConfig {
     let alone = core.primary.is_gone(seen.now);
-    Wanted {
+    DesiredConfig {
         restore: core.restore_gate(seen),
         ..wanted(seen, upstream, &core.ledger, alone)
     }
 }
 
-fn towards_duty(core: &Core, seen: &Seen) -> Vec<Step> {
+fn towards_duty(core: &Core, seen: &Observation) -> Vec<Step> {
     let interrupted = core.ledger.doing.is_some();
     match &core.duty {
-        Duty::Rest(_) if core.divergence().is_some() => disconnect(core, seen).into_iter().collect(),
-        Duty::Rest(_) | Duty::AwaitLease(_) | Duty::Fence(_) => Vec::new(),
+        Duty::Wait(_) if core.divergence().is_some() => disconnect(core, seen).into_iter().collect(),
+        Duty::Wait(_) | Duty::AwaitLease(_) | Duty::Fence(_) => Vec::new(),
         Duty::End(epoch) => vec![Step::End(*epoch)],
-        Duty::Rise {
+        Duty::BecomePrimary {
             epoch,
             origin,
             timeline,
         } => vec![become_primary(core, seen, *epoch, *origin, *timeline)],
         Duty::Serve(epoch) => serve(core, seen, *epoch),
-        Duty::Yield(epoch) => hand_over(core, seen, *epoch),
+        Duty::StepDown(epoch) => hand_over(core, seen, *epoch),
         Duty::ChangeVersion(epoch) => change_version(core, seen, *epoch),
         Duty::Exchange => exchange(core, seen),
         Duty::Demote(_) => vec![Step::Begin(Operation::Stop(Stop::Demoted))],
         Duty::Withdraw(why) => stop_first(core, seen, Some(why.clone())).into_iter().collect(),
         Duty::Promise(epoch) => promise(core, seen, *epoch).into_iter().collect(),
         // After an interrupted operation the data is inspected before anything starts.
-        Duty::Follow(_) | Duty::Stand if interrupted => vec![Step::Inspect],
-        Duty::Follow(_) if core.ledger.guest => vec![Step::Own],
+        Duty::Follow(_) | Duty::StandbyWithoutUpstream if interrupted => vec![Step::Inspect],
+        Duty::Follow(_) if core.ledger.guest => vec![Step::TakeOwnership],
         Duty::Follow(_) => follow(core, seen).map(Step::Begin).into_iter().collect(),
-        Duty::Stand => stand(core, seen).map(Step::Begin).into_iter().collect(),
+        Duty::StandbyWithoutUpstream => stand(core, seen).map(Step::Begin).into_iter().collect(),
         Duty::Rewind(_, why) => rewind(core, seen, why).into_iter().collect(),
         Duty::Clone(_, why) => copy(core, seen, why).into_iter().collect(),
     }
@@ -230,7 +235,7 @@ fn towards_duty(core: &Core, seen: &Seen) -> Vec<Step> {
 
 fn become_primary(
     core: &Core,
-    seen: &Seen,
+    seen: &Observation,
     epoch: Epoch,
     origin: Origin,
     timeline: Option<Timeline>,
@@ -265,12 +270,12 @@ fn become_primary(
             end: core.data.end,
             timeout_s: core.requests.timeout_s(),
         },
-        _ => return Step::Waste(epoch),
+        _ => return Step::AbandonEpoch(epoch),
     })
 }
 
 /// Takes over a postmaster in its epoch after a restart of the daemon, which does not know how far the promotion had come.
-fn resume(core: &Core, seen: &Seen, epoch: Epoch) -> Option<Operation> {
+fn resume(core: &Core, seen: &Observation, epoch: Epoch) -> Option<Operation> {
     let reserved = seen.state.primacy.origin().and_then(|(_, timeline)| timeline);
     let found = seen.probe().map(|probe| probe.timeline);
     let why = match (core.process(seen), found) {
@@ -293,7 +298,7 @@ fn resume(core: &Core, seen: &Seen, epoch: Epoch) -> Option<Operation> {
     Some(Operation::Fence(why))
 }
 
-fn serve(core: &Core, seen: &Seen, epoch: Epoch) -> Vec<Step> {
+fn serve(core: &Core, seen: &Observation, epoch: Epoch) -> Vec<Step> {
     if core.server.promoted_in != Some(epoch) {
         return resume(core, seen, epoch).map(Step::Begin).into_iter().collect();
     }
@@ -313,7 +318,7 @@ fn serve(core: &Core, seen: &Seen, epoch: Epoch) -> Vec<Step> {
     let work = core.slots.due_on_primary(seen, &core.ledger, !checkpoint);
     let is_urgent = work.as_ref().is_some_and(|work| core.slots.has_newcomer(work));
     let is_due = is_urgent || (checkpoint || work.is_some()) && core.retries.may("chores", seen.now);
-    let chores = is_due.then(|| Operation::Chores {
+    let chores = is_due.then(|| Operation::MaintainPrimary {
         checkpoint,
         work: work.map(Box::new),
     });
@@ -321,7 +326,7 @@ fn serve(core: &Core, seen: &Seen, epoch: Epoch) -> Vec<Step> {
 }
 
 /// Whether the running proof is not the one that is owed.
-fn is_proof_stale(core: &Core, seen: &Seen) -> bool {
+fn is_proof_stale(core: &Core, seen: &Observation) -> bool {
     let running = core.under_way.proof.as_ref();
     let synced = running.and_then(|running| match running.operation {
         Operation::Prove { synced, .. } => Some(synced),
@@ -331,7 +336,7 @@ fn is_proof_stale(core: &Core, seen: &Seen) -> bool {
 }
 
 /// Serves until the checkpoint is written, then stops PostgreSQL for the next primary.
-fn hand_over(core: &Core, seen: &Seen, epoch: Epoch) -> Vec<Step> {
+fn hand_over(core: &Core, seen: &Observation, epoch: Epoch) -> Vec<Step> {
     let asked = seen.state.handover.as_ref();
     let Some((asked, begun)) = asked.and_then(|asked| Some((asked, asked.of(epoch)?))) else {
         return Vec::new();
@@ -356,7 +361,7 @@ fn hand_over(core: &Core, seen: &Seen, epoch: Epoch) -> Vec<Step> {
 }
 
 /// Serves until both servers have written a checkpoint, then has the second one take over.
-fn change_version(core: &Core, seen: &Seen, epoch: Epoch) -> Vec<Step> {
+fn change_version(core: &Core, seen: &Observation, epoch: Epoch) -> Vec<Step> {
     let Some(upgrade) = &seen.state.upgrade else {
         return Vec::new();
     };
@@ -382,7 +387,7 @@ fn change_version(core: &Core, seen: &Seen, epoch: Epoch) -> Vec<Step> {
         .collect()
 }
 
-fn exchange(core: &Core, seen: &Seen) -> Vec<Step> {
+fn exchange(core: &Core, seen: &Observation) -> Vec<Step> {
     let upgrade = seen.state.upgrade.as_ref();
     let since = upgrade
         .filter(|_| core.retries.may("exchange", seen.now))
@@ -393,7 +398,7 @@ fn exchange(core: &Core, seen: &Seen) -> Vec<Step> {
         .collect()
 }
 
-fn promise(core: &Core, seen: &Seen, epoch: Epoch) -> Option<Step> {
+fn promise(core: &Core, seen: &Observation, epoch: Epoch) -> Option<Step> {
     let running = matches!(core.process(seen), Process::Up(_));
     let near = core.data.end.map(|end| end.lsn).filter(|_| !running);
     core.retries.may("promise", seen.now).then(|| {
@@ -406,7 +411,7 @@ fn promise(core: &Core, seen: &Seen, epoch: Epoch) -> Option<Step> {
     })
 }
 
-fn follow(core: &Core, seen: &Seen) -> Option<Operation> {
+fn follow(core: &Core, seen: &Observation) -> Option<Operation> {
     if let Some(stop) = core.fetch_wal_again(seen) {
         return Some(stop);
     }
@@ -417,7 +422,7 @@ fn follow(core: &Core, seen: &Seen) -> Option<Operation> {
     let wanted = configuration(core, seen, upstream.as_ref());
     let is_other = core.replication.configured.as_ref() != Some(&wanted);
     match core.process(seen) {
-        Process::Down if core.retries.may("start", seen.now) => Some(Operation::Standby(wanted)),
+        Process::Down if core.retries.may("start", seen.now) => Some(Operation::StartStandby(wanted)),
         Process::Up(Some(Role::Replica))
             if core.replication.is_outdated(&wanted) && core.retries.may("configure", seen.now) =>
         {
@@ -436,7 +441,7 @@ fn follow(core: &Core, seen: &Seen) -> Option<Operation> {
                 .then_some(Operation::Unblock { readers })
         }
         Process::Up(Some(Role::Replica)) if is_replay_paused(seen) && core.retries.may("raise", seen.now) => {
-            Some(Operation::Raise(wanted))
+            Some(Operation::RestartForParameters(wanted))
         }
         Process::Up(Some(Role::Replica)) => {
             let restart = core
@@ -449,7 +454,7 @@ fn follow(core: &Core, seen: &Seen) -> Option<Operation> {
                     .due_on_standby(seen, &core.ledger, &core.replication.pledge)?;
                 core.retries
                     .may("tidy", seen.now)
-                    .then(|| Operation::Tidy(Box::new(work)))
+                    .then(|| Operation::SyncStandbySlots(Box::new(work)))
             })
         }
         _ => None,
@@ -457,7 +462,7 @@ fn follow(core: &Core, seen: &Seen) -> Option<Operation> {
 }
 
 /// Whether the server has not answered yet, but has passed its first steps, in which a signal would end it.
-fn is_mute(seen: &Seen) -> bool {
+fn is_mute(seen: &Observation) -> bool {
     let is_this = seen.probed.postmaster == seen.guard.postmaster;
     let since = seen.probed.failing_since;
     is_this && since.is_some_and(|since| seen.now.since(since) > MUTE_MS)
@@ -465,24 +470,24 @@ fn is_mute(seen: &Seen) -> bool {
 
 /// Whether this standby cannot begin to stream, which only its startup process can arrange: that waits for the old WAL receiver
 /// to exit, or for a query. Queries go first unless commits may be waiting for this standby.
-fn is_blocked(seen: &Seen) -> bool {
+fn is_blocked(seen: &Observation) -> bool {
     seen.probe().is_some_and(|probe| {
         probe.wal_receiver.as_deref() == Some("stopping")
             || probe.replay_conflict && !probe.is_streaming() && may_be_synchronous(seen)
     })
 }
 
-fn may_be_synchronous(seen: &Seen) -> bool {
+fn may_be_synchronous(seen: &Observation) -> bool {
     let member = seen.state.member(&seen.config.name);
     seen.state.sync.is_on() && !seen.has_no_upstream() && member.is_some_and(may_acknowledge)
 }
 
-fn is_replay_paused(seen: &Seen) -> bool {
+fn is_replay_paused(seen: &Observation) -> bool {
     seen.probe().is_some_and(|probe| probe.replay_paused)
 }
 
 /// Ends the stream of a diverged standby, which must neither receive nor acknowledge the primary's WAL.
-fn disconnect(core: &Core, seen: &Seen) -> Option<Step> {
+fn disconnect(core: &Core, seen: &Observation) -> Option<Step> {
     let (wanted, answers) = (configuration(core, seen, None), true);
     let is_due = core.process(seen) == Process::Up(Some(Role::Replica))
         && core.replication.is_outdated(&wanted)
@@ -491,18 +496,18 @@ fn disconnect(core: &Core, seen: &Seen) -> Option<Step> {
 }
 
 /// Starts a standby without a primary: it shows how far its WAL reaches, and streams as soon as there is a primary.
-fn stand(core: &Core, seen: &Seen) -> Option<Operation> {
+fn stand(core: &Core, seen: &Observation) -> Option<Operation> {
     let starts = core.process(seen) == Process::Down && core.retries.may("start", seen.now);
-    starts.then(|| Operation::Standby(configuration(core, seen, seen.upstream().as_ref())))
+    starts.then(|| Operation::StartStandby(configuration(core, seen, seen.upstream().as_ref())))
 }
 
 /// Stops a running server cleanly. Then the end of its WAL is read from disk, and the duty is decided again.
-fn stop_first(core: &Core, seen: &Seen, why: Option<String>) -> Option<Step> {
+fn stop_first(core: &Core, seen: &Observation, why: Option<String>) -> Option<Step> {
     let runs = core.process(seen) != Process::Down;
     runs.then_some(Step::Begin(Operation::Stop(Stop::Standby { why })))
 }
 
-fn rewind(core: &Core, seen: &Seen, why: &str) -> Option<Step> {
+fn rewind(core: &Core, seen: &Observation, why: &str) -> Option<Step> {
     if let Some(stop) = stop_first(core, seen, None) {
         return Some(stop);
     }
@@ -513,12 +518,14 @@ fn rewind(core: &Core, seen: &Seen, why: &str) -> Option<Step> {
     // pg_rewind needs a primary, which a standby cluster has not.
     let cannot = !effective.use_pg_rewind || seen.state.primacy.is_standby();
     if effective.remove_on_diverged_timelines == Some(true) || cannot {
-        return Some(Step::Condemn(why.to_owned()));
+        return Some(Step::RequireReinit(why.to_owned()));
     }
     if core.retries.rewound.is_some() && core.retries.rewound == core.data.end {
         // Data that briefly ran as a standby has the diverged records in its WAL only, not in its data files: pg_rewind then
         // finds nothing to do, and PostgreSQL would replay them again.
-        return Some(Step::Condemn(format!("pg_rewind found nothing to do, but {why}")));
+        return Some(Step::RequireReinit(format!(
+            "pg_rewind found nothing to do, but {why}"
+        )));
     }
     let (copy, why) = (core.new_copy(seen), why.to_owned());
     let from = seen.primary_endpoint(true)?;
@@ -530,7 +537,7 @@ fn rewind(core: &Core, seen: &Seen, why: &str) -> Option<Step> {
     }))
 }
 
-fn copy(core: &Core, seen: &Seen, why: &str) -> Option<Step> {
+fn copy(core: &Core, seen: &Observation, why: &str) -> Option<Step> {
     if let Some(stop) = stop_first(core, seen, None) {
         return Some(stop);
     }
@@ -543,7 +550,7 @@ fn copy(core: &Core, seen: &Seen, why: &str) -> Option<Step> {
     let (asked, removes) = (&core.requests, seen.effective.remove_on_diverged_timelines);
     let diverged = core.data.data != Data::Absent && !asked.fresh_copy;
     if diverged && removes == Some(false) {
-        return Some(Step::Despair(format!(
+        return Some(Step::Blocked(format!(
             "{why}, and remove_data_directory_on_diverged_timelines is false"
         )));
     }
@@ -574,7 +581,7 @@ fn copy(core: &Core, seen: &Seen, why: &str) -> Option<Step> {
 }
 
 /// Fills an empty data directory from a backup while there is no primary, by a method that needs none (`no_leader`).
-fn restore(core: &Core, seen: &Seen, methods: Vec<String>, why: &str) -> Option<Step> {
+fn restore(core: &Core, seen: &Observation, methods: Vec<String>, why: &str) -> Option<Step> {
     let awaits_nobody = core.primary.is_gone(seen.now) || seen.has_no_upstream();
     let is_due = core.data.data == Data::Absent && awaits_nobody && seen.restores_alone();
     let from = Source {

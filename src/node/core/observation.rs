@@ -22,7 +22,7 @@ const OPINION_MS: u64 = 2_000;
 
 /// Everything that a decision depends on besides the node's own memory; collected anew for every step.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct Observation {
     /// This machine's clock.
     pub now: Moment,
     /// The wall clock, milliseconds since 1970; for schedules only.
@@ -38,9 +38,9 @@ pub struct Seen {
     /// The Raft leader's newest answer.
     pub answer: LeaderAnswer,
     /// The Raft group.
-    pub group: GroupSeen,
+    pub group: GroupObservation,
     /// The primary's own reports, as they arrive at this node.
-    pub holder: HolderSeen,
+    pub holder: HolderObservation,
     /// The guard.
     pub guard: GuardState,
     /// The number of the guard's ticks.
@@ -48,11 +48,11 @@ pub struct Seen {
     /// The last probe of the local PostgreSQL.
     pub probed: Probed,
     /// What else is known of the local PostgreSQL.
-    pub server: ServerSeen,
+    pub server: ServerObservation,
     /// Standby leader: the server of the other cluster to follow, as it last answered.
     pub remote: Option<Arc<RemoteServer>>,
     /// This node's lease as primary.
-    pub lease: LeaseSeen,
+    pub lease: LeaseObservation,
     /// Progress of the running operation, for display.
     pub progress: Option<String>,
     /// Status of the proxies' virtual IP address.
@@ -63,7 +63,7 @@ pub struct Seen {
 
 /// The Raft group as far as decisions depend on it.
 #[derive(Clone, Debug, Default)]
-pub struct GroupSeen {
+pub struct GroupObservation {
     /// This node's Raft id.
     pub id: u64,
     /// Why the group has no place for this node.
@@ -74,7 +74,7 @@ pub struct GroupSeen {
 
 /// What this node hears from the agreed primary directly.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct HolderSeen {
+pub struct HolderObservation {
     /// Time since its last report, ms.
     pub silence_ms: Option<u64>,
     /// Whether its newest report says that its epoch has ended.
@@ -83,7 +83,7 @@ pub struct HolderSeen {
 
 /// This node's lease as primary.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LeaseSeen {
+pub struct LeaseObservation {
     /// The epoch of the newest grant.
     pub epoch: Epoch,
     /// When it expires.
@@ -96,7 +96,7 @@ pub struct LeaseSeen {
 
 /// What is known of the local PostgreSQL besides its probe.
 #[derive(Clone, Debug, Default)]
-pub struct ServerSeen {
+pub struct ServerObservation {
     /// PostgreSQL's own message about its failed start.
     pub why_not_started: Option<String>,
     /// Why the running server refuses this daemon's login.
@@ -155,7 +155,7 @@ impl Probed {
     }
 }
 
-impl Seen {
+impl Observation {
     /// Whether this node has a PostgreSQL; a witness has none.
     pub(super) fn has_postgres(&self) -> bool {
         self.config.postgresql.is_some()

@@ -5,12 +5,12 @@ use crate::cluster::{
     SyncProof, Timeline, Upgrade, WalEnd,
 };
 use crate::node::core::slots::{LogicalSlots, SlotWork};
-use crate::postgres::{ClusterHistory, DataDir, LeftLog, Proof, Tablespace, Upstream};
+use crate::postgres::{ClusterHistory, DataDir, Proof, Tablespace, Upstream, WalOnDisk};
 use std::sync::Arc;
 
 /// The configuration that PostgreSQL should have.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Wanted {
+pub struct DesiredConfig {
     /// Dynamic configuration.
     pub settings: Arc<Settings>,
     /// The server to stream from.
@@ -31,7 +31,7 @@ pub struct Wanted {
     pub closes: bool,
 }
 
-impl Wanted {
+impl DesiredConfig {
     /// Whether commits do not wait for standbys under this configuration.
     pub(super) fn is_nameless(&self) -> bool {
         self.names.as_ref().is_none_or(String::is_empty)
@@ -135,7 +135,7 @@ pub enum Operation {
         /// The epoch.
         epoch: Epoch,
         /// Its configuration.
-        wanted: Wanted,
+        wanted: DesiredConfig,
         /// Whether there is no data yet.
         create: bool,
         /// The newest timeline of any other member's data: a restored backup must come to a later one.
@@ -146,14 +146,14 @@ pub enum Operation {
         /// The epoch.
         epoch: Epoch,
         /// Its configuration.
-        wanted: Wanted,
+        wanted: DesiredConfig,
     },
     /// Start the stopped primary again, in this epoch.
     Restart {
         /// The epoch.
         epoch: Epoch,
         /// Its configuration.
-        wanted: Wanted,
+        wanted: DesiredConfig,
         /// The end of its WAL, which crash recovery must reach.
         end: Option<WalEnd>,
         /// Time allowed for the start if an operator chose one, seconds.
@@ -164,7 +164,7 @@ pub enum Operation {
         /// The epoch.
         epoch: Epoch,
         /// Its configuration.
-        wanted: Wanted,
+        wanted: DesiredConfig,
         /// The timeline before the promotion, and the one that it must reach.
         timelines: (Timeline, Timeline),
         /// The position that its replay must reach.
@@ -182,27 +182,27 @@ pub enum Operation {
         timeline: Option<Timeline>,
     },
     /// Start as a standby.
-    Standby(Wanted),
+    StartStandby(DesiredConfig),
     /// Write changed settings, such as the primary to stream from, and reload them.
     Configure {
         /// The configuration.
-        wanted: Wanted,
+        wanted: DesiredConfig,
         /// Whether the server accepts connections.
         answers: bool,
     },
     /// Maintain the replication slots of a serving primary, and write its first checkpoint.
-    Chores {
+    MaintainPrimary {
         /// Whether the checkpoint is still to be written.
         checkpoint: bool,
         /// The slots, if their maintenance is due.
         work: Option<Box<SlotWork>>,
     },
     /// Maintain the replication slots that a standby keeps.
-    Tidy(Box<SlotWork>),
+    SyncStandbySlots(Box<SlotWork>),
     /// Restart a standby, and copy logical replication slots from the primary meanwhile.
     CopySlots {
         /// The configuration.
-        wanted: Box<Wanted>,
+        wanted: Box<DesiredConfig>,
         /// The slots to copy, and the primary that has them.
         missing: Option<(Vec<String>, Endpoint)>,
         /// The slots to remove.
@@ -213,7 +213,7 @@ pub enum Operation {
         /// The epoch.
         epoch: Epoch,
         /// Its configuration, without a server to stream from.
-        wanted: Wanted,
+        wanted: DesiredConfig,
         /// Whether PostgreSQL runs.
         running: bool,
         /// The end of a stopped server's WAL, as far as it is known.
@@ -232,14 +232,14 @@ pub enum Operation {
         proof: Proof,
     },
     /// Restart a standby at an operator's request.
-    Again {
+    RestartStandby {
         /// Its configuration.
-        wanted: Wanted,
+        wanted: DesiredConfig,
         /// Time allowed for the start, seconds.
         timeout_s: u64,
     },
     /// Restart a standby whose replay is paused because a setting is lower than the primary's.
-    Raise(Wanted),
+    RestartForParameters(DesiredConfig),
     /// Write a checkpoint before the primary of this epoch is stopped.
     Prepare {
         /// The epoch.
@@ -278,7 +278,7 @@ pub enum Operation {
         /// How.
         change: VersionChange,
         /// The primary's configuration.
-        wanted: Wanted,
+        wanted: DesiredConfig,
     },
     /// Exchange the data of the two servers; the upgrade has this revision.
     Exchange(Revision),
@@ -311,8 +311,8 @@ impl Operation {
             self,
             Self::Fence(_)
                 | Self::Stop(_)
-                | Self::Again { .. }
-                | Self::Raise(_)
+                | Self::RestartStandby { .. }
+                | Self::RestartForParameters(_)
                 | Self::CopySlots { .. }
                 | Self::ChangeVersion { .. }
                 | Self::Exchange(_)
@@ -342,8 +342,8 @@ impl Operation {
                 | Self::Resume { .. }
                 | Self::Clear
                 | Self::Prove { .. }
-                | Self::Chores { .. }
-                | Self::Tidy(_)
+                | Self::MaintainPrimary { .. }
+                | Self::SyncStandbySlots(_)
                 | Self::Unblock { .. }
                 | Self::Prepare { .. }
         )
@@ -367,18 +367,18 @@ impl Operation {
             Self::ReadEnd { .. } => "read-end",
             Self::Clear => "clear",
             Self::Bootstrap { .. } | Self::Adopt { .. } => "bootstrap",
-            Self::Restart { .. } | Self::Again { .. } => "restart",
+            Self::Restart { .. } | Self::RestartStandby { .. } => "restart",
             Self::Promote { .. } => "promote",
             Self::Resume { .. } => "resume",
-            Self::Standby(_) => "start",
+            Self::StartStandby(_) => "start",
             Self::Configure { .. } => "configure",
-            Self::Chores { .. } => "chores",
-            Self::Tidy(_) => "tidy",
+            Self::MaintainPrimary { .. } => "chores",
+            Self::SyncStandbySlots(_) => "tidy",
             Self::CopySlots { .. } => "copy-slots",
             Self::Promise { .. } => "promise",
             Self::Unblock { .. } => "unblock",
             Self::Prove { .. } => "prove",
-            Self::Raise(_) => "raise",
+            Self::RestartForParameters(_) => "raise",
             Self::Prepare { .. } => "checkpoint",
             Self::Fence(_) => "fence",
             Self::Stop(_) => "stop",
@@ -392,11 +392,11 @@ impl Operation {
 
 /// Result of an operation.
 #[derive(Clone, Debug)]
-pub enum Done {
+pub enum OperationResult {
     /// The data directory was inspected. Existing data may come with a dynamic configuration.
     Inspected(DataDir, Option<String>),
     /// The end of the WAL was read, and where its timeline began.
-    End(Option<LeftLog>, Option<Fork>),
+    End(Option<WalOnDisk>, Option<Fork>),
     /// The end of the WAL was not read, because the database cluster has disappeared since it was inspected.
     DataGone,
     /// PostgreSQL is primary in this epoch, on a timeline that began there.
@@ -413,9 +413,9 @@ pub enum Done {
         raised: bool,
     },
     /// The replication slots were maintained.
-    Tidied(Box<LogicalSlots>),
+    SlotsMaintained(Box<LogicalSlots>),
     /// An operation without a result succeeded.
-    Good,
+    Succeeded,
     /// An operation without a result failed.
     Failed(String),
 }

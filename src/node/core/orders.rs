@@ -4,16 +4,16 @@ use super::Core;
 use super::action::Action;
 use super::data::DataDirStatus;
 use super::failsafe;
-use super::observation::Seen;
+use super::observation::Observation;
 use super::operation::{Operation, Slot};
 use super::requests::Again;
 use super::restart_request::Request;
-use crate::cluster::{Done, Epoch, EpochClaim, NodeOrder};
+use crate::cluster::{Epoch, EpochClaim, NodeOrder, OrderResponse};
 use crate::decide::duty::{Data, Process};
 use serde_json::Value;
 
 /// Starts what is requested, or answers at once why not.
-pub(super) fn obey(core: &mut Core, order: &NodeOrder, ticket: u64, seen: &Seen) {
+pub(super) fn obey(core: &mut Core, order: &NodeOrder, ticket: u64, seen: &Observation) {
     let done = match order {
         NodeOrder::Restart { request } => match ask_restart(core, request, ticket, seen) {
             Some(done) => done,
@@ -33,7 +33,7 @@ pub(super) fn obey(core: &mut Core, order: &NodeOrder, ticket: u64, seen: &Seen)
         | NodeOrder::VetUpgrade { .. }
         | NodeOrder::VetInPlace { .. }
         | NodeOrder::ReadDifference { .. }
-        | NodeOrder::CompareVersions => Done::text(500, "not a request to the node's core"),
+        | NodeOrder::CompareVersions => OrderResponse::text(500, "not a request to the node's core"),
     };
     core.actions.push(Action::Answer {
         ticket,
@@ -43,9 +43,9 @@ pub(super) fn obey(core: &mut Core, order: &NodeOrder, ticket: u64, seen: &Seen)
 }
 
 /// Restarts PostgreSQL at once, which is answered later, or schedules it, or answers why not.
-fn ask_restart(core: &mut Core, request: &str, ticket: u64, seen: &Seen) -> Option<Done> {
+fn ask_restart(core: &mut Core, request: &str, ticket: u64, seen: &Observation) -> Option<OrderResponse> {
     let Ok(Value::Object(body)) = serde_json::from_str(request) else {
-        return Some(Done::text(400, "the request is no JSON object"));
+        return Some(OrderResponse::text(400, "the request is no JSON object"));
     };
     let request = match Request::read(&body, seen.wall_ms) {
         Ok(request) => request,
@@ -62,18 +62,18 @@ fn ask_restart(core: &mut Core, request: &str, ticket: u64, seen: &Seen) -> Opti
         return Some(done);
     }
     if let Some(why) = why_no_restart(core, &request, seen) {
-        return Some(Done::text(503, why));
+        return Some(OrderResponse::text(503, why));
     }
     begin_restart(core, request.timeout_s, Some(ticket), seen);
     None
 }
 
 /// When the running server was started.
-fn started(seen: &Seen) -> Option<&String> {
+fn started(seen: &Observation) -> Option<&String> {
     seen.probe().map(|probe| &probe.start_time)
 }
 
-fn why_no_restart(core: &Core, request: &Request, seen: &Seen) -> Option<String> {
+fn why_no_restart(core: &Core, request: &Request, seen: &Observation) -> Option<String> {
     let postgres = core.told.report.postgres.as_ref();
     if !postgres.is_some_and(|postgres| request.fits(postgres)) {
         return Some("restart conditions are not satisfied".to_owned());
@@ -89,12 +89,12 @@ fn why_no_restart(core: &Core, request: &Request, seen: &Seen) -> Option<String>
 }
 
 /// Whether PostgreSQL is down and stays so, which happens only during a pause.
-fn rests_in_pause(core: &Core, seen: &Seen) -> bool {
+fn rests_in_pause(core: &Core, seen: &Observation) -> bool {
     seen.state.pause.is_on() && (!seen.is_holder() || epoch_over(core, seen).is_some())
 }
 
 /// The epoch that is agreed for this node and has ended here.
-fn epoch_over(core: &Core, seen: &Seen) -> Option<Epoch> {
+fn epoch_over(core: &Core, seen: &Observation) -> Option<Epoch> {
     let (_, epoch) = seen.state.primacy.held()?;
     (seen.is_holder() && core.server.has_ended(epoch)).then_some(epoch)
 }
@@ -114,7 +114,7 @@ fn busy(core: &Core) -> Option<&'static str> {
     }
 }
 
-fn begin_restart(core: &mut Core, timeout_s: Option<u64>, ticket: Option<u64>, seen: &Seen) {
+fn begin_restart(core: &mut Core, timeout_s: Option<u64>, ticket: Option<u64>, seen: &Observation) {
     core.actions.info("an operator asks for a restart of PostgreSQL");
     core.server.prepared = None;
     core.callbacks.expect_stop(true);
@@ -131,7 +131,7 @@ fn begin_restart(core: &mut Core, timeout_s: Option<u64>, ticket: Option<u64>, s
 }
 
 /// Answers a completed restart, and starts a scheduled one that is due.
-pub(super) fn look(core: &mut Core, seen: &Seen) {
+pub(super) fn look(core: &mut Core, seen: &Observation) {
     let timeline = seen.probe().and_then(|probe| probe.timeline);
     let is_agreed = !core.requests.fresh_copy && timeline.is_some() && timeline == seen.state.timeline();
     let is_rebuilt = is_agreed
@@ -149,7 +149,7 @@ pub(super) fn look(core: &mut Core, seen: &Seen) {
         let back = ending.is_some_and(|ending| server.promoted_in > Some(ending));
         let lost = ending.is_some() && !seen.is_holder();
         let failed = ending.is_some_and(|ending| server.has_ended(ending.next()));
-        let dropped = again.begun && !matches!(core.under_way.main(), Some(Operation::Again { .. }));
+        let dropped = again.begun && !matches!(core.under_way.main(), Some(Operation::RestartStandby { .. }));
         let started = again.only_start && matches!(core.process(seen), Process::Up(Some(_)));
         if started || back && served {
             restarted(core, Ok(()));
@@ -180,9 +180,9 @@ pub(super) fn restarted(core: &mut Core, outcome: Result<(), String>) {
     };
     let runs = outcome.is_ok();
     let done = match outcome {
-        Ok(()) => Done::text(200, "restarted successfully"),
-        Err(why) if why.is_empty() => Done::text(503, "restart failed"),
-        Err(why) => Done::text(503, format!("restart failed: {why}")),
+        Ok(()) => OrderResponse::text(200, "restarted successfully"),
+        Err(why) if why.is_empty() => OrderResponse::text(503, "restart failed"),
+        Err(why) => OrderResponse::text(503, format!("restart failed: {why}")),
     };
     core.actions.info(done.text.clone());
     if let Some(ticket) = again.ticket {
@@ -191,7 +191,7 @@ pub(super) fn restarted(core: &mut Core, outcome: Result<(), String>) {
 }
 
 /// Replaces the data of a replica by a new copy.
-fn reinitialize(core: &mut Core, force: bool, from_leader: bool, seen: &Seen) -> Done {
+fn reinitialize(core: &mut Core, force: bool, from_leader: bool, seen: &Observation) -> OrderResponse {
     let why = if !has_source(seen) {
         Some("Cluster has no leader, can not reinitialize".to_owned())
     } else if seen.is_holder() && seen.elsewhere().is_none() {
@@ -205,7 +205,7 @@ fn reinitialize(core: &mut Core, force: bool, from_leader: bool, seen: &Seen) ->
         action.map(|action| format!("{action} already in progress"))
     };
     if let Some(why) = why {
-        return Done::text(503, why);
+        return OrderResponse::text(503, why);
     }
     core.actions.info("an operator asks for a new copy of the data");
     if core.under_way.main().is_some_and(Operation::may_abort) {
@@ -217,11 +217,11 @@ fn reinitialize(core: &mut Core, force: bool, from_leader: bool, seen: &Seen) ->
     core.requests.rebuilds = seen.elsewhere().is_some();
     core.requests.from_leader = from_leader;
     condemn(core);
-    Done::text(200, "reinitialize started")
+    OrderResponse::text(200, "reinitialize started")
 }
 
 /// Whether a primary is known to run. The agreed one may have been dead for long: in a pause, or while no election is provable.
-fn has_source(seen: &Seen) -> bool {
+fn has_source(seen: &Observation) -> bool {
     seen.is_holder()
         || seen.holder_report().is_some_and(|(holder, age_ms, held)| {
             let has_ended =
@@ -239,7 +239,7 @@ pub(super) fn condemn(core: &mut Core) {
 
 /// Keeps data that was given up for a new copy, but is whole yet, if there is no primary any more to copy from: it may be the
 /// best that is left.
-pub(super) fn spare(core: &mut Core, seen: &Seen) {
+pub(super) fn spare(core: &mut Core, seen: &Observation) {
     let is_whole = core.ledger.doing.is_none() && core.under_way.is_idle();
     if core.requests.fresh_copy && is_whole && !has_source(seen) {
         core.requests.fresh_copy = false;

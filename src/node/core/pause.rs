@@ -12,21 +12,21 @@
 use super::Core;
 use super::action::Action;
 use super::data::DataDirStatus;
-use super::observation::Seen;
+use super::observation::Observation;
 use crate::cluster::Pause;
 use crate::decide::duty::{Data, Process};
 use crate::decide::lease;
 
 /// Whether a pause leaves PostgreSQL to its operators: this node has nothing to finish, neither what one of them has asked for
 /// nor a copy or rewind that has begun, of which nobody has a use for half. A server that runs is not stopped for that.
-pub(super) fn leaves_alone(core: &Core, seen: &Seen) -> bool {
+pub(super) fn leaves_alone(core: &Core, seen: &Observation) -> bool {
     let is_asked = core.requests.finishing || core.requests.fresh_copy;
     let is_half_done = core.ledger.doing.is_some() && !matches!(core.process(seen), Process::Up(_));
     seen.state.pause.is_on() && !is_asked && !is_half_done
 }
 
 /// Looks again at data that was given up, once an operator has repaired it in a pause: its standby streams.
-pub(super) fn note_repair(core: &mut Core, seen: &Seen) {
+pub(super) fn note_repair(core: &mut Core, seen: &Observation) {
     let streams = seen.probe().is_some_and(|probe| probe.is_streaming());
     let is_given_up = matches!(core.data.data, Data::Broken(_)) && core.ledger.doing.is_none();
     if is_given_up && streams && leaves_alone(core, seen) {
@@ -35,7 +35,7 @@ pub(super) fn note_repair(core: &mut Core, seen: &Seen) {
 }
 
 /// Removes the primary's deadline during a pause, or restores it.
-pub(super) fn bind_lease(core: &mut Core, seen: &Seen) {
+pub(super) fn bind_lease(core: &mut Core, seen: &Observation) {
     let paused = seen.state.pause.is_on();
     if !paused || core.standby.streamed_in.is_some() {
         core.requests.finishing = false;
@@ -59,7 +59,7 @@ pub(super) fn bind_lease(core: &mut Core, seen: &Seen) {
 /// Saves the dynamic configuration where Patroni keeps it, after a change, and after a start together with the settings that
 /// worked: a cluster that is bootstrapped from this data, by either program, starts with them. Nothing waits for it. A copy
 /// or rewind of the data brings the file of the source.
-pub(super) fn save_configuration(core: &mut Core, seen: &Seen) {
+pub(super) fn save_configuration(core: &mut Core, seen: &Observation) {
     let (Some(pid), config) = (seen.guard.postmaster, &seen.state.config) else {
         return;
     };

@@ -7,7 +7,7 @@
 //! millisecond. Safety does not depend on the result: an answer lets the leader wait for the lease to expire, a refusal
 //! lets it begin sooner (`decide/fence.rs`).
 
-use super::observation::Seen;
+use super::observation::Observation;
 use crate::cluster::{Endpoint, Epoch, Moment, Reachability};
 
 /// Age after which the primary's report is late, ms: 1.5 default intervals.
@@ -98,7 +98,7 @@ impl PrimaryWatch {
     }
 
     /// Takes in what is agreed and reported; returns the primary to connect to, if that is due.
-    pub(super) fn look(&mut self, seen: &Seen) -> Option<Primary> {
+    pub(super) fn look(&mut self, seen: &Observation) -> Option<Primary> {
         let now = seen.now;
         if self.epoch_since.0 != seen.state.epoch {
             self.epoch_since = (seen.state.epoch, now);
@@ -132,7 +132,7 @@ impl PrimaryWatch {
     }
 
     /// The primary, if it would be fenced before its lease expires; with its epoch and the age of its newest report in ms.
-    fn fenced_early(&self, seen: &Seen) -> Option<(Primary, Epoch, u64)> {
+    fn fenced_early(&self, seen: &Observation) -> Option<(Primary, Epoch, u64)> {
         let (holder, epoch) = seen.state.primacy.held()?;
         if !seen.state.sync.is_on() || seen.is_holder() || seen.holder.has_ended {
             return None;

@@ -17,8 +17,8 @@
 //! takes with it what it has acknowledged since.
 
 use super::impostors::{self, Impostors};
-use super::observation::Seen;
-use super::operation::Wanted;
+use super::observation::Observation;
+use super::operation::DesiredConfig;
 use crate::cluster::{MemberName, Moment, State, waits_for_standbys};
 use crate::decide::sync;
 use crate::postgres::{InForce, Probe};
@@ -92,12 +92,12 @@ impl ReadBack {
     }
 
     /// Whether it still has to be agreed that only this primary has every commit; no setting is restored before.
-    pub(super) fn awaits_record(&self, seen: &Seen) -> bool {
+    pub(super) fn awaits_record(&self, seen: &Observation) -> bool {
         self.alone.is_some() && !is_recorded(seen)
     }
 
     /// Takes in the agreed state, before the newest probe is compared with it.
-    pub(super) fn look(&mut self, seen: &Seen) {
+    pub(super) fn look(&mut self, seen: &Observation) {
         let sync = &seen.state.sync;
         let quorums = (sync.serial, sync.quorums.len());
         if self.quorums.0 != quorums {
@@ -113,7 +113,7 @@ impl ReadBack {
     }
 
     /// The newest probe, if it was sent after the last change of settings.
-    pub(super) fn probe(&self, seen: &Seen) -> Option<Arc<Probe>> {
+    pub(super) fn probe(&self, seen: &Observation) -> Option<Arc<Probe>> {
         let since = self.written_at.max(self.quorums.1);
         let is_new = seen.probed.failing_since.is_none() && seen.probed.asked_at > since;
         seen.probe().filter(|_| is_new).cloned()
@@ -123,10 +123,10 @@ impl ReadBack {
     /// in force; `told`: the configuration last written, unless it is being written again.
     pub(super) fn compare(
         &mut self,
-        seen: &Seen,
+        seen: &Observation,
         probe: &Probe,
         (serves, promised): (bool, bool),
-        told: Option<&Wanted>,
+        told: Option<&DesiredConfig>,
     ) -> Vec<Finding> {
         let mut found = Vec::new();
         if seen.was_primary() && serves && !probe.in_recovery && seen.state.sync.is_on() {
@@ -159,7 +159,7 @@ impl ReadBack {
         found
     }
 
-    fn look_for_lone_commits(&mut self, seen: &Seen, found: &InForce) -> Option<Finding> {
+    fn look_for_lone_commits(&mut self, seen: &Observation, found: &InForce) -> Option<Finding> {
         let recorded = is_recorded(seen);
         let why = if !recorded && !sync::is_agreed(&found.names, &seen.state.sync, &seen.config.name) {
             Some(Alone::Names(found.names.clone()))
@@ -182,20 +182,20 @@ impl ReadBack {
 }
 
 /// Whether it is agreed that only this primary has every commit.
-fn is_recorded(seen: &Seen) -> bool {
+fn is_recorded(seen: &Observation) -> bool {
     let State { sync, .. } = &*seen.state;
     let is_only = |quorum: &crate::cluster::Quorum| quorum.count == 0 && quorum.primary == seen.config.name;
     !sync.is_on() || sync.quorums.iter().any(is_only)
 }
 
 /// Whether sessions do not wait although this cluster's configuration does not say so.
-fn is_weak(seen: &Seen, commits: &str) -> bool {
+fn is_weak(seen: &Observation, commits: &str) -> bool {
     let asked = seen.effective.parameters.get("synchronous_commit");
     !waits_for_standbys(commits) && asked.is_none_or(|asked| waits_for_standbys(asked))
 }
 
 /// Names of the settings that differ from the written ones. During a pause a standby is left to its operators.
-fn differences(seen: &Seen, probe: &Probe, told: &Wanted) -> Vec<&'static str> {
+fn differences(seen: &Observation, probe: &Probe, told: &DesiredConfig) -> Vec<&'static str> {
     let (found, paused) = (&probe.in_force, seen.state.pause.is_on());
     let names = told.names.as_ref().is_some_and(|names| *names != found.names);
     let commits = told.names.is_some() && is_weak(seen, &found.commits);
@@ -211,7 +211,7 @@ fn differences(seen: &Seen, probe: &Probe, told: &Wanted) -> Vec<&'static str> {
 }
 
 /// What makes a power failure damage this copy of the data.
-fn unsafe_writes(seen: &Seen, found: &InForce) -> Option<String> {
+fn unsafe_writes(seen: &Observation, found: &InForce) -> Option<String> {
     let asked = |name: &str| {
         seen.effective
             .parameters

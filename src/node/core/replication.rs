@@ -1,8 +1,8 @@
 //! The node's part in synchronous replication: the configuration it writes, its promise in a fence, and its proof as primary.
 
 use super::failsafe::Pledge;
-use super::observation::Seen;
-use super::operation::{Operation, Wanted};
+use super::observation::Observation;
+use super::operation::{DesiredConfig, Operation};
 use crate::cluster::{Endpoint, Epoch, Incarnation, MemberName, Promise, Quorum, State, SyncMode, SyncProof};
 use crate::decide::sync;
 use crate::node::ledger::Facts;
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 #[derive(Debug)]
 pub(super) struct Replication {
     /// The configuration last written for this postmaster.
-    pub(super) configured: Option<Wanted>,
+    pub(super) configured: Option<DesiredConfig>,
     /// Set after the node file was read again: PostgreSQL's files are written and reloaded even if nothing changed.
     pub(super) reread: bool,
     /// Whether `synchronous_standby_names` was empty before its present value.
@@ -45,26 +45,26 @@ impl Default for Replication {
 
 impl Replication {
     /// Whether PostgreSQL's files must be written for this configuration.
-    pub(super) fn is_outdated(&self, wanted: &Wanted) -> bool {
+    pub(super) fn is_outdated(&self, wanted: &DesiredConfig) -> bool {
         self.configured.as_ref() != Some(wanted) || self.reread
     }
 
     /// Records that this configuration is written for a primary that runs.
-    pub(super) fn configure(&mut self, wanted: Wanted) {
-        self.nameless |= self.configured.as_ref().is_none_or(Wanted::is_nameless);
+    pub(super) fn configure(&mut self, wanted: DesiredConfig) {
+        self.nameless |= self.configured.as_ref().is_none_or(DesiredConfig::is_nameless);
         self.configured = Some(wanted);
     }
 
     /// Records that this configuration is written for a server that becomes primary; `up`: it ran as a standby.
-    pub(super) fn configure_first(&mut self, wanted: Wanted, up: bool) {
+    pub(super) fn configure_first(&mut self, wanted: DesiredConfig, up: bool) {
         // A promoted standby had names before; a restarted server reads them at its start.
-        let before = self.configured.as_ref().is_none_or(Wanted::is_nameless);
+        let before = self.configured.as_ref().is_none_or(DesiredConfig::is_nameless);
         self.nameless = wanted.is_nameless() || up && before && self.promise.is_none();
         self.configured = Some(wanted);
     }
 
     /// The proof that this primary owes, unless it has succeeded.
-    pub(super) fn owed_proof(&self, seen: &Seen, epoch: Epoch) -> Option<Operation> {
+    pub(super) fn owed_proof(&self, seen: &Observation, epoch: Epoch) -> Option<Operation> {
         let synced = owed(&seen.state, epoch);
         let own = |quorum: &&Quorum| quorum.primary == seen.config.name && !quorum.is_blocked();
         let quorum = seen.state.sync.current().filter(own)?;
@@ -83,7 +83,7 @@ impl Replication {
         self.synced = Some(synced);
         // The names may have changed since this proof began.
         if state.sync.serial == synced.serial && idle {
-            self.nameless = self.configured.as_ref().is_none_or(Wanted::is_nameless);
+            self.nameless = self.configured.as_ref().is_none_or(DesiredConfig::is_nameless);
         }
         self.barrier.replace(synced.epoch) != Some(synced.epoch)
     }
@@ -98,7 +98,12 @@ pub(super) fn owed(state: &State, epoch: Epoch) -> SyncProof {
 }
 
 /// The configuration that PostgreSQL should have while it streams from `endpoint`, or from no server. `alone`: there has been no primary for a while.
-pub(super) fn wanted(seen: &Seen, endpoint: Option<&Endpoint>, ledger: &Facts, alone: bool) -> Wanted {
+pub(super) fn wanted(
+    seen: &Observation,
+    endpoint: Option<&Endpoint>,
+    ledger: &Facts,
+    alone: bool,
+) -> DesiredConfig {
     let me = &seen.config.name;
     let elsewhere = seen.elsewhere();
     let slot = || match elsewhere {
@@ -111,7 +116,7 @@ pub(super) fn wanted(seen: &Seen, endpoint: Option<&Endpoint>, ledger: &Facts, a
         slot: seen.settings.postgresql.use_slots.then(slot).flatten(),
         alias: alias(seen, ledger.incarnation),
     });
-    Wanted {
+    DesiredConfig {
         settings: seen.settings.clone(),
         upstream,
         names: names(seen),
@@ -126,7 +131,7 @@ pub(super) fn wanted(seen: &Seen, endpoint: Option<&Endpoint>, ledger: &Facts, a
 
 /// The name of a copy that does not count yet: it must not be taken for one that counts, nor for the former copy on this
 /// node.
-fn alias(seen: &Seen, copy: Option<Incarnation>) -> Option<String> {
+fn alias(seen: &Observation, copy: Option<Incarnation>) -> Option<String> {
     let me = &seen.config.name;
     if seen.elsewhere().is_some() {
         // The other cluster may have a member of the same name, whose word its commits wait for.
@@ -138,7 +143,7 @@ fn alias(seen: &Seen, copy: Option<Incarnation>) -> Option<String> {
 
 /// `synchronous_standby_names`: the agreed names on the primary. A standby lists only a name that no server has: if it is
 /// promoted by accident it acknowledges nothing, and if it is promoted properly its backends already wait.
-fn names(seen: &Seen) -> Option<String> {
+fn names(seen: &Observation) -> Option<String> {
     let configured = match &seen.settings.standby_cluster {
         Some(standby) => standby.synchronous,
         None => seen.settings.synchronous_mode != SyncMode::Off,
@@ -155,7 +160,7 @@ fn names(seen: &Seen) -> Option<String> {
 }
 
 /// `synchronized_standby_slots` of a primary.
-fn counted_slots(seen: &Seen) -> Option<String> {
+fn counted_slots(seen: &Observation) -> Option<String> {
     seen.is_holder().then_some(())?;
     let members = seen.state.sync.ahead_of_consumers(&seen.config.name);
     let slots: Vec<String> = members.iter().map(|name| slot_name(name.as_str())).collect();

@@ -2,7 +2,7 @@
 
 use super::Core;
 use super::failsafe;
-use super::observation::Seen;
+use super::observation::Observation;
 use super::operation::{Operation, Stop};
 use crate::cluster::{
     BootstrapOffer, EpochClaim, MemberInfo, PostgresReport, PostgresState, Rebuild, Report, Revision, Role,
@@ -42,7 +42,7 @@ pub fn info(config: &Config, raft_id: u64, ledger: &Facts) -> MemberInfo {
 }
 
 /// This node's report.
-pub(super) fn report(core: &Core, seen: &Seen) -> Report {
+pub(super) fn report(core: &Core, seen: &Observation) -> Report {
     let config = &seen.config;
     let unpromotable = why_unpromotable(core, seen).or_else(|| empty_handed(core, seen));
     let offer = offer(core, seen);
@@ -91,7 +91,7 @@ pub(super) fn report(core: &Core, seen: &Seen) -> Report {
 }
 
 /// The warning of a standby that has found its WAL damaged during an election.
-fn damage(core: &Core, seen: &Seen) -> Option<String> {
+fn damage(core: &Core, seen: &Observation) -> Option<String> {
     let promise = core
         .replication
         .promise
@@ -104,7 +104,7 @@ fn damage(core: &Core, seen: &Seen) -> Option<String> {
 }
 
 /// The warning of a standby leader that can never follow the other cluster's primary.
-fn divergence(core: &Core, seen: &Seen) -> Option<String> {
+fn divergence(core: &Core, seen: &Observation) -> Option<String> {
     let remote = seen.elsewhere().and(seen.remote.as_ref())?;
     let probe = seen.probe().filter(|_| !core.requests.fresh_copy)?;
     let timeline = probe.timeline.max(core.standby.timeline(seen.guard.postmaster))?;
@@ -118,7 +118,7 @@ fn divergence(core: &Core, seen: &Seen) -> Option<String> {
 }
 
 /// How far the rebuild of a standby cluster has come, on its leader.
-fn rebuild(core: &Core, seen: &Seen) -> Option<Rebuild> {
+fn rebuild(core: &Core, seen: &Observation) -> Option<Rebuild> {
     let local = seen.probe().and_then(|probe| probe.timeline);
     let remote = seen.remote.as_ref().filter(|remote| remote.is_primary);
     // A cluster that follows through the archive alone has no server to compare with.
@@ -132,7 +132,7 @@ fn rebuild(core: &Core, seen: &Seen) -> Option<Rebuild> {
     core.requests.rebuilds.then_some(phase)
 }
 
-fn why_unpromotable(core: &Core, seen: &Seen) -> Option<String> {
+fn why_unpromotable(core: &Core, seen: &Observation) -> Option<String> {
     let fenced = seen.state.primacy.fencing().is_some();
     let tried = core.health.spared.why(seen.now).map(str::to_owned);
     let unfit = core.health.unfit(seen.now, fenced).or(tried);
@@ -150,12 +150,12 @@ fn why_unpromotable(core: &Core, seen: &Seen) -> Option<String> {
 }
 
 /// PostgreSQL's own message about its failed start, while it is down.
-fn why_not_started<'a>(core: &Core, seen: &'a Seen) -> Option<&'a String> {
+fn why_not_started<'a>(core: &Core, seen: &'a Observation) -> Option<&'a String> {
     let words = seen.server.why_not_started.as_ref();
     words.filter(|_| core.process(seen) == Process::Down)
 }
 
-fn with_words(core: &Core, seen: &Seen, why: String) -> String {
+fn with_words(core: &Core, seen: &Observation, why: String) -> String {
     match why_not_started(core, seen) {
         Some(words) if !why.contains(words) => format!("{why}; PostgreSQL says: {words}"),
         _ => why,
@@ -164,7 +164,7 @@ fn with_words(core: &Core, seen: &Seen, why: String) -> String {
 
 /// Why a former primary without usable data cannot be primary again: another member must take over, or an operator must
 /// decide.
-fn empty_handed(core: &Core, seen: &Seen) -> Option<String> {
+fn empty_handed(core: &Core, seen: &Observation) -> Option<String> {
     let gone = match &core.data.data {
         Data::Absent => Some("its data is gone".to_owned()),
         Data::Broken(why) => Some(format!("its data is broken: {why}")),
@@ -177,7 +177,7 @@ fn empty_handed(core: &Core, seen: &Seen) -> Option<String> {
 
 /// This node's claim to the agreed epoch: `Holding` only if the epoch can still be used, `Ended` only after all its
 /// processes have ended.
-fn epoch_claim(core: &Core, seen: &Seen) -> EpochClaim {
+fn epoch_claim(core: &Core, seen: &Observation) -> EpochClaim {
     let Some((_, epoch)) = seen.state.primacy.last() else {
         return EpochClaim::None;
     };
@@ -215,7 +215,7 @@ fn epoch_claim(core: &Core, seen: &Seen) -> EpochClaim {
     }
 }
 
-fn end_is_known(core: &Core, seen: &Seen) -> bool {
+fn end_is_known(core: &Core, seen: &Observation) -> bool {
     let nothing_there = matches!(core.data.data, Data::Absent | Data::Broken(_));
     let given_up = core.retries.unreadable >= UNREADABLE_AFTER;
     // With synchronous replication the standbys know what was acknowledged, so the report does not wait for a long WAL.
@@ -227,7 +227,7 @@ fn end_is_known(core: &Core, seen: &Seen) -> bool {
     known && core.health.is_known(seen.now)
 }
 
-fn offer(core: &Core, seen: &Seen) -> Option<BootstrapOffer> {
+fn offer(core: &Core, seen: &Observation) -> Option<BootstrapOffer> {
     let config = &seen.config;
     let (existing, end) = (core.data.system_id(), end_brought(core, seen));
     // Existing data may be used without permission; creating a new database needs it.
@@ -257,12 +257,12 @@ fn offer(core: &Core, seen: &Seen) -> Option<BootstrapOffer> {
 
 /// Whether this node would restore a backup and cannot offer it now, as after a failed attempt: others must not begin with older
 /// data meanwhile.
-fn awaits_restore(seen: &Seen, offer: Option<&BootstrapOffer>) -> bool {
+fn awaits_restore(seen: &Observation, offer: Option<&BootstrapOffer>) -> bool {
     seen.state.system_id.is_none() && seen.config.bootstrap.restore.is_some() && offer.is_none()
 }
 
 /// End of the adopted data's WAL: from the running server, else as read from disk.
-fn end_brought(core: &Core, seen: &Seen) -> Option<WalEnd> {
+fn end_brought(core: &Core, seen: &Observation) -> Option<WalEnd> {
     let probe = seen.probe().filter(|_| core.hosts_guest(seen));
     let live = probe.and_then(|probe| {
         Some(WalEnd {
@@ -274,7 +274,7 @@ fn end_brought(core: &Core, seen: &Seen) -> Option<WalEnd> {
 }
 
 /// Whether the adopted data is a standby's; such data cannot bootstrap a cluster.
-fn brings_standby(core: &Core, seen: &Seen) -> bool {
+fn brings_standby(core: &Core, seen: &Observation) -> bool {
     match core.process(seen) {
         Process::Up(Some(role)) => role != Role::Primary,
         _ => core.data.standby,
@@ -282,7 +282,7 @@ fn brings_standby(core: &Core, seen: &Seen) -> bool {
 }
 
 /// The running operation, else the present problem.
-fn activity(core: &Core, seen: &Seen) -> Option<String> {
+fn activity(core: &Core, seen: &Observation) -> Option<String> {
     let Some(operation) = core.under_way.main() else {
         let words = || why_not_started(core, seen).map(|why| format!("PostgreSQL did not start: {why}"));
         let trouble = core.divergence().or_else(|| core.server.trouble.clone());
@@ -312,12 +312,12 @@ fn activity(core: &Core, seen: &Seen) -> Option<String> {
 }
 
 /// Why the running server refuses this daemon's login, if it does.
-fn locked_out(seen: &Seen) -> Option<String> {
+fn locked_out(seen: &Observation) -> Option<String> {
     seen.guard.postmaster?;
     seen.server.refuses_login.clone()
 }
 
-fn postgres_report(core: &Core, seen: &Seen) -> PostgresReport {
+fn postgres_report(core: &Core, seen: &Observation) -> PostgresReport {
     let pid = seen.guard.postmaster;
     let mut report = PostgresReport {
         state: postgres_state(core, seen),
@@ -380,7 +380,7 @@ fn sender(walsender: &WalSender) -> Sender {
 }
 
 /// State of the local PostgreSQL in Patroni's terms.
-fn postgres_state(core: &Core, seen: &Seen) -> PostgresState {
+fn postgres_state(core: &Core, seen: &Observation) -> PostgresState {
     let runs = seen.guard.postmaster.is_some();
     let restarts = core.requests.restarts_after().is_some();
     match core.under_way.main() {
@@ -395,7 +395,7 @@ fn postgres_state(core: &Core, seen: &Seen) -> PostgresState {
         // The server counts as running only once its roles exist: no standby could stream before.
         Some(Operation::Bootstrap { .. } | Operation::Adopt { .. }) => return PostgresState::Starting,
         Some(Operation::Clone { .. }) => return PostgresState::CreatingReplica,
-        Some(Operation::Again { .. } | Operation::Stop(Stop::Restart(_))) => {
+        Some(Operation::RestartStandby { .. } | Operation::Stop(Stop::Restart(_))) => {
             return PostgresState::Restarting;
         }
         Some(Operation::Stop(_)) if restarts => return PostgresState::Restarting,
@@ -416,7 +416,7 @@ fn postgres_state(core: &Core, seen: &Seen) -> PostgresState {
     }
 }
 
-fn role(core: &Core, seen: &Seen) -> Role {
+fn role(core: &Core, seen: &Observation) -> Role {
     match core.process(seen) {
         Process::Up(Some(role)) => role,
         _ if core.server.ended.is_some() => Role::Demoted,
@@ -426,7 +426,7 @@ fn role(core: &Core, seen: &Seen) -> Role {
 }
 
 /// Whether clients may use this node as primary.
-fn gate(core: &Core, seen: &Seen) -> bool {
+fn gate(core: &Core, seen: &Observation) -> bool {
     let writable = seen.probe().is_some_and(|probe| !probe.in_recovery);
     let answers = seen.probed.failing_since.is_none();
     // A late grant does not cancel a fence that has begun.
@@ -439,7 +439,7 @@ fn gate(core: &Core, seen: &Seen) -> bool {
 }
 
 /// Reports, while a pause ends, that this node has a deadline again or no primary.
-fn rearmed(core: &Core, seen: &Seen) -> Option<Revision> {
+fn rearmed(core: &Core, seen: &Observation) -> Option<Revision> {
     let crate::cluster::Pause::Ending { since } = seen.state.pause else {
         return None;
     };
@@ -448,7 +448,7 @@ fn rearmed(core: &Core, seen: &Seen) -> Option<Revision> {
 }
 
 /// Patroni's line on what this node does while it has no action to take.
-pub(super) fn calm(core: &Core, seen: &Seen) -> Option<String> {
+pub(super) fn calm(core: &Core, seen: &Observation) -> Option<String> {
     if !seen.has_postgres() || !core.under_way.is_idle() || core.is_leaving() {
         return None;
     }
@@ -457,7 +457,7 @@ pub(super) fn calm(core: &Core, seen: &Seen) -> Option<String> {
         (Duty::Serve(epoch), _) if core.server.promoted_in == Some(*epoch) => Calm::Leads,
         (Duty::Follow(_), _) if seen.elsewhere().is_some() => Calm::LeadsStandby,
         (Duty::Follow(leader), _) if streams() => Calm::Follows(leader),
-        (Duty::Rest(_), Some(_)) if seen.state.system_id.is_none() && !seen.is_holder() => Calm::Awaits,
+        (Duty::Wait(_), Some(_)) if seen.state.system_id.is_none() && !seen.is_holder() => Calm::Awaits,
         _ => return None,
     };
     Some(lines::calm(&seen.config.name, state, seen.state.pause.is_on()))

@@ -11,7 +11,7 @@
 //! primary.
 
 use super::restart_request::Request;
-use crate::cluster::{Done, Epoch, Moment};
+use crate::cluster::{Epoch, Moment, OrderResponse};
 use crate::node::ledger::Facts;
 
 /// Time allowed for everything before the start, ms. The client gets an error if the restart takes longer than this and the
@@ -91,22 +91,27 @@ impl Requests {
     }
 
     /// Schedules a restart of the server that was started at `started`.
-    pub(super) fn schedule(&mut self, request: Request, started: Option<String>, paused: bool) -> Done {
+    pub(super) fn schedule(
+        &mut self,
+        request: Request,
+        started: Option<String>,
+        paused: bool,
+    ) -> OrderResponse {
         if paused {
-            return Done::text(500, "Can't schedule restart in the paused state");
+            return OrderResponse::text(500, "Can't schedule restart in the paused state");
         }
         if self.scheduled.is_some() {
-            return Done::text(409, "Another restart is already scheduled");
+            return OrderResponse::text(409, "Another restart is already scheduled");
         }
         self.scheduled = Some(Scheduled { request, started });
-        Done::text(202, "Restart scheduled")
+        OrderResponse::text(202, "Restart scheduled")
     }
 
     /// Cancels the scheduled restart.
-    pub(super) fn cancel(&mut self) -> Done {
+    pub(super) fn cancel(&mut self) -> OrderResponse {
         match self.scheduled.take() {
-            Some(_) => Done::text(200, "scheduled restart deleted"),
-            None => Done::text(404, "no restarts are scheduled"),
+            Some(_) => OrderResponse::text(200, "scheduled restart deleted"),
+            None => OrderResponse::text(404, "no restarts are scheduled"),
         }
     }
 

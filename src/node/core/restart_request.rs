@@ -1,7 +1,7 @@
 //! Parses `POST /restart`: conditions and time. Errors have Patroni's wording.
 
 use crate::cluster::schedule::schedule;
-use crate::cluster::{Done, PostgresReport, When};
+use crate::cluster::{OrderResponse, PostgresReport, When};
 use serde_json::{Map, Value};
 
 /// A valid request.
@@ -23,7 +23,7 @@ pub(super) struct Request {
 
 impl Request {
     /// Parses the body; returns the response for its first error.
-    pub(super) fn read(body: &Map<String, Value>, now_ms: u64) -> Result<Self, Done> {
+    pub(super) fn read(body: &Map<String, Value>, now_ms: u64) -> Result<Self, OrderResponse> {
         let mut request = Self::default();
         let mut shown = body.clone();
         for (key, value) in body {
@@ -42,18 +42,18 @@ impl Request {
                 }
                 "role" => {
                     let why = "PostgreSQL role should be either primary, standby_leader, or replica";
-                    return Err(Done::text(400, why));
+                    return Err(OrderResponse::text(400, why));
                 }
                 "postgres_version" => request.older_than = Some(version(&text)?),
                 "timeout" => {
                     let seconds = crate::config::seconds(&text).filter(|seconds| *seconds > 0);
                     let why = "Timeout should be a positive number of seconds";
-                    request.timeout_s = Some(seconds.ok_or_else(|| Done::text(400, why))?);
+                    request.timeout_s = Some(seconds.ok_or_else(|| OrderResponse::text(400, why))?);
                 }
                 "restart_pending" => request.pending = true,
                 other => {
                     let why = format!("Unknown filter for the scheduled restart: {other}");
-                    return Err(Done::text(400, why));
+                    return Err(OrderResponse::text(400, why));
                 }
             }
         }
@@ -72,9 +72,9 @@ impl Request {
 }
 
 /// `15.4` is 150004; versions before 10 have three parts.
-fn version(text: &str) -> Result<u32, Done> {
+fn version(text: &str) -> Result<u32, OrderResponse> {
     let parts: Result<Vec<u32>, _> = text.split('.').map(str::parse).collect();
-    let parts = parts.map_err(|_| Done::text(400, format!("Invalid PostgreSQL version: {text}")))?;
+    let parts = parts.map_err(|_| OrderResponse::text(400, format!("Invalid PostgreSQL version: {text}")))?;
     match parts[..] {
         [major, minor] if major >= 10 => Ok(major.saturating_mul(10_000).saturating_add(minor)),
         [first, second, third] => Ok(first
@@ -83,7 +83,7 @@ fn version(text: &str) -> Result<u32, Done> {
             .saturating_add(third)),
         _ => {
             let why = format!("Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: {text}");
-            Err(Done::text(400, why))
+            Err(OrderResponse::text(400, why))
         }
     }
 }
@@ -95,7 +95,7 @@ mod tests {
 
     const NOW: u64 = 1_795_228_892_000;
 
-    fn read(body: &str) -> Result<Request, Done> {
+    fn read(body: &str) -> Result<Request, OrderResponse> {
         Request::read(&serde_json::from_str(body).unwrap(), NOW)
     }
 
@@ -135,7 +135,7 @@ mod tests {
                 "Cannot schedule restart in the past",
             ),
         ] {
-            assert_eq!(read(body), Err(Done::text(status, text)), "{body}");
+            assert_eq!(read(body), Err(OrderResponse::text(status, text)), "{body}");
         }
     }
 

@@ -2,7 +2,7 @@
 //! hanging archive would keep it from following a new primary, and from being promoted.
 
 use super::Core;
-use super::observation::Seen;
+use super::observation::Observation;
 use crate::cluster::{Epoch, Lsn, Moment};
 use crate::postgres::RestoreGate;
 
@@ -22,7 +22,7 @@ pub(super) struct ArchiveNeed {
 
 impl ArchiveNeed {
     /// Takes in the newest probe. `redo`: where a standby that accepts no connections yet began its recovery.
-    pub(super) fn look(&mut self, seen: &Seen, redo: Option<Lsn>) {
+    pub(super) fn look(&mut self, seen: &Observation, redo: Option<Lsn>) {
         let (of, probe) = ((seen.guard.postmaster, seen.state.epoch), seen.probe());
         if of != self.of
             || of.0.is_none()
@@ -56,7 +56,7 @@ impl ArchiveNeed {
 
 impl Core {
     /// What the local server may fetch from the archive now.
-    pub(super) fn restore_gate(&self, seen: &Seen) -> RestoreGate {
+    pub(super) fn restore_gate(&self, seen: &Observation) -> RestoreGate {
         let is_restored_alone = self.retries.copies > 0 && seen.restores_alone();
         let is_needed = self.standby.archive.is_needed || seen.has_no_upstream() || is_restored_alone;
         match seen.state.timeline() {

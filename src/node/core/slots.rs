@@ -2,8 +2,8 @@
 //! are needed, periodically while there are slots to advance, to drop or to repair.
 
 use super::failsafe::Pledge;
-use super::observation::Seen;
-use super::operation::{Operation, Wanted};
+use super::observation::Observation;
+use super::operation::{DesiredConfig, Operation};
 use crate::cluster::{
     Endpoint, Epoch, Lsn, MemberName, Moment, PermanentSlot, Report, Settings, SlotPattern,
 };
@@ -107,7 +107,7 @@ impl SlotKeeper {
     }
 
     /// Takes in which members are heard, and which postmaster runs.
-    pub(super) fn look(&mut self, seen: &Seen) {
+    pub(super) fn look(&mut self, seen: &Observation) {
         let heard = seen.answer.digest.iter();
         let heard = heard.map(|seen| (seen.report.member(), seen.age_ms));
         self.last_heard.look(&seen.state, heard, seen.answer.at, seen.now);
@@ -122,7 +122,7 @@ impl SlotKeeper {
     }
 
     /// The members whose slots belong on this node.
-    pub(super) fn needed(&self, seen: &Seen, is_primary: bool) -> Slots {
+    pub(super) fn needed(&self, seen: &Observation, is_primary: bool) -> Slots {
         let (me, now) = (&seen.config.name, seen.now);
         let mut slots = slots(me, is_primary, &seen.state, &seen.settings, &self.last_heard, now);
         slots.drop.retain(|name| may_drop(&seen.settings, name));
@@ -131,7 +131,12 @@ impl SlotKeeper {
 
     /// The maintenance that is due on a serving primary. `settled`: its first checkpoint is written; permanent slots, which an
     /// operator's mistake can make fail, do not delay that.
-    pub(super) fn due_on_primary(&self, seen: &Seen, ledger: &Facts, settled: bool) -> Option<SlotWork> {
+    pub(super) fn due_on_primary(
+        &self,
+        seen: &Observation,
+        ledger: &Facts,
+        settled: bool,
+    ) -> Option<SlotWork> {
         let slots = self.needed(seen, true);
         let gone = |name: &&MemberName| seen.state.member(name).is_none() && may_drop(&seen.settings, name);
         let taken_out = seen.state.removed.keys().filter(gone).cloned().collect();
@@ -174,7 +179,12 @@ impl SlotKeeper {
     }
 
     /// The maintenance that is due on a standby.
-    pub(super) fn due_on_standby(&self, seen: &Seen, ledger: &Facts, pledge: &Pledge) -> Option<SlotWork> {
+    pub(super) fn due_on_standby(
+        &self,
+        seen: &Observation,
+        ledger: &Facts,
+        pledge: &Pledge,
+    ) -> Option<SlotWork> {
         let slots = self.needed(seen, false);
         let permanent = permanent(seen, false);
         let source = seen.source().unwrap_or(&seen.config.name);
@@ -213,7 +223,7 @@ impl SlotKeeper {
     }
 
     /// At once if other slots are needed, else periodically.
-    fn is_due(&self, work: &SlotWork, is_restless: bool, seen: &Seen) -> bool {
+    fn is_due(&self, work: &SlotWork, is_restless: bool, seen: &Observation) -> bool {
         let same = |known: &SlotWork| {
             known.slots == work.slots
                 && known.taken_out == work.taken_out
@@ -227,7 +237,7 @@ impl SlotKeeper {
     }
 
     /// Records that this maintenance begins.
-    pub(super) fn begun(&mut self, work: &SlotWork, seen: &Seen) {
+    pub(super) fn begun(&mut self, work: &SlotWork, seen: &Observation) {
         let (least, most) = PACE_MS;
         let pace_ms = seen.settings.loop_wait_s.saturating_mul(1_000).clamp(least, most);
         let is_known = |known: &SlotWork| work.awaited.is_subset(&known.awaited);
@@ -270,7 +280,7 @@ impl SlotKeeper {
     }
 
     /// The restart that this standby needs to get logical slots, or to get rid of them.
-    pub(super) fn restart(&self, seen: &Seen, wanted: Wanted) -> Option<Operation> {
+    pub(super) fn restart(&self, seen: &Observation, wanted: DesiredConfig) -> Option<Operation> {
         let LogicalSlots {
             missing, stranded, ..
         } = self.logical.clone();
@@ -306,7 +316,7 @@ impl SlotKeeper {
 
     /// Whether a logical slot would serve its subscriber after a promotion. The last maintenance may be seconds old, so the
     /// probe must confirm that the copy still exists, and matches the primary's slot.
-    fn is_usable(&self, seen: &Seen, name: &String) -> bool {
+    fn is_usable(&self, seen: &Observation, name: &String) -> bool {
         let was_complete = self.logical.complete.contains(name) || self.logical.marked.contains(name);
         let Some(probe) = seen.probe() else {
             return was_complete;
@@ -319,7 +329,7 @@ impl SlotKeeper {
     }
 
     /// Logical slots that would be lost if this standby were promoted now.
-    pub(super) fn lacking(&self, seen: &Seen) -> BTreeSet<String> {
+    pub(super) fn lacking(&self, seen: &Observation) -> BTreeSet<String> {
         let Some(probe) = seen.probe().filter(|probe| probe.in_recovery && may_lead(seen)) else {
             return BTreeSet::new();
         };
@@ -338,7 +348,7 @@ impl SlotKeeper {
     }
 
     /// Permanent logical slots of this standby that would not be complete after its promotion.
-    pub(super) fn incomplete(&self, seen: &Seen) -> Vec<String> {
+    pub(super) fn incomplete(&self, seen: &Observation) -> Vec<String> {
         let permanent = permanent(seen, false).into_iter();
         let logical = permanent.filter(|(_, slot)| *slot != PermanentSlot::Physical);
         let mut names: Vec<String> = logical.map(|(name, _)| name).collect();
@@ -348,14 +358,14 @@ impl SlotKeeper {
 }
 
 /// The newest report of the present or last primary.
-fn primary_report(seen: &Seen) -> Option<&Report> {
+fn primary_report(seen: &Observation) -> Option<&Report> {
     let (primary, _) = seen.state.primacy.last()?;
     let mut reports = seen.answer.digest.iter().map(|seen| &seen.report);
     reports.find(|report| report.member() == primary)
 }
 
 /// On a primary, the definition of each logical slot that can outlast a switchover.
-pub(super) fn definitions(seen: &Seen) -> BTreeMap<String, String> {
+pub(super) fn definitions(seen: &Observation) -> BTreeMap<String, String> {
     let primary = seen.probe().filter(|probe| !probe.in_recovery);
     let slots = primary.into_iter().flat_map(|probe| &probe.logical_slots);
     let durable = slots.filter(|(_, slot)| slot.is_durable);
@@ -365,20 +375,20 @@ pub(super) fn definitions(seen: &Seen) -> BTreeMap<String, String> {
 }
 
 /// Whether this node may become a primary that subscribers use.
-fn may_lead(seen: &Seen) -> bool {
+fn may_lead(seen: &Observation) -> bool {
     seen.state.member(&seen.config.name).is_some_and(is_promotable) && !seen.state.primacy.is_standby()
 }
 
 /// Whether this node always streams from a primary. The tag counts, not the present source: a change between PostgreSQL's copies of
 /// slots and ours costs a restart.
-fn is_direct(seen: &Seen) -> bool {
+fn is_direct(seen: &Observation) -> bool {
     let tags = &seen.config.tags;
     tags.replicatefrom.is_none() && !tags.nostream && !seen.state.primacy.is_standby()
 }
 
 /// Whether PostgreSQL synchronizes logical slots here; `None` leaves that to the operator. It can do so only from a primary, and goes on
 /// while it has copies, because nothing else advances or drops them.
-pub(super) fn synchronization(seen: &Seen) -> Option<bool> {
+pub(super) fn synchronization(seen: &Observation) -> Option<bool> {
     if !is_direct(seen) {
         return Some(false);
     }
@@ -389,7 +399,7 @@ pub(super) fn synchronization(seen: &Seen) -> Option<bool> {
 }
 
 /// Where this node's last time as primary ended; `None` if it never was one.
-fn primary_until(seen: &Seen, ledger: &Facts) -> Option<Lsn> {
+fn primary_until(seen: &Observation, ledger: &Facts) -> Option<Lsn> {
     let mut later = seen
         .state
         .timelines
@@ -402,7 +412,7 @@ fn primary_until(seen: &Seen, ledger: &Facts) -> Option<Lsn> {
 }
 
 /// The permanent slots that belong on this server: on a standby only where it may be promoted, and not the one that it uses itself.
-fn permanent(seen: &Seen, is_primary: bool) -> BTreeMap<String, PermanentSlot> {
+fn permanent(seen: &Observation, is_primary: bool) -> BTreeMap<String, PermanentSlot> {
     let me = &seen.config.name;
     // Nobody uses the slots of a standby cluster, and nothing would ever advance them.
     if seen.state.primacy.is_standby() || !is_primary && !may_lead(seen) {
@@ -419,7 +429,7 @@ fn permanent(seen: &Seen, is_primary: bool) -> BTreeMap<String, PermanentSlot> {
 
 /// Slots that were permanent here and are no longer. Those of members are dropped as such.
 fn dismissed(
-    seen: &Seen,
+    seen: &Observation,
     ledger: &Facts,
     permanent: &BTreeMap<String, PermanentSlot>,
     members: &Slots,
@@ -434,7 +444,7 @@ fn dismissed(
     ledger.slots.iter().filter(is_over).cloned().collect()
 }
 
-fn positions(seen: &Seen, slots: &Slots) -> Vec<(MemberName, Lsn)> {
+fn positions(seen: &Observation, slots: &Slots) -> Vec<(MemberName, Lsn)> {
     let timeline = seen.probe().and_then(|probe| probe.timeline);
     reached(
         &slots.keep,

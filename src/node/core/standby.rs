@@ -1,7 +1,7 @@
 //! What this node remembers of its running standby: its stream, the timelines it has seen, and whether its WAL is doubted.
 
 use super::data::DataDirStatus;
-use super::observation::Seen;
+use super::observation::Observation;
 use crate::cluster::{Epoch, Lsn, Moment, Timeline, WalEnd};
 use crate::decide::duty::Data;
 use crate::postgres::Probe;
@@ -42,7 +42,7 @@ impl Standby {
     }
 
     /// Takes in the newest probe. Returns why the standby can never stream again, if it cannot.
-    pub(super) fn look(&mut self, seen: &Seen, data: &mut DataDirStatus) -> Option<String> {
+    pub(super) fn look(&mut self, seen: &Observation, data: &mut DataDirStatus) -> Option<String> {
         let (Some(pid), Some(probe)) = (seen.guard.postmaster, seen.probe()) else {
             self.adrift_since = None;
             return None;
@@ -90,7 +90,7 @@ impl Standby {
 
     /// Why this standby, which does not stream from a healthy primary, waits for ever: the primary has removed WAL that it
     /// needs. A removed segment never comes back, so an outdated report only makes the standby wait longer.
-    fn is_stranded(&mut self, seen: &Seen, probe: &Probe) -> Option<String> {
+    fn is_stranded(&mut self, seen: &Observation, probe: &Probe) -> Option<String> {
         let replayed = probe.replayed?;
         let since = match self.still {
             Some((at, since)) if at == replayed => since,

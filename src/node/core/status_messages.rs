@@ -1,6 +1,6 @@
 //! Patroni's messages about this node's state, each when the state is reached.
 
-use super::observation::Seen;
+use super::observation::Observation;
 use crate::cluster::{Epoch, MemberName, SyncMode};
 use crate::decide::lines::{NOT_ALLOWED, not_me};
 use crate::decide::slots::is_promotable;
@@ -21,7 +21,7 @@ pub(super) struct Lines {
 
 impl Lines {
     /// The messages that have become true; `calm`: what this node does while it has no action to take.
-    pub(super) fn look(&mut self, seen: &Seen, calm: Option<String>) -> Vec<String> {
+    pub(super) fn look(&mut self, seen: &Observation, calm: Option<String>) -> Vec<String> {
         let mut lines = Vec::new();
         let me = &seen.config.name;
         if let Some((holder, _)) = seen.state.primacy.held()
@@ -47,7 +47,7 @@ impl Lines {
     }
 
     /// The warning of a strict primary without standbys, when it becomes one.
-    pub(super) fn delays(&mut self, seen: &Seen) -> Option<&'static str> {
+    pub(super) fn delays(&mut self, seen: &Observation) -> Option<&'static str> {
         let settings = &seen.settings;
         let quorum = seen.state.sync.current().filter(|_| seen.is_holder());
         let delays = settings.synchronous_mode_strict

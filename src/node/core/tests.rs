@@ -12,7 +12,7 @@ use crate::decide::script::Scenario;
 use crate::decide::script_words::{fork, number, timeline, wal_end, words};
 use crate::guard::GuardState;
 use crate::node::ledger::Doing;
-use crate::postgres::{Control, DataDir, InForce, LeftLog, Probe};
+use crate::postgres::{Control, DataDir, InForce, Probe, WalOnDisk};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 /// One node under test.
 struct Bench {
     cluster: Scenario,
-    seen: Seen,
+    seen: Observation,
     core: Core,
     ledger: Facts,
     disk: Result<(), String>,
@@ -48,7 +48,7 @@ impl Bench {
         let section = config.postgresql.as_ref().unwrap();
         let settings = Arc::new(cluster.settings.clone());
         let effective = Arc::new(config::effective(section, "story", &settings, 15));
-        let seen = Seen {
+        let seen = Observation {
             now: cluster.now,
             wall_ms: cluster.wall_ms,
             remote: None,
@@ -57,8 +57,8 @@ impl Bench {
             settings,
             effective,
             answer: LeaderAnswer::default(),
-            group: GroupSeen::default(),
-            holder: HolderSeen::default(),
+            group: GroupObservation::default(),
+            holder: HolderObservation::default(),
             guard: GuardState {
                 connected: true,
                 clean: true,
@@ -66,10 +66,10 @@ impl Bench {
             },
             heartbeat: 0,
             probed: Probed::default(),
-            server: ServerSeen::default(),
-            lease: LeaseSeen {
+            server: ServerObservation::default(),
+            lease: LeaseObservation {
                 is_bound: true,
-                ..LeaseSeen::default()
+                ..LeaseObservation::default()
             },
             progress: None,
             vip: VipStatus::No,
@@ -201,21 +201,25 @@ impl Bench {
         };
         let end = value("end").map(wal_end);
         let done = match how {
-            "done" => Done::Good,
-            "started" => Done::Started { raised: false },
-            "promoted" => Done::Promoted(Epoch(number(value("epoch").unwrap())), value("fork").map(fork)),
-            "promised" => Done::Promised(Promise::new(Epoch(number(value("epoch").unwrap())), end.unwrap())),
-            "read" => Done::End(
-                end.map(|end| LeftLog {
+            "done" => OperationResult::Succeeded,
+            "started" => OperationResult::Started { raised: false },
+            "promoted" => {
+                OperationResult::Promoted(Epoch(number(value("epoch").unwrap())), value("fork").map(fork))
+            }
+            "promised" => {
+                OperationResult::Promised(Promise::new(Epoch(number(value("epoch").unwrap())), end.unwrap()))
+            }
+            "read" => OperationResult::End(
+                end.map(|end| WalOnDisk {
                     end,
                     redo: end.lsn,
                     is_damaged: false,
                 }),
                 value("fork").map(fork),
             ),
-            "found" => Done::Inspected(found(words), None),
-            "failed" => Done::Failed(value("why").unwrap().to_owned()),
-            "not-promoted" => Done::NotPromoted(
+            "found" => OperationResult::Inspected(found(words), None),
+            "failed" => OperationResult::Failed(value("why").unwrap().to_owned()),
+            "not-promoted" => OperationResult::NotPromoted(
                 Epoch(number(value("epoch").unwrap())),
                 value("why").unwrap().to_owned(),
             ),
@@ -365,7 +369,7 @@ fn found(words: &[(String, String)]) -> DataDir {
 
 /// What an operation is given, as far as an operator would want to know.
 fn described(operation: &Operation) -> String {
-    let configured = |wanted: &Wanted| {
+    let configured = |wanted: &DesiredConfig| {
         let from = wanted.upstream.as_ref().map(|upstream| {
             let alias = upstream.alias.as_ref().map(|alias| format!(" as '{alias}'"));
             format!(" from {}{}", upstream.host, alias.unwrap_or_default())
@@ -374,7 +378,9 @@ fn described(operation: &Operation) -> String {
         format!("{}{}", from.unwrap_or_default(), names.unwrap_or_default())
     };
     match operation {
-        Operation::Standby(wanted) | Operation::Raise(wanted) | Operation::Again { wanted, .. } => {
+        Operation::StartStandby(wanted)
+        | Operation::RestartForParameters(wanted)
+        | Operation::RestartStandby { wanted, .. } => {
             format!("{}{}", operation.label(), configured(wanted))
         }
         Operation::Configure { wanted, .. } => format!("configure{}", configured(wanted)),

@@ -2,7 +2,7 @@
 //! its copy, and notices a standby that cannot replay the primary's WAL.
 
 use super::Core;
-use super::observation::Seen;
+use super::observation::Observation;
 use super::operation::{Operation, Stop};
 use crate::cluster::{Fork, Lsn, Moment, WalEnd, WalStatus};
 use crate::decide::duty::{Data, Duty, Process};
@@ -57,7 +57,7 @@ impl WalWatch {
     }
 
     /// Takes in the primary's newest report; returns whether `own` is certainly beyond the end of its WAL.
-    fn is_ahead(&mut self, own: Option<WalEnd>, seen: &Seen) -> bool {
+    fn is_ahead(&mut self, own: Option<WalEnd>, seen: &Observation) -> bool {
         let before = self.ahead.take();
         self.ahead = seen.holder_report().and_then(|(primary, _, epoch)| {
             let own = own.filter(|own| Some(own.timeline) == seen.state.timeline())?.lsn;
@@ -80,7 +80,7 @@ impl WalWatch {
 impl Core {
     /// Called when the daemon has caught up with the leader. If an epoch was assigned to this node before, the decision rested on
     /// WAL that this daemon has not seen, and an old ledger does not show that the epoch was used. So the leader decides again.
-    pub(super) fn give_up_earlier_epoch(&mut self, seen: &Seen) {
+    pub(super) fn give_up_earlier_epoch(&mut self, seen: &Observation) {
         let state = &seen.state;
         let is_same_data = state.system_id.is_some() && self.wal.started_with == state.system_id;
         if let Some((_, epoch)) = state.primacy.last()
@@ -94,7 +94,7 @@ impl Core {
     }
 
     /// Takes in the recorded status of this copy, and the progress of its replay.
-    pub(super) fn watch_wal(&mut self, seen: &Seen) {
+    pub(super) fn watch_wal(&mut self, seen: &Observation) {
         let is_down = self.process(seen) == Process::Down;
         let was_away =
             self.data.unavailable.is_some() || matches!(self.data.data, Data::Absent | Data::Broken(_));
@@ -147,7 +147,7 @@ impl Core {
 
     /// Treats data that ends before `reached` like missing data: it is not started, promises nothing, and is replaced once
     /// another member is primary.
-    fn withdraw_lost(&mut self, reached: WalEnd, seen: &Seen) {
+    fn withdraw_lost(&mut self, reached: WalEnd, seen: &Observation) {
         let lost = self.wal_end(seen).filter(|end| *end < reached);
         if let Some(end) = lost.filter(|_| self.under_way.is_idle()) {
             let why = format!(
@@ -163,23 +163,23 @@ impl Core {
     }
 
     /// The duty that the status of this copy leaves of `owed`.
-    pub(super) fn restrict_by_wal(&self, owed: Duty, seen: &Seen) -> Duty {
+    pub(super) fn restrict_by_wal(&self, owed: Duty, seen: &Observation) -> Duty {
         let uses_data = matches!(
             owed,
-            Duty::Follow(_) | Duty::Stand | Duty::Rewind(..) | Duty::Clone(..)
+            Duty::Follow(_) | Duty::StandbyWithoutUpstream | Duty::Rewind(..) | Duty::Clone(..)
         );
         let is_down = self.process(seen) == Process::Down;
         // A running server is not stopped: the WAL with which it would recover may have been overwritten.
         if let Some(why) = self.divergence()
             && (uses_data || matches!(owed, Duty::Promise(_)))
         {
-            return Duty::Rest(why);
+            return Duty::Wait(why);
         }
         let is_unchecked = matches!(self.wal_status(seen), Some(WalStatus::Unchecked(_)));
         // Data from before a major upgrade cannot be compared.
         let is_comparable = self.data.system_id() == seen.state.system_id;
         if is_unchecked && is_comparable && uses_data && is_down && self.wal_end(seen).is_some() {
-            return Duty::Rest("waiting for the leader to compare its WAL with the primary's".to_owned());
+            return Duty::Wait("waiting for the leader to compare its WAL with the primary's".to_owned());
         }
         owed
     }
@@ -190,7 +190,7 @@ impl Core {
     }
 
     /// The end of the last whole record on disk, if it was read and no WAL was received or written since.
-    pub(super) fn wal_end(&self, seen: &Seen) -> Option<WalEnd> {
+    pub(super) fn wal_end(&self, seen: &Observation) -> Option<WalEnd> {
         let Data::Present { end, .. } = self.data.data else {
             return None;
         };
@@ -209,13 +209,13 @@ impl Core {
     }
 
     /// Whether this reconnected standby has replayed WAL that it received from the present primary.
-    pub(super) fn continues_replay(&self, seen: &Seen) -> bool {
+    pub(super) fn continues_replay(&self, seen: &Observation) -> bool {
         let had = self.wal.reconnected.and_then(|(_, had)| had);
         had.is_some() && seen.probe().is_some_and(|probe| probe.replayed > had)
     }
 
     /// Whether the end of the WAL is about to be known.
-    pub(super) fn is_reading_wal(&self, seen: &Seen) -> bool {
+    pub(super) fn is_reading_wal(&self, seen: &Observation) -> bool {
         match self.data.data {
             Data::Unknown => self.data.unavailable.is_none(),
             Data::Present { end: None, .. } => {
@@ -226,7 +226,7 @@ impl Core {
     }
 
     /// Reads the WAL of a running standby: if it has received more than the stopped primary has, or its replay is stalled.
-    pub(super) fn read_received_wal(&self, seen: &Seen) -> Option<Operation> {
+    pub(super) fn read_received_wal(&self, seen: &Observation) -> Option<Operation> {
         let probe = seen.probe().filter(|probe| probe.received > probe.replayed)?;
         let primary = seen
             .holder_report()
@@ -247,7 +247,7 @@ impl Core {
     }
 
     /// Restarts a standby that cannot replay what it has received: PostgreSQL fetches such WAL again only after a restart.
-    pub(super) fn fetch_wal_again(&self, seen: &Seen) -> Option<Operation> {
+    pub(super) fn fetch_wal_again(&self, seen: &Observation) -> Option<Operation> {
         let is_due = self.cannot_replay(seen) && self.wal_status(seen).is_none() && !seen.state.pause.is_on();
         let (replayed, _) = self.wal.stalled.filter(|_| is_due)?;
         let why = format!("the WAL that it received after {replayed} is damaged, and is fetched again");
@@ -255,7 +255,7 @@ impl Core {
     }
 
     /// What tells the WAL that only this copy has from the cluster's.
-    pub(super) fn cluster_history(&self, seen: &Seen) -> ClusterHistory {
+    pub(super) fn cluster_history(&self, seen: &Observation) -> ClusterHistory {
         let forks = seen.state.timelines.iter().map(|promotion| Fork {
             timeline: promotion.timeline,
             parent: promotion.parent,
@@ -273,7 +273,7 @@ impl Core {
         }
     }
 
-    fn wal_status(&self, seen: &Seen) -> Option<WalStatus> {
+    fn wal_status(&self, seen: &Observation) -> Option<WalStatus> {
         let (name, ledger) = (&seen.config.name, &self.ledger);
         // The new incarnation of data that was found may not be registered yet.
         let inherited = seen
@@ -286,7 +286,7 @@ impl Core {
     }
 
     /// Whether the standby neither streams nor replays what it has received.
-    fn is_stalled(&self, seen: &Seen) -> bool {
+    fn is_stalled(&self, seen: &Observation) -> bool {
         let waits = seen.probe().is_some_and(|probe| !probe.is_streaming());
         waits
             && self
@@ -296,7 +296,7 @@ impl Core {
     }
 
     /// Whether it is stalled because the next record is damaged, and not by an incomplete one, a pause, a delay or a query.
-    fn cannot_replay(&self, seen: &Seen) -> bool {
+    fn cannot_replay(&self, seen: &Observation) -> bool {
         let readable = self.wal_end(seen).zip(self.wal.stalled);
         self.is_stalled(seen)
             && self.data.is_damaged
@@ -305,7 +305,7 @@ impl Core {
 }
 
 /// Whether replay waits because of a pause, a delay or a query.
-fn is_held_up(seen: &Seen) -> bool {
+fn is_held_up(seen: &Observation) -> bool {
     let delays = seen.effective.recovery.contains_key("recovery_min_apply_delay");
     delays
         || seen

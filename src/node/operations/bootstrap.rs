@@ -4,11 +4,11 @@
 //! ledger says so: interrupted data is recognized, and moved aside before the next attempt. Existing data is never removed.
 
 use super::restart::serve_from_disk;
-use super::start_deadline::Patience;
+use super::start_deadline::StartDeadline;
 use super::{Successors, blocking, in_epoch, text};
 use crate::cluster::{Epoch, Timeline};
 use crate::config::Restore;
-use crate::node::core::{Done, Wanted};
+use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::recovery_parameters;
 use tokio::sync::watch;
@@ -17,11 +17,11 @@ use tokio::sync::watch;
 /// of any other member's data.
 pub(super) async fn bootstrap(
     ops: PostgresOps,
-    wanted: Wanted,
+    wanted: DesiredConfig,
     epoch: Epoch,
     (create, others): (bool, Option<Timeline>),
     (successors, progress): (Successors, watch::Sender<Option<String>>),
-) -> Done {
+) -> OperationResult {
     let work = async {
         let settings = &wanted.settings;
         let backup = ops.settings.config.bootstrap.restore.as_ref().filter(|_| create);
@@ -35,7 +35,7 @@ pub(super) async fn bootstrap(
         } else {
             ops.configure(&wanted).await?;
         }
-        let patience = Patience::new(settings.postgresql.pg_ctl_timeout_s, move || successors.exist());
+        let patience = StartDeadline::new(settings.postgresql.pg_ctl_timeout_s, move || successors.exist());
         serve_from_disk(&ops, settings, epoch, patience).await?;
         let roles = ops.postgres.create_roles(&ops.session, create).await;
         roles.map_err(text)?;
@@ -51,7 +51,7 @@ pub(super) async fn bootstrap(
 async fn restore(
     ops: &PostgresOps,
     backup: &Restore,
-    wanted: &Wanted,
+    wanted: &DesiredConfig,
     progress: watch::Sender<Option<String>>,
 ) -> Result<(), String> {
     let failed = |why: String| format!("bootstrap.{}: {why}", backup.name);
@@ -82,7 +82,7 @@ async fn check_timeline(ops: &PostgresOps, others: Option<Timeline>) -> Result<(
 }
 
 /// Makes an adopted primary the first one of this cluster: without a restart, but with our configuration and roles.
-pub(super) async fn adopt(ops: PostgresOps, wanted: Wanted, epoch: Epoch) -> Done {
+pub(super) async fn adopt(ops: PostgresOps, wanted: DesiredConfig, epoch: Epoch) -> OperationResult {
     let work = async {
         ops.configure(&wanted).await?;
         ops.postgres.data().set_standby_signal(true).map_err(text)?;

@@ -7,7 +7,7 @@
 use super::{blocking, demote, text};
 use crate::clock;
 use crate::cluster::{Lsn, MemberName, Revision, UpgradeOrder};
-use crate::node::core::{Done, VersionChange, Wanted};
+use crate::node::core::{DesiredConfig, OperationResult, VersionChange};
 use crate::node::postgres_ops::PostgresOps;
 use crate::node::second::{self, InPlace, SecondServer};
 use crate::postgres::{Database, OperatorFiles, PostgresError, SecondData, Session};
@@ -151,10 +151,10 @@ async fn give_up(ops: &PostgresOps, change: &VersionChange, me: &MemberName, why
 /// Stops the primary once its second server has everything, and has the cluster agree that this one goes on.
 pub(super) async fn change_version(
     ops: &PostgresOps,
-    wanted: &Wanted,
+    wanted: &DesiredConfig,
     change: &VersionChange,
     me: &MemberName,
-) -> Done {
+) -> OperationResult {
     let complete = UpgradeOrder::Complete {
         member: me.clone(),
         epoch: change.epoch,
@@ -182,19 +182,19 @@ pub(super) async fn change_version(
         ops.second.agree(complete).await
     };
     let Err(why) = outcome.await else {
-        return Done::Good;
+        return OperationResult::Succeeded;
     };
     if let Err(worse) = reopen(ops, wanted).await {
         tracing::warn!("the primary stays closed until its settings are written again: {worse}");
     }
     give_up(ops, change, me, &why).await;
-    Done::Failed(why)
+    OperationResult::Failed(why)
 }
 
 /// Closes the primary and stops both servers. Returns the position up to which the second one, which is ready to take over, has everything.
 async fn hand_over(
     ops: &PostgresOps,
-    wanted: &Wanted,
+    wanted: &DesiredConfig,
     second: &mut SecondServer,
     change: &VersionChange,
 ) -> Result<Lsn, String> {
@@ -204,7 +204,7 @@ async fn hand_over(
         if let Err(why) = old.drain(ops.guard.watch().latest().postmaster).await {
             tracing::debug!("{why}");
         }
-        let closed = Wanted {
+        let closed = DesiredConfig {
             closes: true,
             ..wanted.clone()
         };
@@ -248,7 +248,7 @@ async fn hand_over(
 }
 
 /// Admits writing clients again if the server still runs; a stopped one gets its settings at its next start.
-async fn reopen(ops: &PostgresOps, wanted: &Wanted) -> Result<(), String> {
+async fn reopen(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), String> {
     ops.configure(wanted).await?;
     if ops.guard.watch().latest().postmaster.is_some() {
         ops.session.reload().await.map_err(text)?;

@@ -4,29 +4,33 @@
 //! later start. An interruption is repeated.
 
 use super::promote::STREAM_END_MS;
-use super::start_deadline::Patience;
+use super::start_deadline::StartDeadline;
 use super::{ASK_EVERY, text, until};
 use crate::clock;
 use crate::cluster::{Epoch, Lsn, Moment, Promise};
-use crate::node::core::{Done, Wanted};
+use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::Probe;
 
 /// Starts a standby.
-pub(super) async fn start(ops: &PostgresOps, wanted: &Wanted) -> Done {
+pub(super) async fn start(ops: &PostgresOps, wanted: &DesiredConfig) -> OperationResult {
     let work = async {
         ops.configure(wanted).await?;
         ops.postgres.data().set_standby_signal(true).map_err(text)?;
         ops.start(&wanted.settings, None).await
     };
     match work.await {
-        Ok(raised) => Done::Started { raised },
-        Err(why) => Done::Failed(why),
+        Ok(raised) => OperationResult::Started { raised },
+        Err(why) => OperationResult::Failed(why),
     }
 }
 
 /// Writes the configuration of a running server and reloads it; `answers`: it accepts connections.
-pub(super) async fn configure(ops: &PostgresOps, wanted: &Wanted, answers: bool) -> Result<(), String> {
+pub(super) async fn configure(
+    ops: &PostgresOps,
+    wanted: &DesiredConfig,
+    answers: bool,
+) -> Result<(), String> {
     ops.configure(wanted).await?;
     if answers {
         return ops.session.reload().await.map_err(text);
@@ -40,10 +44,10 @@ pub(super) async fn configure(ops: &PostgresOps, wanted: &Wanted, answers: bool)
 /// WAL, as far as it is known.
 pub(super) async fn promise(
     ops: &PostgresOps,
-    wanted: &Wanted,
+    wanted: &DesiredConfig,
     epoch: Epoch,
     (running, near): (bool, Option<Lsn>),
-) -> Done {
+) -> OperationResult {
     let work = async {
         ops.configure(wanted).await?;
         let (mut hint, mut received) = (near, None);
@@ -51,7 +55,13 @@ pub(super) async fn promise(
             ops.session.reload().await.map_err(text)?;
             let bound = clock::now().plus(STREAM_END_MS);
             let ended = |probe: &Probe| probe.in_recovery && probe.wal_receiver.is_none();
-            let probe = until(ops, &mut Patience::until(bound), "the end of the stream", ended).await?;
+            let probe = until(
+                ops,
+                &mut StartDeadline::until(bound),
+                "the end of the stream",
+                ended,
+            )
+            .await?;
             received_nothing(ops, bound).await?;
             (hint, received) = (probe.replayed, probe.received);
         }
@@ -81,8 +91,8 @@ pub(super) async fn promise(
         })
     };
     match work.await {
-        Ok(promise) => Done::Promised(promise),
-        Err(why) => Done::Failed(why),
+        Ok(promise) => OperationResult::Promised(promise),
+        Err(why) => OperationResult::Failed(why),
     }
 }
 

@@ -30,13 +30,13 @@ mod start_deadline;
 mod unblock;
 mod upkeep;
 
-use super::core::{Done, LeaderAnswer, Operation, Stop};
+use super::core::{LeaderAnswer, Operation, OperationResult, Stop};
 use super::postgres_ops::PostgresOps;
 use crate::clock;
 use crate::cluster::{Epoch, Fork, MemberName, Timeline};
 use crate::postgres::{PostgresError, Probe, Progress, ServerStatus};
 use matriarch_raft::{Awaited, Latest};
-use start_deadline::Patience;
+use start_deadline::StartDeadline;
 use std::future::Future;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -70,9 +70,9 @@ pub(super) async fn run(
     ops: PostgresOps,
     successors: Successors,
     progress: watch::Sender<Option<String>>,
-) -> Done {
+) -> OperationResult {
     if let Err(why) = upkeep::prepare_data_dir(&ops, &operation).await {
-        return Done::Failed(why);
+        return OperationResult::Failed(why);
     }
     match operation {
         Operation::Inspect { founding } => upkeep::inspect(ops, founding).await,
@@ -116,7 +116,7 @@ pub(super) async fn run(
             Unblocker::new(&ops, true).during(work).await
         }
         Operation::Resume { epoch, timeline } => promote::resume(&ops, epoch, timeline).await,
-        Operation::Standby(wanted) => follow::start(&ops, &wanted).await,
+        Operation::StartStandby(wanted) => follow::start(&ops, &wanted).await,
         Operation::Configure { wanted, answers } => good(follow::configure(&ops, &wanted, answers).await),
         Operation::Promise {
             epoch,
@@ -128,16 +128,18 @@ pub(super) async fn run(
             Unblocker::new(&ops, false).during(work).await
         }
         Operation::Unblock { readers } => good(unblock::unblock(&ops, readers).await.map_err(text)),
-        Operation::Again { wanted, timeout_s } => restart::again(&ops, &wanted, timeout_s).await,
-        Operation::Raise(wanted) => restart::raise(&ops, &wanted).await,
-        Operation::Chores { checkpoint, work } => {
+        Operation::RestartStandby { wanted, timeout_s } => restart::again(&ops, &wanted, timeout_s).await,
+        Operation::RestartForParameters(wanted) => restart::raise(&ops, &wanted).await,
+        Operation::MaintainPrimary { checkpoint, work } => {
             let maintained = upkeep::chores(&ops, checkpoint, *work.unwrap_or_default()).await;
-            maintained.map(Box::new).map_or_else(Done::Failed, Done::Tidied)
+            maintained
+                .map(Box::new)
+                .map_or_else(OperationResult::Failed, OperationResult::SlotsMaintained)
         }
-        Operation::Tidy(work) => upkeep::tidy(&ops, *work)
+        Operation::SyncStandbySlots(work) => upkeep::tidy(&ops, *work)
             .await
             .map(Box::new)
-            .map_or_else(Done::Failed, Done::Tidied),
+            .map_or_else(OperationResult::Failed, OperationResult::SlotsMaintained),
         Operation::CopySlots {
             wanted,
             missing,
@@ -177,10 +179,10 @@ pub(super) async fn stop_server(ops: &PostgresOps, patience: Duration) -> Result
     demote::finish_stop(ops, patience).await
 }
 
-fn good(result: Result<(), String>) -> Done {
+fn good(result: Result<(), String>) -> OperationResult {
     match result {
-        Ok(()) => Done::Good,
-        Err(why) => Done::Failed(why),
+        Ok(()) => OperationResult::Succeeded,
+        Err(why) => OperationResult::Failed(why),
     }
 }
 
@@ -209,17 +211,17 @@ async fn in_epoch(
     ops: &PostgresOps,
     epoch: Epoch,
     work: impl Future<Output = Result<Option<Timeline>, String>>,
-) -> Done {
+) -> OperationResult {
     let guarded = async {
         ops.enforced(epoch).await?;
         work.await
     };
     match guarded.await {
-        Ok(timeline) => Done::Promoted(epoch, fork_of(ops, timeline).await),
+        Ok(timeline) => OperationResult::Promoted(epoch, fork_of(ops, timeline).await),
         Err(why) => {
             // The reason of the first failure counts.
             let _ = demote::fence(ops).await;
-            Done::NotPromoted(epoch, why)
+            OperationResult::NotPromoted(epoch, why)
         }
     }
 }
@@ -227,7 +229,7 @@ async fn in_epoch(
 /// Waits until the local server accepts connections and satisfies `ready`.
 async fn until(
     ops: &PostgresOps,
-    patience: &mut Patience,
+    patience: &mut StartDeadline,
     what: &str,
     ready: impl Fn(&Probe) -> bool,
 ) -> Result<Probe, String> {

@@ -4,7 +4,7 @@
 use super::{blocking, demote, follow, text};
 use crate::cluster::{Endpoint, Lsn, PermanentSlot};
 use crate::config::SYNCHRONIZES_SLOTS;
-use crate::node::core::{Done, LogicalSlots, SlotWork, Wanted};
+use crate::node::core::{DesiredConfig, LogicalSlots, OperationResult, SlotWork};
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::{LogicalSlotState, SlotFiles, SlotPlaces, slot_name};
 use matriarch_raft::Latest;
@@ -320,23 +320,23 @@ fn is_before(one: u32, other: u32) -> bool {
 /// Copies logical slots from the primary, and removes `stranded` ones, while this standby is down: it reads them only when it starts.
 pub(super) async fn copy(
     ops: &PostgresOps,
-    wanted: &Wanted,
+    wanted: &DesiredConfig,
     missing: Option<(Vec<String>, Endpoint)>,
     stranded: Vec<String>,
-) -> Done {
+) -> OperationResult {
     let states = match missing {
         Some((names, primary)) => ops.postgres.slot_files_of(&primary, &names).await,
         None => Ok(BTreeMap::new()),
     };
     let states = match states {
         Ok(states) if states.is_empty() && stranded.is_empty() => {
-            return Done::Failed("the primary has no such slot yet".to_owned());
+            return OperationResult::Failed("the primary has no such slot yet".to_owned());
         }
         Ok(states) => states,
-        Err(why) => return Done::Failed(text(why)),
+        Err(why) => return OperationResult::Failed(text(why)),
     };
     if let Err(why) = demote::stop(ops, STOP).await {
-        return Done::Failed(why);
+        return OperationResult::Failed(why);
     }
     let files = SlotFiles(ops.postgres.clone());
     let write = move || {
@@ -348,7 +348,7 @@ pub(super) async fn copy(
     let written = blocking(write).await;
     // The standby goes on without the slots if they could not be written.
     match (written, follow::start(ops, wanted).await) {
-        (Err(why), Done::Started { .. }) => Done::Failed(why),
+        (Err(why), OperationResult::Started { .. }) => OperationResult::Failed(why),
         (_, started) => started,
     }
 }

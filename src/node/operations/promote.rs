@@ -5,11 +5,11 @@
 //! restarted daemon goes on only with a primary that has reached the reserved timeline, and stops any other.
 
 use super::follow::received_nothing;
-use super::start_deadline::Patience;
+use super::start_deadline::StartDeadline;
 use super::{ASK_EVERY, Successors, fork_of, in_epoch, text, until};
 use crate::clock;
 use crate::cluster::{Epoch, Lsn, MemberName, Timeline};
-use crate::node::core::{Done, Wanted};
+use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::{Archiver, MissingWal, SlotFiles};
 
@@ -19,16 +19,16 @@ pub(super) const STREAM_END_MS: u64 = 5_000;
 /// Promotes the running standby, and verifies that it is on the timeline `target`.
 pub(super) async fn promote(
     ops: PostgresOps,
-    wanted: Wanted,
+    wanted: DesiredConfig,
     epoch: Epoch,
     (current, target): (Timeline, Timeline),
     min_lsn: Option<Lsn>,
     (slots, incomplete, successors): (Vec<MemberName>, Vec<String>, Successors),
-) -> Done {
+) -> OperationResult {
     if let Err(why) = ops.scripts().pre_promote(&wanted.settings).await {
-        return Done::Declined(epoch, why);
+        return OperationResult::Declined(epoch, why);
     }
-    let patience = Patience::new(wanted.settings.postgresql.pg_ctl_timeout_s, move || {
+    let patience = StartDeadline::new(wanted.settings.postgresql.pg_ctl_timeout_s, move || {
         successors.exist()
     });
     let work = async {
@@ -101,14 +101,18 @@ async fn set_standby_signal(ops: &PostgresOps) -> Result<(), String> {
 }
 
 /// Continues with a primary that ran on while the daemon was restarted.
-pub(super) async fn resume(ops: &PostgresOps, epoch: Epoch, timeline: Option<Timeline>) -> Done {
+pub(super) async fn resume(ops: &PostgresOps, epoch: Epoch, timeline: Option<Timeline>) -> OperationResult {
     match set_standby_signal(ops).await {
-        Ok(()) => Done::Promoted(epoch, fork_of(ops, timeline).await),
-        Err(why) => Done::Failed(why),
+        Ok(()) => OperationResult::Promoted(epoch, fork_of(ops, timeline).await),
+        Err(why) => OperationResult::Failed(why),
     }
 }
 
-async fn end_recovery(ops: &PostgresOps, mut patience: Patience, target: Timeline) -> Result<(), String> {
+async fn end_recovery(
+    ops: &PostgresOps,
+    mut patience: StartDeadline,
+    target: Timeline,
+) -> Result<(), String> {
     ops.session.promote().await.map_err(text)?;
     let probe = until(ops, &mut patience, "the end of recovery", |probe| {
         !probe.in_recovery
@@ -125,13 +129,13 @@ async fn end_recovery(ops: &PostgresOps, mut patience: Patience, target: Timelin
 
 /// If the stream has left incomplete WAL segments, ends it and removes them. Promotion also waits for the end of the
 /// stream, but too late for this.
-async fn make_whole(ops: &PostgresOps, wanted: &Wanted) -> Result<(), String> {
+async fn make_whole(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), String> {
     let wal = ops.postgres.wal();
     let half = super::blocking(move || wal.half_segments()).await?;
     if half.is_empty() {
         return Ok(());
     }
-    let alone = Wanted {
+    let alone = DesiredConfig {
         upstream: None,
         ..wanted.clone()
     };

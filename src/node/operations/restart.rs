@@ -4,11 +4,11 @@
 //! operator. The signal file that makes every other start of this directory a standby is absent only during this start: an
 //! interruption leaves a server that comes up as a standby.
 
-use super::start_deadline::Patience;
+use super::start_deadline::StartDeadline;
 use super::{Successors, demote, follow, in_epoch, text, until};
 use crate::clock;
 use crate::cluster::{Epoch, Settings, WalEnd};
-use crate::node::core::{Done, Wanted};
+use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ const STOP: Duration = Duration::from_secs(60);
 /// Starts the stopped primary again.
 pub(super) async fn restart(
     ops: PostgresOps,
-    wanted: Wanted,
+    wanted: DesiredConfig,
     epoch: Epoch,
     end: Option<WalEnd>,
     timeout_s: Option<u64>,
     successors: Successors,
-) -> Done {
+) -> OperationResult {
     let work = async {
         if let Some(end) = end {
             ops.postgres.wal().verify_recoverable(end).await.map_err(text)?;
@@ -35,7 +35,7 @@ pub(super) async fn restart(
             &ops,
             settings,
             epoch,
-            Patience::new(seconds, move || successors.exist()),
+            StartDeadline::new(seconds, move || successors.exist()),
         )
         .await?;
         // Crash recovery takes its timeline from the control file, whatever pg_wal holds.
@@ -49,9 +49,9 @@ pub(super) async fn restart(
         }
     };
     match in_epoch(&ops, epoch, work).await {
-        Done::NotPromoted(epoch, why) => {
+        OperationResult::NotPromoted(epoch, why) => {
             let refused = ops.filter.find_refused(ops.effective(&wanted.settings)).await;
-            Done::NotPromoted(epoch, refused.unwrap_or(why))
+            OperationResult::NotPromoted(epoch, refused.unwrap_or(why))
         }
         promoted => promoted,
     }
@@ -63,7 +63,7 @@ pub(super) async fn serve_from_disk(
     ops: &PostgresOps,
     settings: &Settings,
     epoch: Epoch,
-    mut patience: Patience,
+    mut patience: StartDeadline,
 ) -> Result<(), String> {
     ops.postgres.data().set_standby_signal(false).map_err(text)?;
     let started = ops.start(settings, Some(epoch)).await;
@@ -81,37 +81,37 @@ pub(super) async fn serve_from_disk(
 
 /// Restarts a standby and waits until it accepts connections. If its settings prevent that, it is started without them,
 /// and the operation has failed all the same.
-pub(super) async fn again(ops: &PostgresOps, wanted: &Wanted, timeout_s: u64) -> Done {
+pub(super) async fn again(ops: &PostgresOps, wanted: &DesiredConfig, timeout_s: u64) -> OperationResult {
     ops.filter.forget_refused().await;
     // What a stop leaves is ended before the start.
     let _ = demote::stop(ops, STOP).await;
     let started = standby_answers(ops, wanted, timeout_s).await;
-    let Done::Failed(why) = started else {
+    let OperationResult::Failed(why) = started else {
         return started;
     };
     let Some(refused) = ops.filter.find_refused(ops.effective(&wanted.settings)).await else {
-        return Done::Failed(why);
+        return OperationResult::Failed(why);
     };
     match standby_answers(ops, wanted, timeout_s).await {
-        Done::Failed(why) => Done::Failed(format!("{refused}; without that, {why}")),
-        _ => Done::Failed(refused),
+        OperationResult::Failed(why) => OperationResult::Failed(format!("{refused}; without that, {why}")),
+        _ => OperationResult::Failed(refused),
     }
 }
 
-async fn standby_answers(ops: &PostgresOps, wanted: &Wanted, timeout_s: u64) -> Done {
-    let mut patience = Patience::until(clock::now().plus(timeout_s.saturating_mul(1_000)));
+async fn standby_answers(ops: &PostgresOps, wanted: &DesiredConfig, timeout_s: u64) -> OperationResult {
+    let mut patience = StartDeadline::until(clock::now().plus(timeout_s.saturating_mul(1_000)));
     let started = follow::start(ops, wanted).await;
-    if matches!(started, Done::Started { .. })
+    if matches!(started, OperationResult::Started { .. })
         && let Err(why) = until(ops, &mut patience, "the standby", |probe| probe.in_recovery).await
     {
-        return Done::Failed(why);
+        return OperationResult::Failed(why);
     }
     started
 }
 
 /// Restarts a standby that has paused its replay because a setting is lower than the primary's: only a restart can raise
 /// it.
-pub(super) async fn raise(ops: &PostgresOps, wanted: &Wanted) -> Done {
+pub(super) async fn raise(ops: &PostgresOps, wanted: &DesiredConfig) -> OperationResult {
     let work = async {
         let at_least = ops.at_least().await?;
         let names: Vec<&str> = at_least.keys().copied().collect();
@@ -122,12 +122,12 @@ pub(super) async fn raise(ops: &PostgresOps, wanted: &Wanted) -> Done {
         Ok(low.map(|(name, bound)| format!("its {name} is lower than the primary's {bound}")))
     };
     match work.await {
-        Ok(None) => Done::Good,
+        Ok(None) => OperationResult::Succeeded,
         Ok(Some(why)) => {
             tracing::warn!("starting the standby again: {why}");
             let _ = demote::stop(ops, STOP).await;
             follow::start(ops, wanted).await
         }
-        Err(why) => Done::Failed(why),
+        Err(why) => OperationResult::Failed(why),
     }
 }

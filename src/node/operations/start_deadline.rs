@@ -11,7 +11,7 @@ const STILL_MS: u64 = 30_000;
 const LOOK_EVERY_MS: u64 = 1_000;
 
 /// The deadline of one server.
-pub(super) struct Patience {
+pub(super) struct StartDeadline {
     /// End of the regular time.
     until: Moment,
     /// Whether another member could take over.
@@ -20,7 +20,7 @@ pub(super) struct Patience {
     next: Moment,
 }
 
-impl Patience {
+impl StartDeadline {
     /// Allows `seconds`, and longer while `successors` says that no other member could take over.
     pub(super) fn new(seconds: u64, successors: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self {
@@ -74,9 +74,9 @@ mod tests {
     #[test]
     fn one_that_stands_still_or_can_be_replaced_is_awaited_no_longer() {
         let over = |successors: bool| {
-            let mut patience = Patience {
+            let mut patience = StartDeadline {
                 until: Moment(60_000),
-                ..Patience::new(0, move || successors)
+                ..StartDeadline::new(0, move || successors)
             };
             let mut moments = (0..120_000).step_by(500);
             moments.find(|ms| patience.is_over(Moment(*ms), Progress::default))

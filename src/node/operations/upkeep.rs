@@ -3,7 +3,7 @@
 use super::{change_version, fork_of, permanent_slots, text};
 use crate::cluster::{Lsn, MemberName, Timeline};
 use crate::config;
-use crate::node::core::{Before, Done, LogicalSlots, Operation, SlotWork};
+use crate::node::core::{Before, LogicalSlots, Operation, OperationResult, SlotWork};
 use crate::node::postgres_ops::PostgresOps;
 use crate::node::volumes::Volumes;
 use crate::postgres::{DataDir, Postgres, PostgresError};
@@ -15,7 +15,7 @@ const SLOT_ATTEMPTS: u32 = 20;
 const SLOT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Inspects the data directory; with `founding` also the configuration for a cluster bootstrapped from it.
-pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Done {
+pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> OperationResult {
     let look = move || {
         let (found, volumes) = (ops.postgres.data().inspect(), Volumes::of(&ops));
         if !matches!(found, Ok(DataDir::Present(_))) {
@@ -41,8 +41,8 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Done {
     };
     let looked = tokio::task::spawn_blocking(look).await;
     match looked.unwrap_or_else(|why| Err(text(why))) {
-        Ok((found, founding)) => Done::Inspected(found, founding),
-        Err(why) => Done::Failed(why),
+        Ok((found, founding)) => OperationResult::Inspected(found, founding),
+        Err(why) => OperationResult::Failed(why),
     }
 }
 
@@ -110,7 +110,7 @@ pub(super) async fn read_end(
     near: Option<Lsn>,
     received: Option<Lsn>,
     timeline: Option<Timeline>,
-) -> Done {
+) -> OperationResult {
     let read = async {
         let wal = ops.postgres.wal();
         let Some(mut left) = wal.left_log(near).await? else {
@@ -122,12 +122,12 @@ pub(super) async fn read_end(
         Ok::<_, crate::postgres::PostgresError>(Some(left))
     };
     match read.await {
-        Ok(None) if !ops.postgres.data().has_control_file() => Done::DataGone,
+        Ok(None) if !ops.postgres.data().has_control_file() => OperationResult::DataGone,
         Ok(left) => {
             let timeline = left.map(|left| left.end.timeline).or(timeline);
-            Done::End(left, fork_of(ops, timeline).await)
+            OperationResult::End(left, fork_of(ops, timeline).await)
         }
-        Err(why) => Done::Failed(text(why)),
+        Err(why) => OperationResult::Failed(text(why)),
     }
 }
 

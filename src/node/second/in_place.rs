@@ -7,7 +7,7 @@ use super::pass::Pass;
 use super::server::SecondServer;
 use super::{Second, Stage, blocking, control, text};
 use crate::clock;
-use crate::cluster::{Done, Incarnation, Moment, NodeOrder, SecondLeader, State, UpgradeOrder};
+use crate::cluster::{Incarnation, Moment, NodeOrder, OrderResponse, SecondLeader, State, UpgradeOrder};
 use crate::decide::upgrade::why_not_ready;
 use crate::node::core::VersionChange;
 use crate::node::postgres_ops::PostgresOps;
@@ -227,7 +227,7 @@ impl InPlace {
 }
 
 /// Answers a standby's request for a piece of the difference.
-pub(super) async fn send(second: &Second, copy: Incarnation, offset: u64) -> Result<Done, String> {
+pub(super) async fn send(second: &Second, copy: Incarnation, offset: u64) -> Result<OrderResponse, String> {
     let offer = second
         .0
         .offer
@@ -239,7 +239,7 @@ pub(super) async fn send(second: &Second, copy: Incarnation, offset: u64) -> Res
         .offer
         .send_modify(|offer| offer.iter_mut().for_each(|offer| offer.asked_at = clock::now()));
     blocking(move || {
-        Ok(Done::text(
+        Ok(OrderResponse::text(
             200,
             BASE64_STANDARD.encode(offer.difference.read(offset)?),
         ))

@@ -30,7 +30,8 @@ use super::operations::{blocking, text};
 use super::postgres_ops::PostgresOps;
 use crate::clock;
 use crate::cluster::{
-    Done, Incarnation, Moment, NodeOrder, Order, Revision, SecondLeader, SecondStatus, State, UpgradeOrder,
+    Incarnation, Moment, NodeOrder, Order, OrderResponse, Revision, SecondLeader, SecondStatus, State,
+    UpgradeOrder,
 };
 use crate::leader::Orders;
 use crate::node::ledger::write_durably;
@@ -275,18 +276,20 @@ pub(super) async fn try_rules(ops: &PostgresOps, change: &VersionChange) -> Resu
 }
 
 /// Carries out a request that concerns a major upgrade.
-pub(super) async fn answer(ops: Option<PostgresOps>, order: NodeOrder) -> Done {
+pub(super) async fn answer(ops: Option<PostgresOps>, order: NodeOrder) -> OrderResponse {
     let done = match (order, ops) {
         (NodeOrder::VetUpgrade { to }, Some(ops)) => vet::vet(&ops, to, false).await,
         (NodeOrder::VetInPlace { to }, Some(ops)) => vet::vet(&ops, to, true).await,
-        (NodeOrder::VetUpgrade { .. } | NodeOrder::VetInPlace { .. }, None) => Ok(Done::json(200, "{}")),
+        (NodeOrder::VetUpgrade { .. } | NodeOrder::VetInPlace { .. }, None) => {
+            Ok(OrderResponse::json(200, "{}"))
+        }
         (NodeOrder::CompareVersions, Some(ops)) => vet::compare(&ops).await,
         (NodeOrder::ReadDifference { copy, offset }, Some(ops)) => {
             in_place::send(&ops.second, copy, offset).await
         }
         _ => Err("a witness holds no data".to_owned()),
     };
-    done.unwrap_or_else(|why| Done::text(412, why))
+    done.unwrap_or_else(|why| OrderResponse::text(412, why))
 }
 
 async fn control(postgres: &Postgres) -> Result<Control, String> {

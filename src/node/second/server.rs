@@ -1,6 +1,6 @@
 //! The second server itself: its place, its settings, its guard.
 
-use super::super::core::Wanted;
+use super::super::core::DesiredConfig;
 use super::super::local_settings::setup;
 use super::super::operations::stop_server;
 use super::super::postgres_ops::PostgresOps;
@@ -181,8 +181,8 @@ pub(super) fn settings(settings: &Settings) -> Arc<Settings> {
 }
 
 impl SecondServer {
-    fn wanted(settings: Arc<Settings>, upstream: Option<Upstream>) -> Wanted {
-        Wanted {
+    fn wanted(settings: Arc<Settings>, upstream: Option<Upstream>) -> DesiredConfig {
+        DesiredConfig {
             settings,
             upstream,
             names: Some(String::new()),

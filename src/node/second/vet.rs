@@ -3,7 +3,7 @@
 use super::pass::Pass;
 use super::server::{COPY, Place, SECOND};
 use super::{blocking, folder, text};
-use crate::cluster::Done;
+use crate::cluster::OrderResponse;
 use crate::config::{Config, PostgresConfig, effective};
 use crate::decide::upgrade::is_next_version;
 use crate::node::disk;
@@ -20,7 +20,7 @@ const BYTES_PER_MS: u64 = 32 << 10;
 const IN_PLACE_MS: u64 = 4_000;
 
 /// Says what stands in the way, as a JSON document with the lists `blocks` and `notes`, and in place the `seconds` without a primary.
-pub(super) async fn vet(ops: &PostgresOps, to: u32, in_place: bool) -> Result<Done, String> {
+pub(super) async fn vet(ops: &PostgresOps, to: u32, in_place: bool) -> Result<OrderResponse, String> {
     let found = obstacles(
         (&ops.settings.config, &ops.settings.section),
         &ops.postgres,
@@ -29,7 +29,7 @@ pub(super) async fn vet(ops: &PostgresOps, to: u32, in_place: bool) -> Result<Do
     )
     .await?;
     let seconds = in_place.then(|| (IN_PLACE_MS + found.upgrade_ms).div_ceil(1_000));
-    Ok(Done::json(
+    Ok(OrderResponse::json(
         200,
         json!({"blocks": found.blocks, "notes": found.notes, "seconds": seconds}).to_string(),
     ))
@@ -150,7 +150,7 @@ fn cannot_log_in(section: &PostgresConfig, main: &Postgres) -> Option<String> {
 }
 
 /// Compares all tables of the primary with those of its second server.
-pub(super) async fn compare(ops: &PostgresOps) -> Result<Done, String> {
+pub(super) async fn compare(ops: &PostgresOps) -> Result<OrderResponse, String> {
     let second = ops
         .second
         .take()
@@ -159,7 +159,7 @@ pub(super) async fn compare(ops: &PostgresOps) -> Result<Done, String> {
         .map(|second| second.ops.session.contents());
     let second = second.ok_or("there is no second server here")?;
     let (tables, differ) = ops.session.contents().compare(&second).await.map_err(text)?;
-    Ok(Done::json(
+    Ok(OrderResponse::json(
         200,
         json!({"tables": tables, "differ": differ}).to_string(),
     ))

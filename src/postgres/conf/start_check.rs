@@ -77,7 +77,7 @@ pub struct Trial {
 
 /// The errors that prevent a server from starting, one sentence each.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Objections {
+pub struct StartProblems {
     /// The rejected parameters.
     pub parameters: Vec<Refused>,
     /// The errors in pg_hba.conf.
@@ -109,8 +109,8 @@ impl StartCheck {
         &self,
         trial: &Trial,
         before: &BTreeMap<String, String>,
-    ) -> Result<Objections, PostgresError> {
-        let mut found = Objections::default();
+    ) -> Result<StartProblems, PostgresError> {
+        let mut found = StartProblems::default();
         let mut trial = trial.clone();
         let Some(why) = self.start_without_bad_files(&mut trial, &mut found).await? else {
             return Ok(found);
@@ -156,7 +156,7 @@ impl StartCheck {
     async fn start_without_bad_files(
         &self,
         trial: &mut Trial,
-        found: &mut Objections,
+        found: &mut StartProblems,
     ) -> Result<Option<String>, PostgresError> {
         loop {
             match self.try_start(trial).await? {

@@ -8,7 +8,7 @@ use crate::config::Secret;
 use crate::postgres::files::Owner;
 use crate::postgres::{Login, PostgresError, Setup};
 use crate::sys::as_effective_user;
-use crate::tls::client::{Belief, ClientIdentity, client_config};
+use crate::tls::client::{ClientIdentity, Verification, client_config};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, socket};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -164,12 +164,12 @@ pub(crate) async fn connect_to_member(setup: &Setup, at: &Endpoint) -> Result<Co
 }
 
 /// What libpq checks of a server's certificate under the login's `sslmode`.
-fn belief(login: &Login) -> Belief {
+fn belief(login: &Login) -> Verification {
     match login.options.get("sslmode").map_or("prefer", String::as_str) {
-        "verify-full" => Belief::Named,
-        "verify-ca" => Belief::Signed,
-        "require" if login.options.contains_key("sslrootcert") => Belief::Signed,
-        _ => Belief::Anybody,
+        "verify-full" => Verification::Named,
+        "verify-ca" => Verification::Signed,
+        "require" if login.options.contains_key("sslrootcert") => Verification::Signed,
+        _ => Verification::Anybody,
     }
 }
 
@@ -226,7 +226,7 @@ pub(super) fn routes(setup: &Setup, owner: Option<Owner>) -> Vec<Route> {
         }
         for mode in modes(&setup.superuser) {
             // The connection goes to an address of this machine, which the server's certificate need not name.
-            let tls = (mode != SslMode::Disable).then(|| tls(&setup.superuser, Belief::Anybody));
+            let tls = (mode != SslMode::Disable).then(|| tls(&setup.superuser, Verification::Anybody));
             found.push(route(&host, mode, tls));
         }
     }
@@ -245,7 +245,7 @@ fn modes(login: &Login) -> Vec<SslMode> {
 }
 
 /// The TLS configuration of a login.
-fn tls(login: &Login, belief: Belief) -> Result<MakeRustlsConnect, String> {
+fn tls(login: &Login, belief: Verification) -> Result<MakeRustlsConnect, String> {
     let file = |name: &str| login.options.get(name).map(PathBuf::from);
     let identity = file("sslcert")
         .zip(file("sslkey"))

@@ -21,7 +21,7 @@ const HEADERS: (u64, u64) = (40, 24);
 
 /// The WAL of a stopped server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeftLog {
+pub struct WalOnDisk {
     /// The end of the last complete record.
     pub end: WalEnd,
     /// The position where its recovery would begin.
@@ -99,7 +99,7 @@ impl Wal {
     }
 
     /// The end of the last complete record, with the position where recovery would begin.
-    pub async fn left_log(&self, hint: Option<Lsn>) -> Result<Option<LeftLog>, PostgresError> {
+    pub async fn left_log(&self, hint: Option<Lsn>) -> Result<Option<WalOnDisk>, PostgresError> {
         let data = self.postgres.data();
         let inspected = tokio::task::spawn_blocking(move || data.inspect()).await;
         let control = match inspected {
@@ -130,7 +130,7 @@ impl Wal {
             // A standby that has just started to receive a new timeline, from the start of its first segment, may have less
             // of it than of its parent.
             if ancestors.last().is_none_or(|(_, switch)| end >= *switch) || timeline == control.timeline {
-                return Ok(Some(LeftLog {
+                return Ok(Some(WalOnDisk {
                     end: WalEnd { timeline, lsn: end },
                     redo: control.redo,
                     is_damaged: false,
@@ -141,9 +141,9 @@ impl Wal {
     }
 
     /// A restored backup that has not run yet may bring no WAL: that is in the archive. It reaches its last checkpoint at least.
-    fn unplayed_backup(&self, control: &Control) -> Option<LeftLog> {
+    fn unplayed_backup(&self, control: &Control) -> Option<WalOnDisk> {
         let is_unplayed = files::exists(&self.postgres.data_dir().join("backup_label"));
-        is_unplayed.then_some(LeftLog {
+        is_unplayed.then_some(WalOnDisk {
             end: WalEnd {
                 timeline: control.timeline,
                 lsn: control.checkpoint,

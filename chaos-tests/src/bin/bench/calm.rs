@@ -2,7 +2,7 @@
 
 use super::seconds;
 use matriarch::clock::boot_ns;
-use matriarch_chaos::burden::{self, Burden, Load};
+use matriarch_chaos::cpu_load::{self, Burden, Load};
 use matriarch_chaos::writer::Write;
 use matriarch_chaos::{Options, TestCluster, Writer, writer};
 use std::fmt::Write as _;
@@ -19,7 +19,7 @@ const LOADS: [Load; 4] = [
 
 /// One line for each load, and what a killed node costs with it and without.
 pub(crate) async fn measure(mode: &'static str, ttl: f64, load_seconds: u64, only: &str) -> String {
-    burden::to_one_processor();
+    cpu_load::to_one_processor();
     let mut text = format!(
         "`make bench-calm` (one processor, synchronous_mode {mode}, ttl {ttl} s, {load_seconds} s for each load)\n\n\
          | load | changes of primary | longest write gap, s | rows/s | write gap when the primary's node is killed, s |\n\
@@ -73,7 +73,7 @@ async fn killed(cluster: &mut TestCluster) -> f64 {
     let (primary, _) = cluster.await_leader_elsewhere(HEAL_S).await;
     let client = Writer::start(cluster);
     client.await_flow(cluster, 20, HEAL_S).await;
-    burden::to_other_processors(&cluster.nodes[primary]);
+    cpu_load::to_other_processors(&cluster.nodes[primary]);
     let since = boot_ns();
     cluster.nodes[primary].kill_whole();
     client.await_flow(cluster, 5, HEAL_S).await;

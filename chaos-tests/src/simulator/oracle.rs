@@ -33,7 +33,7 @@ pub struct Oracle {
     pub gate_answer_at: u64,
     pub gates: u64,
     pub handovers: u64,
-    /// A pause was agreed in this story.
+    /// A pause was agreed in this run.
     pub paused: bool,
     /// Since when every primary has had a deadline; `None` while a pause lasts.
     bounded_since: Option<u64>,

@@ -1,24 +1,25 @@
 //! One node's daemon, run as `src/node/driver.rs` does: collects what is seen, has the core take a step, and carries out its
 //! actions in this world.
 
-use super::bend::Bend;
 use super::events::Event;
+use super::mutation::Mutation;
 use super::node::{Daemon, Job, Node, Post, place_of};
 use super::postgres::Proc;
 use super::world::World;
-use super::{guard, machine, operator, oracle, reports, roster};
+use super::{guard, machine, membership, operator, oracle, reports};
 use matriarch::cluster::{
     Epoch, EpochClaim, Pause, PostgresState, Reachability, Report, Role, VipStatus, WalSender,
 };
 use matriarch::guard::GuardState;
 use matriarch::node::core::{
-    self, Action, GroupSeen, HolderSeen, Operation, Primary, Probed, Seen, ServerSeen, Slot, Stop,
+    self, Action, GroupObservation, HolderObservation, Observation, Operation, Primary, Probed,
+    ServerObservation, Slot, Stop,
 };
 use matriarch::postgres::{InForce, Probe, ServerStatus};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The database cluster with which every story begins.
+/// The database cluster with which every run begins.
 pub const SYSTEM: u64 = 77;
 
 /// One look of the node loop.
@@ -32,7 +33,7 @@ pub fn pass(world: &mut World, n: usize, tick: bool) {
         world.soon(20, 150, Event::GuardBorn(n));
     }
     let state = world.nodes[n].state.clone();
-    roster::join_anew(world, n, &state);
+    membership::join_anew(world, n, &state);
     if tick {
         super::upgrade::keep(world, n);
         super::disks::reinitialize_diverged(world, n);
@@ -78,21 +79,21 @@ fn tell_duty(world: &mut World, n: usize) {
     }
 }
 
-fn see(world: &World, n: usize) -> Seen {
+fn see(world: &World, n: usize) -> Observation {
     let (node, now) = (&world.nodes[n], world.moment(n));
     let mut state = node.state.clone();
-    if world.bend == Bend::HandsOn {
+    if world.mutation == Mutation::HandsOn {
         Arc::make_mut(&mut state).pause = Pause::Off;
     }
     let daemon = node.daemon.as_deref();
     let holder = state.primacy.held().map(|(holder, _)| holder).zip(daemon);
-    let holder = holder.map(|(holder, daemon)| HolderSeen {
+    let holder = holder.map(|(holder, daemon)| HolderObservation {
         silence_ms: daemon.member_reports.silence_ms(holder, now),
         has_ended: daemon.member_reports.has_ended(holder),
     });
     let gone = state.is_removed(&node.name) && state.member(&node.name).is_none();
-    let expelled = gone && world.bend != Bend::LeaverStays;
-    Seen {
+    let expelled = gone && world.mutation != Mutation::LeaverStays;
+    Observation {
         now,
         wall_ms: world.now / 1_000,
         remote: None,
@@ -100,7 +101,7 @@ fn see(world: &World, n: usize) -> Seen {
         settings: node.settings.clone(),
         effective: node.effective.clone(),
         answer: daemon.map(|daemon| daemon.answer.clone()).unwrap_or_default(),
-        group: GroupSeen {
+        group: GroupObservation {
             id: node.raft_id(),
             expelled: expelled.then(|| "it was taken out".to_owned()),
             fatal: None,
@@ -110,11 +111,11 @@ fn see(world: &World, n: usize) -> Seen {
         // It ticks at least every 100 ms.
         heartbeat: node.guard.map_or(0, |_| world.now / 100_000),
         probed: daemon.map(|daemon| daemon.probed.clone()).unwrap_or_default(),
-        server: ServerSeen {
+        server: ServerObservation {
             conninfo: daemon.map(|daemon| daemon.conninfo.clone()).unwrap_or_default(),
             second: Some(node.second.as_ref().map_or(0, |second| second.pg.system.0)),
             archive: world.archive.report(n),
-            ..ServerSeen::default()
+            ..ServerObservation::default()
         },
         lease: daemon.map(|daemon| daemon.lease.seen()).unwrap_or_default(),
         progress: None,
@@ -148,7 +149,7 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
     match action {
         Action::Record(facts) => {
             *ledger = facts;
-            if world.bend == Bend::EpochReused {
+            if world.mutation == Mutation::EpochReused {
                 // Without a system identifier the daemon does not give up an epoch that was agreed before its start.
                 (ledger.used, ledger.system_id) = (Epoch(1), None);
             }
@@ -192,14 +193,14 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
 
 fn begin_operation(world: &mut World, n: usize, operation: Operation) {
     let (low, high) = match &operation {
-        Operation::Inspect { .. } | Operation::Resume { .. } | Operation::Tidy(_) => (1, 5),
+        Operation::Inspect { .. } | Operation::Resume { .. } | Operation::SyncStandbySlots(_) => (1, 5),
         Operation::ReadEnd { .. } => (8, 60),
         Operation::Promise { .. } => (3, 15),
-        Operation::Chores { .. } => (50, 400),
+        Operation::MaintainPrimary { .. } => (50, 400),
         Operation::Fence(_) => (0, 2),
         Operation::Clone { .. } => (200, 2_000),
         Operation::Rewind { .. } => (100, 900),
-        Operation::Standby(_) | Operation::Configure { .. } | Operation::Prove { .. } => (4, 30),
+        Operation::StartStandby(_) | Operation::Configure { .. } | Operation::Prove { .. } => (4, 30),
         Operation::Stop(_) | Operation::Prepare { .. } => (5, 60),
         _ => (1, 8),
     };
@@ -224,7 +225,7 @@ fn begin_operation(world: &mut World, n: usize, operation: Operation) {
 fn check_begun_in_pause(world: &mut World, n: usize, operation: &Operation) {
     match operation {
         Operation::Stop(Stop::Switchover { .. }) => excuse(world, n),
-        Operation::Standby(_) => operator::check_hands_off(world, n, "starts PostgreSQL"),
+        Operation::StartStandby(_) => operator::check_hands_off(world, n, "starts PostgreSQL"),
         Operation::Stop(Stop::Standby { why: None }) => {
             operator::check_hands_off(world, n, "stops a standby")
         }
@@ -242,8 +243,8 @@ pub fn excuse(world: &mut World, n: usize) {
 }
 
 fn publish(world: &mut World, n: usize, mut report: Report, urgent: bool, renews: bool) {
-    super::disks::bend_report(world.bend, &mut report);
-    let (now, skipped) = (world.moment(n), world.bend == Bend::BarrierSkipped);
+    super::disks::bend_report(world.mutation, &mut report);
+    let (now, skipped) = (world.moment(n), world.mutation == Mutation::BarrierSkipped);
     let node = &mut world.nodes[n];
     let Some(daemon) = &mut node.daemon else { return };
     if renews {
@@ -344,7 +345,10 @@ fn answer_to_probe(world: &World, n: usize) -> Option<Probe> {
         let left = pg.histories.get(&timeline.0);
         left.is_none_or(|(_, switch)| end.0 >= *switch)
     });
-    let hides = matches!(world.bend, Bend::AloneUnsaid | Bend::NamesBeforeRecord);
+    let hides = matches!(
+        world.mutation,
+        Mutation::AloneUnsaid | Mutation::NamesBeforeRecord
+    );
     let names = if hides { &pg.written_names } else { &pg.names.text };
     Some(Probe {
         in_recovery: standby,
@@ -427,7 +431,7 @@ impl Daemon {
         voters: usize,
         running: Option<Epoch>,
         ledger: &matriarch::node::ledger::Facts,
-        seen: &Seen,
+        seen: &Observation,
     ) -> Self {
         let info = core::info(&seen.config, seen.group.id, ledger);
         Self {
@@ -467,7 +471,7 @@ pub fn new_daemon(world: &mut World, n: usize, run: u64) -> Daemon {
 }
 
 /// An operation has ended.
-pub fn finish(world: &mut World, n: usize, slot: Slot, done: core::Done) {
+pub fn finish(world: &mut World, n: usize, slot: Slot, done: core::OperationResult) {
     if let Some(daemon) = world.daemon(n) {
         daemon.jobs.retain(|job| job.operation.slot() != slot);
         step(world, n, core::Event::Finished(slot, done));

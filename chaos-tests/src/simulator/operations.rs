@@ -1,18 +1,18 @@
 //! What each operation does to a modelled server and its data, stage by stage.
 
-use super::bend::Bend;
 use super::daemon::conninfo;
 use super::events::Event;
+use super::mutation::Mutation;
 use super::node::{Job, place_of};
 use super::postgres::Proc;
 use super::world::World;
 use super::{daemon, faults, server, site, streams, upgrade};
 use matriarch::cluster::{Epoch, Lsn, Promise, Timeline, WalEnd};
-use matriarch::node::core::{Done, Operation, Slot, Stop, Wanted};
-use matriarch::postgres::{Control, DataDir, LeftLog, Proof};
+use matriarch::node::core::{DesiredConfig, Operation, OperationResult, Slot, Stop};
+use matriarch::postgres::{Control, DataDir, Proof, WalOnDisk};
 use std::collections::BTreeMap;
 
-/// How long a stop waits for those who stream: shorter than in the product, so that stories see what comes after.
+/// How long a stop waits for those who stream: shorter than in the product, so that runs see what comes after.
 const PATIENCE: u64 = 3_000_000;
 /// How often an operation asks whether it is there.
 pub const POLL: u64 = 8_000;
@@ -48,24 +48,28 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
         } => promote(world, n, id, (*epoch, *target), wanted, stage),
         Operation::Resume { epoch, timeline } => {
             let fork = timeline.and_then(|timeline| world.nodes[n].pg.fork(timeline));
-            daemon::finish(world, n, Slot::Main, Done::Promoted(*epoch, fork));
+            daemon::finish(world, n, Slot::Main, OperationResult::Promoted(*epoch, fork));
         }
-        Operation::Standby(wanted) => {
+        Operation::StartStandby(wanted) => {
             write_conf(world, n, wanted);
             server::start_postmaster(world, n, None);
-            daemon::finish(world, n, Slot::Main, Done::Started { raised: false });
+            daemon::finish(world, n, Slot::Main, OperationResult::Started { raised: false });
         }
         Operation::Configure { wanted, .. } => {
             write_conf(world, n, wanted);
-            daemon::finish(world, n, Slot::Main, Done::Good);
+            daemon::finish(world, n, Slot::Main, OperationResult::Succeeded);
         }
         Operation::Promise { epoch, wanted, .. } => promise(world, n, id, *epoch, wanted, stage),
         Operation::Unblock { readers } => {
-            unblock(world, n, *readers && world.bend != Bend::FollowerAwaitsReaders);
-            daemon::finish(world, n, Slot::Main, Done::Good);
+            unblock(
+                world,
+                n,
+                *readers && world.mutation != Mutation::FollowerAwaitsReaders,
+            );
+            daemon::finish(world, n, Slot::Main, OperationResult::Succeeded);
         }
         Operation::Prove { proof, .. } => prove(world, n, &job, proof, stage),
-        Operation::Again { wanted, .. } => start_again(world, n, id, wanted, stage),
+        Operation::RestartStandby { wanted, .. } => start_again(world, n, id, wanted, stage),
         Operation::Stop(Stop::Switchover { .. } | Stop::Restart(_) | Stop::Begun)
             if world.nodes[n].pg.proc == Proc::Primary =>
         {
@@ -81,25 +85,27 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
                 world,
                 n,
                 Slot::Main,
-                Done::Failed("there is nothing of this cluster to copy".to_owned()),
+                OperationResult::Failed("there is nothing of this cluster to copy".to_owned()),
             ),
         },
         Operation::Rewind { from, .. } => rewound(world, n, place_of(&from.host)),
         Operation::ChangeVersion { change, .. } => upgrade::change_version(world, n, id, change, stage),
         Operation::Exchange(since) => upgrade::exchange(world, n, id, *since, stage),
-        Operation::Chores { .. }
+        Operation::MaintainPrimary { .. }
         | Operation::Clear
-        | Operation::Tidy(_)
+        | Operation::SyncStandbySlots(_)
         | Operation::CopySlots { .. }
-        | Operation::Raise(_)
+        | Operation::RestartForParameters(_)
         | Operation::Prepare { .. }
         | Operation::Bootstrap { .. }
-        | Operation::Adopt { .. } => daemon::finish(world, n, job.operation.slot(), Done::Good),
+        | Operation::Adopt { .. } => {
+            daemon::finish(world, n, job.operation.slot(), OperationResult::Succeeded)
+        }
     }
 }
 
 /// Writes the configuration, which a running server reads at once.
-fn write_conf(world: &mut World, n: usize, wanted: &Wanted) {
+fn write_conf(world: &mut World, n: usize, wanted: &DesiredConfig) {
     let upstream = wanted
         .upstream
         .as_ref()
@@ -111,7 +117,7 @@ fn write_conf(world: &mut World, n: usize, wanted: &Wanted) {
     }
     let names = wanted.names.clone().unwrap_or_default();
     world.nodes[n].pg.written_names.clone_from(&names);
-    if world.bend == Bend::SettleUnproved && world.nodes[n].pg.proc == Proc::Primary {
+    if world.mutation == Mutation::SettleUnproved && world.nodes[n].pg.proc == Proc::Primary {
         world.soon(2_000, 4_000, Event::Names(n, names));
     } else {
         server::take_names(world, n, &names);
@@ -124,7 +130,7 @@ fn write_conf(world: &mut World, n: usize, wanted: &Wanted) {
 /// Ends a stuck WAL receiver; with `readers` also the queries that block replay.
 fn unblock(world: &mut World, n: usize, readers: bool) {
     let delays = &mut world.nodes[n].delays;
-    delays.receiver &= world.bend == Bend::ReceiverAwaited;
+    delays.receiver &= world.mutation == Mutation::ReceiverAwaited;
     delays.reader &= !readers;
 }
 
@@ -147,7 +153,7 @@ fn inspect(world: &mut World, n: usize) {
             at_least: BTreeMap::new(),
         }),
     };
-    daemon::finish(world, n, Slot::Main, Done::Inspected(found, None));
+    daemon::finish(world, n, Slot::Main, OperationResult::Inspected(found, None));
 }
 
 fn read_end(world: &mut World, n: usize) {
@@ -160,8 +166,8 @@ fn read_end(world: &mut World, n: usize) {
         world,
         n,
         Slot::Main,
-        Done::End(
-            Some(LeftLog {
+        OperationResult::End(
+            Some(WalOnDisk {
                 end,
                 redo,
                 is_damaged,
@@ -171,14 +177,14 @@ fn read_end(world: &mut World, n: usize) {
     );
 }
 
-fn restart(world: &mut World, n: usize, id: u64, epoch: Epoch, wanted: &Wanted, stage: u8) {
+fn restart(world: &mut World, n: usize, id: u64, epoch: Epoch, wanted: &DesiredConfig, stage: u8) {
     match world.nodes[n].pg.proc {
         Proc::Down if stage == 0 => {
             write_conf(world, n, wanted);
             server::start_postmaster(world, n, Some(epoch));
             again(world, n, id, POLL, 1);
         }
-        Proc::Primary => daemon::finish(world, n, Slot::Main, Done::Promoted(epoch, None)),
+        Proc::Primary => daemon::finish(world, n, Slot::Main, OperationResult::Promoted(epoch, None)),
         Proc::Starting => again(world, n, id, POLL, 1),
         _ => fail(world, n, id, "it did not start"),
     }
@@ -189,11 +195,11 @@ fn promote(
     n: usize,
     id: u64,
     (epoch, target): (Epoch, Timeline),
-    wanted: &Wanted,
+    wanted: &DesiredConfig,
     stage: u8,
 ) {
     if stage == 0 {
-        unblock(world, n, world.bend != Bend::PromotionAwaitsReaders);
+        unblock(world, n, world.mutation != Mutation::PromotionAwaitsReaders);
         write_conf(world, n, wanted);
         let slow = world.nodes[n].delays.promotion;
         let pg = &mut world.nodes[n].pg;
@@ -208,9 +214,9 @@ fn promote(
     }
     let pg = &world.nodes[n].pg;
     match pg.proc {
-        Proc::Primary if pg.timeline() == target || world.bend == Bend::TimelineUnreserved => {
+        Proc::Primary if pg.timeline() == target || world.mutation == Mutation::TimelineUnreserved => {
             let fork = pg.fork(pg.timeline());
-            daemon::finish(world, n, Slot::Main, Done::Promoted(epoch, fork));
+            daemon::finish(world, n, Slot::Main, OperationResult::Promoted(epoch, fork));
         }
         Proc::Standby => again(world, n, id, POLL, 1),
         _ => fail(world, n, id, "it was not promoted"),
@@ -228,7 +234,7 @@ fn fail(world: &mut World, n: usize, id: u64, why: &str) {
 fn clean_up(world: &mut World, n: usize, job: &Job, why: String) {
     if world.nodes[n].pg.proc == Proc::Down {
         let epoch = job.operation.epoch().unwrap_or_default();
-        daemon::finish(world, n, Slot::Main, Done::NotPromoted(epoch, why));
+        daemon::finish(world, n, Slot::Main, OperationResult::NotPromoted(epoch, why));
     } else {
         press(world, n);
         again(world, n, job.id, POLL, 0);
@@ -271,7 +277,7 @@ pub fn stop_cleanly(world: &mut World, n: usize, id: u64) {
 
 fn stop(world: &mut World, n: usize, id: u64, stage: u8) {
     if world.nodes[n].pg.proc == Proc::Down {
-        return daemon::finish(world, n, Slot::Main, Done::Good);
+        return daemon::finish(world, n, Slot::Main, OperationResult::Succeeded);
     }
     if stage == 0 || world.nodes[n].pg.proc == Proc::Ending {
         press(world, n);
@@ -279,7 +285,7 @@ fn stop(world: &mut World, n: usize, id: u64, stage: u8) {
     again(world, n, id, POLL, 1);
 }
 
-fn start_again(world: &mut World, n: usize, id: u64, wanted: &Wanted, stage: u8) {
+fn start_again(world: &mut World, n: usize, id: u64, wanted: &DesiredConfig, stage: u8) {
     match (stage, world.nodes[n].pg.proc) {
         (0, Proc::Down) => {
             write_conf(world, n, wanted);
@@ -290,9 +296,16 @@ fn start_again(world: &mut World, n: usize, id: u64, wanted: &Wanted, stage: u8)
             press(world, n);
             again(world, n, id, POLL, 0);
         }
-        (_, Proc::Standby) => daemon::finish(world, n, Slot::Main, Done::Started { raised: false }),
+        (_, Proc::Standby) => {
+            daemon::finish(world, n, Slot::Main, OperationResult::Started { raised: false })
+        }
         (_, Proc::Starting) => again(world, n, id, POLL, 1),
-        _ => daemon::finish(world, n, Slot::Main, Done::Failed("it ended again".to_owned())),
+        _ => daemon::finish(
+            world,
+            n,
+            Slot::Main,
+            OperationResult::Failed("it ended again".to_owned()),
+        ),
     }
 }
 
@@ -307,19 +320,19 @@ fn follow_as_it_is(world: &mut World, n: usize, source: usize) {
     let pg = &mut world.nodes[n].pg;
     (pg.present, pg.upstream) = (true, Some((source, true)));
     server::start_postmaster(world, n, None);
-    daemon::finish(world, n, Slot::Main, Done::Good);
+    daemon::finish(world, n, Slot::Main, OperationResult::Succeeded);
 }
 
 /// Whether the data can be copied from the source; if not, the operation has ended otherwise.
 fn may_copy(world: &mut World, n: usize, source: usize) -> bool {
-    if world.bend == Bend::RewindSkipped {
+    if world.mutation == Mutation::RewindSkipped {
         follow_as_it_is(world, n, source);
         return false;
     }
     let serves = source_serves(world, n, source);
     if !serves {
         let why = "its source is gone".to_owned();
-        daemon::finish(world, n, Slot::Main, Done::Failed(why));
+        daemon::finish(world, n, Slot::Main, OperationResult::Failed(why));
     }
     serves
 }
@@ -327,7 +340,7 @@ fn may_copy(world: &mut World, n: usize, source: usize) -> bool {
 fn cloned(world: &mut World, n: usize, source: usize) {
     // Unlike pg_rewind, a base backup also works with a standby.
     let is_standby = world.nodes[source].pg.proc == Proc::Standby && world.net.connects(n, source);
-    let from_standby = is_standby && world.bend != Bend::RewindSkipped;
+    let from_standby = is_standby && world.mutation != Mutation::RewindSkipped;
     if !from_standby && !may_copy(world, n, source) {
         return;
     }
@@ -337,7 +350,7 @@ fn cloned(world: &mut World, n: usize, source: usize) {
     let pg = &mut world.nodes[n].pg;
     (pg.flushed, pg.replayed) = (log.len(), log.len());
     (pg.log, pg.histories, pg.present) = (log, histories, true);
-    daemon::finish(world, n, Slot::Main, Done::Good);
+    daemon::finish(world, n, Slot::Main, OperationResult::Succeeded);
 }
 
 fn cloned_from_site(world: &mut World, n: usize) {
@@ -346,13 +359,13 @@ fn cloned_from_site(world: &mut World, n: usize) {
             world,
             n,
             Slot::Main,
-            Done::Failed("its source is gone".to_owned()),
+            OperationResult::Failed("its source is gone".to_owned()),
         );
     };
     let pg = &mut world.nodes[n].pg;
     (pg.log, pg.histories, pg.present) = (site.pg.log.clone(), site.pg.histories.clone(), true);
     (pg.flushed, pg.replayed) = (pg.log.len(), pg.log.len());
-    daemon::finish(world, n, Slot::Main, Done::Good);
+    daemon::finish(world, n, Slot::Main, OperationResult::Succeeded);
 }
 
 fn rewound(world: &mut World, n: usize, source: usize) {
@@ -365,7 +378,7 @@ fn rewound(world: &mut World, n: usize, source: usize) {
             world,
             n,
             Slot::Main,
-            Done::Failed("they are of different systems".to_owned()),
+            OperationResult::Failed("they are of different systems".to_owned()),
         );
     }
     if let Some(point) = from.rewind_point(&world.nodes[n].pg) {
@@ -379,10 +392,10 @@ fn rewound(world: &mut World, n: usize, source: usize) {
         (pg.flushed, pg.replayed) = (log.len(), log.len());
         (pg.log, pg.histories) = (log, histories);
     }
-    daemon::finish(world, n, Slot::Main, Done::Good);
+    daemon::finish(world, n, Slot::Main, OperationResult::Succeeded);
 }
 
-fn promise(world: &mut World, n: usize, id: u64, epoch: Epoch, wanted: &Wanted, stage: u8) {
+fn promise(world: &mut World, n: usize, id: u64, epoch: Epoch, wanted: &DesiredConfig, stage: u8) {
     let pg = &mut world.nodes[n].pg;
     pg.before_promise = pg.upstream.or(pg.before_promise);
     match stage {
@@ -404,10 +417,10 @@ fn promise(world: &mut World, n: usize, id: u64, epoch: Epoch, wanted: &Wanted, 
             world,
             n,
             Slot::Main,
-            Done::Failed("its stream goes on".to_owned()),
+            OperationResult::Failed("its stream goes on".to_owned()),
         );
     }
-    let end = if world.bend == Bend::SaidPosition && pg.proc == Proc::Standby {
+    let end = if world.mutation == Mutation::SaidPosition && pg.proc == Proc::Standby {
         let received = pg.received_since_start.then_some(pg.end().lsn);
         let lsn = received.unwrap_or_default().max(pg.lsn(pg.replayed));
         WalEnd {
@@ -429,17 +442,22 @@ fn promise(world: &mut World, n: usize, id: u64, epoch: Epoch, wanted: &Wanted, 
             end.timeline, end.lsn
         )
     });
-    daemon::finish(world, n, Slot::Main, Done::Promised(promise));
+    daemon::finish(world, n, Slot::Main, OperationResult::Promised(promise));
 }
 
 /// Ends the walsenders of the dropped, writes a record, and waits until enough standbys have it.
 fn prove(world: &mut World, n: usize, job: &Job, proof: &Proof, stage: u8) {
-    if world.bend == Bend::SettleUnproved {
-        return daemon::finish(world, n, Slot::Proof, Done::Good);
+    if world.mutation == Mutation::SettleUnproved {
+        return daemon::finish(world, n, Slot::Proof, OperationResult::Succeeded);
     }
     let pg = &world.nodes[n].pg;
     if pg.proc != Proc::Primary {
-        return daemon::finish(world, n, Slot::Proof, Done::Failed("it is no primary".to_owned()));
+        return daemon::finish(
+            world,
+            n,
+            Slot::Proof,
+            OperationResult::Failed("it is no primary".to_owned()),
+        );
     }
     if pg.names.text != proof.names {
         return again(world, n, job.id, POLL, 0);
@@ -468,7 +486,7 @@ fn prove(world: &mut World, n: usize, job: &Job, proof: &Proof, stage: u8) {
         .filter(|stream| stream.from == n && stream.sender_open && stream.plain)
         .filter(|stream| member(stream.to) && stream.flushed >= record);
     if has.count() >= proof.count as usize && world.nodes[n].pg.flushed >= record {
-        daemon::finish(world, n, Slot::Proof, Done::Good);
+        daemon::finish(world, n, Slot::Proof, OperationResult::Succeeded);
     } else {
         again(world, n, job.id, POLL, 1);
     }

@@ -3,9 +3,9 @@
 //! A snapshot holds the data and the ledger. Damage is found by whoever reads the WAL, and a restart cuts the WAL off there, as
 //! PostgreSQL then fetches the rest again.
 
-use super::bend::Bend;
 use super::events::Event;
 use super::faults::{Fault, Who};
+use super::mutation::Mutation;
 use super::postgres::{Pg, Proc};
 use super::random::Dice;
 use super::world::World;
@@ -72,7 +72,7 @@ fn restore(world: &mut World, late: Option<Who>) {
     let Some(Snapshot(n, pg, mut ledger)) = snapshot else {
         return;
     };
-    if world.bend == Bend::EarlierEpochBegun {
+    if world.mutation == Mutation::EarlierEpochBegun {
         // The daemon then takes the data for that of a major upgrade, which has never run in the agreed epoch.
         ledger.system_id = None;
     }
@@ -98,15 +98,15 @@ pub fn reinitialize_diverged(world: &mut World, n: usize) {
 }
 
 /// Leaves out of a report what a missing protection rests on.
-pub fn bend_report(bend: Bend, report: &mut Report) {
-    match (bend, &mut report.postgres, &mut report.promise) {
+pub fn bend_report(mutation: Mutation, report: &mut Report) {
+    match (mutation, &mut report.postgres, &mut report.promise) {
         // `AnyEpochLeased`: otherwise the leader waits for the former primary to start, and the second election never happens.
-        (Bend::PrimaryWalTrusted | Bend::AnyEpochLeased, Some(postgres), _) => {
+        (Mutation::PrimaryWalTrusted | Mutation::AnyEpochLeased, Some(postgres), _) => {
             // A primary that was found stopped is not started without the end of its WAL.
             (postgres.wal_end, postgres.found_stopped) = (None, false);
         }
-        (Bend::AbsentStandbyUnmarked, Some(postgres), _) => postgres.found_stopped = false,
-        (Bend::DamageUnreported, _, Some(promise)) => promise.damaged_until = None,
+        (Mutation::AbsentStandbyUnmarked, Some(postgres), _) => postgres.found_stopped = false,
+        (Mutation::DamageUnreported, _, Some(promise)) => promise.damaged_until = None,
         _ => {}
     }
 }

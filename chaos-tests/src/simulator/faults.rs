@@ -5,7 +5,7 @@ use super::net::Weather;
 use super::node::{Delays, place};
 use super::postgres::Proc;
 use super::world::World;
-use super::{guard, machine, operator, oracle, roster, server, site, upgrade};
+use super::{guard, machine, membership, operator, oracle, server, site, upgrade};
 use matriarch::cluster::NodeOrder;
 
 /// Whom a fault hits; a role is looked up when it happens.
@@ -260,16 +260,16 @@ fn ordered(world: &mut World, fault: Fault) {
         Fault::Unscheduled => operator::unschedule(world),
         Fault::Tag(who, tagged) => {
             let n = who.node(world);
-            roster::tag(world, n, tagged);
+            membership::tag(world, n, tagged);
         }
         Fault::TakeOut(who, ms) => {
             let n = who.node(world);
-            roster::take_out(world, n);
+            membership::take_out(world, n);
             world.soon(ms, ms + 1, Event::Fault(Fault::LetIn(n)));
         }
-        Fault::LetIn(n) => roster::let_in(world, n),
-        Fault::Left => roster::check_left(world),
-        Fault::Joined => roster::check_joined(world),
+        Fault::LetIn(n) => membership::let_in(world, n),
+        Fault::Left => membership::check_left(world),
+        Fault::Joined => membership::check_joined(world),
         Fault::Pause(ms) => {
             operator::pause(world);
             world.soon(ms, ms + 1, Event::Fault(Fault::Resume));
@@ -322,8 +322,8 @@ pub fn heal(world: &mut World) {
         }
         machine::boot(world, n);
         machine::boot_daemon(world, n);
-        roster::tag(world, n, false);
-        roster::let_in(world, n);
+        membership::tag(world, n, false);
+        membership::let_in(world, n);
     }
     oracle::note_reach(world);
     operator::resume(world);

@@ -1,4 +1,4 @@
-//! The hands on real PostgreSQL: each test plays the node loop with one, two or three servers of its own.
+//! Operations on real PostgreSQL: each test takes the part of the node loop, with one to three servers of its own.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -3,9 +3,9 @@
 //! Which step is accepted, what a node owes its second server and when it exchanges its data is the product's judgement. A second
 //! server is modelled as its log alone: logical replication and pg_upgrade both give it the primary's records, at positions of its own.
 
-use super::bend::Bend;
 use super::events::{Event, Message};
 use super::faults::{Fault, Who};
+use super::mutation::Mutation;
 use super::node::place;
 use super::operations::{POLL, again, press, stop_cleanly};
 use super::postgres::{Pg, Proc};
@@ -14,7 +14,7 @@ use super::world::World;
 use super::{daemon, operator};
 use matriarch::cluster::{Incarnation, Revision, Upgrade, UpgradeOrder};
 use matriarch::decide::upgrade::{SecondDuty, second_duty, why_not_ready};
-use matriarch::node::core::{Done, Slot, VersionChange};
+use matriarch::node::core::{OperationResult, Slot, VersionChange};
 use std::collections::HashSet;
 
 /// The second server of a node; it is on disk.
@@ -66,7 +66,7 @@ const HARMS: [Harm; 9] = [
 ];
 
 /// Upgrades from the third second on, and three faults that wait for their steps.
-pub fn plot(dice: &mut Dice) -> Vec<(u64, Fault)> {
+pub fn scenario(dice: &mut Dice) -> Vec<(u64, Fault)> {
     let mut faults = vec![(3_000, Fault::Upgrade([0, 30, 100][dice.below(3)]))];
     for at in [2_900, 7_000, 12_000] {
         faults.push((
@@ -276,10 +276,10 @@ fn confirm(world: &mut World, n: usize, change: &VersionChange) -> bool {
     else {
         return false;
     };
-    if world.bend != Bend::SecondBehind {
+    if world.mutation != Mutation::SecondBehind {
         apply_rows(world, n);
     }
-    let mut missing = if world.bend == Bend::SecondAlone {
+    let mut missing = if world.mutation == Mutation::SecondAlone {
         0
     } else {
         change.standbys
@@ -351,7 +351,7 @@ pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChan
             reach(world, n, Step::Proposed);
             Some((POLL, stage + 1))
         }
-        _ if is_agreed => return daemon::finish(world, n, Slot::Main, Done::Good),
+        _ if is_agreed => return daemon::finish(world, n, Slot::Main, OperationResult::Succeeded),
         _ => (stage < 2 * COMPLETE).then_some((POLL, stage + 1)),
     };
     if let Some((us, stage)) = next {
@@ -367,7 +367,7 @@ pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChan
             why: why.clone(),
         },
     );
-    daemon::finish(world, n, Slot::Main, Done::Failed(why));
+    daemon::finish(world, n, Slot::Main, OperationResult::Failed(why));
 }
 
 /// The two data directories change places; the node learns of it a moment later.
@@ -387,7 +387,7 @@ pub fn exchange(world: &mut World, n: usize, id: u64, since: Revision, stage: u8
                 world,
                 n,
                 Slot::Main,
-                Done::Failed("there is no second server".to_owned()),
+                OperationResult::Failed("there is no second server".to_owned()),
             );
         }
         (1, Some(second)) => {
@@ -398,7 +398,7 @@ pub fn exchange(world: &mut World, n: usize, id: u64, since: Revision, stage: u8
             reach(world, n, Step::Exchanged);
             2
         }
-        _ => return daemon::finish(world, n, Slot::Main, Done::Good),
+        _ => return daemon::finish(world, n, Slot::Main, OperationResult::Succeeded),
     };
     again(world, n, id, POLL, next);
 }

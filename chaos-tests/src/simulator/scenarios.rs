@@ -1,15 +1,15 @@
-//! The plots: faults strung together into stories, each told for its own sake or against a missing protection.
+//! Scenarios: sequences of faults, each run by itself or against a mutation.
 
-use super::bend::Bend;
 use super::disks::{self, DiskFault};
 use super::faults::{Fault, Who};
+use super::mutation::Mutation;
 use super::net::Weather;
 use super::random::Dice;
 use matriarch::cluster::SyncMode;
 
-/// The story of a run.
+/// The run of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Plot {
+pub enum Scenario {
     /// Anything, at any time.
     Mix,
     /// The primary is cut off and its daemon hangs.
@@ -100,7 +100,7 @@ pub enum Plot {
     SiteMix,
 }
 
-impl Plot {
+impl Scenario {
     const TOLD: [Self; 35] = [
         Self::CutAndHung,
         Self::LeaderDeaf,
@@ -156,69 +156,71 @@ impl Plot {
     pub fn named(name: &str) -> Option<Self> {
         let all = Self::TOLD.into_iter().chain(Self::OTHERS);
         all.into_iter()
-            .find(|plot| format!("{plot:?}").eq_ignore_ascii_case(name))
+            .find(|scenario| format!("{scenario:?}").eq_ignore_ascii_case(name))
     }
 
     /// The names of all.
     pub fn names() -> String {
         let all = Self::OTHERS.into_iter().chain(Self::TOLD);
-        all.map(|plot| format!("{plot:?}")).collect::<Vec<_>>().join(", ")
+        all.map(|scenario| format!("{scenario:?}"))
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 
-    /// The story that brings a missing protection to light, and the mode it is told in.
-    pub fn against(bend: Bend, dice: &mut Dice) -> (Self, SyncMode) {
+    /// The run that brings a missing protection to light, and the mode it is told in.
+    pub fn against(mutation: Mutation, dice: &mut Dice) -> (Self, SyncMode) {
         let sync = SyncMode::Quorum;
         let off = SyncMode::Off;
-        match bend {
-            Bend::No => {
-                let plot = if dice.chance(55) {
+        match mutation {
+            Mutation::No => {
+                let scenario = if dice.chance(55) {
                     Self::Mix
                 } else {
                     Self::TOLD[dice.below(Self::TOLD.len())]
                 };
                 let mode = [SyncMode::Off, SyncMode::On, SyncMode::Quorum, SyncMode::Quorum][dice.below(4)];
-                (plot, mode)
+                (scenario, mode)
             }
-            Bend::ArchiveNotInherited | Bend::ArchiveUnretained => (Self::OneBehind, sync),
-            Bend::ArchiveWithoutHistories => (Self::PromotedAndGone, off),
-            Bend::NoWaitByANewLeader => (Self::LeaderLost, off),
-            Bend::WaitFromNoticing => (Self::LeaderDeaf, off),
-            Bend::AnswerUnconfirmed => (Self::LeadsAndServes, off),
-            Bend::DeadlineFromReceipt => (Self::LateAnswers, off),
-            Bend::WaitLessVoteLease => (Self::HandOverAndCut, off),
-            Bend::EpochReused => (Self::BothDie, off),
-            Bend::TtlUnsettled => (Self::TtlLowered, off),
-            Bend::GuardLate | Bend::GuardMissing => (Self::CutAndHung, off),
-            Bend::AnyEpochLeased => (Self::LateHolder, off),
-            Bend::NamesBeforeRecord => (Self::NarrowAndDie, sync),
-            Bend::AloneUnsaid => (Self::NamesTaken, sync),
-            Bend::SettleUnproved => (Self::LagAndDie, sync),
-            Bend::PromiseForgotten => (Self::PromiseAndCrash, sync),
-            Bend::OneHeard => (Self::OneBehind, sync),
-            Bend::SaidPosition => (Self::RestartedStandby, sync),
-            Bend::OrphansLeft => (Self::PostmasterDies, off),
-            Bend::TimelineUnreserved => (Self::PromotedAndGone, off),
-            Bend::BarrierSkipped => (Self::RestartAndDie, sync),
-            Bend::RewindSkipped => (Self::TailLost, off),
-            Bend::PrimaryWalTrusted => (Self::OldDisk, sync),
-            Bend::EarlierEpochBegun => (Self::OldDiskAndEpoch, sync),
-            Bend::AbsentStandbyUnmarked => (Self::OldDiskUnseen, sync),
-            Bend::DamageUnreported => (Self::DamagedAndDie, sync),
-            Bend::ForkUnchecked => (Self::DamagedSwitch, sync),
-            Bend::CandidateUnchecked => (Self::SwitchBehind, off),
-            Bend::HandsOn => (Self::PauseAndDie, off),
-            Bend::PauseTimed => (Self::PauseMix, off),
-            Bend::LossUnasked => (Self::FailoverBehind, sync),
-            Bend::TimeIgnored => (Self::ScheduledCalm, off),
-            Bend::TagUnheard => (Self::TagAndDie, off),
-            Bend::SecondBehind | Bend::SecondAlone => (Self::UpgradeStep, sync),
-            Bend::PromotionAwaitsReaders => (Self::ReadersAndDie, off),
-            Bend::FollowerAwaitsReaders => (Self::ReadersAndDie, sync),
-            Bend::ReceiverAwaited => (Self::ReceiverAndDie, sync),
-            Bend::ElectedAlone => (Self::CandidateDies, sync),
-            Bend::SiteWithoutQuorum => (Self::SitePromoted, sync),
-            Bend::InheritedWalIgnored => (Self::SiteBehind, [off, sync][dice.below(2)]),
-            Bend::LeaverStays => (Self::TakenOut, sync),
+            Mutation::ArchiveNotInherited | Mutation::ArchiveUnretained => (Self::OneBehind, sync),
+            Mutation::ArchiveWithoutHistories => (Self::PromotedAndGone, off),
+            Mutation::NoWaitByANewLeader => (Self::LeaderLost, off),
+            Mutation::WaitFromNoticing => (Self::LeaderDeaf, off),
+            Mutation::AnswerUnconfirmed => (Self::LeadsAndServes, off),
+            Mutation::DeadlineFromReceipt => (Self::LateAnswers, off),
+            Mutation::WaitLessVoteLease => (Self::HandOverAndCut, off),
+            Mutation::EpochReused => (Self::BothDie, off),
+            Mutation::TtlUnsettled => (Self::TtlLowered, off),
+            Mutation::GuardLate | Mutation::GuardMissing => (Self::CutAndHung, off),
+            Mutation::AnyEpochLeased => (Self::LateHolder, off),
+            Mutation::NamesBeforeRecord => (Self::NarrowAndDie, sync),
+            Mutation::AloneUnsaid => (Self::NamesTaken, sync),
+            Mutation::SettleUnproved => (Self::LagAndDie, sync),
+            Mutation::PromiseForgotten => (Self::PromiseAndCrash, sync),
+            Mutation::OneHeard => (Self::OneBehind, sync),
+            Mutation::SaidPosition => (Self::RestartedStandby, sync),
+            Mutation::OrphansLeft => (Self::PostmasterDies, off),
+            Mutation::TimelineUnreserved => (Self::PromotedAndGone, off),
+            Mutation::BarrierSkipped => (Self::RestartAndDie, sync),
+            Mutation::RewindSkipped => (Self::TailLost, off),
+            Mutation::PrimaryWalTrusted => (Self::OldDisk, sync),
+            Mutation::EarlierEpochBegun => (Self::OldDiskAndEpoch, sync),
+            Mutation::AbsentStandbyUnmarked => (Self::OldDiskUnseen, sync),
+            Mutation::DamageUnreported => (Self::DamagedAndDie, sync),
+            Mutation::ForkUnchecked => (Self::DamagedSwitch, sync),
+            Mutation::CandidateUnchecked => (Self::SwitchBehind, off),
+            Mutation::HandsOn => (Self::PauseAndDie, off),
+            Mutation::PauseTimed => (Self::PauseMix, off),
+            Mutation::LossUnasked => (Self::FailoverBehind, sync),
+            Mutation::TimeIgnored => (Self::ScheduledCalm, off),
+            Mutation::TagUnheard => (Self::TagAndDie, off),
+            Mutation::SecondBehind | Mutation::SecondAlone => (Self::UpgradeStep, sync),
+            Mutation::PromotionAwaitsReaders => (Self::ReadersAndDie, off),
+            Mutation::FollowerAwaitsReaders => (Self::ReadersAndDie, sync),
+            Mutation::ReceiverAwaited => (Self::ReceiverAndDie, sync),
+            Mutation::ElectedAlone => (Self::CandidateDies, sync),
+            Mutation::SiteWithoutQuorum => (Self::SitePromoted, sync),
+            Mutation::InheritedWalIgnored => (Self::SiteBehind, [off, sync][dice.below(2)]),
+            Mutation::LeaverStays => (Self::TakenOut, sync),
         }
     }
 
@@ -230,9 +232,9 @@ impl Plot {
         let long = 9_000;
         match self {
             Self::Mix => mix(mode, dice),
-            Self::UpgradeStep => super::upgrade::plot(dice),
+            Self::UpgradeStep => super::upgrade::scenario(dice),
             Self::UpgradeMix => {
-                let mut faults = [super::upgrade::plot(dice), mix(mode, dice)].concat();
+                let mut faults = [super::upgrade::scenario(dice), mix(mode, dice)].concat();
                 faults.push((dice.between(3_000, 16_000), order(dice)));
                 faults
             }
@@ -251,10 +253,10 @@ impl Plot {
                 (t, F::Switchover(None)),
                 (t + 5_000, F::Settled),
             ],
-            Self::SitePromoted | Self::SiteBehind => super::site::plot(t, self == Self::SiteBehind, dice),
+            Self::SitePromoted | Self::SiteBehind => super::site::scenario(t, self == Self::SiteBehind, dice),
             Self::SiteMix => {
                 let (at, behind) = (dice.between(3_000, 14_000), dice.chance(30));
-                [super::site::plot(at, behind, dice), mix(mode, dice)].concat()
+                [super::site::scenario(at, behind, dice), mix(mode, dice)].concat()
             }
             Self::CutAndHung => vec![(t, F::Isolate(Primary, long)), (t, F::PauseDaemon(Primary, long))],
             Self::LeaderDeaf => {

@@ -19,7 +19,7 @@ const TAG_HEARD_US: u64 = 11_500_000;
 /// An operator tries again so soon.
 const AGAIN_MS: u64 = 200;
 
-/// The time of a story, which begins in 1970, as an operator types it.
+/// The time of a run, which begins in 1970, as an operator types it.
 fn iso(ms: u64) -> String {
     let (minutes, seconds) = (ms / 60_000, ms / 1_000 % 60);
     let (hours, minutes) = (minutes / 60, minutes % 60);

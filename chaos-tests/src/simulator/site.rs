@@ -131,7 +131,7 @@ pub fn promote(world: &mut World, with_token: bool) {
 }
 
 /// The standby leader is lost within moments of the promotion; with `behind` the others lack the other site's last WAL.
-pub fn plot(at: u64, behind: bool, dice: &mut Dice) -> Vec<(u64, Fault)> {
+pub fn scenario(at: u64, behind: bool, dice: &mut Dice) -> Vec<(u64, Fault)> {
     let lost = [
         Fault::Isolate(Who::Primary, 6_000),
         Fault::CrashNode(Who::Primary, 6_000),

@@ -3,9 +3,9 @@
 //! Raft's own membership is not modelled (`raft/src/model` has it): whoever was taken out keeps its vote here, hears of
 //! it by the log, and comes back under another id with what it had on its disk.
 
-use super::bend::Bend;
 use super::events::Event;
 use super::faults::Fault;
+use super::mutation::Mutation;
 use super::postgres::Proc;
 use super::world::World;
 use super::{operator, oracle};
@@ -15,7 +15,7 @@ use matriarch::cluster::{Act, State};
 const AGAIN_MS: u64 = 200;
 
 pub fn tag(world: &mut World, n: usize, tagged: bool) {
-    let heard = tagged && world.bend != Bend::TagUnheard;
+    let heard = tagged && world.mutation != Mutation::TagUnheard;
     world.nodes[n].tag(heard);
     let since = &mut world.oracle.tagged_since[n];
     *since = tagged.then(|| since.unwrap_or(world.now));

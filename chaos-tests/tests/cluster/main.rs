@@ -1,4 +1,4 @@
-//! The life of a cluster on real PostgreSQL: each test reads like the incident it stands for.
+//! Clusters of real daemons and real PostgreSQL: each test follows one incident.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,7 +1,7 @@
 //! PostgreSQL's processes: they start, are promoted, take writes, die and leave orphans.
 
-use super::bend::Bend;
 use super::events::Event;
+use super::mutation::Mutation;
 use super::postgres::{Names, Proc, Wait};
 use super::world::World;
 use super::{clients, daemon, faults, oracle, streams};
@@ -52,7 +52,7 @@ pub fn promoted(world: &mut World, n: usize, pm: u64, target: u32) {
         return world.after(100_000, Event::Promoted(n, pm, target));
     }
     let id = world.fresh();
-    let reserved = world.bend != Bend::TimelineUnreserved;
+    let reserved = world.mutation != Mutation::TimelineUnreserved;
     let pg = &mut world.nodes[n].pg;
     let (true, Proc::Standby, Some(epoch)) = (pg.pm == pm, pg.proc, pg.epoch) else {
         return;
@@ -98,7 +98,7 @@ pub fn kill_postmaster(world: &mut World, n: usize, pm: u64, alone: bool) {
         world.soon(0, 1_300, Event::Orphan(n, pm));
     }
     if world.nodes[n].guard.is_some() {
-        let us = if world.bend == Bend::OrphansLeft {
+        let us = if world.mutation == Mutation::OrphansLeft {
             1_000
         } else {
             world.dice.ms(3, 60)
@@ -129,7 +129,7 @@ pub fn reaped(world: &mut World, n: usize, pm: u64) {
 pub fn orphan(world: &mut World, n: usize, pm: u64) {
     let there = world.nodes[n].pg.pm == pm && world.nodes[n].pg.proc == Proc::Ending;
     let pg = &world.nodes[n].pg;
-    if pg.names.count > 0 || !(there || world.bend == Bend::OrphansLeft && world.nodes[n].up) {
+    if pg.names.count > 0 || !(there || world.mutation == Mutation::OrphansLeft && world.nodes[n].up) {
         return;
     }
     let id = world.fresh();

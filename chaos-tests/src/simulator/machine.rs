@@ -1,7 +1,7 @@
 //! Machines and their daemons begin and end.
 
-use super::bend::Bend;
 use super::events::Event;
+use super::mutation::Mutation;
 use super::node::{Clock, Guard};
 use super::postgres::Proc;
 use super::world::World;
@@ -98,7 +98,7 @@ pub fn crash_daemon(world: &mut World, n: usize) {
 
 /// Only where the promise is not durable.
 fn forget_promise(world: &mut World, n: usize) {
-    if world.bend != Bend::PromiseForgotten {
+    if world.mutation != Mutation::PromiseForgotten {
         return;
     }
     let node = &mut world.nodes[n];

@@ -3,8 +3,8 @@
 //! The daemon's part is the real [`Keeper`]. `archive_command` refuses a file that exists, and a server removes all WAL that it
 //! is not told to retain.
 
-use super::bend::Bend;
 use super::daemon::SYSTEM;
+use super::mutation::Mutation;
 use super::postgres::{FIRST, Pg, Proc};
 use super::random::Dice;
 use super::world::World;
@@ -195,8 +195,8 @@ fn keep(world: &mut World, n: usize, position: Lsn) {
     let mut keeper = std::mem::take(&mut local.keeper);
     let digest = node.daemon.iter().flat_map(|daemon| daemon.answer.digest.iter());
     keeper.hear(SYSTEM, digest.filter_map(|seen| seen.report.archive));
-    let from = match world.bend {
-        Bend::ArchiveUnretained => floor(position.0),
+    let from = match world.mutation {
+        Mutation::ArchiveUnretained => floor(position.0),
         _ => keeper.retain_from(&server, u64::MAX).0.min(floor(position.0)),
     };
     local.retained = local.retained.max(from);
@@ -259,9 +259,9 @@ impl Store for Access<'_> {
             contents(&self.world.nodes[self.n].pg, file),
             self.is_available(file),
         );
-        let is_left_out = match self.world.bend {
-            Bend::ArchiveNotInherited => matches!(file, WalFile::Segment(..)),
-            Bend::ArchiveWithoutHistories => matches!(file, WalFile::History(_)),
+        let is_left_out = match self.world.mutation {
+            Mutation::ArchiveNotInherited => matches!(file, WalFile::Segment(..)),
+            Mutation::ArchiveWithoutHistories => matches!(file, WalFile::History(_)),
             _ => false,
         };
         if is_available && !is_left_out {

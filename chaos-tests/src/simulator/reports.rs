@@ -1,8 +1,8 @@
 //! Reports, their answers and the leases in them, as `src/node/reporter.rs` and `src/leader/peer_service.rs` carry them.
 
-use super::bend::Bend;
 use super::events::{Event, Message};
 use super::guard;
+use super::mutation::Mutation;
 use super::node::{Asking, Node, Post};
 use super::world::World;
 use matriarch::cluster::{Epoch, EpochClaim, LeaseGrant, LeaseStatus, Moment, Report, ReportResponse};
@@ -58,7 +58,7 @@ pub fn send(world: &mut World, n: usize, to: usize) {
 
 pub fn receive(world: &mut World, from: usize, n: usize, report: Report, serial: u64) {
     let now = world.moment(n);
-    let unconfirmed = world.bend == Bend::AnswerUnconfirmed;
+    let unconfirmed = world.mutation == Mutation::AnswerUnconfirmed;
     let leads = world.nodes[n].raft.lead(world.now, !unconfirmed).is_some();
     if world.nodes[n].has_no_place_for(&report) {
         world.send(n, from, Message::Reply(None, serial));
@@ -136,7 +136,7 @@ fn grant(world: &mut World, n: usize, asker: usize, epoch: Epoch) -> Option<Leas
     let now = world.moment(n);
     let name = world.nodes[asker].name.clone();
     let node = &world.nodes[n];
-    if world.bend == Bend::AnyEpochLeased {
+    if world.mutation == Mutation::AnyEpochLeased {
         return Some(LeaseGrant {
             epoch,
             ttl_ms: node.state.ttl_ms,
@@ -186,8 +186,8 @@ pub fn replied(world: &mut World, from: usize, n: usize, answer: Option<Box<Repo
         return;
     };
     if let Some(grant) = answer.grant {
-        let counted = match world.bend {
-            Bend::DeadlineFromReceipt => now,
+        let counted = match world.mutation {
+            Mutation::DeadlineFromReceipt => now,
             _ => answer.sent_at,
         };
         daemon.lease.accept(grant, counted, &mut Post(guard));

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 pub const JOINED: u64 = 100;
 /// The names of the machines.
 pub const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
-/// The major version with which every story begins.
+/// The major version with which every run begins.
 pub const MAJOR: u32 = 15;
 
 /// The boot-time clock: an offset, and a rate that is a little wrong.

@@ -2,9 +2,9 @@
 //!
 //! What an event does is a function of the module that owns its subject (`events` has the table).
 
-use super::bend::Bend;
 use super::clients::Client;
 use super::events::{self, Event, Message};
+use super::mutation::Mutation;
 use super::net::Net;
 use super::node::{Clock, Daemon, Node};
 use super::oracle::Oracle;
@@ -43,7 +43,7 @@ pub struct World {
     queue: BinaryHeap<Reverse<Due>>,
     serial: u64,
     pub dice: Dice,
-    pub bend: Bend,
+    pub mutation: Mutation,
     pub mode: SyncMode,
     pub nodes: Vec<Node>,
     pub net: Net,
@@ -60,7 +60,14 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(dice: Dice, bend: Bend, mode: SyncMode, nodes: usize, witnesses: usize, trace: bool) -> Self {
+    pub fn new(
+        dice: Dice,
+        mutation: Mutation,
+        mode: SyncMode,
+        nodes: usize,
+        witnesses: usize,
+        trace: bool,
+    ) -> Self {
         let mut dice = dice;
         let clock = |dice: &mut Dice| Clock {
             since: 0,
@@ -75,7 +82,7 @@ impl World {
             queue: BinaryHeap::new(),
             serial: 0,
             dice,
-            bend,
+            mutation,
             mode,
             nodes: made,
             net: Net::new(nodes),

@@ -1,18 +1,18 @@
 //! The Raft leader's loop, run as `src/leader/driver.rs` does, and what becomes of its proposals.
 
-use super::bend::{Bend, promote_anyway};
 use super::events::{Event, Message};
+use super::mutation::{Mutation, promote_anyway};
 use super::node::{Proposing, place, place_of_id};
 use super::raft::Entry;
 use super::world::World;
-use super::{bend, daemon, faults, operator, oracle, reports, server};
+use super::{daemon, faults, mutation, operator, oracle, reports, server};
 use matriarch::cluster::apply::apply;
 use matriarch::cluster::{Act, Command, MemberName, Moment, Outcome, Pause, Quorum, State, SyncMode, Vote};
 use matriarch::decide::rules::Verdict;
 use matriarch::decide::sync;
 use matriarch::decide::view::View;
-use matriarch::leader::core::{Action, LeaderSeen, VoterAnswer};
-use matriarch::leader::reports::{Agreed, Judgement};
+use matriarch::leader::core::{Action, LeaderObservation, VoterAnswer};
+use matriarch::leader::reports::{Agreed, Evaluation};
 use matriarch::node::core as node;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -26,16 +26,16 @@ pub fn poked(world: &mut World, n: usize) {
 
 /// When this node is taken to have begun to lead.
 fn lead_since(world: &World, n: usize, now: Moment) -> Moment {
-    match world.bend {
-        Bend::NoWaitByANewLeader => Moment(now.0.saturating_sub(30_000)),
-        Bend::WaitFromNoticing => world.nodes[n].clock.at(world.nodes[n].raft.heard),
-        Bend::WaitLessVoteLease => Moment(now.0.saturating_sub(400)),
+    match world.mutation {
+        Mutation::NoWaitByANewLeader => Moment(now.0.saturating_sub(30_000)),
+        Mutation::WaitFromNoticing => world.nodes[n].clock.at(world.nodes[n].raft.heard),
+        Mutation::WaitLessVoteLease => Moment(now.0.saturating_sub(400)),
         _ => now,
     }
 }
 
 pub fn lead(world: &mut World, n: usize, tick: bool) {
-    let fresh = world.bend != Bend::AnswerUnconfirmed;
+    let fresh = world.mutation != Mutation::AnswerUnconfirmed;
     let term = world.nodes[n].raft.lead(world.now, fresh);
     let now = world.moment(n);
     let since = lead_since(world, n, now);
@@ -71,7 +71,7 @@ pub fn lead(world: &mut World, n: usize, tick: bool) {
     let holder = state.primacy.held().map(|(holder, _)| place(&state, holder));
     let refuses =
         |at: usize| world.nodes[at].up && world.nodes[at].daemon.is_none() && world.net.connects(n, at);
-    let seen = LeaderSeen {
+    let seen = LeaderObservation {
         me: &world.nodes[n].name.clone(),
         now,
         wall_ms: now_us / 1_000,
@@ -91,25 +91,29 @@ pub fn lead(world: &mut World, n: usize, tick: bool) {
 /// The agreed state as the judgement sees it where a protection is left out.
 fn state_as_bent(world: &World, n: usize) -> Arc<State> {
     let mut state = world.nodes[n].state.clone();
-    if world.bend == Bend::PauseTimed {
+    if world.mutation == Mutation::PauseTimed {
         Arc::make_mut(&mut state).pause = Pause::Off;
     }
-    if world.bend == Bend::InheritedWalIgnored {
+    if world.mutation == Mutation::InheritedWalIgnored {
         Arc::make_mut(&mut state).inherited_wal = None;
     }
-    if let (Bend::LossUnasked, Some(_)) = (world.bend, &state.handover) {
+    if let (Mutation::LossUnasked, Some(_)) = (world.mutation, &state.handover) {
         let asked = Arc::make_mut(&mut state).handover.as_mut();
         asked.into_iter().for_each(|asked| asked.accept_loss = true);
     }
     state
 }
 
-fn judge(world: &World, n: usize, state: &Arc<State>, now: Moment) -> Option<Judgement> {
+fn judge(world: &World, n: usize, state: &Arc<State>, now: Moment) -> Option<Evaluation> {
     let node = &world.nodes[n];
     let daemon = node.daemon.as_ref()?;
-    let ahead_ms = if world.bend == Bend::TimeIgnored { 9_000 } else { 0 };
+    let ahead_ms = if world.mutation == Mutation::TimeIgnored {
+        9_000
+    } else {
+        0
+    };
     let mut settings = node.settings.clone();
-    if world.bend == Bend::SiteWithoutQuorum && state.primacy.is_standby() {
+    if world.mutation == Mutation::SiteWithoutQuorum && state.primacy.is_standby() {
         Arc::make_mut(&mut settings).synchronous_mode = SyncMode::Off;
     }
     let agreed = Agreed {
@@ -120,16 +124,16 @@ fn judge(world: &World, n: usize, state: &Arc<State>, now: Moment) -> Option<Jud
     let wall_ms = world.now / 1_000 + ahead_ms;
     let acts = daemon.lead.is_alert();
     let mut judgement = daemon.member_reports.judge(&agreed, now, wall_ms, acts)?;
-    if world.bend == Bend::CandidateUnchecked {
+    if world.mutation == Mutation::CandidateUnchecked {
         let ended = |view: &View<'_>| view.ended().is_some();
         let ended = daemon.member_reports.look(&agreed, now, 0, ended);
         promote_anyway(state, ended == Some(true), &mut judgement);
     }
-    if world.bend == Bend::OneHeard {
-        bend::hear_one(world, n, state, &mut judgement, now);
+    if world.mutation == Mutation::OneHeard {
+        mutation::hear_one(world, n, state, &mut judgement, now);
     }
-    if let (Bend::ElectedAlone, Verdict::Propose(Act::Elect { quorum, .. }, _)) =
-        (world.bend, &mut judgement.verdict)
+    if let (Mutation::ElectedAlone, Verdict::Propose(Act::Elect { quorum, .. }, _)) =
+        (world.mutation, &mut judgement.verdict)
     {
         *quorum = Quorum::only(quorum.primary.clone(), quorum.copy);
     }
@@ -170,7 +174,9 @@ fn carry_out(world: &mut World, n: usize, state: &Arc<State>, action: Action) {
 
 fn begin_proposal(world: &mut World, n: usize, state: &Arc<State>, command: Command) {
     let mut us = world.dice.between(50, 600);
-    if let (Bend::NamesBeforeRecord, Act::Resync { quorum: Some(quorum) }) = (world.bend, &command.act) {
+    if let (Mutation::NamesBeforeRecord, Act::Resync { quorum: Some(quorum) }) =
+        (world.mutation, &command.act)
+    {
         let primary = place(state, &quorum.primary);
         let names = sync::names(quorum, world.mode);
         server::take_names(world, primary, &names);
@@ -240,10 +246,10 @@ fn apply_entry(world: &mut World, n: usize, entry: Entry) {
     let mut state = State::clone(&world.nodes[n].state);
     let before = state.revision;
     let outcome = apply(&mut state, command, vote);
-    if world.bend == Bend::ForkUnchecked {
+    if world.mutation == Mutation::ForkUnchecked {
         state.min_wal = None;
     }
-    if world.bend == Bend::TtlUnsettled {
+    if world.mutation == Mutation::TtlUnsettled {
         state.wait_ttl_ms = state.ttl_ms;
     }
     oracle::check_applied(world, n, command, vote, before, &outcome);

@@ -1,7 +1,7 @@
 //! The guard: it sleeps towards the deadline, and fences PostgreSQL there.
 
-use super::bend::Bend;
 use super::events::Event;
+use super::mutation::Mutation;
 use super::node::Guard;
 use super::world::World;
 use matriarch::cluster::Moment;
@@ -35,7 +35,7 @@ pub fn born(world: &mut World, n: usize) {
 
 /// The guard has a deadline, and sleeps towards it.
 pub fn wake(world: &mut World, n: usize) {
-    let missing = world.bend == Bend::GuardMissing;
+    let missing = world.mutation == Mutation::GuardMissing;
     let guard = world.nodes[n].guard.as_mut();
     let asleep = guard.filter(|guard| guard.armed.is_some() && !guard.waking && !missing);
     if let Some(guard) = asleep {
@@ -49,14 +49,22 @@ fn sleep(world: &mut World, n: usize, run: u64) {
     let Some((_, until)) = world.nodes[n].guard.and_then(|guard| guard.armed) else {
         return;
     };
-    let late = if world.bend == Bend::GuardLate { LATE_MS } else { 0 };
+    let late = if world.mutation == Mutation::GuardLate {
+        LATE_MS
+    } else {
+        0
+    };
     let at = Moment((until.0 + late).saturating_sub(QUIT_BEFORE_MS));
     let when = world.nodes[n].clock.when(at).max(world.now);
     world.after(when - world.now, Event::GuardLooks(n, run));
 }
 
 pub fn look(world: &mut World, n: usize, run: u64) {
-    let late = if world.bend == Bend::GuardLate { LATE_MS } else { 0 };
+    let late = if world.mutation == Mutation::GuardLate {
+        LATE_MS
+    } else {
+        0
+    };
     let now = world.moment(n);
     let pg = world.nodes[n].pg.pm;
     let up = world.nodes[n].pg.is_up();

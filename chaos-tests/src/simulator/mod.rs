@@ -1,7 +1,7 @@
 //! The simulator: the real judgement over a modelled world, so that a promise is tried ten thousand ways in a minute.
 //!
 //! One seed is one run. A run picks a mode (`synchronous_mode` off, on, quorum), a layout (three data nodes, or two and
-//! a witness), clocks, and a plot of faults and of operators' orders (another primary, now or at a time, a loss accepted,
+//! a witness), clocks, and a scenario of faults and of operators' orders (another primary, now or at a time, a loss accepted,
 //! a pause, a tag, a member out and in); it lets 18 simulated seconds go by, heals everything (sometimes all but one
 //! direction of one link) and demands that the cluster serves again.
 //!
@@ -23,15 +23,15 @@
 //! ```
 //!
 //! `World` holds the data and the queue of events. What an event does is a function of the module that owns its subject;
-//! `events` has the table of them. A new fault is a variant of `faults::Fault`, its arm there, and a plot that has it
-//! (`plots`).
+//! `events` has the table of them. A new fault is a variant of `faults::Fault`, its arm there, and a scenario that has it
+//! (`scenarios`).
 //!
 //! **What survives what.** A node's ledger (used, promised, incarnation, reached, unfinished work), Raft's term, vote and
 //! log, and flushed WAL survive everything. Everything else dies with its process: daemon, guard, PostgreSQL, machine;
 //! a machine that comes back has a boot-time clock that begins anew. Clocks run up to 0.5 % wrong.
 //!
-//! **Inversions.** [`Bend`] leaves a protection out, by bending the model or what goes into and out of the judgement.
-//! Each must break a promise within a stated number of runs (`tests/sim_inversions.rs`); the same plots with nothing left
+//! **Inversions.** [`Mutation`] leaves a protection out, by bending the model or what goes into and out of the judgement.
+//! Each must break a promise within a stated number of runs (`tests/sim_inversions.rs`); the same scenarios with nothing left
 //! out are part of the ordinary runs.
 //!
 //! **Caveats.** Raft's storage never fails and syncs at once. Records carry an identity that PostgreSQL's do not, so a
@@ -40,7 +40,6 @@
 //! tried in the synchronous modes only: otherwise it needs its watchdog.
 
 mod archive;
-mod bend;
 mod clients;
 mod daemon;
 mod disks;
@@ -49,24 +48,25 @@ mod faults;
 mod guard;
 mod leader;
 mod machine;
+mod membership;
+mod mutation;
 mod net;
 mod node;
 mod operations;
 mod operator;
 mod oracle;
-mod plots;
 mod postgres;
 mod raft;
 mod random;
 mod reports;
-mod roster;
+mod scenarios;
 mod server;
 mod site;
 mod streams;
 mod upgrade;
 mod world;
 
-pub use bend::Bend;
+pub use mutation::Mutation;
 
 use events::Event;
 use matriarch::cluster::{
@@ -74,8 +74,8 @@ use matriarch::cluster::{
     Vote, apply,
 };
 use matriarch::node::info;
-pub use plots::Plot;
 use random::Dice;
+pub use scenarios::Scenario;
 use world::World;
 
 /// The faults end here, microseconds.
@@ -85,7 +85,7 @@ const BOUND: u64 = 40_000_000;
 
 /// What came of a run.
 #[derive(Clone, Debug)]
-pub struct Story {
+pub struct Simulation {
     /// The promise that broke.
     pub broken: Option<String>,
     /// Simulated microseconds.
@@ -114,37 +114,40 @@ pub struct Story {
     pub told: String,
 }
 
-/// Runs one seed. `trace` tells the story on standard error.
-pub fn run(seed: u64, bend: Bend, trace: bool) -> Story {
-    tell(seed, bend, bend, None, trace)
+/// Runs one seed. `trace` tells the run on standard error.
+pub fn run(seed: u64, mutation: Mutation, trace: bool) -> Simulation {
+    tell(seed, mutation, mutation, None, trace)
 }
 
-/// The same with this plot, whatever the seed would choose.
-pub fn run_plot(seed: u64, plot: Plot, trace: bool) -> Story {
-    tell(seed, Bend::No, Bend::No, Some(plot), trace)
+/// The same with this scenario, whatever the seed would choose.
+pub fn run_scenario(seed: u64, scenario: Scenario, trace: bool) -> Simulation {
+    tell(seed, Mutation::No, Mutation::No, Some(scenario), trace)
 }
 
-/// The very story that is told against a missing protection, with the protection in its place.
-pub fn run_protected(seed: u64, bend: Bend) -> Story {
-    tell(seed, bend, Bend::No, None, false)
+/// The very run that is told against a missing protection, with the protection in its place.
+pub fn run_protected(seed: u64, mutation: Mutation) -> Simulation {
+    tell(seed, mutation, Mutation::No, None, false)
 }
 
-fn tell(seed: u64, against: Bend, bend: Bend, only: Option<Plot>, trace: bool) -> Story {
+fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>, trace: bool) -> Simulation {
     let mut dice = Dice::new(seed);
-    let (chosen, mode) = Plot::against(against, &mut dice);
-    let is_site_seed = against == Bend::No && seed.is_multiple_of(10);
-    let plot = only.unwrap_or(if is_site_seed { Plot::SiteMix } else { chosen });
-    let has_site = matches!(plot, Plot::SitePromoted | Plot::SiteBehind | Plot::SiteMix);
-    let plain = against == Bend::No
+    let (chosen, mode) = Scenario::against(against, &mut dice);
+    let is_site_seed = against == Mutation::No && seed.is_multiple_of(10);
+    let scenario = only.unwrap_or(if is_site_seed { Scenario::SiteMix } else { chosen });
+    let has_site = matches!(
+        scenario,
+        Scenario::SitePromoted | Scenario::SiteBehind | Scenario::SiteMix
+    );
+    let plain = against == Mutation::No
         && matches!(
-            plot,
-            Plot::Mix | Plot::OrdersMix | Plot::UpgradeMix | Plot::SiteMix
+            scenario,
+            Scenario::Mix | Scenario::OrdersMix | Scenario::UpgradeMix | Scenario::SiteMix
         );
-    let witnesses = usize::from(plain && dice.chance(25) || plot == Plot::CandidateDies);
-    let strict = plain && dice.chance(20) || plot == Plot::ReadersAndDie;
+    let witnesses = usize::from(plain && dice.chance(25) || scenario == Scenario::CandidateDies);
+    let strict = plain && dice.chance(20) || scenario == Scenario::ReadersAndDie;
     let for_ever = (plain && !strict && dice.chance(25)).then(|| (dice.below(3), dice.below(3)));
     let fence_after = if plain && dice.chance(20) { 0 } else { 500 };
-    let start_s = if plot == Plot::TailLost || dice.chance(50) {
+    let start_s = if scenario == Scenario::TailLost || dice.chance(50) {
         3
     } else {
         10
@@ -159,22 +162,25 @@ fn tell(seed: u64, against: Bend, bend: Bend, only: Option<Plot>, trace: bool) -
         u8::from(strict),
         if has_site { site::SETTING } else { "" }
     );
-    let faults = plot.told(mode, &mut dice);
-    let told = format!("{plot:?} {config} witnesses={witnesses} for_ever={for_ever:?}");
-    let mut world = World::new(dice, bend, mode, 3, witnesses, trace);
+    let faults = scenario.told(mode, &mut dice);
+    let told = format!("{scenario:?} {config} witnesses={witnesses} for_ever={for_ever:?}");
+    let mut world = World::new(dice, mutation, mode, 3, witnesses, trace);
     world.say(|| format!("seed {seed}: {told}"));
     world.net.for_ever = for_ever.filter(|(from, to)| from != to);
     let archives = [
-        Bend::No,
-        Bend::ArchiveNotInherited,
-        Bend::ArchiveUnretained,
-        Bend::ArchiveWithoutHistories,
+        Mutation::No,
+        Mutation::ArchiveNotInherited,
+        Mutation::ArchiveUnretained,
+        Mutation::ArchiveWithoutHistories,
     ];
     if archives.contains(&against)
         && !has_site
-        && !matches!(plot, Plot::UpgradeStep | Plot::UpgradeMix | Plot::OldDiskUnseen)
+        && !matches!(
+            scenario,
+            Scenario::UpgradeStep | Scenario::UpgradeMix | Scenario::OldDiskUnseen
+        )
     {
-        world.archive = archive::Archive::new(&world, seed, plot == Plot::Mix);
+        world.archive = archive::Archive::new(&world, seed, scenario == Scenario::Mix);
     }
     let state = agreed_long_ago(&world, &config);
     machine::begin(&mut world, state, settings_of(&config));
@@ -203,7 +209,7 @@ fn tell(seed: u64, against: Bend, bend: Bend, only: Option<Plot>, trace: bool) -
             ));
         }
     }
-    Story {
+    Simulation {
         broken: world.oracle.broken.take(),
         simulated_us: world.now,
         events: world.events,

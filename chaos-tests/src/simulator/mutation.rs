@@ -3,12 +3,12 @@
 use super::world::World;
 use matriarch::cluster::{Act, Moment, Quorum, State, Timeline};
 use matriarch::decide::rules::Verdict;
-use matriarch::leader::reports::Judgement;
+use matriarch::leader::reports::Evaluation;
 
 /// What is left out. It bends the model around the judgement, or what goes into and comes out of it; the product has
 /// no switch for any of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bend {
+pub enum Mutation {
     /// Nothing.
     No,
     /// A new leader does not wait for the leases of the leaders before it.
@@ -99,7 +99,7 @@ pub enum Bend {
     InheritedWalIgnored,
 }
 
-impl Bend {
+impl Mutation {
     /// All of them.
     pub const ALL: [Self; 43] = [
         Self::NoWaitByANewLeader,
@@ -149,7 +149,7 @@ impl Bend {
 }
 
 /// The first promise that is heard is taken for proof.
-pub fn hear_one(world: &World, n: usize, state: &State, judgement: &mut Judgement, now: Moment) {
+pub fn hear_one(world: &World, n: usize, state: &State, judgement: &mut Evaluation, now: Moment) {
     let Some(epoch) = state
         .primacy
         .fencing()
@@ -194,7 +194,7 @@ pub fn hear_one(world: &World, n: usize, state: &State, judgement: &mut Judgemen
 }
 
 /// The holder has ended its epoch for a candidate: nothing else is asked.
-pub fn promote_anyway(state: &State, ended: bool, judgement: &mut Judgement) {
+pub fn promote_anyway(state: &State, ended: bool, judgement: &mut Evaluation) {
     let begun = state.handover.as_ref().and_then(|asked| asked.of(state.epoch));
     if let Some(begun) = begun.filter(|_| ended) {
         let act = Act::Promote {

@@ -1,0 +1,110 @@
+//! The second simulator: three hundred seeds keep every promise, and one seed is one run.
+
+use matriarch_chaos::simulator::{self, Mutation, Scenario};
+
+/// Seeds that every build runs; `make chaos-simulator` runs ten thousand.
+const SEEDS: u64 = 300;
+
+#[test]
+fn three_hundred_stories_keep_every_promise() {
+    let mut commits = 0;
+    let mut gates = 0;
+    let (mut handovers, mut handed_over, mut pauses, mut given_up) = (0, 0, 0, 0);
+    let (mut scheduled, mut taken_out) = (0, 0);
+    for seed in 1..=SEEDS {
+        let simulation = simulator::run(seed, Mutation::No, false);
+        assert_eq!(
+            simulation.broken, None,
+            "seed {seed} ({}); target/debug/simulator --seed {seed} replays it",
+            simulation.told
+        );
+        commits += simulation.acknowledged;
+        gates += simulation.gates;
+        handovers += simulation.handovers;
+        handed_over += simulation.handed_over;
+        scheduled += simulation.scheduled;
+        taken_out += simulation.taken_out;
+        pauses += u64::from(simulation.paused);
+        given_up += u64::from(simulation.given_up);
+    }
+    println!(
+        "{commits} commits, {gates} gates, {handed_over} of {handovers} handovers, {pauses} runs with a pause, \
+         {given_up} with a primary given up at any cost"
+    );
+    // Faults that hit nothing and clients that write nothing would keep every promise too.
+    assert!(commits > 300 * SEEDS, "{commits} commits in {SEEDS} runs");
+    assert!(gates > 2 * SEEDS, "{gates} gates opened in {SEEDS} runs");
+    assert!(
+        handed_over > SEEDS / 10,
+        "{handed_over} of {handovers} handovers came about"
+    );
+    assert!(pauses > SEEDS / 10, "{pauses} runs had a pause");
+    assert!(given_up > 0, "no operator has given a primary up");
+    assert!(scheduled > SEEDS / 100, "{scheduled} scheduled switchovers began");
+    assert!(taken_out >= SEEDS / 100, "{taken_out} members had left");
+}
+
+/// Each broke a promise once, in this scenario or the one that it chooses: see "what was found" in README.md.
+const REGRESSIONS: [(Option<Scenario>, u64); 16] = [
+    (Some(Scenario::UpgradeMix), 2_166),
+    (Some(Scenario::UpgradeMix), 2_221),
+    (Some(Scenario::UpgradeMix), 2_631),
+    (Some(Scenario::UpgradeMix), 2_826),
+    (None, 5_529),
+    (None, 7_199),
+    (None, 8_568),
+    (None, 12_634),
+    (None, 18_554),
+    (None, 20_733),
+    (None, 29_229),
+    (None, 32_592),
+    (None, 34_954),
+    (None, 38_698),
+    (Some(Scenario::SwitchMix), 23_149),
+    (Some(Scenario::OrdersMix), 26),
+];
+
+#[test]
+fn stories_that_broke_a_promise_keep_it() {
+    for (scenario, seed) in REGRESSIONS {
+        let simulation = match scenario {
+            Some(scenario) => simulator::run_scenario(seed, scenario, false),
+            None => simulator::run(seed, Mutation::No, false),
+        };
+        assert_eq!(simulation.broken, None, "seed {seed} ({})", simulation.told);
+    }
+}
+
+#[test]
+fn a_seed_tells_the_same_story_again() {
+    for seed in [3, 77, 1_234] {
+        let (first, second) = (
+            simulator::run(seed, Mutation::No, false),
+            simulator::run(seed, Mutation::No, false),
+        );
+        let facts = |simulation: &simulator::Simulation| {
+            (
+                simulation.events,
+                simulation.simulated_us,
+                simulation.acknowledged,
+            )
+        };
+        assert_eq!(facts(&first), facts(&second), "seed {seed}");
+    }
+}
+
+#[test]
+fn major_upgrades_keep_every_promise() {
+    for scenario in [Scenario::UpgradeStep, Scenario::UpgradeMix] {
+        let mut upgrades = 0;
+        for seed in 1..=SEEDS / 3 {
+            let simulation = simulator::run_scenario(seed, scenario, false);
+            assert_eq!(simulation.broken, None, "seed {seed} ({})", simulation.told);
+            upgrades += simulation.upgrades;
+        }
+        assert!(
+            upgrades > SEEDS / 6,
+            "{scenario:?}: {upgrades} changes of version"
+        );
+    }
+}
