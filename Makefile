@@ -20,7 +20,7 @@ test: prepare
 	@.ci/prepare drivers
 	@.ci/versions 18 >/dev/null || true
 	cargo build --workspace --locked
-	cargo test --workspace --locked --no-fail-fast
+	@.ci/test
 
 # The life of a cluster on every major version of PostgreSQL that is installed or can be fetched. ONLY=slots:: for fewer tests.
 test-versions: prepare
@@ -44,7 +44,7 @@ test-drivers: prepare
 deb rpm tarball:
 	@.ci/package $@
 
-# Format, lints, the rules of style of chaos-tests/tests/architecture.rs, licences and advisories.
+# Format, lints, the rules of architecture in chaos-tests/tests/architecture.rs, licences and advisories.
 lint:
 	cargo fmt --all -- --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings

@@ -5,7 +5,7 @@
 //! # The way of a decision
 //!
 //! ```text
-//!   postgres::probe --> cluster::Report --> leader::reports --> decide::rules::plan --> Raft's log
+//!   postgres::Probe --> cluster::Report --> leader::reports --> decide::rules::plan --> Raft's log
 //!                                                                                          |
 //!   postgres::* <-- node::operations <-- node::core <-- decide::duty::duty <-- State <-- cluster::apply
 //! ```
@@ -25,14 +25,16 @@
 //! | [`leader`] | the loop where the Raft leader is | what follows from a verdict (`core`), leases (`reports`), operators' orders, switchovers, membership |
 //! | [`node`] | the loop on every node | when an operation on PostgreSQL is begun or given up (`core::next`), what the ledger says meanwhile (`core::begin`), its steps (`operations`, one file each), what a full disk, a hang or repeated crashes lead to (`core::health`), text scenarios of all that (`core/testdata`), the ledger's file (`ledger`) |
 //! | [`guard`] | the process between daemon and PostgreSQL | the end of PostgreSQL with its lease (`guard_loop`), the watchdog |
-//! | [`postgres`] | everything that touches PostgreSQL's programs, files and SQL | one act on PostgreSQL, such as `rewind` or `backup`; the slots of members (`slots`) and those that are configured (`permanent_slots`) |
+//! | [`postgres`] | everything that touches PostgreSQL's programs, files and SQL | the data directory, clones and rewinds (`datadir`), `wal`, replication `slots`, configuration files (`conf`), processes (`server`), connections and statements (`sql`) |
 //! | [`proxy`] | client connections, in a process of its own | a connection (`client`), who is sent where (`routing`), the move of a session to the next primary (`moving`), what a client relies on (`session::state`), what a server connection has (`session::backend`) |
-//! | [`api`] | the REST API | a document (the table in `route`, then `documents`), an order such as `POST /switchover` (`operate`), a health probe such as `/replica` (`health`), a metric (`metrics` for Patroni's, `metrics_ours`, `metrics_proxy`), its certificates (`tls`), its unix socket (`local`) |
-//! | [`cli`] | the command line | a command: the file of its name |
+//! | [`api`] | the REST API | a document (the table in `route`, then `documents`), an order such as `POST /switchover` (`requests`), a health probe such as `/replica` (`health`), a metric (`metrics` for Patroni's, `metrics_matriarch`, `metrics_proxy`), its certificates (`tls`), its unix socket (`local`) |
+//! | [`cli`] | the command line | a command: the file of its name in `commands` |
 //! | [`config`] | node file and dynamic configuration | a setting: its row in `keys`, with type and default, its field in `model`, its reader (`raft`, `postgresql`, `proxy`, `node_file`; `settings` for the dynamic ones); `configs/reference.yaml` is written by a test |
-//! | [`daemon`] | start, reload and stop of `matriarch run` | the order in which the parts begin and end, `systemd`, renewed `certificates` |
+//! | [`daemon`] | start, reload and stop of `matriarch run` | the order in which the parts begin and end, `systemd` |
 //! | [`log`], [`notify`], [`vip`] | the daemon's log; HAProxy and pgBouncer are told; the virtual address | |
-//! | `helper`, `tls`, [`sys`], [`clock`] | processes that outlive the daemon; TLS of outgoing connections, and private keys; system calls; the only clock | |
+//! | `helper`, `rest_client`, `certificates`, `tls`, [`sys`], [`clock`] | processes that outlive the daemon; requests to a node's API; expiry and renewal of certificates; TLS of outgoing connections, and private keys; system calls; the only clock | |
+//!
+//! The modules form layers, which `chaos-tests/tests/architecture.rs` lists and checks.
 //!
 //! # Words
 //!
@@ -47,7 +49,7 @@
 //! `chaos-tests/` holds the tests on real clusters (`tests/cluster`), the simulator (`src/simulator`), random faults on real clusters
 //! (`src/chaos`) and the benchmarks (`src/bin/bench`).
 //!
-//! What concerns the whole cluster has a file of the same name in several folders. A switchover: `cli` asks, `api::operate` takes the
+//! What concerns the whole cluster has a file of the same name in several folders. A switchover: `cli` asks, `api::requests` takes the
 //! order, `leader` checks the request, `decide` judges what follows, `cluster` has its agreed state. Permanent slots: `config` reads them,
 //! `node::operations` keeps them, `postgres` makes them. A major upgrade: `decide` checks each step, `node::second` keeps the server of the
 //! other version, `node::operations::change_version` has the two change places, `postgres` runs pg_upgrade.

@@ -375,7 +375,7 @@ impl Drop for TestCluster {
             let _ = node.exit();
         }
         matriarch::postgres::free_memory_below(self.dir.path());
-        if std::thread::panicking() && std::env::var_os("HERD_KEEP").is_some() {
+        if std::thread::panicking() && std::env::var_os("MATRIARCH_KEEP").is_some() {
             eprintln!("kept: {}", self.dir.path().display());
             self.dir.disable_cleanup(true);
         }

@@ -43,7 +43,7 @@ pub fn program(name: &str) -> Option<PathBuf> {
         .map(|dir| Path::new(dir).join(name))
         .find(|path| path.exists());
     if found.is_none() {
-        println!("skipped: {name} is not installed (.ci/prepare chaos installs it)");
+        crate::skipped!("{name} is not installed (.ci/prepare chaos installs it)");
     }
     found
 }

@@ -62,3 +62,14 @@ pub use node::Node;
 pub use node_file::Options;
 pub use oracle::Verdict;
 pub use writer::{Pinned, Writer};
+
+/// Reports why the running test, or a part of it, cannot run on this machine. `make test` lists these lines at its end.
+#[macro_export]
+macro_rules! skipped {
+    ($($why:tt)*) => {{
+        let thread = std::thread::current();
+        let line = format!("SKIPPED {}: {}\n", thread.name().unwrap_or("a test"), format_args!($($why)*));
+        // The test harness would capture and drop the output of `eprintln!`.
+        let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
+    }};
+}

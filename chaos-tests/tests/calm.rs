@@ -17,7 +17,7 @@ const PATIENCE_S: u64 = 120;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forty_busy_processes_cost_no_lease() {
     if !matriarch::sys::permits_real_time() {
-        eprintln!("skipped: real-time priority is not permitted here");
+        matriarch_chaos::skipped!("real-time priority is not permitted here");
         return;
     }
     cpu_load::to_one_processor();

@@ -121,10 +121,7 @@ async fn is_installed(driver: &Driver) -> bool {
     let status = check.stdout(Stdio::null()).stderr(Stdio::null()).status().await;
     let there = status.is_ok_and(|status| status.success());
     if !there {
-        println!(
-            "skipped: {} is not installed (make test-drivers installs it)",
-            driver.name
-        );
+        matriarch_chaos::skipped!("{} is not installed (make test-drivers installs it)", driver.name);
     }
     there
 }

@@ -1,4 +1,4 @@
-//! `GET /metrics`: Patroni's metrics, then ours (`metrics_ours.rs`).
+//! `GET /metrics`: Patroni's metrics, then ours (`metrics_matriarch.rs`).
 
 use super::metrics_matriarch::our_metrics;
 use super::view::View;

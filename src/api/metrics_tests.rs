@@ -319,7 +319,8 @@ fn promtool_agrees() {
             String::from_utf8_lossy(&output.stderr)
         ),
         Err(_) => {
-            println!("skipped: promtool is not installed; the PromQL parser has checked the expressions")
+            let line = "SKIPPED api::metrics_tests: promtool is not installed; the PromQL parser has checked the expressions\n";
+            std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
         }
     }
 }

@@ -2,7 +2,7 @@
 //! unchanged.
 //!
 //! ```text
-//! socket -> gate (limits, TLS) -> serve (access) -> operate (body) -> orders: changes, leader/orders.rs and leader::NodeOrders
+//! socket -> listener (limits, TLS) -> serve (access) -> requests (body) -> orders: changes, leader/orders.rs and leader::NodeOrders
 //!                                                -> route (one table) -> health     200 or 503
 //!                                                                     -> documents  JSON, formatted as Patroni does
 //!                                                                     -> metrics    Prometheus text
@@ -23,7 +23,7 @@
 //! `/cluster`) and 501 for every other method. A connection is closed after one answer and lasts at most 15 minutes, except for
 //! the page's event stream and an order that is being executed.
 //!
-//! A method that changes something and has a row in the table is authorized (`access`, `origin`, `guesses`) before its body is
+//! A method that changes something and has a row in the table is authorized (`access`, `origin`, `auth_rate_limit`) before its body is
 //! read, and is logged whatever its outcome. Certificates, credentials and the listening address can change while the API is
 //! running ([`ApiControl`]). Root and the daemon's user need no authorization at the unix socket (`local`).
 //!

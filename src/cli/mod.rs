@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! arguments -> target (which cluster, how to reach it) -> cluster (its members) -> the command
-//!   -> http (one request to one node) -> talk (output and prompts)
+//!   -> client (one request to one node) -> console (output and prompts)
 //! ```
 //!
 //! Commands use a node's REST API; none reads the Raft log of a running node. Only `query` connects to PostgreSQL. Any

@@ -1,7 +1,7 @@
 //! The proxy's own superuser connections: one per server, shared by all sessions.
 //!
 //! They follow the superuser's `sslmode`; with `prefer`, libpq's default, the proxy retries without TLS if pg_hba.conf rejects
-//! the encrypted connection. A server that has not proven its identity gets no password that others could use (`wary`). Roles and
+//! the encrypted connection. A server that has not proven its identity gets no password that others could use (`auth_filter`). Roles and
 //! functions are the same on every member, so if a server admits no superuser from here, the local one is queried through its
 //! Unix socket.
 

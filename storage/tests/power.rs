@@ -92,7 +92,9 @@ impl Disk {
             }
             "mount -o loop"
         };
-        println!("skipped: {skipped}");
+        // The test harness would capture and drop the output of `eprintln!`.
+        let line = format!("SKIPPED storage power: {skipped} failed\n");
+        let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
         None
     }
 

@@ -410,12 +410,12 @@ pub fn in_arena_with(
         let mut arena = match Arena::enter(profile, options, &[]) {
             Ok(arena) => arena,
             Err(why) => {
-                eprintln!("skipped: {name}: {why}");
+                crate::skipped!("{name}: {why}");
                 return;
             }
         };
         if let Some(why) = tool.and_then(|tool| arena.missing.get(&tool)) {
-            eprintln!("skipped: {name}: {why}");
+            crate::skipped!("{name}: {why}");
             return;
         }
         let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -31,7 +31,7 @@
 //! a machine that comes back has a boot-time clock that begins anew. Clocks run up to 0.5 % wrong.
 //!
 //! **Inversions.** [`Mutation`] leaves a protection out, by bending the model or what goes into and out of the judgement.
-//! Each must break a promise within a stated number of runs (`tests/sim_inversions.rs`); the same scenarios with nothing left
+//! Each must break a promise within a stated number of runs (`tests/simulator_mutations.rs`); the same scenarios with nothing left
 //! out are part of the ordinary runs.
 //!
 //! **Caveats.** Raft's storage never fails and syncs at once. Records carry an identity that PostgreSQL's do not, so a

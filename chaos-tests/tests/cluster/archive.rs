@@ -334,7 +334,7 @@ async fn a_promoted_standby_cluster_completes_the_archive_and_its_skipped_timeli
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_archive_does_not_fill_the_last_disk() {
     if let Some(why) = matriarch_chaos::disk::unavailable() {
-        return eprintln!("skipped: {why}");
+        return matriarch_chaos::skipped!("{why}");
     }
     let archive = Archive::new();
     let mut options = Options::synchronous("quorum").with("loop_wait: 2");

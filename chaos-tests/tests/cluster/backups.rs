@@ -89,7 +89,7 @@ fn has_pgbackrest() -> bool {
         _ => 57,
     };
     if minor < Some(needed) {
-        println!("skipped: pgbackrest 2.{needed} or newer is not installed");
+        matriarch_chaos::skipped!("pgbackrest 2.{needed} or newer is not installed");
     }
     minor >= Some(needed)
 }

@@ -117,7 +117,7 @@ async fn a_member_without_its_data_votes_and_is_cloned_from_a_source_that_works(
 /// Three nodes whose data is on volumes of their own; `prepare` runs before they start. Returns the primary, which is not node3.
 async fn on_volumes(prepare: impl Fn(&TestCluster)) -> Option<(TestCluster, usize)> {
     if let Some(why) = disk::unavailable() {
-        eprintln!("skipped: {why}");
+        matriarch_chaos::skipped!("{why}");
         return None;
     }
     let options = Options {

@@ -10,7 +10,7 @@ const DISK_MIB: u64 = 512;
 
 async fn with_disks(mode: Option<&'static str>) -> Option<TestCluster> {
     if let Some(why) = disk::unavailable() {
-        eprintln!("skipped: {why}");
+        matriarch_chaos::skipped!("{why}");
         return None;
     }
     let options = Options {

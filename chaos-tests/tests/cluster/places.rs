@@ -61,7 +61,7 @@ fn spread_out(addresses: &Addresses) -> TestCluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_with_tablespaces_links_and_mounts_are_copied_and_rewound() {
     if !nix::unistd::Uid::effective().is_root() {
-        eprintln!("skipped: mounts need root");
+        matriarch_chaos::skipped!("mounts need root");
         return;
     }
     let addresses = Addresses::take(3);

@@ -109,7 +109,7 @@ async fn what_no_server_would_start_with_is_refused_and_keeps_none_down() {
 async fn a_restart_of_all_ends_at_the_first_that_does_not_come_back() {
     let memory = std::fs::read_to_string("/proc/meminfo").unwrap();
     if !memory.contains("HugePages_Total:       0\n") {
-        println!("skipped: this machine has huge pages");
+        matriarch_chaos::skipped!("this machine has huge pages");
         return;
     }
     let cluster = TestCluster::grown(3, Options::calm()).await;

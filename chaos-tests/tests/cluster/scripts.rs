@@ -106,7 +106,7 @@ async fn old_scripts_see_a_healthy_cluster_a_failover_and_a_return() {
             .await;
     }
     if bash(&cluster, guide, "command -v jq", "").await.is_empty() {
-        println!("skipped: jq is not installed");
+        matriarch_chaos::skipped!("jq is not installed");
     } else {
         let expected = format!(
             "{} {} number\n2 0\n",

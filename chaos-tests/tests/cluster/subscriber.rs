@@ -21,7 +21,7 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
     let mut primary = cluster.await_whole(FORM_S).await;
     let version = "SELECT current_setting('server_version_num')::int >= 170000";
     if cluster.nodes[primary].postgres.sql(version).await.as_deref() != Ok("t") {
-        println!("skipped: PostgreSQL 17 or newer is needed");
+        matriarch_chaos::skipped!("PostgreSQL 17 or newer is needed");
         return;
     }
     let slots = r#"{"slots": {"cdc": {"type": "logical", "database": "postgres", "plugin": "pgoutput"}}}"#;

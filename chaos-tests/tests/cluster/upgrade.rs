@@ -65,7 +65,7 @@ async fn version(cluster: &TestCluster) -> u32 {
 /// A cluster, its operator, and the newest version that it can be upgraded to.
 async fn upgradable(options: Options) -> Option<(TestCluster, Operator, u32)> {
     let Some(new) = (plain::major() + 1..=NEWEST).rfind(|major| plain::bin_dir_of(*major).is_some()) else {
-        println!("skipped: there is no version newer than {}", plain::major());
+        matriarch_chaos::skipped!("there is no version newer than {}", plain::major());
         return None;
     };
     let cluster = TestCluster::grown(3, options.upgradable()).await;

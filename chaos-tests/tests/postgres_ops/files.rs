@@ -153,7 +153,7 @@ fn the_programs_are_a_whole_set() {
 #[test]
 fn programs_run_as_the_owner() {
     let Some((uid, gid)) = postgres_ids() else {
-        println!("skipped: not root");
+        matriarch_chaos::skipped!("not root");
         return;
     };
     let site = Site::new();

@@ -88,7 +88,7 @@ async fn jdbc_with_all_hosts_follows_the_primary() {
         assert_eq!(answer.as_deref(), Ok(expected), "{node}");
     }
     let (Some(program), true) = (program("java"), Path::new(DRIVER).exists()) else {
-        println!("skipped: the JDBC driver and a Java that runs a source file are not installed");
+        matriarch_chaos::skipped!("the JDBC driver and a Java that runs a source file are not installed");
         return;
     };
     let java = Java::start(&program, &cluster);

@@ -69,7 +69,7 @@ async fn libpq_with_all_hosts_finds_what_it_was_asked_for() {
                 .await;
         }
     } else {
-        println!("skipped: load_balance_hosts needs libpq 16 or newer");
+        matriarch_chaos::skipped!("load_balance_hosts needs libpq 16 or newer");
     }
     cluster.nodes[old].kill_whole();
     let new = cluster.await_primary(FAILOVER_S, |node| node != old).await;

@@ -28,7 +28,7 @@ fn keep(name: &str, picture: &[u8]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_shows_who_leads_and_follows_a_failover() {
     let Some(program) = Browser::program() else {
-        println!("skipped: no Chromium is installed, so the web page was not looked at");
+        matriarch_chaos::skipped!("no Chromium is installed, so the web page was not looked at");
         return;
     };
     let mut cluster = TestCluster::three().await;

@@ -1,6 +1,6 @@
 //! The operations on PostgreSQL: sequences of steps, each with its deadline and its clean-up.
 //!
-//! `core/next.rs` decides when one begins, `core/begin.rs` what the ledger says meanwhile, and `core/settle.rs` what follows
+//! `core/next.rs` decides when one begins, `core/begin.rs` what the ledger says meanwhile, and `core/finish.rs` what follows
 //! from its result. An operation is aborted by dropping it; its programs end with it.
 //!
 //! | file | what | if it is interrupted |

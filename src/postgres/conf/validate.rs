@@ -1,7 +1,7 @@
 //! Finds the parameters that the server's own program rejects, so that no value prevents a server from starting.
 //!
 //! `postgres -C` reads a configuration file, checks every name and value in it and exits; it touches no data. Errors that
-//! only a start reveals, such as a missing library or conflicting parameters, are found by trial.rs.
+//! only a start reveals, such as a missing library or conflicting parameters, are found by start_check.rs.
 
 use super::syntax;
 use crate::postgres::run::Program;
