@@ -2,12 +2,12 @@
 //! unchanged.
 //!
 //! ```text
-//! socket -> listener (limits, TLS) -> serve (access) -> requests (body) -> orders: changes, leader/orders.rs and leader::NodeOrders
-//!                                                -> route (one table) -> health     200 or 503
-//!                                                                     -> documents  JSON, formatted as Patroni does
-//!                                                                     -> metrics    Prometheus text
-//!                                                                     -> explain    not in Patroni
-//!                                 Facts (watch) ----------------------^
+//! socket -> listener (limits, TLS) -> serve (access) -> requests (body) -> leader::Orders, leader::NodeOrders
+//!                                                    -> route (one table) -> health     200 or 503
+//!                                                                         -> documents  JSON, formatted as Patroni does
+//!                                                                         -> metrics    Prometheus text
+//!                                                                         -> explain    not in Patroni
+//!                                     Facts (watch) ----------------------^
 //!                                       `-> stream: the web page (ui) and its server-sent events
 //! ```
 //!

@@ -113,7 +113,7 @@ pub(super) fn drop_stale(core: &mut Core, seen: &Observation) {
         // The operations above notice that themselves, and clean up.
         (_, _) if core.is_stopped_by_others(seen) => true,
         (Operation::Clone { .. }, duty) => !matches!(duty, Duty::Clone(..)),
-        // While this operation has the server down, the end of its WAL is unknown and the duty is `Rest`.
+        // While this operation has the server down, the end of its WAL is unknown and the duty is `Wait`.
         (Operation::RestartStandby { .. } | Operation::CopySlots { .. }, duty) => !matches!(
             duty,
             Duty::Follow(_) | Duty::StandbyWithoutUpstream | Duty::Wait(_)
