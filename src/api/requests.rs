@@ -12,7 +12,9 @@
 
 use super::query::decoded;
 use super::wire::Reply;
-use crate::cluster::{Epoch, Lsn, NodeOrder, Order, OrderResponse, Revision, SwitchoverOrder, UpgradeOrder};
+use crate::cluster::{
+    Epoch, Lsn, NodeOrder, Order, OrderResponse, OrderStatus, Revision, SwitchoverOrder, UpgradeOrder,
+};
 use crate::config;
 use crate::leader::NodeOrders;
 use crate::leader::Orders;
@@ -127,7 +129,7 @@ const VERBS: &[Verb] = &[
             let (token, without) = (string(body, "token")?, is_true(body, "without_token"));
             if token.is_some() == without {
                 return Err(OrderResponse::text(
-                    400,
+                    OrderStatus::Invalid,
                     "either token or without_token is needed",
                 ));
             }
@@ -223,7 +225,7 @@ fn upgrade(body: &Object) -> Result<Command, OrderResponse> {
                 None | Some(Value::Null) => None,
                 Some(_) => Some(
                     u16::try_from(number(body, "port")?)
-                        .map_err(|_| OrderResponse::text(400, "port is at most 65535"))?,
+                        .map_err(|_| OrderResponse::text(OrderStatus::Invalid, "port is at most 65535"))?,
                 ),
             },
         },
@@ -232,7 +234,7 @@ fn upgrade(body: &Object) -> Result<Command, OrderResponse> {
         Some("finish") => UpgradeOrder::Finish,
         _ => {
             let known = "action must be one of check, start, compare, switch, back, finish";
-            return Err(OrderResponse::text(400, known));
+            return Err(OrderResponse::text(OrderStatus::Invalid, known));
         }
     };
     Ok(Command::Cluster(Order::Upgrade(step)))
@@ -262,8 +264,12 @@ fn switchover(body: &Object, failover: bool) -> Result<Command, OrderResponse> {
 
 /// The member that the order names.
 fn member_name(body: &Object) -> Result<String, OrderResponse> {
-    string(body, "name")?
-        .ok_or_else(|| OrderResponse::text(400, "name is missing; it says which member is meant"))
+    string(body, "name")?.ok_or_else(|| {
+        OrderResponse::text(
+            OrderStatus::Invalid,
+            "name is missing; it says which member is meant",
+        )
+    })
 }
 
 /// A text; `None` if absent, null or empty, because templates often produce empty texts.
@@ -273,7 +279,7 @@ fn string(body: &Object, key: &str) -> Result<Option<String>, OrderResponse> {
         Some(Value::String(text)) if text.is_empty() => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
         Some(other) => Err(OrderResponse::text(
-            400,
+            OrderStatus::Invalid,
             format!("{key} must be a text, not {other}"),
         )),
     }
@@ -289,12 +295,12 @@ fn strings(body: &Object, key: &str) -> Result<Vec<String>, OrderResponse> {
             .collect(),
         Some(_) => None,
     };
-    list.ok_or_else(|| OrderResponse::text(400, format!("{key} must be a list of texts")))
+    list.ok_or_else(|| OrderResponse::text(OrderStatus::Invalid, format!("{key} must be a list of texts")))
 }
 
 fn number(body: &Object, key: &str) -> Result<u64, OrderResponse> {
     let found = body.get(key).and_then(Value::as_u64);
-    found.ok_or_else(|| OrderResponse::text(400, format!("{key} must be a whole number")))
+    found.ok_or_else(|| OrderResponse::text(OrderStatus::Invalid, format!("{key} must be a whole number")))
 }
 
 fn is_true(body: &Object, key: &str) -> bool {
@@ -340,7 +346,10 @@ impl Verb {
         let (done, changed) = self.execute(operator, me, &head, &body).await;
         let what = changed.unwrap_or_else(|| config::shown_config(&body_json));
         let answer = if done.json { "" } else { done.text.as_str() };
-        let line = format!("{command} from {client}: {what}: {} {answer}", done.status);
+        let line = format!(
+            "{command} from {client}: {what}: {} {answer}",
+            done.http_status().as_u16()
+        );
         // A primary that no voter answers asks several times in a second.
         if self.segment == "failsafe" {
             tracing::debug!("{line}");
@@ -363,7 +372,10 @@ impl Verb {
             Err(done) => return (done, None),
         };
         let Some((cluster, node)) = operator.0.get() else {
-            return (OrderResponse::text(503, "The node is still starting"), None);
+            return (
+                OrderResponse::text(OrderStatus::Unavailable, "The node is still starting"),
+                None,
+            );
         };
         match command {
             Command::Cluster(order) => {
@@ -420,9 +432,9 @@ fn with_if_match(command: Command, headers: &HeaderMap) -> Result<Command, Order
     };
     match command {
         Command::Cluster(Order::Configure { config, whole, .. }) => {
-            let tag = tag
-                .to_str()
-                .map_err(|_| OrderResponse::text(400, "If-Match must be an ETag of GET /config"))?;
+            let tag = tag.to_str().map_err(|_| {
+                OrderResponse::text(OrderStatus::Invalid, "If-Match must be an ETag of GET /config")
+            })?;
             Ok(Command::Cluster(Order::Configure {
                 config,
                 whole,
@@ -430,7 +442,7 @@ fn with_if_match(command: Command, headers: &HeaderMap) -> Result<Command, Order
             }))
         }
         _ => Err(OrderResponse::text(
-            400,
+            OrderStatus::Invalid,
             "If-Match is for /config only; nothing else has an ETag",
         )),
     }
@@ -445,7 +457,7 @@ async fn validate(order: &Order, node: &NodeOrders) -> Option<OrderResponse> {
         config: config.clone(),
         whole: *whole,
     };
-    Some(node.ask(order).await).filter(|done| done.status != 200)
+    Some(node.ask(order).await).filter(|done| done.status != OrderStatus::Done)
 }
 
 fn object(bytes: &[u8], optional: bool) -> Option<Object> {
@@ -492,7 +504,10 @@ mod tests {
         assert_eq!(command("POST", "/failover/x", body), switchover(order));
         assert_eq!(
             command("POST", "/failover", r#"{"candidate": 1}"#),
-            Err(OrderResponse::text(400, "candidate must be a text, not 1"))
+            Err(OrderResponse::text(
+                OrderStatus::Invalid,
+                "candidate must be a text, not 1"
+            ))
         );
         let order = Order::Configure {
             config: r#"{"ttl":21}"#.into(),

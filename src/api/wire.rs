@@ -1,6 +1,6 @@
 //! Formatting of answers: status, body, JSON in Patroni's style, and the HTML error page.
 
-use crate::cluster::OrderResponse;
+use crate::cluster::{OrderResponse, OrderStatus};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use serde::Serialize;
 use serde_json::ser::{Formatter, Serializer};
@@ -32,6 +32,25 @@ pub struct Reply {
     pub body: String,
     /// An additional header.
     pub header: Option<(HeaderName, HeaderValue)>,
+}
+
+impl OrderResponse {
+    /// The status code with which Patroni answers in the same case.
+    pub(crate) fn http_status(&self) -> StatusCode {
+        match self.status {
+            OrderStatus::Done => StatusCode::OK,
+            OrderStatus::Accepted => StatusCode::ACCEPTED,
+            OrderStatus::Invalid => StatusCode::BAD_REQUEST,
+            OrderStatus::Unsuitable => StatusCode::UNPROCESSABLE_ENTITY,
+            OrderStatus::NotFound => StatusCode::NOT_FOUND,
+            OrderStatus::Conflict => StatusCode::CONFLICT,
+            OrderStatus::NotPossible => StatusCode::PRECONDITION_FAILED,
+            OrderStatus::WrongNode => StatusCode::MISDIRECTED_REQUEST,
+            OrderStatus::Failed => StatusCode::INTERNAL_SERVER_ERROR,
+            OrderStatus::PeerFailed => StatusCode::BAD_GATEWAY,
+            OrderStatus::Unavailable | OrderStatus::Unknown => StatusCode::SERVICE_UNAVAILABLE,
+        }
+    }
 }
 
 impl Reply {
@@ -77,11 +96,9 @@ impl Reply {
 
     /// The outcome of an order.
     pub fn done(done: OrderResponse) -> Self {
-        let status = StatusCode::from_u16(done.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        match (done.json, status) {
-            (true, _) => Self::json(status, spaced(done.text)),
-            (false, StatusCode::NOT_IMPLEMENTED) => Self::error(status, &done.text),
-            (false, _) => Self::message(status, &done.text),
+        match done.json {
+            true => Self::json(done.http_status(), spaced(done.text)),
+            false => Self::message(done.http_status(), &done.text),
         }
     }
 

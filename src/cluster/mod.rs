@@ -36,7 +36,9 @@ pub use facts::{Facts, Gate, LeaseStatus, RaftStatus, WalSender};
 pub use history::{Event, Promotion};
 pub use ids::{Epoch, Incarnation, MemberName, Moment, Revision};
 pub use member::{Endpoint, Fitness, Member, MemberInfo, Tags};
-pub use order::{ForwardedOrder, NodeOrder, Order, OrderResponse, SwitchoverOrder, UpgradeOrder};
+pub use order::{
+    ForwardedOrder, NodeOrder, Order, OrderResponse, OrderStatus, SwitchoverOrder, UpgradeOrder,
+};
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};
 pub use report::{

@@ -199,11 +199,54 @@ pub struct SwitchoverOrder {
     pub accept_data_loss: bool,
 }
 
+/// How an order has ended, by what its sender does next. The REST API translates it to Patroni's status code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OrderStatus {
+    /// It was carried out.
+    Done,
+    /// It is scheduled or under way.
+    Accepted,
+    /// The request is malformed: correct it.
+    Invalid,
+    /// A value cannot be used: correct it.
+    Unsuitable,
+    /// What it names does not exist.
+    NotFound,
+    /// Another change is in its way: look at that one first.
+    Conflict,
+    /// The state of the cluster does not allow it.
+    NotPossible,
+    /// It must be sent to the member itself.
+    WrongNode,
+    /// This node has tried, and failed.
+    Failed,
+    /// Another server did not answer as required.
+    PeerFailed,
+    /// It was not carried out, and may succeed later.
+    Unavailable,
+    /// It may or may not have been carried out: check before repeating it.
+    #[serde(other)]
+    Unknown,
+}
+
+impl OrderStatus {
+    /// The outcome in one word, for the log.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Done => "done",
+            Self::Accepted => "accepted",
+            Self::Failed | Self::PeerFailed | Self::Unavailable => "failed",
+            Self::Unknown => "unknown",
+            _ => "refused",
+        }
+    }
+}
+
 /// The result of an order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderResponse {
-    /// HTTP status.
-    pub status: u16,
+    /// How it has ended.
+    pub status: OrderStatus,
     /// One sentence for people, or a JSON document.
     pub text: String,
     /// `text` is JSON.
@@ -214,7 +257,7 @@ pub struct OrderResponse {
 
 impl OrderResponse {
     /// A result with a sentence.
-    pub fn text(status: u16, text: impl Into<String>) -> Self {
+    pub fn text(status: OrderStatus, text: impl Into<String>) -> Self {
         Self {
             status,
             text: text.into(),
@@ -224,7 +267,7 @@ impl OrderResponse {
     }
 
     /// A result with a JSON document.
-    pub fn json(status: u16, text: impl Into<String>) -> Self {
+    pub fn json(status: OrderStatus, text: impl Into<String>) -> Self {
         Self {
             json: true,
             ..Self::text(status, text)

@@ -1,6 +1,7 @@
 //! Parses the time of a scheduled action; errors are Patroni's messages.
 
 use super::order::OrderResponse;
+use super::order::OrderStatus;
 use super::switchover::When;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
@@ -9,7 +10,7 @@ use jiff::tz::TimeZone;
 pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, OrderResponse> {
     let unclear = || {
         let why = "Unable to parse scheduled timestamp. It should be in an unambiguous format, e.g. ISO 8601";
-        OrderResponse::text(422, why)
+        OrderResponse::text(OrderStatus::Unsuitable, why)
     };
     let text = text.trim();
     let text = text
@@ -22,7 +23,7 @@ pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, OrderResp
     let time = pieces.time().ok_or_else(unclear)?;
     let Some(offset) = pieces.to_numeric_offset() else {
         let why = format!("Timezone information is mandatory for the scheduled {action}");
-        return Err(OrderResponse::text(400, why));
+        return Err(OrderResponse::text(OrderStatus::Invalid, why));
     };
     let zoned = pieces
         .date()
@@ -32,7 +33,7 @@ pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, OrderResp
     let ms = u64::try_from(zoned.timestamp().as_millisecond()).unwrap_or(0);
     if ms < now_ms {
         return Err(OrderResponse::text(
-            422,
+            OrderStatus::Unsuitable,
             format!("Cannot schedule {action} in the past"),
         ));
     }
@@ -67,17 +68,17 @@ mod tests {
         for (text, status, why) in [
             (
                 "2020-01-01T00:00+00",
-                422,
+                OrderStatus::Unsuitable,
                 "Cannot schedule switchover in the past",
             ),
             (
                 "2099-01-01T00:00",
-                400,
+                OrderStatus::Invalid,
                 "Timezone information is mandatory for the scheduled switchover",
             ),
             (
                 "tomorrow",
-                422,
+                OrderStatus::Unsuitable,
                 "Unable to parse scheduled timestamp. It should be in an unambiguous format, e.g. ISO 8601",
             ),
         ] {

@@ -1,10 +1,9 @@
 //! The daemon's background task: it keeps a guard connected, forwards requests and publishes the guard's state.
 
+use super::Exit;
 use super::handle::{GuardOptions, Shared};
 use super::page::Page;
-use super::wire::{
-    Answer, Event, Greeting, LINE_LIMIT, NAMES, PROTOCOL, Request, RequestKind, StateMessage, describe_exit,
-};
+use super::wire::{Answer, Event, Greeting, LINE_LIMIT, NAMES, PROTOCOL, Request, RequestKind, StateMessage};
 use super::{GuardError, GuardState};
 use crate::helper;
 use std::collections::HashMap;
@@ -158,7 +157,7 @@ impl Link {
                 connected: true,
                 postmaster: message.postmaster,
                 exits,
-                last_exit: message.last_exit.map(describe_exit).or(died_with_guard),
+                last_exit: message.last_exit.map(Exit::from_wait_status).or(died_with_guard),
                 clean: message.clean,
                 fencing: message.fencing,
                 fenced: message.fenced.max(state.fenced),
@@ -227,7 +226,7 @@ impl Link {
             self.state.send_modify(|state| {
                 if state.postmaster.take().is_some() {
                     state.exits += 1;
-                    state.last_exit = Some("its guard died".to_owned());
+                    state.last_exit = Some(Exit::GuardDied);
                 }
                 self.exits_before = state.exits;
             });

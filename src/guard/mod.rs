@@ -84,5 +84,6 @@ pub use handle::{Guard, GuardOptions};
 pub use launch::hidden_variables;
 pub use nix::sys::signal::Signal;
 pub use state::{
-    GuardError, GuardState, Messenger, StartSpec, WatchdogDriver, WatchdogFault, WatchdogOrder, WatchdogState,
+    Exit, GuardError, GuardState, Messenger, StartSpec, WatchdogDriver, WatchdogFault, WatchdogOrder,
+    WatchdogState,
 };

@@ -118,8 +118,8 @@ pub struct GuardState {
     pub postmaster: Option<i32>,
     /// The number of postmasters that have exited; it never decreases, even when the guard is replaced.
     pub exits: u64,
-    /// How the last postmaster ended, as a message.
-    pub last_exit: Option<String>,
+    /// How the last postmaster ended.
+    pub last_exit: Option<Exit>,
     /// No process of the data directory is left. Without a postmaster this is checked every second, and when a daemon connects.
     pub clean: bool,
     /// A fence is in progress.
@@ -169,4 +169,38 @@ pub enum GuardError {
     /// No guard can be started or used: an operator must intervene.
     #[error("{0}")]
     Unusable(String),
+}
+
+/// How a postmaster has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exit {
+    /// It exited with this code.
+    Code(i32),
+    /// It was killed by this signal.
+    Signal(i32),
+    /// It ended with its guard.
+    GuardDied,
+}
+
+impl Exit {
+    /// Interprets a status of `waitpid`.
+    pub(super) fn from_wait_status(status: i32) -> Self {
+        match libc::WIFSIGNALED(status) {
+            true => Self::Signal(libc::WTERMSIG(status)),
+            false => Self::Code(libc::WEXITSTATUS(status)),
+        }
+    }
+}
+
+impl std::fmt::Display for Exit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match *self {
+            Self::Code(code) => write!(f, "exited with code {code}"),
+            Self::Signal(signal) => match nix::sys::signal::Signal::try_from(signal) {
+                Ok(name) => write!(f, "killed by signal {signal} ({name})"),
+                Err(_) => write!(f, "killed by signal {signal}"),
+            },
+            Self::GuardDied => f.write_str("its guard died"),
+        }
+    }
 }

@@ -165,18 +165,6 @@ impl StateMessage {
     }
 }
 
-/// Describes a wait status.
-pub(super) fn describe_exit(status: i32) -> String {
-    if libc::WIFSIGNALED(status) {
-        let signal = libc::WTERMSIG(status);
-        return match nix::sys::signal::Signal::try_from(signal) {
-            Ok(name) => format!("killed by signal {signal} ({name})"),
-            Err(_) => format!("killed by signal {signal}"),
-        };
-    }
-    format!("exited with code {}", libc::WEXITSTATUS(status))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -213,7 +201,13 @@ mod tests {
             (told.postmaster, told.fenced, told.armed),
             (Some(7), Some(Epoch(2)), Some((Epoch(3), Moment(4000))))
         );
-        assert_eq!(describe_exit(9), "killed by signal 9 (SIGKILL)");
-        assert_eq!(describe_exit(0x100), "exited with code 1");
+        assert_eq!(
+            crate::guard::Exit::from_wait_status(9).to_string(),
+            "killed by signal 9 (SIGKILL)"
+        );
+        assert_eq!(
+            crate::guard::Exit::from_wait_status(0x100).to_string(),
+            "exited with code 1"
+        );
     }
 }

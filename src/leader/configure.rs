@@ -1,7 +1,7 @@
 //! Changes the dynamic configuration for an operator: merges, checks and proposes the change on the Raft leader.
 
 use super::orders::Decision;
-use crate::cluster::{Act, MemberName, OrderResponse, State};
+use crate::cluster::{Act, MemberName, OrderResponse, OrderStatus, State};
 use crate::config;
 use crate::decide::rules;
 
@@ -23,29 +23,35 @@ pub(super) fn configure(
     promotes: bool,
 ) -> Decision {
     if state.config.is_empty() {
-        return Decision::Answer(OrderResponse::text(503, "the cluster has no configuration yet"));
+        return Decision::Answer(OrderResponse::text(
+            OrderStatus::Unavailable,
+            "the cluster has no configuration yet",
+        ));
     }
     if if_match.is_some_and(|meant| !config::is_meant(meant, &state.config)) {
-        return Decision::Answer(OrderResponse::text(409, CONFIG_CHANGED));
+        return Decision::Answer(OrderResponse::text(OrderStatus::Conflict, CONFIG_CHANGED));
     }
     let text = match config::amended(&state.config, change, whole) {
         Ok(Some(text)) => text,
-        Ok(None) => return Decision::Answer(OrderResponse::json(200, state.config.clone())),
-        Err(why) => return Decision::Answer(OrderResponse::text(400, why)),
+        Ok(None) => return Decision::Answer(OrderResponse::json(OrderStatus::Done, state.config.clone())),
+        Err(why) => return Decision::Answer(OrderResponse::text(OrderStatus::Invalid, why)),
     };
     let mistyped = config::mistyped(&state.config, &text);
     if !mistyped.is_empty() {
-        return Decision::Answer(OrderResponse::text(422, mistyped.join("; ")));
+        return Decision::Answer(OrderResponse::text(OrderStatus::Unsuitable, mistyped.join("; ")));
     }
     let settings = match config::settings(&text) {
         Ok(settings) => settings,
         Err(problems) => {
             let sentences: Vec<String> = problems.iter().map(ToString::to_string).collect();
-            return Decision::Answer(OrderResponse::text(422, sentences.join("; ")));
+            return Decision::Answer(OrderResponse::text(OrderStatus::Unsuitable, sentences.join("; ")));
         }
     };
     if settings.standby_cluster.is_none() && state.primacy.is_standby() && !promotes {
-        return Decision::Answer(OrderResponse::text(412, ENDS_STANDBY_CLUSTER));
+        return Decision::Answer(OrderResponse::text(
+            OrderStatus::NotPossible,
+            ENDS_STANDBY_CLUSTER,
+        ));
     }
     let lead = Act::Lead {
         member: MemberName::from(""),
@@ -56,7 +62,7 @@ pub(super) fn configure(
         .as_ref()
         .and_then(|_| rules::needs_upgrade(state, &lead))
     {
-        return Decision::Answer(OrderResponse::text(503, why));
+        return Decision::Answer(OrderResponse::text(OrderStatus::Unavailable, why));
     }
     let act = Act::Configure {
         config: text.clone(),
@@ -69,7 +75,7 @@ pub(super) fn configure(
         Box::new(act),
         "configure",
         format!("an operator {verb} the dynamic configuration: {difference}"),
-        OrderResponse::json(200, text),
+        OrderResponse::json(OrderStatus::Done, text),
     )
 }
 
@@ -92,7 +98,10 @@ mod tests {
     fn what_is_asked_is_proposed_whole() {
         let (act, done) = answered(r#"{"ttl":"2.5","foo":{"bar":1}}"#, false);
         let config = r#"{"ttl":"2.5","loop_wait":2,"foo":{"bar":1}}"#.to_owned();
-        assert_eq!(done, OrderResponse::json(200, config.clone()));
+        assert_eq!(
+            done,
+            OrderResponse::json(crate::cluster::OrderStatus::Done, config.clone())
+        );
         assert_eq!(
             act,
             Some(Act::Configure {
@@ -103,7 +112,10 @@ mod tests {
         );
         let (act, done) = answered(r#"{"ttl":3}"#, true);
         let config = r#"{"ttl":3}"#.to_owned();
-        assert_eq!(done, OrderResponse::json(200, config.clone()));
+        assert_eq!(
+            done,
+            OrderResponse::json(crate::cluster::OrderStatus::Done, config.clone())
+        );
         assert_eq!(
             act,
             Some(Act::Configure {
@@ -116,20 +128,26 @@ mod tests {
 
     #[test]
     fn what_changes_nothing_or_cannot_be_is_not_proposed() {
-        let kept = OrderResponse::json(200, r#"{"ttl":20,"loop_wait":2}"#);
+        let kept = OrderResponse::json(crate::cluster::OrderStatus::Done, r#"{"ttl":20,"loop_wait":2}"#);
         assert_eq!(answered(r#"{"ttl":"20","foo":null}"#, false), (None, kept));
         let why = "dynamic configuration: ttl: 400 s is more than 300 s";
         assert_eq!(
             answered(r#"{"ttl":400}"#, false),
-            (None, OrderResponse::text(422, why))
+            (
+                None,
+                OrderResponse::text(crate::cluster::OrderStatus::Unsuitable, why)
+            )
         );
         let why = "dynamic configuration: tttl: is an unknown key and has no effect; the nearest known key is \"ttl\"";
         assert_eq!(
             answered(r#"{"tttl":5}"#, false),
-            (None, OrderResponse::text(422, why))
+            (
+                None,
+                OrderResponse::text(crate::cluster::OrderStatus::Unsuitable, why)
+            )
         );
         let empty = configure("{}", false, None, &State::default(), false);
-        assert!(matches!(empty, Decision::Answer(done) if done.status == 503));
+        assert!(matches!(empty, Decision::Answer(done) if done.http_status() == 503));
     }
 
     #[test]
@@ -152,7 +170,7 @@ mod tests {
                 allowed,
                 "{if_match} {now}"
             );
-            assert!(allowed || matches!(decision, Decision::Answer(done) if done.status == 409));
+            assert!(allowed || matches!(decision, Decision::Answer(done) if done.http_status() == 409));
         }
     }
 }

@@ -12,7 +12,9 @@ use super::NodeOrders;
 use super::orders::Orders;
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
-use crate::cluster::{ForwardedOrder, MemberName, NodeOrder, OrderResponse, PeerMessage, PeerReply};
+use crate::cluster::{
+    ForwardedOrder, MemberName, NodeOrder, OrderResponse, OrderStatus, PeerMessage, PeerReply,
+};
 use matriarch_raft::{AskError, Awaited, Latest};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -52,7 +54,7 @@ impl ForwardedOrders {
     pub(super) async fn receive(&self, errand: ForwardedOrder) -> PeerReply {
         let Some(mut done) = self.begun(errand) else {
             let why = "the daemon was restarted meanwhile, it is unknown whether anything was done";
-            return PeerReply::Done(OrderResponse::text(503, why));
+            return PeerReply::Done(OrderResponse::text(OrderStatus::Unknown, why));
         };
         match tokio::time::timeout(ANSWER_WITHIN, done.when(Option::is_some)).await {
             Ok(Ok(Some(done))) => PeerReply::Done(done),
@@ -91,15 +93,15 @@ impl Orders {
     pub async fn pass_on(&self, member: &str, order: NodeOrder) -> OrderResponse {
         let state = self.state.latest();
         let Some(found) = state.member(&MemberName::from(member)) else {
-            return OrderResponse::text(404, format!("no member is named {member}"));
+            return OrderResponse::text(OrderStatus::NotFound, format!("no member is named {member}"));
         };
         if found.info.raft_addr.is_empty() {
             let url = &found.info.api_url;
             let why = format!("{member} listens for no peers (raft.self_addr): ask it itself, at {url}");
-            return OrderResponse::text(421, why);
+            return OrderResponse::text(OrderStatus::WrongNode, why);
         }
         let Ok(ticket) = getrandom::u64() else {
-            return OrderResponse::text(503, "this system has no random numbers yet");
+            return OrderResponse::text(OrderStatus::Unavailable, "this system has no random numbers yet");
         };
         let id = found.info.raft_id;
         let mut begins = true;
@@ -121,13 +123,13 @@ impl Orders {
                     }
                     _ if begins => {
                         return OrderResponse::text(
-                            503,
+                            OrderStatus::Unavailable,
                             format!("{member} is still starting; nothing was done"),
                         );
                     }
                     _ => {
                         let why = format!("{member} was restarted, it is unknown whether anything was done");
-                        return OrderResponse::text(503, why);
+                        return OrderResponse::text(OrderStatus::Unknown, why);
                     }
                 },
                 Err(why) => {
@@ -136,11 +138,11 @@ impl Orders {
                 }
             };
             if clock::now().since(heard) > SILENCE_MS {
-                let known = match begins {
-                    true => "nothing was done",
-                    false => "it is unknown whether anything was done",
+                let (status, known) = match begins {
+                    true => (OrderStatus::Unavailable, "nothing was done"),
+                    false => (OrderStatus::Unknown, "it is unknown whether anything was done"),
                 };
-                return OrderResponse::text(503, format!("{member} does not answer, {known}: {why}"));
+                return OrderResponse::text(status, format!("{member} does not answer, {known}: {why}"));
             }
             tokio::time::sleep(RETRY_EVERY).await;
         }

@@ -9,7 +9,7 @@
 //! ```
 
 use super::orders::Decision;
-use crate::cluster::{Act, Member, MemberName, OrderResponse, State};
+use crate::cluster::{Act, Member, MemberName, OrderResponse, OrderStatus, State};
 use matriarch_raft::{Awaited, Group, Latest, Peer, Status};
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +74,7 @@ pub(super) fn remove(state: &State, votes: &Votes, member: &str, force: bool) ->
     let Some(found) = state.member(&name) else {
         if state.invited.contains(&name) {
             let reason = format!("the invitation of {name} is withdrawn by an operator");
-            let done = OrderResponse::text(200, format!("{name} may not join any more"));
+            let done = OrderResponse::text(OrderStatus::Done, format!("{name} may not join any more"));
             return Decision::Propose(
                 Box::new(Act::Dismiss { member: name }),
                 "member-remove",
@@ -83,34 +83,34 @@ pub(super) fn remove(state: &State, votes: &Votes, member: &str, force: bool) ->
             );
         }
         return match state.is_removed(&name) {
-            true => refuse(200, format!("{name} was taken out before")),
-            false => refuse(404, format!("no member is named {name}")),
+            true => refuse(OrderStatus::Done, format!("{name} was taken out before")),
+            false => refuse(OrderStatus::NotFound, format!("no member is named {name}")),
         };
     };
     if state.is_removed(&name) {
-        return refuse(200, format!("{name} is being taken out"));
+        return refuse(OrderStatus::Done, format!("{name} is being taken out"));
     }
     if state.primacy.last().is_some_and(|(holder, _)| *holder == name) {
         let why =
             format!("{name} is the primary; move primacy to another member first (matriarch switchover)");
-        return refuse(412, why);
+        return refuse(OrderStatus::NotPossible, why);
     }
     let after = votes.without(found.info.raft_id).spare();
     if after < 0 {
         let why = format!("without {name} too few voters answer to decide anything; start the others first");
-        return refuse(412, why);
+        return refuse(OrderStatus::NotPossible, why);
     }
     if after == 0 && votes.spare() > 0 && !force {
         let why = format!(
             "without {name} the cluster could not lose another voter; start or add one first, or ask again with force"
         );
-        return refuse(412, why);
+        return refuse(OrderStatus::NotPossible, why);
     }
     let last_copy = last_copy(state, found);
     if last_copy && !force {
         let why =
             format!("{name} is the only replica that may be promoted; ask again with force if that is meant");
-        return refuse(412, why);
+        return refuse(OrderStatus::NotPossible, why);
     }
     let reason = format!("{name} is taken out by an operator");
     let text = format!("{name} is taken out; `matriarch member add {name}` lets it join again");
@@ -119,7 +119,7 @@ pub(super) fn remove(state: &State, votes: &Votes, member: &str, force: bool) ->
         Box::new(act),
         "member-remove",
         reason,
-        OrderResponse::text(200, text),
+        OrderResponse::text(OrderStatus::Done, text),
     )
 }
 
@@ -145,12 +145,15 @@ pub(super) fn add(state: &State, member: &str) -> Decision {
     let name = MemberName::from(member);
     if !state.is_removed(&name) {
         if state.member(&name).is_some() {
-            return Decision::Answer(OrderResponse::text(200, format!("{name} is a member")));
+            return Decision::Answer(OrderResponse::text(
+                OrderStatus::Done,
+                format!("{name} is a member"),
+            ));
         }
         let text =
             format!("{name} may join: start it with raft.partner_addrs naming a member of this cluster");
         if state.invited.contains(&name) {
-            return Decision::Answer(OrderResponse::text(200, text));
+            return Decision::Answer(OrderResponse::text(OrderStatus::Done, text));
         }
         let reason = format!("{name} is invited by an operator");
         let act = Act::Invite { member: name };
@@ -158,7 +161,7 @@ pub(super) fn add(state: &State, member: &str) -> Decision {
             Box::new(act),
             "member-add",
             reason,
-            OrderResponse::text(200, text),
+            OrderResponse::text(OrderStatus::Done, text),
         );
     }
     let reason = format!("{name} is let in by an operator");
@@ -171,7 +174,7 @@ pub(super) fn add(state: &State, member: &str) -> Decision {
         Box::new(act),
         "member-add",
         reason,
-        OrderResponse::text(200, text),
+        OrderResponse::text(OrderStatus::Done, text),
     )
 }
 
@@ -269,8 +272,10 @@ mod tests {
 
     fn answer(decision: Decision) -> (u16, String, bool) {
         match decision {
-            Decision::Answer(done) | Decision::NotYet(done) => (done.status, done.text, false),
-            Decision::Propose(_, _, _, done) => (done.status, done.text, true),
+            Decision::Answer(done) | Decision::NotYet(done) => {
+                (done.http_status().as_u16(), done.text, false)
+            }
+            Decision::Propose(_, _, _, done) => (done.http_status().as_u16(), done.text, true),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Requests of operators to this node: a bounded queue into the node loop, with a response to each.
 
-use crate::cluster::{NodeOrder, OrderResponse};
+use crate::cluster::{NodeOrder, OrderResponse, OrderStatus};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
@@ -33,7 +33,10 @@ impl NodeOrders {
         let (answer, mut answered) = oneshot::channel();
         let is_long = matches!(order, NodeOrder::Restart { .. } | NodeOrder::CompareVersions);
         if self.0.try_send(PendingOrder { order, answer }).is_err() {
-            return OrderResponse::text(503, "this node is busy or stopping, try again");
+            return OrderResponse::text(
+                OrderStatus::Unavailable,
+                "this node is busy or stopping, try again",
+            );
         }
         let said = match is_long {
             true => (&mut answered).await.ok(),
@@ -43,6 +46,6 @@ impl NodeOrders {
                 .and_then(Result::ok),
         };
         let silent = "this node did not answer, it is unknown whether anything was done";
-        said.unwrap_or_else(|| OrderResponse::text(503, silent))
+        said.unwrap_or_else(|| OrderResponse::text(OrderStatus::Unknown, silent))
     }
 }

@@ -20,8 +20,8 @@ use super::switchover;
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{
-    Act, Command, Moment, Order, OrderResponse, Outcome, PeerMessage, PeerReply, Revision, Settings, State,
-    Switchover, UpgradeOrder, Vote,
+    Act, Command, Moment, Order, OrderResponse, OrderStatus, Outcome, PeerMessage, PeerReply, Revision,
+    Settings, State, Switchover, UpgradeOrder, Vote,
 };
 use crate::decide::bootstrap;
 use crate::decide::rules::{self, Verdict};
@@ -98,7 +98,7 @@ impl Orders {
         self.wait_until_applied(done.revision).await;
         match &order {
             // The switchover is recorded and under way. Its outcome is replicated, whoever leads by then.
-            Order::Handover(asked) if done.status == 202 && done.text.is_empty() => {
+            Order::Handover(asked) if done.status == OrderStatus::Accepted && done.text.is_empty() => {
                 self.outcome(asked, before, done.revision).await
             }
             _ => done,
@@ -110,20 +110,26 @@ impl Orders {
     async fn create_group(&self, order: &Order, without: &[String]) -> OrderResponse {
         let founds = match self.group.found_anew(without).await {
             Ok(founds) => founds,
-            Err(why) => return OrderResponse::text(412, why),
+            Err(why) => return OrderResponse::text(OrderStatus::NotPossible, why),
         };
         let until = clock::now().plus(CREATE_GROUP_MS);
         loop {
             let done = self.send_to_leader(order).await;
             let begun = self.state.latest().primacy.held().is_some();
-            if done.status == 200 || begun {
-                return OrderResponse { status: 200, ..done };
+            if done.status == OrderStatus::Done || begun {
+                return OrderResponse {
+                    status: OrderStatus::Done,
+                    ..done
+                };
             }
             if !founds {
                 return done;
             }
             if clock::now() >= until {
-                return OrderResponse::text(202, format!("a new group is founded; {}", done.text));
+                return OrderResponse::text(
+                    OrderStatus::Accepted,
+                    format!("a new group is founded; {}", done.text),
+                );
             }
             tokio::time::sleep(POLL_EVERY).await;
         }
@@ -148,7 +154,7 @@ impl Orders {
     /// dissertation, section 6.4). `None` if no leader answers.
     pub async fn look(&self) -> Option<Revision> {
         let done = self.try_once(&Order::Look).await?;
-        (done.status == 200).then_some(done.revision)
+        (done.status == OrderStatus::Done).then_some(done.revision)
     }
 
     async fn send_to_leader(&self, order: &Order) -> OrderResponse {
@@ -158,7 +164,10 @@ impl Orders {
                 return done;
             }
             if clock::now() >= until {
-                return OrderResponse::text(503, "no node leads the cluster, nothing was changed");
+                return OrderResponse::text(
+                    OrderStatus::Unavailable,
+                    "no node leads the cluster, nothing was changed",
+                );
             }
             tokio::time::sleep(POLL_EVERY).await;
         }
@@ -207,7 +216,7 @@ impl Orders {
             let found = Scope::of(order, &state);
             if scope.get_or_insert_with(|| found.clone()) != &found {
                 return Some(OrderResponse::text(
-                    409,
+                    OrderStatus::Conflict,
                     "something else was changed at the same time",
                 ));
             }
@@ -220,7 +229,7 @@ impl Orders {
                 Decision::Propose(act, rule, reason, done) => (act, rule, reason, done),
             };
             if let Some(why) = rules::needs_upgrade(&state, &act) {
-                return Some(OrderResponse::text(503, why));
+                return Some(OrderResponse::text(OrderStatus::Unavailable, why));
             }
             let command = Command {
                 expected: Some(state.revision),
@@ -239,13 +248,13 @@ impl Orders {
                     self.reports.wake();
                     return Some(done.at(revision));
                 }
-                Ok(Outcome::Refused(why)) => return Some(OrderResponse::text(412, why)),
+                Ok(Outcome::Refused(why)) => return Some(OrderResponse::text(OrderStatus::NotPossible, why)),
                 Ok(Outcome::Stale(_)) => attempts += 1,
                 Err(done) => return Some(done),
             }
         }
         Some(OrderResponse::text(
-            409,
+            OrderStatus::Conflict,
             "something else was changed at the same time",
         ))
     }
@@ -301,16 +310,18 @@ impl Orders {
                             Box::new(act),
                             "upgrade",
                             reason.clone(),
-                            OrderResponse::text(200, reason),
+                            OrderResponse::text(OrderStatus::Done, reason),
                         ),
-                        Err(why) => Decision::Answer(OrderResponse::text(412, why)),
+                        Err(why) => Decision::Answer(OrderResponse::text(OrderStatus::NotPossible, why)),
                     })
             }
-            Order::Look => Some(Decision::Answer(OrderResponse::text(200, "").at(state.revision))),
+            Order::Look => Some(Decision::Answer(
+                OrderResponse::text(OrderStatus::Done, "").at(state.revision),
+            )),
         };
         decision.unwrap_or_else(|| {
             Decision::Answer(OrderResponse::text(
-                503,
+                OrderStatus::Unavailable,
                 "this node has only begun to lead, try again",
             ))
         })
@@ -328,19 +339,22 @@ impl Orders {
 fn bootstrap(view: &View<'_>, without: &[String]) -> Decision {
     match bootstrap::bootstrap_without(view, without) {
         Verdict::Propose(act, reason) => {
-            let done = OrderResponse::text(200, reason.clone());
+            let done = OrderResponse::text(OrderStatus::Done, reason.clone());
             let reason = match without {
                 [] => reason,
                 _ => format!("{reason}; an operator goes on without {}", without.join(" and ")),
             };
             Decision::Propose(Box::new(act), "bootstrap", reason, done)
         }
-        Verdict::Wait(why) => Decision::NotYet(OrderResponse::text(412, why)),
+        Verdict::Wait(why) => Decision::NotYet(OrderResponse::text(OrderStatus::NotPossible, why)),
     }
 }
 
 fn unknown(why: &dyn std::fmt::Display) -> OrderResponse {
-    OrderResponse::text(503, format!("it is unknown whether anything was changed: {why}"))
+    OrderResponse::text(
+        OrderStatus::Unknown,
+        format!("it is unknown whether anything was changed: {why}"),
+    )
 }
 
 /// What an order changes: a concurrent change of the same scope is a conflict.

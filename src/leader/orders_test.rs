@@ -88,7 +88,7 @@ async fn an_order_that_did_not_reach_the_leader_is_obeyed_by_the_next_one() {
     let done = timeout(PATIENCE, asked.orders.ask(order()))
         .await
         .expect("an answer");
-    assert_eq!(done.status, 200, "{}", done.text);
+    assert_eq!(done.http_status(), 200, "{}", done.text);
     assert!(done.text.starts_with("d may join"), "{}", done.text);
     closing.await.unwrap();
 }
@@ -106,7 +106,7 @@ async fn an_order_that_may_have_reached_the_leader_is_not_tried_again() {
     awaits("the order to arrive", async || taken.load(Ordering::SeqCst) == 1).await;
     timeout(PATIENCE, leader.group.close()).await.expect("it closes");
     let done = timeout(PATIENCE, asking).await.expect("an answer").unwrap();
-    assert_eq!(done.status, 503, "{}", done.text);
+    assert_eq!(done.http_status(), 503, "{}", done.text);
     assert!(
         done.text
             .starts_with("it is unknown whether anything was changed: peer"),

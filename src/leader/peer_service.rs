@@ -194,7 +194,7 @@ impl Inbox for PeerService {
                             "order passed on by {}: {}: {}",
                             from.name,
                             describe(&order),
-                            done.status
+                            done.status.word()
                         );
                     }
                     reply

@@ -4,7 +4,7 @@
 
 use super::configure::configure;
 use super::orders::Decision;
-use crate::cluster::{Act, OrderResponse, SiteToken};
+use crate::cluster::{Act, OrderResponse, OrderStatus, SiteToken};
 use crate::decide::view::View;
 
 /// Removes `standby_cluster` once this cluster has all that the other one wrote; `None`: on the operator's word.
@@ -13,7 +13,7 @@ pub(super) fn promote_cluster(token: Option<&str>, view: &View<'_>) -> Decision 
     let refused = |status, why: String| Decision::Answer(OrderResponse::text(status, why));
     let Some((holder, _)) = state.primacy.held().filter(|_| state.primacy.is_standby()) else {
         return refused(
-            412,
+            OrderStatus::NotPossible,
             "this cluster follows no other; it has a primary of its own".to_owned(),
         );
     };
@@ -25,17 +25,20 @@ pub(super) fn promote_cluster(token: Option<&str>, view: &View<'_>) -> Decision 
         Some(text) => {
             let stopped: SiteToken = match text.parse() {
                 Ok(token) => token,
-                Err(bad) => return refused(400, format!("{bad}")),
+                Err(bad) => return refused(OrderStatus::Invalid, format!("{bad}")),
             };
             if state.system_id != Some(stopped.system_id) {
-                return refused(412, "the token is of another database cluster".to_owned());
+                return refused(
+                    OrderStatus::NotPossible,
+                    "the token is of another database cluster".to_owned(),
+                );
             }
             if !view.has_received(stopped.end) {
                 let has = view
                     .primary_position()
                     .map_or("nothing yet".to_owned(), |lsn| lsn.to_string());
                 return Decision::NotYet(OrderResponse::text(
-                    412,
+                    OrderStatus::NotPossible,
                     format!(
                         "the other cluster wrote up to {} on timeline {}, {holder} has {has}: let it catch up first",
                         stopped.end.lsn, stopped.end.timeline

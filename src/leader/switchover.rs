@@ -7,8 +7,8 @@
 use super::orders::Decision;
 use crate::cluster::schedule::schedule;
 use crate::cluster::{
-    Act, MemberName, Moment, OrderResponse, Revision, Switchover, SwitchoverOrder, SwitchoverUnderWay,
-    SyncMode, When,
+    Act, MemberName, Moment, OrderResponse, OrderStatus, Revision, Switchover, SwitchoverOrder,
+    SwitchoverUnderWay, SyncMode, When,
 };
 use crate::decide::candidate;
 use crate::decide::switchover::{choose_candidate, data_loss_risk};
@@ -27,9 +27,12 @@ pub(super) fn ask(view: &View<'_>, order: &SwitchoverOrder, received: Moment) ->
         Err(Rejection { done, .. }) => Decision::Answer(done),
         Ok(asked) => {
             let done = match &asked.at {
-                Some(_) => OrderResponse::text(202, format!("{} scheduled", title(asked.word()))),
+                Some(_) => OrderResponse::text(
+                    OrderStatus::Accepted,
+                    format!("{} scheduled", title(asked.word())),
+                ),
                 // The node that received the request waits for the outcome.
-                None => OrderResponse::text(202, String::new()),
+                None => OrderResponse::text(OrderStatus::Accepted, String::new()),
             };
             let (word, reason) = (asked.word(), describe(&asked));
             Decision::Propose(Box::new(Act::Ask(asked)), word, reason, done)
@@ -72,7 +75,7 @@ impl From<OrderResponse> for Rejection {
 }
 
 fn not_possible(text: String, is_temporary: bool) -> Rejection {
-    let done = OrderResponse::text(412, text);
+    let done = OrderResponse::text(OrderStatus::NotPossible, text);
     Rejection { done, is_temporary }
 }
 
@@ -80,12 +83,15 @@ fn not_possible(text: String, is_temporary: bool) -> Rejection {
 pub(super) fn cancel(view: &View<'_>) -> Decision {
     let scheduled = view.state.handover.as_ref();
     match scheduled.filter(|asked| asked.under_way.is_none()) {
-        None => Decision::Answer(OrderResponse::text(404, "no switchover is scheduled")),
+        None => Decision::Answer(OrderResponse::text(
+            OrderStatus::NotFound,
+            "no switchover is scheduled",
+        )),
         Some(asked) => Decision::Propose(
             Box::new(Act::CallOff { asked: asked.asked }),
             "switchover",
             "an operator deleted the scheduled switchover".to_owned(),
-            OrderResponse::text(200, "scheduled switchover deleted"),
+            OrderResponse::text(OrderStatus::Done, "scheduled switchover deleted"),
         ),
     }
 }
@@ -127,7 +133,7 @@ pub fn check_request(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switcho
 }
 
 fn check(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switchover, Rejection> {
-    let refused = |text: String| Err(Rejection::from(OrderResponse::text(400, text)));
+    let refused = |text: String| Err(Rejection::from(OrderResponse::text(OrderStatus::Invalid, text)));
     let candidate = order.candidate.as_deref();
     if order.failover && candidate.is_none() {
         return refused("Failover could be performed only to a specific candidate".to_owned());
@@ -161,7 +167,7 @@ fn check(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switchover, Rejecti
         && !(failover && view.holding().is_none())
     {
         let text = format!("a {} is under way already", present.word());
-        return Err(OrderResponse::text(409, text).into());
+        return Err(OrderResponse::text(OrderStatus::Conflict, text).into());
     }
     let to = candidate.map(MemberName::from);
     let under_way = match at {
@@ -189,7 +195,10 @@ fn check_names(
 ) -> Result<(), OrderResponse> {
     let is_member = |name: &MemberName| view.state.member(name).is_some();
     if at.is_some() && !to.iter().all(is_member) {
-        return Err(OrderResponse::text(412, "candidate does not exists"));
+        return Err(OrderResponse::text(
+            OrderStatus::NotPossible,
+            "candidate does not exists",
+        ));
     }
     if at.is_some()
         && !order
@@ -199,7 +208,10 @@ fn check_names(
             .iter()
             .all(is_member)
     {
-        return Err(OrderResponse::text(412, "leader name does not match"));
+        return Err(OrderResponse::text(
+            OrderStatus::NotPossible,
+            "leader name does not match",
+        ));
     }
     Ok(())
 }

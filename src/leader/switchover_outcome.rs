@@ -2,7 +2,7 @@
 
 use super::orders::Orders;
 use super::switchover::title;
-use crate::cluster::{MemberName, OrderResponse, Primacy, Revision, State, SwitchoverOrder};
+use crate::cluster::{MemberName, OrderResponse, OrderStatus, Primacy, Revision, State, SwitchoverOrder};
 use matriarch_raft::{Awaited, Latest};
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ fn answer(order: &SwitchoverOrder, before: Option<&MemberName>, settled: Option<
         ("switched", "switchover")
     };
     let Some(state) = settled else {
-        return OrderResponse::text(503, format!("{} status unknown", title(word)));
+        return OrderResponse::text(OrderStatus::Unknown, format!("{} status unknown", title(word)));
     };
     let now = state
         .primacy
@@ -54,12 +54,15 @@ fn answer(order: &SwitchoverOrder, before: Option<&MemberName>, settled: Option<
         .map(|(holder, _)| holder)
         .filter(|now| before != Some(*now));
     match (now, order.candidate.as_deref()) {
-        (None, _) => OrderResponse::text(503, format!("{} failed", title(word))),
+        (None, _) => OrderResponse::text(OrderStatus::Unavailable, format!("{} failed", title(word))),
         (Some(now), Some(wanted)) if wanted != now.as_str() => OrderResponse::text(
-            200,
+            OrderStatus::Done,
             format!("{} over to \"{now}\" instead of \"{wanted}\"", title(verb)),
         ),
-        (Some(now), _) => OrderResponse::text(200, format!("Successfully {verb} over to \"{now}\"")),
+        (Some(now), _) => OrderResponse::text(
+            OrderStatus::Done,
+            format!("Successfully {verb} over to \"{now}\""),
+        ),
     }
 }
 
@@ -103,7 +106,7 @@ mod tests {
             (false, Some("b"), &a, None, 503, "Switchover status unknown"),
         ] {
             let done = answer(&order(failover, candidate), Some(before), state);
-            assert_eq!((done.status, done.text.as_str()), (status, text));
+            assert_eq!((done.http_status().as_u16(), done.text.as_str()), (status, text));
         }
     }
 }

@@ -18,12 +18,16 @@ fn order(failover: bool, leader: &str, candidate: &str, at: &str, loss: bool) ->
 
 fn answer(scenario: &Scenario, order: &SwitchoverOrder) -> String {
     match ask(&scenario.view(), order, crate::cluster::Moment(0)) {
-        Decision::NotYet(done) => format!("{} {}, in a moment perhaps", done.status, done.text),
-        Decision::Answer(done) => format!("{} {}", done.status, done.text),
+        Decision::NotYet(done) => format!(
+            "{} {}, in a moment perhaps",
+            done.http_status().as_u16(),
+            done.text
+        ),
+        Decision::Answer(done) => format!("{} {}", done.http_status().as_u16(), done.text),
         Decision::Propose(act, _, reason, done) => match *act {
             Act::Ask(asked) => match asked.under_way {
-                Some(begun) => format!("{} to {}: {reason}", done.status, begun.to),
-                None => format!("{} {}: {reason}", done.status, done.text),
+                Some(begun) => format!("{} to {}: {reason}", done.http_status().as_u16(), begun.to),
+                None => format!("{} {}: {reason}", done.http_status().as_u16(), done.text),
             },
             other => format!("{other:?}"),
         },
@@ -193,19 +197,21 @@ fn one_at_a_time() {
     let Act::Ask(asked) = *act else {
         panic!("it asks for something else")
     };
-    assert!(matches!(cancel(&scenario.view()), Decision::Answer(done) if done.status == 404));
+    assert!(matches!(cancel(&scenario.view()), Decision::Answer(done) if done.http_status() == 404));
     scenario.state.handover = Some(asked.clone());
     assert_eq!(
         switchover(&scenario, "a", "c", ""),
         "409 a switchover is under way already"
     );
-    assert!(matches!(cancel(&scenario.view()), Decision::Answer(done) if done.status == 404));
+    assert!(matches!(cancel(&scenario.view()), Decision::Answer(done) if done.http_status() == 404));
     scenario.state.handover = Some(Switchover {
         under_way: None,
         ..asked
     });
     assert!(switchover(&scenario, "a", "c", "").starts_with("202 to c"));
-    assert!(matches!(cancel(&scenario.view()), Decision::Propose(_, _, _, done) if done.status == 200));
+    assert!(
+        matches!(cancel(&scenario.view()), Decision::Propose(_, _, _, done) if done.http_status() == 200)
+    );
 }
 
 #[test]

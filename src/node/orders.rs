@@ -2,7 +2,7 @@
 
 use super::core::Observation;
 use super::postgres_ops::PostgresOps;
-use crate::cluster::{OrderResponse, Settings};
+use crate::cluster::{OrderResponse, OrderStatus, Settings};
 use crate::config::{self, Config, NewParameters, Renewal};
 use std::sync::Arc;
 
@@ -17,13 +17,13 @@ pub(super) async fn vet(
     let old = &seen.settings;
     let found = match suitable(&seen.config, &seen.state.config, old, &change, whole) {
         Ok(found) => found,
-        Err(why) => return OrderResponse::text(422, why),
+        Err(why) => return OrderResponse::text(OrderStatus::Unsuitable, why),
     };
     for line in &found.parameters.idle {
         tracing::warn!("{line}");
     }
     let (Some(ops), Some(new)) = (ops, &found.new) else {
-        return OrderResponse::text(200, "");
+        return OrderResponse::text(OrderStatus::Done, "");
     };
     let (before, mut after) = (ops.effective(old), ops.effective(new));
     // Also checked if this node's file overrides it: that of another node may not.
@@ -36,8 +36,8 @@ pub(super) async fn vet(
     }
     let refused = ops.filter.refuses(&found.parameters.fresh, &before, &after).await;
     match refused.is_empty() {
-        true => OrderResponse::text(200, ""),
-        false => OrderResponse::text(422, refused.join("; ")),
+        true => OrderResponse::text(OrderStatus::Done, ""),
+        false => OrderResponse::text(OrderStatus::Unsuitable, refused.join("; ")),
     }
 }
 
@@ -64,13 +64,16 @@ pub(super) async fn reload(
     match outcome {
         Ok(loaded) => {
             renewal.take(loaded);
-            OrderResponse::text(202, "reload scheduled")
+            OrderResponse::text(OrderStatus::Accepted, "reload scheduled")
         }
         Err(problems) => {
             for problem in &problems {
                 tracing::error!("not reloaded: {problem}");
             }
-            OrderResponse::text(202, format!("not reloaded: {}", problems.join("; ")))
+            OrderResponse::text(
+                OrderStatus::Accepted,
+                format!("not reloaded: {}", problems.join("; ")),
+            )
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Captures PostgreSQL's error message at a start that follows a failed one.
 
+use crate::guard::Exit;
 use crate::guard::{Guard, GuardState};
 use crate::postgres::{Postmaster, StartLog, StartSpec};
 use matriarch_raft::{Awaited, Latest};
@@ -9,7 +10,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 /// How a PostgreSQL ends that finds an error in its files or settings.
-const REFUSED: &str = "exited with code 1";
+const REFUSED: Exit = Exit::Code(1);
 /// Longest time before the captured log lines of a running server are passed on.
 const PASS_ON: Duration = Duration::from_secs(1);
 
@@ -34,7 +35,7 @@ impl StartErrorCapture {
     pub(super) fn keep(&self, spec: StartSpec, server: Postmaster, guard: &Guard) -> StartSpec {
         let (has_failed, exits) = {
             let state = guard.watch().latest();
-            (state.last_exit.as_deref() == Some(REFUSED), state.exits)
+            (state.last_exit == Some(REFUSED), state.exits)
         };
         let asks = self.with(|kept| {
             kept.is_asked = has_failed && !kept.is_asked;

@@ -12,7 +12,7 @@ mod ward;
 use matriarch::clock;
 use matriarch::cluster::{Epoch, Moment};
 use matriarch::decide::lease::ENDLESS_MS;
-use matriarch::guard::{GuardError, Signal, StartSpec};
+use matriarch::guard::{Exit, GuardError, Signal, StartSpec};
 use matriarch_chaos::processes;
 use matriarch_raft::Latest;
 use nix::unistd::geteuid;
@@ -84,10 +84,7 @@ async fn postgresql_starts_as_its_user_and_stops_clean() {
     drop(client);
     guard.signal(Signal::SIGINT).await.unwrap();
     let state = until(&guard, "a clean exit", |state| state.exits == 1 && state.clean).await;
-    assert_eq!(
-        (state.postmaster, state.last_exit.as_deref()),
-        (None, Some("exited with code 0"))
-    );
+    assert_eq!((state.postmaster, state.last_exit), (None, Some(Exit::Code(0))));
     assert!(matches!(
         guard.signal(Signal::SIGINT).await,
         Err(GuardError::Refused(_))
@@ -169,7 +166,7 @@ async fn orphans_of_a_killed_postmaster_never_block_a_start() {
         kill(pid, Signal::SIGKILL);
         let state = until(&guard, "an exit", |state| state.exits == round).await;
         let known = clock::boot_ns();
-        assert_eq!(state.last_exit.as_deref(), Some("killed by signal 9 (SIGKILL)"));
+        assert_eq!(state.last_exit, Some(Exit::Signal(9)));
         until(&guard, "all gone", |state| state.exits == round && state.clean).await;
         times.push((
             (known - killed) / 1_000_000,
@@ -368,7 +365,7 @@ async fn postgresql_ends_with_its_guard_and_starts_under_the_next() {
     ward.guards.lock().unwrap().push(next);
     assert_ne!(next, keeper);
     assert_eq!((state.postmaster, state.exits), (None, 1));
-    assert_eq!(state.last_exit.as_deref(), Some("its guard died"));
+    assert_eq!(state.last_exit, Some(Exit::GuardDied));
     assert!(matches!(guard.heartbeat(), 1..));
 
     guard.kill_all().await.unwrap();

@@ -3,7 +3,7 @@
 
 use super::Core;
 use super::observation::Observation;
-use crate::cluster::{Epoch, Lsn, MemberName, Moment, OrderResponse};
+use crate::cluster::{Epoch, Lsn, MemberName, Moment, OrderResponse, OrderStatus};
 use crate::decide::lease;
 
 /// A voter that has answered within this time is there, and leases come from it alone, ms.
@@ -53,19 +53,25 @@ pub(super) fn promise(
     let now = seen.now;
     let held = seen.state.primacy.held();
     if !seen.settings.failsafe_mode {
-        return OrderResponse::text(502, "failsafe_mode is off");
+        return OrderResponse::text(OrderStatus::PeerFailed, "failsafe_mode is off");
     }
     if core.server.running.is_some() {
-        return OrderResponse::text(500, "Running as a leader");
+        return OrderResponse::text(OrderStatus::Failed, "Running as a leader");
     }
     if held != Some((&MemberName::from(primary), epoch)) {
-        return OrderResponse::text(409, format!("{primary} does not hold epoch {epoch}"));
+        return OrderResponse::text(
+            OrderStatus::Conflict,
+            format!("{primary} does not hold epoch {epoch}"),
+        );
     }
     if now.since(seen.answer.at) < HEARD_MS {
-        return OrderResponse::text(409, "the voters answer here, and leases come from them");
+        return OrderResponse::text(
+            OrderStatus::Conflict,
+            "the voters answer here, and leases come from them",
+        );
     }
     if ttl_ms > seen.state.wait_ttl_ms {
-        return OrderResponse::text(409, format!("no lease lasts {ttl_ms} ms"));
+        return OrderResponse::text(OrderStatus::Conflict, format!("no lease lasts {ttl_ms} ms"));
     }
     let known = core.ledger.kept.filter(|(of, _)| *of == epoch).map(|(_, at)| at);
     let limit = seen.settings.maximum_lag_on_failover;
@@ -83,7 +89,7 @@ pub(super) fn promise(
     }
     let until = lease::move_at(now, None, ttl_ms).max(core.replication.pledge.until);
     core.replication.pledge = Pledge { epoch, until };
-    OrderResponse::text(200, "Accepted")
+    OrderResponse::text(OrderStatus::Done, "Accepted")
 }
 
 /// Why this node must not be promoted: it lacks what the last primary wrote while no voter heard it.

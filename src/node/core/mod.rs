@@ -61,6 +61,7 @@ use super::ledger::Facts;
 use crate::cluster::{Epoch, Incarnation, Moment, Origin, Report, SyncMode, WalEnd};
 use crate::decide;
 use crate::decide::duty::{Duty, Process};
+use crate::guard::Exit;
 use crate::postgres::ServerStatus;
 use callbacks::{Callback, Callbacks};
 use data::DataDirStatus;
@@ -345,11 +346,11 @@ impl Core {
             return;
         };
         let (guard, now) = (&seen.guard, seen.now);
-        let exit = guard.last_exit.as_deref().unwrap_or("is gone");
+        let exit = seen.last_exit();
         // After its deadline the guard stops a primary, and a dying guard takes PostgreSQL with it.
         let guarded = self.server.running.is_some() && now >= decide::lease::stop_at(seen.lease.until);
-        let ours = self.under_way.stops() || guarded || exit.contains("its guard died");
-        if self.health.saw(guard.postmaster, ours, exit, now) {
+        let ours = self.under_way.stops() || guarded || guard.last_exit == Some(Exit::GuardDied);
+        if self.health.saw(guard.postmaster, ours, &exit, now) {
             let due = self.callbacks.ended();
             self.actions.call_back(due);
             self.actions.push(Action::NamePortUser);
@@ -420,7 +421,7 @@ impl Core {
             && self.under_way.is_idle()
             && let Some(epoch) = self.server.running.take()
         {
-            let exit = seen.guard.last_exit.as_deref().unwrap_or("is gone");
+            let exit = seen.last_exit();
             let trouble = self.server.trouble.clone();
             let why = trouble.unwrap_or_else(|| format!("PostgreSQL {exit}"));
             self.server.promoted_in = None;

@@ -358,6 +358,13 @@ impl Observation {
         self.answer.has_successor(&self.config.name, self.now)
     }
 
+    /// How the last postmaster has ended, for a message.
+    pub(super) fn last_exit(&self) -> String {
+        self.guard
+            .last_exit
+            .map_or("is gone".to_owned(), |exit| exit.to_string())
+    }
+
     /// Whether this node holds, or last held, primacy.
     pub(super) fn was_primary(&self) -> bool {
         let last = self.state.primacy.last();

@@ -8,7 +8,7 @@ use super::observation::Observation;
 use super::operation::{Operation, Slot};
 use super::requests::Again;
 use super::restart_request::Request;
-use crate::cluster::{Epoch, EpochClaim, NodeOrder, OrderResponse};
+use crate::cluster::{Epoch, EpochClaim, NodeOrder, OrderResponse, OrderStatus};
 use crate::decide::duty::{Data, Process};
 use serde_json::Value;
 
@@ -33,7 +33,9 @@ pub(super) fn obey(core: &mut Core, order: &NodeOrder, ticket: u64, seen: &Obser
         | NodeOrder::VetUpgrade { .. }
         | NodeOrder::VetInPlace { .. }
         | NodeOrder::ReadDifference { .. }
-        | NodeOrder::CompareVersions => OrderResponse::text(500, "not a request to the node's core"),
+        | NodeOrder::CompareVersions => {
+            OrderResponse::text(OrderStatus::Failed, "not a request to the node's core")
+        }
     };
     core.actions.push(Action::Answer {
         ticket,
@@ -45,7 +47,10 @@ pub(super) fn obey(core: &mut Core, order: &NodeOrder, ticket: u64, seen: &Obser
 /// Restarts PostgreSQL at once, which is answered later, or schedules it, or answers why not.
 fn ask_restart(core: &mut Core, request: &str, ticket: u64, seen: &Observation) -> Option<OrderResponse> {
     let Ok(Value::Object(body)) = serde_json::from_str(request) else {
-        return Some(OrderResponse::text(400, "the request is no JSON object"));
+        return Some(OrderResponse::text(
+            OrderStatus::Invalid,
+            "the request is no JSON object",
+        ));
     };
     let request = match Request::read(&body, seen.wall_ms) {
         Ok(request) => request,
@@ -55,14 +60,14 @@ fn ask_restart(core: &mut Core, request: &str, ticket: u64, seen: &Observation) 
         let shown = request.shown.clone();
         let started = started(seen).cloned();
         let done = core.requests.schedule(request, started, seen.settings.paused);
-        if done.status == 202 {
+        if done.status == OrderStatus::Accepted {
             core.actions
                 .info(format!("a restart of PostgreSQL is scheduled: {shown}"));
         }
         return Some(done);
     }
     if let Some(why) = why_no_restart(core, &request, seen) {
-        return Some(OrderResponse::text(503, why));
+        return Some(OrderResponse::text(OrderStatus::Unavailable, why));
     }
     begin_restart(core, request.timeout_s, Some(ticket), seen);
     None
@@ -180,9 +185,9 @@ pub(super) fn restarted(core: &mut Core, outcome: Result<(), String>) {
     };
     let runs = outcome.is_ok();
     let done = match outcome {
-        Ok(()) => OrderResponse::text(200, "restarted successfully"),
-        Err(why) if why.is_empty() => OrderResponse::text(503, "restart failed"),
-        Err(why) => OrderResponse::text(503, format!("restart failed: {why}")),
+        Ok(()) => OrderResponse::text(OrderStatus::Done, "restarted successfully"),
+        Err(why) if why.is_empty() => OrderResponse::text(OrderStatus::Unavailable, "restart failed"),
+        Err(why) => OrderResponse::text(OrderStatus::Unavailable, format!("restart failed: {why}")),
     };
     core.actions.info(done.text.clone());
     if let Some(ticket) = again.ticket {
@@ -205,7 +210,7 @@ fn reinitialize(core: &mut Core, force: bool, from_leader: bool, seen: &Observat
         action.map(|action| format!("{action} already in progress"))
     };
     if let Some(why) = why {
-        return OrderResponse::text(503, why);
+        return OrderResponse::text(OrderStatus::Unavailable, why);
     }
     core.actions.info("an operator asks for a new copy of the data");
     if core.under_way.main().is_some_and(Operation::may_abort) {
@@ -217,7 +222,7 @@ fn reinitialize(core: &mut Core, force: bool, from_leader: bool, seen: &Observat
     core.requests.rebuilds = seen.elsewhere().is_some();
     core.requests.from_leader = from_leader;
     condemn(core);
-    OrderResponse::text(200, "reinitialize started")
+    OrderResponse::text(OrderStatus::Done, "reinitialize started")
 }
 
 /// Whether a primary is known to run. The agreed one may have been dead for long: in a pause, or while no election is provable.

@@ -11,7 +11,7 @@
 //! primary.
 
 use super::restart_request::Request;
-use crate::cluster::{Epoch, Moment, OrderResponse};
+use crate::cluster::{Epoch, Moment, OrderResponse, OrderStatus};
 use crate::node::ledger::Facts;
 
 /// Time allowed for everything before the start, ms. The client gets an error if the restart takes longer than this and the
@@ -98,20 +98,20 @@ impl Requests {
         paused: bool,
     ) -> OrderResponse {
         if paused {
-            return OrderResponse::text(500, "Can't schedule restart in the paused state");
+            return OrderResponse::text(OrderStatus::Failed, "Can't schedule restart in the paused state");
         }
         if self.scheduled.is_some() {
-            return OrderResponse::text(409, "Another restart is already scheduled");
+            return OrderResponse::text(OrderStatus::Conflict, "Another restart is already scheduled");
         }
         self.scheduled = Some(Scheduled { request, started });
-        OrderResponse::text(202, "Restart scheduled")
+        OrderResponse::text(OrderStatus::Accepted, "Restart scheduled")
     }
 
     /// Cancels the scheduled restart.
     pub(super) fn cancel(&mut self) -> OrderResponse {
         match self.scheduled.take() {
-            Some(_) => OrderResponse::text(200, "scheduled restart deleted"),
-            None => OrderResponse::text(404, "no restarts are scheduled"),
+            Some(_) => OrderResponse::text(OrderStatus::Done, "scheduled restart deleted"),
+            None => OrderResponse::text(OrderStatus::NotFound, "no restarts are scheduled"),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Parses `POST /restart`: conditions and time. Errors have Patroni's wording.
 
 use crate::cluster::schedule::schedule;
-use crate::cluster::{OrderResponse, PostgresReport, When};
+use crate::cluster::{OrderResponse, OrderStatus, PostgresReport, When};
 use serde_json::{Map, Value};
 
 /// A valid request.
@@ -42,18 +42,19 @@ impl Request {
                 }
                 "role" => {
                     let why = "PostgreSQL role should be either primary, standby_leader, or replica";
-                    return Err(OrderResponse::text(400, why));
+                    return Err(OrderResponse::text(OrderStatus::Invalid, why));
                 }
                 "postgres_version" => request.older_than = Some(version(&text)?),
                 "timeout" => {
                     let seconds = crate::config::seconds(&text).filter(|seconds| *seconds > 0);
                     let why = "Timeout should be a positive number of seconds";
-                    request.timeout_s = Some(seconds.ok_or_else(|| OrderResponse::text(400, why))?);
+                    request.timeout_s =
+                        Some(seconds.ok_or_else(|| OrderResponse::text(OrderStatus::Invalid, why))?);
                 }
                 "restart_pending" => request.pending = true,
                 other => {
                     let why = format!("Unknown filter for the scheduled restart: {other}");
-                    return Err(OrderResponse::text(400, why));
+                    return Err(OrderResponse::text(OrderStatus::Invalid, why));
                 }
             }
         }
@@ -74,7 +75,12 @@ impl Request {
 /// `15.4` is 150004; versions before 10 have three parts.
 fn version(text: &str) -> Result<u32, OrderResponse> {
     let parts: Result<Vec<u32>, _> = text.split('.').map(str::parse).collect();
-    let parts = parts.map_err(|_| OrderResponse::text(400, format!("Invalid PostgreSQL version: {text}")))?;
+    let parts = parts.map_err(|_| {
+        OrderResponse::text(
+            OrderStatus::Invalid,
+            format!("Invalid PostgreSQL version: {text}"),
+        )
+    })?;
     match parts[..] {
         [major, minor] if major >= 10 => Ok(major.saturating_mul(10_000).saturating_add(minor)),
         [first, second, third] => Ok(first
@@ -83,7 +89,7 @@ fn version(text: &str) -> Result<u32, OrderResponse> {
             .saturating_add(third)),
         _ => {
             let why = format!("Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: {text}");
-            Err(OrderResponse::text(400, why))
+            Err(OrderResponse::text(OrderStatus::Invalid, why))
         }
     }
 }
@@ -105,33 +111,37 @@ mod tests {
         for (body, status, text) in [
             (
                 r#"{"role":"master"}"#,
-                400,
+                OrderStatus::Invalid,
                 "PostgreSQL role should be either primary, standby_leader, or replica",
             ),
             (
                 r#"{"timeout":"-1"}"#,
-                400,
+                OrderStatus::Invalid,
                 "Timeout should be a positive number of seconds",
             ),
             (
                 r#"{"postgres_version":"9"}"#,
-                400,
+                OrderStatus::Invalid,
                 "Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: 9",
             ),
             (
                 r#"{"postgres_version":"new"}"#,
-                400,
+                OrderStatus::Invalid,
                 "Invalid PostgreSQL version: new",
             ),
-            (r#"{"x":1}"#, 400, "Unknown filter for the scheduled restart: x"),
+            (
+                r#"{"x":1}"#,
+                OrderStatus::Invalid,
+                "Unknown filter for the scheduled restart: x",
+            ),
             (
                 r#"{"schedule":"2099-01-01T00:00"}"#,
-                400,
+                OrderStatus::Invalid,
                 "Timezone information is mandatory for the scheduled restart",
             ),
             (
                 r#"{"schedule":"2020-01-01T00:00+00"}"#,
-                422,
+                OrderStatus::Unsuitable,
                 "Cannot schedule restart in the past",
             ),
         ] {

@@ -179,7 +179,7 @@ impl Bench {
             Action::Begin(operation) => format!("begin {}", described(operation)),
             Action::Abort(slot) => format!("abort {slot:?}"),
             Action::Say(level, line) => format!("{}: {line}", level.to_string().to_lowercase()),
-            Action::Answer { done, .. } => format!("answer {} {}", done.status, done.text),
+            Action::Answer { done, .. } => format!("answer {} {}", done.http_status().as_u16(), done.text),
             Action::Exit(Err(why)) => format!("exit: {why}"),
             Action::Exit(Ok(())) => "exit".to_owned(),
             other => format!("{other:?}"),
@@ -319,7 +319,12 @@ impl Bench {
                     ..Probe::default()
                 }));
             }
-            "exit" => guard.last_exit = Some(value.to_owned()),
+            "exit" => {
+                guard.last_exit = Some(match value.split_once(' ') {
+                    Some(("signal", signal)) => Exit::Signal(signal.parse().unwrap()),
+                    _ => Exit::Code(value.parse().unwrap()),
+                })
+            }
             "conninfo" => self.seen.server.conninfo = value.to_owned(),
             "unwatched" => self.seen.server.unwatched = Some(value.to_owned()),
             "stopping" => probed.status = Some(ServerStatus::Stopping),

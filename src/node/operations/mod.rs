@@ -243,7 +243,7 @@ async fn until(
             if let Ok(Some(why)) = look.await {
                 return Err(why);
             }
-            let exit = guard.last_exit.unwrap_or_default();
+            let exit = guard.last_exit.map(|exit| exit.to_string()).unwrap_or_default();
             return Err(format!(
                 "PostgreSQL ended while waiting for {what}: {exit}; see its log"
             ));

@@ -7,7 +7,9 @@ use super::pass::Pass;
 use super::server::SecondServer;
 use super::{Second, Stage, blocking, control, text};
 use crate::clock;
-use crate::cluster::{Incarnation, Moment, NodeOrder, OrderResponse, SecondLeader, State, UpgradeOrder};
+use crate::cluster::{
+    Incarnation, Moment, NodeOrder, OrderResponse, OrderStatus, SecondLeader, State, UpgradeOrder,
+};
 use crate::decide::upgrade::why_not_ready;
 use crate::node::core::VersionChange;
 use crate::node::postgres_ops::PostgresOps;
@@ -170,7 +172,7 @@ impl InPlace {
             .orders()?
             .pass_on(leader.member.as_str(), order)
             .await;
-        if done.status != 200 || done.text.is_empty() {
+        if done.status != OrderStatus::Done || done.text.is_empty() {
             return Err(format!(
                 "{} does not send the new catalogs: {}",
                 leader.member, done.text
@@ -240,7 +242,7 @@ pub(super) async fn send(second: &Second, copy: Incarnation, offset: u64) -> Res
         .send_modify(|offer| offer.iter_mut().for_each(|offer| offer.asked_at = clock::now()));
     blocking(move || {
         Ok(OrderResponse::text(
-            200,
+            OrderStatus::Done,
             BASE64_STANDARD.encode(offer.difference.read(offset)?),
         ))
     })

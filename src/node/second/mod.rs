@@ -30,8 +30,8 @@ use super::operations::{blocking, text};
 use super::postgres_ops::PostgresOps;
 use crate::clock;
 use crate::cluster::{
-    Incarnation, Moment, NodeOrder, Order, OrderResponse, Revision, SecondLeader, SecondStatus, State,
-    UpgradeOrder,
+    Incarnation, Moment, NodeOrder, Order, OrderResponse, OrderStatus, Revision, SecondLeader, SecondStatus,
+    State, UpgradeOrder,
 };
 use crate::leader::Orders;
 use crate::node::ledger::write_durably;
@@ -145,7 +145,7 @@ impl Second {
     /// Has the cluster agree on a step.
     pub(super) async fn agree(&self, step: UpgradeOrder) -> Result<(), String> {
         let done = self.orders()?.ask(Order::Upgrade(step)).await;
-        if done.status == 200 {
+        if done.status == OrderStatus::Done {
             Ok(())
         } else {
             Err(done.text)
@@ -281,7 +281,7 @@ pub(super) async fn answer(ops: Option<PostgresOps>, order: NodeOrder) -> OrderR
         (NodeOrder::VetUpgrade { to }, Some(ops)) => vet::vet(&ops, to, false).await,
         (NodeOrder::VetInPlace { to }, Some(ops)) => vet::vet(&ops, to, true).await,
         (NodeOrder::VetUpgrade { .. } | NodeOrder::VetInPlace { .. }, None) => {
-            Ok(OrderResponse::json(200, "{}"))
+            Ok(OrderResponse::json(OrderStatus::Done, "{}"))
         }
         (NodeOrder::CompareVersions, Some(ops)) => vet::compare(&ops).await,
         (NodeOrder::ReadDifference { copy, offset }, Some(ops)) => {
@@ -289,7 +289,7 @@ pub(super) async fn answer(ops: Option<PostgresOps>, order: NodeOrder) -> OrderR
         }
         _ => Err("a witness holds no data".to_owned()),
     };
-    done.unwrap_or_else(|why| OrderResponse::text(412, why))
+    done.unwrap_or_else(|why| OrderResponse::text(OrderStatus::NotPossible, why))
 }
 
 async fn control(postgres: &Postgres) -> Result<Control, String> {

@@ -4,6 +4,7 @@ use super::pass::Pass;
 use super::server::{COPY, Place, SECOND};
 use super::{blocking, folder, text};
 use crate::cluster::OrderResponse;
+use crate::cluster::OrderStatus;
 use crate::config::{Config, PostgresConfig, effective};
 use crate::decide::upgrade::is_next_version;
 use crate::node::disk;
@@ -30,7 +31,7 @@ pub(super) async fn vet(ops: &PostgresOps, to: u32, in_place: bool) -> Result<Or
     .await?;
     let seconds = in_place.then(|| (IN_PLACE_MS + found.upgrade_ms).div_ceil(1_000));
     Ok(OrderResponse::json(
-        200,
+        OrderStatus::Done,
         json!({"blocks": found.blocks, "notes": found.notes, "seconds": seconds}).to_string(),
     ))
 }
@@ -160,7 +161,7 @@ pub(super) async fn compare(ops: &PostgresOps) -> Result<OrderResponse, String> 
     let second = second.ok_or("there is no second server here")?;
     let (tables, differ) = ops.session.contents().compare(&second).await.map_err(text)?;
     Ok(OrderResponse::json(
-        200,
+        OrderStatus::Done,
         json!({"tables": tables, "differ": differ}).to_string(),
     ))
 }
