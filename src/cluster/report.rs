@@ -196,7 +196,7 @@ pub struct PostgresReport {
     pub pending_restart: Vec<(String, String, String)>,
     /// Primary: its standbys.
     pub senders: Vec<Sender>,
-    /// Primary: beginning of the oldest WAL that it still has.
+    /// Beginning of the oldest WAL that it still has.
     pub oldest: Option<Lsn>,
     /// OID and location of each tablespace outside the data directory; a base backup needs them.
     pub tablespaces: Vec<(u32, String)>,

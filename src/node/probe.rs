@@ -25,7 +25,7 @@ const LONGEST: Duration = Duration::from_secs(1);
 const LATE: Duration = Duration::from_secs(1);
 /// Time after which a probe is given up and repeated.
 const LOST: Duration = Duration::from_secs(30);
-/// Interval of checks how far back a primary's WAL reaches, ms.
+/// Interval of checks how far back the server's WAL reaches, ms.
 const OLDEST_EVERY_MS: u64 = 5_000;
 /// Time from the first answer to the first test of a new login, and the interval of further tests, ms.
 const FIRST_LOG_IN_MS: u64 = 2_000;
@@ -59,7 +59,7 @@ impl Files {
         let unread = self
             .timeline
             .filter(|newest| *newest > Timeline(1) && read != Some(*newest));
-        let is_due = !probe.in_recovery && now.since(self.oldest_at) >= OLDEST_EVERY_MS;
+        let is_due = now.since(self.oldest_at) >= OLDEST_EVERY_MS;
         if is_reading || unread.is_none() && !is_due {
             return;
         }

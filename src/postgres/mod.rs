@@ -86,6 +86,7 @@ pub use sql::session::Session;
 pub use upgrade::{
     Assembly, Begin, Database, Difference, NAME as UPGRADE_NAME, Obstacles, OperatorFiles, SecondData,
 };
+pub use wal::archive_remaining::Remaining;
 pub use wal::archiver::{Archiver, Retention};
 pub use wal::damage::MissingWal;
 pub use wal::discarded::{ClusterHistory, DiscardedWal, KeptWal};

@@ -50,6 +50,8 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
             let fork = timeline.and_then(|timeline| world.nodes[n].pg.fork(timeline));
             daemon::finish(world, n, Slot::Main, OperationResult::Promoted(*epoch, fork));
         }
+        // As if the archive were unreachable: what only this member has must then be reported as a gap.
+        Operation::ArchiveRemaining(_) => daemon::finish(world, n, Slot::Main, OperationResult::Succeeded),
         Operation::StartStandby(wanted) => {
             write_conf(world, n, wanted);
             server::start_postmaster(world, n, None);

@@ -215,6 +215,78 @@ async fn a_new_primary_archives_what_the_old_one_left_or_reports_the_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_primary_archives_what_no_other_member_has_before_it_follows() {
+    a_former_primary_returns(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_primary_archives_what_no_other_member_has_before_it_is_cloned() {
+    a_former_primary_returns(true).await;
+}
+
+async fn a_former_primary_returns(diverges: bool) {
+    let archive = Archive::new();
+    let (mut cluster, old) = begin(&archive, 3, Options::synchronous("quorum").with("loop_wait: 2")).await;
+    archive.set("down", true);
+    let first = write(&cluster.nodes[old], 500).await;
+    // Until the backlog exceeds what the standbys retain.
+    let is_only_copy = async || {
+        write(&cluster.nodes[old], 1).await;
+        checkpoint(&cluster, old).await;
+        let has = |node: usize| {
+            cluster.nodes[node]
+                .data_dir()
+                .join("pg_wal")
+                .join(&first)
+                .exists()
+        };
+        !cluster.others(old).into_iter().any(has)
+    };
+    cluster
+        .until("only the primary has its oldest segment", FORM_S, is_only_copy)
+        .await;
+    let mut frozen = Vec::new();
+    if diverges {
+        let change = r#"{"synchronous_standby_timeout": 60, "postgresql": {"remove_data_directory_on_diverged_timelines": true}}"#;
+        assert_eq!(
+            cluster.nodes[old].rest.order("PATCH", "/config", change).await.0,
+            200
+        );
+        frozen.extend(
+            cluster
+                .others(old)
+                .into_iter()
+                .map(|node| (node, cluster.nodes[node].postgres.freeze_receiver())),
+        );
+        sql(
+            &cluster.nodes[old],
+            "SET synchronous_commit = local; CREATE TABLE unreplicated ()",
+        )
+        .await;
+    }
+    cluster.nodes[old].kill_whole();
+    for (node, pid) in frozen {
+        cluster.nodes[node].postgres.discard_receiver(pid);
+    }
+    let new = cluster.await_primary(FAILOVER_S, |node| node != old).await;
+    archive.set("down", false);
+    await_warning(&cluster, new, "has a gap", true).await;
+    let logged = cluster.nodes[old].log().len();
+    cluster.nodes[old].start();
+    cluster.await_streaming(old, RETURN_S).await;
+    assert!(
+        !diverges || cluster.nodes[old].log()[logged..].contains("copying the data"),
+        "it was not cloned"
+    );
+    assert!(
+        archive.path("wal").join(&first).exists(),
+        "{first} is not archived"
+    );
+    archive.await_complete(&cluster, new).await;
+    await_warning(&cluster, new, "has a gap", false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn neither_a_restore_drill_nor_a_hanging_restore_command_disturbs_a_failover() {
     let archive = Archive::new();
     let (mut cluster, first) = begin(&archive, 3, Options::synchronous("quorum")).await;

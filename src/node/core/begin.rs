@@ -68,6 +68,7 @@ pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Observation) {
         Operation::Adopt { epoch, wanted } => use_epoch(core, *epoch, Origin::Bootstrap, wanted),
         Operation::Restart { epoch, wanted, .. } => use_epoch(core, *epoch, Origin::Restart, wanted),
         Operation::Promote { epoch, wanted, .. } => use_epoch(core, *epoch, Origin::Promotion, wanted),
+        Operation::ArchiveRemaining(_) => {}
         Operation::StartStandby(wanted) => {
             core.actions.push(Action::Disarm);
             core.replication.configured = Some(wanted.clone());

@@ -210,6 +210,7 @@ fn declined(core: &mut Core, epoch: Epoch, why: String, seen: &Observation) {
 
 fn succeeded(core: &mut Core, operation: &Operation, seen: &Observation) {
     match operation {
+        Operation::ArchiveRemaining(_) => core.server.has_archived_remaining = true,
         Operation::MaintainPrimary { work, .. } => {
             core.server.checkpointed = core.server.running;
             forget_dismissed(core, work.as_deref());

@@ -5,10 +5,11 @@ use super::data::DataDirStatus;
 use super::observation::Observation;
 use super::operation::{Before, DesiredConfig, Operation, Slot, Source, Stop, VersionChange};
 use super::replication::{owed, wanted};
-use crate::cluster::{Endpoint, Epoch, Incarnation, Origin, Role, Timeline};
+use crate::cluster::{AgedReport, Endpoint, Epoch, Incarnation, Origin, Role, Timeline};
 use crate::decide::duty::{Data, Duty, Process};
 use crate::decide::sync::may_acknowledge;
 use crate::decide::upgrade::standbys_needed;
+use crate::postgres::Remaining;
 
 /// Time for a fast shutdown of PostgreSQL when the daemon stops, seconds.
 const LEAVE_S: u64 = 60;
@@ -113,6 +114,13 @@ pub(super) fn drop_stale(core: &mut Core, seen: &Observation) {
         // The operations above notice that themselves, and clean up.
         (_, _) if core.is_stopped_by_others(seen) => true,
         (Operation::Clone { .. }, duty) => !matches!(duty, Duty::Clone(..)),
+        // No election and no commit waits for the archive.
+        (Operation::ArchiveRemaining(_), duty) => {
+            !matches!(duty, Duty::Follow(_) | Duty::Clone(..) | Duty::Wait(_))
+                || commits_wait_for_me(seen)
+                || super::pause::leaves_alone(core, seen)
+                || core.process(seen) != Process::Down
+        }
         // While this operation has the server down, the end of its WAL is unknown and the duty is `Wait`.
         (Operation::RestartStandby { .. } | Operation::CopySlots { .. }, duty) => !matches!(
             duty,
@@ -422,7 +430,9 @@ fn follow(core: &Core, seen: &Observation) -> Option<Operation> {
     let wanted = configuration(core, seen, upstream.as_ref());
     let is_other = core.replication.configured.as_ref() != Some(&wanted);
     match core.process(seen) {
-        Process::Down if core.retries.may("start", seen.now) => Some(Operation::StartStandby(wanted)),
+        Process::Down if core.retries.may("start", seen.now) => {
+            archive_remaining(core, seen).or(Some(Operation::StartStandby(wanted)))
+        }
         Process::Up(Some(Role::Replica))
             if core.replication.is_outdated(&wanted) && core.retries.may("configure", seen.now) =>
         {
@@ -495,6 +505,35 @@ fn disconnect(core: &Core, seen: &Observation) -> Option<Step> {
     is_due.then_some(Step::Begin(Operation::Configure { wanted, answers }))
 }
 
+/// A former primary may hold the only copy of unarchived WAL, which a clone or its first restartpoint as a standby would remove.
+/// So it first archives what is older than the primary's own WAL; the primary archives the rest.
+fn archive_remaining(core: &Core, seen: &Observation) -> Option<Operation> {
+    let archives = seen.holder_report()?.0.report.archive.is_some();
+    let was_primary = core.ledger.used > Epoch(0) && core.ledger.doing.is_none();
+    let is_due = archives && was_primary && !core.server.has_archived_remaining && !commits_wait_for_me(seen);
+    let (_, before) = seen.primary_oldest().filter(|_| is_due)?;
+    Some(Operation::ArchiveRemaining(Remaining {
+        system_id: seen.state.system_id?,
+        timeline: core.ledger.reached?,
+        before,
+    }))
+}
+
+/// Whether the primary cannot commit until this member streams. A standby that fails is soon removed from the quorum.
+fn commits_wait_for_me(seen: &Observation) -> bool {
+    let acknowledges = |other: &AgedReport| {
+        let report = &other.report;
+        report.member() != &seen.config.name
+            && seen
+                .state
+                .sync
+                .acknowledges(report.member(), report.info.incarnation)
+    };
+    seen.settings.synchronous_mode_strict
+        && seen.state.sync.is_on()
+        && !seen.answer.digest.iter().any(acknowledges)
+}
+
 /// Starts a standby without a primary: it shows how far its WAL reaches, and streams as soon as there is a primary.
 fn stand(core: &Core, seen: &Observation) -> Option<Operation> {
     let starts = core.process(seen) == Process::Down && core.retries.may("start", seen.now);
@@ -543,6 +582,9 @@ fn copy(core: &Core, seen: &Observation, why: &str) -> Option<Step> {
     }
     if !core.retries.may("clone", seen.now) {
         return None;
+    }
+    if let Some(archive) = archive_remaining(core, seen) {
+        return Some(Step::Begin(archive));
     }
     let methods = seen
         .elsewhere()

@@ -5,7 +5,7 @@ use crate::cluster::{
     SyncProof, Timeline, Upgrade, WalEnd,
 };
 use crate::node::core::slots::{LogicalSlots, SlotWork};
-use crate::postgres::{ClusterHistory, DataDir, Proof, Tablespace, Upstream, WalOnDisk};
+use crate::postgres::{ClusterHistory, DataDir, Proof, Remaining, Tablespace, Upstream, WalOnDisk};
 use std::sync::Arc;
 
 /// The configuration that PostgreSQL should have.
@@ -181,6 +181,8 @@ pub enum Operation {
         /// Its agreed timeline.
         timeline: Option<Timeline>,
     },
+    /// Archive these of the segments that a stopped former primary has queued.
+    ArchiveRemaining(Remaining),
     /// Start as a standby.
     StartStandby(DesiredConfig),
     /// Write changed settings, such as the primary to stream from, and reload them.
@@ -341,6 +343,7 @@ impl Operation {
                 | Self::ReadEnd { .. }
                 | Self::Resume { .. }
                 | Self::Clear
+                | Self::ArchiveRemaining(_)
                 | Self::Prove { .. }
                 | Self::MaintainPrimary { .. }
                 | Self::SyncStandbySlots(_)
@@ -370,6 +373,7 @@ impl Operation {
             Self::Restart { .. } | Self::RestartStandby { .. } => "restart",
             Self::Promote { .. } => "promote",
             Self::Resume { .. } => "resume",
+            Self::ArchiveRemaining(_) => "archive",
             Self::StartStandby(_) => "start",
             Self::Configure { .. } => "configure",
             Self::MaintainPrimary { .. } => "chores",

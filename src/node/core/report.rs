@@ -295,6 +295,7 @@ fn activity(core: &Core, seen: &Observation) -> Option<String> {
     let what = match operation {
         Operation::Bootstrap { .. } | Operation::Adopt { .. } => "creating the database cluster",
         Operation::Clone { .. } => "copying the data",
+        Operation::ArchiveRemaining(_) => "archiving its remaining WAL",
         Operation::Rewind { .. } => "rewinding",
         Operation::Promote { .. } => "promoting",
         Operation::ChangeVersion { .. } => "changing to another major version",
@@ -334,8 +335,7 @@ fn postgres_report(core: &Core, seen: &Observation) -> PostgresReport {
         reached: core.ledger.reached,
         locked_out: locked_out(seen).is_some(),
         tablespaces: core.health.tablespaces.clone(),
-        // Only a primary's is needed.
-        oldest: seen.probed.oldest.filter(|_| core.server.is_primary()),
+        oldest: seen.probed.oldest.filter(|_| pid.is_some()),
         ..PostgresReport::default()
     };
     let Some(probe) = seen.probe().filter(|_| pid.is_some()) else {

@@ -41,7 +41,7 @@ impl ArchiveNeed {
         let is_removed = seen
             .primary_oldest()
             .is_some_and(|(_, oldest)| has < Some(oldest));
-        // How far back the WAL of a standby reaches is not reported.
+        // The primary's oldest WAL says nothing about a standby that is the source.
         let streams_from_standby = seen.source().is_some() || seen.state.primacy.is_standby();
         let limit_ms = if is_removed || streams_from_standby {
             STALLED_MS.0

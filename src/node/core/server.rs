@@ -23,6 +23,8 @@ pub(super) struct Server {
     pub(super) ending: Ending,
     /// Since when processes of a stopped PostgreSQL have been left.
     pub(super) ending_since: Option<Moment>,
+    /// Whether the WAL left from its last time as primary has been offered to the archive.
+    pub(super) has_archived_remaining: bool,
     /// The present problem, for people.
     pub(super) trouble: Option<String>,
     /// A postmaster, and the dynamic configuration last saved beside its data.
@@ -52,6 +54,7 @@ impl Server {
     /// Records the beginning of an epoch in which this node becomes primary.
     pub(super) fn begin(&mut self, epoch: Epoch) {
         self.running = Some(epoch);
+        self.has_archived_remaining = false;
         (self.promoted_in, self.trouble, self.ended) = (None, None, None);
     }
 

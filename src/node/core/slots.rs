@@ -324,7 +324,7 @@ impl SlotKeeper {
         let original = primary_report(seen).and_then(|report| report.logical_slots.get(name));
         probe.logical_slots.get(name).is_some_and(|copy| {
             let matches = original.is_none_or(|original| *original == copy.definition);
-            copy.is_durable && (copy.is_synced || was_complete && matches)
+            copy.is_durable && matches && (copy.is_synced || was_complete)
         })
     }
 
@@ -352,7 +352,14 @@ impl SlotKeeper {
         let permanent = permanent(seen, false).into_iter();
         let logical = permanent.filter(|(_, slot)| *slot != PermanentSlot::Physical);
         let mut names: Vec<String> = logical.map(|(name, _)| name).collect();
-        names.retain(|name| !self.is_usable(seen, name));
+        // PostgreSQL's own copy is kept even if its last change has not arrived.
+        let copies = seen.probe().map(|probe| &probe.logical_slots);
+        let is_synced = |name: &String| {
+            copies
+                .and_then(|all| all.get(name))
+                .is_some_and(|copy| copy.is_synced && copy.is_durable)
+        };
+        names.retain(|name| !self.is_usable(seen, name) && !is_synced(name));
         names
     }
 }

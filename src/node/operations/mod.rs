@@ -116,6 +116,10 @@ pub(super) async fn run(
             Unblocker::new(&ops, true).during(work).await
         }
         Operation::Resume { epoch, timeline } => promote::resume(&ops, epoch, timeline).await,
+        Operation::ArchiveRemaining(only) => {
+            ops.postgres.wal().archive_remaining(Some(only)).await;
+            OperationResult::Succeeded
+        }
         Operation::StartStandby(wanted) => follow::start(&ops, &wanted).await,
         Operation::Configure { wanted, answers } => good(follow::configure(&ops, &wanted, answers).await),
         Operation::Promise {

@@ -54,7 +54,7 @@ impl Rewind<'_> {
         let dir = &setup.real_data_dir();
         setup.write_pgpass(self.postgres.owner())?;
         // While the directory has its name: pgBackRest runs `archive_command` in `pg1-path`.
-        self.postgres.wal().archive_remaining().await;
+        self.postgres.wal().archive_remaining(None).await;
         // A separate configuration refers to the data directory by this name.
         if files::cannot_be_renamed(dir) || setup.has_separate_config_dir() {
             return self.rewind_in(dir).await.map(|_| ()).map_err(|(why, _)| why);

@@ -1,10 +1,10 @@
-//! Archives the remaining WAL segments of a stopped server before its data is rewound.
+//! Archives the remaining WAL segments of a stopped server before they are removed.
 //!
-//! The new primary archives what a crashed server has left, but only as far as some member has retained it. pg_rewind removes
-//! these segments here, so this is the last chance for the rest.
+//! The new primary archives what a crashed server has left, but only as far as some member has retained it. pg_rewind, a clone
+//! and the restartpoints of a standby remove these segments here, so this is the last chance for the rest.
 
 use super::archiver::HOLD;
-use crate::cluster::WalFile;
+use crate::cluster::{Lsn, Timeline, WalFile};
 use crate::postgres::{Postgres, PostgresError, Wal, files};
 use std::time::Duration;
 
@@ -14,15 +14,34 @@ const READY: &str = ".ready";
 /// Runs the command through a shell, as PostgreSQL does.
 const SCRIPT: &str = r#"cd "$1" && eval "$2""#;
 
+/// Selects queued segments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Remaining {
+    /// Only if the data has this system identifier.
+    pub system_id: u64,
+    /// Only up to this timeline: a later one was begun by a promotion outside of the cluster.
+    pub timeline: Timeline,
+    /// Only those that begin before this position.
+    pub before: Lsn,
+}
+
+impl Remaining {
+    fn selects(self, system_id: u64, file: Option<&WalFile>) -> bool {
+        system_id == self.system_id
+            && matches!(file, Some(WalFile::Segment(timeline, start)) if *timeline <= self.timeline && *start < self.before)
+    }
+}
+
 impl Wal {
     /// Archives the files marked `.ready`, oldest first, until one fails; a failure is logged and does not stop the caller.
-    pub(crate) async fn archive_remaining(&self) {
-        if let Err(why) = self.try_archive_remaining().await {
-            tracing::warn!("could not archive the remaining WAL before the rewind: {why}");
+    /// With `only`, just those segments.
+    pub async fn archive_remaining(&self, only: Option<Remaining>) {
+        if let Err(why) = self.try_archive_remaining(only).await {
+            tracing::warn!("could not archive the remaining WAL: {why}");
         }
     }
 
-    async fn try_archive_remaining(&self) -> Result<(), PostgresError> {
+    async fn try_archive_remaining(&self, only: Option<Remaining>) -> Result<(), PostgresError> {
         let Some((command, names)) = self.postgres.blocking(pending_files).await? else {
             return Ok(());
         };
@@ -32,8 +51,12 @@ impl Wal {
             .await?;
         let (dir, status) = (self.postgres.data_dir(), self.dir().join("archive_status"));
         for name in names {
+            let file = WalFile::parse(&name, control.segment);
+            if only.is_some_and(|only| !only.selects(control.system_id, file.as_ref())) {
+                continue;
+            }
             // A restore would take a damaged record for the end of the WAL, and succeed.
-            if let Some(WalFile::Segment(timeline, start)) = WalFile::parse(&name, control.segment)
+            if let Some(WalFile::Segment(timeline, start)) = file
                 && !self.is_intact(self.dir(), timeline, start).await?
             {
                 tracing::warn!("the WAL segment {name} is damaged and is not archived");
@@ -49,7 +72,7 @@ impl Wal {
             self.postgres
                 .blocking(move |_| files::rename(&ready, &done))
                 .await?;
-            tracing::info!("archived {name} before the data is rewound");
+            tracing::info!("archived {name}, which was left from this member's time as primary");
         }
         Ok(())
     }
@@ -90,7 +113,21 @@ fn expand_placeholders(command: &str, name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::expand_placeholders;
+    use super::*;
+
+    #[test]
+    fn only_older_segments_of_the_clusters_own_wal_are_selected() {
+        let only = Remaining {
+            system_id: 7,
+            timeline: Timeline(2),
+            before: Lsn(32),
+        };
+        let selects =
+            |id, timeline, at| only.selects(id, Some(&WalFile::Segment(Timeline(timeline), Lsn(at))));
+        assert!(selects(7, 1, 0) && selects(7, 2, 16));
+        assert!(!selects(8, 2, 16) && !selects(7, 3, 16) && !selects(7, 2, 32));
+        assert!(!only.selects(7, Some(&WalFile::History(Timeline(2)))));
+    }
 
     #[test]
     fn placeholders() {
