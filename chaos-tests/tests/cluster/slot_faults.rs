@@ -38,6 +38,23 @@ async fn await_slots(cluster: &TestCluster, node: usize, names: &str) {
         .await;
 }
 
+/// Consumes the slot `cdc` until both standbys have a usable copy. PostgreSQL 17 and later copy no slot that stands still.
+pub(super) async fn await_copies(cluster: &TestCluster, primary: usize) {
+    let has_copies = async || {
+        let advance = "CHECKPOINT; SELECT pg_replication_slot_advance('cdc', pg_current_wal_lsn())";
+        let _ = cluster.nodes[primary].postgres.sql(advance).await;
+        let copy = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc' AND NOT temporary";
+        for standby in cluster.others(primary) {
+            if cluster.nodes[standby].postgres.sql(copy).await.as_deref() != Ok("1") {
+                return false;
+            }
+        }
+        let document = cluster.latest(primary, "/cluster").await;
+        document.matches("\"streaming\"").count() == 2 && !document.contains("would lose")
+    };
+    cluster.until("the copies are usable", FORM_S, has_copies).await;
+}
+
 async fn await_warning(cluster: &TestCluster, node: usize, words: &str, is_shown: bool) {
     let fits = async || cluster.latest(node, "/cluster").await.contains(words) == is_shown;
     cluster.until(words, RETURN_S, fits).await;
@@ -202,14 +219,7 @@ async fn a_switchover_notices_a_copy_that_was_dropped_a_moment_ago() {
     let (cluster, old) = grown(3).await;
     let new = cluster.others(old)[0];
     set_slots(&cluster, old, &format!(r#""cdc": {LOGICAL}"#)).await;
-    await_slots(&cluster, new, "cdc").await;
-    let has_copy = async || {
-        let advance = "CHECKPOINT; SELECT pg_replication_slot_advance('cdc', pg_current_wal_lsn())";
-        let _ = cluster.nodes[old].postgres.sql(advance).await;
-        let document = cluster.latest(old, "/cluster").await;
-        document.matches("\"streaming\"").count() == 2 && !document.contains("would lose")
-    };
-    cluster.until("the copies are usable", FORM_S, has_copy).await;
+    await_copies(&cluster, old).await;
     let drop = "SELECT pg_drop_replication_slot('cdc')";
     // PostgreSQL 17 and later refuse to drop the copies that they make.
     let _ = cluster.nodes[new].postgres.sql(drop).await;
@@ -230,9 +240,7 @@ async fn a_standby_replaces_its_copy_of_a_slot_that_was_created_again() {
     let (mut cluster, primary) = grown(3).await;
     let standby = cluster.others(primary)[0];
     set_slots(&cluster, primary, &format!(r#""cdc": {LOGICAL}"#)).await;
-    let is_copied = async || !cluster.latest(primary, "/cluster").await.contains("would lose");
-    await_slots(&cluster, standby, "cdc").await;
-    cluster.until("the copies are usable", FORM_S, is_copied).await;
+    await_copies(&cluster, primary).await;
     cluster.nodes[standby].kill_whole();
     set_slots(&cluster, primary, r#""cdc": null"#).await;
     await_slots(&cluster, primary, "").await;

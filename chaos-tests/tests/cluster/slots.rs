@@ -157,6 +157,7 @@ async fn permanent_slots_survive_a_switchover_and_go_when_nobody_names_them() {
     let change = r#"{"slots": {"archive": 0, "cdc": {"type": "logical", "database": "postgres", "plugin": "test_decoding"}}}"#;
     let (status, why) = configured(&cluster, old, change).await;
     assert_eq!(status, 200, "{why}");
+    crate::slot_faults::await_copies(&cluster, old).await;
     cluster
         .until("every node has both", FORM_S, async || {
             places(&cluster, "archive", "restart_lsn").await.len() == 3
