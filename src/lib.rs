@@ -74,6 +74,7 @@ pub mod log;
 pub mod node;
 pub mod notify;
 pub mod postgres;
+pub mod procedure;
 pub mod proxy;
 mod rest_client;
 pub mod sys;

@@ -1,7 +1,9 @@
 //! One HTTP request to one node: of the command line, and of a node to another one.
 
+use crate::cluster::{OrderStatus, Revision};
 use crate::config::{Credentials, Ctl, OwnDaemon, Secret};
 use crate::helper::{Names, connect_unchecked};
+use crate::procedure::status::Procedures;
 use crate::tls::client::{ClientIdentity, Verification, client_config};
 use axum::http::{Method, Uri, header};
 use base64::Engine;
@@ -90,6 +92,22 @@ impl<'a> ApiRequest<'a> {
             if_match: None,
         }
     }
+
+    /// A request that changes something.
+    pub(crate) fn order(
+        method: Method,
+        path: &'a str,
+        body: Option<&'a Value>,
+        request_timeout: Duration,
+    ) -> Self {
+        Self {
+            method,
+            path,
+            body,
+            request_timeout,
+            if_match: None,
+        }
+    }
 }
 
 /// A node's response.
@@ -99,6 +117,10 @@ pub(crate) struct ApiResponse {
     /// The body; of an HTML error page only its message.
     pub(crate) text: String,
     pub(crate) tag: Option<String>,
+    /// How an order has ended; several outcomes share one of Patroni's status codes.
+    pub(crate) outcome: Option<OrderStatus>,
+    /// The procedure that an order has started or changed, and the revision from which on that shows.
+    pub(crate) procedure: Option<(Revision, Revision)>,
 }
 
 /// Why there is no response.
@@ -283,8 +305,11 @@ where
     let response = async move {
         let answer = sender.send_request(http_request).await.map_err(text)?;
         let status = answer.status().as_u16();
-        let tag = answer.headers().get(header::ETAG);
-        let tag = tag.and_then(|tag| tag.to_str().ok()).map(str::to_owned);
+        let value = |name: &str| answer.headers().get(name)?.to_str().ok();
+        let number = |name| Some(Revision(value(name)?.rsplit('/').next()?.parse().ok()?));
+        let tag = value("etag").map(str::to_owned);
+        let outcome = value(OrderStatus::HEADER).and_then(|word| serde_json::from_value(word.into()).ok());
+        let procedure = number("location").zip(number(Procedures::REVISION_HEADER));
         let body = Limited::new(answer.into_body(), MAX_BODY)
             .collect()
             .await
@@ -293,6 +318,8 @@ where
             status,
             text: error_message(&String::from_utf8_lossy(&body.to_bytes())).to_owned(),
             tag,
+            outcome,
+            procedure,
         })
     };
     // The connection must be polled while waiting for the response; it may end first, after all data is read.

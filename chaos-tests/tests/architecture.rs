@@ -7,12 +7,13 @@
 use std::path::{Path, PathBuf};
 
 /// The modules of `src/`, lowest first. Outside its tests, each may use only those before it.
-const LAYERS: [&str; 20] = [
+const LAYERS: [&str; 21] = [
     "sys",
     "cluster",
     "clock",
     "decide",
     "config",
+    "procedure",
     "log",
     "tls",
     "helper",
@@ -31,9 +32,10 @@ const LAYERS: [&str; 20] = [
 ];
 
 /// Folders that decide and touch nothing: what they may not mention.
-const PURE: [&str; 5] = [
+const PURE: [&str; 6] = [
     "src/cluster",
     "src/decide",
+    "src/procedure",
     "src/leader/core",
     "src/node/core",
     "src/proxy/session",

@@ -1,6 +1,6 @@
 //! The second simulator: three hundred seeds keep every promise, and one seed is one run.
 
-use matriarch_chaos::simulator::{self, Mutation, Scenario};
+use matriarch_chaos::simulator::{self, Case, Disturbance, Mutation, Scenario, Script};
 
 /// Seeds that every build runs; `make chaos-simulator` runs ten thousand.
 const SEEDS: u64 = 300;
@@ -106,5 +106,55 @@ fn major_upgrades_keep_every_promise() {
             upgrades > SEEDS / 6,
             "{scenario:?}: {upgrades} changes of version"
         );
+    }
+}
+
+/// The phases that a script goes through.
+fn phases(seed: u64, case: Case) -> Vec<String> {
+    let simulation = simulator::run_scenario(seed, Scenario::Procedure(case), false);
+    assert_eq!(
+        simulation.broken, None,
+        "seed {seed} ({}): {:?}",
+        simulation.told, simulation.phases
+    );
+    simulation.phases
+}
+
+#[test]
+fn undisturbed_procedures_succeed() {
+    let expected = [
+        "wait restart wait restart wait switchover wait restart verify Succeeded",
+        "demote verify-standby Succeeded promote verify-primary Succeeded",
+        "prepare ready cutover exchange prepare ready cleanup Succeeded",
+        "prepare ready cutover exchange prepare ready cutover exchange prepare ready cleanup Canceled",
+        "cutover exchange analyze cleanup Succeeded",
+    ];
+    for (script, expected) in Script::ALL.into_iter().zip(expected) {
+        for seed in 1..=4 {
+            assert_eq!(
+                phases(seed, Case { script, at: None }).join(" "),
+                expected,
+                "seed {seed}"
+            );
+        }
+    }
+}
+
+/// Every node fails, and every other procedure is requested, in every phase of every procedure.
+#[test]
+fn every_phase_survives_every_disturbance() {
+    let mut seeds = 1..;
+    for script in Script::ALL {
+        for phase in 0..phases(1, Case { script, at: None }).len() - 1 {
+            for (disturbance, seed) in Disturbance::all().into_iter().zip(&mut seeds) {
+                phases(
+                    seed,
+                    Case {
+                        script,
+                        at: Some((phase, disturbance)),
+                    },
+                );
+            }
+        }
     }
 }

@@ -200,12 +200,12 @@ fn taken_out_and_still_running() {
 
 #[test]
 fn upgrade_without_the_last_rows() {
-    breaks(Mutation::SecondBehind, &["P2"]);
+    breaks(Mutation::TargetBehind, &["P2"]);
 }
 
 #[test]
 fn upgrade_before_the_standbys_have_them() {
-    breaks(Mutation::SecondAlone, &["P2"]);
+    breaks(Mutation::TargetAlone, &["P2"]);
 }
 
 #[test]

@@ -8,7 +8,6 @@ use crate::cluster::{
     WalSender,
 };
 use crate::config;
-use crate::decide::upgrade::why_not_ready;
 use serde_json::{Map, Value, json};
 
 /// The Patroni release whose REST API is implemented.
@@ -222,37 +221,6 @@ pub fn cluster_document(facts: &Facts, now: Moment) -> String {
     }
     doc.insert("scope".into(), facts.scope.as_str().into());
     dumps(&doc)
-}
-
-/// `GET /upgrade`: the major upgrade under way, and what this node's second server does.
-pub fn upgrade_document(facts: &Facts) -> String {
-    let Some(upgrade) = &facts.state.upgrade else {
-        return dumps(&json!({"state": "none"}));
-    };
-    let why_not = why_not_ready(upgrade, &facts.state);
-    let state = match &why_not {
-        _ if upgrade.switching => "switching",
-        _ if upgrade.is_in_place() && upgrade.is_back => "concluding",
-        _ if upgrade.is_in_place() => "failed",
-        Some(_) => "preparing",
-        None => "ready",
-    };
-    let here = facts.second.clone().unwrap_or_default();
-    let leader = upgrade.leader.as_ref().map(|leader| leader.member.as_str());
-    let ready: Vec<&str> = upgrade.ready.keys().map(MemberName::as_str).collect();
-    dumps(&json!({
-        "state": state,
-        "serving": upgrade.from,
-        "second": upgrade.to,
-        "in_place": upgrade.is_in_place(),
-        "port": (!upgrade.is_in_place()).then_some(upgrade.port),
-        "way_back": upgrade.is_back && !upgrade.is_in_place(),
-        "follows_primary": leader,
-        "follow_that": ready,
-        "waits_for": why_not,
-        "trouble": upgrade.trouble,
-        "here": {"name": facts.me.as_str(), "activity": here.activity, "lag": here.lag, "trouble": here.trouble},
-    }))
 }
 
 /// `GET /failsafe`: the members that hold data, each with its REST address; `None` while `failsafe_mode` is off.

@@ -26,9 +26,9 @@ use super::view::View;
 use super::wire::dumps;
 use super::{explain_sync, majority};
 use crate::cluster::{
-    EpochClaim, Event, Facts, Fitness, Member, MemberName, Moment, Origin, Primacy, Report, State, Upgrade,
+    EpochClaim, Event, Facts, Fitness, Member, MemberName, Moment, Origin, Primacy, Procedure, Report,
 };
-use crate::decide::upgrade::why_not_ready;
+use crate::procedure;
 use serde_json::{Map, Value, json};
 
 /// Number of events shown, the newest ones.
@@ -74,38 +74,24 @@ pub fn explain_document(facts: &Facts, now: Moment) -> String {
         "members": members,
         "events": state.events.iter().skip(skipped).map(event).collect::<Vec<_>>(),
     });
-    if let (Some(upgrade), Some(document)) = (&state.upgrade, document.as_object_mut()) {
-        document.insert("upgrade".into(), upgrade_words(upgrade, state).into());
+    if let Some(document) = document
+        .as_object_mut()
+        .filter(|_| state.running().next().is_some())
+    {
+        let line = |running: &Procedure| {
+            format!(
+                "{} {}: {}",
+                procedure::kind(&running.work),
+                running.id,
+                procedure::describe(running)
+            )
+        };
+        document.insert("procedures".into(), state.running().map(line).collect());
     }
     if let (Some(why), Some(document)) = (majority::trouble(facts, now), document.as_object_mut()) {
         document.insert("trouble".into(), why.into());
     }
     dumps(&document)
-}
-
-/// How far a major upgrade is, in a sentence.
-fn upgrade_words(upgrade: &Upgrade, state: &State) -> String {
-    let (from, to) = (upgrade.from, upgrade.to);
-    match why_not_ready(upgrade, state) {
-        _ if upgrade.is_in_place() => match &upgrade.trouble {
-            _ if upgrade.is_back => {
-                format!("clients use PostgreSQL {from}, whose statistics are being collected")
-            }
-            Some(why) => {
-                format!("clients use PostgreSQL {from}; the upgrade in place to {to} has failed: {why}")
-            }
-            None => format!("from PostgreSQL {from} to {to}, in place: the primary stops for it"),
-        },
-        Some(why) if upgrade.is_back => {
-            format!("clients use PostgreSQL {from}; there is no way back to {to} now: {why}")
-        }
-        _ if upgrade.switching => format!("from PostgreSQL {from} to {to}: the servers are changing places"),
-        Some(why) => format!("clients use PostgreSQL {from}, {to} is being prepared: {why}"),
-        None if upgrade.is_back => {
-            format!("clients use PostgreSQL {from}; {to} follows, and is the way back")
-        }
-        None => format!("clients use PostgreSQL {from}; {to} follows, and can take over"),
-    }
 }
 
 fn primary(primacy: &Primacy) -> Option<Value> {

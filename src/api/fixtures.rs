@@ -36,7 +36,6 @@ pub(crate) fn facts(node: usize) -> Facts {
         ),
         members_at: Moment(NOW.0 - 100),
         failsafe: false,
-        second: None,
         lease: LeaseStatus {
             epoch: Epoch(1),
             until: if node == 0 { NOW.plus(1_734) } else { Moment(0) },
@@ -250,6 +249,7 @@ fn report(node: usize) -> Report {
 
 fn standing() -> LeaderStatus {
     LeaderStatus {
+        procedures: Default::default(),
         rule: "healthy".into(),
         reason: "node0 renews its lease".into(),
         candidates: vec![

@@ -3,8 +3,8 @@
 use super::metrics::{MetricsWriter, Seconds};
 use super::metrics_proxy::proxy_metrics;
 use super::view::View;
+use crate::cluster::UpgradePhase;
 use crate::cluster::{Facts, GuardStatus, Moment, WatchdogStatus};
-use crate::decide::upgrade::why_not_ready;
 use std::collections::BTreeMap;
 
 /// The rules that promote another member. Each is exported from the start, because Prometheus sees no increase in a counter that
@@ -34,21 +34,21 @@ pub(super) fn our_metrics(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     if let Some(guard) = &facts.vitals.guard {
         guard_metrics(out, guard);
     }
-    if let Some(upgrade) = &facts.state.upgrade {
+    if let Some(upgrade) = facts.state.upgrade() {
         out.gauge(
-            "matriarch_upgrade_second_version",
-            "Major version of the second servers, while a major upgrade is under way.",
-            upgrade.to,
+            "matriarch_upgrade_target_version",
+            "Major version of the target instances, while a major upgrade is under way.",
+            upgrade.target,
         );
         out.flag(
             "matriarch_upgrade_ready",
-            "Value is 1 if the second servers can take over, 0 otherwise.",
-            !upgrade.is_in_place() && why_not_ready(upgrade, &facts.state).is_none(),
+            "Value is 1 if the target instances can take over, 0 otherwise.",
+            upgrade.phase == UpgradePhase::Ready,
         );
-        if let Some(lag) = facts.second.as_ref().and_then(|second| second.lag) {
+        if let Some(lag) = facts.report.procedures.values().find_map(|progress| progress.lag) {
             out.gauge(
                 "matriarch_upgrade_lag_bytes",
-                "Log of the primary that its second server has not confirmed, in bytes.",
+                "Log of the primary that its target instance has not confirmed, in bytes.",
                 lag,
             );
         }

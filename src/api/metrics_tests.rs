@@ -2,7 +2,7 @@
 
 use super::fixtures::{NOW, facts, promotion, recorded};
 use super::{Refused, metrics_text};
-use crate::cluster::{CertificateStatus, ProxyStatus, SecondStatus, Upgrade};
+use crate::cluster::{CertificateStatus, MemberProgress, ProxyStatus};
 use promql::{Node, ParserOptions, parse};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,23 +24,16 @@ fn everything() -> String {
         file: "/node1.crt".into(),
         ends_s: 1_800_000_000,
     });
-    facts.second = Some(SecondStatus {
+    let progress = MemberProgress {
         lag: Some(0),
-        ..SecondStatus::default()
-    });
+        ..MemberProgress::default()
+    };
+    Arc::make_mut(&mut facts.report)
+        .procedures
+        .insert(facts.state.revision, progress);
     let state = Arc::make_mut(&mut facts.state);
     state.timelines = vec![promotion()];
-    state.upgrade = Some(Upgrade {
-        since: state.revision,
-        from: 15,
-        to: 18,
-        port: 5433,
-        leader: None,
-        ready: BTreeMap::new(),
-        switching: false,
-        is_back: false,
-        trouble: None,
-    });
+    state.procedures = vec![crate::procedure::tests::upgrade(state.revision)];
     metrics_text(&facts, NOW, Refused::default())
 }
 

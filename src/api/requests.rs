@@ -13,15 +13,18 @@
 use super::query::decoded;
 use super::wire::Reply;
 use crate::cluster::{
-    Epoch, Lsn, NodeOrder, Order, OrderResponse, OrderStatus, Revision, SwitchoverOrder, UpgradeOrder,
+    Epoch, Lsn, NodeOrder, Order, OrderResponse, OrderStatus, Refusal, Revision, SwitchoverOrder,
+    UpgradeOrder, refusal,
 };
 use crate::config;
 use crate::leader::NodeOrders;
 use crate::leader::Orders;
+use crate::procedure::status::Procedures;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
+use serde::Deserialize;
 use serde_json::{Map, Value};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -57,6 +60,8 @@ impl Operator {
 enum BodyRule {
     /// The body is ignored.
     Nothing,
+    /// The body is ignored; the second segment of the path is read as `id`.
+    Id,
     /// An object, or no body.
     Optional,
     /// An object that is not empty.
@@ -78,7 +83,7 @@ pub(super) struct Verb {
     /// The endpoint.
     pub(super) segment: &'static str,
     body_rule: BodyRule,
-    read: fn(&Object) -> Result<Command, OrderResponse>,
+    read: fn(&Object) -> Result<Command, Refusal>,
 }
 
 const VERBS: &[Verb] = &[
@@ -128,10 +133,7 @@ const VERBS: &[Verb] = &[
         read: |body| {
             let (token, without) = (string(body, "token")?, is_true(body, "without_token"));
             if token.is_some() == without {
-                return Err(OrderResponse::text(
-                    OrderStatus::Invalid,
-                    "either token or without_token is needed",
-                ));
+                return Err(refusal!(Invalid, "either token or without_token is needed"));
             }
             Ok(Command::Cluster(Order::PromoteCluster { token }))
         },
@@ -177,6 +179,27 @@ const VERBS: &[Verb] = &[
     },
     Verb {
         method: "POST",
+        segment: "rolling-restart",
+        body_rule: BodyRule::Optional,
+        read: |body| {
+            let (members, mut request) = (strings(body, "members")?, body.clone());
+            request.remove("members");
+            let request = Value::Object(request).to_string();
+            Ok(Command::Cluster(Order::RollingRestart { members, request }))
+        },
+    },
+    Verb {
+        method: "DELETE",
+        segment: "procedures",
+        body_rule: BodyRule::Id,
+        read: |body| {
+            Ok(Command::Cluster(Order::CancelProcedure(Revision(number(
+                body, "id",
+            )?))))
+        },
+    },
+    Verb {
+        method: "POST",
         segment: "reload",
         body_rule: BodyRule::Nothing,
         read: |_| Ok(Command::Node(NodeOrder::Reload)),
@@ -210,31 +233,33 @@ const VERBS: &[Verb] = &[
 ];
 
 /// `POST /upgrade`: `action` says which step.
-fn upgrade(body: &Object) -> Result<Command, OrderResponse> {
-    let version = || number(body, "to").map(|to| u32::try_from(to).unwrap_or(u32::MAX));
+fn upgrade(body: &Object) -> Result<Command, Refusal> {
+    let to = || number(body, "to").map(|to| u32::try_from(to).unwrap_or(u32::MAX));
+    let in_place = is_true(body, "in_place");
     let step = match string(body, "action")?.as_deref() {
-        Some("check") if is_true(body, "in_place") => {
-            return Ok(Command::Node(NodeOrder::VetInPlace { to: version()? }));
-        }
-        Some("start") if is_true(body, "in_place") => UpgradeOrder::InPlace { to: version()? },
-        Some("check") => return Ok(Command::Node(NodeOrder::VetUpgrade { to: version()? })),
+        Some("check") => return Ok(Command::Node(NodeOrder::CheckUpgrade { to: to()?, in_place })),
         Some("compare") => return Ok(Command::Node(NodeOrder::CompareVersions)),
-        Some("start") => UpgradeOrder::Start {
-            to: version()?,
-            port: match body.get("port") {
-                None | Some(Value::Null) => None,
-                Some(_) => Some(
-                    u16::try_from(number(body, "port")?)
-                        .map_err(|_| OrderResponse::text(OrderStatus::Invalid, "port is at most 65535"))?,
-                ),
-            },
-        },
-        Some("switch") => UpgradeOrder::Switch { back: false },
-        Some("back") => UpgradeOrder::Switch { back: true },
+        Some("start") => {
+            let port = body
+                .get("port")
+                .filter(|port| !port.is_null())
+                .map(u16::deserialize)
+                .transpose();
+            let port = port.map_err(|_| refusal!(Invalid, "port must be a whole number, at most 65535"))?;
+            UpgradeOrder::Start {
+                to: to()?,
+                port,
+                in_place,
+            }
+        }
+        Some("cutover" | "switch") => UpgradeOrder::Cutover { rollback: false },
+        Some("rollback" | "back") => UpgradeOrder::Cutover { rollback: true },
         Some("finish") => UpgradeOrder::Finish,
         _ => {
-            let known = "action must be one of check, start, compare, switch, back, finish";
-            return Err(OrderResponse::text(OrderStatus::Invalid, known));
+            return Err(refusal!(
+                Invalid,
+                "action must be one of check, start, compare, cutover, rollback, finish"
+            ));
         }
     };
     Ok(Command::Cluster(Order::Upgrade(step)))
@@ -249,7 +274,7 @@ fn configure(body: &Object, whole: bool) -> Command {
     })
 }
 
-fn switchover(body: &Object, failover: bool) -> Result<Command, OrderResponse> {
+fn switchover(body: &Object, failover: bool) -> Result<Command, Refusal> {
     Ok(Command::Cluster(Order::Handover(SwitchoverOrder {
         failover,
         leader: string(body, "leader")?,
@@ -263,30 +288,22 @@ fn switchover(body: &Object, failover: bool) -> Result<Command, OrderResponse> {
 }
 
 /// The member that the order names.
-fn member_name(body: &Object) -> Result<String, OrderResponse> {
-    string(body, "name")?.ok_or_else(|| {
-        OrderResponse::text(
-            OrderStatus::Invalid,
-            "name is missing; it says which member is meant",
-        )
-    })
+fn member_name(body: &Object) -> Result<String, Refusal> {
+    string(body, "name")?.ok_or_else(|| refusal!(Invalid, "name is missing; it says which member is meant"))
 }
 
 /// A text; `None` if absent, null or empty, because templates often produce empty texts.
-fn string(body: &Object, key: &str) -> Result<Option<String>, OrderResponse> {
+fn string(body: &Object, key: &str) -> Result<Option<String>, Refusal> {
     match body.get(key) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) if text.is_empty() => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
-        Some(other) => Err(OrderResponse::text(
-            OrderStatus::Invalid,
-            format!("{key} must be a text, not {other}"),
-        )),
+        Some(other) => Err(refusal!(Invalid, "{key} must be a text, not {other}")),
     }
 }
 
 /// A list of texts; empty if absent or null.
-fn strings(body: &Object, key: &str) -> Result<Vec<String>, OrderResponse> {
+fn strings(body: &Object, key: &str) -> Result<Vec<String>, Refusal> {
     let list = match body.get(key) {
         None | Some(Value::Null) => Some(Vec::new()),
         Some(Value::Array(list)) => list
@@ -295,12 +312,12 @@ fn strings(body: &Object, key: &str) -> Result<Vec<String>, OrderResponse> {
             .collect(),
         Some(_) => None,
     };
-    list.ok_or_else(|| OrderResponse::text(OrderStatus::Invalid, format!("{key} must be a list of texts")))
+    list.ok_or_else(|| refusal!(Invalid, "{key} must be a list of texts"))
 }
 
-fn number(body: &Object, key: &str) -> Result<u64, OrderResponse> {
+fn number(body: &Object, key: &str) -> Result<u64, Refusal> {
     let found = body.get(key).and_then(Value::as_u64);
-    found.ok_or_else(|| OrderResponse::text(OrderStatus::Invalid, format!("{key} must be a whole number")))
+    found.ok_or_else(|| refusal!(Invalid, "{key} must be a whole number"))
 }
 
 fn is_true(body: &Object, key: &str) -> bool {
@@ -332,14 +349,20 @@ impl Verb {
     }
 
     /// Executes the request of `client`, or returns the refusal. Either is logged.
-    pub(super) async fn run(&self, operator: &Operator, me: &str, client: &str, request: Request) -> Reply {
+    pub(super) async fn run(
+        &self,
+        operator: &Operator,
+        me: &str,
+        client: &str,
+        request: Request,
+    ) -> (HeaderMap, Reply) {
         let (head, body) = request.into_parts();
         let command = format!("{} {}", self.method, head.uri.path());
-        let body = match self.body(&head.headers, body).await {
+        let body = match self.body(&head, body).await {
             Ok(body) => body,
             Err(refusal) => {
                 tracing::warn!("{command} from {client}: {}", refusal.status);
-                return refusal;
+                return (HeaderMap::new(), refusal);
             }
         };
         let body_json = Value::Object(body.clone()).to_string();
@@ -356,7 +379,7 @@ impl Verb {
         } else {
             tracing::info!("{line}");
         }
-        Reply::done(done)
+        (outcome_headers(&done), Reply::done(done))
     }
 
     /// Executes the order; returns its outcome and, for a configuration change, what changed.
@@ -369,7 +392,7 @@ impl Verb {
     ) -> (OrderResponse, Option<String>) {
         let command = match (self.read)(body).and_then(|command| with_if_match(command, &head.headers)) {
             Ok(command) => command,
-            Err(done) => return (done, None),
+            Err(refusal) => return (refusal.into(), None),
         };
         let Some((cluster, node)) = operator.0.get() else {
             return (
@@ -403,12 +426,19 @@ impl Verb {
         }
     }
 
-    async fn body(&self, headers: &HeaderMap, body: Body) -> Result<Object, Reply> {
-        if self.body_rule == BodyRule::Nothing {
-            return Ok(Object::new());
+    async fn body(&self, head: &Parts, body: Body) -> Result<Object, Reply> {
+        match self.body_rule {
+            BodyRule::Nothing => return Ok(Object::new()),
+            BodyRule::Id => {
+                return Ok(Object::from_iter([(
+                    "id".to_owned(),
+                    super::route::id(head.uri.path()).into(),
+                )]));
+            }
+            BodyRule::Optional | BodyRule::Object => {}
         }
         let optional = self.body_rule == BodyRule::Optional;
-        let Some(length) = headers.get(header::CONTENT_LENGTH) else {
+        let Some(length) = head.headers.get(header::CONTENT_LENGTH) else {
             return if optional {
                 Ok(Object::new())
             } else {
@@ -425,25 +455,39 @@ impl Verb {
     }
 }
 
+/// The outcome of an order for programs: its status, and the procedure that it concerns with the revision that shows the change.
+fn outcome_headers(done: &OrderResponse) -> HeaderMap {
+    let mut headers = vec![(OrderStatus::HEADER, done.status.to_string())];
+    if let Some(id) = done.procedure {
+        headers.extend([
+            ("location", format!("/procedures/{id}")),
+            (Procedures::REVISION_HEADER, done.revision.to_string()),
+        ]);
+    }
+    let valid =
+        |(name, value): (&'static str, String)| Some((HeaderName::from_static(name), value.parse().ok()?));
+    headers.into_iter().filter_map(valid).collect()
+}
+
 /// Adds the condition of the `If-Match` header to the order.
-fn with_if_match(command: Command, headers: &HeaderMap) -> Result<Command, OrderResponse> {
+fn with_if_match(command: Command, headers: &HeaderMap) -> Result<Command, Refusal> {
     let Some(tag) = headers.get(header::IF_MATCH) else {
         return Ok(command);
     };
     match command {
         Command::Cluster(Order::Configure { config, whole, .. }) => {
-            let tag = tag.to_str().map_err(|_| {
-                OrderResponse::text(OrderStatus::Invalid, "If-Match must be an ETag of GET /config")
-            })?;
+            let tag = tag
+                .to_str()
+                .map_err(|_| refusal!(Invalid, "If-Match must be an ETag of GET /config"))?;
             Ok(Command::Cluster(Order::Configure {
                 config,
                 whole,
                 if_match: Some(tag.to_owned()),
             }))
         }
-        _ => Err(OrderResponse::text(
-            OrderStatus::Invalid,
-            "If-Match is for /config only; nothing else has an ETag",
+        _ => Err(refusal!(
+            Invalid,
+            "If-Match is for /config only; nothing else has an ETag"
         )),
     }
 }
@@ -478,7 +522,7 @@ fn bad_request() -> Reply {
 mod tests {
     use super::*;
 
-    fn command(method: &str, path: &str, body: &str) -> Result<Command, OrderResponse> {
+    fn command(method: &str, path: &str, body: &str) -> Result<Command, Refusal> {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
         let verb = find(&method, path).unwrap();
         (verb.read)(&object(body.as_bytes(), true).unwrap())
@@ -504,10 +548,7 @@ mod tests {
         assert_eq!(command("POST", "/failover/x", body), switchover(order));
         assert_eq!(
             command("POST", "/failover", r#"{"candidate": 1}"#),
-            Err(OrderResponse::text(
-                OrderStatus::Invalid,
-                "candidate must be a text, not 1"
-            ))
+            Err(refusal!(Invalid, "candidate must be a text, not 1"))
         );
         let order = Order::Configure {
             config: r#"{"ttl":21}"#.into(),

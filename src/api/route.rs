@@ -2,7 +2,7 @@
 
 use super::documents::{
     cluster_document, config_document, failsafe_document, history_document, starting_document,
-    status_document, upgrade_document,
+    status_document,
 };
 use super::explain::explain_document;
 use super::health::{health, liveness, readiness};
@@ -10,9 +10,10 @@ use super::members::members_document;
 use super::metrics::{Refused, metrics_text};
 use super::query::Query;
 use super::requests;
-use super::wire::Reply;
+use super::wire::{Reply, dumps};
 use crate::cluster::{Facts, Moment};
 use crate::config;
+use crate::procedure::status::Procedures;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 
 /// A request, together with everything else that its answer depends on.
@@ -63,9 +64,7 @@ const ROUTES: &[(&str, &str, Handler)] = &[
         Some(body) => Reply::json(StatusCode::OK, body),
         None => Reply::error(StatusCode::BAD_GATEWAY, "failsafe_mode is off"),
     }),
-    ("GET", "upgrade", |_, facts| {
-        Reply::json(StatusCode::OK, upgrade_document(facts))
-    }),
+    ("GET", "procedures", procedures),
     ("GET", "metrics", |request, facts| {
         Reply::text(metrics_text(facts, request.now, request.refused))
     }),
@@ -103,6 +102,35 @@ pub(super) fn is_role_probe(method: &Method, path: &str) -> bool {
 /// The first segment of the path, which selects the endpoint.
 pub(super) fn segment(path: &str) -> &str {
     path.trim_start_matches('/').split('/').next().unwrap_or_default()
+}
+
+/// The number in the second segment of the path.
+pub(super) fn id(path: &str) -> Option<u64> {
+    path.trim_start_matches('/').split('/').nth(1)?.parse().ok()
+}
+
+/// `GET /procedures` and `GET /procedures/ID`. A node without contact to the Raft leader cannot know how they stand.
+fn procedures(request: &ApiRequest<'_>, facts: &Facts) -> Reply {
+    if facts.last_seen == Moment(0)
+        || request.now.since(facts.last_seen) >= Facts::patience_ms(&facts.settings)
+    {
+        return Reply::error(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "This node has no contact with the Raft leader",
+        );
+    }
+    let all = Procedures::of(facts, request.now);
+    if request.path.trim_matches('/') == "procedures" {
+        return Reply::json(StatusCode::OK, dumps(&all));
+    }
+    match all
+        .procedures
+        .iter()
+        .find(|status| Some(status.id.0) == id(request.path))
+    {
+        Some(status) => Reply::json(StatusCode::OK, dumps(status)),
+        None => Reply::error(StatusCode::NOT_FOUND, "No such procedure"),
+    }
 }
 
 fn row(method: &Method, path: &str) -> Option<&'static (&'static str, &'static str, Handler)> {

@@ -506,7 +506,10 @@ impl ApiState {
 /// Whether the reader requires data no older than the request; otherwise it may be one heartbeat old. `no-cache` is HTTP's word
 /// for it (RFC 9111, section 5.2.1.4). Health probes concern only this node, and wait only after its start.
 fn wants_latest(request: &Request) -> bool {
-    let agreed = matches!(segment(request.uri().path()), "cluster" | "config" | "history");
+    let agreed = matches!(
+        segment(request.uri().path()),
+        "cluster" | "config" | "history" | "procedures"
+    );
     let word = request.headers().get(header::CACHE_CONTROL);
     agreed && request.method().is_safe() && word.is_some_and(|word| word == "no-cache")
 }
@@ -540,12 +543,12 @@ async fn respond(
         (Ok(()), Some(verb)) => {
             waiting.send_replace(ConnectionPhase::Executing);
             let who = client.log_name(request.headers());
-            let reply = verb.run(&api.operator, &api.identity.name, &who, request).await;
+            let (outcome, reply) = verb.run(&api.operator, &api.identity.name, &who, request).await;
             if reply.status.is_success() {
                 api.wait_until_visible(verb).await;
             }
             waiting.send_replace(ConnectionPhase::Responding);
-            reply
+            return (outcome, build_response(reply, &api.settings.latest().headers)).into_response();
         }
         (Ok(()), None) => {
             let api_request = ApiRequest {

@@ -39,16 +39,21 @@ impl OrderResponse {
     pub(crate) fn http_status(&self) -> StatusCode {
         match self.status {
             OrderStatus::Done => StatusCode::OK,
-            OrderStatus::Accepted => StatusCode::ACCEPTED,
+            OrderStatus::Accepted | OrderStatus::NotReloaded => StatusCode::ACCEPTED,
             OrderStatus::Invalid => StatusCode::BAD_REQUEST,
             OrderStatus::Unsuitable => StatusCode::UNPROCESSABLE_ENTITY,
             OrderStatus::NotFound => StatusCode::NOT_FOUND,
             OrderStatus::Conflict => StatusCode::CONFLICT,
-            OrderStatus::NotPossible => StatusCode::PRECONDITION_FAILED,
+            OrderStatus::NotPossible
+            | OrderStatus::NotYet
+            | OrderStatus::DataLoss
+            | OrderStatus::NotCaughtUp => StatusCode::PRECONDITION_FAILED,
             OrderStatus::WrongNode => StatusCode::MISDIRECTED_REQUEST,
             OrderStatus::Failed => StatusCode::INTERNAL_SERVER_ERROR,
             OrderStatus::PeerFailed => StatusCode::BAD_GATEWAY,
-            OrderStatus::Unavailable | OrderStatus::Unknown => StatusCode::SERVICE_UNAVAILABLE,
+            OrderStatus::Unavailable | OrderStatus::RestartFailed | OrderStatus::Unknown => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
         }
     }
 }

@@ -77,6 +77,7 @@ impl Client {
                 Ok(document) => Ok((document, reply.tag)),
                 Err(_) => Err("its answer is no JSON".to_owned()),
             },
+            503 if path == "/procedures" => Err("it has no contact with the Raft leader".to_owned()),
             503 => Err("it is still starting".to_owned()),
             other => Err(format!("it answers {other}")),
         }
@@ -138,7 +139,11 @@ impl Client {
                 Ok(reply) if reply.status == REFUSED => refusal = refusal.or(Some(reply)),
                 Ok(reply) => return Ok(reply),
                 Err(RequestError::NotReached(reason)) => failures.push(format!("{url}: {reason}")),
-                Err(RequestError::Unknown(reason)) => return Err(CliError::ResponseLost { url, reason }),
+                Err(RequestError::Unknown(reason)) => {
+                    return Err(CliError::Unknown(format!(
+                        "{url} received the request and did not answer ({reason}). Hint: check `matriarch list` and `matriarch procedure list` before repeating it"
+                    )));
+                }
             }
         }
         refusal.ok_or(CliError::Unreachable(failures))

@@ -39,16 +39,9 @@ pub enum CliError {
     /// The daemon did not start, or ended by itself.
     #[error(transparent)]
     Daemon(#[from] DaemonError),
-    /// A request was sent, and no response came: the change may have happened.
-    #[error(
-        "{url} was asked and has not answered ({reason}): whether it happened is not known, look with `list`"
-    )]
-    ResponseLost {
-        /// REST address of the node.
-        url: String,
-        /// Why there is no response.
-        reason: String,
-    },
+    /// The change may have happened, or may still happen.
+    #[error("{0}")]
+    Unknown(String),
     /// The arguments contradict each other.
     #[error("{0}")]
     Usage(String),
@@ -82,6 +75,7 @@ pub(super) fn print_error(notes: &mut dyn Write, error: &CliError) {
     let _ = match error {
         CliError::Aborted => writeln!(notes, "{error}"),
         CliError::Daemon(error) => writeln!(notes, "{} CRITICAL: {error}", local_time(0)),
+        CliError::Unknown(why) => writeln!(notes, "Outcome unknown: {why}"),
         error => writeln!(notes, "Error: {error}"),
     };
 }

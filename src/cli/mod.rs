@@ -12,7 +12,7 @@
 //! [`Command`] and its arm in `Command::ask`. One that needs no cluster has an arm in `Command::execute` too.
 //!
 //! Exit codes: 0 if the command did what was asked; 1 if it failed (`Error: ...` on standard error) or was refused (a
-//! line on standard output); 2 if the arguments are invalid. Called as `patronictl` (a symbolic link is enough), a
+//! line on standard output); 2 if the arguments are invalid; 3 if the outcome is unknown. Called as `patronictl` (a symbolic link is enough), a
 //! refusal on standard output exits with 0, as its scripts expect. A closed pipe (`| head`) is no error.
 //!
 //! Caveats: prompts that scripts are known to wait for have Patroni's wording, the others are ours. A password is sent
@@ -48,7 +48,7 @@ use std::process::ExitCode;
 /// Exit code of invalid arguments.
 const USAGE: u8 = 2;
 /// Commands that Patroni does not have; `patronictl --help` hides them.
-const MATRIARCH_ONLY: [&str; 12] = [
+const MATRIARCH_ONLY: [&str; 13] = [
     "init",
     "run",
     "check",
@@ -59,6 +59,7 @@ const MATRIARCH_ONLY: [&str; 12] = [
     "bootstrap",
     "recover",
     "upgrade",
+    "procedure",
     "completions",
     "man",
 ];
@@ -104,6 +105,8 @@ pub enum Command {
     PromoteCluster(At<commands::promote_cluster::PromoteCluster>),
     /// Upgrade PostgreSQL to another major version, with a way back
     Upgrade(At<commands::upgrade::UpgradeCommand>),
+    /// List, watch and cancel rolling restarts, site switches and upgrades
+    Procedure(At<commands::procedure::ProcedureCommand>),
     /// Change the settings that all members share
     EditConfig(At<commands::edit_config::EditConfig>),
     /// Show the settings that all members share
@@ -199,6 +202,7 @@ impl Command {
             Self::DemoteCluster(at) => asked!(at),
             Self::PromoteCluster(at) => asked!(at),
             Self::Upgrade(at) => asked!(at),
+            Self::Procedure(at) => asked!(at),
             Self::EditConfig(at) => asked!(at),
             Self::ShowConfig(at) => asked!(at),
             Self::History(at) => asked!(at),
@@ -254,10 +258,10 @@ fn run(arguments: &[OsString], console: &mut Console<'_>) -> u8 {
         Err(CliError::OutputClosed) => 0,
         Err(error) => {
             error::print_error(console.notes, &error);
-            if matches!(error, CliError::Usage(_)) {
-                USAGE
-            } else {
-                1
+            match error {
+                CliError::Usage(_) => USAGE,
+                CliError::Unknown(_) => console.program.code(CommandStatus::Unknown),
+                _ => 1,
             }
         }
     }

@@ -4,11 +4,13 @@
 use super::apply_check::check;
 use super::apply_switchover as switchover;
 use super::command::{Act, Command, Outcome, Vote};
+use super::error::{Refusal, refusal};
 use super::history::{Event, Promotion};
 use super::ids::{Epoch, Incarnation, MemberName, Revision};
 use super::member::{Fitness, Member, MemberInfo};
 use super::pause::Pause;
 use super::primacy::{Origin, Primacy};
+use super::procedure::Procedure;
 use super::state::State;
 use super::sync::{Quorum, Sync};
 use super::wal::Timeline;
@@ -23,16 +25,11 @@ pub fn apply(state: &mut State, command: &Command, vote: Vote) -> Outcome {
         return Outcome::Stale(state.revision);
     }
     let mut next = state.clone();
-    if let Err(why) = change(&mut next, command) {
-        return Outcome::Refused(why);
+    if let Err(why) = change(&mut next, &command.act) {
+        return Outcome::Refused(why.message);
     }
     next.prune_wal_checks();
     switchover::follow_up(state, &mut next, &command.act);
-    if next.epoch != state.epoch
-        && let Some(upgrade) = next.upgrade.as_mut().filter(|upgrade| upgrade.switching)
-    {
-        (upgrade.switching, upgrade.trouble) = (false, Some("the primary was lost meanwhile".to_owned()));
-    }
     if next == *state {
         return Outcome::Applied(state.revision);
     }
@@ -47,8 +44,8 @@ pub fn apply(state: &mut State, command: &Command, vote: Vote) -> Outcome {
     Outcome::Applied(state.revision)
 }
 
-fn change(state: &mut State, command: &Command) -> Result<(), String> {
-    match &command.act {
+fn change(state: &mut State, act: &Act) -> Result<(), Refusal> {
+    match act {
         Act::Register(info) => register(state, info),
         Act::Bootstrap {
             member,
@@ -97,7 +94,7 @@ fn change(state: &mut State, command: &Command) -> Result<(), String> {
         Act::SetTtl { ttl_ms } => set_ttl(state, *ttl_ms),
         Act::TtlSettled { ttl_ms } => {
             if *ttl_ms != state.ttl_ms {
-                return Err(format!(
+                return Err(refusal!(
                     "the ttl in force is {} ms, not {ttl_ms} ms",
                     state.ttl_ms
                 ));
@@ -107,7 +104,7 @@ fn change(state: &mut State, command: &Command) -> Result<(), String> {
         }
         Act::Forget { member } => {
             if state.primacy.last().is_some_and(|(holder, _)| holder == member) {
-                return Err(format!("{member} is the primary"));
+                return Err(refusal!("{member} is the primary"));
             }
             state.members.remove(member);
             Ok(())
@@ -152,25 +149,40 @@ fn change(state: &mut State, command: &Command) -> Result<(), String> {
         }
         Act::Followed(promotion) => followed(state, promotion),
         Act::Rebuilt { timeline } => rebuilt(state, *timeline),
-        Act::Upgrade(upgrade) => {
-            state.upgrade = upgrade.as_deref().cloned();
-            Ok(())
+        Act::Procedure { record, with } => {
+            with.iter().try_for_each(|act| change(state, act))?;
+            record_procedure(state, record)
         }
         Act::ChangeVersion { epoch, quorum } => change_version(state, *epoch, quorum.as_ref()),
     }
 }
 
-fn known<'a>(state: &'a mut State, member: &MemberName) -> Result<&'a mut Member, String> {
+/// An outcome is final.
+fn record_procedure(state: &mut State, record: &Procedure) -> Result<(), Refusal> {
+    if record.id != state.revision.next() && !state.running().any(|running| running.id == record.id) {
+        return Err(refusal!("procedure {} has ended", record.id));
+    }
+    state.procedures.retain(|other| other.id != record.id);
+    state.procedures.push(record.clone());
+    if state.procedures.len() - state.running().count() > State::ENDED_PROCEDURES
+        && let Some(oldest) = state.procedures.iter().position(|other| other.outcome.is_some())
+    {
+        state.procedures.remove(oldest);
+    }
+    Ok(())
+}
+
+fn known<'a>(state: &'a mut State, member: &MemberName) -> Result<&'a mut Member, Refusal> {
     state
         .members
         .get_mut(member)
-        .ok_or_else(|| format!("no member is named {member}"))
+        .ok_or_else(|| refusal!("no member is named {member}"))
 }
 
 /// A primary cannot be removed: primacy must move first.
-fn dismiss(state: &mut State, member: &MemberName) -> Result<(), String> {
+fn dismiss(state: &mut State, member: &MemberName) -> Result<(), Refusal> {
     if state.primacy.last().is_some_and(|(holder, _)| holder == member) {
-        return Err(format!("{member} is the primary"));
+        return Err(refusal!("{member} is the primary"));
     }
     if state.invited.remove(member) && state.member(member).is_none() {
         return Ok(());
@@ -186,18 +198,18 @@ fn dismiss(state: &mut State, member: &MemberName) -> Result<(), String> {
 }
 
 /// A new member, or a new copy of the data, starts unfit until it has followed the primary.
-fn register(state: &mut State, info: &MemberInfo) -> Result<(), String> {
+fn register(state: &mut State, info: &MemberInfo) -> Result<(), Refusal> {
     if let Some(other) = state.namesake(&info.name) {
-        return Err(format!(
+        return Err(refusal!(
             "{} differs from {other} in case only, and PostgreSQL takes the two for one",
             info.name
         ));
     }
     if state.is_removed(&info.name) {
-        return Err(format!("{} was taken out of the cluster", info.name));
+        return Err(refusal!("{} was taken out of the cluster", info.name));
     }
     if state.is_retired(info.raft_id) {
-        return Err(format!(
+        return Err(refusal!(
             "the Raft id of {} was taken out of the cluster",
             info.name
         ));
@@ -217,28 +229,28 @@ fn register(state: &mut State, info: &MemberInfo) -> Result<(), String> {
     Ok(())
 }
 
-fn new_epoch(state: &mut State, epoch: Epoch) -> Result<(), String> {
+fn new_epoch(state: &mut State, epoch: Epoch) -> Result<(), Refusal> {
     if epoch != state.epoch.next() {
-        return Err(format!("the next epoch is {}, not {epoch}", state.epoch.next()));
+        return Err(refusal!("the next epoch is {}, not {epoch}", state.epoch.next()));
     }
     state.epoch = epoch;
     Ok(())
 }
 
-fn may_hold(state: &mut State, member: &MemberName) -> Result<(), String> {
+fn may_hold(state: &mut State, member: &MemberName) -> Result<(), Refusal> {
     let found = known(state, member)?;
     if found.is_witness() {
-        return Err(format!("{member} is a witness and holds no data"));
+        return Err(refusal!("{member} is a witness and holds no data"));
     }
     if state.is_removed(member) {
-        return Err(format!("{member} is being taken out of the cluster"));
+        return Err(refusal!("{member} is being taken out of the cluster"));
     }
     Ok(())
 }
 
-fn bootstrap(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), String> {
+fn bootstrap(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), Refusal> {
     if let Some(id) = state.system_id {
-        return Err(format!(
+        return Err(refusal!(
             "the database cluster exists already, its system identifier is {id}"
         ));
     }
@@ -259,9 +271,9 @@ fn initialized(
     epoch: Epoch,
     system_id: u64,
     timeline: Timeline,
-) -> Result<(), String> {
+) -> Result<(), Refusal> {
     if state.system_id.is_some_and(|known| known != system_id) {
-        return Err("the database cluster has another system identifier".to_owned());
+        return Err(refusal!("the database cluster has another system identifier"));
     }
     match &mut state.primacy {
         Primacy::Held {
@@ -273,7 +285,7 @@ fn initialized(
             *on = Some(timeline);
         }
         _ => {
-            return Err(format!(
+            return Err(refusal!(
                 "{member} does not bootstrap on timeline {timeline} in epoch {epoch}"
             ));
         }
@@ -285,14 +297,14 @@ fn initialized(
     Ok(())
 }
 
-fn promote(state: &mut State, member: &MemberName, epoch: Epoch, timeline: Timeline) -> Result<(), String> {
+fn promote(state: &mut State, member: &MemberName, epoch: Epoch, timeline: Timeline) -> Result<(), Refusal> {
     if state.system_id.is_none() {
-        return Err("there is no database cluster yet".to_owned());
+        return Err(refusal!("there is no database cluster yet"));
     }
     may_hold(state, member)?;
     let found = known(state, member)?;
     if found.info.tags.nofailover {
-        return Err(format!("{member} has the tag nofailover"));
+        return Err(refusal!("{member} has the tag nofailover"));
     }
     // An operator may name a member that the rules would reject.
     let named = switchover::is_for(state, member);
@@ -300,10 +312,12 @@ fn promote(state: &mut State, member: &MemberName, epoch: Epoch, timeline: Timel
     if let Fitness::Unfit(why) = &found.fitness
         && !named
     {
-        return Err(format!("{member} is not fit: {why}"));
+        return Err(refusal!("{member} is not fit: {why}"));
     }
     if state.sync.is_on() {
-        return Err("commits wait for standbys here, so a primary is elected on their proof".to_owned());
+        return Err(refusal!(
+            "commits wait for standbys here, so a primary is elected on their proof"
+        ));
     }
     take_over(state, member, epoch, timeline)
 }
@@ -314,34 +328,39 @@ fn elect(
     member: &MemberName,
     copy: Option<Incarnation>,
     quorum: &Quorum,
-) -> Result<(), String> {
+) -> Result<(), Refusal> {
     if state.system_id.is_none() {
-        return Err("there is no database cluster yet".to_owned());
+        return Err(refusal!("there is no database cluster yet"));
     }
     if !state.sync.is_on() {
         // The first quorum says nothing about the WAL from before it.
         let has = state
             .min_wal
-            .ok_or("the first synchronous election names no WAL position")?;
+            .ok_or_else(|| refusal!("the first synchronous election names no WAL position"))?;
         state.inherited_wal = state.inherited_wal.max(Some(has));
     }
     may_hold(state, member)?;
     let found = known(state, member)?;
     if found.info.tags.nofailover {
-        return Err(format!("{member} has the tag nofailover"));
+        return Err(refusal!("{member} has the tag nofailover"));
     }
     if found.info.incarnation != copy {
-        return Err(format!("{member} holds another copy of the data by now"));
+        return Err(refusal!("{member} holds another copy of the data by now"));
     }
     if quorum.primary != *member || quorum.copy != copy {
-        return Err(format!("the quorum is {}'s, not {member}'s", quorum.primary));
+        return Err(refusal!("the quorum is {}'s, not {member}'s", quorum.primary));
     }
     Ok(())
 }
 
-fn take_over(state: &mut State, member: &MemberName, epoch: Epoch, timeline: Timeline) -> Result<(), String> {
+fn take_over(
+    state: &mut State,
+    member: &MemberName,
+    epoch: Epoch,
+    timeline: Timeline,
+) -> Result<(), Refusal> {
     if timeline <= state.reserved {
-        return Err(format!(
+        return Err(refusal!(
             "timeline {timeline} is not above {}, the highest reserved",
             state.reserved
         ));
@@ -358,15 +377,15 @@ fn take_over(state: &mut State, member: &MemberName, epoch: Epoch, timeline: Tim
     Ok(())
 }
 
-fn restart(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), String> {
+fn restart(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), Refusal> {
     if !state.is_confirmed() {
-        return Err(
-            "the last promotion was never completed, so there is no primary to start again".to_owned(),
-        );
+        return Err(refusal!(
+            "the last promotion was never completed, so there is no primary to start again"
+        ));
     }
     match state.primacy.last() {
         Some((holder, _)) if holder == member => {}
-        _ => return Err(format!("{member} does not hold primacy")),
+        _ => return Err(refusal!("{member} does not hold primacy")),
     }
     new_epoch(state, epoch)?;
     let timeline = state.timeline();
@@ -380,7 +399,7 @@ fn restart(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), S
 }
 
 /// Nobody writes in a standby cluster, so no commit waits for anybody either.
-fn lead(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), String> {
+fn lead(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), Refusal> {
     may_hold(state, member)?;
     new_epoch(state, epoch)?;
     (state.min_wal, state.inherited_wal) = (None, None);
@@ -397,15 +416,15 @@ fn lead(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), Stri
     Ok(())
 }
 
-/// The primary goes on with the data of its second server, whose log has a history of its own.
-fn change_version(state: &mut State, epoch: Epoch, quorum: Option<&Quorum>) -> Result<(), String> {
-    let upgrade = state.upgrade.clone().filter(|upgrade| upgrade.switching);
-    let Some((upgrade, leader)) = upgrade.and_then(|upgrade| Some((upgrade.clone(), upgrade.leader?))) else {
-        return Err("no operator wants the servers to change places".to_owned());
-    };
+/// The primary goes on with the data of its target instance, whose log has a history of its own.
+fn change_version(state: &mut State, epoch: Epoch, quorum: Option<&Quorum>) -> Result<(), Refusal> {
+    let cutover = state
+        .cutover()
+        .and_then(|upgrade| Some((upgrade.primary.clone()?, upgrade.standbys.clone())));
+    let (leader, standbys) = cutover.ok_or_else(|| refusal!("no cutover is in progress"))?;
     match state.primacy.held() {
         Some((holder, _)) if *holder == leader.member => {}
-        _ => return Err(format!("{} does not hold primacy", leader.member)),
+        _ => return Err(refusal!("{} does not hold primacy", leader.member)),
     }
     new_epoch(state, epoch)?;
     state.superseded.extend(state.system_id);
@@ -422,30 +441,28 @@ fn change_version(state: &mut State, epoch: Epoch, quorum: Option<&Quorum>) -> R
     for member in state.members.values_mut() {
         let is_leader = member.info.name == leader.member;
         let copy = is_leader.then_some(&leader.copy);
-        match copy.or_else(|| upgrade.ready.get(&member.info.name)) {
+        match copy.or_else(|| standbys.get(&member.info.name)) {
             Some(copy) => (member.info.incarnation, member.fitness) = (Some(*copy), Fitness::Fit),
             None if member.is_witness() => {}
-            None => member.fitness = Fitness::Unfit("it had no second server at the upgrade".to_owned()),
+            None => member.fitness = Fitness::Unfit("it had no target instance at the cutover".to_owned()),
         }
     }
-    state.handover = None;
     state.primacy = Primacy::Held {
         member: leader.member,
         epoch,
         origin: Origin::Restart,
         timeline: Some(leader.timeline),
     };
-    state.upgrade = Some(upgrade.reversed(state.revision.next()));
     Ok(())
 }
 
-fn followed(state: &mut State, promotion: &Promotion) -> Result<(), String> {
+fn followed(state: &mut State, promotion: &Promotion) -> Result<(), Refusal> {
     follow_timeline(state, promotion.timeline)?;
     state.timelines.push(promotion.clone());
     Ok(())
 }
 
-fn rebuilt(state: &mut State, timeline: Timeline) -> Result<(), String> {
+fn rebuilt(state: &mut State, timeline: Timeline) -> Result<(), Refusal> {
     let known = state
         .timelines
         .drain(..)
@@ -456,14 +473,14 @@ fn rebuilt(state: &mut State, timeline: Timeline) -> Result<(), String> {
     follow_timeline(state, timeline)
 }
 
-fn follow_timeline(state: &mut State, timeline: Timeline) -> Result<(), String> {
+fn follow_timeline(state: &mut State, timeline: Timeline) -> Result<(), Refusal> {
     let Primacy::Held {
         origin: Origin::Standby,
         timeline: on,
         ..
     } = &mut state.primacy
     else {
-        return Err("this cluster follows no other".to_owned());
+        return Err(refusal!("this cluster follows no other"));
     };
     *on = Some(timeline);
     state.abandoned.remove(&timeline);
@@ -471,7 +488,7 @@ fn follow_timeline(state: &mut State, timeline: Timeline) -> Result<(), String> 
     Ok(())
 }
 
-fn promoted(state: &mut State, promotion: &Promotion) -> Result<(), String> {
+fn promoted(state: &mut State, promotion: &Promotion) -> Result<(), Refusal> {
     match &state.primacy {
         Primacy::Held {
             member,
@@ -487,9 +504,10 @@ fn promoted(state: &mut State, promotion: &Promotion) -> Result<(), String> {
             ..
         } if *member == promotion.member && *epoch == promotion.epoch && *reserved == promotion.timeline => {}
         _ => {
-            return Err(format!(
+            return Err(refusal!(
                 "{} was not to be promoted in epoch {}",
-                promotion.member, promotion.epoch
+                promotion.member,
+                promotion.epoch
             ));
         }
     }
@@ -504,11 +522,11 @@ fn promoted(state: &mut State, promotion: &Promotion) -> Result<(), String> {
     Ok(())
 }
 
-fn fence(state: &mut State, epoch: Epoch) -> Result<(), String> {
+fn fence(state: &mut State, epoch: Epoch) -> Result<(), Refusal> {
     if !state.sync.is_on() {
-        return Err(
-            "without synchronous standbys only the end of a lease proves that nothing is written".to_owned(),
-        );
+        return Err(refusal!(
+            "without synchronous standbys only the end of a lease proves that nothing is written"
+        ));
     }
     let Primacy::Held {
         member,
@@ -517,7 +535,7 @@ fn fence(state: &mut State, epoch: Epoch) -> Result<(), String> {
         timeline,
     } = state.primacy.clone()
     else {
-        return Err("nobody holds primacy".to_owned());
+        return Err(refusal!("nobody holds primacy"));
     };
     new_epoch(state, epoch)?;
     state.primacy = Primacy::Fencing {
@@ -532,7 +550,7 @@ fn fence(state: &mut State, epoch: Epoch) -> Result<(), String> {
 
 /// When synchronous replication is switched on, the primary alone has acknowledged all earlier commits, so that
 /// quorum is recorded first.
-fn resync(state: &mut State, quorum: Option<&Quorum>) -> Result<(), String> {
+fn resync(state: &mut State, quorum: Option<&Quorum>) -> Result<(), Refusal> {
     let Some(quorum) = quorum else {
         state.sync = Sync {
             quorums: Vec::new(),
@@ -542,23 +560,23 @@ fn resync(state: &mut State, quorum: Option<&Quorum>) -> Result<(), String> {
     };
     match state.primacy.held() {
         Some((holder, _)) if *holder == quorum.primary => {}
-        _ => return Err(format!("{} does not hold primacy", quorum.primary)),
+        _ => return Err(refusal!("{} does not hold primacy", quorum.primary)),
     }
     if let Some(strange) = quorum
         .members
         .keys()
         .find(|name| !state.members.contains_key(name))
     {
-        return Err(format!("no member is named {strange}"));
+        return Err(refusal!("no member is named {strange}"));
     }
     if quorum.members.contains_key(&quorum.primary) {
-        return Err("a primary is no standby of its own".to_owned());
+        return Err(refusal!("a primary is no standby of its own"));
     }
     if !state.sync.is_on() {
         state.sync.push(Quorum::only(quorum.primary.clone(), quorum.copy));
     }
     if state.sync.quorums.len() >= Sync::MOST {
-        return Err(format!(
+        return Err(refusal!(
             "{} changes of the synchronous set wait for proof",
             Sync::MOST
         ));
@@ -567,10 +585,10 @@ fn resync(state: &mut State, quorum: Option<&Quorum>) -> Result<(), String> {
     Ok(())
 }
 
-fn settle(state: &mut State, epoch: Epoch, serial: u64) -> Result<(), String> {
+fn settle(state: &mut State, epoch: Epoch, serial: u64) -> Result<(), Refusal> {
     let current = state.primacy.held().is_some_and(|(_, held)| held == epoch);
     if !current || serial != state.sync.serial {
-        return Err(format!(
+        return Err(refusal!(
             "the proof is of epoch {epoch} and change {serial}, something else is in force"
         ));
     }
@@ -589,17 +607,17 @@ fn set_pause(state: &mut State, paused: bool) {
     };
 }
 
-fn resumed(state: &mut State, since: Revision) -> Result<(), String> {
+fn resumed(state: &mut State, since: Revision) -> Result<(), Refusal> {
     if state.pause != (Pause::Ending { since }) {
-        return Err(format!("no pause is ending since revision {since}"));
+        return Err(refusal!("no pause is ending since revision {since}"));
     }
     state.pause = Pause::Off;
     Ok(())
 }
 
-fn set_ttl(state: &mut State, ttl_ms: u64) -> Result<(), String> {
+fn set_ttl(state: &mut State, ttl_ms: u64) -> Result<(), Refusal> {
     if ttl_ms == 0 {
-        return Err("a ttl of zero would fence every primary".to_owned());
+        return Err(refusal!("a ttl of zero would fence every primary"));
     }
     state.wait_ttl_ms = state.wait_ttl_ms.max(state.ttl_ms).max(ttl_ms);
     state.ttl_ms = ttl_ms;

@@ -4,22 +4,23 @@
 //! does not change what is agreed about primacy.
 
 use super::command::Act;
+use super::error::{Refusal, refusal};
 use super::ids::{Epoch, MemberName, Revision};
 use super::primacy::Primacy;
 use super::state::State;
 use super::switchover::{Switchover, SwitchoverUnderWay};
 
-pub(super) fn ask(state: &mut State, asked: &Switchover) -> Result<(), String> {
+pub(super) fn ask(state: &mut State, asked: &Switchover) -> Result<(), Refusal> {
     if let Some(present) = state
         .handover
         .as_ref()
         .filter(|present| !asked.failover && present.under_way.is_some())
     {
-        return Err(format!("a {} is under way", present.word()));
+        return Err(refusal!("a {} is under way", present.word()));
     }
     for name in asked.from.iter().chain(&asked.to) {
         if state.member(name).is_none() {
-            return Err(format!("no member is named {name}"));
+            return Err(refusal!("no member is named {name}"));
         }
     }
     if let Some(begun) = &asked.under_way {
@@ -33,10 +34,10 @@ pub(super) fn ask(state: &mut State, asked: &Switchover) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) fn begin(state: &mut State, epoch: Epoch, to: &MemberName) -> Result<(), String> {
+pub(super) fn begin(state: &mut State, epoch: Epoch, to: &MemberName) -> Result<(), Refusal> {
     may_begin(state, epoch, to)?;
     let asked = state.handover.as_mut().filter(|asked| asked.under_way.is_none());
-    let asked = asked.ok_or("no switchover is scheduled")?;
+    let asked = asked.ok_or_else(|| refusal!("no switchover is scheduled"))?;
     asked.under_way = Some(SwitchoverUnderWay {
         epoch,
         to: to.clone(),
@@ -44,32 +45,32 @@ pub(super) fn begin(state: &mut State, epoch: Epoch, to: &MemberName) -> Result<
     Ok(())
 }
 
-fn may_begin(state: &State, epoch: Epoch, to: &MemberName) -> Result<(), String> {
+fn may_begin(state: &State, epoch: Epoch, to: &MemberName) -> Result<(), Refusal> {
     let Some((holder, held)) = state.primacy.last() else {
-        return Err("there is no primary yet".to_owned());
+        return Err(refusal!("there is no primary yet"));
     };
     if held != epoch {
-        return Err(format!("the epoch is {held}, not {epoch}"));
+        return Err(refusal!("the epoch is {held}, not {epoch}"));
     }
     let target = state
         .member(to)
-        .ok_or_else(|| format!("no member is named {to}"))?;
+        .ok_or_else(|| refusal!("no member is named {to}"))?;
     if target.is_witness() {
-        return Err(format!("{to} is a witness and holds no data"));
+        return Err(refusal!("{to} is a witness and holds no data"));
     }
     if holder == to && state.primacy.held().is_some() {
-        return Err(format!("{to} is the primary"));
+        return Err(refusal!("{to} is the primary"));
     }
     Ok(())
 }
 
-pub(super) fn call_off(state: &mut State, asked: Revision) -> Result<(), String> {
+pub(super) fn call_off(state: &mut State, asked: Revision) -> Result<(), Refusal> {
     match &state.handover {
         Some(present) if present.asked == asked => {
             state.handover = None;
             Ok(())
         }
-        _ => Err("it is over already".to_owned()),
+        _ => Err(refusal!("it is over already")),
     }
 }
 

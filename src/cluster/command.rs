@@ -3,9 +3,9 @@
 use super::history::Promotion;
 use super::ids::{Epoch, Incarnation, MemberName, Revision};
 use super::member::{Fitness, MemberInfo};
+use super::procedure::Procedure;
 use super::switchover::Switchover;
 use super::sync::Quorum;
-use super::upgrade::Upgrade;
 use super::wal::{Timeline, WalEnd};
 use super::wal_check::WalCheck;
 use serde::{Deserialize, Serialize};
@@ -219,9 +219,14 @@ pub enum Act {
         /// The timeline of the other cluster's primary.
         timeline: Timeline,
     },
-    /// Replaces the record of the major upgrade.
-    Upgrade(Option<Box<Upgrade>>),
-    /// The second servers take over: the primary goes on in `epoch` with the data of its second server.
+    /// Starts, advances or ends a procedure.
+    Procedure {
+        /// Its new record.
+        record: Box<Procedure>,
+        /// A change that takes effect in the same step, or not at all.
+        with: Option<Box<Act>>,
+    },
+    /// The cutover of an upgrade: the primary continues in `epoch` with the data of its target instance.
     ChangeVersion {
         /// The new epoch.
         epoch: Epoch,

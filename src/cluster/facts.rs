@@ -4,7 +4,6 @@ use super::ids::{Epoch, MemberName, Moment};
 use super::report::{AgedReport, LeaderStatus, Report};
 use super::settings::Settings;
 use super::state::State;
-use super::upgrade::SecondStatus;
 use super::vitals::{CertificateStatus, Vitals};
 use super::wal::Lsn;
 use std::sync::Arc;
@@ -118,8 +117,6 @@ pub struct Facts {
     pub vitals: Vitals,
     /// The certificates that this node uses.
     pub certificates: Vec<CertificateStatus>,
-    /// This node's second server, while a major upgrade is under way.
-    pub second: Option<SecondStatus>,
 }
 
 impl Facts {
@@ -144,7 +141,7 @@ impl Facts {
 
     /// Whether a daemon that has just started knows that this node is the primary, or that another one is, or none.
     pub fn knows_its_role(&self) -> bool {
-        let holder = self.state.primacy.held().map(|(name, _)| name);
+        let holder = self.state.primacy.holder();
         let is_other = holder.is_some_and(|name| *name != self.me) || self.state.primacy.is_standby();
         self.last_seen > Moment(0) && (self.gate_open || is_other)
     }

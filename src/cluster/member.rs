@@ -73,7 +73,7 @@ pub enum Fitness {
 }
 
 /// A member's description of itself, registered when it joins and whenever it changes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberInfo {
     /// Unique name.
     pub name: MemberName,

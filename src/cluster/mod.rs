@@ -10,6 +10,7 @@ mod apply_switchover;
 pub mod archive;
 pub mod command;
 pub mod envelope;
+mod error;
 pub mod facts;
 pub mod history;
 pub mod ids;
@@ -17,6 +18,7 @@ pub mod member;
 pub mod order;
 pub mod pause;
 pub mod primacy;
+pub mod procedure;
 pub mod report;
 pub mod schedule;
 pub mod settings;
@@ -25,13 +27,14 @@ pub mod state;
 pub mod survivor;
 pub mod switchover;
 pub mod sync;
-pub mod upgrade;
 pub mod vitals;
 pub mod wal;
 pub mod wal_check;
 
 pub use archive::{ArchiveReport, WalFile};
 pub use command::{Act, Command, Outcome, Vote};
+pub use error::{Failure, Refusal};
+pub(crate) use error::{permanent, refusal, transient};
 pub use facts::{Facts, Gate, LeaseStatus, RaftStatus, WalSender};
 pub use history::{Event, Promotion};
 pub use ids::{Epoch, Incarnation, MemberName, Moment, Revision};
@@ -41,6 +44,10 @@ pub use order::{
 };
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};
+pub use procedure::{
+    MAJORS, MemberProgress, Procedure, ProcedureOutcome, RestartPhase, RollingRestart, SiteSwitch,
+    TargetPrimary, Upgrade, UpgradePhase, Work,
+};
 pub use report::{
     AgedReport, BootstrapOffer, EpochClaim, Fork, LeaderStatus, LeaseGrant, PeerMessage, PeerReply,
     PostgresReport, PostgresState, Promise, Reachability, Rebuild, Report, ReportResponse, Role, Sender,
@@ -54,7 +61,6 @@ pub use site_token::SiteToken;
 pub use state::State;
 pub use switchover::{Switchover, SwitchoverUnderWay, When};
 pub use sync::{Quorum, Sync, waits_for_standbys};
-pub use upgrade::{MAJORS, SecondLeader, SecondStatus, Upgrade};
 pub use vitals::{CertificateStatus, GuardStatus, ProxyStatus, UNMOVED, Vitals, WatchdogStatus};
 pub use wal::{Lsn, Timeline, WalEnd};
 pub use wal_check::{WalCheck, WalStatus};

@@ -4,7 +4,8 @@
 //! change, or to the one member that it is for. Nothing here is replicated.
 
 use super::ids::{Epoch, Incarnation, MemberName, Revision};
-use super::wal::{Lsn, Timeline};
+use super::procedure::TargetPrimary;
+use super::wal::Lsn;
 use serde::{Deserialize, Serialize};
 
 /// An order to the cluster.
@@ -50,61 +51,40 @@ pub enum Order {
     },
     /// Begins, continues or ends a major upgrade.
     Upgrade(UpgradeOrder),
+    /// Starts a rolling restart.
+    RollingRestart {
+        /// The members to restart; empty for all that hold data.
+        members: Vec<String>,
+        /// The conditions and the timeout, as in [`NodeOrder::Restart`].
+        request: String,
+    },
+    /// Cancels the procedure with this id.
+    CancelProcedure(Revision),
 }
 
-/// A step of a major upgrade.
+/// A request of an operator or a node that concerns a major upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpgradeOrder {
-    /// An operator wants second servers of another major version.
+    /// Starts an upgrade.
     Start {
-        /// The version.
+        /// The new major version.
         to: u32,
-        /// Their TCP port; `None`: the one after the primary's.
+        /// TCP port of the target instances; `None` for the one after the primary's.
         port: Option<u16>,
+        /// Upgrades the data where it is, while the primary is stopped.
+        in_place: bool,
     },
-    /// An operator wants the servers to change places.
-    Switch {
-        /// Only if the second servers are the way back, or only if they are not.
-        back: bool,
+    /// Has the target instances take over.
+    Cutover {
+        /// Whether they are expected to have the old version.
+        rollback: bool,
     },
-    /// An operator wants the second servers to go.
+    /// Ends the upgrade with the version that clients use.
     Finish,
-    /// The primary's second server follows it.
-    Ready {
-        /// The node.
-        member: MemberName,
-        /// The revision at which it was asked for.
-        since: Revision,
-        /// Its copy of the data.
-        copy: Incarnation,
-        /// Its system identifier and timeline.
-        leads: (u64, Timeline),
-    },
-    /// The primary has stopped, and its second server has everything.
-    Complete {
-        /// The primary.
-        member: MemberName,
-        /// Its epoch.
-        epoch: Epoch,
-        /// How many of the second servers that are ready have everything, too.
-        standbys: u32,
-    },
-    /// The servers cannot change places.
-    Failed {
-        /// The primary.
-        member: MemberName,
-        /// The revision at which the second servers were asked for.
-        since: Revision,
-        /// Why.
-        why: String,
-    },
-    /// An operator wants the data upgraded where it is, while the primary is stopped.
-    InPlace {
-        /// The version.
-        to: u32,
-    },
-    /// A node's second server is a standby of the primary's.
-    Follows {
+    /// From the primary: its target instance of this generation is complete.
+    PrimaryReady(TargetPrimary, Revision),
+    /// From a standby: its target instance is a standby of the primary's.
+    StandbyReady {
         /// The node.
         member: MemberName,
         /// Its copy of the data.
@@ -112,6 +92,15 @@ pub enum UpgradeOrder {
         /// The copy that it follows.
         of: Incarnation,
     },
+    /// From the primary: it has stopped, and its target instance has all commits.
+    Complete {
+        /// Its epoch.
+        epoch: Epoch,
+        /// How many of the target's standbys have them, too.
+        standbys: u32,
+    },
+    /// From the primary: the cutover in this epoch has failed, for this reason.
+    Abandon(Epoch, String),
 }
 
 /// An order to one node.
@@ -151,18 +140,15 @@ pub enum NodeOrder {
         /// The end of its WAL.
         position: Lsn,
     },
-    /// Says what stands in the way of an upgrade on this node.
-    VetUpgrade {
-        /// The major version.
+    /// Reports what prevents an upgrade on this node.
+    CheckUpgrade {
+        /// The new major version.
         to: u32,
+        /// Whether it is an upgrade in place.
+        in_place: bool,
     },
-    /// Compares the rows of this primary with those of its second server.
+    /// Compares the rows of this primary with those of its target instance.
     CompareVersions,
-    /// Says what stands in the way of an upgrade in place on this node.
-    VetInPlace {
-        /// The major version.
-        to: u32,
-    },
     /// Sends a piece of what an upgrade in place has changed, in base64.
     ReadDifference {
         /// The upgraded copy of the data.
@@ -201,6 +187,7 @@ pub struct SwitchoverOrder {
 
 /// How an order has ended, by what its sender does next. The REST API translates it to Patroni's status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum OrderStatus {
     /// It was carried out.
     Done,
@@ -216,6 +203,16 @@ pub enum OrderStatus {
     Conflict,
     /// The state of the cluster does not allow it.
     NotPossible,
+    /// The state of the cluster does not allow it yet; it may succeed in a moment.
+    NotYet,
+    /// It could lose acknowledged commits: repeat it with the operator's consent.
+    DataLoss,
+    /// The same, but the candidate may catch up in a moment.
+    NotCaughtUp,
+    /// The node file is invalid and was not reloaded: correct it.
+    NotReloaded,
+    /// PostgreSQL was stopped, and did not come back as required.
+    RestartFailed,
     /// It must be sent to the member itself.
     WrongNode,
     /// This node has tried, and failed.
@@ -229,13 +226,27 @@ pub enum OrderStatus {
     Unknown,
 }
 
+impl std::fmt::Display for OrderStatus {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
+    }
+}
+
 impl OrderStatus {
+    /// The HTTP header that carries it, because several share one of Patroni's status codes.
+    pub const HEADER: &str = "matriarch-status";
+
+    /// Whether the same request may succeed in a moment.
+    pub fn is_temporary(self) -> bool {
+        matches!(self, Self::NotYet | Self::NotCaughtUp)
+    }
+
     /// The outcome in one word, for the log.
     pub fn word(self) -> &'static str {
         match self {
             Self::Done => "done",
             Self::Accepted => "accepted",
-            Self::Failed | Self::PeerFailed | Self::Unavailable => "failed",
+            Self::Failed | Self::RestartFailed | Self::PeerFailed | Self::Unavailable => "failed",
             Self::Unknown => "unknown",
             _ => "refused",
         }
@@ -253,6 +264,8 @@ pub struct OrderResponse {
     pub json: bool,
     /// The revision that contains the change; a node that has applied it shows the change.
     pub revision: Revision,
+    /// The id of the procedure that it has started or changed.
+    pub procedure: Option<Revision>,
 }
 
 impl OrderResponse {
@@ -263,6 +276,7 @@ impl OrderResponse {
             text: text.into(),
             json: false,
             revision: Revision(0),
+            procedure: None,
         }
     }
 

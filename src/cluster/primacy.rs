@@ -61,6 +61,11 @@ impl Primacy {
         }
     }
 
+    /// The holder.
+    pub fn holder(&self) -> Option<&MemberName> {
+        self.held().map(|(holder, _)| holder)
+    }
+
     /// The current or last holder and its epoch.
     pub fn last(&self) -> Option<(&MemberName, Epoch)> {
         match self {

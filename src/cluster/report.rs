@@ -4,6 +4,7 @@ use super::archive::ArchiveReport;
 use super::ids::{Epoch, MemberName, Moment, Revision};
 use super::member::{Endpoint, MemberInfo};
 use super::order::{ForwardedOrder, Order, OrderResponse};
+use super::procedure::MemberProgress;
 use super::wal::{Lsn, Timeline, WalEnd};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -299,7 +300,7 @@ pub struct BootstrapOffer {
 }
 
 /// A node's report on itself.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The member's description of itself.
     pub info: MemberInfo,
@@ -376,6 +377,9 @@ pub struct Report {
     /// Expected delay of its time-critical threads, milliseconds; leases are lengthened accordingly.
     #[serde(default)]
     pub late_ms: u64,
+    /// Its part in each running procedure, by the procedure's id.
+    #[serde(default)]
+    pub procedures: BTreeMap<Revision, MemberProgress>,
 }
 
 impl Report {
@@ -391,35 +395,7 @@ impl Report {
     pub fn first(info: MemberInfo) -> Self {
         Self {
             info,
-            run: 0,
-            sent_at: Moment(0),
-            revision: Revision(0),
-            epoch_claim: EpochClaim::None,
-            awaits_lease: false,
-            postgres: None,
-            unpromotable: None,
-            is_full_of_wal: false,
-            activity: None,
-            offer: None,
-            empty: false,
-            promise: None,
-            synced: None,
-            primary_node: None,
-            alone: None,
-            impostors: BTreeSet::new(),
-            rearmed: None,
-            again: None,
-            scheduled_restart: None,
-            serves: false,
-            archive: None,
-            proxy: None,
-            vip_status: VipStatus::No,
-            warnings: Vec::new(),
-            lacking_slots: Vec::new(),
-            logical_slots: BTreeMap::new(),
-            unusable_slots: Vec::new(),
-            rebuild: None,
-            late_ms: 0,
+            ..Self::default()
         }
     }
 
@@ -507,6 +483,8 @@ pub struct LeaderStatus {
     pub reason: String,
     /// Each member and why it may not be promoted; `None` if it may.
     pub candidates: Vec<(MemberName, Option<String>)>,
+    /// What each running procedure waits for, by the revision at which its phase began.
+    pub procedures: BTreeMap<Revision, String>,
 }
 
 impl LeaderStatus {
@@ -518,7 +496,7 @@ impl LeaderStatus {
                 "{why}; start what is missing; where nothing is left of the old group, `matriarch bootstrap` begins a new \
                  one from the best data"
             ),
-            candidates: Vec::new(),
+            ..Self::default()
         }
     }
 }

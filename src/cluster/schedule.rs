@@ -1,16 +1,17 @@
 //! Parses the time of a scheduled action; errors are Patroni's messages.
 
-use super::order::OrderResponse;
-use super::order::OrderStatus;
+use super::error::{Refusal, refusal};
 use super::switchover::When;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
 
 /// Parses the time for a scheduled `action` (`switchover`, `restart`); `now_ms` is the wall clock.
-pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, OrderResponse> {
+pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, Refusal> {
     let unclear = || {
-        let why = "Unable to parse scheduled timestamp. It should be in an unambiguous format, e.g. ISO 8601";
-        OrderResponse::text(OrderStatus::Unsuitable, why)
+        refusal!(
+            Unsuitable,
+            "Unable to parse scheduled timestamp. It should be in an unambiguous format, e.g. ISO 8601"
+        )
     };
     let text = text.trim();
     let text = text
@@ -22,8 +23,10 @@ pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, OrderResp
     let pieces = Pieces::parse(&text).map_err(|_| unclear())?;
     let time = pieces.time().ok_or_else(unclear)?;
     let Some(offset) = pieces.to_numeric_offset() else {
-        let why = format!("Timezone information is mandatory for the scheduled {action}");
-        return Err(OrderResponse::text(OrderStatus::Invalid, why));
+        return Err(refusal!(
+            Invalid,
+            "Timezone information is mandatory for the scheduled {action}"
+        ));
     };
     let zoned = pieces
         .date()
@@ -32,10 +35,7 @@ pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, OrderResp
         .map_err(|_| unclear())?;
     let ms = u64::try_from(zoned.timestamp().as_millisecond()).unwrap_or(0);
     if ms < now_ms {
-        return Err(OrderResponse::text(
-            OrderStatus::Unsuitable,
-            format!("Cannot schedule {action} in the past"),
-        ));
+        return Err(refusal!(Unsuitable, "Cannot schedule {action} in the past"));
     }
     let fraction = if zoned.subsec_nanosecond() == 0 {
         ""
@@ -51,6 +51,7 @@ pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, OrderResp
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::OrderStatus;
 
     #[test]
     fn what_people_type() {
@@ -82,7 +83,14 @@ mod tests {
                 "Unable to parse scheduled timestamp. It should be in an unambiguous format, e.g. ISO 8601",
             ),
         ] {
-            assert_eq!(iso(text), Err(OrderResponse::text(status, why)), "{text}");
+            assert_eq!(
+                iso(text),
+                Err(Refusal {
+                    status,
+                    message: why.to_owned()
+                }),
+                "{text}"
+            );
         }
         let when = schedule("2026-11-21T03:41:33+01:00", "restart", now).unwrap();
         assert_eq!(when.ms, now + 1_000);

@@ -5,9 +5,9 @@ use super::ids::{Epoch, MemberName, Revision};
 use super::member::Member;
 use super::pause::Pause;
 use super::primacy::Primacy;
+use super::procedure::{Procedure, Upgrade, UpgradePhase, Work};
 use super::switchover::Switchover;
 use super::sync::Sync;
-use super::upgrade::Upgrade;
 use super::wal::{Timeline, WalEnd};
 use super::wal_check::WalCheck;
 use serde::{Deserialize, Serialize};
@@ -64,8 +64,8 @@ pub struct State {
     pub retired: BTreeSet<u64>,
     /// Names that an operator allowed to join, for nodes that only a certificate vouches for.
     pub invited: BTreeSet<MemberName>,
-    /// The major upgrade under way.
-    pub upgrade: Option<Upgrade>,
+    /// The running procedures and the last [`State::ENDED_PROCEDURES`] that have ended, in the order of their last change.
+    pub procedures: Vec<Procedure>,
     /// System identifiers that this cluster had before major upgrades: such data is its own, and out of date.
     pub superseded: BTreeSet<u64>,
 }
@@ -73,6 +73,29 @@ pub struct State {
 impl State {
     /// Number of events that are kept.
     pub const EVENTS: usize = 1000;
+    /// Number of ended procedures that are kept.
+    pub const ENDED_PROCEDURES: usize = 20;
+
+    /// The procedures that have not ended.
+    pub fn running(&self) -> impl Iterator<Item = &Procedure> {
+        self.procedures
+            .iter()
+            .filter(|procedure| procedure.outcome.is_none())
+    }
+
+    /// The major upgrade that has target instances: one that is running and has not begun its cleanup.
+    pub fn upgrade(&self) -> Option<&Upgrade> {
+        self.running().find_map(|procedure| match &procedure.work {
+            Work::Upgrade(upgrade) if !matches!(upgrade.phase, UpgradePhase::CleanUp(_)) => Some(upgrade),
+            _ => None,
+        })
+    }
+
+    /// The upgrade whose cutover ends the current epoch.
+    pub fn cutover(&self) -> Option<&Upgrade> {
+        self.upgrade()
+            .filter(|upgrade| upgrade.phase == UpgradePhase::Cutover(self.epoch))
+    }
 
     /// The member whose name differs from this one in case only: `synchronous_standby_names` ignores case.
     pub fn namesake(&self, name: &MemberName) -> Option<&MemberName> {

@@ -4,7 +4,7 @@ use super::ids::{Epoch, MemberName, Revision};
 use serde::{Deserialize, Serialize};
 
 /// A switchover or failover that is scheduled or under way.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Switchover {
     /// A failover: the last primary may be gone, and the candidate need not follow closely.
     pub failover: bool,

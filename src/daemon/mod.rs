@@ -32,7 +32,6 @@ use crate::node::lateness::Lateness;
 use crate::node::ledger::{self, Ledger, LedgerError};
 use crate::node::machine::Replica;
 use crate::node::reporter::Reporter;
-use crate::node::second::SecondTask;
 use crate::node::vip_lease::VipLease;
 use crate::node::{Driver, NodeError, NodeParts, PostgresOps};
 use crate::notify;
@@ -401,7 +400,7 @@ async fn live(
         ForwardedOrders::new(node_orders.clone()),
     );
     if let Some(ops) = &ops {
-        ops.second.open(orders.clone());
+        ops.target.open(orders.clone());
     }
     controls.operator.open(orders, node_orders);
     let held_lease = Arc::new(HeldLease::new(guard, clock::now()));
@@ -449,13 +448,6 @@ async fn live(
         publish: certificates,
     };
     let failsafe = failsafe::run(facts.subscribe(), held_lease.clone(), renewal.clone());
-    let second = ops.as_ref().map(|ops| SecondTask {
-        second: ops.second.clone(),
-        config: renewal.watch(),
-        state: state_seen.clone(),
-        settings: settings_seen.clone(),
-        facts: facts.subscribe(),
-    });
     let (end_proxy, proxy_ends) = watch::channel(false);
     let keeper = std::env::current_exe().ok().map(|exe| ProxySupervisor {
         dir: config.raft.data_dir.clone(),
@@ -526,7 +518,6 @@ async fn live(
         tokio::spawn(failsafe),
         tokio::spawn(conflicts),
     ];
-    tasks.extend(second.map(|second| tokio::spawn(second.run())));
     tasks.extend(charge.map(|charge| tokio::spawn(charge.run())));
     let (stop, stopped) = oneshot::channel();
     let signals = tokio::spawn(await_signals(stop, renewal)?);

@@ -66,8 +66,8 @@ pub(crate) fn act_text(act: &Act) -> String {
         Act::Rebuilt { timeline } => format!("rebuilt on timeline {timeline}"),
         Act::PromoteCluster { end, .. } => format!("promote the standby cluster after {end:?}"),
         Act::Followed(p) => format!("timeline {} forked from {} at {}", p.timeline, p.parent, p.switch),
-        Act::Upgrade(upgrade) => format!("upgrade {upgrade:?}"),
-        Act::ChangeVersion { epoch, .. } => format!("the second servers take over in epoch {epoch}"),
+        Act::Procedure { record, .. } => format!("procedure {}", record.id),
+        Act::ChangeVersion { epoch, .. } => format!("the target instances take over in epoch {epoch}"),
         Act::Fence { epoch } => format!("fence everything below epoch {epoch}"),
         Act::Elect {
             member,

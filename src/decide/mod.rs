@@ -22,7 +22,6 @@ pub mod slots;
 mod standby_cluster;
 pub mod switchover;
 pub mod sync;
-pub mod upgrade;
 mod upkeep;
 pub mod view;
 pub mod vip;
@@ -31,7 +30,7 @@ mod wal_check;
 #[cfg(test)]
 pub(crate) mod golden;
 #[cfg(test)]
-mod random;
+pub(crate) mod random;
 #[cfg(test)]
 pub(crate) mod script;
 #[cfg(test)]

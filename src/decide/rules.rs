@@ -524,7 +524,7 @@ fn rising(view: &View<'_>) -> Option<Verdict> {
         && postgres.state != PostgresState::Starting
         && !view.state.primacy.is_standby()
         // It has begun its epoch, and is stopped for an upgrade.
-        && !view.state.upgrade.as_ref().is_some_and(|upgrade| upgrade.switching);
+        && view.state.cutover().is_none();
     let waits = heard.report.awaits_lease || is_late;
     let long = view.now.since(view.held_since.max(view.lead_since)) >= PROMOTION_WAIT_MS;
     (waits && long && view.state.system_id.is_some() && fence::unavailable_holder(view).is_none())

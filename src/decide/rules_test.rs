@@ -166,7 +166,7 @@ fn is_allowed(scenario: &Scenario, act: &Act) -> Result<(), TestCaseError> {
         | Act::Dismiss { .. }
         | Act::Readmit { .. }
         | Act::Invite { .. }
-        | Act::Upgrade(_)
+        | Act::Procedure { .. }
         | Act::ChangeVersion { .. } => {
             prop_assert!(false, "only people ask for that")
         }

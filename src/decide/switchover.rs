@@ -29,12 +29,14 @@ use super::candidate::{self, Candidate, candidates};
 use super::fence;
 use super::rules::{Verdict, healthy_epoch, promote, propose, stand};
 use super::view::{ReceivedReport, View, streams};
-use crate::cluster::{Act, MemberName, PostgresState, Role, Switchover, SwitchoverUnderWay, WalEnd};
+use crate::cluster::{Act, MemberName, Moment, PostgresState, Role, Switchover, SwitchoverUnderWay, WalEnd};
 
 /// How long to wait for the candidate once the primary is down: a clean stop has already sent it all WAL.
 const CATCH_UP_MS: u64 = 1_000;
 /// How long to wait for a candidate that only has to start, connect or catch up.
 pub const CANDIDATE_WAIT_MS: u64 = 2_000;
+/// Longest usual time between the making of a report and its arrival, ms. The age of its probe does not include it.
+const REPORT_DELAY_MS: u64 = 300;
 /// Such a candidate would miss the shutdown checkpoint record.
 const NO_STREAM: &str = "it does not stream from the primary";
 /// How long a switchover may take, from checkpoint and stop to the new primary.
@@ -257,6 +259,15 @@ fn check_slots(view: &View<'_>, name: &MemberName) -> Result<MemberName, NotRead
             lacks_slots: true,
         })
     })
+}
+
+/// Whether a switchover to `to` that was requested at `requested` can be checked for lost logical slots: where the primary has any,
+/// the candidate's server must have been probed after that.
+pub fn knows_slots(view: &View<'_>, to: &MemberName, requested: Moment) -> bool {
+    let after = requested.plus(view.settings.report_interval_ms + REPORT_DELAY_MS);
+    view.holding()
+        .is_none_or(|heard| heard.report.logical_slots.is_empty())
+        || view.fresh(to).is_some_and(|heard| heard.sampled_at() > after)
 }
 
 fn cancel(asked: &Switchover, why: String) -> Option<Verdict> {

@@ -280,7 +280,7 @@ fn choose_quorum(
             let counts = current.is_some_and(|quorum| quorum.members.get(&member.info.name) == Some(&copy));
             // After a major upgrade a standby's next report names the agreed copy.
             let is_new = view.now.since(view.held_since) < settings.synchronous_standby_timeout_ms;
-            let is_exchanged = counts && is_new && view.state.upgrade.is_some();
+            let is_exchanged = counts && is_new && view.state.upgrade().is_some();
             let same = heard.report.info.incarnation == Some(copy) || is_exchanged;
             let at = heard
                 .report

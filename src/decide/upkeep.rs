@@ -31,7 +31,7 @@ fn exchanges_data(view: &View<'_>, heard: &ReceivedReport) -> bool {
     let is_other = match found {
         Some(Some(found)) => view.state.is_superseded(found),
         // It has not looked yet.
-        Some(None) => view.state.upgrade.is_some(),
+        Some(None) => view.state.upgrade().is_some(),
         None => false,
     };
     is_other && view.state.member(heard.report.member()).is_some()

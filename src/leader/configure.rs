@@ -1,9 +1,11 @@
 //! Changes the dynamic configuration for an operator: merges, checks and proposes the change on the Raft leader.
 
 use super::orders::Decision;
-use crate::cluster::{Act, MemberName, OrderResponse, OrderStatus, State};
+use crate::cluster::{Act, OrderResponse, OrderStatus, Refusal, Settings, State, refusal};
 use crate::config;
-use crate::decide::rules;
+use crate::decide::view::View;
+use crate::procedure::overlap::{Activity, admit};
+use crate::procedure::site_switch;
 
 /// Patroni answers 409 when the configuration has changed meanwhile, where HTTP would also allow 412.
 const CONFIG_CHANGED: &str =
@@ -13,70 +15,76 @@ const CONFIG_CHANGED: &str =
 const ENDS_STANDBY_CLUSTER: &str = "without standby_cluster this cluster gets a primary, and the one that it follows may still have \
     one: `matriarch promote-cluster` asks for the proof that it has not; nothing was changed";
 
-/// Decides on the change in this state. A change without effect is answered with the present configuration. `promotes`: the
-/// cluster that this one follows has no primary any more.
+/// Decides on the change in this state. A change without effect is answered with the present configuration, and one that adds
+/// `standby_cluster` starts a site switch.
 pub(super) fn configure(
     change: &str,
     whole: bool,
     if_match: Option<&str>,
     state: &State,
-    promotes: bool,
-) -> Decision {
+    wall_ms: u64,
+) -> Result<Decision, Refusal> {
     if state.config.is_empty() {
-        return Decision::Answer(OrderResponse::text(
-            OrderStatus::Unavailable,
-            "the cluster has no configuration yet",
-        ));
+        return Err(refusal!(Unavailable, "the cluster has no configuration yet"));
     }
     if if_match.is_some_and(|meant| !config::is_meant(meant, &state.config)) {
-        return Decision::Answer(OrderResponse::text(OrderStatus::Conflict, CONFIG_CHANGED));
+        return Err(refusal!(Conflict, "{CONFIG_CHANGED}"));
     }
-    let text = match config::amended(&state.config, change, whole) {
-        Ok(Some(text)) => text,
-        Ok(None) => return Decision::Answer(OrderResponse::json(OrderStatus::Done, state.config.clone())),
-        Err(why) => return Decision::Answer(OrderResponse::text(OrderStatus::Invalid, why)),
+    let Some((text, settings)) = amend(change, whole, state)? else {
+        return Ok(Decision::Answer(OrderResponse::json(
+            OrderStatus::Done,
+            state.config.clone(),
+        )));
     };
-    let mistyped = config::mistyped(&state.config, &text);
-    if !mistyped.is_empty() {
-        return Decision::Answer(OrderResponse::text(OrderStatus::Unsuitable, mistyped.join("; ")));
-    }
-    let settings = match config::settings(&text) {
-        Ok(settings) => settings,
-        Err(problems) => {
-            let sentences: Vec<String> = problems.iter().map(ToString::to_string).collect();
-            return Decision::Answer(OrderResponse::text(OrderStatus::Unsuitable, sentences.join("; ")));
-        }
-    };
-    if settings.standby_cluster.is_none() && state.primacy.is_standby() && !promotes {
-        return Decision::Answer(OrderResponse::text(
-            OrderStatus::NotPossible,
-            ENDS_STANDBY_CLUSTER,
-        ));
-    }
-    let lead = Act::Lead {
-        member: MemberName::from(""),
-        epoch: state.epoch,
-    };
-    if let Some(why) = settings
-        .standby_cluster
-        .as_ref()
-        .and_then(|_| rules::needs_upgrade(state, &lead))
-    {
-        return Decision::Answer(OrderResponse::text(OrderStatus::Unavailable, why));
-    }
     let act = Act::Configure {
         config: text.clone(),
         ttl_ms: settings.ttl_ms,
         paused: settings.paused,
     };
     let verb = if whole { "replaced" } else { "changed" };
-    let difference = config::difference(&state.config, &text);
-    Decision::Propose(
-        Box::new(act),
-        "configure",
-        format!("an operator {verb} the dynamic configuration: {difference}"),
-        OrderResponse::json(OrderStatus::Done, text),
-    )
+    let reason = format!(
+        "an operator {verb} the dynamic configuration: {}",
+        config::difference(&state.config, &text)
+    );
+    let response = OrderResponse::json(OrderStatus::Done, text);
+    let was_standby = config::settings(&state.config).is_ok_and(|old| old.standby_cluster.is_some());
+    match (was_standby, settings.standby_cluster.is_some()) {
+        (true, false) if state.primacy.is_standby() => return Err(refusal!("{ENDS_STANDBY_CLUSTER}")),
+        (true, false) => admit(state, Activity::SiteSwitch, None)?,
+        (false, true) if state.system_id.is_some() => {
+            let mut demotion = site_switch::demote(state, act, wall_ms)?;
+            demotion.reason += &format!("; {reason}");
+            return Ok(Decision::step(demotion, response));
+        }
+        _ => {}
+    }
+    Ok(Decision::Propose(Box::new(act), "configure", reason, response))
+}
+
+/// Starts the promotion of a standby cluster.
+pub(super) fn promote_cluster(token: Option<&str>, view: &View<'_>) -> Result<Decision, Refusal> {
+    let token = token
+        .map(str::parse)
+        .transpose()
+        .map_err(|bad| refusal!(Invalid, "{bad}"))?;
+    let amended = amend(r#"{"standby_cluster":null}"#, false, view.state)?;
+    let config = amended.map_or_else(|| view.state.config.clone(), |(text, _)| text);
+    Ok(site_switch::promote(view, token, config)?.into())
+}
+
+/// The configuration after a change, as text and parsed; `None` if the change has no effect.
+fn amend(change: &str, whole: bool, state: &State) -> Result<Option<(String, Settings)>, Refusal> {
+    let Some(text) =
+        config::amended(&state.config, change, whole).map_err(|why| refusal!(Invalid, "{why}"))?
+    else {
+        return Ok(None);
+    };
+    let problems = match (config::mistyped(&state.config, &text), config::settings(&text)) {
+        (mistyped, _) if !mistyped.is_empty() => mistyped,
+        (_, Ok(settings)) => return Ok(Some((text, settings))),
+        (_, Err(problems)) => problems.iter().map(ToString::to_string).collect(),
+    };
+    Err(refusal!(Unsuitable, "{}", problems.join("; ")))
 }
 
 #[cfg(test)]
@@ -88,9 +96,10 @@ mod tests {
             config: r#"{"ttl":20,"loop_wait":2}"#.to_owned(),
             ..State::default()
         };
-        match configure(change, whole, None, &state, false) {
-            Decision::Answer(done) | Decision::NotYet(done) => (None, done),
-            Decision::Propose(act, _, _, done) => (Some(*act), done),
+        match configure(change, whole, None, &state, 0) {
+            Err(refusal) => (None, refusal.into()),
+            Ok(Decision::Answer(done)) => (None, done),
+            Ok(Decision::Propose(act, _, _, done)) => (Some(*act), done),
         }
     }
 
@@ -146,8 +155,8 @@ mod tests {
                 OrderResponse::text(crate::cluster::OrderStatus::Unsuitable, why)
             )
         );
-        let empty = configure("{}", false, None, &State::default(), false);
-        assert!(matches!(empty, Decision::Answer(done) if done.http_status() == 503));
+        let empty = configure("{}", false, None, &State::default(), 0);
+        assert!(matches!(empty, Err(refusal) if refusal.status == OrderStatus::Unavailable));
     }
 
     #[test]
@@ -164,13 +173,13 @@ mod tests {
             (&format!("\"other\", {seen}"), 20, true),
             (&format!("W/{seen}"), 20, false),
         ] {
-            let decision = configure(r#"{"ttl":22}"#, false, Some(if_match), &state(now), false);
+            let decision = configure(r#"{"ttl":22}"#, false, Some(if_match), &state(now), 0);
             assert_eq!(
-                matches!(decision, Decision::Propose(..)),
+                matches!(decision, Ok(Decision::Propose(..))),
                 allowed,
                 "{if_match} {now}"
             );
-            assert!(allowed || matches!(decision, Decision::Answer(done) if done.http_status() == 409));
+            assert!(allowed || matches!(decision, Err(refusal) if refusal.status == OrderStatus::Conflict));
         }
     }
 }

@@ -9,7 +9,7 @@
 //! ```
 
 use super::orders::Decision;
-use crate::cluster::{Act, Member, MemberName, OrderResponse, OrderStatus, State};
+use crate::cluster::{Act, Member, MemberName, OrderResponse, OrderStatus, Refusal, State, refusal};
 use matriarch_raft::{Awaited, Group, Latest, Peer, Status};
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,59 +68,58 @@ impl Votes {
 }
 
 /// Checks whether a member may be removed.
-pub(super) fn remove(state: &State, votes: &Votes, member: &str, force: bool) -> Decision {
+pub(super) fn remove(state: &State, votes: &Votes, member: &str, force: bool) -> Result<Decision, Refusal> {
     let name = MemberName::from(member);
-    let refuse = |status, text: String| Decision::Answer(OrderResponse::text(status, text));
+    let dismiss = |reason, text: String| {
+        Ok(Decision::done(
+            Act::Dismiss { member: name.clone() },
+            "member-remove",
+            reason,
+            text,
+        ))
+    };
     let Some(found) = state.member(&name) else {
         if state.invited.contains(&name) {
-            let reason = format!("the invitation of {name} is withdrawn by an operator");
-            let done = OrderResponse::text(OrderStatus::Done, format!("{name} may not join any more"));
-            return Decision::Propose(
-                Box::new(Act::Dismiss { member: name }),
-                "member-remove",
-                reason,
-                done,
+            return dismiss(
+                format!("the invitation of {name} is withdrawn by an operator"),
+                format!("{name} may not join any more"),
             );
         }
         return match state.is_removed(&name) {
-            true => refuse(OrderStatus::Done, format!("{name} was taken out before")),
-            false => refuse(OrderStatus::NotFound, format!("no member is named {name}")),
+            true => Ok(unchanged(format!("{name} was taken out before"))),
+            false => Err(refusal!(NotFound, "no member is named {name}")),
         };
     };
     if state.is_removed(&name) {
-        return refuse(OrderStatus::Done, format!("{name} is being taken out"));
+        return Ok(unchanged(format!("{name} is being taken out")));
     }
     if state.primacy.last().is_some_and(|(holder, _)| *holder == name) {
-        let why =
-            format!("{name} is the primary; move primacy to another member first (matriarch switchover)");
-        return refuse(OrderStatus::NotPossible, why);
+        return Err(refusal!(
+            "{name} is the primary; move primacy to another member first (matriarch switchover)"
+        ));
     }
     let after = votes.without(found.info.raft_id).spare();
     if after < 0 {
-        let why = format!("without {name} too few voters answer to decide anything; start the others first");
-        return refuse(OrderStatus::NotPossible, why);
+        return Err(refusal!(
+            "without {name} too few voters answer to decide anything; start the others first"
+        ));
     }
     if after == 0 && votes.spare() > 0 && !force {
-        let why = format!(
+        return Err(refusal!(
             "without {name} the cluster could not lose another voter; start or add one first, or ask again with force"
-        );
-        return refuse(OrderStatus::NotPossible, why);
+        ));
     }
-    let last_copy = last_copy(state, found);
-    if last_copy && !force {
-        let why =
-            format!("{name} is the only replica that may be promoted; ask again with force if that is meant");
-        return refuse(OrderStatus::NotPossible, why);
+    if last_copy(state, found) && !force {
+        return Err(refusal!(
+            "{name} is the only replica that may be promoted; ask again with force if that is meant"
+        ));
     }
-    let reason = format!("{name} is taken out by an operator");
     let text = format!("{name} is taken out; `matriarch member add {name}` lets it join again");
-    let act = Act::Dismiss { member: name };
-    Decision::Propose(
-        Box::new(act),
-        "member-remove",
-        reason,
-        OrderResponse::text(OrderStatus::Done, text),
-    )
+    dismiss(format!("{name} is taken out by an operator"), text)
+}
+
+fn unchanged(text: String) -> Decision {
+    Decision::Answer(OrderResponse::text(OrderStatus::Done, text))
 }
 
 /// Whether no other replica could take over.
@@ -145,37 +144,22 @@ pub(super) fn add(state: &State, member: &str) -> Decision {
     let name = MemberName::from(member);
     if !state.is_removed(&name) {
         if state.member(&name).is_some() {
-            return Decision::Answer(OrderResponse::text(
-                OrderStatus::Done,
-                format!("{name} is a member"),
-            ));
+            return unchanged(format!("{name} is a member"));
         }
         let text =
             format!("{name} may join: start it with raft.partner_addrs naming a member of this cluster");
         if state.invited.contains(&name) {
-            return Decision::Answer(OrderResponse::text(OrderStatus::Done, text));
+            return unchanged(text);
         }
         let reason = format!("{name} is invited by an operator");
-        let act = Act::Invite { member: name };
-        return Decision::Propose(
-            Box::new(act),
-            "member-add",
-            reason,
-            OrderResponse::text(OrderStatus::Done, text),
-        );
+        return Decision::done(Act::Invite { member: name }, "member-add", reason, text);
     }
     let reason = format!("{name} is let in by an operator");
     let text = match state.member(&name) {
         Some(_) => format!("{name} was still being taken out, and stays a member"),
         None => format!("{name} may join again; start it, if it does not run"),
     };
-    let act = Act::Readmit { member: name };
-    Decision::Propose(
-        Box::new(act),
-        "member-add",
-        reason,
-        OrderResponse::text(OrderStatus::Done, text),
-    )
+    Decision::done(Act::Readmit { member: name }, "member-add", reason, text)
 }
 
 /// Why this peer is not, or no longer, a member; `None` if it may connect.
@@ -270,11 +254,9 @@ mod tests {
         state
     }
 
-    fn answer(decision: Decision) -> (u16, String, bool) {
-        match decision {
-            Decision::Answer(done) | Decision::NotYet(done) => {
-                (done.http_status().as_u16(), done.text, false)
-            }
+    fn answer(decision: Result<Decision, Refusal>) -> (u16, String, bool) {
+        match decision.unwrap_or_else(|refusal| Decision::Answer(refusal.into())) {
+            Decision::Answer(done) => (done.http_status().as_u16(), done.text, false),
             Decision::Propose(_, _, _, done) => (done.http_status().as_u16(), done.text, true),
         }
     }
@@ -320,8 +302,8 @@ mod tests {
         assert!(refusal(&state, "c", 3, |_| false).is_some_and(|why| why.contains("member add c")));
         assert!(refusal(&state, "c", 0, |_| false).is_some());
         assert_eq!(refusal(&state, "c", 9, |_| false), None, "it was let in since");
-        assert!(answer(add(&state, "c")).2);
-        assert_eq!(answer(add(&state, "d")).0, 200);
+        assert!(answer(Ok(add(&state, "c"))).2);
+        assert_eq!(answer(Ok(add(&state, "d"))).0, 200);
     }
 
     #[test]
@@ -329,7 +311,7 @@ mod tests {
         let mut state = state();
         state.removed.insert("c".into(), 3);
         state.retired.insert(3);
-        let (status, text, proposed) = answer(add(&state, "c"));
+        let (status, text, proposed) = answer(Ok(add(&state, "c")));
         assert!(
             status == 200 && proposed && text.ends_with("stays a member"),
             "{text}"

@@ -23,7 +23,6 @@ mod orders;
 pub mod peer_service;
 #[cfg(test)]
 mod peers_test;
-mod promote_cluster;
 pub mod reports;
 mod switchover;
 mod switchover_outcome;

@@ -11,23 +11,23 @@
 //! orders that change the same thing are serialised by the revision: the second finds that its scope has changed and
 //! is answered 409. A change of something else is no conflict; the order is checked again.
 
-use super::configure::configure;
+use super::configure::{configure, promote_cluster};
 use super::driver::partners;
 use super::membership::{self, Votes};
-use super::promote_cluster::promote_cluster;
 use super::reports::{Agreed, MemberReports};
 use super::switchover;
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{
-    Act, Command, Moment, Order, OrderResponse, OrderStatus, Outcome, PeerMessage, PeerReply, Revision,
-    Settings, State, Switchover, UpgradeOrder, Vote,
+    Act, Command, Moment, Order, OrderResponse, OrderStatus, Outcome, PeerMessage, PeerReply, Refusal,
+    Revision, Settings, State, Switchover, UpgradeOrder, Vote, refusal,
 };
 use crate::decide::bootstrap;
 use crate::decide::rules::{self, Verdict};
 use crate::decide::switchover::CANDIDATE_WAIT_MS;
-use crate::decide::upgrade;
 use crate::decide::view::View;
+use crate::procedure::restart_request::Request;
+use crate::procedure::{self, Proposal, rolling_restart, upgrade};
 use matriarch_raft::{AskError, Awaited, Group, Latest};
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,14 +55,40 @@ pub struct Orders {
     pub(super) settings: watch::Receiver<Arc<Settings>>,
 }
 
-/// The result of checking an order.
+/// An order that was not refused.
 pub(super) enum Decision {
     /// Answer without a change.
     Answer(OrderResponse),
-    /// Not possible now, but perhaps in a moment; the answer if that lasts.
-    NotYet(OrderResponse),
     /// The change to propose, the rule's name, the reason, and the answer once it is applied.
     Propose(Box<Act>, &'static str, String, OrderResponse),
+}
+
+impl Decision {
+    /// Proposes a change that is answered with `text`.
+    pub(super) fn done(act: Act, rule: &'static str, reason: String, text: impl Into<String>) -> Self {
+        Self::Propose(
+            Box::new(act),
+            rule,
+            reason,
+            OrderResponse::text(OrderStatus::Done, text),
+        )
+    }
+
+    /// Proposes a step of a procedure, and names the procedure in `response`.
+    pub(super) fn step(step: Proposal, response: OrderResponse) -> Self {
+        let response = OrderResponse {
+            procedure: Some(step.id),
+            ..response
+        };
+        Self::Propose(Box::new(step.act), step.rule, step.reason, response)
+    }
+}
+
+impl From<Proposal> for Decision {
+    fn from(step: Proposal) -> Self {
+        let response = OrderResponse::text(OrderStatus::Accepted, step.reason.clone());
+        Self::step(step, response)
+    }
 }
 
 impl Orders {
@@ -98,7 +124,9 @@ impl Orders {
         self.wait_until_applied(done.revision).await;
         match &order {
             // The switchover is recorded and under way. Its outcome is replicated, whoever leads by then.
-            Order::Handover(asked) if done.status == OrderStatus::Accepted && done.text.is_empty() => {
+            Order::Handover(asked)
+                if done.status == OrderStatus::Accepted && asked.scheduled_at.is_none() =>
+            {
                 self.outcome(asked, before, done.revision).await
             }
             _ => done,
@@ -221,12 +249,13 @@ impl Orders {
                 ));
             }
             let (act, rule, reason, done) = match self.check(order, received, &state, &settings) {
-                Decision::NotYet(_) if clock::now() < until => {
+                Err(refusal) if refusal.status.is_temporary() && clock::now() < until => {
                     tokio::time::sleep(POLL_EVERY).await;
                     continue;
                 }
-                Decision::Answer(done) | Decision::NotYet(done) => return Some(done),
-                Decision::Propose(act, rule, reason, done) => (act, rule, reason, done),
+                Err(refusal) => return Some(refusal.into()),
+                Ok(Decision::Answer(done)) => return Some(done),
+                Ok(Decision::Propose(act, rule, reason, done)) => (act, rule, reason, done),
             };
             if let Some(why) = rules::needs_upgrade(&state, &act) {
                 return Some(OrderResponse::text(OrderStatus::Unavailable, why));
@@ -274,7 +303,13 @@ impl Orders {
     }
 
     /// Checks an order, in Patroni's order of checks, and decides what to propose.
-    fn check(&self, order: &Order, received: Moment, state: &State, settings: &Settings) -> Decision {
+    fn check(
+        &self,
+        order: &Order,
+        received: Moment,
+        state: &State,
+        settings: &Settings,
+    ) -> Result<Decision, Refusal> {
         let partners = partners(&self.group, state);
         let agreed = Agreed {
             state,
@@ -282,49 +317,42 @@ impl Orders {
             partners: &partners,
         };
         let (now, wall_ms) = (clock::now(), clock::wall_ms());
-        let decision = match order {
+        let with_reports = |decide: &dyn Fn(&View<'_>) -> Result<Decision, Refusal>| {
+            let decision = self.reports.look(&agreed, now, wall_ms, decide);
+            decision.unwrap_or_else(|| {
+                Err(refusal!(
+                    Unavailable,
+                    "this node has only begun to lead, try again"
+                ))
+            })
+        };
+        match order {
             Order::Configure {
                 config,
                 whole,
                 if_match,
-            } => Some(configure(config, *whole, if_match.as_deref(), state, false)),
-            Order::Handover(asked) => self.reports.look(&agreed, now, wall_ms, |view| {
-                switchover::ask(view, asked, received)
-            }),
+            } => configure(config, *whole, if_match.as_deref(), state, wall_ms),
+            Order::Handover(asked) => with_reports(&|view| switchover::ask(view, asked, received)),
             Order::Remove { member, force } => {
-                let votes = Votes::of(&self.group.status().latest());
-                Some(membership::remove(state, &votes, member, *force))
+                membership::remove(state, &Votes::of(&self.group.status().latest()), member, *force)
             }
-            Order::Add { member } => Some(membership::add(state, member)),
-            Order::CancelHandover => self.reports.look(&agreed, now, wall_ms, switchover::cancel),
-            Order::Bootstrap { without } => self
-                .reports
-                .look(&agreed, now, wall_ms, |view| bootstrap(view, without)),
-            Order::PromoteCluster { token } => self.reports.look(&agreed, now, wall_ms, |view| {
-                promote_cluster(token.as_deref(), view)
-            }),
-            Order::Upgrade(step) => {
-                self.reports
-                    .look(&agreed, now, wall_ms, |view| match upgrade::check(step, view) {
-                        Ok((act, reason)) => Decision::Propose(
-                            Box::new(act),
-                            "upgrade",
-                            reason.clone(),
-                            OrderResponse::text(OrderStatus::Done, reason),
-                        ),
-                        Err(why) => Decision::Answer(OrderResponse::text(OrderStatus::NotPossible, why)),
-                    })
+            Order::Add { member } => Ok(membership::add(state, member)),
+            Order::CancelHandover => switchover::cancel(state),
+            Order::CancelProcedure(id) if state.handover.as_ref().is_some_and(|asked| asked.asked == *id) => {
+                switchover::cancel(state)
             }
-            Order::Look => Some(Decision::Answer(
+            Order::CancelProcedure(id) => with_reports(&|view| Ok(procedure::cancel(view, *id)?.into())),
+            Order::Bootstrap { without } => with_reports(&|view| bootstrap(view, without)),
+            Order::PromoteCluster { token } => with_reports(&|view| promote_cluster(token.as_deref(), view)),
+            Order::Upgrade(step) => with_reports(&|view| Ok(upgrade::request(view, step)?.into())),
+            Order::RollingRestart { members, request } => {
+                let request = Request::read(request, wall_ms)?;
+                with_reports(&|view| Ok(rolling_restart::start(view, members, &request)?.into()))
+            }
+            Order::Look => Ok(Decision::Answer(
                 OrderResponse::text(OrderStatus::Done, "").at(state.revision),
             )),
-        };
-        decision.unwrap_or_else(|| {
-            Decision::Answer(OrderResponse::text(
-                OrderStatus::Unavailable,
-                "this node has only begun to lead, try again",
-            ))
-        })
+        }
     }
 
     /// Waits until this node has applied the change, so that the operator can read it here.
@@ -336,17 +364,16 @@ impl Orders {
 }
 
 /// Bootstraps on an operator's word that the missing members hold nothing that is needed.
-fn bootstrap(view: &View<'_>, without: &[String]) -> Decision {
+fn bootstrap(view: &View<'_>, without: &[String]) -> Result<Decision, Refusal> {
     match bootstrap::bootstrap_without(view, without) {
-        Verdict::Propose(act, reason) => {
-            let done = OrderResponse::text(OrderStatus::Done, reason.clone());
+        Verdict::Propose(act, text) => {
             let reason = match without {
-                [] => reason,
-                _ => format!("{reason}; an operator goes on without {}", without.join(" and ")),
+                [] => text.clone(),
+                _ => format!("{text}; an operator goes on without {}", without.join(" and ")),
             };
-            Decision::Propose(Box::new(act), "bootstrap", reason, done)
+            Ok(Decision::done(act, "bootstrap", reason, text))
         }
-        Verdict::Wait(why) => Decision::NotYet(OrderResponse::text(OrderStatus::NotPossible, why)),
+        Verdict::Wait(why) => Err(refusal!(NotYet, "{why}")),
     }
 }
 
@@ -376,12 +403,11 @@ impl Scope {
                 let names = state.removed.keys().chain(&state.invited);
                 Self::Members(names.map(ToString::to_string).collect())
             }
-            Order::Upgrade(UpgradeOrder::Switch { .. } | UpgradeOrder::Finish) => {
-                Self::Upgrade(state.upgrade.as_ref().map(|upgrade| upgrade.since))
+            Order::Upgrade(UpgradeOrder::Cutover { .. } | UpgradeOrder::Finish) => {
+                Self::Upgrade(state.upgrade().map(|upgrade| upgrade.generation))
             }
-            // The other steps name what they are about.
-            Order::Upgrade(_) => Self::Nothing,
-            Order::Bootstrap { .. } | Order::Look => Self::Nothing,
+            // The others are checked again in the new state.
+            _ => Self::Nothing,
         }
     }
 }

@@ -9,6 +9,7 @@ use crate::decide::lease;
 use crate::decide::rules::{self, Verdict};
 use crate::decide::view::{ReceivedReport, SilentHolder, View, follows, streams};
 use crate::decide::vip::{self, VipGrant};
+use crate::procedure;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
@@ -43,6 +44,8 @@ struct Inner {
     late_at: Moment,
     sync: (u64, Moment),
     asked: (Revision, Moment),
+    /// When this node learned of the phase of each running procedure, by the first revision of that phase.
+    phases: BTreeMap<Revision, Moment>,
     withheld: Option<Epoch>,
     standing: LeaderStatus,
 }
@@ -67,6 +70,8 @@ impl Inner {
         if self.asked.0 != asked {
             self.asked = (asked, now);
         }
+        let began = |since| (since, self.phases.get(&since).copied().unwrap_or(now));
+        self.phases = state.running().map(|procedure| began(procedure.since)).collect();
         if self.ttl.0 != state.ttl_ms {
             self.ttl = (state.ttl_ms, now);
         }
@@ -376,7 +381,11 @@ impl MemberReports {
             return None;
         }
         let (vote, view) = inner.view(agreed, now, wall_ms)?;
-        let (rule, verdict) = rules::plan(&view);
+        let (next, procedures) = procedure::plan(&view, &inner.phases);
+        let (rule, verdict) = match (rules::plan(&view), next) {
+            ((_, Verdict::Wait(_)), Some(next)) => (next.rule, Verdict::Propose(next.act, next.reason)),
+            (decided, _) => decided,
+        };
         let wants_news = view
             .ended()
             .is_some_and(|(heard, ..)| heard.ended_at == Some(heard.at));
@@ -396,6 +405,7 @@ impl MemberReports {
             rule: rule.to_owned(),
             reason,
             candidates,
+            procedures,
         };
         if let Verdict::Propose(act, _) = &verdict
             && acts

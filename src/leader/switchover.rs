@@ -7,93 +7,58 @@
 use super::orders::Decision;
 use crate::cluster::schedule::schedule;
 use crate::cluster::{
-    Act, MemberName, Moment, OrderResponse, OrderStatus, Revision, Switchover, SwitchoverOrder,
-    SwitchoverUnderWay, SyncMode, When,
+    Act, MemberName, Moment, OrderResponse, OrderStatus, Refusal, Revision, State, Switchover,
+    SwitchoverOrder, SwitchoverUnderWay, SyncMode, refusal,
 };
 use crate::decide::candidate;
-use crate::decide::switchover::{choose_candidate, data_loss_risk};
+use crate::decide::switchover::{choose_candidate, data_loss_risk, knows_slots};
 use crate::decide::view::View;
-
-/// Longest usual time between the making of a report and its arrival, ms. The age of its probe does not include it.
-const REPORT_DELAY_MS: u64 = 300;
+use crate::procedure::overlap::{Activity, admit};
 
 /// Checks a request that arrived at `received`, and decides what to propose.
-pub(super) fn ask(view: &View<'_>, order: &SwitchoverOrder, received: Moment) -> Decision {
-    match check(view, order).and_then(|asked| check_evidence(view, asked, received)) {
-        Err(Rejection {
-            done,
-            is_temporary: true,
-        }) => Decision::NotYet(done),
-        Err(Rejection { done, .. }) => Decision::Answer(done),
-        Ok(asked) => {
-            let done = match &asked.at {
-                Some(_) => OrderResponse::text(
-                    OrderStatus::Accepted,
-                    format!("{} scheduled", title(asked.word())),
-                ),
-                // The node that received the request waits for the outcome.
-                None => OrderResponse::text(OrderStatus::Accepted, String::new()),
-            };
-            let (word, reason) = (asked.word(), describe(&asked));
-            Decision::Propose(Box::new(Act::Ask(asked)), word, reason, done)
-        }
+pub(super) fn ask(view: &View<'_>, order: &SwitchoverOrder, received: Moment) -> Result<Decision, Refusal> {
+    let asked = check_request(view, order)?;
+    if let Some(SwitchoverUnderWay { to, .. }) = &asked.under_way
+        && !asked.failover
+        && !knows_slots(view, to, received)
+    {
+        return Err(refusal!(
+            NotYet,
+            "switchover is not possible: {to} has not reported the current state of its logical replication slots. Hint: try again"
+        ));
     }
+    // Unless it is scheduled, the node that received the request waits for the outcome and answers with that.
+    let text = asked
+        .at
+        .as_ref()
+        .map(|_| format!("{} scheduled", title(asked.word())));
+    let done = OrderResponse::text(OrderStatus::Accepted, text.unwrap_or_default());
+    let (word, reason) = (asked.word(), describe(&asked));
+    Ok(Decision::Propose(Box::new(Act::Ask(asked)), word, reason, done))
 }
 
-/// Where a logical slot could be lost, the candidate's report counts only if its server was probed after the request arrived.
-fn check_evidence(view: &View<'_>, asked: Switchover, received: Moment) -> Result<Switchover, Rejection> {
-    let has_slots = view
-        .holding()
-        .is_some_and(|heard| !heard.report.logical_slots.is_empty());
-    let after = received.plus(view.settings.report_interval_ms + REPORT_DELAY_MS);
-    let is_current = |to| view.fresh(to).is_some_and(|heard| heard.sampled_at() > after);
-    match &asked.under_way {
-        Some(SwitchoverUnderWay { to, .. }) if has_slots && !asked.failover && !is_current(to) => {
-            let text = format!(
-                "switchover is not possible: {to} has not reported the current state of its logical replication slots. Hint: try again"
-            );
-            Err(not_possible(text, true))
-        }
-        _ => Ok(asked),
-    }
-}
-
-/// A refused request.
-struct Rejection {
-    done: OrderResponse,
-    /// It may succeed in a moment.
-    is_temporary: bool,
-}
-
-impl From<OrderResponse> for Rejection {
-    fn from(done: OrderResponse) -> Self {
-        Self {
-            done,
-            is_temporary: false,
-        }
-    }
-}
-
-fn not_possible(text: String, is_temporary: bool) -> Rejection {
-    let done = OrderResponse::text(OrderStatus::NotPossible, text);
-    Rejection { done, is_temporary }
+fn not_possible(message: String, is_temporary: bool) -> Refusal {
+    let status = if is_temporary {
+        OrderStatus::NotYet
+    } else {
+        OrderStatus::NotPossible
+    };
+    Refusal { status, message }
 }
 
 /// Cancels the scheduled switchover.
-pub(super) fn cancel(view: &View<'_>) -> Decision {
-    let scheduled = view.state.handover.as_ref();
-    match scheduled.filter(|asked| asked.under_way.is_none()) {
-        None => Decision::Answer(OrderResponse::text(
-            OrderStatus::NotFound,
-            "no switchover is scheduled",
-        )),
-        Some(asked) => Decision::Propose(
-            Box::new(Act::CallOff { asked: asked.asked }),
-            "switchover",
-            "an operator deleted the scheduled switchover".to_owned(),
-            OrderResponse::text(OrderStatus::Done, "scheduled switchover deleted"),
-        ),
-    }
+pub(super) fn cancel(state: &State) -> Result<Decision, Refusal> {
+    let scheduled = state.handover.as_ref().filter(|asked| asked.under_way.is_none());
+    let asked = scheduled
+        .ok_or_else(|| refusal!(NotFound, "no switchover is scheduled"))?
+        .asked;
+    let reason = "an operator deleted the scheduled switchover".to_owned();
+    Ok(Decision::done(
+        Act::CallOff { asked },
+        "switchover",
+        reason,
+        "scheduled switchover deleted",
+    ))
 }
 
 fn describe(asked: &Switchover) -> String {
@@ -128,36 +93,39 @@ pub(super) fn title(word: &str) -> String {
 ///
 /// # Errors
 /// Patroni's status code and message if the request is refused.
-pub fn check_request(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switchover, OrderResponse> {
-    check(view, order).map_err(|rejection| rejection.done)
-}
-
-fn check(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switchover, Rejection> {
-    let refused = |text: String| Err(Rejection::from(OrderResponse::text(OrderStatus::Invalid, text)));
+pub fn check_request(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switchover, Refusal> {
     let candidate = order.candidate.as_deref();
     if order.failover && candidate.is_none() {
-        return refused("Failover could be performed only to a specific candidate".to_owned());
+        return Err(refusal!(
+            Invalid,
+            "Failover could be performed only to a specific candidate"
+        ));
     }
     // A failover from a named leader is a switchover.
     let failover = order.failover && order.leader.is_none();
     let action = if failover { "failover" } else { "switchover" };
     if !failover && order.leader.is_none() {
-        return refused("Switchover could be performed only from a specific leader".to_owned());
+        return Err(refusal!(
+            Invalid,
+            "Switchover could be performed only from a specific leader"
+        ));
     }
     let at = match &order.scheduled_at {
-        Some(_) if failover => return refused("Failover can't be scheduled".to_owned()),
+        Some(_) if failover => return Err(refusal!(Invalid, "Failover can't be scheduled")),
         Some(_) if view.state.pause.is_on() => {
-            return refused("Can't schedule switchover in the paused state".to_owned());
+            return Err(refusal!(Invalid, "Can't schedule switchover in the paused state"));
         }
         Some(text) => Some(schedule(text, action, view.wall_ms)?),
         None => None,
     };
     if view.state.pause.is_on() && candidate.is_none() {
-        let text = "Switchover is possible only to a specific candidate in a paused state";
-        return refused(text.to_owned());
+        return Err(refusal!(
+            Invalid,
+            "Switchover is possible only to a specific candidate in a paused state"
+        ));
     }
     if !failover && order.leader.as_deref() == candidate {
-        return refused("Switchover target and source are the same".to_owned());
+        return Err(refusal!(Invalid, "Switchover target and source are the same"));
     }
     if let Some(present) = view
         .state
@@ -166,15 +134,24 @@ fn check(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switchover, Rejecti
         .filter(|asked| asked.under_way.is_some())
         && !(failover && view.holding().is_none())
     {
-        let text = format!("a {} is under way already", present.word());
-        return Err(OrderResponse::text(OrderStatus::Conflict, text).into());
+        return Err(refusal!(Conflict, "a {} is under way already", present.word()));
+    }
+    if !failover {
+        admit(view.state, Activity::Switchover, None)?;
     }
     let to = candidate.map(MemberName::from);
     let under_way = match at {
         Some(_) => None,
         None => Some(begin_now(view, order, failover, action)?),
     };
-    check_names(view, order, &to, &at)?;
+    // A scheduled switchover is not checked for whether it is possible now, but its names must be members.
+    let is_unknown = |name: &str| at.is_some() && view.state.member(&name.into()).is_none();
+    if candidate.is_some_and(is_unknown) {
+        return Err(refusal!("candidate does not exists"));
+    }
+    if order.leader.as_deref().is_some_and(is_unknown) {
+        return Err(refusal!("leader name does not match"));
+    }
     Ok(Switchover {
         failover,
         from: order.leader.as_deref().map(MemberName::from),
@@ -186,48 +163,17 @@ fn check(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switchover, Rejecti
     })
 }
 
-/// A scheduled switchover is not checked for whether it is possible now, but its names must be members.
-fn check_names(
-    view: &View<'_>,
-    order: &SwitchoverOrder,
-    to: &Option<MemberName>,
-    at: &Option<When>,
-) -> Result<(), OrderResponse> {
-    let is_member = |name: &MemberName| view.state.member(name).is_some();
-    if at.is_some() && !to.iter().all(is_member) {
-        return Err(OrderResponse::text(
-            OrderStatus::NotPossible,
-            "candidate does not exists",
-        ));
-    }
-    if at.is_some()
-        && !order
-            .leader
-            .as_deref()
-            .map(MemberName::from)
-            .iter()
-            .all(is_member)
-    {
-        return Err(OrderResponse::text(
-            OrderStatus::NotPossible,
-            "leader name does not match",
-        ));
-    }
-    Ok(())
-}
-
 /// Checks whether it can begin at once, and chooses the candidate.
 fn begin_now(
     view: &View<'_>,
     order: &SwitchoverOrder,
     failover: bool,
     action: &str,
-) -> Result<SwitchoverUnderWay, Rejection> {
+) -> Result<SwitchoverUnderWay, Refusal> {
     let none_good = |is_temporary| {
         let text = format!("{action} is not possible: no good candidates have been found");
         not_possible(text, is_temporary)
     };
-    let never = |text: String| Err(not_possible(text, false));
     let (holder, epoch) = view.state.primacy.last().ok_or_else(|| none_good(false))?;
     if !failover {
         let leads = order.leader.as_deref() == Some(holder.as_str());
@@ -245,10 +191,10 @@ fn begin_now(
     match &to {
         Some(to) => {
             if !failover && synchronous && !counts(to) {
-                return never("candidate name does not match with sync_standby".to_owned());
+                return Err(refusal!("candidate name does not match with sync_standby"));
             }
             if view.state.member(to).is_none() {
-                return never("candidate does not exists".to_owned());
+                return Err(refusal!("candidate does not exists"));
             }
         }
         None => {
@@ -258,10 +204,10 @@ fn begin_now(
                 .iter()
                 .filter(|(name, member)| *name != holder && !member.is_witness());
             if synchronous && !others.clone().any(|(name, _)| counts(name)) {
-                return never(format!("{action} is not possible: can not find sync_standby"));
+                return Err(refusal!("{action} is not possible: can not find sync_standby"));
             }
             if others.next().is_none() {
-                return never(format!(
+                return Err(refusal!(
                     "{action} is not possible: cluster does not have members except leader"
                 ));
             }
@@ -280,35 +226,26 @@ fn begin_now(
             tracing::info!("{action}: {}", not_ready.why);
             none_good(not_ready.is_temporary)
         })?,
-        Some(to) => check_failover(view, order, to).map_err(|why| match why {
-            Obstacle::Unfit(why) => {
+        Some(to) => {
+            let is_nearly_ready = candidate::is_nearly_ready(view, to);
+            if let Err(why) = candidate::named(view, to) {
                 tracing::info!("{action} to {to}: {why}");
-                none_good(candidate::is_nearly_ready(view, to))
+                return Err(none_good(is_nearly_ready));
             }
-            Obstacle::Loss(why) => not_possible(
-                format!(
-                    "failover is not possible without the risk to lose what was acknowledged: {why}; \
-                     if that may be lost, repeat the request with \"accept_data_loss\": true"
-                ),
-                view.holding().is_some() && candidate::is_nearly_ready(view, to),
-            ),
-        })?,
+            if let Some(why) = data_loss_risk(view, to).filter(|_| !order.accept_data_loss) {
+                let is_temporary = view.holding().is_some() && is_nearly_ready;
+                return Err(Refusal {
+                    status: if is_temporary { OrderStatus::NotCaughtUp } else { OrderStatus::DataLoss },
+                    message: format!(
+                        "failover is not possible without the risk to lose what was acknowledged: {why}; \
+                         if that may be lost, repeat the request with \"accept_data_loss\": true"
+                    ),
+                });
+            }
+            to.clone()
+        }
     };
     Ok(SwitchoverUnderWay { epoch, to })
-}
-
-/// Why a member that an operator named cannot take over.
-enum Obstacle {
-    Unfit(String),
-    Loss(String),
-}
-
-fn check_failover(view: &View<'_>, order: &SwitchoverOrder, to: &MemberName) -> Result<MemberName, Obstacle> {
-    candidate::named(view, to).map_err(Obstacle::Unfit)?;
-    match data_loss_risk(view, to).filter(|_| !order.accept_data_loss) {
-        None => Ok(to.clone()),
-        Some(why) => Err(Obstacle::Loss(why)),
-    }
 }
 
 #[cfg(test)]

@@ -48,11 +48,7 @@ fn answer(order: &SwitchoverOrder, before: Option<&MemberName>, settled: Option<
     let Some(state) = settled else {
         return OrderResponse::text(OrderStatus::Unknown, format!("{} status unknown", title(word)));
     };
-    let now = state
-        .primacy
-        .held()
-        .map(|(holder, _)| holder)
-        .filter(|now| before != Some(*now));
+    let now = state.primacy.holder().filter(|now| before != Some(*now));
     match (now, order.candidate.as_deref()) {
         (None, _) => OrderResponse::text(OrderStatus::Unavailable, format!("{} failed", title(word))),
         (Some(now), Some(wanted)) if wanted != now.as_str() => OrderResponse::text(

@@ -17,8 +17,9 @@ fn order(failover: bool, leader: &str, candidate: &str, at: &str, loss: bool) ->
 }
 
 fn answer(scenario: &Scenario, order: &SwitchoverOrder) -> String {
-    match ask(&scenario.view(), order, crate::cluster::Moment(0)) {
-        Decision::NotYet(done) => format!(
+    let decision = ask(&scenario.view(), order, crate::cluster::Moment(0));
+    match decision.unwrap_or_else(|refusal| Decision::Answer(refusal.into())) {
+        Decision::Answer(done) if done.status.is_temporary() => format!(
             "{} {}, in a moment perhaps",
             done.http_status().as_u16(),
             done.text
@@ -187,7 +188,7 @@ fn a_failover_needs_a_candidate_and_sometimes_a_word() {
 #[test]
 fn one_at_a_time() {
     let mut scenario = scenario_with(&[]);
-    let Decision::Propose(act, ..) = ask(
+    let Ok(Decision::Propose(act, ..)) = ask(
         &scenario.view(),
         &order(false, "a", "b", "", false),
         crate::cluster::Moment(0),
@@ -197,20 +198,24 @@ fn one_at_a_time() {
     let Act::Ask(asked) = *act else {
         panic!("it asks for something else")
     };
-    assert!(matches!(cancel(&scenario.view()), Decision::Answer(done) if done.http_status() == 404));
+    assert!(
+        matches!(cancel(&scenario.state), Err(refusal) if refusal.status == crate::cluster::OrderStatus::NotFound)
+    );
     scenario.state.handover = Some(asked.clone());
     assert_eq!(
         switchover(&scenario, "a", "c", ""),
         "409 a switchover is under way already"
     );
-    assert!(matches!(cancel(&scenario.view()), Decision::Answer(done) if done.http_status() == 404));
+    assert!(
+        matches!(cancel(&scenario.state), Err(refusal) if refusal.status == crate::cluster::OrderStatus::NotFound)
+    );
     scenario.state.handover = Some(Switchover {
         under_way: None,
         ..asked
     });
     assert!(switchover(&scenario, "a", "c", "").starts_with("202 to c"));
     assert!(
-        matches!(cancel(&scenario.view()), Decision::Propose(_, _, _, done) if done.http_status() == 200)
+        matches!(cancel(&scenario.state), Ok(Decision::Propose(_, _, _, done)) if done.http_status() == 200)
     );
 }
 

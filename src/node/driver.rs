@@ -17,7 +17,6 @@ use super::operations::{self, Successors};
 use super::orders;
 use super::postgres_ops::PostgresOps;
 use super::remote::RemotePoller;
-use super::second;
 use super::vip_lease::VipLease;
 use super::{disk, probe, reachability};
 use crate::certificates::Certificates;
@@ -127,15 +126,16 @@ async fn finished(job: &mut Option<Job>) -> OperationResult {
         None => std::future::pending().await,
     };
     *job = None;
-    done.unwrap_or_else(|why| OperationResult::Failed(why.to_string()))
+    done.unwrap_or_else(|why| OperationResult::Failed(why.into()))
 }
 
 /// Waits until an operation has ended.
-async fn ended([main, proof, checkpoint]: &mut [Option<Job>; 3]) -> Event {
+async fn ended([main, proof, checkpoint, auxiliary]: &mut [Option<Job>; 4]) -> Event {
     tokio::select! {
         done = finished(main) => Event::Finished(Slot::Main, done),
         done = finished(proof) => Event::Finished(Slot::Proof, done),
         done = finished(checkpoint) => Event::Finished(Slot::Checkpoint, done),
+        done = finished(auxiliary) => Event::Finished(Slot::Auxiliary, done),
     }
 }
 
@@ -157,7 +157,7 @@ pub struct Driver {
     postmaster: watch::Sender<Option<i32>>,
     /// PostgreSQL's programs with the node file in force, for the tasks beside the loop.
     postgres: watch::Sender<Option<Postgres>>,
-    jobs: [Option<Job>; 3],
+    jobs: [Option<Job>; 4],
     callbacks: Callbacks,
     archive: ArchiveTask,
     /// Requests that are not answered yet.
@@ -209,7 +209,7 @@ impl Driver {
             postgres,
             results: sender,
             postmaster,
-            jobs: [None, None, None],
+            jobs: Default::default(),
             callbacks: Callbacks::default(),
             archive: ArchiveTask::start(&Handle::current(), &parts.config.raft.data_dir),
             tickets: BTreeMap::new(),
@@ -273,11 +273,12 @@ impl Driver {
     }
 
     fn job(&mut self, slot: Slot) -> &mut Option<Job> {
-        let [main, proof, checkpoint] = &mut self.jobs;
+        let [main, proof, checkpoint, auxiliary] = &mut self.jobs;
         match slot {
             Slot::Main => main,
             Slot::Proof => proof,
             Slot::Checkpoint => checkpoint,
+            Slot::Auxiliary => auxiliary,
         }
     }
 
@@ -326,11 +327,10 @@ impl Driver {
                 self.workers.spawn(work);
                 Event::Look
             }
-            NodeOrder::VetUpgrade { .. }
-            | NodeOrder::VetInPlace { .. }
+            NodeOrder::CheckUpgrade { .. }
             | NodeOrder::CompareVersions
             | NodeOrder::ReadDifference { .. } => {
-                let work = async move { answer.send(second::answer(ops, order).await) };
+                let work = async move { answer.send(operations::upgrade::answer(ops, order).await) };
                 self.workers.spawn(work);
                 Event::Look
             }
@@ -363,7 +363,7 @@ impl Driver {
         }
         self.postmaster
             .send_if_modified(|pid| std::mem::replace(pid, guard.postmaster) != guard.postmaster);
-        let holder = state.primacy.held().map(|(holder, _)| holder);
+        let holder = state.primacy.holder();
         let holder = holder.map(|holder| HolderObservation {
             silence_ms: parts.member_reports.silence_ms(holder, now),
             has_ended: parts.member_reports.has_ended(holder),
@@ -536,7 +536,6 @@ impl Driver {
             begun: self.begun,
             proxy: parts.proxy.latest(),
             certificates: &parts.certificates.latest(),
-            second: parts.ops.as_ref().and_then(|ops| ops.second.status()),
         };
         let facts = facts::facts(seen, report, &shown, &mut self.gap);
         parts.facts.send_replace(Some(Arc::new(facts)));
@@ -582,7 +581,7 @@ fn server_seen(ops: &PostgresOps, archive: Option<cluster::ArchiveReport>) -> Se
         conninfo: ops.conninfo(),
         barred: ops.watchdog_trouble(false),
         unwatched: ops.watchdog_lost(),
-        second: ops.second.system_id(),
+        target_activity: ops.target.activity(),
     }
 }
 

@@ -5,7 +5,7 @@ use super::gap::Gap;
 use crate::certificates::Certificates;
 use crate::cluster::{
     AgedReport, Facts, GuardStatus, LeaderStatus, LeaseStatus, MemberName, Moment, ProxyStatus, RaftStatus,
-    Report, SecondStatus, State, Vitals, WatchdogStatus,
+    Report, State, Vitals, WatchdogStatus,
 };
 use crate::guard::{GuardState, WatchdogState};
 use crate::leader::MemberReports;
@@ -24,8 +24,6 @@ pub(super) struct Shown<'a> {
     pub(super) proxy: Option<ProxyStatus>,
     /// The certificates that this node uses.
     pub(super) certificates: &'a Certificates,
-    /// The second server.
-    pub(super) second: Option<SecondStatus>,
 }
 
 /// This node's view of the cluster.
@@ -45,7 +43,7 @@ pub(super) fn facts(seen: &Observation, report: Arc<Report>, shown: &Shown<'_>, 
     let conflict = conflict.map(|conflict| LeaderStatus {
         rule: "group-conflict".to_owned(),
         reason: super::group_conflict::describe(conflict, &seen.config, state),
-        candidates: Vec::new(),
+        ..LeaderStatus::default()
     });
     let mut facts = Facts {
         me: seen.config.name.clone(),
@@ -73,7 +71,6 @@ pub(super) fn facts(seen: &Observation, report: Arc<Report>, shown: &Shown<'_>, 
             proxy: shown.proxy,
         },
         certificates: shown.certificates.all.clone(),
-        second: shown.second.clone().filter(|_| state.upgrade.is_some()),
     };
     facts.vitals.gap_ms = gap.observe(&facts, seen.now);
     facts

@@ -8,13 +8,14 @@
 //!
 //! [`core`] holds every decision and nothing else: no clock, no file, no task. The [`driver`] collects what is seen, has the
 //! core take a step, and carries out its actions in order. [`operations`] do the work on PostgreSQL; at most one runs at a
-//! time, apart from two that only serve a running primary.
+//! time, apart from two that only serve a running primary and one on an auxiliary instance.
 //!
 //! The loop is level-triggered: every step recomputes the duty from what is true now, and events only make it run sooner.
 //! Facts that must survive a restart (the highest epoch used, the identity of this copy of the data, an unfinished operation
 //! on it) are written to the [`ledger`] *before* the operation.
 
 mod archive;
+mod auxiliary;
 mod callbacks;
 pub mod core;
 mod disk;
@@ -38,7 +39,6 @@ mod reachability;
 mod remote;
 pub mod reporter;
 mod scripts;
-pub mod second;
 mod settings_filter;
 mod start_error;
 pub mod vip_lease;

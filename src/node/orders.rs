@@ -2,7 +2,7 @@
 
 use super::core::Observation;
 use super::postgres_ops::PostgresOps;
-use crate::cluster::{OrderResponse, OrderStatus, Settings};
+use crate::cluster::{OrderResponse, OrderStatus, Refusal, Settings, refusal};
 use crate::config::{self, Config, NewParameters, Renewal};
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ pub(super) async fn vet(
     let old = &seen.settings;
     let found = match suitable(&seen.config, &seen.state.config, old, &change, whole) {
         Ok(found) => found,
-        Err(why) => return OrderResponse::text(OrderStatus::Unsuitable, why),
+        Err(refusal) => return refusal.into(),
     };
     for line in &found.parameters.idle {
         tracing::warn!("{line}");
@@ -71,7 +71,7 @@ pub(super) async fn reload(
                 tracing::error!("not reloaded: {problem}");
             }
             OrderResponse::text(
-                OrderStatus::Accepted,
+                OrderStatus::NotReloaded,
                 format!("not reloaded: {}", problems.join("; ")),
             )
         }
@@ -93,7 +93,7 @@ fn suitable(
     old: &Settings,
     change: &str,
     whole: bool,
-) -> Result<Suitable, String> {
+) -> Result<Suitable, Refusal> {
     let text = match config::amended(current, change, whole) {
         Ok(Some(text)) => text,
         _ => return Ok(Suitable::default()),
@@ -105,15 +105,18 @@ fn suitable(
     let commands = config::changed_commands(current, &text);
     if !takes_commands && !commands.is_empty() {
         let keys = commands.join(", ");
-        return Err(format!(
+        return Err(refusal!(
+            Unsuitable,
             "{keys} cannot be set through the API while postgresql.dynamic_commands is false. Hint: use the node files"
         ));
     }
     let Ok(new) = config::settings(&text) else {
         return Ok(Suitable::default());
     };
-    config::check_ttl(&config.raft, &new).map_err(|why| format!("dynamic configuration: ttl: {why}"))?;
-    let parameters = config::new_parameters(old, &new).map_err(|wrong| wrong.join("; "))?;
+    config::check_ttl(&config.raft, &new)
+        .map_err(|why| refusal!(Unsuitable, "dynamic configuration: ttl: {why}"))?;
+    let parameters =
+        config::new_parameters(old, &new).map_err(|wrong| refusal!(Unsuitable, "{}", wrong.join("; ")))?;
     Ok(Suitable {
         parameters,
         new: Some(new),

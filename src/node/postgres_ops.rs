@@ -2,11 +2,13 @@
 
 use super::core::DesiredConfig;
 use super::local_settings::{LocalSettings, setup};
+use super::operations::blocking;
+use super::operations::upgrade::TargetHandle;
 use super::scripts::Scripts;
-use super::second::Second;
 use super::settings_filter::SettingsFilter;
 use super::start_error::StartErrorCapture;
 use crate::clock;
+use crate::cluster::{Failure, transient};
 use crate::cluster::{Settings, Shared};
 use crate::config::{self, CommandOption, Config, Effective, PostgresConfig, SYNCHRONIZES_SLOTS};
 use crate::guard::{Guard, StartSpec, WatchdogState};
@@ -39,8 +41,8 @@ pub struct PostgresOps {
     start_words: StartErrorCapture,
     /// `primary_conninfo` as it was written last.
     conninfo: watch::Sender<String>,
-    /// The second server, while a major upgrade is under way.
-    pub second: Second,
+    /// The target instance of a major upgrade.
+    pub target: TargetHandle,
     /// Settings of a server that nothing overrides, not even ALTER SYSTEM.
     pub fixed: Arc<[(String, String)]>,
 }
@@ -84,7 +86,7 @@ impl PostgresOps {
             guard,
             settings,
             conninfo: watch::channel(String::new()).0,
-            second: Second::default(),
+            target: TargetHandle::default(),
             fixed: Arc::default(),
         })
     }
@@ -146,7 +148,7 @@ impl PostgresOps {
     }
 
     /// Writes PostgreSQL's configuration files.
-    pub async fn configure(&self, wanted: &DesiredConfig) -> Result<(), String> {
+    pub async fn configure(&self, wanted: &DesiredConfig) -> Result<(), Failure> {
         self.configure_recovery(wanted, None).await
     }
 
@@ -155,7 +157,7 @@ impl PostgresOps {
         &self,
         wanted: &DesiredConfig,
         recovery: Option<BTreeMap<String, String>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         let mut effective = self.filter.sound(self.effective(&wanted.settings)).await;
         if let Some(elsewhere) = &wanted.elsewhere {
             effective.recovery.extend(elsewhere.recovery.clone());
@@ -191,7 +193,7 @@ impl PostgresOps {
                 let gated =
                     self.postgres
                         .gate_restore(effective.recovery, &effective.parameters, wanted.restore);
-                gated.await.map_err(|why| why.to_string())?
+                gated.await?
             }
         };
         let conf = ServerConf {
@@ -211,12 +213,12 @@ impl PostgresOps {
             .write(&conf)
             .await
             .map(|_| ())
-            .map_err(|why| why.to_string())
+            .map_err(Failure::from)
     }
 
     /// Like [`configure`](Self::configure), for a new database cluster: `bootstrap.pg_hba` is appended to initdb's file, as
     /// Patroni does.
-    pub async fn configure_first(&self, wanted: &DesiredConfig) -> Result<(), String> {
+    pub async fn configure_first(&self, wanted: &DesiredConfig) -> Result<(), Failure> {
         self.configure(wanted).await?;
         let replaced = self.effective(&wanted.settings).pg_hba.is_some();
         if !replaced && !self.settings.config.bootstrap.pg_hba.is_empty() {
@@ -231,12 +233,9 @@ impl PostgresOps {
                 .objections(&trial, &BTreeMap::new())
                 .await;
             if let Some(why) = found.ok().and_then(|found| found.hba) {
-                return Err(format!("bootstrap.pg_hba: {why}"));
+                return Err(transient!("bootstrap.pg_hba: {why}"));
             }
-            self.postgres
-                .conf()
-                .append_hba(&lines)
-                .map_err(|why| why.to_string())?;
+            self.postgres.conf().append_hba(&lines)?;
         }
         Ok(())
     }
@@ -247,7 +246,7 @@ impl PostgresOps {
         &self,
         settings: &Settings,
         epoch: Option<crate::cluster::Epoch>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, Failure> {
         if let Some(why) = config::start_race(settings, self.postgres.version().num) {
             tracing::warn!("{why}");
         }
@@ -279,7 +278,7 @@ impl PostgresOps {
             user: spec.user,
             epoch,
         };
-        self.guard.start(spec).await.map_err(|why| why.to_string())?;
+        self.guard.start(spec).await?;
         self.filter.begins(&effective).await;
         Ok(!raised.is_empty())
     }
@@ -309,21 +308,15 @@ impl PostgresOps {
     }
 
     /// Removes incomplete WAL segments that would make a start or a promotion fail; only while no WAL is received.
-    pub async fn remove_half_segments(&self) -> Result<(), String> {
+    pub async fn remove_half_segments(&self) -> Result<(), Failure> {
         let wal = self.postgres.wal();
-        tokio::task::spawn_blocking(move || wal.remove_half_segments())
-            .await
-            .map_err(|why| why.to_string())?
-            .map_err(|why| why.to_string())
+        blocking(move || wal.remove_half_segments()).await
     }
 
     /// The lowest values with which a standby starts.
-    pub async fn at_least(&self) -> Result<BTreeMap<&'static str, u64>, String> {
+    pub async fn at_least(&self) -> Result<BTreeMap<&'static str, u64>, Failure> {
         let data = self.postgres.data();
-        let read = tokio::task::spawn_blocking(move || data.control()).await;
-        read.map_err(|why| why.to_string())?
-            .map(|control| control.at_least)
-            .map_err(|why| why.to_string())
+        Ok(blocking(move || data.control()).await?.at_least)
     }
 
     /// Why a running primary must step down where a watchdog is required. A watchdog that is not armed yet, after a restart
@@ -336,12 +329,14 @@ impl PostgresOps {
     }
 
     /// Waits until the guard confirms that it enforces the deadline of `epoch`: nothing may be writable before.
-    pub async fn enforced(&self, epoch: crate::cluster::Epoch) -> Result<(), String> {
+    pub async fn enforced(&self, epoch: crate::cluster::Epoch) -> Result<(), Failure> {
         let mut watch = self.guard.watch();
         let armed = watch.when(|state| state.armed.is_some_and(|(of, _)| of == epoch));
         match tokio::time::timeout(ENFORCED_WITHIN, armed).await {
-            Ok(Ok(_)) => self.watchdog_trouble(true).map_or(Ok(()), Err),
-            _ => Err("the guard did not take the deadline in time".to_owned()),
+            Ok(Ok(_)) => self
+                .watchdog_trouble(true)
+                .map_or(Ok(()), |why| Err(Failure::Transient(why))),
+            _ => Err(transient!("the guard did not take the deadline in time")),
         }
     }
 
@@ -404,7 +399,7 @@ impl PostgresOps {
     }
 
     /// Creates the database cluster.
-    pub async fn initdb(&self) -> Result<(), String> {
+    pub async fn initdb(&self) -> Result<(), Failure> {
         let options: Vec<String> = self
             .settings
             .config
@@ -418,7 +413,7 @@ impl PostgresOps {
             .initdb(&options)
             .await
             .map(|_| ())
-            .map_err(|why| why.to_string())
+            .map_err(Failure::from)
     }
 
     /// Why this PostgreSQL would refuse, or not start with, a node file that was read again; one sentence each.

@@ -2,6 +2,7 @@
 
 use super::local_settings::LocalSettings;
 use crate::cluster::Settings;
+use crate::cluster::{Failure, transient};
 use crate::postgres::Postgres;
 use std::time::Duration;
 
@@ -33,13 +34,16 @@ impl Scripts<'_> {
         line: &str,
         [action, role]: [String; 2],
         bound: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         let args = [action, role, self.settings.config.scope.clone()];
-        self.postgres.run_command(line, &args, &[], bound).await
+        self.postgres
+            .run_command(line, &args, &[], bound)
+            .await
+            .map_err(Failure::transient)
     }
 
     /// Runs the operator's `pre_promote`, which may refuse the promotion of this node.
-    pub(super) async fn pre_promote(&self, settings: &Settings) -> Result<(), String> {
+    pub(super) async fn pre_promote(&self, settings: &Settings) -> Result<(), Failure> {
         let (own, shared) = (&self.settings.section, &self.settings.shared);
         let Some(line) = own.pre_promote.as_ref().or(shared.pre_promote.as_ref()) else {
             return Ok(());
@@ -47,7 +51,7 @@ impl Scripts<'_> {
         let effective = self.settings.effective(settings, self.postgres.version().major);
         let timeout = Duration::from_secs(effective.pg_ctl_timeout_s);
         let ran = self.postgres.run_command(line, &[], &[], timeout).await;
-        ran.map_err(|why| format!("pre_promote: {why}"))
+        ran.map_err(|why| transient!("pre_promote: {why}"))
     }
 
     /// Runs the operator's `before_stop` before a clean stop; the stop follows in any case.
@@ -61,16 +65,16 @@ impl Scripts<'_> {
     }
 
     /// Runs the operator's `post_bootstrap` in the new database cluster, which is discarded if that fails.
-    pub(super) async fn post_bootstrap(&self) -> Result<(), String> {
+    pub(super) async fn post_bootstrap(&self) -> Result<(), Failure> {
         let Some(line) = &self.settings.config.bootstrap.post_bootstrap else {
             return Ok(());
         };
-        let (dsn, pgpass) = self.postgres.script_login()?;
+        let (dsn, pgpass) = self.postgres.script_login().map_err(Failure::transient)?;
         let env = [("PGPASSFILE", pgpass)];
         let ran = self
             .postgres
             .run_command(line, &[dsn], &env, POST_BOOTSTRAP)
             .await;
-        ran.map_err(|why| format!("bootstrap.post_bootstrap: {why}"))
+        ran.map_err(|why| transient!("bootstrap.post_bootstrap: {why}"))
     }
 }

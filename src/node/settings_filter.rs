@@ -10,6 +10,7 @@
 //! restart requested by an operator checks everything again.
 
 use super::ledger::write_durably;
+use crate::cluster::Failure;
 use crate::config::Effective;
 use crate::guard::Guard;
 use crate::postgres::{self, Postgres, PostgresError, Refused, Trial};
@@ -281,7 +282,7 @@ impl SettingsFilter {
         &self,
         effective: &Effective,
         own: &BTreeMap<String, String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         let mut vetted = self.vetted.lock().await;
         let (postgres, given) = (self.postgres.clone(), effective.parameters.clone());
         let own = own.clone();
@@ -298,8 +299,7 @@ impl SettingsFilter {
             postgres.postmaster().make_run_dirs(&all, &own).map(|()| included)
         };
         let made = tokio::task::spawn_blocking(work).await;
-        let included = made.map_err(|why| why.to_string())?;
-        vetted.included = Some(included.map_err(|why| why.to_string())?);
+        vetted.included = Some(made??);
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! Errors of PostgreSQL operations, grouped by what the caller does next.
 
+use crate::cluster::Failure;
 use std::path::{Path, PathBuf};
 
 /// An error of an operation on the local PostgreSQL.
@@ -57,7 +58,21 @@ pub enum PostgresError {
         what: &'static str,
         /// The server's message.
         why: String,
+        /// Whether the statement would fail again, by its SQLSTATE.
+        is_permanent: bool,
     },
+}
+
+impl From<PostgresError> for Failure {
+    fn from(error: PostgresError) -> Self {
+        match error {
+            PostgresError::Misconfigured(_)
+            | PostgresError::Refused {
+                is_permanent: true, ..
+            } => Self::permanent(error),
+            _ => Self::transient(error),
+        }
+    }
 }
 
 impl PostgresError {

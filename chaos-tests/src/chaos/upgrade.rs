@@ -90,11 +90,11 @@ impl Upgrader {
                     _ if is_backed_up && status.contains("No upgrade") => return,
                     _ if is_backed_up => ("finish --force".to_owned(), to),
                     _ if status.contains("No upgrade") => (format!("start --to {to} --no-wait"), from),
-                    _ if status.contains("Ready: `matriarch upgrade switch") => {
-                        ("switch --force".to_owned(), to)
+                    _ if status.contains("Ready: `matriarch upgrade cutover") => {
+                        ("cutover --force".to_owned(), to)
                     }
-                    _ if backup.is_none() && status.contains("Ready: `matriarch upgrade back") => {
-                        ("back --force".to_owned(), from)
+                    _ if backup.is_none() && status.contains("Ready: `matriarch upgrade rollback") => {
+                        ("rollback --force".to_owned(), from)
                     }
                     _ => continue,
                 };

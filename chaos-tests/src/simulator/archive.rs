@@ -325,7 +325,7 @@ pub fn check(world: &mut World) {
     let is_upgraded = world
         .nodes
         .iter()
-        .any(|node| node.pg.system.0 != SYSTEM || node.second.is_some());
+        .any(|node| node.pg.system.0 != SYSTEM || node.target.is_some());
     let primary = world.nodes.iter().find(|node| node.gate.is_some());
     let Some(primary) = primary.filter(|_| !world.archive.nodes.is_empty() && !is_upgraded) else {
         return;

@@ -35,7 +35,6 @@ pub fn pass(world: &mut World, n: usize, tick: bool) {
     let state = world.nodes[n].state.clone();
     membership::join_anew(world, n, &state);
     if tick {
-        super::upgrade::keep(world, n);
         super::disks::reinitialize_diverged(world, n);
         super::archive::round(world, n, run);
     }
@@ -86,7 +85,7 @@ fn see(world: &World, n: usize) -> Observation {
         Arc::make_mut(&mut state).pause = Pause::Off;
     }
     let daemon = node.daemon.as_deref();
-    let holder = state.primacy.held().map(|(holder, _)| holder).zip(daemon);
+    let holder = state.primacy.holder().zip(daemon);
     let holder = holder.map(|(holder, daemon)| HolderObservation {
         silence_ms: daemon.member_reports.silence_ms(holder, now),
         has_ended: daemon.member_reports.has_ended(holder),
@@ -113,7 +112,6 @@ fn see(world: &World, n: usize) -> Observation {
         probed: daemon.map(|daemon| daemon.probed.clone()).unwrap_or_default(),
         server: ServerObservation {
             conninfo: daemon.map(|daemon| daemon.conninfo.clone()).unwrap_or_default(),
-            second: Some(node.second.as_ref().map_or(0, |second| second.pg.system.0)),
             archive: world.archive.report(n),
             ..ServerObservation::default()
         },
@@ -160,7 +158,17 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
             guard::wake(world, n);
         }
         Action::Tighten(epoch) => daemon.lease.tighten(epoch, now, &mut Post(guard)),
-        Action::Begin(operation) => begin_operation(world, n, operation),
+        Action::Begin(operation) => {
+            if let Operation::Target(work) = &operation
+                && let Some(outcome) = super::upgrade::at_once(world, n, &work.duty)
+            {
+                return Some(core::Event::Finished(
+                    Slot::Auxiliary,
+                    core::OperationResult::Target(outcome),
+                ));
+            }
+            begin_operation(world, n, operation);
+        }
         Action::Abort(slot) => daemon.jobs.retain(|job| job.operation.slot() != slot),
         Action::Publish {
             report,
@@ -200,6 +208,7 @@ fn begin_operation(world: &mut World, n: usize, operation: Operation) {
         Operation::Fence(_) => (0, 2),
         Operation::Clone { .. } => (200, 2_000),
         Operation::Rewind { .. } => (100, 900),
+        Operation::Target(work) if work.duty.replaces_data() => (20, 300),
         Operation::StartStandby(_) | Operation::Configure { .. } | Operation::Prove { .. } => (4, 30),
         Operation::Stop(_) | Operation::Prepare { .. } => (5, 60),
         _ => (1, 8),
@@ -208,7 +217,7 @@ fn begin_operation(world: &mut World, n: usize, operation: Operation) {
     if matches!(operation, Operation::Clone { .. }) {
         world.nodes[n].pg.present = false;
     }
-    world.say(|| format!("{n}: begins {}", operation.label()));
+    world.say(|| format!("{n}: begins {}", operation.kind()));
     let (id, slot) = (world.fresh(), operation.slot());
     let Some(daemon) = world.daemon(n) else { return };
     let run = daemon.run;
@@ -224,7 +233,7 @@ fn begin_operation(world: &mut World, n: usize, operation: Operation) {
 
 fn check_begun_in_pause(world: &mut World, n: usize, operation: &Operation) {
     match operation {
-        Operation::Stop(Stop::Switchover { .. }) => excuse(world, n),
+        Operation::Stop(Stop::Switchover { .. } | Stop::Demoted) => excuse(world, n),
         Operation::StartStandby(_) => operator::check_hands_off(world, n, "starts PostgreSQL"),
         Operation::Stop(Stop::Standby { why: None }) => {
             operator::check_hands_off(world, n, "stops a standby")

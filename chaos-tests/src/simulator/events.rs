@@ -5,7 +5,7 @@ use super::raft;
 use super::world::World;
 use super::{clients, daemon, faults, guard, leader, machine, operations, reports, server, streams};
 use matriarch::cluster::{
-    Command, MemberName, Moment, NodeOrder, Reachability, Report, ReportResponse, UpgradeOrder,
+    Command, MemberName, Moment, NodeOrder, Reachability, Report, ReportResponse, Revision, UpgradeOrder,
 };
 use matriarch::node::core::{self, Primary};
 use std::rc::Rc;
@@ -63,6 +63,8 @@ pub enum Event {
     BootDaemon(usize),
     /// The other site goes on.
     Site,
+    /// The next request of an operator's script that began at this revision.
+    Operate(super::procedure::Script, Revision),
     Heal,
 }
 
@@ -185,6 +187,7 @@ pub fn happen(world: &mut World, event: Event) {
         Event::BootNode(n) => machine::boot(world, n),
         Event::BootDaemon(n) => machine::boot_daemon(world, n),
         Event::Site => super::site::tick(world),
+        Event::Operate(script, since) => super::procedure::operate(world, script, since),
         Event::Heal => faults::heal(world),
     }
 }

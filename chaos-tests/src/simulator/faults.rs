@@ -111,12 +111,21 @@ pub enum Fault {
     SiteSwitchover,
     /// From now on an operator takes every step of major upgrades that is offered; so many percent of them are in place.
     Upgrade(u64),
+    /// An operator runs a procedure.
+    Procedure(super::procedure::Case),
+    /// An operator cancels one.
+    Cancel(matriarch::cluster::Revision),
     /// This happens to the next node that comes to this step of an upgrade.
     AtStep(upgrade::Step, upgrade::Harm),
 }
 
 pub fn inject(world: &mut World, fault: Fault) {
-    if world.healed && !matches!(fault, Fault::Resume | Fault::LetIn(_) | Fault::PromoteCluster(_)) {
+    if world.healed
+        && !matches!(
+            fault,
+            Fault::Resume | Fault::LetIn(_) | Fault::PromoteCluster(_) | Fault::Cancel(_)
+        )
+    {
         return;
     }
     world.say(|| format!("FAULT {fault:?}"));
@@ -253,6 +262,8 @@ fn ordered(world: &mut World, fault: Fault) {
             let (force, from_leader) = (world.dice.chance(50), world.dice.chance(50));
             operator::order_node(world, who, NodeOrder::Reinitialize { force, from_leader });
         }
+        Fault::Procedure(case) => super::procedure::begin(world, case),
+        Fault::Cancel(id) => operator::request(world, |view| matriarch::procedure::cancel(view, id)),
         Fault::Upgrade(in_place) => upgrade::operate(world, in_place),
         Fault::AtStep(step, harm) => world.net.traps.upgrade = Some((step, harm)),
         Fault::PromoteCluster(with_token) => site::promote(world, with_token),

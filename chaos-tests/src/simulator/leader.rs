@@ -257,6 +257,9 @@ fn apply_entry(world: &mut World, n: usize, entry: Entry) {
         let before = world.nodes[n].state.clone();
         operator::check_unmoved(world, n, &before, command);
         operator::check_ordered(world, n, &before, command);
+        if world.agreed().revision == before.revision {
+            super::procedure::check_agreed(world, &before, &state);
+        }
     }
     let holds = state.epoch != world.nodes[n].state.epoch
         && state

@@ -15,7 +15,8 @@
 //!    node::core::lease     --> deadline --->    guard      fences at the deadline
 //!                                               server     postmaster, orphans
 //!    leader: switchovers   <-- orders ------    operator, roster
-//!    decide::upgrade       <-- orders ------    upgrade    second servers, the change of places
+//!    procedure             <-- orders ------    procedure  scripts of operators, disturbed in every phase
+//!                                               upgrade    target instances, the cutover
 //!    standby clusters      <-- orders ------    site       the other site's primary, its demotion or loss
 //!                                               streams    walsenders and walreceivers, each end by itself
 //!    decide::archive       <-- files -------    archive    archiver, outages, restore drills
@@ -56,6 +57,7 @@ mod operations;
 mod operator;
 mod oracle;
 mod postgres;
+mod procedure;
 mod raft;
 mod random;
 mod reports;
@@ -67,6 +69,7 @@ mod upgrade;
 mod world;
 
 pub use mutation::Mutation;
+pub use procedure::{Case, Disturbance, Script};
 
 use events::Event;
 use matriarch::cluster::{
@@ -106,6 +109,8 @@ pub struct Simulation {
     pub taken_out: u64,
     /// How often another major version took over.
     pub upgrades: u64,
+    /// The phases and outcomes of procedures, in order.
+    pub phases: Vec<String>,
     /// Whether a pause was agreed.
     pub paused: bool,
     /// Whether an operator gave the primary up at any cost.
@@ -177,7 +182,11 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
         && !has_site
         && !matches!(
             scenario,
-            Scenario::UpgradeStep | Scenario::UpgradeMix | Scenario::OldDiskUnseen
+            Scenario::UpgradeStep
+                | Scenario::UpgradeMix
+                | Scenario::OldDiskUnseen
+                | Scenario::Procedure(_)
+                | Scenario::ProcedureMix
         )
     {
         world.archive = archive::Archive::new(&world, seed, scenario == Scenario::Mix);
@@ -196,7 +205,7 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
     if world.run_until(HEALED_AT + 1, |_| false) {
         let mut well = false;
         world.run_until(HEALED_AT + BOUND, |world| {
-            well = oracle::is_well(world, HEALED_AT, everybody) && (!everybody || upgrade::is_well(world));
+            well = oracle::is_well(world, HEALED_AT, everybody) && (!everybody || procedure::is_well(world));
             well
         });
         if well && everybody {
@@ -219,12 +228,8 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
         handed_over: world.oracle.handed_over(),
         scheduled: world.oracle.scheduled,
         taken_out: world.oracle.taken_out,
-        upgrades: world
-            .agreed()
-            .events
-            .iter()
-            .filter(|event| event.rule == "upgrade")
-            .count() as u64,
+        upgrades: world.procedures.cutovers,
+        phases: std::mem::take(&mut world.procedures.phases),
         paused: world.oracle.paused,
         given_up: world.oracle.gives_up(),
         told,

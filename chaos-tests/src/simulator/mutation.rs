@@ -81,10 +81,10 @@ pub enum Mutation {
     ArchiveUnretained,
     /// A new primary does not archive the history files of earlier and skipped timelines.
     ArchiveWithoutHistories,
-    /// A second server takes over without the last rows.
-    SecondBehind,
+    /// A target instance takes over without the last rows.
+    TargetBehind,
     /// It takes over before its standbys have them.
-    SecondAlone,
+    TargetAlone,
     /// A promotion waits for queries that conflict with recovery.
     PromotionAwaitsReaders,
     /// So does the standby that the new primary's commits wait for.
@@ -137,8 +137,8 @@ impl Mutation {
         Self::ArchiveNotInherited,
         Self::ArchiveUnretained,
         Self::ArchiveWithoutHistories,
-        Self::SecondBehind,
-        Self::SecondAlone,
+        Self::TargetBehind,
+        Self::TargetAlone,
         Self::PromotionAwaitsReaders,
         Self::FollowerAwaitsReaders,
         Self::ReceiverAwaited,

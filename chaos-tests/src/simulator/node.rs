@@ -188,8 +188,8 @@ pub struct Node {
     pub daemon: Option<Box<Daemon>>,
     pub guard: Option<Guard>,
     pub pg: Pg,
-    /// The data of its second server, during a major upgrade.
-    pub second: Option<super::upgrade::Second>,
+    /// The data of its target instance, during a major upgrade.
+    pub target: Option<super::upgrade::Target>,
     /// The gate of this node is open, in this epoch.
     pub gate: Option<Epoch>,
     /// The postmaster that ran when an operator asked for something that ends with another one, also in a pause.
@@ -220,7 +220,7 @@ impl Node {
             daemon: None,
             guard: None,
             pg,
-            second: None,
+            target: None,
             gate: None,
             excused: None,
         }

@@ -7,7 +7,7 @@ use super::node::{Job, place_of};
 use super::postgres::Proc;
 use super::world::World;
 use super::{daemon, faults, server, site, streams, upgrade};
-use matriarch::cluster::{Epoch, Lsn, Promise, Timeline, WalEnd};
+use matriarch::cluster::{Epoch, Failure, Lsn, Promise, Timeline, WalEnd};
 use matriarch::node::core::{DesiredConfig, Operation, OperationResult, Slot, Stop};
 use matriarch::postgres::{Control, DataDir, Proof, WalOnDisk};
 use std::collections::BTreeMap;
@@ -72,7 +72,7 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
         }
         Operation::Prove { proof, .. } => prove(world, n, &job, proof, stage),
         Operation::RestartStandby { wanted, .. } => start_again(world, n, id, wanted, stage),
-        Operation::Stop(Stop::Switchover { .. } | Stop::Restart(_) | Stop::Begun)
+        Operation::Stop(Stop::Switchover { .. } | Stop::Restart(_) | Stop::Demoted | Stop::Begun)
             if world.nodes[n].pg.proc == Proc::Primary =>
         {
             stop_cleanly(world, n, id);
@@ -87,11 +87,12 @@ pub fn work(world: &mut World, n: usize, id: u64, stage: u8) {
                 world,
                 n,
                 Slot::Main,
-                OperationResult::Failed("there is nothing of this cluster to copy".to_owned()),
+                OperationResult::Failed(Failure::transient("there is nothing of this cluster to copy")),
             ),
         },
         Operation::Rewind { from, .. } => rewound(world, n, place_of(&from.host)),
         Operation::ChangeVersion { change, .. } => upgrade::change_version(world, n, id, change, stage),
+        Operation::Target(work) => upgrade::work(world, n, id, work),
         Operation::Exchange(since) => upgrade::exchange(world, n, id, *since, stage),
         Operation::MaintainPrimary { .. }
         | Operation::Clear
@@ -306,7 +307,7 @@ fn start_again(world: &mut World, n: usize, id: u64, wanted: &DesiredConfig, sta
             world,
             n,
             Slot::Main,
-            OperationResult::Failed("it ended again".to_owned()),
+            OperationResult::Failed(Failure::transient("it ended again")),
         ),
     }
 }
@@ -334,7 +335,12 @@ fn may_copy(world: &mut World, n: usize, source: usize) -> bool {
     let serves = source_serves(world, n, source);
     if !serves {
         let why = "its source is gone".to_owned();
-        daemon::finish(world, n, Slot::Main, OperationResult::Failed(why));
+        daemon::finish(
+            world,
+            n,
+            Slot::Main,
+            OperationResult::Failed(Failure::Transient(why)),
+        );
     }
     serves
 }
@@ -361,7 +367,7 @@ fn cloned_from_site(world: &mut World, n: usize) {
             world,
             n,
             Slot::Main,
-            OperationResult::Failed("its source is gone".to_owned()),
+            OperationResult::Failed(Failure::transient("its source is gone")),
         );
     };
     let pg = &mut world.nodes[n].pg;
@@ -380,7 +386,7 @@ fn rewound(world: &mut World, n: usize, source: usize) {
             world,
             n,
             Slot::Main,
-            OperationResult::Failed("they are of different systems".to_owned()),
+            OperationResult::Failed(Failure::transient("they are of different systems")),
         );
     }
     if let Some(point) = from.rewind_point(&world.nodes[n].pg) {
@@ -419,7 +425,7 @@ fn promise(world: &mut World, n: usize, id: u64, epoch: Epoch, wanted: &DesiredC
             world,
             n,
             Slot::Main,
-            OperationResult::Failed("its stream goes on".to_owned()),
+            OperationResult::Failed(Failure::transient("its stream goes on")),
         );
     }
     let end = if world.mutation == Mutation::SaidPosition && pg.proc == Proc::Standby {
@@ -458,7 +464,7 @@ fn prove(world: &mut World, n: usize, job: &Job, proof: &Proof, stage: u8) {
             world,
             n,
             Slot::Proof,
-            OperationResult::Failed("it is no primary".to_owned()),
+            OperationResult::Failed(Failure::transient("it is no primary")),
         );
     }
     if pg.names.text != proof.names {

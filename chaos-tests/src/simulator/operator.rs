@@ -6,9 +6,10 @@ use super::leader;
 use super::node::place;
 use super::postgres::Proc;
 use super::world::World;
-use matriarch::cluster::{Act, Command, NodeOrder, State, SwitchoverOrder, UpgradeOrder, Vote};
+use matriarch::cluster::{Act, Command, NodeOrder, Refusal, State, SwitchoverOrder, UpgradeOrder, Vote};
 use matriarch::decide::view::View;
 use matriarch::leader::reports::Agreed;
+use matriarch::procedure::{self, Proposal};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -44,7 +45,7 @@ pub fn order(world: &mut World, act: impl FnOnce(&mut World, usize, &Arc<State>)
         Act::Ask(asked) => asked.word(),
         Act::Dismiss { .. } => "member-remove",
         Act::Readmit { .. } => "member-add",
-        Act::Upgrade(_) | Act::ChangeVersion { .. } => "upgrade",
+        Act::Procedure { record, .. } => procedure::kind(&record.work),
         _ => "configure",
     };
     let command = Command {
@@ -145,17 +146,20 @@ pub fn judge<T>(world: &World, leader: usize, judge: impl FnOnce(&View<'_>) -> T
 
 /// A step of a major upgrade reaches the leader.
 pub fn upgrade(world: &mut World, step: &UpgradeOrder) {
+    request(world, |view| procedure::upgrade::request(view, step));
+}
+
+/// A request that concerns a procedure reaches the leader.
+pub fn request(world: &mut World, decide: impl FnOnce(&View<'_>) -> Result<Proposal, Refusal>) {
     order(world, |world, leader, _| {
-        let judged = judge(world, leader, |view| {
-            matriarch::decide::upgrade::check(step, view)
-        })?;
+        let decided = judge(world, leader, decide)?;
         world.say(|| {
             format!(
-                "{leader}: {step:?}: {:?}",
-                judged.as_ref().map(|(_, reason)| reason)
+                "{leader}: request: {:?}",
+                decided.as_ref().map(|proposal| &proposal.reason)
             )
         });
-        judged.ok().map(|(act, _)| act)
+        decided.ok().map(|proposal| proposal.act)
     });
 }
 
@@ -170,7 +174,7 @@ fn ask(world: &mut World, wanted: SwitchoverOrder) {
                 Some(Act::Ask(asked))
             }
             Err(refused) => {
-                world.say(|| format!("{leader}: refuses {wanted:?}: {}", refused.text));
+                world.say(|| format!("{leader}: refuses {wanted:?}: {}", refused.message));
                 None
             }
         }

@@ -4,6 +4,7 @@ use super::disks::{self, DiskFault};
 use super::faults::{Fault, Who};
 use super::mutation::Mutation;
 use super::net::Weather;
+use super::procedure::Case;
 use super::random::Dice;
 use matriarch::cluster::SyncMode;
 
@@ -98,6 +99,10 @@ pub enum Scenario {
     SiteBehind,
     /// Either, with anything at any time.
     SiteMix,
+    /// A procedure that is disturbed in one phase.
+    Procedure(Case),
+    /// Any such case, with further faults in half of the runs.
+    ProcedureMix,
 }
 
 impl Scenario {
@@ -140,7 +145,8 @@ impl Scenario {
     ];
 
     /// Those that no seed chooses from the list above.
-    const OTHERS: [Self; 9] = [
+    const OTHERS: [Self; 10] = [
+        Self::ProcedureMix,
         Self::Mix,
         Self::UpgradeStep,
         Self::UpgradeMix,
@@ -213,7 +219,7 @@ impl Scenario {
             Mutation::LossUnasked => (Self::FailoverBehind, sync),
             Mutation::TimeIgnored => (Self::ScheduledCalm, off),
             Mutation::TagUnheard => (Self::TagAndDie, off),
-            Mutation::SecondBehind | Mutation::SecondAlone => (Self::UpgradeStep, sync),
+            Mutation::TargetBehind | Mutation::TargetAlone => (Self::UpgradeStep, sync),
             Mutation::PromotionAwaitsReaders => (Self::ReadersAndDie, off),
             Mutation::FollowerAwaitsReaders => (Self::ReadersAndDie, sync),
             Mutation::ReceiverAwaited => (Self::ReceiverAndDie, sync),
@@ -232,6 +238,15 @@ impl Scenario {
         let long = 9_000;
         match self {
             Self::Mix => mix(mode, dice),
+            Self::Procedure(case) => vec![(3_000, F::Procedure(case))],
+            Self::ProcedureMix => {
+                let faults = if dice.chance(50) {
+                    mix(mode, dice)
+                } else {
+                    Vec::new()
+                };
+                [faults, vec![(3_000, F::Procedure(Case::random(dice)))]].concat()
+            }
             Self::UpgradeStep => super::upgrade::scenario(dice),
             Self::UpgradeMix => {
                 let mut faults = [super::upgrade::scenario(dice), mix(mode, dice)].concat();

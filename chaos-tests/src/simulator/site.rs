@@ -7,7 +7,8 @@ use super::postgres::{Pg, Proc};
 use super::random::Dice;
 use super::world::World;
 use super::{operator, streams};
-use matriarch::cluster::{Act, Epoch, WalEnd};
+use matriarch::cluster::{Epoch, SiteToken, WalEnd};
+use matriarch::procedure::site_switch;
 
 /// The other site's host in `standby_cluster`.
 pub const HOST: &str = "remote";
@@ -122,10 +123,12 @@ pub fn promote(world: &mut World, with_token: bool) {
     if !world.agreed().config.contains(SETTING) {
         return;
     }
-    operator::order(world, |world, leader, state| {
-        let arrived = operator::judge(world, leader, |view| end.is_none_or(|end| view.has_received(end)))?;
-        let config = state.config.replace(SETTING, "");
-        (arrived && state.primacy.is_standby()).then_some(Act::PromoteCluster { config, end })
+    let token = end.map(|end| SiteToken {
+        system_id: super::daemon::SYSTEM,
+        end,
+    });
+    operator::request(world, |view| {
+        site_switch::promote(view, token, view.state.config.replace(SETTING, ""))
     });
     world.soon(100, 101, Event::Fault(Fault::PromoteCluster(with_token)));
 }

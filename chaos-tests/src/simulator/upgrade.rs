@@ -1,7 +1,7 @@
-//! Major upgrades: the second servers' data, the change of places, and an operator who takes every step that is offered.
+//! Major upgrades: the data of the target instances, the cutover, and an operator who takes every step that is offered.
 //!
-//! Which step is accepted, what a node owes its second server and when it exchanges its data is the product's judgement. A second
-//! server is modelled as its log alone: logical replication and pg_upgrade both give it the primary's records, at positions of its own.
+//! Which step is accepted, what a node does with its target instance and when it exchanges its data is decided by the product. A target
+//! instance is modelled as its log alone: logical replication and pg_upgrade both give it the primary's records, at positions of its own.
 
 use super::events::{Event, Message};
 use super::faults::{Fault, Who};
@@ -12,21 +12,21 @@ use super::postgres::{Pg, Proc};
 use super::random::Dice;
 use super::world::World;
 use super::{daemon, operator};
-use matriarch::cluster::{Incarnation, Revision, Upgrade, UpgradeOrder};
-use matriarch::decide::upgrade::{SecondDuty, second_duty, why_not_ready};
-use matriarch::node::core::{OperationResult, Slot, VersionChange};
+use matriarch::cluster::{Failure, Incarnation, Revision, TargetPrimary, Upgrade, UpgradeOrder};
+use matriarch::node::core::{OperationResult, Slot, TargetWork, VersionChange};
+use matriarch::procedure::upgrade::duty::{
+    Disposal, Stage, TargetDuty, TargetObservation, TargetOutcome, TargetRecord,
+};
+use matriarch::procedure::upgrade::why_not_ready;
 use std::collections::HashSet;
 
-/// The second server of a node; it is on disk.
+/// The target instance of a node; it is on disk.
 #[derive(Clone, Debug)]
-pub struct Second {
+pub struct Target {
     pub pg: Pg,
-    since: Revision,
-    copy: Incarnation,
-    /// The timeline of the local primary on which its slots are good, if it follows that.
-    leads: Option<u32>,
-    /// The copy that it is a standby of.
-    of: Option<Incarnation>,
+    record: TargetRecord,
+    /// The timeline of the local primary on which its slots are valid.
+    slots_on: Option<u32>,
 }
 
 /// A moment in an upgrade.
@@ -88,118 +88,166 @@ fn reach(world: &mut World, n: usize, step: Step) {
 /// The operator's next step.
 pub fn operate(world: &mut World, in_place: u64) {
     let to = world.nodes[Who::Primary.node(world)].pg.system.1 + 1;
-    let step = match world.agreed().upgrade.clone() {
+    let step = match world.agreed().upgrade().cloned() {
         Some(_) if world.dice.chance(8) => UpgradeOrder::Finish,
-        Some(upgrade) if !upgrade.is_in_place() => UpgradeOrder::Switch {
-            back: upgrade.is_back,
+        Some(upgrade) => UpgradeOrder::Cutover {
+            rollback: upgrade.is_cut_over(),
         },
-        _ if world.dice.chance(in_place) => UpgradeOrder::InPlace { to },
-        _ => UpgradeOrder::Start { to, port: None },
+        None => UpgradeOrder::Start {
+            to,
+            port: None,
+            in_place: world.dice.chance(in_place),
+        },
     };
     operator::upgrade(world, &step);
     world.soon(50, 900, Event::Fault(Fault::Upgrade(in_place)));
-}
-
-/// P5: an upgrade in place has ended or failed, any other is ready unless the primary's node has lost the way back.
-pub fn is_well(world: &World) -> bool {
-    let state = world.agreed();
-    state
-        .upgrade
-        .as_ref()
-        .is_none_or(|upgrade| match upgrade.is_in_place() {
-            _ if upgrade.switching => false,
-            true => !upgrade.is_back,
-            false => {
-                why_not_ready(upgrade, state).is_none()
-                    || upgrade.is_back && world.nodes[Who::Primary.node(world)].second.is_none()
-            }
-        })
 }
 
 fn ask(world: &mut World, n: usize, step: UpgradeOrder) {
     world.send(n, Who::Leader.node(world), Message::Upgrade(step));
 }
 
-/// One look of the task that keeps the second server.
-pub fn keep(world: &mut World, n: usize) {
+/// The result of an operation that takes no time, and that every node runs even without an upgrade.
+pub fn at_once(world: &World, n: usize, duty: &TargetDuty) -> Option<TargetOutcome> {
+    let target = world.nodes[n].target.as_ref();
+    match duty {
+        TargetDuty::Inspect => Some(TargetOutcome::Found(TargetObservation {
+            exists: target.is_some(),
+            data: Ok(target.map(|target| (target.pg.system.0, target.pg.timeline()))),
+            record: Ok(target.map(|target| target.record)),
+        })),
+        TargetDuty::CleanUp { disposal: None, .. } => Some(TargetOutcome::Done),
+        _ => None,
+    }
+}
+
+/// Carries out an operation on the target instance.
+pub fn work(world: &mut World, n: usize, id: u64, work: &TargetWork) {
+    let outcome = match (&work.duty, &work.upgrade) {
+        (
+            TargetDuty::CleanUp {
+                disposal: Some(Disposal::Keep(why)),
+                ..
+            },
+            _,
+        ) => return daemon::finish(world, n, Slot::Auxiliary, OperationResult::Failed(why.clone())),
+        (TargetDuty::CleanUp { .. } | TargetDuty::Discard, _) => {
+            discard(world, n);
+            TargetOutcome::Done
+        }
+        (TargetDuty::Build | TargetDuty::Refill, Some(upgrade)) => {
+            build(world, n, upgrade);
+            TargetOutcome::Done
+        }
+        (TargetDuty::Replicate(_), _) if !has_slots(world, n) => TargetOutcome::Stranded,
+        (TargetDuty::Replicate(_), Some(upgrade)) => {
+            apply_rows(world, n);
+            announce(world, n, upgrade);
+            TargetOutcome::Follows(Some(0))
+        }
+        (TargetDuty::Clone(source, _) | TargetDuty::Link(source), Some(upgrade)) => {
+            discard(world, n);
+            if !follow(world, n, upgrade, source) {
+                return again(world, n, id, 10 * POLL, 0);
+            }
+            TargetOutcome::Done
+        }
+        (TargetDuty::Follow(source, _), Some(upgrade)) if !follow(world, n, upgrade, source) => {
+            TargetOutcome::Waits
+        }
+        (TargetDuty::Follow(..) | TargetDuty::Announce, Some(upgrade)) => {
+            announce(world, n, upgrade);
+            TargetOutcome::Follows(None)
+        }
+        _ => TargetOutcome::Done,
+    };
+    daemon::finish(world, n, Slot::Auxiliary, OperationResult::Target(outcome));
+}
+
+/// P3: a node's only copy of the agreed data is never removed.
+fn discard(world: &mut World, n: usize) {
+    let agreed = world.agreed().system_id;
     let node = &mut world.nodes[n];
-    let state = node.state.clone();
-    let has_agreed = |pg: &Pg| pg.present && Some(pg.system.0) == state.system_id;
-    if node.witness
-        || node.second.as_ref().is_some_and(|second| has_agreed(&second.pg)) && !has_agreed(&node.pg)
+    let has_agreed = |pg: &Pg| Some(pg.system.0) == agreed;
+    let is_counted = |target: &Target| has_agreed(&target.pg) && node.state.system_id == agreed;
+    if node.target.take().as_ref().is_some_and(is_counted) && !has_agreed(&node.pg) {
+        world.break_promise(format!("P3: {n} removes its only copy of the current data"));
+    }
+}
+
+fn has_slots(world: &World, n: usize) -> bool {
+    let node = &world.nodes[n];
+    node.target
+        .as_ref()
+        .is_some_and(|target| target.slots_on == Some(node.pg.timeline().0))
+}
+
+fn record(world: &mut World, generation: Revision, of: Option<Incarnation>) -> TargetRecord {
+    TargetRecord {
+        generation,
+        stage: Stage::Follows,
+        copy: Incarnation(1_000 + world.fresh()),
+        leads: of.is_none(),
+        of,
+    }
+}
+
+/// Builds the primary's target instance, or refills it on a new timeline.
+fn build(world: &mut World, n: usize, upgrade: &Upgrade) {
+    let record = record(world, upgrade.generation, None);
+    let (fresh, node) = (world.fresh(), &mut world.nodes[n]);
+    let pg = match node.target.take().filter(|_| upgrade.is_cut_over()) {
+        None => Pg {
+            system: (1_000 + fresh, upgrade.target),
+            ..Pg::new()
+        },
+        Some(Target { mut pg, .. }) => {
+            let timeline = pg.target() + 1;
+            pg.histories.insert(timeline, (pg.timeline().0, pg.end().lsn.0));
+            pg.write(fresh, timeline, 96, node.state.epoch);
+            pg
+        }
+    };
+    node.target = Some(Target {
+        pg,
+        record,
+        slots_on: Some(node.pg.timeline().0),
+    });
+    reach(world, n, Step::Made);
+}
+
+fn announce(world: &mut World, n: usize, upgrade: &Upgrade) {
+    let Some(Target { pg, record, .. }) = &world.nodes[n].target else {
+        return;
+    };
+    let (member, copy) = (world.nodes[n].name.clone(), record.copy);
+    if upgrade.standbys.get(&member) == Some(&copy)
+        || upgrade
+            .primary
+            .as_ref()
+            .is_some_and(|primary| primary.copy == copy)
     {
         return;
     }
-    node.second
-        .take_if(|second| Some(second.since) != state.upgrade.as_ref().map(|upgrade| upgrade.since));
-    let Some(upgrade) = &state.upgrade else { return };
-    match second_duty(upgrade, &state, &node.name, node.gate.is_some()) {
-        SecondDuty::Wait | SecondDuty::Vouch | SecondDuty::WriteOut => {}
-        SecondDuty::Discard => node.second = None,
-        SecondDuty::Conclude => ask(world, n, UpgradeOrder::Finish),
-        SecondDuty::Lead => lead(world, n, upgrade),
-        SecondDuty::Follow | SecondDuty::Link => follow(world, n, upgrade),
-    }
-}
-
-fn lead(world: &mut World, n: usize, upgrade: &Upgrade) {
-    let (fresh, node) = (world.fresh(), &mut world.nodes[n]);
-    let leads = Some(node.pg.timeline().0);
-    if node
-        .second
-        .as_ref()
-        .is_none_or(|second| second.leads != leads || second.since != upgrade.since)
-    {
-        let pg = match (node.second.take(), upgrade.is_back) {
-            (_, false) => Pg {
-                system: (1_000 + fresh, upgrade.to),
-                ..Pg::new()
-            },
-            (None, true) => return,
-            (Some(Second { mut pg, .. }), true) => {
-                let timeline = pg.target() + 1;
-                pg.histories.insert(timeline, (pg.timeline().0, pg.end().lsn.0));
-                pg.write(fresh, timeline, 96, node.state.epoch);
-                pg
-            }
-        };
-        node.second = Some(Second {
-            pg,
-            since: upgrade.since,
-            copy: Incarnation(1_000 + fresh),
-            leads,
-            of: None,
-        });
-        reach(world, n, Step::Made);
-    }
-    apply_rows(world, n);
-    let (member, second) = (
-        world.nodes[n].name.clone(),
-        world.nodes[n].second.as_ref().expect("it was made"),
-    );
-    if upgrade
-        .leader
-        .as_ref()
-        .is_none_or(|leader| leader.copy != second.copy)
-    {
-        let leads = (second.pg.system.0, second.pg.timeline());
-        ask(
-            world,
-            n,
-            UpgradeOrder::Ready {
+    let step = match record.of {
+        Some(of) => UpgradeOrder::StandbyReady { member, copy, of },
+        None => UpgradeOrder::PrimaryReady(
+            TargetPrimary {
                 member,
-                since: upgrade.since,
-                copy: second.copy,
-                leads,
+                system_id: pg.system.0,
+                timeline: pg.timeline(),
+                copy,
             },
-        );
-    }
+            record.generation,
+        ),
+    };
+    ask(world, n, step);
 }
 
-/// The second server gets what the first one has flushed.
+/// The target instance gets what the first one has flushed.
 fn apply_rows(world: &mut World, n: usize) {
     let node = &mut world.nodes[n];
-    let Some(Second { pg, .. }) = &mut node.second else {
+    let Some(Target { pg, .. }) = &mut node.target else {
         return;
     };
     let known: HashSet<u64> = pg.log.iter().map(|record| record.id).collect();
@@ -212,7 +260,7 @@ fn apply_rows(world: &mut World, n: usize) {
     (pg.flushed, pg.replayed) = (pg.log.len(), pg.log.len());
 }
 
-/// The second server of `from`, if it is this copy and `n` reaches it.
+/// The target instance of `from`, if it is this copy and `n` reaches it.
 fn source(world: &World, n: usize, from: usize, copy: Incarnation) -> Option<Pg> {
     let reaches = n != from
         && world.nodes[n].up
@@ -220,98 +268,83 @@ fn source(world: &World, n: usize, from: usize, copy: Incarnation) -> Option<Pg>
         && world.net.connects(n, from)
         && !world.net.starved[n];
     world.nodes[from]
-        .second
+        .target
         .as_ref()
-        .filter(|second| reaches && second.copy == copy)
-        .map(|second| second.pg.clone())
+        .filter(|target| reaches && target.record.copy == copy)
+        .map(|target| target.pg.clone())
 }
 
-fn follow(world: &mut World, n: usize, upgrade: &Upgrade) {
-    let Some(leader) = &upgrade.leader else { return };
-    let from = place(&world.nodes[n].state, &leader.member);
+/// Copies the log of the primary's target instance; returns whether that was reachable.
+fn follow(world: &mut World, n: usize, upgrade: &Upgrade, primary: &TargetPrimary) -> bool {
+    let from = place(&world.nodes[n].state, &primary.member);
     let has_tables = !upgrade.is_in_place()
         || world.nodes[n].pg.present && world.nodes[n].pg.log == world.nodes[from].pg.log;
-    let Some(pg) = source(world, n, from, leader.copy).filter(|_| has_tables) else {
-        return;
-    };
-    let known = world.nodes[n]
-        .second
-        .take()
-        .filter(|second| second.of == Some(leader.copy));
-    let copy = known.map(|second| second.copy).unwrap_or_else(|| {
-        reach(world, n, Step::Copied);
-        Incarnation(1_000 + world.fresh())
-    });
-    world.nodes[n].second = Some(Second {
-        pg,
-        since: upgrade.since,
-        copy,
-        leads: None,
-        of: Some(leader.copy),
-    });
-    let member = world.nodes[n].name.clone();
-    if upgrade.ready.get(&member) != Some(&copy) {
-        ask(
-            world,
-            n,
-            UpgradeOrder::Follows {
-                member,
-                copy,
-                of: leader.copy,
-            },
-        );
-    }
-}
-
-/// The last rows reach the second server, and no more of its standbys than must have them. Returns whether they did.
-fn confirm(world: &mut World, n: usize, change: &VersionChange) -> bool {
-    let (node, leader) = (&world.nodes[n], change.upgrade.leader.as_ref());
-    let follows = node
-        .second
-        .as_ref()
-        .filter(|second| second.leads == Some(node.pg.timeline().0));
-    let Some(copy) = follows
-        .map(|second| second.copy)
-        .filter(|copy| leader.is_some_and(|leader| leader.copy == *copy))
-    else {
+    let Some(pg) = source(world, n, from, primary.copy).filter(|_| has_tables) else {
         return false;
     };
-    if world.mutation != Mutation::SecondBehind {
+    let old = world.nodes[n].target.take();
+    if old.as_ref().is_some_and(|old| !pg.log.starts_with(&old.pg.log)) {
+        world.break_promise(format!(
+            "P3: the target instance of {n} follows with diverged WAL"
+        ));
+    }
+    let known = old
+        .map(|old| old.record)
+        .filter(|record| record.of == Some(primary.copy));
+    let record = known.unwrap_or_else(|| {
+        reach(world, n, Step::Copied);
+        record(world, upgrade.generation, Some(primary.copy))
+    });
+    world.nodes[n].target = Some(Target {
+        pg,
+        record,
+        slots_on: None,
+    });
+    true
+}
+
+/// The last rows reach the target instance, and no more of its standbys than must have them. Returns whether they did.
+fn confirm(world: &mut World, n: usize, change: &VersionChange) -> bool {
+    let agreed = change.upgrade.primary.as_ref().map(|primary| primary.copy);
+    let own = world.nodes[n].target.as_ref().map(|target| target.record.copy);
+    let Some(copy) = own.filter(|_| own == agreed && has_slots(world, n)) else {
+        return false;
+    };
+    if world.mutation != Mutation::TargetBehind {
         apply_rows(world, n);
     }
-    let mut missing = if world.mutation == Mutation::SecondAlone {
+    let mut missing = if world.mutation == Mutation::TargetAlone {
         0
     } else {
         change.standbys
     };
     for other in 0..world.nodes.len() {
         if let Some(pg) = source(world, other, n, copy).filter(|_| missing > 0)
-            && change.upgrade.ready.contains_key(&world.nodes[other].name)
-            && let Some(second) = world.nodes[other]
-                .second
+            && change.upgrade.standbys.contains_key(&world.nodes[other].name)
+            && let Some(target) = world.nodes[other]
+                .target
                 .as_mut()
-                .filter(|second| second.of == Some(copy))
+                .filter(|target| target.record.of == Some(copy))
         {
-            second.pg = pg;
+            target.pg = pg;
             missing -= 1;
         }
     }
     missing == 0
 }
 
-/// The primary stops, and has the cluster agree that its second server goes on.
+/// The primary stops, and has the cluster agree that its target instance goes on.
 pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChange, stage: u8) {
     const COMPLETE: u8 = 100;
     let node = &world.nodes[n];
-    let (member, state, upgrade) = (node.name.clone(), node.state.clone(), &change.upgrade);
+    let (state, upgrade) = (node.state.clone(), &change.upgrade);
     let is_ready = state
-        .upgrade
-        .as_ref()
+        .upgrade()
         .is_some_and(|now| why_not_ready(now, &state).is_none());
     let is_agreed = node
-        .second
+        .target
         .as_ref()
-        .is_some_and(|second| Some(second.pg.system.0) == state.system_id);
+        .is_some_and(|target| Some(target.pg.system.0) == state.system_id);
     let is_clean = node.pg.stopping.is_some();
     let next = match (stage, node.pg.proc) {
         (0 | 1, Proc::Primary) => {
@@ -333,7 +366,9 @@ pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChan
         }
         (0 | 1, _) => None,
         (2, _) if upgrade.is_in_place() => {
-            lead(world, n, upgrade);
+            build(world, n, upgrade);
+            apply_rows(world, n);
+            announce(world, n, upgrade);
             Some((POLL, 3))
         }
         (2, _) => confirm(world, n, change).then_some((POLL, COMPLETE)),
@@ -343,7 +378,6 @@ pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChan
                 world,
                 n,
                 UpgradeOrder::Complete {
-                    member: member.clone(),
                     epoch: change.epoch,
                     standbys: change.standbys,
                 },
@@ -358,22 +392,19 @@ pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChan
         return again(world, n, id, us, stage);
     }
     let why = format!("it has failed at stage {stage}");
-    ask(
+    ask(world, n, UpgradeOrder::Abandon(change.epoch, why.clone()));
+    daemon::finish(
         world,
         n,
-        UpgradeOrder::Failed {
-            member,
-            since: upgrade.since,
-            why: why.clone(),
-        },
+        Slot::Main,
+        OperationResult::Failed(Failure::Transient(why)),
     );
-    daemon::finish(world, n, Slot::Main, OperationResult::Failed(why));
 }
 
 /// The two data directories change places; the node learns of it a moment later.
-pub fn exchange(world: &mut World, n: usize, id: u64, since: Revision, stage: u8) {
+pub fn exchange(world: &mut World, n: usize, id: u64, generation: Revision, stage: u8) {
     let (fresh, node) = (world.fresh(), &mut world.nodes[n]);
-    let next = match (stage, &mut node.second) {
+    let next = match (stage, &mut node.target) {
         (0, _) => {
             reach(world, n, Step::Exchanging);
             1
@@ -387,13 +418,19 @@ pub fn exchange(world: &mut World, n: usize, id: u64, since: Revision, stage: u8
                 world,
                 n,
                 Slot::Main,
-                OperationResult::Failed("there is no second server".to_owned()),
+                OperationResult::Failed(Failure::transient("there is no target instance")),
             );
         }
-        (1, Some(second)) => {
-            std::mem::swap(&mut node.pg, &mut second.pg);
-            (second.since, second.copy, second.of) = (since, Incarnation(1_000 + fresh), None);
-            second.leads = second.leads.map(|_| node.pg.timeline().0);
+        (1, Some(target)) => {
+            std::mem::swap(&mut node.pg, &mut target.pg);
+            target.record = TargetRecord {
+                generation,
+                stage: Stage::Exchanged,
+                copy: Incarnation(1_000 + fresh),
+                of: None,
+                ..target.record
+            };
+            target.slots_on = target.slots_on.map(|_| node.pg.timeline().0);
             daemon::excuse(world, n);
             reach(world, n, Step::Exchanged);
             2

@@ -54,6 +54,7 @@ pub struct World {
     pub archive: super::archive::Archive,
     /// The other site, if this is a standby cluster at the start.
     pub site: Option<super::site::Site>,
+    pub procedures: super::procedure::Watch,
     pub healed: bool,
     pub trace: bool,
     pub events: u64,
@@ -92,6 +93,7 @@ impl World {
             snapshot: None,
             archive: Default::default(),
             site: None,
+            procedures: Default::default(),
             healed: false,
             trace,
             events: 0,

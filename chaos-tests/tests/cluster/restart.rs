@@ -196,24 +196,50 @@ async fn a_new_copy_comes_from_the_primary_where_that_is_asked_for() {
     }
 }
 
-/// Every server is a new one, and primacy has moved once.
+/// Every server is a new one and primacy has moved once, although the command was interrupted and a daemon was killed.
 #[tokio::test]
 async fn a_rolling_restart_is_one_switchover() {
-    let cluster = TestCluster::grown(3, Options::calm()).await;
-    let started = async |node: usize| cluster.told(node, "/postmaster_start_time").await;
+    let mut cluster = TestCluster::grown(3, Options::calm()).await;
+    let primary = cluster.await_whole(FORM_S).await;
     let mut before = Vec::new();
     for node in 0..3 {
-        before.push(started(node).await);
+        before.push(cluster.told(node, "/postmaster_start_time").await);
     }
-    let file = cluster.nodes[0].file();
-    let file = file.display().to_string();
+    let file = cluster.nodes[primary].file().display().to_string();
     let words = ["-c", &file, "restart", "--rolling", "--force"];
-    let (code, text) = matriarch(&words).await;
-    assert_eq!(code, 0, "{text}");
-    assert_eq!(text.matches("Success: restart on member").count(), 3, "{text}");
-    assert_eq!(text.matches("Success: switchover from").count(), 1, "{text}");
-    cluster.await_whole(RETURN_S).await;
+    let command = std::process::Command::new(matriarch_chaos::node::matriarch_binary())
+        .args(words)
+        .stdout(std::process::Stdio::null())
+        .spawn();
+    let mut command = command.unwrap();
+    let has_begun = async || {
+        cluster
+            .nodes
+            .iter()
+            .any(|node| node.log().contains("asks for a restart"))
+    };
+    cluster
+        .until("the first member restarts", RETURN_S, has_begun)
+        .await;
+    command.kill().unwrap();
+    command.wait().unwrap();
+    let switchover = format!(r#"{{"leader": "{}"}}"#, cluster.nodes[primary].name);
+    for (path, body) in [("/switchover", switchover.as_str()), ("/rolling-restart", "{}")] {
+        let (status, text) = cluster.nodes[primary].rest.order("POST", path, body).await;
+        assert!(
+            status == 409 && text.contains("(rolling-restart) is in progress"),
+            "{path}: {status} {text}"
+        );
+    }
+    let last = cluster.others(primary)[1];
+    cluster.nodes[last].kill_daemon();
+    cluster.nodes[last].start();
+    let (code, text) = matriarch(&["-c", &file, "procedure", "watch"]).await;
+    assert!(code == 0 && text.contains("Success: restarted: "), "{text}");
+    let next = cluster.await_whole(RETURN_S).await;
+    assert_ne!(next, primary);
+    assert_eq!(cluster.told(next, "/timeline").await, "2");
     for (node, before) in before.iter().enumerate() {
-        assert_ne!(started(node).await, *before);
+        assert_ne!(cluster.told(node, "/postmaster_start_time").await, *before);
     }
 }

@@ -128,7 +128,7 @@ async fn a_second_site_follows_loses_its_leader_and_changes_places_with_the_firs
     };
     assert_eq!(order("1:1:0/1").await.0, 412, "the token of another database");
     let (code, why) = order(&token).await;
-    assert_eq!(code, 200, "{why}");
+    assert_eq!(code, 202, "{why}");
     let primary = second.await_primary(FAILOVER_S, |_| true).await;
     assert_eq!(primary, next);
     second.nodes[primary]
@@ -184,7 +184,7 @@ async fn a_second_site_follows_the_current_primary_and_is_rebuilt_by_one_command
         .rest
         .order("POST", "/promote-cluster", r#"{"without_token": true}"#)
         .await;
-    assert_eq!(code, 200, "{why}");
+    assert_eq!(code, 202, "{why}");
     let promoted = second.await_whole(FORM_S).await;
     second.nodes[promoted]
         .postgres

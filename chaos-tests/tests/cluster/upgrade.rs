@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// The newest version that this program knows.
 const NEWEST: u32 = 18;
-/// Ten times what second servers take until they follow.
+/// Ten times what target instances take until they follow.
 const READY_S: u64 = 240;
 
 /// An upgrade as its operator sees it.
@@ -31,7 +31,7 @@ impl Operator {
 
     async fn await_ready(&self, cluster: &TestCluster) {
         cluster
-            .until("the second servers follow", READY_S, async || {
+            .until("the target instances follow", READY_S, async || {
                 self.try_say("status").await.1.contains("\nReady")
             })
             .await;
@@ -111,7 +111,7 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
         .for_each(|node| include_settings(&node.data_dir(), ""));
     ask(&cluster, "CREATE UNLOGGED TABLE cache AS SELECT 1 AS r").await;
     operator
-        .is_refused("switch --force", "no upgrade is under way")
+        .is_refused("cutover --force", "no upgrade is in progress")
         .await;
     let primary = cluster.await_whole(FORM_S).await;
     let sql = async |text: &str| cluster.nodes[primary].postgres.sql(text).await;
@@ -129,10 +129,30 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
          OWNER TO app; ALTER TABLE forced ENABLE ROW LEVEL SECURITY; ALTER TABLE forced FORCE ROW LEVEL SECURITY")
         .await
         .unwrap();
+    // Only pg_upgrade objects to this table. The upgrade ends after one copy, and the schema is not left frozen.
+    sql("CREATE TABLE odd (procedures regproc[])").await.unwrap();
+    operator
+        .is_refused(
+            &format!("start --to {new}"),
+            &format!("Failed: the cluster stays on PostgreSQL {old}: pg_upgrade"),
+        )
+        .await;
+    assert_eq!(cluster.nodes[primary].log().matches("step 2 of 6").count(), 1);
+    sql("DROP TABLE odd").await.unwrap();
     let crowd = Crowd::gather(&cluster).await;
     println!("{}", operator.say(&format!("start --to {new}")).await);
+    let rest = &cluster.nodes[primary].rest;
+    let scheduled = format!(
+        r#"{{"leader": "{}", "scheduled_at": "2099-01-01T00:00+00"}}"#,
+        cluster.nodes[primary].name
+    );
+    assert_eq!(rest.order("POST", "/switchover", &scheduled).await.0, 202);
     operator
-        .is_refused(&format!("start --to {new}"), "under way already")
+        .is_refused("cutover --force", "a switchover is scheduled")
+        .await;
+    assert_eq!(rest.order("DELETE", "/switchover", "").await.0, 200);
+    operator
+        .is_refused(&format!("start --to {new}"), "(upgrade) is in progress")
         .await;
     sql("REVOKE TEMP ON DATABASE postgres FROM PUBLIC; GRANT CREATE ON DATABASE postgres TO app")
         .await
@@ -157,21 +177,21 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
         .await
         .unwrap();
     sql("CREATE DATABASE late").await.unwrap();
-    let (_, refused) = operator.try_say("switch --force").await;
+    let (_, refused) = operator.try_say("cutover --force").await;
     assert!(refused.contains("the database late was created"), "{refused}");
     sql("DROP DATABASE late").await.unwrap();
     let hba = cluster.nodes[primary].data_dir().join("pg_hba.conf");
     let rules = std::fs::read_to_string(&hba).unwrap();
     std::fs::write(&hba, format!("{rules}local all all crypt\n")).unwrap();
     operator
-        .is_refused("switch --force", "would not start with the pg_hba.conf")
+        .is_refused("cutover --force", "would not start with the pg_hba.conf")
         .await;
     std::fs::write(&hba, rules).unwrap();
     let mut changed = 0;
     for (step, expected) in [
-        ("switch --force --verify", new),
-        ("back --force --verify", old),
-        ("switch --force", new),
+        ("cutover --force --verify", new),
+        ("rollback --force --verify", old),
+        ("cutover --force", new),
     ] {
         println!("{}", operator.say("status").await);
         let before = cluster.await_whole(RETURN_S).await;
@@ -204,14 +224,18 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
         let rows = cluster.nodes[primary].postgres.sql(rows).await;
         assert_eq!(rows, Ok(format!("{changed} {changed} false")));
     }
-    // A node that cannot read what its second server holds removes nothing.
+    // A node that cannot read what its target instance holds removes nothing.
     let damaged = cluster.others(cluster.await_whole(RETURN_S).await)[1];
     let node = &cluster.nodes[damaged];
     std::fs::write(node.dir.join("raft/second/second.json"), "{").unwrap();
-    println!("{}", operator.say("finish --force").await);
+    let (code, said) = operator.try_say("finish --force").await;
+    assert!(
+        code == 3 && said.contains("Not verified") && said.contains("second.json"),
+        "{said}"
+    );
     let second = node.data_dir().with_extension("second");
     cluster
-        .until("its second server has stopped", RETURN_S, async || {
+        .until("its target instance has stopped", RETURN_S, async || {
             !second.join("postmaster.pid").exists()
         })
         .await;
@@ -228,7 +252,7 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
         })
         .await;
     operator
-        .is_refused("back --force", "no upgrade is under way")
+        .is_refused("rollback --force", "no upgrade is in progress")
         .await;
     // The old data is kept for a day.
     let retired = |node: usize| cluster.nodes[node].data_dir().with_extension("retired");
@@ -260,7 +284,7 @@ async fn the_way_back_is_made_anew_after_a_failover() {
         postgresql: "  config_dir: {dir}/etc\n".to_owned(),
         ..logical()
     };
-    // More than a second server asks for.
+    // More than a target instance asks for.
     options.shared_parameters.push("max_worker_processes: 90");
     let Some((mut cluster, operator, new)) = upgradable(options).await else {
         return;
@@ -277,7 +301,7 @@ async fn the_way_back_is_made_anew_after_a_failover() {
     ask(&cluster, tables).await;
     let crowd = Crowd::gather(&cluster).await;
     operator.say(&format!("start --to {new}")).await;
-    operator.say("switch --force").await;
+    operator.say("cutover --force").await;
     operator.await_ready(&cluster).await;
     let lost = cluster.await_whole(RETURN_S).await;
     let second = format!(
@@ -287,7 +311,7 @@ async fn the_way_back_is_made_anew_after_a_failover() {
     );
     plain::run("psql", &["-d", &second, "-c", "UPDATE parent SET r = 'b'"]);
     operator
-        .is_refused("back --force --verify", "public.parent has other rows")
+        .is_refused("rollback --force --verify", "public.parent has other rows")
         .await;
 
     cluster.nodes[lost].kill_whole();
@@ -296,7 +320,7 @@ async fn the_way_back_is_made_anew_after_a_failover() {
     cluster.nodes[lost].start();
     cluster.await_whole(RETURN_S).await;
     operator.await_ready(&cluster).await;
-    operator.say("back --force --verify").await;
+    operator.say("rollback --force --verify").await;
     crowd.await_flow(&cluster).await;
     assert_eq!(version(&cluster).await, plain::major());
     let found = "SELECT string_agg(r, '') || current_setting('work_mem') FROM parent JOIN parted USING (id)";
@@ -309,7 +333,7 @@ async fn the_way_back_is_made_anew_after_a_failover() {
         .demand_nothing_lost();
 }
 
-/// What second servers refuse is upgraded in place. Attempts that fail leave the old version as it was; in the one that succeeds no
+/// What target instances refuse is upgraded in place. Attempts that fail leave the old version as it was; in the one that succeeds no
 /// table is copied, and a standby can take over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_place_the_standbys_keep_their_tables() {
@@ -333,7 +357,13 @@ async fn in_place_the_standbys_keep_their_tables() {
     let start = format!("start --to {new} --in-place --force");
     // Only pg_upgrade finds that.
     operator
-        .is_refused(&start, "Failed, nothing was changed: pg_upgrade")
+        .is_refused(
+            &start,
+            &format!(
+                "Failed: the cluster stays on PostgreSQL {}: pg_upgrade",
+                plain::major()
+            ),
+        )
         .await;
     crowd.await_flow(&cluster).await;
     ask(&cluster, "DROP TABLE odd").await;
@@ -368,12 +398,9 @@ async fn in_place_the_standbys_keep_their_tables() {
     let keytab = cluster.nodes[1].data_dir().join("pg_server.keytab");
     std::fs::write(&keytab, [5, 2, 0xff]).unwrap();
     let foreign = cluster.nodes[1].data_dir().with_extension("upgrading");
-    operator.say("finish --force").await;
-    cluster
-        .until("the attempt is forgotten", RETURN_S, async || {
-            !cluster.nodes[1].dir.join("raft/second").exists()
-        })
-        .await;
+    let has_ended = async || operator.say("status").await.contains("No upgrade");
+    cluster.until("the attempt has ended", RETURN_S, has_ended).await;
+    assert!(!cluster.nodes[1].dir.join("raft/second").exists());
     std::fs::create_dir(&foreign).unwrap();
     operator.is_refused(&start, "the upgrade needs that name").await;
     std::fs::remove_dir(&foreign).unwrap();
@@ -418,10 +445,14 @@ async fn a_switch_survives_the_death_of_any_process() {
         let primary = cluster.await_whole(RETURN_S).await;
         let chance = u64::from(std::process::id()) + 7 * trial;
         let moment = Duration::from_millis(100 + 211 * chance % 3_200);
-        let back = operator.say("status").await.contains("upgrade back");
+        let back = operator.say("status").await.contains("upgrade rollback");
         let kill = chance % 3;
         println!("trial {trial}: back {back}, after {moment:?}, kill {kill}");
-        let step = if back { "back --force" } else { "switch --force" };
+        let step = if back {
+            "rollback --force"
+        } else {
+            "cutover --force"
+        };
         let switching = tokio::spawn({
             let operator = operator.clone();
             async move { operator.try_say(step).await }
@@ -441,10 +472,16 @@ async fn a_switch_survives_the_death_of_any_process() {
             tokio::time::sleep(Duration::from_secs(chance % 2 * 3)).await;
             cluster.nodes[primary].start();
         }
-        println!("{:?}", switching.await.unwrap());
+        let (code, said) = switching.await.unwrap();
+        println!("{code}: {said}");
         crowd.await_flow(&cluster).await;
         cluster.await_whole(RETURN_S).await;
         operator.await_ready(&cluster).await;
+        let has_moved = (version(&cluster).await == new) != back;
+        assert!(
+            code == 3 || has_moved == (code == 0),
+            "exit status {code} is not the outcome: {said}"
+        );
     }
     let (verdict, _) = crowd.judge(&cluster).await;
     verdict.across_versions().demand_nothing_lost();

@@ -65,7 +65,7 @@ function headline(explain, cluster) {
   const { activity } = explain.members.find((member) => member.name === primary) || {};
   if (activity) return ["warn", `${primary} is the primary: ${activity}.`];
   if (cluster.pause) return ["warn", `${primary} is the primary. The cluster is paused.`];
-  if (explain.upgrade) return ["", `${primary} is the primary. Major upgrade: ${explain.upgrade}.`];
+  if (explain.procedures) return ["", `${primary} is the primary. In progress: ${explain.procedures.join("; ")}.`];
   return ["", `${primary} is the primary.`];
 }
 

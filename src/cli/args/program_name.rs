@@ -13,12 +13,14 @@ pub enum ProgramName {
 }
 
 /// How a command ended that was able to run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CommandStatus {
     /// Everything that was asked for has been done.
     Success,
     /// A node or the user refused a part; the output says which.
     Refused,
+    /// It is not known whether the request was carried out.
+    Unknown,
 }
 
 impl ProgramName {
@@ -44,6 +46,8 @@ impl ProgramName {
     pub(crate) fn code(self, status: CommandStatus) -> u8 {
         match (self, status) {
             (Self::Matriarch, CommandStatus::Refused) => 1,
+            (Self::Matriarch, CommandStatus::Unknown) => 3,
+            (Self::Patronictl, CommandStatus::Unknown) => 1,
             _ => 0,
         }
     }

@@ -5,10 +5,8 @@ use super::site_switch::Change;
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::target::Target;
 use crate::cli::cluster::Cluster;
-use crate::cli::document::number;
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
-use crate::cluster::{Lsn, SiteToken, Timeline, WalEnd};
 use axum::http::Method;
 use clap::Args;
 use serde_json::{Map, Value, json};
@@ -67,26 +65,6 @@ impl DemoteCluster {
             path: "/config",
         };
         change.confirm(&cluster, self.force, console)?;
-        change.carry_out(&mut cluster, &body, console).await?;
-        match token(&cluster).await {
-            Some(token) => console.say(&format!(
-                "At the other site: matriarch promote-cluster --token {token}"
-            ))?,
-            None => console.note("note: its leader does not say up to where it has the log; list shows it"),
-        }
-        Ok(CommandStatus::Success)
+        change.carry_out(&mut cluster, &body, console).await
     }
-}
-
-/// Where the log of a cluster ends that has just been demoted: nothing can be added to it before the other one is promoted.
-async fn token(cluster: &Cluster) -> Option<SiteToken> {
-    let status = cluster.get_from(&cluster.leader()?, "/patroni").await.ok()?;
-    let location = status.get("xlog").map(|xlog| number(xlog, "replayed_location"));
-    Some(SiteToken {
-        system_id: cluster.system_id()?.parse().ok()?,
-        end: WalEnd {
-            timeline: Timeline(u32::try_from(number(&status, "timeline")).ok()?),
-            lsn: Lsn(location.filter(|lsn| *lsn > 0)?),
-        },
-    })
 }

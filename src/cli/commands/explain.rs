@@ -114,8 +114,8 @@ impl Explanation<'_> {
             let electing = explain_sync::electing(sync, holder.unwrap_or_default(), self.style);
             lines.extend(electing.into_iter().map(|line| ("Election", line)));
         }
-        if let Some(upgrade) = here.get("upgrade").and_then(Value::as_str) {
-            lines.push(("Upgrade", upgrade.to_owned()));
+        for procedure in array(here, "procedures").iter().filter_map(Value::as_str) {
+            lines.push(("Procedure", procedure.to_owned()));
         }
         for (name, line) in lines {
             let _ = writeln!(output, "{:<9} {line}", format!("{name}:"));

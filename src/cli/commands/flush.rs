@@ -1,6 +1,6 @@
 //! `flush`: cancels scheduled restarts or a scheduled switchover.
 
-use super::restart::unanswered;
+use super::restart::answered;
 use crate::cli::args::members::{MemberSelection, confirm_members};
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::role::Role;
@@ -65,31 +65,34 @@ impl Flush {
         };
         let members = selection.resolve(&cluster, console)?;
         confirm_members(console, self.force, "flush scheduled restarts of", &members, "")?;
-        let mut well = true;
+        let mut result = CommandStatus::Success;
         for member in &members {
-            let name = &member.name;
-            let line = if member.scheduled_restart {
-                let (line, success) = match cluster.send(member, &delete("/restart")).await {
-                    Ok(ApiResponse { status, text, .. }) if status >= 400 => (
-                        format!(
-                            "Failed: flush scheduled restart for member {name}, status code={status}, ({text})"
-                        ),
-                        false,
-                    ),
-                    Ok(_) => (
-                        format!("Success: flush scheduled restart for member {name}"),
-                        true,
-                    ),
-                    Err(error) => (unanswered("flush scheduled restart", name, error), false),
-                };
-                well &= success;
-                line
-            } else {
-                format!("No scheduled restart for member {name}")
-            };
-            console.say(&line)?;
+            let (name, action) = (&member.name, "flush scheduled restart");
+            if !member.scheduled_restart {
+                console.say(&format!("No scheduled restart for member {name}"))?;
+                continue;
+            }
+            match answered(
+                action,
+                name,
+                cluster.send(member, &delete("/restart")).await,
+                console,
+            )? {
+                Ok(ApiResponse {
+                    status: status @ 400..,
+                    text,
+                    ..
+                }) => {
+                    console.say(&format!(
+                        "Failed: {action} for member {name}, status code={status}, ({text})"
+                    ))?;
+                    result = result.max(CommandStatus::Refused);
+                }
+                Ok(_) => console.say(&format!("Success: {action} for member {name}"))?,
+                Err(status) => result = result.max(status),
+            }
         }
-        Ok(CommandStatus::from_success(well))
+        Ok(result)
     }
 }
 

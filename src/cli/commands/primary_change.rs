@@ -6,6 +6,7 @@ use crate::cli::cluster::{Cluster, Member};
 use crate::cli::error::CliError;
 use crate::cli::output::console::{Console, local_time};
 use crate::cli::output::rows::Format;
+use crate::cluster::OrderStatus;
 use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use serde_json::{Map, Value};
@@ -13,9 +14,6 @@ use std::time::Duration;
 
 /// Longer than a node takes to give up.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
-
-/// The key that accepts data loss, in the request and in the refusal that asks for it.
-const LOSS: &str = "accept_data_loss";
 
 /// Which of the two commands runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,13 +70,19 @@ impl SwitchoverCommand {
             self.confirm(&mut request, &cluster, console)?;
         }
         let mut reply = self.send(&cluster, &request, console).await?;
-        if reply.status == 412 && reply.text.contains(LOSS) && !request.accept_loss && !self.force {
+        if risks_loss(&reply) && !request.accept_loss && !self.force {
             console.say(&reply.text)?;
             if !console.confirm("Are you sure you want to accept that loss?")? {
                 return Err(self.aborted());
             }
             request.accept_loss = true;
             reply = self.send(&cluster, &request, console).await?;
+        }
+        if reply.outcome == Some(OrderStatus::Unknown) {
+            return Err(CliError::Unknown(format!(
+                "{}. Hint: `matriarch list` shows the primary",
+                reply.text
+            )));
         }
         if !matches!(reply.status, 200 | 202) {
             let word = match self.kind {
@@ -89,7 +93,7 @@ impl SwitchoverCommand {
                 "{word} failed, details: {}, {}",
                 reply.status, reply.text
             ))?;
-            if reply.text.contains(LOSS) {
+            if risks_loss(&reply) {
                 console.note("note: with --accept-data-loss the loss is accepted");
             }
             return Ok(CommandStatus::Refused);
@@ -112,13 +116,7 @@ impl SwitchoverCommand {
         let first = cluster.leader().or(to);
         let path = format!("/{}", self.kind.word());
         let body = Value::Object(request.body());
-        let api_request = ApiRequest {
-            method: Method::POST,
-            path: &path,
-            body: Some(&body),
-            request_timeout: REQUEST_TIMEOUT,
-            if_match: None,
-        };
+        let api_request = ApiRequest::order(Method::POST, &path, Some(&body), REQUEST_TIMEOUT);
         let _spinner = console.spinner(&format!("waiting for the {}", self.kind.word()));
         cluster.send_any(first.as_ref(), &api_request).await
     }
@@ -256,10 +254,18 @@ impl SwitchoverRequest {
             .filter_map(|(key, value)| Some((key.to_owned(), value.as_ref()?.as_str().into())))
             .collect();
         if self.accept_loss {
-            body.insert(LOSS.to_owned(), true.into());
+            body.insert("accept_data_loss".to_owned(), true.into());
         }
         body
     }
+}
+
+/// Whether the request was refused because it could lose commits.
+fn risks_loss(reply: &ApiResponse) -> bool {
+    matches!(
+        reply.outcome,
+        Some(OrderStatus::DataLoss | OrderStatus::NotCaughtUp)
+    )
 }
 
 fn candidates(cluster: &Cluster) -> Vec<String> {

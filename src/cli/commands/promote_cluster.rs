@@ -51,8 +51,7 @@ impl PromoteCluster {
             }
             None => consent(&cluster, self.without_token, console)?,
         };
-        change.carry_out(&mut cluster, &body, console).await?;
-        Ok(CommandStatus::Success)
+        change.carry_out(&mut cluster, &body, console).await
     }
 }
 

@@ -1,6 +1,6 @@
 //! `reinit`: replicas delete their data and copy it again.
 
-use super::restart::unanswered;
+use super::restart::answered;
 use crate::cli::args::members::{MemberSelection, confirm_members};
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::role::Role;
@@ -67,17 +67,17 @@ impl Reinit {
             ));
         }
         confirm_members(console, self.force, "reinitialize", &members, "")?;
-        let mut begun = Vec::new();
+        let (mut begun, mut result) = (Vec::new(), CommandStatus::Success);
         for member in &members {
-            if self.begin(&cluster, member, console).await? {
-                begun.push(member.clone());
+            match self.begin(&cluster, member, console).await? {
+                CommandStatus::Success => begun.push(member.clone()),
+                status => result = result.max(status),
             }
         }
-        let mut well = begun.len() == members.len();
         if self.wait {
-            well &= wait(&cluster, begun, console).await?;
+            result = result.max(CommandStatus::from_success(wait(&cluster, begun, console).await?));
         }
-        Ok(CommandStatus::from_success(well))
+        Ok(result)
     }
 
     /// Requests a new copy from one member; if it is busy, the user may have that operation stopped.
@@ -86,7 +86,7 @@ impl Reinit {
         cluster: &Cluster,
         member: &Member,
         console: &mut Console<'_>,
-    ) -> Result<bool, CliError> {
+    ) -> Result<CommandStatus, CliError> {
         let name = &member.name;
         let mut force = self.force;
         loop {
@@ -94,23 +94,20 @@ impl Reinit {
             if self.from_leader {
                 body.insert("from_leader".to_owned(), true.into());
             }
-            let request = ApiRequest {
-                method: Method::POST,
-                path: "/reinitialize",
-                body: Some(&Value::Object(body)),
-                request_timeout: REQUEST_TIMEOUT * 5,
-                if_match: None,
-            };
-            let reply = match cluster.send(member, &request).await {
+            let body = Value::Object(body);
+            let request = ApiRequest::order(Method::POST, "/reinitialize", Some(&body), REQUEST_TIMEOUT * 5);
+            let reply = match answered(
+                "reinitialize",
+                name,
+                cluster.send(member, &request).await,
+                console,
+            )? {
                 Ok(reply) => reply,
-                Err(error) => {
-                    console.say(&unanswered("reinitialize", name, error))?;
-                    return Ok(false);
-                }
+                Err(status) => return Ok(status),
             };
             if reply.status < 400 {
                 console.say(&format!("Success: reinitialize for member {name}"))?;
-                return Ok(true);
+                return Ok(CommandStatus::Success);
             }
             console.say(&format!(
                 "Failed: reinitialize for member {name}, status code={}, ({})",
@@ -121,7 +118,7 @@ impl Reinit {
                 || !is_busy
                 || !console.confirm("Do you want to stop that and reinitialize all the same?")?
             {
-                return Ok(false);
+                return Ok(CommandStatus::Refused);
             }
             force = true;
         }

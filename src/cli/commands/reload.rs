@@ -1,6 +1,6 @@
 //! `reload`: members read their node files again.
 
-use super::restart::unanswered;
+use super::restart::answered;
 use crate::cli::args::members::{MemberSelection, confirm_members};
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::role::Role;
@@ -9,7 +9,8 @@ use crate::cli::cluster::Cluster;
 use crate::cli::document::number;
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
-use crate::rest_client::{ApiRequest, ApiResponse, REQUEST_TIMEOUT};
+use crate::cluster::OrderStatus;
+use crate::rest_client::{ApiRequest, REQUEST_TIMEOUT};
 use axum::http::Method;
 use clap::Args;
 
@@ -50,41 +51,29 @@ impl Reload {
         let members = selection.resolve(&cluster, console)?;
         confirm_members(console, self.force, "reload", &members, "")?;
         let wait_s = loop_wait_s(&mut cluster).await;
-        let request = ApiRequest {
-            method: Method::POST,
-            path: "/reload",
-            body: None,
-            request_timeout: REQUEST_TIMEOUT,
-            if_match: None,
-        };
-        let mut well = true;
+        let request = ApiRequest::order(Method::POST, "/reload", None, REQUEST_TIMEOUT);
+        let mut result = CommandStatus::Success;
         for member in &members {
             let name = &member.name;
-            let (line, success) = match cluster.send(member, &request).await {
-                Ok(ApiResponse { status: 200, .. }) => {
-                    (format!("No changes to apply on member {name}"), true)
+            let reply = match answered("reload", name, cluster.send(member, &request).await, console)? {
+                Ok(reply) => reply,
+                Err(status) => {
+                    result = result.max(status);
+                    continue;
                 }
-                Ok(ApiResponse {
-                    status: 202, text, ..
-                }) if text.starts_with("not reloaded") => {
-                    (format!("Failed: reload for member {name}, {text}"), false)
-                }
-                Ok(ApiResponse { status: 202, .. }) => (
-                    format!(
-                        "Reload request received for member {name} and will be processed within {wait_s} seconds"
-                    ),
-                    true,
-                ),
-                Ok(ApiResponse { status, text, .. }) => (
-                    format!("Failed: reload for member {name}, status code={status}, ({text})"),
-                    false,
-                ),
-                Err(error) => (unanswered("reload", name, error), false),
             };
-            console.say(&line)?;
-            well &= success;
+            let (text, is_invalid) = (&reply.text, reply.outcome == Some(OrderStatus::NotReloaded));
+            console.say(&match reply.status {
+                _ if is_invalid => format!("Failed: reload for member {name}, {text}"),
+                200 => format!("No changes to apply on member {name}"),
+                202 => format!(
+                    "Reload request received for member {name} and will be processed within {wait_s} seconds"
+                ),
+                status => format!("Failed: reload for member {name}, status code={status}, ({text})"),
+            })?;
+            result = result.max(CommandStatus::from_success(reply.status < 300 && !is_invalid));
         }
-        Ok(CommandStatus::from_success(well))
+        Ok(result)
     }
 }
 

@@ -1,15 +1,16 @@
 //! `restart`: restarts PostgreSQL on members, now or at a scheduled time.
 
+use super::procedure;
 use crate::cli::args::members::{MemberSelection, confirm_members};
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::role::Role;
 use crate::cli::args::schedule;
 use crate::cli::args::target::Target;
 use crate::cli::cluster::{Cluster, Member};
-use crate::cli::document::{array, text};
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
-use crate::clock;
+use crate::cluster::OrderStatus;
+use crate::procedure::status::RunState;
 use crate::rest_client::{ApiRequest, ApiResponse, RequestError};
 use axum::http::Method;
 use clap::Args;
@@ -18,13 +19,6 @@ use std::time::Duration;
 
 /// Timeout for one member: a restart includes crash recovery, which may take long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
-
-/// Time that a member gets to stream again after its restart, ms: it may have much to replay.
-const STREAMS_MS: u64 = 600_000;
-/// How long a refused switchover is requested again, ms: a restarted standby needs time to verify its logical slots.
-const CANDIDATE_MS: u64 = 45_000;
-/// Interval of checks whether it does.
-const POLL: Duration = Duration::from_millis(200);
 
 /// Restart PostgreSQL on members.
 #[derive(Args, Debug)]
@@ -103,24 +97,29 @@ impl Restart {
                 "Can't schedule restart in the paused state".to_owned(),
             ));
         }
-        let body = Value::Object(self.body(at, &version));
+        let mut body = self.body(at, &version);
+        if self.rolling {
+            body.insert(
+                "members".to_owned(),
+                members.iter().map(|member| member.name.as_str()).collect(),
+            );
+            let status = procedure::run(
+                &mut cluster,
+                (Method::POST, "/rolling-restart", &body.into()),
+                |_| false,
+                console,
+            )
+            .await?;
+            return procedure::conclude(&status, RunState::Succeeded, console);
+        }
         // Replicas first: if one does not come back with the new settings, the primary is not restarted.
         members.sort_by_key(Member::leads);
-        let mut well = true;
-        let mut left = members.iter();
+        let (body, mut result, mut left) = (Value::Object(body), CommandStatus::Success, members.iter());
         while let Some(member) = left.next() {
-            let stays = !self.rolling || self.hand_over(&mut cluster, member, console).await?;
-            let mut outcome = match stays {
-                true => self.restart(&cluster, member, &body, console).await?,
-                false => Outcome::Failed,
-            };
-            if self.rolling && outcome == Outcome::Accepted && !streams(&mut cluster, &member.name).await {
-                console.say(&format!("Failed: {} does not stream again", member.name))?;
-                outcome = Outcome::Failed;
-            }
-            well &= outcome == Outcome::Accepted;
+            let (status, may_be_down) = self.restart(&cluster, member, &body, console).await?;
+            result = result.max(status);
             let names: Vec<&str> = left.clone().map(|member| member.name.as_str()).collect();
-            if outcome == Outcome::Failed && !names.is_empty() {
+            if may_be_down && !names.is_empty() {
                 let (names, away) = (names.join(", "), &member.name);
                 console.say(&format!(
                     "Not restarted: {names}, because {away} did not come back as it should"
@@ -128,7 +127,7 @@ impl Restart {
                 break;
             }
         }
-        Ok(CommandStatus::from_success(well))
+        Ok(result)
     }
 
     fn scheduled_at(&self, console: &mut Console<'_>) -> Result<Option<String>, CliError> {
@@ -162,60 +161,15 @@ impl Restart {
         body
     }
 
-    /// Has the primary hand over before it is restarted. A member that does not lead has nothing to hand over.
-    async fn hand_over(
-        &self,
-        cluster: &mut Cluster,
-        member: &Member,
-        console: &mut Console<'_>,
-    ) -> Result<bool, CliError> {
-        cluster.refresh().await?;
-        let leads = cluster.leader().is_some_and(|leader| leader.name == member.name);
-        if !leads || cluster.members().len() < 2 {
-            return Ok(true);
-        }
-        let body = serde_json::json!({"leader": member.name});
-        let request = ApiRequest {
-            method: Method::POST,
-            body: Some(&body),
-            request_timeout: REQUEST_TIMEOUT,
-            ..ApiRequest::get("/switchover")
-        };
-        let reply = {
-            let _spinner = console.spinner("waiting for the switchover");
-            let begun = clock::now();
-            loop {
-                let reply = cluster.send_any(Some(member), &request).await?;
-                if reply.status != 412 || clock::now().since(begun) >= CANDIDATE_MS {
-                    break reply;
-                }
-                tokio::time::sleep(5 * POLL).await;
-            }
-        };
-        let done = reply.status == 200;
-        let word = if done { "Success" } else { "Failed" };
-        console.say(&format!(
-            "{word}: switchover from {}: {}",
-            member.name, reply.text
-        ))?;
-        Ok(done && streams(cluster, &member.name).await)
-    }
-
-    /// Restarts one member and prints the result. The next member is asked only after that.
+    /// Restarts one member and prints the result. Also returns whether its PostgreSQL may not have come back.
     async fn restart(
         &self,
         cluster: &Cluster,
         member: &Member,
         body: &Value,
         console: &mut Console<'_>,
-    ) -> Result<Outcome, CliError> {
-        let request = |method, body| ApiRequest {
-            method,
-            path: "/restart",
-            body,
-            request_timeout: REQUEST_TIMEOUT,
-            if_match: None,
-        };
+    ) -> Result<(CommandStatus, bool), CliError> {
+        let request = |method, body| ApiRequest::order(method, "/restart", body, REQUEST_TIMEOUT);
         if self.force && body.get("schedule").is_some() && member.scheduled_restart {
             // Replaces a scheduled restart; that there is none any more is no error.
             let _ = cluster.send(member, &request(Method::DELETE, None)).await;
@@ -225,70 +179,42 @@ impl Restart {
             cluster.send(member, &request(Method::POST, Some(body))).await
         };
         let name = &member.name;
-        let (line, outcome) = match reply {
-            Ok(ApiResponse { status: 200, .. }) => {
-                (format!("Success: restart on member {name}"), Outcome::Accepted)
-            }
-            Ok(ApiResponse { status: 202, .. }) => (
-                format!("Success: restart scheduled on member {name}"),
-                Outcome::Accepted,
-            ),
-            Ok(ApiResponse { status: 409, .. }) => (
-                format!("Failed: another restart is already scheduled on member {name}"),
-                Outcome::Refused,
-            ),
-            Ok(ApiResponse { status, text, .. }) => (
-                format!("Failed: restart for member {name}, status code={status}, ({text})"),
-                if text.starts_with("restart failed") {
-                    Outcome::Failed
-                } else {
-                    Outcome::Refused
-                },
-            ),
-            Err(error) => (unanswered("restart", name, error), Outcome::Failed),
+        let reply = match answered("restart", name, reply, console)? {
+            Ok(reply) => reply,
+            Err(status) => return Ok((status, true)),
         };
-        console.say(&line)?;
-        Ok(outcome)
+        console.say(&match reply.status {
+            200 => format!("Success: restart on member {name}"),
+            202 => format!("Success: restart scheduled on member {name}"),
+            409 => format!("Failed: another restart is already scheduled on member {name}"),
+            status => format!(
+                "Failed: restart for member {name}, status code={status}, ({})",
+                reply.text
+            ),
+        })?;
+        Ok((
+            CommandStatus::from_success(reply.status < 300),
+            reply.outcome == Some(OrderStatus::RestartFailed),
+        ))
     }
 }
 
-/// Waits until this member leads, or streams from the primary again.
-async fn streams(cluster: &mut Cluster, name: &str) -> bool {
-    let begun = clock::now();
-    while clock::now().since(begun) < STREAMS_MS {
-        if cluster.refresh().await.is_ok() {
-            let mut members = array(cluster.document(), "members").iter();
-            let member = members.find(|member| text(member, "name") == name);
-            let state = |member| (text(member, "role"), text(member, "state"));
-            if matches!(
-                member.map(state),
-                Some(("leader", "running") | (_, "streaming" | "in archive recovery"))
-            ) {
-                return true;
-            }
+/// A member's response if it says what has happened; otherwise prints what is known, and returns the status of the command.
+pub(super) fn answered(
+    action: &str,
+    name: &str,
+    reply: Result<ApiResponse, RequestError>,
+    console: &mut Console<'_>,
+) -> Result<Result<ApiResponse, CommandStatus>, CliError> {
+    let (word, status, why) = match reply {
+        Ok(reply) if reply.outcome != Some(OrderStatus::Unknown) => return Ok(Ok(reply)),
+        Ok(ApiResponse { text: why, .. }) | Err(RequestError::Unknown(why)) => {
+            ("Outcome unknown", CommandStatus::Unknown, why)
         }
-        tokio::time::sleep(POLL).await;
-    }
-    false
-}
-
-/// Result of one restart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
-    /// PostgreSQL runs again, or its restart is scheduled.
-    Accepted,
-    /// The member refused and restarted nothing.
-    Refused,
-    /// PostgreSQL did not come back, or not with its settings, or the result is unknown.
-    Failed,
-}
-
-/// The line for a member that did not respond.
-pub(super) fn unanswered(action: &str, name: &str, error: RequestError) -> String {
-    format!(
-        "Failed: {action} for member {name}, no answer ({})",
-        error.reason()
-    )
+        Err(RequestError::NotReached(why)) => ("Failed", CommandStatus::Refused, why),
+    };
+    console.say(&format!("{word}: {action} for member {name}, no answer ({why})"))?;
+    Ok(Err(status))
 }
 
 /// One member, chosen at random.

@@ -1,13 +1,13 @@
-//! `upgrade check|start|status|switch|back|finish`: the next major version of PostgreSQL, and a way back.
+//! `upgrade check|start|status|cutover|rollback|finish`: starts and watches the steps of a major upgrade.
 
+use super::procedure::{conclude, fetch, run, show};
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::target::Target;
-use crate::cli::cluster::{Cluster, Member};
-use crate::cli::document::{array, flag, text};
+use crate::cli::cluster::Cluster;
+use crate::cli::document::array;
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
-use crate::clock;
-use crate::cluster::Moment;
+use crate::procedure::status::{ProcedureStatus, RunState};
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::{Args, Subcommand};
@@ -16,12 +16,6 @@ use std::time::Duration;
 
 /// Timeout of a request: comparing all rows takes long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
-const POLL: Duration = Duration::from_millis(300);
-/// How long a switch may take until this command gives up waiting, ms.
-const SWITCH_MS: u64 = 120_000;
-/// How long `start` waits for a member that fails or does not answer, ms.
-const TROUBLE_MS: u64 = 120_000;
-const BACK_UP: &str = "Make a full backup now: those of the other version cannot be continued.";
 
 /// Upgrade PostgreSQL to another major version, in about a second, with a way back.
 #[derive(Args, Debug)]
@@ -32,7 +26,7 @@ pub struct UpgradeCommand {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Say what stands in the way; changes nothing
+    /// Report what prevents an upgrade; changes nothing
     Check {
         /// The major version
         #[arg(long, value_name = "VERSION")]
@@ -41,51 +35,53 @@ enum What {
         #[arg(long)]
         in_place: bool,
     },
-    /// Give every node a second server of the new version, which follows the present one
+    /// Give every node a target instance of the new version, which replicates from the current one
     Start {
         /// The major version
         #[arg(long, value_name = "VERSION")]
         to: u32,
-        /// TCP port of the second servers; the one after the primary's when left out
+        /// TCP port of the target instances; the one after the primary's when left out
         #[arg(long)]
         port: Option<u16>,
-        /// Do not wait until they follow
+        /// Do not wait until they are ready
         #[arg(long)]
         no_wait: bool,
-        /// Without second servers: stop the primary, upgrade with hard links, start; there is no way back afterwards
+        /// Without target instances: stop the primary, upgrade with hard links, start; there is no rollback
         #[arg(long, conflicts_with = "port")]
         in_place: bool,
-        /// Ask nothing
+        /// Do not ask for confirmation
         #[arg(long)]
         force: bool,
     },
-    /// Say how far it is
+    /// Show the progress
     Status {
         /// Compare all rows of both versions, too
         #[arg(long)]
         verify: bool,
     },
     /// Have the new version take over; clients wait for about a second
-    Switch {
+    #[command(alias = "switch")]
+    Cutover {
         /// Compare all rows first
         #[arg(long)]
         verify: bool,
-        /// Ask nothing
+        /// Do not ask for confirmation
         #[arg(long)]
         force: bool,
     },
     /// Have the old version take over again, with every row written since
-    Back {
+    #[command(alias = "back")]
+    Rollback {
         /// Compare all rows first
         #[arg(long)]
         verify: bool,
-        /// Ask nothing
+        /// Do not ask for confirmation
         #[arg(long)]
         force: bool,
     },
-    /// Stop the second servers: before the switch this gives the upgrade up, afterwards there is no way back
+    /// Remove the target instances: before the cutover this cancels the upgrade, afterwards it ends the option of a rollback
     Finish {
-        /// Ask nothing
+        /// Do not ask for confirmation
         #[arg(long)]
         force: bool,
     },
@@ -98,7 +94,12 @@ impl UpgradeCommand {
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
         let mut cluster = Cluster::find(target, None, console).await?;
-        let present = cluster.get("/upgrade").await?.document;
+        let confirm = |force: bool, question: &str, console: &mut Console<'_>| match force
+            || console.confirm(question)?
+        {
+            true => Ok(()),
+            false => Err(CliError::Aborted),
+        };
         match self.what {
             What::Check { to, in_place } => check(&cluster, to, in_place, console).await,
             What::Start {
@@ -108,85 +109,135 @@ impl UpgradeCommand {
                 in_place,
                 force,
             } => {
-                if !matches!(text(&present, "state"), "none" | "failed") {
-                    return Err(CliError::Refused(
-                        "an upgrade is under way already; `matriarch upgrade finish` ends it".to_owned(),
-                    ));
-                }
                 if check(&cluster, to, in_place, console).await? != CommandStatus::Success {
                     return Ok(CommandStatus::Refused);
                 }
-                if in_place
-                    && !force
-                    && !console.confirm("Do you want to stop the primary and upgrade it now?")?
-                {
-                    return unchanged(console);
-                }
+                confirm(
+                    force || !in_place,
+                    "Stop the primary and upgrade it now?",
+                    console,
+                )?;
                 let body = json!({"action": "start", "to": to, "port": port, "in_place": in_place});
-                match order(&cluster, &body, console).await? {
-                    true if !no_wait => await_ready(&mut cluster, to, console).await,
-                    done => Ok(CommandStatus::from_success(done)),
-                }
+                let status = run(
+                    &mut cluster,
+                    (Method::POST, "/upgrade", &body),
+                    |_| no_wait,
+                    console,
+                )
+                .await?;
+                let result = conclude(&status, RunState::Succeeded, console)?;
+                show_next_step(&status, console).map(|()| result)
             }
             What::Status { verify } => {
-                status(&cluster, console).await?;
+                let status = newest(&mut cluster).await?;
+                if status.as_ref().is_none_or(ProcedureStatus::has_ended) {
+                    console.say("No upgrade is in progress.")?;
+                }
+                if let Some(status) = &status {
+                    show(status, console)?;
+                    show_next_step(status, console)?;
+                }
                 Ok(CommandStatus::from_success(
                     !verify || compare(&cluster, console).await?,
                 ))
             }
-            What::Switch { verify, force } | What::Back { verify, force } => {
-                let (action, question) = match self.what {
-                    What::Back { .. } => ("back", "Do you want to return to the old version?"),
-                    _ => ("switch", "Do you want the second servers to take over?"),
-                };
+            What::Cutover { verify, force } | What::Rollback { verify, force } => {
+                let rollback = matches!(self.what, What::Rollback { .. });
                 if verify && !compare(&cluster, console).await? {
                     return Ok(CommandStatus::Refused);
                 }
-                if !force && !console.confirm(question)? {
-                    return unchanged(console);
-                }
-                change(&mut cluster, action, console).await
+                confirm(
+                    force,
+                    &format!(
+                        "Move the clients to the {} version?",
+                        if rollback { "old" } else { "new" }
+                    ),
+                    console,
+                )?;
+                cut_over(&mut cluster, rollback, console).await
             }
             What::Finish { force } => {
-                let question = match flag(&present, "way_back") {
-                    true => "Do you want to stop the old version? There is no way back from that.",
-                    false => "Do you want to end the upgrade, and stay with the version that clients use?",
+                let upgrade = newest(&mut cluster)
+                    .await?
+                    .filter(|status| !status.has_ended())
+                    .and_then(|status| status.upgrade);
+                let upgrade =
+                    upgrade.ok_or_else(|| CliError::Refused("no upgrade is in progress".to_owned()))?;
+                let (question, wanted) = match upgrade.serving > upgrade.target {
+                    true => (
+                        "Stop the old version? A rollback is then impossible.",
+                        RunState::Succeeded,
+                    ),
+                    false => (
+                        "Cancel the upgrade, and stay with the version that clients use?",
+                        RunState::Canceled,
+                    ),
                 };
-                if !force && !console.confirm(question)? {
-                    return unchanged(console);
-                }
-                let done = order(&cluster, &json!({"action": "finish"}), console).await?;
-                if done && flag(&present, "way_back") {
+                confirm(force, question, console)?;
+                let status = run(
+                    &mut cluster,
+                    (Method::POST, "/upgrade", &json!({"action": "finish"})),
+                    |_| false,
+                    console,
+                )
+                .await?;
+                if status.state == RunState::Succeeded && upgrade.port.is_some() {
                     console.say("The old data is kept for a day beside each data directory, with the suffix .retired.")?;
-                    console.say(BACK_UP)?;
                 }
-                Ok(CommandStatus::from_success(done))
+                conclude(&status, wanted, console)
             }
         }
     }
 }
 
-fn unchanged(console: &mut Console<'_>) -> Result<CommandStatus, CliError> {
-    console.say("Nothing was changed.")?;
-    Ok(CommandStatus::Refused)
+/// The running or the most recent upgrade.
+async fn newest(cluster: &mut Cluster) -> Result<Option<ProcedureStatus>, CliError> {
+    Ok(fetch(cluster)
+        .await?
+        .procedures
+        .into_iter()
+        .rfind(|status| status.upgrade.is_some()))
 }
 
-fn request(body: &Value) -> ApiRequest<'_> {
-    ApiRequest {
-        method: Method::POST,
-        body: Some(body),
-        request_timeout: REQUEST_TIMEOUT,
-        ..ApiRequest::get("/upgrade")
+fn show_next_step(status: &ProcedureStatus, console: &mut Console<'_>) -> Result<(), CliError> {
+    match status.upgrade.as_ref().filter(|_| status.state == RunState::Waiting) {
+        None => Ok(()),
+        Some(upgrade) if upgrade.serving > upgrade.target => console.say("Ready: `matriarch upgrade rollback` returns to the old version, `matriarch upgrade finish` ends the upgrade. The schema is frozen until then."),
+        Some(_) => console.say("Ready: `matriarch upgrade cutover` pauses clients for about a second. The schema is frozen until the upgrade ends."),
     }
 }
 
-/// Gives an order to the cluster, and prints the answer; returns whether it was obeyed.
-async fn order(cluster: &Cluster, body: &Value, console: &mut Console<'_>) -> Result<bool, CliError> {
-    let reply = cluster.send_any(None, &request(body)).await?;
-    let done = reply.status == 200;
-    let word = if done { "Success" } else { "Failed" };
-    console.say(&format!("{word}: {}", reply.text))?;
-    Ok(done)
+/// Requests a cutover or rollback, and waits until it is completed or abandoned.
+async fn cut_over(
+    cluster: &mut Cluster,
+    rollback: bool,
+    console: &mut Console<'_>,
+) -> Result<CommandStatus, CliError> {
+    let body = json!({"action": if rollback { "rollback" } else { "cutover" }});
+    let is_over =
+        |status: &ProcedureStatus| status.upgrade.as_ref().is_none_or(|upgrade| !upgrade.in_cutover);
+    let status = run(cluster, (Method::POST, "/upgrade", &body), is_over, console).await?;
+    let Some(upgrade) = &status.upgrade else {
+        return Ok(CommandStatus::Unknown);
+    };
+    let (serving, has_moved) = (upgrade.serving, rollback != (upgrade.serving > upgrade.target));
+    match (has_moved, &upgrade.error) {
+        (true, None) => console.say(&format!("Clients use PostgreSQL {serving} now."))?,
+        (true, Some(why)) => {
+            return Err(CliError::Unknown(format!(
+                "PostgreSQL {serving} has taken over, but does not accept writes yet: {why}"
+            )));
+        }
+        (false, why) => console.say(&format!(
+            "Failed: clients still use PostgreSQL {serving}: {}",
+            why.as_ref().unwrap_or(&status.description)
+        ))?,
+    }
+    Ok(CommandStatus::from_success(has_moved))
+}
+
+fn request(body: &Value) -> ApiRequest<'_> {
+    ApiRequest::order(Method::POST, "/upgrade", Some(body), REQUEST_TIMEOUT)
 }
 
 /// Sentences, each with the members that say it.
@@ -236,175 +287,6 @@ async fn check(
     Ok(CommandStatus::from_success(blocks.is_empty()))
 }
 
-/// What each member says of the upgrade.
-async fn reports(cluster: &Cluster) -> Vec<(Member, Option<Value>)> {
-    let mut all = Vec::new();
-    for member in cluster.members() {
-        let said = cluster.get_from(&member, "/upgrade").await.ok();
-        all.push((member, said));
-    }
-    all
-}
-
-fn activity(said: Option<&Value>) -> String {
-    let Some(said) = said else {
-        return "does not answer".to_owned();
-    };
-    let here = said.get("here").unwrap_or(&Value::Null);
-    let mut line = match text(here, "activity") {
-        "" => "nothing to do now",
-        activity => activity,
-    }
-    .to_owned();
-    if let Some(lag) = here.get("lag").and_then(Value::as_u64) {
-        line.push_str(&format!(", {lag} bytes behind"));
-    }
-    match text(here, "trouble") {
-        "" => line,
-        why => format!("{line}; it failed, and is tried again: {why}"),
-    }
-}
-
-async fn status(cluster: &Cluster, console: &mut Console<'_>) -> Result<CommandStatus, CliError> {
-    let all = reports(cluster).await;
-    let Some(first) = all.iter().find_map(|(_, said)| said.as_ref()) else {
-        return Err(CliError::Refused("no member answers".to_owned()));
-    };
-    if text(first, "state") == "none" {
-        console.say("No upgrade is under way.")?;
-        return Ok(CommandStatus::Success);
-    }
-    let number = |key: &str| first.get(key).map(ToString::to_string).unwrap_or_default();
-    let (serving, second, trouble) = (number("serving"), number("second"), text(first, "trouble"));
-    console.say(&match text(first, "state") {
-        "failed" => format!("Clients use PostgreSQL {serving}; the upgrade in place has failed, and nothing was changed: {trouble}"),
-        "concluding" => format!("Clients use PostgreSQL {serving}; the upgrade in place ends by itself"),
-        _ if flag(first, "in_place") => format!("PostgreSQL {serving} is upgraded to {second} in place; `matriarch upgrade finish` gives that up"),
-        _ => format!("Clients use PostgreSQL {serving}; the second servers are of {second}, at port {}", number("port")),
-    })?;
-    for (member, said) in &all {
-        console.say(&format!(" {}: {}", member.name, activity(said.as_ref())))?;
-    }
-    if flag(first, "in_place") {
-        return Ok(CommandStatus::Success);
-    }
-    let last = match (text(first, "state"), text(first, "waits_for")) {
-        ("switching", _) => "The servers are changing places.".to_owned(),
-        (_, "") if flag(first, "way_back") => {
-            "Ready: `matriarch upgrade back` returns to the old version, `matriarch upgrade finish` stops it."
-                .to_owned()
-        }
-        (_, "") => "Ready: `matriarch upgrade switch` has clients wait for about a second.".to_owned(),
-        (_, why) => format!("Not ready: {why}."),
-    };
-    console.say(&last)?;
-    if !trouble.is_empty() {
-        console.say(&format!(
-            "The last switch failed, and nothing was changed: {trouble}"
-        ))?;
-    }
-    console
-        .say("Lasting changes of the schema are refused meanwhile; a new database would stop the switch.")?;
-    Ok(CommandStatus::Success)
-}
-
-/// Ends the wait for an upgrade that gets nowhere. One that is only slow has the daemons' deadlines.
-#[derive(Default)]
-struct Patience(Option<(String, Moment)>);
-
-impl Patience {
-    fn check(&mut self, all: &[(Member, Option<Value>)]) -> Result<(), CliError> {
-        let fails = |said: &Value| said.pointer("/here/trouble").is_some_and(Value::is_string);
-        let stuck = all.iter().find(|(_, said)| said.as_ref().is_none_or(fails));
-        let Some((member, said)) = stuck else {
-            self.0 = None;
-            return Ok(());
-        };
-        self.0.take_if(|(name, _)| *name != member.name);
-        let (name, since) = self.0.get_or_insert((member.name.clone(), clock::now()));
-        if clock::now().since(*since) < TROUBLE_MS {
-            return Ok(());
-        }
-        Err(CliError::Refused(format!(
-            "waited {} s for {name} ({}); the upgrade goes on, see `matriarch upgrade status`",
-            TROUBLE_MS / 1_000,
-            activity(said.as_ref())
-        )))
-    }
-}
-
-/// Shows the progress until the second servers follow, or an upgrade in place is over.
-async fn await_ready(
-    cluster: &mut Cluster,
-    to: u32,
-    console: &mut Console<'_>,
-) -> Result<CommandStatus, CliError> {
-    let (spinner, mut told) = (console.spinner("beginning"), Vec::new());
-    let mut patience = Patience::default();
-    let last = loop {
-        let all = reports(cluster).await;
-        patience.check(&all)?;
-        let lines = all
-            .iter()
-            .map(|(member, said)| format!("{}: {}", member.name, activity(said.as_ref())));
-        let lines: Vec<String> = lines
-            .filter(|line| !line.ends_with("nothing to do now"))
-            .collect();
-        for line in &lines {
-            let step = match line.contains("it failed") {
-                true => line,
-                false => line.split(&[',', '('][..]).next().unwrap_or_default().trim(),
-            };
-            if !told.iter().any(|known| known == step) {
-                spinner.suspend(|| console.say(line))?;
-                told.push(step.to_owned());
-            }
-        }
-        let busiest = lines
-            .iter()
-            .max_by_key(|line| (line.contains('%'), line.contains("step")));
-        spinner.show(busiest.map_or("", String::as_str));
-        // A node that has not heard of the beginning yet must not be taken for its end.
-        let mut answers = all.into_iter().filter_map(|(_, said)| said);
-        match answers.next() {
-            Some(said) if text(&said, "state") == "ready" => break said,
-            Some(said)
-                if matches!(text(&said, "state"), "none" | "failed")
-                    && answers.all(|other| other.get("state") == said.get("state")) =>
-            {
-                break said;
-            }
-            _ => tokio::time::sleep(POLL).await,
-        }
-    };
-    drop(spinner);
-    match text(&last, "state") {
-        "ready" => console.say("Ready: `matriarch upgrade switch` has clients wait for about a second.")?,
-        "failed" => {
-            console.say(&format!(
-                "Failed, nothing was changed: {}",
-                text(&last, "trouble")
-            ))?;
-            return Ok(CommandStatus::Refused);
-        }
-        _ if serving(cluster).await == Some(u64::from(to)) => {
-            console.say(&format!("Clients use PostgreSQL {to} now.\n{BACK_UP}"))?
-        }
-        _ => return Err(CliError::Refused("the upgrade was given up".to_owned())),
-    }
-    Ok(CommandStatus::Success)
-}
-
-/// The newest major version that a member runs.
-async fn serving(cluster: &Cluster) -> Option<u64> {
-    let mut newest = None;
-    for member in cluster.members() {
-        let said = cluster.get_from(&member, "/patroni").await.unwrap_or_default();
-        newest = newest.max(said.get("server_version").and_then(Value::as_u64));
-    }
-    newest.map(|version| version / 10_000)
-}
-
 /// Compares all rows of both versions; returns whether they are the same.
 async fn compare(cluster: &Cluster, console: &mut Console<'_>) -> Result<bool, CliError> {
     let Some(primary) = cluster.leader() else {
@@ -434,42 +316,4 @@ async fn compare(cluster: &Cluster, console: &mut Console<'_>) -> Result<bool, C
         differ.join("\n ")
     ))?;
     Ok(false)
-}
-
-/// Has the servers change places, and waits until it is done.
-async fn change(
-    cluster: &mut Cluster,
-    action: &str,
-    console: &mut Console<'_>,
-) -> Result<CommandStatus, CliError> {
-    if !order(cluster, &json!({"action": action}), console).await? {
-        return Ok(CommandStatus::Refused);
-    }
-    let begun = clock::now();
-    let back = action == "back";
-    while clock::now().since(begun) < SWITCH_MS {
-        let said = cluster
-            .get("/upgrade")
-            .await
-            .map(|answer| answer.document)
-            .unwrap_or_default();
-        if !flag(&said, "switching")
-            && text(&said, "state") != "switching"
-            && !text(&said, "state").is_empty()
-        {
-            if flag(&said, "way_back") != back {
-                let number = said.get("serving").map(ToString::to_string).unwrap_or_default();
-                console.say(&format!("Clients use PostgreSQL {number} now."))?;
-                return Ok(CommandStatus::Success);
-            }
-            console.say(&format!(
-                "Failed, nothing was changed: {}",
-                text(&said, "trouble")
-            ))?;
-            return Ok(CommandStatus::Refused);
-        }
-        tokio::time::sleep(POLL).await;
-    }
-    console.say("It takes longer than expected; `matriarch upgrade status` says how it goes on.")?;
-    Ok(CommandStatus::Refused)
 }

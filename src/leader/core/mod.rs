@@ -289,7 +289,7 @@ impl Core {
         // Losing the primary and the leader at once costs an additional election. Not during a promotion: the new primary's
         // first lease would wait for the next leader.
         let settled = rule == "healthy" && seen.state.is_confirmed();
-        let holder = seen.state.primacy.held().map(|(holder, _)| holder);
+        let holder = seen.state.primacy.holder();
         let is_due = settled && seen.now.since(self.transferred_at) > TRANSFER_EVERY_MS;
         let to = *seen
             .caught_up

@@ -9,6 +9,7 @@ use super::action::Action;
 use super::data::DataDirStatus;
 use super::next::Step;
 use super::observation::Observation;
+use super::operation::Kind;
 use super::operation::{Before, DesiredConfig, Operation, Running, Slot, Stop};
 use super::slots::SlotWork;
 use crate::cluster::{Epoch, Incarnation, Origin};
@@ -48,11 +49,15 @@ pub(super) fn take(core: &mut Core, step: Step, seen: &Observation) {
 /// Begins an operation.
 pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Observation) {
     let now = seen.now;
+    if super::target::uses_target(&operation) {
+        core.release_target();
+    }
     match &operation {
         Operation::Inspect { .. }
         | Operation::ReadEnd { .. }
         | Operation::Resume { .. }
         | Operation::Clear
+        | Operation::Target(_)
         | Operation::Prove { .. } => {}
         Operation::Bootstrap {
             epoch,
@@ -83,8 +88,8 @@ pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Observation) {
                 again.begun = true;
             }
         }
-        Operation::RestartForParameters(_) => core.retries.postpone("raise", now.plus(RAISE_EVERY_MS)),
-        Operation::Unblock { .. } => core.retries.postpone("unblock", now.plus(UNBLOCK_EVERY_MS)),
+        Operation::RestartForParameters(_) => core.retries.postpone(Kind::Raise, now.plus(RAISE_EVERY_MS)),
+        Operation::Unblock { .. } => core.retries.postpone(Kind::Unblock, now.plus(UNBLOCK_EVERY_MS)),
         Operation::MaintainPrimary { work, .. } => {
             if let Some(work) = work {
                 begin_slots(core, work, seen);
@@ -154,7 +159,7 @@ pub(super) fn begin(core: &mut Core, operation: Operation, seen: &Observation) {
                 .and_then(|member| member.info.incarnation);
             core.record(|facts| facts.exchanging = seen.state.system_id.zip(copy));
             core.actions
-                .info("the data of the second server takes the place of this one's");
+                .info("exchanging the data directory with that of the target instance");
             core.callbacks.expect_stop(false);
             core.replication.configured = None;
         }
@@ -191,7 +196,7 @@ fn use_epoch(core: &mut Core, epoch: Epoch, origin: Origin, wanted: &DesiredConf
     core.replication.configure_first(wanted.clone(), up);
     // The server's slots may have been dropped while it was a standby, or never created.
     core.slots.forget();
-    core.retries.at.remove("chores");
+    core.retries.at.remove(&Kind::Maintain);
     core.actions
         .info(format!("becoming primary of epoch {epoch} ({origin:?})"));
 }

@@ -1,7 +1,7 @@
 //! Decides this node's present duty: what is agreed comes from `decide::duty`, what only this node knows comes first.
 
 use super::observation::Observation;
-use super::{Core, pause};
+use super::{Core, Unfit, pause};
 use crate::cluster::Role;
 use crate::decide::duty::{self, Duty, Local, Process};
 use crate::decide::lease;
@@ -51,29 +51,20 @@ pub(super) fn judge(core: &Core, seen: &Observation) -> Duty {
         Duty::BecomePrimary { epoch, .. } if core.replication.pledge.forbids(epoch, now) => {
             Duty::Wait("it has promised the last primary not to take over yet (failsafe mode)".to_owned())
         }
-        Duty::Serve(epoch) if changes_version(seen) => Duty::ChangeVersion(epoch),
+        Duty::Serve(epoch) if seen.state.cutover().is_some() => Duty::ChangeVersion(epoch),
         owed => owed,
     }
 }
 
-/// Whether an operator wants the servers of a major upgrade to change places.
-fn changes_version(seen: &Observation) -> bool {
-    // Every new epoch ends that, so it is meant for the present primary.
-    seen.state
-        .upgrade
-        .as_ref()
-        .is_some_and(|upgrade| upgrade.switching)
-}
-
-/// What follows from data that the cluster no longer uses, while its second server may have the right one.
+/// What follows from data that the cluster no longer uses, while its target instance may have the right one.
 fn exchange(core: &Core, seen: &Observation) -> Option<Duty> {
     let (found, agreed) = (core.data.system_id()?, seen.state.system_id?);
     if !seen.state.is_superseded(found) {
         return None;
     }
-    match seen.state.upgrade.as_ref().map(|_| seen.server.second) {
-        Some(Some(second)) if second == agreed => Some(Duty::Exchange),
-        Some(None) => Some(Duty::Wait("looking at the second server".to_owned())),
+    match seen.state.upgrade().map(|_| core.target.has_data_of(agreed)) {
+        Some(Some(true)) => Some(Duty::Exchange),
+        Some(None) => Some(Duty::Wait("inspecting the target instance".to_owned())),
         // Another member's primary can be copied.
         _ => seen
             .state
@@ -121,31 +112,31 @@ pub(super) fn is_withdrawing(core: &Core, seen: &Observation) -> bool {
 
 /// Fails if another node has this node's name, or if two primaries claim this cluster, between which only a person can
 /// decide.
-pub(super) fn may_take_part(core: &Core, seen: &Observation) -> Result<(), String> {
+pub(super) fn may_take_part(core: &Core, seen: &Observation) -> Result<(), Unfit> {
     let (me, state) = (&seen.config.name, &seen.state);
     if let Some(other) = &seen.answer.duplicate_of
         && core.server.running.is_none()
     {
-        return Err(format!(
+        return Err(Unfit::Misplaced(format!(
             "Can't start; there is already a node named '{me}' running at {other}; give this one another name"
-        ));
+        )));
     }
     let other = state.namesake(me).filter(|_| state.member(me).is_none());
     if let Some(other) = other {
-        return Err(format!(
+        return Err(Unfit::Misplaced(format!(
             "Can't start; there is a member named '{other}', and PostgreSQL does not tell '{me}' from it; give this one \
              another name"
-        ));
+        )));
     }
     let guest = core.hosts_guest(seen) && core.process(seen) == Process::Up(Some(Role::Primary));
     let primary = state.primacy.last().map(|(holder, _)| holder);
     match primary.filter(|holder| guest && state.system_id.is_some() && *holder != me) {
         None => Ok(()),
-        Some(primary) => Err(format!(
+        Some(primary) => Err(Unfit::Misplaced(format!(
             "postgresql.data_dir: a primary runs in {}, but the primary of this cluster is {primary}; stop the one that \
              is not wanted, and move its directory away",
             data_dir(seen)
-        )),
+        ))),
     }
 }
 

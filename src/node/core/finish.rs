@@ -5,10 +5,11 @@ use super::action::{Action, Unfit};
 use super::begin::begin;
 use super::data::DataDirStatus;
 use super::observation::Observation;
+use super::operation::Kind;
 use super::operation::{Operation, OperationResult};
 use super::orders::{self, restarted};
 use super::slots::SlotWork;
-use crate::cluster::{Epoch, Fork};
+use crate::cluster::{Epoch, Failure, Fork};
 use crate::decide::duty::Data;
 use crate::postgres::WalOnDisk;
 
@@ -16,6 +17,10 @@ use crate::postgres::WalOnDisk;
 const RETRY_MS: u64 = 1_000;
 /// Longest pause before a copy that failed repeatedly (it may not fit on the disk) is tried again, ms.
 const COPY_RETRY_MS: u64 = 60_000;
+/// The pause instead, once so many copies have failed and the last failure is permanent: other sources have been tried by then.
+/// `matriarch reinit` ends it.
+const PERMANENT_RETRY_MS: u64 = 600_000;
+const PERMANENT_AFTER: u32 = 3;
 /// Longest pause before an unavailable data directory is inspected again, ms.
 const INSPECT_RETRY_MS: u64 = 5_000;
 /// Pause before a standby's slot maintenance is repeated, ms; it is not urgent.
@@ -31,6 +36,16 @@ const NO_WAL: &str = "pg_wal holds no valid WAL record, so PostgreSQL is not sta
 
 /// Applies the result of an operation.
 pub(super) fn settle(core: &mut Core, operation: &Operation, done: OperationResult, seen: &Observation) {
+    match operation {
+        Operation::Target(work) => return core.settle_target(&work.duty, done, seen),
+        Operation::Exchange(_) => {
+            // Even a failed exchange may have renamed the directories.
+            core.target.exchanged(seen.now);
+            core.data = DataDirStatus::default();
+            core.actions.push(Action::FindPrograms);
+        }
+        _ => {}
+    }
     if operation.configures() {
         core.read_back.written(seen.now);
     }
@@ -92,7 +107,7 @@ pub(super) fn settle(core: &mut Core, operation: &Operation, done: OperationResu
             // Only a reload tells the server that its file has other values.
             core.replication.reread |= raised;
             if matches!(operation, Operation::RestartStandby { .. }) {
-                restarted(core, Ok(()));
+                restarted(core, None);
             }
         }
         OperationResult::SlotsMaintained(logical) => {
@@ -101,12 +116,12 @@ pub(super) fn settle(core: &mut Core, operation: &Operation, done: OperationResu
             }
             succeeded(core, operation, seen);
         }
-        OperationResult::Succeeded => succeeded(core, operation, seen),
+        OperationResult::Succeeded | OperationResult::Target(_) => succeeded(core, operation, seen),
         OperationResult::Failed(why) if matches!(operation, Operation::Inspect { .. }) => {
             core.health.doubt(seen.now);
-            unavailable(core, why, seen);
+            unavailable(core, why.to_string(), seen);
         }
-        OperationResult::Failed(why) => failed(core, operation, why, seen),
+        OperationResult::Failed(why) => failed(core, operation, &why, seen),
     }
 }
 
@@ -117,7 +132,7 @@ fn unavailable(core: &mut Core, why: String, seen: &Observation) {
         core.actions.warn(why.clone());
     }
     let pause_ms = doubled(core.retries.unreadable).min(INSPECT_RETRY_MS);
-    core.retries.postpone("inspect", seen.now.plus(pause_ms));
+    core.retries.postpone(Kind::Inspect, seen.now.plus(pause_ms));
     core.retries.unreadable = core.retries.unreadable.saturating_add(1);
     core.server.trouble = Some(why.clone());
     core.data.unavailable = Some(why);
@@ -133,16 +148,19 @@ fn exchanged(core: &mut Core) {
 }
 
 fn end_read(core: &mut Core, left: Option<WalOnDisk>, fork: Option<Fork>, seen: &Observation) {
+    let has_reported = core.retries.unreadable > NO_WAL_AFTER;
     if left.is_some() {
         core.retries.unreadable = 0;
-        core.server.trouble.take_if(|why| why == NO_WAL);
+        core.server.trouble.take_if(|_| has_reported);
     } else {
-        if core.retries.unreadable >= NO_WAL_AFTER && core.server.trouble.as_deref() != Some(NO_WAL) {
-            core.actions.error(NO_WAL);
+        if core.retries.unreadable >= NO_WAL_AFTER {
             core.server.trouble = Some(NO_WAL.to_owned());
         }
+        if core.retries.unreadable == NO_WAL_AFTER {
+            core.actions.error(NO_WAL);
+        }
         core.retries.unreadable = core.retries.unreadable.saturating_add(1);
-        core.retries.postpone("read-end", seen.now.plus(RETRY_MS));
+        core.retries.postpone(Kind::ReadEnd, seen.now.plus(RETRY_MS));
     }
     core.data.set_end(left.map(|left| left.end), seen.now);
     let received = seen.probe().and_then(|probe| probe.received);
@@ -224,9 +242,7 @@ fn succeeded(core: &mut Core, operation: &Operation, seen: &Observation) {
         Operation::Stop(_) | Operation::ChangeVersion { .. } => core.data.set_end(None, seen.now),
         Operation::Exchange(_) => {
             exchanged(core);
-            core.data = DataDirStatus::default();
             core.server.trouble = None;
-            core.actions.push(Action::FindPrograms);
         }
         Operation::Clear => core.data = DataDirStatus::default(),
         Operation::Prove { synced, .. } => {
@@ -252,7 +268,7 @@ fn succeeded(core: &mut Core, operation: &Operation, seen: &Observation) {
                 if core.retries.clones > 0 {
                     // Copies that complete and never stream burden their source, too.
                     let pause_ms = doubled(core.retries.clones).min(COPY_RETRY_MS);
-                    core.retries.postpone("clone", seen.now.plus(pause_ms));
+                    core.retries.postpone(Kind::Clone, seen.now.plus(pause_ms));
                 }
                 core.retries.clones = core.retries.clones.saturating_add(1);
                 core.requests.from_leader = false;
@@ -275,12 +291,12 @@ fn forget_dismissed(core: &mut Core, work: Option<&SlotWork>) {
     });
 }
 
-fn failed(core: &mut Core, operation: &Operation, why: String, seen: &Observation) {
-    let what = operation.label();
+fn failed(core: &mut Core, operation: &Operation, failure: &Failure, seen: &Observation) {
+    let (what, why) = (operation.kind(), failure.to_string());
     core.health.doubt(seen.now);
     core.actions.warn(format!("{what} failed: {why}"));
     core.server.trouble = Some(format!("{what} failed: {why}"));
-    let pause_ms = pause_after_failure(core, operation);
+    let pause_ms = pause_after_failure(core, operation, failure);
     core.retries.postpone(what, seen.now.plus(pause_ms));
     match operation {
         Operation::ReadEnd { .. } => {
@@ -298,7 +314,7 @@ fn failed(core: &mut Core, operation: &Operation, why: String, seen: &Observatio
                 // It runs with its former settings, and its report says which ones were refused.
                 core.server.trouble = None;
             }
-            restarted(core, Err(why));
+            restarted(core, Some(why));
         }
         Operation::Configure { .. } => core.replication.configured = None,
         Operation::SyncStandbySlots(_) | Operation::MaintainPrimary { .. } => core.slots.forget(),
@@ -307,8 +323,13 @@ fn failed(core: &mut Core, operation: &Operation, why: String, seen: &Observatio
 }
 
 /// Pause before a failed operation is repeated. It doubles for copies, which are a burden on their source.
-fn pause_after_failure(core: &mut Core, operation: &Operation) -> u64 {
+fn pause_after_failure(core: &mut Core, operation: &Operation, failure: &Failure) -> u64 {
     match operation {
+        Operation::Clone { .. } | Operation::Rewind { .. }
+            if failure.is_permanent() && core.retries.failed_copies >= PERMANENT_AFTER =>
+        {
+            return PERMANENT_RETRY_MS;
+        }
         Operation::Clone { .. } | Operation::Rewind { .. } => {}
         // Nothing waits for it.
         Operation::SyncStandbySlots(_)

@@ -36,12 +36,12 @@ mod read_back;
 mod replication;
 mod report;
 mod requests;
-mod restart_request;
 mod restore;
 mod server;
 mod slots;
 mod standby;
 mod status_messages;
+mod target;
 #[cfg(test)]
 mod tests;
 mod wal_check;
@@ -52,7 +52,9 @@ pub use health::{DiskCheck, Need};
 pub use observation::{
     GroupObservation, HolderObservation, LeaseObservation, Observation, Probed, ServerObservation,
 };
-pub use operation::{Before, DesiredConfig, Operation, OperationResult, Slot, Source, Stop, VersionChange};
+pub use operation::{
+    Before, DesiredConfig, Operation, OperationResult, Slot, Source, Stop, TargetWork, VersionChange,
+};
 pub use primary::Primary;
 pub use report::info;
 pub use slots::{LogicalSlots, SlotWork};
@@ -68,7 +70,7 @@ use data::DataDirStatus;
 use failsafe::Pledge;
 use guard_pulse::GuardPulse;
 use health::Health;
-use operation::UnderWay;
+use operation::{Kind, UnderWay};
 use primary::PrimaryWatch;
 use read_back::{Finding, ReadBack};
 use replication::Replication;
@@ -102,6 +104,7 @@ pub struct Core {
     health: Health,
     primary: PrimaryWatch,
     slots: SlotKeeper,
+    target: target::TargetStatus,
     callbacks: Callbacks,
     pulse: GuardPulse,
     under_way: UnderWay,
@@ -148,7 +151,7 @@ impl Actions {
 #[derive(Debug, Default)]
 struct Retries {
     /// Earliest time of the next attempt, by kind of operation that failed.
-    at: BTreeMap<&'static str, Moment>,
+    at: BTreeMap<Kind, Moment>,
     /// Consecutive failures to inspect the data or to read the end of its WAL.
     unreadable: u32,
     /// Consecutive failures to copy or rewind the data.
@@ -163,18 +166,18 @@ struct Retries {
 
 impl Retries {
     /// Whether this may be tried now.
-    fn may(&self, what: &str, now: Moment) -> bool {
-        self.at.get(what).is_none_or(|at| now >= *at)
+    fn may(&self, what: Kind, now: Moment) -> bool {
+        self.at.get(&what).is_none_or(|at| now >= *at)
     }
 
-    fn postpone(&mut self, what: &'static str, until: Moment) {
+    fn postpone(&mut self, what: Kind, until: Moment) {
         self.at.insert(what, until);
     }
 
     /// Lets the next clone begin at once, with the first source.
     fn forget_clones(&mut self) {
         self.clones = 0;
-        self.at.remove("clone");
+        self.at.remove(&Kind::Clone);
     }
 }
 
@@ -210,6 +213,7 @@ impl Core {
             health: Health::default(),
             primary: PrimaryWatch::new(seen.now),
             slots: SlotKeeper::default(),
+            target: target::TargetStatus::default(),
             callbacks: Callbacks::default(),
             pulse: GuardPulse::new(seen),
             under_way: UnderWay::default(),
@@ -304,7 +308,8 @@ impl Core {
             return Err(Unfit::Raft(why.clone()));
         }
         self.look_at_health(seen);
-        self.take_in(seen).map_err(Unfit::Misplaced)?;
+        self.watch_target(seen);
+        self.take_in(seen)?;
         let (runs_epoch, serves) = (self.server.running.is_some(), self.server.is_primary());
         let leads = serves || seen.elsewhere().is_some();
         let due = self.callbacks.look(self.process(seen), runs_epoch, leads);
@@ -324,6 +329,9 @@ impl Core {
         if owns {
             let steps = next::next(self, seen);
             steps.into_iter().for_each(|step| begin::take(self, step, seen));
+        }
+        if let Some(operation) = self.next_on_target(seen) {
+            begin::begin(self, operation, seen);
         }
         let calm = report::calm(self, seen);
         for line in self.told.lines.look(seen, calm) {
@@ -364,7 +372,7 @@ impl Core {
     }
 
     /// Takes in what the guard, the probe and the leader have reported; fails if this node must not take part.
-    fn take_in(&mut self, seen: &Observation) -> Result<(), String> {
+    fn take_in(&mut self, seen: &Observation) -> Result<(), Unfit> {
         duty::may_take_part(self, seen)?;
         let (answer, state) = (&seen.answer, &seen.state);
         if self.ledger.guest && self.process(seen) == Process::Down && self.under_way.is_idle() {
@@ -402,7 +410,7 @@ impl Core {
         }
         self.note_end(seen);
         self.watch_wal(seen);
-        duty::holds_another(self, seen).map_or(Ok(()), Err)?;
+        duty::holds_another(self, seen).map_or(Ok(()), |why| Err(Unfit::Misplaced(why)))?;
         if state.system_id.is_some() && self.data.system_id() == state.system_id {
             self.record(|facts| facts.system_id = state.system_id);
         }

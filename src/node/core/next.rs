@@ -3,13 +3,14 @@
 use super::Core;
 use super::data::DataDirStatus;
 use super::observation::Observation;
+use super::operation::Kind;
 use super::operation::{Before, DesiredConfig, Operation, Slot, Source, Stop, VersionChange};
 use super::replication::{owed, wanted};
 use crate::cluster::{AgedReport, Endpoint, Epoch, Incarnation, Origin, Role, Timeline};
 use crate::decide::duty::{Data, Duty, Process};
 use crate::decide::sync::may_acknowledge;
-use crate::decide::upgrade::standbys_needed;
 use crate::postgres::Remaining;
+use crate::procedure::upgrade::standbys_needed;
 
 /// Time for a fast shutdown of PostgreSQL when the daemon stops, seconds.
 const LEAVE_S: u64 = 60;
@@ -135,7 +136,7 @@ pub(super) fn drop_stale(core: &mut Core, seen: &Observation) {
     if stale {
         let line = format!(
             "{} is given up: the duty is now {:?}",
-            operation.label(),
+            operation.kind(),
             core.duty
         );
         if matches!(operation, Operation::Clone { .. } | Operation::Rewind { .. }) {
@@ -150,12 +151,12 @@ pub(super) fn drop_stale(core: &mut Core, seen: &Observation) {
 /// Reads missing information.
 fn look(core: &Core, seen: &Observation) -> Option<Operation> {
     let data = &core.data;
-    if data.data == Data::Unknown && core.retries.may("inspect", seen.now) {
+    if data.data == Data::Unknown && core.retries.may(Kind::Inspect, seen.now) {
         let founding = seen.state.system_id.is_none();
         return Some(Operation::Inspect { founding });
     }
     let unread = matches!(data.data, Data::Present { end: None, .. }) && core.duty != Duty::Exchange;
-    let reads = unread && core.process(seen) == Process::Down && core.retries.may("read-end", seen.now);
+    let reads = unread && core.process(seen) == Process::Down && core.retries.may(Kind::ReadEnd, seen.now);
     let of_stopped = reads.then_some(Operation::ReadEnd {
         near: core.standby.last_location,
         received: None,
@@ -201,7 +202,7 @@ fn restart(core: &Core, seen: &Observation) -> Option<Operation> {
 
 /// The checkpoint before a stop, unless it is being written.
 fn checkpoint(core: &Core, seen: &Observation, epoch: Epoch, before: Before) -> Option<Operation> {
-    let is_due = core.under_way.checkpoint.is_none() && core.retries.may("checkpoint", seen.now);
+    let is_due = core.under_way.checkpoint.is_none() && core.retries.may(Kind::Checkpoint, seen.now);
     is_due.then_some(Operation::Prepare { epoch, before })
 }
 
@@ -316,16 +317,16 @@ fn serve(core: &Core, seen: &Observation, epoch: Epoch) -> Vec<Step> {
     let wanted = configuration(core, seen, None);
     if core.replication.is_outdated(&wanted) {
         let answers = true;
-        let is_due = core.retries.may("configure", seen.now);
+        let is_due = core.retries.may(Kind::Configure, seen.now);
         let configure = is_due.then_some(Step::Begin(Operation::Configure { wanted, answers }));
         return configure.into_iter().collect();
     }
-    let proves = core.under_way.proof.is_none() && core.retries.may("prove", seen.now);
+    let proves = core.under_way.proof.is_none() && core.retries.may(Kind::Prove, seen.now);
     let proof = proves.then(|| core.replication.owed_proof(seen, epoch)).flatten();
     let checkpoint = core.server.checkpointed != Some(epoch);
     let work = core.slots.due_on_primary(seen, &core.ledger, !checkpoint);
     let is_urgent = work.as_ref().is_some_and(|work| core.slots.has_newcomer(work));
-    let is_due = is_urgent || (checkpoint || work.is_some()) && core.retries.may("chores", seen.now);
+    let is_due = is_urgent || (checkpoint || work.is_some()) && core.retries.may(Kind::Maintain, seen.now);
     let chores = is_due.then(|| Operation::MaintainPrimary {
         checkpoint,
         work: work.map(Box::new),
@@ -370,7 +371,7 @@ fn hand_over(core: &Core, seen: &Observation, epoch: Epoch) -> Vec<Step> {
 
 /// Serves until both servers have written a checkpoint, then has the second one take over.
 fn change_version(core: &Core, seen: &Observation, epoch: Epoch) -> Vec<Step> {
-    let Some(upgrade) = &seen.state.upgrade else {
+    let Some(upgrade) = seen.state.cutover() else {
         return Vec::new();
     };
     let wanted = configuration(core, seen, None);
@@ -388,7 +389,7 @@ fn change_version(core: &Core, seen: &Observation, epoch: Epoch) -> Vec<Step> {
         steps.extend(serve(core, seen, epoch));
         return steps;
     }
-    let is_due = core.retries.may("change-version", seen.now);
+    let is_due = core.retries.may(Kind::ChangeVersion, seen.now);
     is_due
         .then_some(Step::Begin(Operation::ChangeVersion { change, wanted }))
         .into_iter()
@@ -396,10 +397,10 @@ fn change_version(core: &Core, seen: &Observation, epoch: Epoch) -> Vec<Step> {
 }
 
 fn exchange(core: &Core, seen: &Observation) -> Vec<Step> {
-    let upgrade = seen.state.upgrade.as_ref();
+    let upgrade = seen.state.upgrade();
     let since = upgrade
-        .filter(|_| core.retries.may("exchange", seen.now))
-        .map(|upgrade| upgrade.since);
+        .filter(|_| core.retries.may(Kind::Exchange, seen.now))
+        .map(|upgrade| upgrade.generation);
     since
         .map(|since| Step::Begin(Operation::Exchange(since)))
         .into_iter()
@@ -409,7 +410,7 @@ fn exchange(core: &Core, seen: &Observation) -> Vec<Step> {
 fn promise(core: &Core, seen: &Observation, epoch: Epoch) -> Option<Step> {
     let running = matches!(core.process(seen), Process::Up(_));
     let near = core.data.end.map(|end| end.lsn).filter(|_| !running);
-    core.retries.may("promise", seen.now).then(|| {
+    core.retries.may(Kind::Promise, seen.now).then(|| {
         Step::Begin(Operation::Promise {
             epoch,
             wanted: configuration(core, seen, None),
@@ -430,40 +431,42 @@ fn follow(core: &Core, seen: &Observation) -> Option<Operation> {
     let wanted = configuration(core, seen, upstream.as_ref());
     let is_other = core.replication.configured.as_ref() != Some(&wanted);
     match core.process(seen) {
-        Process::Down if core.retries.may("start", seen.now) => {
+        Process::Down if core.retries.may(Kind::Start, seen.now) => {
             archive_remaining(core, seen).or(Some(Operation::StartStandby(wanted)))
         }
         Process::Up(Some(Role::Replica))
-            if core.replication.is_outdated(&wanted) && core.retries.may("configure", seen.now) =>
+            if core.replication.is_outdated(&wanted) && core.retries.may(Kind::Configure, seen.now) =>
         {
             let answers = true;
             Some(Operation::Configure { wanted, answers })
         }
         // A standby that is not consistent yet accepts no connections, and may need WAL of this primary to become so.
-        Process::Up(None) if is_other && is_mute(seen) && core.retries.may("configure", seen.now) => {
+        Process::Up(None) if is_other && is_mute(seen) && core.retries.may(Kind::Configure, seen.now) => {
             let answers = false;
             Some(Operation::Configure { wanted, answers })
         }
         Process::Up(Some(Role::Replica)) if is_blocked(seen) => {
             let readers = may_be_synchronous(seen);
             core.retries
-                .may("unblock", seen.now)
+                .may(Kind::Unblock, seen.now)
                 .then_some(Operation::Unblock { readers })
         }
-        Process::Up(Some(Role::Replica)) if is_replay_paused(seen) && core.retries.may("raise", seen.now) => {
+        Process::Up(Some(Role::Replica))
+            if is_replay_paused(seen) && core.retries.may(Kind::Raise, seen.now) =>
+        {
             Some(Operation::RestartForParameters(wanted))
         }
         Process::Up(Some(Role::Replica)) => {
             let restart = core
                 .slots
                 .restart(seen, wanted)
-                .filter(|_| core.retries.may("copy-slots", seen.now));
+                .filter(|_| core.retries.may(Kind::CopySlots, seen.now));
             restart.or_else(|| {
                 let work = core
                     .slots
                     .due_on_standby(seen, &core.ledger, &core.replication.pledge)?;
                 core.retries
-                    .may("tidy", seen.now)
+                    .may(Kind::SyncSlots, seen.now)
                     .then(|| Operation::SyncStandbySlots(Box::new(work)))
             })
         }
@@ -501,7 +504,7 @@ fn disconnect(core: &Core, seen: &Observation) -> Option<Step> {
     let (wanted, answers) = (configuration(core, seen, None), true);
     let is_due = core.process(seen) == Process::Up(Some(Role::Replica))
         && core.replication.is_outdated(&wanted)
-        && core.retries.may("configure", seen.now);
+        && core.retries.may(Kind::Configure, seen.now);
     is_due.then_some(Step::Begin(Operation::Configure { wanted, answers }))
 }
 
@@ -536,7 +539,7 @@ fn commits_wait_for_me(seen: &Observation) -> bool {
 
 /// Starts a standby without a primary: it shows how far its WAL reaches, and streams as soon as there is a primary.
 fn stand(core: &Core, seen: &Observation) -> Option<Operation> {
-    let starts = core.process(seen) == Process::Down && core.retries.may("start", seen.now);
+    let starts = core.process(seen) == Process::Down && core.retries.may(Kind::Start, seen.now);
     starts.then(|| Operation::StartStandby(configuration(core, seen, seen.upstream().as_ref())))
 }
 
@@ -550,7 +553,7 @@ fn rewind(core: &Core, seen: &Observation, why: &str) -> Option<Step> {
     if let Some(stop) = stop_first(core, seen, None) {
         return Some(stop);
     }
-    if !core.retries.may("rewind", seen.now) {
+    if !core.retries.may(Kind::Rewind, seen.now) {
         return None;
     }
     let effective = &seen.effective;
@@ -580,7 +583,7 @@ fn copy(core: &Core, seen: &Observation, why: &str) -> Option<Step> {
     if let Some(stop) = stop_first(core, seen, None) {
         return Some(stop);
     }
-    if !core.retries.may("clone", seen.now) {
+    if !core.retries.may(Kind::Clone, seen.now) {
         return None;
     }
     if let Some(archive) = archive_remaining(core, seen) {

@@ -109,8 +109,8 @@ pub struct ServerObservation {
     pub barred: Option<String>,
     /// Why a running primary must step down where a watchdog is required.
     pub unwatched: Option<String>,
-    /// System identifier of the second server's data (major upgrade): `None` until it is known, zero if there is none.
-    pub second: Option<u64>,
+    /// The current step of the target instance of a major upgrade, and how far it is.
+    pub target_activity: (String, Option<String>),
 }
 
 /// Result of the last probe.

@@ -1,11 +1,13 @@
 //! The operations on PostgreSQL as data: what is to be done, and with what. `node/operations` carries them out.
 
 use crate::cluster::{
-    Endpoint, Epoch, Fork, Incarnation, Lsn, MemberName, Moment, Promise, Revision, Settings, StandbyCluster,
-    SyncProof, Timeline, Upgrade, WalEnd,
+    Endpoint, Epoch, Failure, Fork, Incarnation, Lsn, MemberName, Moment, Promise, Revision, Settings,
+    StandbyCluster, SyncProof, Timeline, Upgrade, WalEnd,
 };
 use crate::node::core::slots::{LogicalSlots, SlotWork};
 use crate::postgres::{ClusterHistory, DataDir, Proof, Remaining, Tablespace, Upstream, WalOnDisk};
+use crate::procedure::upgrade::duty::{TargetDuty, TargetOutcome};
+use serde::Serialize;
 use std::sync::Arc;
 
 /// The configuration that PostgreSQL should have.
@@ -92,11 +94,11 @@ pub enum Before {
     Restart,
     /// `switchover` or `failover`, and the next primary.
     Handover(&'static str, MemberName),
-    /// Its second server takes over.
+    /// Its target instance takes over.
     ChangeVersion(VersionChange),
 }
 
-/// How the second server takes over from the primary.
+/// How the target instance takes over from the primary.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VersionChange {
     /// The primary's epoch.
@@ -107,8 +109,19 @@ pub struct VersionChange {
     pub settings: Arc<Settings>,
     /// Members that need a replication slot.
     pub slots: Vec<MemberName>,
-    /// How many standbys must have everything that the second server has.
+    /// How many standbys must have everything that the target instance has.
     pub standbys: u32,
+}
+
+/// An operation on the target instance of a major upgrade.
+#[derive(Clone, Debug)]
+pub struct TargetWork {
+    /// What is to be done.
+    pub duty: TargetDuty,
+    /// The upgrade, unless its cleanup has begun.
+    pub upgrade: Option<Upgrade>,
+    /// Dynamic configuration.
+    pub settings: Arc<Settings>,
 }
 
 /// An operation on PostgreSQL. It continues while the duty asks for the same, and is aborted otherwise.
@@ -275,15 +288,17 @@ pub enum Operation {
         /// Why it is needed.
         why: String,
     },
-    /// Stop the primary of this epoch once its second server has everything, and have that one take over (major upgrade).
+    /// Stop the primary of this epoch once its target instance has everything, and have that one take over (major upgrade).
     ChangeVersion {
         /// How.
         change: VersionChange,
         /// The primary's configuration.
         wanted: DesiredConfig,
     },
-    /// Exchange the data of the two servers; the upgrade has this revision.
+    /// Exchange the data directories of the two instances, in this generation of the upgrade.
     Exchange(Revision),
+    /// Work on the target instance only.
+    Target(Box<TargetWork>),
 }
 
 /// Which operations may run at the same time: one in each slot.
@@ -295,6 +310,8 @@ pub enum Slot {
     Proof,
     /// The checkpoint before a stop: this node still serves.
     Checkpoint,
+    /// Work on an auxiliary instance.
+    Auxiliary,
 }
 
 impl Operation {
@@ -303,6 +320,7 @@ impl Operation {
         match self {
             Self::Prove { .. } => Slot::Proof,
             Self::Prepare { .. } => Slot::Checkpoint,
+            Self::Target(_) => Slot::Auxiliary,
             _ => Slot::Main,
         }
     }
@@ -363,34 +381,73 @@ impl Operation {
         }
     }
 
-    /// Its name in messages, by which failed attempts are counted.
-    pub fn label(&self) -> &'static str {
+    /// Its kind.
+    pub fn kind(&self) -> Kind {
         match self {
-            Self::Inspect { .. } => "inspect",
-            Self::ReadEnd { .. } => "read-end",
-            Self::Clear => "clear",
-            Self::Bootstrap { .. } | Self::Adopt { .. } => "bootstrap",
-            Self::Restart { .. } | Self::RestartStandby { .. } => "restart",
-            Self::Promote { .. } => "promote",
-            Self::Resume { .. } => "resume",
-            Self::ArchiveRemaining(_) => "archive",
-            Self::StartStandby(_) => "start",
-            Self::Configure { .. } => "configure",
-            Self::MaintainPrimary { .. } => "chores",
-            Self::SyncStandbySlots(_) => "tidy",
-            Self::CopySlots { .. } => "copy-slots",
-            Self::Promise { .. } => "promise",
-            Self::Unblock { .. } => "unblock",
-            Self::Prove { .. } => "prove",
-            Self::RestartForParameters(_) => "raise",
-            Self::Prepare { .. } => "checkpoint",
-            Self::Fence(_) => "fence",
-            Self::Stop(_) => "stop",
-            Self::Clone { .. } => "clone",
-            Self::Rewind { .. } => "rewind",
-            Self::ChangeVersion { .. } => "change-version",
-            Self::Exchange(_) => "exchange",
+            Self::Inspect { .. } => Kind::Inspect,
+            Self::ReadEnd { .. } => Kind::ReadEnd,
+            Self::Clear => Kind::Clear,
+            Self::Bootstrap { .. } | Self::Adopt { .. } => Kind::Bootstrap,
+            Self::Restart { .. } | Self::RestartStandby { .. } => Kind::Restart,
+            Self::Promote { .. } => Kind::Promote,
+            Self::Resume { .. } => Kind::Resume,
+            Self::ArchiveRemaining(_) => Kind::Archive,
+            Self::StartStandby(_) => Kind::Start,
+            Self::Configure { .. } => Kind::Configure,
+            Self::MaintainPrimary { .. } => Kind::Maintain,
+            Self::SyncStandbySlots(_) => Kind::SyncSlots,
+            Self::CopySlots { .. } => Kind::CopySlots,
+            Self::Promise { .. } => Kind::Promise,
+            Self::Unblock { .. } => Kind::Unblock,
+            Self::Prove { .. } => Kind::Prove,
+            Self::RestartForParameters(_) => Kind::Raise,
+            Self::Prepare { .. } => Kind::Checkpoint,
+            Self::Fence(_) => Kind::Fence,
+            Self::Stop(_) => Kind::Stop,
+            Self::Clone { .. } => Kind::Clone,
+            Self::Rewind { .. } => Kind::Rewind,
+            Self::ChangeVersion { .. } => Kind::ChangeVersion,
+            Self::Exchange(_) => Kind::Exchange,
+            Self::Target(_) => Kind::Target,
         }
+    }
+}
+
+/// The kinds of [`Operation`], by which retries are postponed. Messages show them in lower case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+#[allow(missing_docs, reason = "each is described at its operation")]
+pub enum Kind {
+    Inspect,
+    ReadEnd,
+    Clear,
+    Bootstrap,
+    Restart,
+    Promote,
+    Resume,
+    Archive,
+    Start,
+    Configure,
+    Maintain,
+    SyncSlots,
+    CopySlots,
+    Promise,
+    Unblock,
+    Prove,
+    Raise,
+    Checkpoint,
+    Fence,
+    Stop,
+    Clone,
+    Rewind,
+    ChangeVersion,
+    Exchange,
+    Target,
+}
+
+impl std::fmt::Display for Kind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
     }
 }
 
@@ -418,10 +475,12 @@ pub enum OperationResult {
     },
     /// The replication slots were maintained.
     SlotsMaintained(Box<LogicalSlots>),
+    /// An operation on the target instance succeeded.
+    Target(TargetOutcome),
     /// An operation without a result succeeded.
     Succeeded,
     /// An operation without a result failed.
-    Failed(String),
+    Failed(Failure),
 }
 
 /// A running operation.
@@ -437,6 +496,7 @@ pub(super) struct UnderWay {
     pub(super) main: Option<Running>,
     pub(super) proof: Option<Running>,
     pub(super) checkpoint: Option<Running>,
+    pub(super) auxiliary: Option<Running>,
 }
 
 impl UnderWay {
@@ -445,6 +505,7 @@ impl UnderWay {
             Slot::Main => &mut self.main,
             Slot::Proof => &mut self.proof,
             Slot::Checkpoint => &mut self.checkpoint,
+            Slot::Auxiliary => &mut self.auxiliary,
         }
     }
 

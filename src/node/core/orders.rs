@@ -7,10 +7,10 @@ use super::failsafe;
 use super::observation::Observation;
 use super::operation::{Operation, Slot};
 use super::requests::Again;
-use super::restart_request::Request;
-use crate::cluster::{Epoch, EpochClaim, NodeOrder, OrderResponse, OrderStatus};
+use crate::cluster::{Epoch, EpochClaim, Failure, MemberProgress, NodeOrder, OrderResponse, OrderStatus};
 use crate::decide::duty::{Data, Process};
-use serde_json::Value;
+use crate::procedure::restart_request::Request;
+use crate::procedure::rolling_restart;
 
 /// Starts what is requested, or answers at once why not.
 pub(super) fn obey(core: &mut Core, order: &NodeOrder, ticket: u64, seen: &Observation) {
@@ -30,8 +30,7 @@ pub(super) fn obey(core: &mut Core, order: &NodeOrder, ticket: u64, seen: &Obser
         // These concern the node file and the configuration only.
         NodeOrder::Vet { .. }
         | NodeOrder::Reload
-        | NodeOrder::VetUpgrade { .. }
-        | NodeOrder::VetInPlace { .. }
+        | NodeOrder::CheckUpgrade { .. }
         | NodeOrder::ReadDifference { .. }
         | NodeOrder::CompareVersions => {
             OrderResponse::text(OrderStatus::Failed, "not a request to the node's core")
@@ -46,15 +45,9 @@ pub(super) fn obey(core: &mut Core, order: &NodeOrder, ticket: u64, seen: &Obser
 
 /// Restarts PostgreSQL at once, which is answered later, or schedules it, or answers why not.
 fn ask_restart(core: &mut Core, request: &str, ticket: u64, seen: &Observation) -> Option<OrderResponse> {
-    let Ok(Value::Object(body)) = serde_json::from_str(request) else {
-        return Some(OrderResponse::text(
-            OrderStatus::Invalid,
-            "the request is no JSON object",
-        ));
-    };
-    let request = match Request::read(&body, seen.wall_ms) {
+    let request = match Request::read(request, seen.wall_ms) {
         Ok(request) => request,
-        Err(refusal) => return Some(refusal),
+        Err(refusal) => return Some(refusal.into()),
     };
     if request.when.is_some() {
         let shown = request.shown.clone();
@@ -135,7 +128,7 @@ fn begin_restart(core: &mut Core, timeout_s: Option<u64>, ticket: Option<u64>, s
     core.requests.again = Some(again);
 }
 
-/// Answers a completed restart, and starts a scheduled one that is due.
+/// Answers a completed restart, and starts one that is due: by a schedule, or in a rolling restart.
 pub(super) fn look(core: &mut Core, seen: &Observation) {
     let timeline = seen.probe().and_then(|probe| probe.timeline);
     let is_agreed = !core.requests.fresh_copy && timeline.is_some() && timeline == seen.state.timeline();
@@ -157,11 +150,21 @@ pub(super) fn look(core: &mut Core, seen: &Observation) {
         let dropped = again.begun && !matches!(core.under_way.main(), Some(Operation::RestartStandby { .. }));
         let started = again.only_start && matches!(core.process(seen), Process::Up(Some(_)));
         if started || back && served {
-            restarted(core, Ok(()));
+            restarted(core, None);
         } else if lost || failed || dropped || seen.now >= again.until {
             let why = core.server.trouble.clone();
-            restarted(core, Err(why.unwrap_or_default()));
+            restarted(core, Some(why.unwrap_or_default()));
         }
+    }
+    let owed =
+        started(seen).and_then(|started| rolling_restart::duty(&seen.state, &seen.config.name, started));
+    if let Some((id, timeout_s)) = owed
+        && core.caught_up
+        && core.requests.rolling.as_ref().is_none_or(|(last, _)| *last != id)
+        && why_no_restart(core, &Request::default(), seen).is_none()
+    {
+        core.requests.rolling = Some((id, MemberProgress::default()));
+        begin_restart(core, timeout_s, None, seen);
     }
     let window_ms = seen.settings.loop_wait_s.saturating_mul(1_500);
     let Some((request, why_not)) = core.requests.due(seen.wall_ms, started(seen), window_ms) else {
@@ -177,18 +180,26 @@ pub(super) fn look(core: &mut Core, seen: &Observation) {
     }
 }
 
-/// Answers the restart in progress. Success is reported only when every node can know that the server runs, because the
+/// Answers the restart in progress, which has failed if there is an `error`. Success is reported only when every node can know that the server runs, because the
 /// client will list the members next.
-pub(super) fn restarted(core: &mut Core, outcome: Result<(), String>) {
+pub(super) fn restarted(core: &mut Core, error: Option<String>) {
     let Some(again) = core.requests.again.take() else {
         return;
     };
-    let runs = outcome.is_ok();
-    let done = match outcome {
-        Ok(()) => OrderResponse::text(OrderStatus::Done, "restarted successfully"),
-        Err(why) if why.is_empty() => OrderResponse::text(OrderStatus::Unavailable, "restart failed"),
-        Err(why) => OrderResponse::text(OrderStatus::Unavailable, format!("restart failed: {why}")),
+    let runs = error.is_none();
+    let done = match error {
+        None => OrderResponse::text(OrderStatus::Done, "restarted successfully"),
+        Some(why) if why.is_empty() => OrderResponse::text(OrderStatus::RestartFailed, "restart failed"),
+        Some(why) => OrderResponse::text(OrderStatus::RestartFailed, format!("restart failed: {why}")),
     };
+    if let Some((_, progress)) = core
+        .requests
+        .rolling
+        .as_mut()
+        .filter(|(_, progress)| !progress.is_done)
+    {
+        (progress.is_done, progress.error) = (true, (!runs).then(|| Failure::permanent(&done.text)));
+    }
     core.actions.info(done.text.clone());
     if let Some(ticket) = again.ticket {
         core.actions.push(Action::Answer { ticket, done, runs });
@@ -216,7 +227,7 @@ fn reinitialize(core: &mut Core, force: bool, from_leader: bool, seen: &Observat
     if core.under_way.main().is_some_and(Operation::may_abort) {
         core.abort(Slot::Main);
     }
-    restarted(core, Err("a new copy of the data was asked for".to_owned()));
+    restarted(core, Some("a new copy of the data was asked for".to_owned()));
     core.retries.forget_clones();
     core.requests.fresh_copy = true;
     core.requests.rebuilds = seen.elsewhere().is_some();

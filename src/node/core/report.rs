@@ -87,6 +87,13 @@ pub(super) fn report(core: &Core, seen: &Observation) -> Report {
         unusable_slots: core.slots.unusable().to_vec(),
         impostors,
         late_ms: 0,
+        procedures: core
+            .requests
+            .rolling
+            .clone()
+            .into_iter()
+            .chain(core.upgrade_progress(seen))
+            .collect(),
     }
 }
 

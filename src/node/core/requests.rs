@@ -10,9 +10,9 @@
 //! Its lease continues while it stops, as in a switchover. If it does not come back, the usual rules choose another
 //! primary.
 
-use super::restart_request::Request;
-use crate::cluster::{Epoch, Moment, OrderResponse, OrderStatus};
+use crate::cluster::{Epoch, MemberProgress, Moment, OrderResponse, OrderStatus, Revision};
 use crate::node::ledger::Facts;
+use crate::procedure::restart_request::Request;
 
 /// Time allowed for everything before the start, ms. The client gets an error if the restart takes longer than this and the
 /// time allowed for the start together.
@@ -23,6 +23,8 @@ const BEFORE_START_MS: u64 = 290_000;
 pub(super) struct Requests {
     pub(super) again: Option<Again>,
     scheduled: Option<Scheduled>,
+    /// The last rolling restart that has restarted this member, and how far that is.
+    pub(super) rolling: Option<(Revision, MemberProgress)>,
     /// Whether to replace the data although it is intact.
     pub(super) fresh_copy: bool,
     /// Whether this standby leader was reinitialized, and its cluster has not yet agreed on the timeline of the new copy.

@@ -5,7 +5,9 @@
 //! `done`, `failed WHY` and the like. `MATRIARCH_RECORD=1 cargo test node::core` records them; review the diff.
 
 use super::*;
-use crate::cluster::{AgedReport, Lsn, NodeOrder, Promise, SecondLeader, Timeline, Upgrade, VipStatus};
+use crate::cluster::{
+    AgedReport, Failure, Lsn, NodeOrder, Promise, TargetPrimary, Timeline, UpgradePhase, VipStatus, Work,
+};
 use crate::config::{self, Config};
 use crate::decide::golden::recorded;
 use crate::decide::script::Scenario;
@@ -13,6 +15,7 @@ use crate::decide::script_words::{fork, number, timeline, wal_end, words};
 use crate::guard::GuardState;
 use crate::node::ledger::Doing;
 use crate::postgres::{Control, DataDir, InForce, Probe, WalOnDisk};
+use crate::procedure::upgrade::duty::{TargetDuty, TargetObservation, TargetOutcome};
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,6 +29,8 @@ struct Bench {
     disk: Result<(), String>,
     /// Whether no leader has answered yet.
     unheard: bool,
+    /// The system identifier of the target instance, zero for none; `None` while its inspection hangs.
+    target: Option<u64>,
 }
 
 fn node_file(name: &str) -> Config {
@@ -85,6 +90,7 @@ impl Bench {
             ledger,
             disk: Ok(()),
             unheard: false,
+            target: Some(0),
         }
     }
 
@@ -146,7 +152,18 @@ impl Bench {
                         ..Default::default()
                     })),
                     Action::SaveConfiguration(_) => events.push(Event::ConfigurationSaved),
-                    Action::Publish { .. } => {}
+                    Action::Publish { .. } | Action::Abort(Slot::Auxiliary) => {}
+                    Action::Begin(Operation::Target(work)) if work.duty == TargetDuty::Inspect => {
+                        events.extend(self.inspect_target())
+                    }
+                    Action::Begin(Operation::Target(work))
+                        if matches!(work.duty, TargetDuty::CleanUp { disposal: None, .. }) =>
+                    {
+                        events.push(Event::Finished(
+                            Slot::Auxiliary,
+                            OperationResult::Target(TargetOutcome::Done),
+                        ))
+                    }
                     _ => writeln!(text, "{}", self.action(&action)).unwrap(),
                 }
             }
@@ -165,6 +182,21 @@ impl Bench {
             .unwrap();
         }
         text
+    }
+
+    fn inspect_target(&self) -> Option<Event> {
+        let data = Some(self.target?)
+            .filter(|id| *id > 0)
+            .map(|id| (id, Timeline(1)));
+        let found = TargetObservation {
+            exists: data.is_some(),
+            data: Ok(data),
+            record: Ok(None),
+        };
+        Some(Event::Finished(
+            Slot::Auxiliary,
+            OperationResult::Target(TargetOutcome::Found(found)),
+        ))
     }
 
     fn action(&mut self, action: &Action) -> String {
@@ -196,6 +228,7 @@ impl Bench {
         };
         let slot = match value("of") {
             Some("proof") => Slot::Proof,
+            Some("target") => Slot::Auxiliary,
             Some("checkpoint") => Slot::Checkpoint,
             _ => Slot::Main,
         };
@@ -218,7 +251,10 @@ impl Bench {
                 value("fork").map(fork),
             ),
             "found" => OperationResult::Inspected(found(words), None),
-            "failed" => OperationResult::Failed(value("why").unwrap().to_owned()),
+            "failed" if value("permanent").is_some() => {
+                OperationResult::Failed(Failure::permanent(value("why").unwrap()))
+            }
+            "failed" => OperationResult::Failed(Failure::transient(value("why").unwrap())),
             "not-promoted" => OperationResult::NotPromoted(
                 Epoch(number(value("epoch").unwrap())),
                 value("why").unwrap().to_owned(),
@@ -241,28 +277,29 @@ impl Bench {
                     }
                 }
             }
-            "second" => {
-                let id = words.iter().find(|(key, _)| key == "id");
-                self.seen.server.second = id.map(|(_, id)| number(id));
+            "target" => {
+                self.target = words
+                    .iter()
+                    .find(|(key, _)| key == "id")
+                    .map(|(_, id)| number(id));
+                self.core.release_target();
             }
             "upgrade" => {
+                let mut procedure = crate::procedure::tests::upgrade(self.cluster.state.revision);
+                let Work::Upgrade(upgrade) = &mut procedure.work else {
+                    unreachable!()
+                };
                 let system_id = words.first().map_or(0, |(_, id)| number(id));
-                self.cluster.state.upgrade = Some(Upgrade {
-                    since: self.cluster.state.revision,
-                    from: 15,
-                    to: 18,
-                    port: 5433,
-                    leader: Some(SecondLeader {
-                        member: "b".into(),
-                        system_id,
-                        timeline: Timeline(1),
-                        copy: Incarnation(9),
-                    }),
-                    ready: BTreeMap::new(),
-                    switching: words.iter().any(|(key, _)| key == "switching"),
-                    is_back: false,
-                    trouble: None,
+                upgrade.primary = Some(TargetPrimary {
+                    member: "b".into(),
+                    system_id,
+                    timeline: Timeline(1),
+                    copy: Incarnation(9),
                 });
+                if words.iter().any(|(key, _)| key == "cutover") {
+                    upgrade.phase = UpgradePhase::Cutover(self.cluster.state.epoch);
+                }
+                self.cluster.state.procedures = vec![procedure];
             }
             "group" => self.seen.group.expelled = words.first().map(|(_, why)| why.clone()),
             "daemon" => self.restart(words),
@@ -386,8 +423,9 @@ fn described(operation: &Operation) -> String {
         Operation::StartStandby(wanted)
         | Operation::RestartForParameters(wanted)
         | Operation::RestartStandby { wanted, .. } => {
-            format!("{}{}", operation.label(), configured(wanted))
+            format!("{}{}", operation.kind(), configured(wanted))
         }
+        Operation::Target(work) => format!("target: {:?}", work.duty),
         Operation::Configure { wanted, .. } => format!("configure{}", configured(wanted)),
         Operation::Promote {
             epoch,
@@ -414,7 +452,7 @@ fn described(operation: &Operation) -> String {
             None => format!("restore: {why}"),
         },
         Operation::Rewind { from, why, .. } => format!("rewind from {from}: {why}"),
-        other => other.label().to_owned(),
+        other => other.kind().to_string(),
     }
 }
 

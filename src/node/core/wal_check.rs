@@ -3,6 +3,7 @@
 
 use super::Core;
 use super::observation::Observation;
+use super::operation::Kind;
 use super::operation::{Operation, Stop};
 use crate::cluster::{Fork, Lsn, Moment, WalEnd, WalStatus};
 use crate::decide::duty::{Data, Duty, Process};
@@ -238,7 +239,7 @@ impl Core {
             && !seen.is_holder()
             && (is_beyond || self.is_stalled(seen))
             && self.wal_end(seen).is_none()
-            && self.retries.may("read-end", seen.now);
+            && self.retries.may(Kind::ReadEnd, seen.now);
         is_due.then_some(Operation::ReadEnd {
             near: probe.replayed,
             received: probe.received,

@@ -5,8 +5,9 @@
 
 use super::restart::serve_from_disk;
 use super::start_deadline::StartDeadline;
-use super::{Successors, blocking, in_epoch, text};
+use super::{Successors, blocking, in_epoch};
 use crate::cluster::{Epoch, Timeline};
+use crate::cluster::{Failure, transient};
 use crate::config::Restore;
 use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
@@ -38,7 +39,7 @@ pub(super) async fn bootstrap(
         let patience = StartDeadline::new(settings.postgresql.pg_ctl_timeout_s, move || successors.exist());
         serve_from_disk(&ops, settings, epoch, patience).await?;
         let roles = ops.postgres.create_roles(&ops.session, create).await;
-        roles.map_err(text)?;
+        roles?;
         if create {
             ops.scripts().post_bootstrap().await?;
         }
@@ -53,27 +54,27 @@ async fn restore(
     backup: &Restore,
     wanted: &DesiredConfig,
     progress: watch::Sender<Option<String>>,
-) -> Result<(), String> {
-    let failed = |why: String| format!("bootstrap.{}: {why}", backup.name);
+) -> Result<(), Failure> {
+    let failed = |why: &dyn std::fmt::Display| transient!("bootstrap.{}: {why}", backup.name);
     progress.send_replace(Some(format!("by {}", backup.name)));
     let restored = ops.postgres.new_data().restored_by(&backup.command).await;
-    restored.map_err(failed)?;
+    restored.map_err(|why| failed(&why))?;
     let mut parameters = backup.recovery_conf.clone();
     if backup.keeps_recovery_conf {
-        parameters.extend(ops.postgres.conf().left_recovery().map_err(text)?);
+        parameters.extend(ops.postgres.conf().left_recovery()?);
     }
     ops.configure_recovery(wanted, Some(recovery_parameters(parameters)))
         .await?;
     let recovered = ops.postgres.recover(progress).await;
-    recovered.map_err(|why| failed(why.to_string()))
+    recovered.map_err(|why| failed(&why))
 }
 
 /// Checks that no other member's data can be taken for a standby's of what was restored.
-async fn check_timeline(ops: &PostgresOps, others: Option<Timeline>) -> Result<(), String> {
+async fn check_timeline(ops: &PostgresOps, others: Option<Timeline>) -> Result<(), Failure> {
     let data = ops.postgres.data();
     let found = blocking(move || data.control()).await?.timeline;
     match others.filter(|others| *others >= found) {
-        Some(others) => Err(format!(
+        Some(others) => Err(transient!(
             "the recovery ended on timeline {found}, and another member has data on timeline {others}: move that data away, or \
              let restore_command find the timelines in the archive"
         )),
@@ -85,10 +86,10 @@ async fn check_timeline(ops: &PostgresOps, others: Option<Timeline>) -> Result<(
 pub(super) async fn adopt(ops: PostgresOps, wanted: DesiredConfig, epoch: Epoch) -> OperationResult {
     let work = async {
         ops.configure(&wanted).await?;
-        ops.postgres.data().set_standby_signal(true).map_err(text)?;
-        ops.session.reload().await.map_err(text)?;
+        ops.postgres.data().set_standby_signal(true)?;
+        ops.session.reload().await?;
         let roles = ops.postgres.create_roles(&ops.session, false).await;
-        roles.map_err(text)?;
+        roles?;
         Ok(None)
     };
     in_epoch(&ops, epoch, work).await

@@ -4,8 +4,9 @@
 //! touched. The old data is kept until the copy is complete, unless an operator's command asks for it; an interrupted copy is made
 //! again. A method whose copies never came to stream is passed over.
 
-use super::{blocking, text};
+use super::blocking;
 use crate::cluster::{CopyCommand, Endpoint};
+use crate::cluster::{Failure, permanent, transient};
 use crate::node::core::Source;
 use crate::node::postgres_ops::PostgresOps;
 use tokio::sync::watch;
@@ -18,7 +19,7 @@ pub(super) async fn copy(
     ops: &PostgresOps,
     from: &Source,
     progress: watch::Sender<Option<String>>,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let mut failures = Vec::new();
     for (name, command) in usable(ops.settings.replica_methods(&from.methods), from) {
         let copied = match (&command, &from.at) {
@@ -41,13 +42,14 @@ pub(super) async fn copy(
         }
     }
     Err(match failures.as_slice() {
-        [] => "no replica method works without a primary".to_owned(),
+        [] => transient!("no replica method works without a primary"),
         [(_, why)] => why.clone(),
-        all => all
-            .iter()
-            .map(|(name, why)| format!("{name}: {why}"))
-            .collect::<Vec<_>>()
-            .join("; "),
+        all => Failure::Transient(
+            all.iter()
+                .map(|(name, why)| format!("{name}: {why}"))
+                .collect::<Vec<_>>()
+                .join("; "),
+        ),
     })
 }
 
@@ -71,12 +73,17 @@ async fn by_command(
     command: &CopyCommand,
     at: Option<&Endpoint>,
     system_id: Option<u64>,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     if !command.keep_data {
         let old_data = ops.postgres.old_data();
         blocking(move || old_data.move_aside()).await?;
     }
-    let made = ops.postgres.new_data().replica_by(command, at).await?;
+    let made = ops
+        .postgres
+        .new_data()
+        .replica_by(command, at)
+        .await
+        .map_err(Failure::transient)?;
     is_ours(made.system_id, system_id)
 }
 
@@ -85,7 +92,7 @@ async fn base_backup(
     at: &Endpoint,
     from: &Source,
     progress: &watch::Sender<Option<String>>,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let (new_data, old_data) = (ops.postgres.new_data(), ops.postgres.old_data());
     let aside = blocking(move || old_data.move_aside()).await?;
     let copied = new_data.base_backup(at, &from.spaces, progress.clone()).await;
@@ -93,7 +100,7 @@ async fn base_backup(
         (Err(why), Some(aside)) if why.lacks_room() => {
             let aside = aside.display();
             if !from.may_remove {
-                return Err(format!(
+                return Err(permanent!(
                     "{why}; there is no room for the old data in {aside} beside the new: `matriarch reinit` removes it first"
                 ));
             }
@@ -101,28 +108,25 @@ async fn base_backup(
             let old_data = ops.postgres.old_data();
             blocking(move || old_data.hollow()).await?;
             let copied = new_data.base_backup(at, &from.spaces, progress.clone());
-            copied.await.map_err(text)
+            copied.await.map_err(Failure::from)
         }
-        (copied, _) => copied.map_err(text),
+        (copied, _) => copied.map_err(Failure::from),
     };
     result?;
-    is_ours(
-        ops.postgres.data().control().map_err(text)?.system_id,
-        from.system_id,
-    )
+    is_ours(ops.postgres.data().control()?.system_id, from.system_id)
 }
 
 /// The old data is removed only for a copy of the same database cluster.
-fn is_ours(made: u64, ours: Option<u64>) -> Result<(), String> {
+fn is_ours(made: u64, ours: Option<u64>) -> Result<(), Failure> {
     match ours {
-        Some(ours) if ours != made => Err(format!("it holds database cluster {made}, this is {ours}")),
+        Some(ours) if ours != made => Err(permanent!("it holds database cluster {made}, this is {ours}")),
         _ => Ok(()),
     }
 }
 
 /// Makes the copy a standby's, and removes the old data.
-fn finish(ops: &PostgresOps) -> Result<(), String> {
-    ops.postgres.data().set_standby_signal(true).map_err(text)?;
+fn finish(ops: &PostgresOps) -> Result<(), Failure> {
+    ops.postgres.data().set_standby_signal(true)?;
     // Removing a large copy takes long, and nothing waits for it.
     let old_data = ops.postgres.old_data();
     tokio::task::spawn_blocking(move || {

@@ -4,7 +4,7 @@
 //! candidate of a switchover has it before its promotion, and this copy ends exactly where the next timeline begins: it
 //! follows without a rewind. Interrupted or not, a stop ends the epoch.
 
-use super::text;
+use crate::cluster::Failure;
 use crate::node::postgres_ops::PostgresOps;
 use matriarch_raft::Latest;
 use nix::sys::signal::Signal;
@@ -14,14 +14,14 @@ use std::time::Duration;
 const IMMEDIATE: Duration = Duration::from_millis(100);
 
 /// Ends all processes of the data directory at once.
-pub(super) async fn fence(ops: &PostgresOps) -> Result<(), String> {
+pub(super) async fn fence(ops: &PostgresOps) -> Result<(), Failure> {
     let _ = ops.guard.signal(Signal::SIGQUIT).await;
     ops.gone_within(IMMEDIATE).await;
-    ops.guard.kill_all().await.map_err(text)
+    ops.guard.kill_all().await.map_err(Failure::from)
 }
 
 /// Stops PostgreSQL for a switchover. `drains`: proxies hold back new transactions, so that running ones can finish.
-pub(super) async fn hand_over(ops: &PostgresOps, drains: bool, patience: Duration) -> Result<(), String> {
+pub(super) async fn hand_over(ops: &PostgresOps, drains: bool, patience: Duration) -> Result<(), Failure> {
     let postmaster = ops.guard.watch().latest().postmaster;
     if drains && let Err(why) = ops.session.drain(postmaster).await {
         tracing::debug!("{why}");
@@ -30,13 +30,13 @@ pub(super) async fn hand_over(ops: &PostgresOps, drains: bool, patience: Duratio
 }
 
 /// Stops PostgreSQL by a fast shutdown, or at once if that takes longer than `patience`.
-pub(super) async fn stop(ops: &PostgresOps, patience: Duration) -> Result<(), String> {
+pub(super) async fn stop(ops: &PostgresOps, patience: Duration) -> Result<(), Failure> {
     ops.scripts().before_stop().await;
     finish_stop(ops, patience).await
 }
 
 /// Like [`stop`], for a shutdown that has already begun.
-pub(super) async fn finish_stop(ops: &PostgresOps, patience: Duration) -> Result<(), String> {
+pub(in crate::node) async fn finish_stop(ops: &PostgresOps, patience: Duration) -> Result<(), Failure> {
     let _ = ops.guard.signal(Signal::SIGINT).await;
     if ops.stops_within(patience).await {
         return Ok(());

@@ -5,9 +5,10 @@
 
 use super::promote::STREAM_END_MS;
 use super::start_deadline::StartDeadline;
-use super::{ASK_EVERY, text, until};
+use super::{ASK_EVERY, until};
 use crate::clock;
 use crate::cluster::{Epoch, Lsn, Moment, Promise};
+use crate::cluster::{Failure, transient};
 use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::Probe;
@@ -16,7 +17,7 @@ use crate::postgres::Probe;
 pub(super) async fn start(ops: &PostgresOps, wanted: &DesiredConfig) -> OperationResult {
     let work = async {
         ops.configure(wanted).await?;
-        ops.postgres.data().set_standby_signal(true).map_err(text)?;
+        ops.postgres.data().set_standby_signal(true)?;
         ops.start(&wanted.settings, None).await
     };
     match work.await {
@@ -30,13 +31,13 @@ pub(super) async fn configure(
     ops: &PostgresOps,
     wanted: &DesiredConfig,
     answers: bool,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     ops.configure(wanted).await?;
     if answers {
-        return ops.session.reload().await.map_err(text);
+        return ops.session.reload().await.map_err(Failure::from);
     }
     let told = ops.guard.signal(nix::sys::signal::Signal::SIGHUP).await;
-    told.map_err(text)
+    told.map_err(Failure::from)
 }
 
 /// Fulfils a fencing promise: ends the standby's stream for good, and reads the end of its WAL. The promise itself is in
@@ -52,7 +53,7 @@ pub(super) async fn promise(
         ops.configure(wanted).await?;
         let (mut hint, mut received) = (near, None);
         if running {
-            ops.session.reload().await.map_err(text)?;
+            ops.session.reload().await?;
             let bound = clock::now().plus(STREAM_END_MS);
             let ended = |probe: &Probe| probe.in_recovery && probe.wal_receiver.is_none();
             let probe = until(
@@ -65,18 +66,18 @@ pub(super) async fn promise(
             received_nothing(ops, bound).await?;
             (hint, received) = (probe.replayed, probe.received);
         }
-        let end = ops.postgres.wal().end(hint).await.map_err(text)?;
+        let end = ops.postgres.wal().end(hint).await?;
         if running {
             // A receiver that was just connecting would have received more WAL since.
-            let after = ops.session.probe().await.map_err(text)?;
-            let still = ops.session.receives_nothing().await.map_err(text)?;
+            let after = ops.session.probe().await?;
+            let still = ops.session.receives_nothing().await?;
             if !still || after.received > received {
-                return Err("its stream went on after it was ended".to_owned());
+                return Err(transient!("its stream went on after it was ended"));
             }
         }
-        let end = end.ok_or_else(|| "the end of its log could not be read".to_owned())?;
+        let end = end.ok_or_else(|| transient!("the end of its log could not be read"))?;
         let flushed = received.unwrap_or_default();
-        let is_damaged = ops.postgres.wal().is_damaged(end, flushed).await.map_err(text)?;
+        let is_damaged = ops.postgres.wal().is_damaged(end, flushed).await?;
         if is_damaged {
             tracing::error!(
                 "the WAL of this standby is damaged at {}; it was received up to {flushed}",
@@ -98,13 +99,13 @@ pub(super) async fn promise(
 
 /// Waits until the server has no WAL receiver in two consecutive checks: one that was requested but has not started yet
 /// is invisible.
-pub(super) async fn received_nothing(ops: &PostgresOps, bound: Moment) -> Result<(), String> {
+pub(super) async fn received_nothing(ops: &PostgresOps, bound: Moment) -> Result<(), Failure> {
     let mut quiet = 0;
     while quiet < 2 {
         if clock::now() >= bound {
-            return Err("waited in vain for the end of the stream".to_owned());
+            return Err(transient!("waited in vain for the end of the stream"));
         }
-        let nothing = ops.session.receives_nothing().await.map_err(text)?;
+        let nothing = ops.session.receives_nothing().await?;
         quiet = if nothing { quiet + 1 } else { 0 };
         tokio::time::sleep(ASK_EVERY).await;
     }

@@ -10,7 +10,7 @@
 //! | [`restart`] | a stopped primary starts again; a standby restarts for an operator or for its settings | as after a crash |
 //! | [`follow`] | start a standby, point it to another primary, end its stream for a fence | it is done again |
 //! | [`demote`] | stop, cleanly or at once | the guard ends what is left |
-//! | [`change_version`] | the servers of a major upgrade change places | before it is agreed: the primary starts again |
+//! | [`upgrade`] | the target instance of a major upgrade, and the cutover | incomplete data has no record, and is replaced; the primary starts again |
 //! | [`copy`] | replace the data by a base backup | the ledger says so; the old data is kept until the copy is complete |
 //! | [`rewind`] | pg_rewind | the ledger says so, and a copy replaces the data |
 //! | [`permanent_slots`] | keep permanent replication slots on a standby | it is done again |
@@ -18,9 +18,8 @@
 //! | [`upkeep`] | checkpoints, replication slots, the proof of synchronous standbys, inspections | it is done again |
 
 mod bootstrap;
-mod change_version;
 mod copy;
-mod demote;
+pub(super) mod demote;
 mod follow;
 mod permanent_slots;
 mod promote;
@@ -28,12 +27,15 @@ mod restart;
 mod rewind;
 mod start_deadline;
 mod unblock;
+pub(super) mod upgrade;
 mod upkeep;
 
 use super::core::{LeaderAnswer, Operation, OperationResult, Stop};
 use super::postgres_ops::PostgresOps;
 use crate::clock;
 use crate::cluster::{Epoch, Fork, MemberName, Timeline};
+use crate::cluster::{Failure, transient};
+use crate::guard::GuardError;
 use crate::postgres::{PostgresError, Probe, Progress, ServerStatus};
 use matriarch_raft::{Awaited, Latest};
 use start_deadline::StartDeadline;
@@ -131,7 +133,7 @@ pub(super) async fn run(
             let work = follow::promise(&ops, &wanted, epoch, (running, near));
             Unblocker::new(&ops, false).during(work).await
         }
-        Operation::Unblock { readers } => good(unblock::unblock(&ops, readers).await.map_err(text)),
+        Operation::Unblock { readers } => good(unblock::unblock(&ops, readers).await.map_err(Failure::from)),
         Operation::RestartStandby { wanted, timeout_s } => restart::again(&ops, &wanted, timeout_s).await,
         Operation::RestartForParameters(wanted) => restart::raise(&ops, &wanted).await,
         Operation::MaintainPrimary { checkpoint, work } => {
@@ -149,8 +151,8 @@ pub(super) async fn run(
             missing,
             stranded,
         } => permanent_slots::copy(&ops, &wanted, missing, stranded).await,
-        Operation::Prove { proof, .. } => good(ops.session.prove(&proof).await.map_err(text)),
-        Operation::Prepare { before, .. } => good(upkeep::prepare(&ops, before, &successors.me).await),
+        Operation::Prove { proof, .. } => good(ops.session.prove(&proof).await.map_err(Failure::from)),
+        Operation::Prepare { before, .. } => good(upkeep::prepare(&ops, before).await),
         Operation::Fence(_) => good(demote::fence(&ops).await),
         Operation::Stop(stop) => good(match stop {
             Stop::Standby { .. } => demote::stop(&ops, STOP_STANDBY).await,
@@ -164,9 +166,12 @@ pub(super) async fn run(
             Stop::Begun => demote::finish_stop(&ops, STOP_PRIMARY).await,
         }),
         Operation::ChangeVersion { change, wanted } => {
-            change_version::change_version(&ops, &wanted, &change, &successors.me).await
+            good(upgrade::cutover::change_version(&ops, &wanted, &change).await)
         }
-        Operation::Exchange(since) => good(change_version::exchange(&ops, since).await),
+        Operation::Exchange(generation) => good(upgrade::cutover::exchange(&ops, generation).await),
+        Operation::Target(work) => upgrade::run(&ops, *work)
+            .await
+            .map_or_else(OperationResult::Failed, OperationResult::Target),
         Operation::Clone { from, history, .. } => {
             rewind::keep_discarded_wal(&ops, &history).await;
             good(copy::copy(&ops, &from, progress).await)
@@ -178,28 +183,33 @@ pub(super) async fn run(
     }
 }
 
-/// Stops a server that is not the node's own.
-pub(super) async fn stop_server(ops: &PostgresOps, patience: Duration) -> Result<(), String> {
-    demote::finish_stop(ops, patience).await
-}
-
-fn good(result: Result<(), String>) -> OperationResult {
+fn good(result: Result<(), Failure>) -> OperationResult {
     match result {
         Ok(()) => OperationResult::Succeeded,
         Err(why) => OperationResult::Failed(why),
     }
 }
 
-pub(super) fn text(error: impl std::fmt::Display) -> String {
-    error.to_string()
+impl From<GuardError> for Failure {
+    fn from(error: GuardError) -> Self {
+        match error {
+            GuardError::Unusable(_) => Self::permanent(error),
+            _ => Self::transient(error),
+        }
+    }
+}
+
+impl From<tokio::task::JoinError> for Failure {
+    fn from(error: tokio::task::JoinError) -> Self {
+        Self::transient(error)
+    }
 }
 
 /// Runs blocking disk operations on another thread.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, PostgresError> + Send + 'static,
-) -> Result<T, String> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(text)?.map_err(text)
+) -> Result<T, Failure> {
+    Ok(tokio::task::spawn_blocking(work).await??)
 }
 
 /// Where this timeline began, by its history file.
@@ -214,7 +224,7 @@ async fn fork_of(ops: &PostgresOps, timeline: Option<Timeline>) -> Option<Fork> 
 async fn in_epoch(
     ops: &PostgresOps,
     epoch: Epoch,
-    work: impl Future<Output = Result<Option<Timeline>, String>>,
+    work: impl Future<Output = Result<Option<Timeline>, Failure>>,
 ) -> OperationResult {
     let guarded = async {
         ops.enforced(epoch).await?;
@@ -225,7 +235,7 @@ async fn in_epoch(
         Err(why) => {
             // The reason of the first failure counts.
             let _ = demote::fence(ops).await;
-            OperationResult::NotPromoted(epoch, why)
+            OperationResult::NotPromoted(epoch, why.to_string())
         }
     }
 }
@@ -236,7 +246,7 @@ async fn until(
     patience: &mut StartDeadline,
     what: &str,
     ready: impl Fn(&Probe) -> bool,
-) -> Result<Probe, String> {
+) -> Result<Probe, Failure> {
     let (server, mut watch) = (ops.postgres.postmaster(), ops.guard.watch());
     let mut last = "it lets nobody in yet".to_owned();
     let mut asked_at = clock::now();
@@ -245,28 +255,28 @@ async fn until(
         let Some(postmaster) = guard.postmaster else {
             let look = tokio::task::spawn_blocking(move || server.in_the_way());
             if let Ok(Some(why)) = look.await {
-                return Err(why);
+                return Err(Failure::Transient(why));
             }
             let exit = guard.last_exit.map(|exit| exit.to_string()).unwrap_or_default();
-            return Err(format!(
+            return Err(transient!(
                 "PostgreSQL ended while waiting for {what}: {exit}; see its log"
             ));
         };
         let status = server.status(postmaster).await;
         let now = clock::now();
         if status == Some(ServerStatus::Stopping) {
-            return Err(format!("PostgreSQL was told to stop while waiting for {what}"));
+            return Err(transient!("PostgreSQL was told to stop while waiting for {what}"));
         }
         if ServerStatus::invites(status, now.since(asked_at)) {
             asked_at = now;
             match ops.session.probe().await {
                 Ok(probe) if ready(&probe) => return Ok(probe),
                 Ok(_) => last = "it answered, but is not there yet".to_owned(),
-                Err(why) => last = text(why),
+                Err(why) => last = why.to_string(),
             }
         }
         if patience.is_over(now, || Progress::of(postmaster)) {
-            return Err(format!("waited in vain for {what}: {last}"));
+            return Err(transient!("waited in vain for {what}: {last}"));
         }
         tokio::time::sleep(ASK_EVERY).await;
     }

@@ -1,8 +1,9 @@
 //! Creates the permanent replication slots on the primary, and keeps a standby's in step with them. Each slot is maintained by
 //! itself: a failure is reported, and the others go on. Interrupted, it is done again.
 
-use super::{blocking, demote, follow, text};
+use super::{blocking, demote, follow};
 use crate::cluster::{Endpoint, Lsn, PermanentSlot};
+use crate::cluster::{Failure, transient};
 use crate::config::SYNCHRONIZES_SLOTS;
 use crate::node::core::{DesiredConfig, LogicalSlots, OperationResult, SlotWork};
 use crate::node::postgres_ops::PostgresOps;
@@ -47,14 +48,14 @@ async fn drop_each(ops: &PostgresOps, names: &[String], problems: &mut Problems)
 
 /// Drops what is permanent no longer, creates the physical slots, and advances all to where they stand on the primary. Returns the
 /// state of the logical ones.
-pub(super) async fn keep_in_step(ops: &PostgresOps, work: &SlotWork) -> Result<LogicalSlots, String> {
+pub(super) async fn keep_in_step(ops: &PostgresOps, work: &SlotWork) -> Result<LogicalSlots, Failure> {
     let server = ops.session.slots();
     let (synchronizes, synced) = match ops.postgres.version().major >= SYNCHRONIZES_SLOTS {
-        true => server.synchronized().await.map_err(text)?,
+        true => server.synchronized().await?,
         false => (false, Vec::new()),
     };
     if let Some(postmaster) = ops.guard.watch().latest().postmaster.filter(|_| synchronizes) {
-        server.synchronize(postmaster).await.map_err(text)?;
+        server.synchronize(postmaster).await?;
     }
     let decodes = ops.postgres.version().major >= DECODES_ON_STANDBYS;
     let keeps = |name: &str, database: &str, plugin: &str| {
@@ -63,7 +64,7 @@ pub(super) async fn keep_in_step(ops: &PostgresOps, work: &SlotWork) -> Result<L
             || ignored.any(|pattern| pattern.fits(name, Some((database, plugin))))
     };
     let end = decodes.then(|| work.primary_until.unwrap_or_default());
-    server.drop_left(end, keeps).await.map_err(text)?;
+    server.drop_left(end, keeps).await?;
     let (lingering, gone): (Vec<String>, Vec<String>) = work
         .dismissed
         .iter()
@@ -85,7 +86,7 @@ async fn follow(
     work: &SlotWork,
     synchronizes: bool,
     problems: &mut Problems,
-) -> Result<LogicalSlots, String> {
+) -> Result<LogicalSlots, Failure> {
     let server = ops.session.slots();
     let (physical, logical) = by_type(&work.permanent);
     for name in &physical {
@@ -105,7 +106,7 @@ async fn follow(
     let members = work.slots.keep.iter().map(|name| slot_name(name.as_str()));
     let members: Vec<String> = members.filter(|name| !names.contains(name)).collect();
     names.extend(members.iter().cloned());
-    let theirs = ops.postgres.places_on(primary, &names).await.map_err(text)?;
+    let theirs = ops.postgres.places_on(primary, &names).await?;
     let to = |name: &String| Some((name.clone(), theirs.get(name)?.restart?));
     let places: Vec<(String, Lsn)> = physical.iter().chain(&members).filter_map(to).collect();
     for place in &places {
@@ -124,10 +125,10 @@ async fn follow_logical(
     theirs: &SlotPlaces,
     synchronizes: bool,
     problems: &mut Problems,
-) -> Result<LogicalSlots, String> {
+) -> Result<LogicalSlots, Failure> {
     let (server, (_, mut logical)) = (ops.session.slots(), by_type(&work.permanent));
     let all: Vec<String> = logical.keys().cloned().collect();
-    let mut ours = server.places(&all).await.map_err(text)?;
+    let mut ours = server.places(&all).await?;
     // A slot that Patroni or a subscription has created lacks `failover`, and PostgreSQL passes it over until it gets that.
     let is_synchronized =
         |name: &String| synchronizes && theirs.get(name).is_some_and(|slot| slot.fails_over);
@@ -184,7 +185,7 @@ async fn follow_logical(
 }
 
 /// Notes on disk which of these logical slots are complete, for a promotion that follows a restart without a primary to ask.
-async fn mark(ops: &PostgresOps, names: Vec<String>, complete: Vec<String>) -> Result<(), String> {
+async fn mark(ops: &PostgresOps, names: Vec<String>, complete: Vec<String>) -> Result<(), Failure> {
     let files = SlotFiles(ops.postgres.clone());
     blocking(move || {
         names
@@ -203,7 +204,7 @@ pub(super) async fn keep_on_primary(ops: &PostgresOps, work: &SlotWork) -> Logic
     let (physical, logical) = by_type(slots);
     let logical: Vec<String> = logical.into_keys().collect();
     if let Err(why) = server.forget_logical_except(&logical).await {
-        problems.0.push(text(why));
+        problems.0.push(why.to_string());
     }
     for name in &physical {
         problems.note(name, server.ensure_named(from_ref(name), false).await);
@@ -247,7 +248,7 @@ pub(super) async fn keep_on_primary(ops: &PostgresOps, work: &SlotWork) -> Logic
     }
     // Standbys also synchronize slots that are not permanent.
     let mut unusable = server.invalidated().await.unwrap_or_else(|why| {
-        problems.0.push(text(why));
+        problems.0.push(why.to_string());
         Vec::new()
     });
     let files = SlotFiles(ops.postgres.clone());
@@ -330,10 +331,10 @@ pub(super) async fn copy(
     };
     let states = match states {
         Ok(states) if states.is_empty() && stranded.is_empty() => {
-            return OperationResult::Failed("the primary has no such slot yet".to_owned());
+            return OperationResult::Failed(transient!("the primary has no such slot yet"));
         }
         Ok(states) => states,
-        Err(why) => return OperationResult::Failed(text(why)),
+        Err(why) => return OperationResult::Failed(why.into()),
     };
     if let Err(why) = demote::stop(ops, STOP).await {
         return OperationResult::Failed(why);

@@ -6,9 +6,10 @@
 
 use super::follow::received_nothing;
 use super::start_deadline::StartDeadline;
-use super::{ASK_EVERY, Successors, fork_of, in_epoch, text, until};
+use super::{ASK_EVERY, Successors, fork_of, in_epoch, until};
 use crate::clock;
 use crate::cluster::{Epoch, Lsn, MemberName, Timeline};
+use crate::cluster::{Failure, transient};
 use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::{Archiver, MissingWal, SlotFiles};
@@ -26,27 +27,24 @@ pub(super) async fn promote(
     (slots, incomplete, successors): (Vec<MemberName>, Vec<String>, Successors),
 ) -> OperationResult {
     if let Err(why) = ops.scripts().pre_promote(&wanted.settings).await {
-        return OperationResult::Declined(epoch, why);
+        return OperationResult::Declined(epoch, why.to_string());
     }
     let patience = StartDeadline::new(wanted.settings.postgresql.pg_ctl_timeout_s, move || {
         successors.exist()
     });
     let work = async {
         let archiver = Archiver::new(ops.postgres.clone(), ops.session.clone());
-        archiver.prepare_promotion().await.map_err(text)?;
+        archiver.prepare_promotion().await?;
         if wanted.names.is_some() {
             // `synchronous_standby_names` must be in force before anything can be written.
             ops.configure(&wanted).await?;
-            ops.session.reload().await.map_err(text)?;
+            ops.session.reload().await?;
         }
         make_whole(&ops, &wanted).await?;
         verify_wal(&ops, min_lsn.unwrap_or_default())
             .await
-            .map_err(text)?;
-        ops.postgres
-            .wal()
-            .reserve_timelines(current, target)
-            .map_err(text)?;
+            .map_err(Failure::transient)?;
+        ops.postgres.wal().reserve_timelines(current, target)?;
         // Standbys cannot stream without their slots, and commits may wait for standbys. A standby can have slots too, so they
         // are created while it ends its recovery; if that fails, they are created again afterwards.
         let server_slots = ops.session.slots();
@@ -54,7 +52,7 @@ pub(super) async fn promote(
             tokio::join!(end_recovery(&ops, patience, target), server_slots.ensure(&slots));
         promoted?;
         if early.is_err() {
-            server_slots.ensure(&slots).await.map_err(text)?;
+            server_slots.ensure(&slots).await?;
         }
         drop_incomplete(&ops, incomplete).await;
         set_standby_signal(&ops).await?;
@@ -95,7 +93,7 @@ async fn drop_incomplete(ops: &PostgresOps, mut names: Vec<String>) {
 }
 
 /// Makes every later start of this directory a standby.
-async fn set_standby_signal(ops: &PostgresOps) -> Result<(), String> {
+async fn set_standby_signal(ops: &PostgresOps) -> Result<(), Failure> {
     let data = ops.postgres.data();
     super::blocking(move || data.set_standby_signal(true)).await
 }
@@ -112,8 +110,8 @@ async fn end_recovery(
     ops: &PostgresOps,
     mut patience: StartDeadline,
     target: Timeline,
-) -> Result<(), String> {
-    ops.session.promote().await.map_err(text)?;
+) -> Result<(), Failure> {
+    ops.session.promote().await?;
     let probe = until(ops, &mut patience, "the end of recovery", |probe| {
         !probe.in_recovery
     })
@@ -121,7 +119,7 @@ async fn end_recovery(
     if probe.timeline == Some(target) {
         return Ok(());
     }
-    Err(format!(
+    Err(transient!(
         "it was promoted to timeline {:?} instead of {target}",
         probe.timeline
     ))
@@ -129,7 +127,7 @@ async fn end_recovery(
 
 /// If the stream has left incomplete WAL segments, ends it and removes them. Promotion also waits for the end of the
 /// stream, but too late for this.
-async fn make_whole(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), String> {
+async fn make_whole(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), Failure> {
     let wal = ops.postgres.wal();
     let half = super::blocking(move || wal.half_segments()).await?;
     if half.is_empty() {
@@ -140,7 +138,7 @@ async fn make_whole(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), Str
         ..wanted.clone()
     };
     ops.configure(&alone).await?;
-    ops.session.reload().await.map_err(text)?;
+    ops.session.reload().await?;
     received_nothing(ops, clock::now().plus(STREAM_END_MS)).await?;
     ops.remove_half_segments().await
 }

@@ -5,9 +5,10 @@
 //! interruption leaves a server that comes up as a standby.
 
 use super::start_deadline::StartDeadline;
-use super::{Successors, demote, follow, in_epoch, text, until};
+use super::{Successors, demote, follow, in_epoch, until};
 use crate::clock;
 use crate::cluster::{Epoch, Settings, WalEnd};
+use crate::cluster::{Failure, transient};
 use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
 use std::time::Duration;
@@ -26,7 +27,11 @@ pub(super) async fn restart(
 ) -> OperationResult {
     let work = async {
         if let Some(end) = end {
-            ops.postgres.wal().verify_recoverable(end).await.map_err(text)?;
+            ops.postgres
+                .wal()
+                .verify_recoverable(end)
+                .await
+                .map_err(Failure::transient)?;
         }
         ops.configure(&wanted).await?;
         let settings = &wanted.settings;
@@ -39,9 +44,9 @@ pub(super) async fn restart(
         )
         .await?;
         // Crash recovery takes its timeline from the control file, whatever pg_wal holds.
-        let found = ops.session.probe().await.map_err(text)?.timeline;
+        let found = ops.session.probe().await?.timeline;
         match found.zip(end).filter(|(found, end)| *found != end.timeline) {
-            Some((found, end)) => Err(format!(
+            Some((found, end)) => Err(transient!(
                 "PostgreSQL started on timeline {found} instead of timeline {}",
                 end.timeline
             )),
@@ -64,8 +69,8 @@ pub(super) async fn serve_from_disk(
     settings: &Settings,
     epoch: Epoch,
     mut patience: StartDeadline,
-) -> Result<(), String> {
-    ops.postgres.data().set_standby_signal(false).map_err(text)?;
+) -> Result<(), Failure> {
+    ops.postgres.data().set_standby_signal(false)?;
     let started = ops.start(settings, Some(epoch)).await;
     let up = match started {
         Ok(_) => until(ops, &mut patience, "PostgreSQL to accept writes", |probe| {
@@ -75,7 +80,7 @@ pub(super) async fn serve_from_disk(
         .map(|_| ()),
         Err(why) => Err(why),
     };
-    ops.postgres.data().set_standby_signal(true).map_err(text)?;
+    ops.postgres.data().set_standby_signal(true)?;
     up
 }
 
@@ -93,8 +98,8 @@ pub(super) async fn again(ops: &PostgresOps, wanted: &DesiredConfig, timeout_s: 
         return OperationResult::Failed(why);
     };
     match standby_answers(ops, wanted, timeout_s).await {
-        OperationResult::Failed(why) => OperationResult::Failed(format!("{refused}; without that, {why}")),
-        _ => OperationResult::Failed(refused),
+        OperationResult::Failed(why) => OperationResult::Failed(transient!("{refused}; without that, {why}")),
+        _ => OperationResult::Failed(Failure::Permanent(refused)),
     }
 }
 
@@ -115,7 +120,7 @@ pub(super) async fn raise(ops: &PostgresOps, wanted: &DesiredConfig) -> Operatio
     let work = async {
         let at_least = ops.at_least().await?;
         let names: Vec<&str> = at_least.keys().copied().collect();
-        let running = ops.session.numbers(&names).await.map_err(text)?;
+        let running = ops.session.numbers(&names).await?;
         let low = at_least
             .iter()
             .find(|(name, bound)| running.get(**name).is_some_and(|value| value < *bound));

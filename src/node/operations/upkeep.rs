@@ -1,6 +1,7 @@
 //! What a server needs while it serves, and what is read of one that does not run. Interrupted, it is done again.
 
-use super::{change_version, fork_of, permanent_slots, text};
+use super::{fork_of, permanent_slots, upgrade};
+use crate::cluster::{Failure, transient};
 use crate::cluster::{Lsn, MemberName, Timeline};
 use crate::config;
 use crate::node::core::{Before, LogicalSlots, Operation, OperationResult, SlotWork};
@@ -19,28 +20,28 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> OperationResult
     let look = move || {
         let (found, volumes) = (ops.postgres.data().inspect(), Volumes::of(&ops));
         if !matches!(found, Ok(DataDir::Present(_))) {
-            volumes.require_mounted().map_err(text)?;
+            volumes.require_mounted().map_err(Failure::transient)?;
         } else if let Err(why) = volumes.remember() {
             tracing::warn!("{why}");
         }
-        let found = found.map_err(text)?;
+        let found = found?;
         if !founding || !matches!(found, DataDir::Present(_)) {
             return Ok((found, None));
         }
         if ops.postgres.data().has_marker() {
-            return Ok((found, saved_configuration(&ops.postgres).map_err(text)?));
+            return Ok((found, saved_configuration(&ops.postgres)?));
         }
         match ops.postgres.conf().check_place() {
             Ok(()) => {
                 let dcs = &ops.settings.config.bootstrap.dcs;
-                let initial = initial_configuration(&ops.postgres, dcs).map_err(text)?;
+                let initial = initial_configuration(&ops.postgres, dcs)?;
                 Ok((found, Some(initial)))
             }
-            Err(why) => Ok((DataDir::NotOurs(text(why)), None)),
+            Err(why) => Ok((DataDir::NotOurs(why.to_string()), None)),
         }
     };
     let looked = tokio::task::spawn_blocking(look).await;
-    match looked.unwrap_or_else(|why| Err(text(why))) {
+    match looked.unwrap_or_else(|why| Err(Failure::from(why))) {
         Ok((found, founding)) => OperationResult::Inspected(found, founding),
         Err(why) => OperationResult::Failed(why),
     }
@@ -48,12 +49,12 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> OperationResult
 
 /// Precedes an operation that fills or rewrites the data directory: no clone goes to the place of an unmounted volume, and no
 /// stale lock file stops PostgreSQL's programs.
-pub(super) async fn prepare_data_dir(ops: &PostgresOps, operation: &Operation) -> Result<(), String> {
+pub(super) async fn prepare_data_dir(ops: &PostgresOps, operation: &Operation) -> Result<(), Failure> {
     match operation {
         Operation::Clone { .. } => {
             let volumes = Volumes::of(ops);
             let checked = tokio::task::spawn_blocking(move || volumes.require_mounted()).await;
-            checked.map_err(text)?.map_err(text)?;
+            checked?.map_err(Failure::transient)?;
         }
         Operation::Bootstrap { .. } | Operation::Rewind { .. } => {}
         _ => return Ok(()),
@@ -94,13 +95,19 @@ fn saved_configuration(postgres: &Postgres) -> Result<Option<String>, PostgresEr
         ))
     };
     let mut root: serde_json::Map<String, serde_json::Value> =
-        serde_json::from_str(&kept).map_err(|why| invalid(text(why)))?;
+        serde_json::from_str(&kept).map_err(|why| invalid(why.to_string()))?;
     // A new cluster must elect a primary, so it does not start paused.
     root.remove("pause");
     let saved = serde_json::Value::Object(root).to_string();
     match config::settings(&saved) {
         Ok(_) => Ok(Some(saved)),
-        Err(problems) => Err(invalid(problems.iter().map(text).collect::<Vec<_>>().join("; "))),
+        Err(problems) => Err(invalid(
+            problems
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join("; "),
+        )),
     }
 }
 
@@ -127,7 +134,7 @@ pub(super) async fn read_end(
             let timeline = left.map(|left| left.end.timeline).or(timeline);
             OperationResult::End(left, fork_of(ops, timeline).await)
         }
-        Err(why) => OperationResult::Failed(text(why)),
+        Err(why) => OperationResult::Failed(why.into()),
     }
 }
 
@@ -136,53 +143,55 @@ pub(super) async fn chores(
     ops: &PostgresOps,
     checkpoint: bool,
     work: SlotWork,
-) -> Result<LogicalSlots, String> {
+) -> Result<LogicalSlots, Failure> {
     let slots = &work.slots;
     let dropped = ops.session.slots().remove(&slots.drop, &slots.keep).await;
-    dropped.map_err(text)?;
-    ops.session.slots().ensure(&slots.keep).await.map_err(text)?;
+    dropped?;
+    ops.session.slots().ensure(&slots.keep).await?;
     take_slots(ops, &work.taken_out).await?;
     // Members that stream from another standby use no slot here, which must not keep WAL for ever.
-    ops.session.slots().advance(&work.reached).await.map_err(text)?;
+    ops.session.slots().advance(&work.reached).await?;
     if checkpoint {
         // Permanent slots are maintained from the next round on.
-        ops.session.checkpoint().await.map_err(text)?;
+        ops.session.checkpoint().await?;
         return Ok(LogicalSlots::default());
     }
     Ok(permanent_slots::keep_on_primary(ops, &work).await)
 }
 
 /// Drops the slots of removed members, which ends their streams.
-async fn take_slots(ops: &PostgresOps, gone: &[MemberName]) -> Result<(), String> {
+async fn take_slots(ops: &PostgresOps, gone: &[MemberName]) -> Result<(), Failure> {
     if gone.is_empty() {
         return Ok(());
     }
     for _ in 0..SLOT_ATTEMPTS {
-        if ops.session.slots().revoke(gone).await.map_err(text)? {
+        if ops.session.slots().revoke(gone).await? {
             return Ok(());
         }
         tokio::time::sleep(SLOT_PAUSE).await;
     }
-    Err("a member that was taken out holds its replication slot".to_owned())
+    Err(transient!(
+        "a member that was taken out holds its replication slot"
+    ))
 }
 
 /// Keeps slots for the members that would need them if this standby were promoted. Drops the others: slots left from its
 /// time as primary would retain WAL for ever.
-pub(super) async fn tidy(ops: &PostgresOps, work: SlotWork) -> Result<LogicalSlots, String> {
+pub(super) async fn tidy(ops: &PostgresOps, work: SlotWork) -> Result<LogicalSlots, Failure> {
     let members = async {
         let own = ops.session.slots();
         own.remove(&work.slots.drop, &work.slots.keep).await?;
         own.ensure_on_standby(&work.slots.keep).await?;
         own.advance(&work.reached).await
     };
-    members.await.map_err(text)?;
+    members.await?;
     permanent_slots::keep_in_step(ops, &work).await
 }
 
 /// Writes a checkpoint, so that the one at shutdown is short, and waits until the next primary `to` is streaming. A
 /// standby that is just reconnecting (commits now wait for it, so it changes its name) would miss the end of the WAL.
-pub(super) async fn prepare(ops: &PostgresOps, before: Before, me: &MemberName) -> Result<(), String> {
-    ops.session.checkpoint().await.map_err(text)?;
+pub(super) async fn prepare(ops: &PostgresOps, before: Before) -> Result<(), Failure> {
+    ops.session.checkpoint().await?;
     match before {
         Before::Restart => {}
         Before::Handover(_, to) => {
@@ -191,7 +200,7 @@ pub(super) async fn prepare(ops: &PostgresOps, before: Before, me: &MemberName) 
                 tracing::warn!("{to} does not stream now: {why}");
             }
         }
-        Before::ChangeVersion(change) => change_version::prepare(ops, &change, me).await?,
+        Before::ChangeVersion(change) => upgrade::cutover::prepare(ops, &change).await?,
     }
     Ok(())
 }

@@ -218,11 +218,19 @@ pub(crate) async fn with_timeout<T>(
     }
 }
 
+/// SQLSTATE classes and codes of errors that depend on the schema or the data, not on the moment (PostgreSQL manual, appendix A).
+const PERMANENT: [&str; 10] = [
+    "0A", "22", "23", "2B", "P0", "42501", "42601", "42883", "42P01", "58P01",
+];
+
 /// Returns a closure for `map_err` on SQL statements.
 pub(crate) fn refused(what: &'static str) -> impl FnOnce(tokio_postgres::Error) -> PostgresError {
     move |why| PostgresError::Refused {
         what,
         why: words(&why),
+        is_permanent: why
+            .code()
+            .is_some_and(|code| PERMANENT.iter().any(|class| code.code().starts_with(class))),
     }
 }
 
@@ -231,6 +239,7 @@ pub(crate) fn parse_lsn(what: &'static str, text: &str) -> Result<crate::cluster
     text.parse().map_err(|_| PostgresError::Refused {
         what,
         why: format!("invalid WAL position \"{text}\""),
+        is_permanent: false,
     })
 }
 

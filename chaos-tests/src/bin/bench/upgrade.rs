@@ -25,11 +25,11 @@ async fn upgrade(cluster: &TestCluster, words: &[&str]) -> String {
     text
 }
 
-/// Waits until the second servers follow.
+/// Waits until the target instances follow.
 async fn ready(cluster: &TestCluster) {
     cluster.await_whole(HEAL_S).await;
     cluster
-        .until("the second servers follow", HEAL_S, async || {
+        .until("the target instances follow", HEAL_S, async || {
             upgrade(cluster, &["status"]).await.contains("\nReady")
         })
         .await;
@@ -64,7 +64,7 @@ pub(crate) async fn measure(trials: usize, to: u32, mode: &str, scale: u32) -> S
     let prepared_s = seconds(boot_ns() - begun);
     let mut text = format!(
         "`bench --upgrade {to} --trials {trials} --mode {mode}` (from {from}; pgbench TPC-B, scale {scale}, through the proxies; {TABLES} \
-         more tables); median (min-max). The second servers were ready after {prepared_s:.0} s. `pg_upgrade --link` on the same data, from \
+         more tables); median (min-max). The target instances were ready after {prepared_s:.0} s. `pg_upgrade --link` on the same data, from \
          the stop to the first write: {floor:.1} s\n\n\
          | clients | direction | no transaction completed, s | longest transaction, s | clients sent away | rows lost or doubled |\n\
          |---|---|---|---|---|---|\n"
@@ -74,8 +74,8 @@ pub(crate) async fn measure(trials: usize, to: u32, mode: &str, scale: u32) -> S
         let before: usize = rows(&cluster).await;
         for trial in 1..=trials {
             for (words, row) in [
-                (["switch", "--force"], &mut there),
-                (["back", "--force"], &mut back),
+                (["cutover", "--force"], &mut there),
+                (["rollback", "--force"], &mut back),
             ] {
                 ready(&cluster).await;
                 under_load(&cluster, "simple", clients, row, async || {

@@ -1,12 +1,12 @@
 //! Parses `POST /restart`: conditions and time. Errors have Patroni's wording.
 
 use crate::cluster::schedule::schedule;
-use crate::cluster::{OrderResponse, OrderStatus, PostgresReport, When};
+use crate::cluster::{PostgresReport, Refusal, When, refusal};
 use serde_json::{Map, Value};
 
 /// A valid request.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Request {
+pub struct Request {
     /// Only if the server has this role.
     role: Option<String>,
     /// Only if the running server is older (`server_version_num`).
@@ -14,19 +14,21 @@ pub(super) struct Request {
     /// Only if a setting waits for a restart.
     pending: bool,
     /// Time allowed for the start, seconds.
-    pub(super) timeout_s: Option<u64>,
+    pub timeout_s: Option<u64>,
     /// The scheduled time; at once if absent.
-    pub(super) when: Option<When>,
+    pub when: Option<When>,
     /// The request as shown while it is scheduled, JSON.
-    pub(super) shown: String,
+    pub shown: String,
 }
 
 impl Request {
     /// Parses the body; returns the response for its first error.
-    pub(super) fn read(body: &Map<String, Value>, now_ms: u64) -> Result<Self, OrderResponse> {
+    pub fn read(body: &str, now_ms: u64) -> Result<Self, Refusal> {
+        let body: Map<String, Value> =
+            serde_json::from_str(body).map_err(|_| refusal!(Invalid, "the request is not a JSON object"))?;
         let mut request = Self::default();
         let mut shown = body.clone();
-        for (key, value) in body {
+        for (key, value) in &body {
             let text = match value {
                 Value::String(text) => text.clone(),
                 other => other.to_string(),
@@ -41,20 +43,23 @@ impl Request {
                     request.role = Some(text);
                 }
                 "role" => {
-                    let why = "PostgreSQL role should be either primary, standby_leader, or replica";
-                    return Err(OrderResponse::text(OrderStatus::Invalid, why));
+                    return Err(refusal!(
+                        Invalid,
+                        "PostgreSQL role should be either primary, standby_leader, or replica"
+                    ));
                 }
                 "postgres_version" => request.older_than = Some(version(&text)?),
                 "timeout" => {
                     let seconds = crate::config::seconds(&text).filter(|seconds| *seconds > 0);
-                    let why = "Timeout should be a positive number of seconds";
-                    request.timeout_s =
-                        Some(seconds.ok_or_else(|| OrderResponse::text(OrderStatus::Invalid, why))?);
+                    let invalid = || refusal!(Invalid, "Timeout should be a positive number of seconds");
+                    request.timeout_s = Some(seconds.ok_or_else(invalid)?);
                 }
                 "restart_pending" => request.pending = true,
                 other => {
-                    let why = format!("Unknown filter for the scheduled restart: {other}");
-                    return Err(OrderResponse::text(OrderStatus::Invalid, why));
+                    return Err(refusal!(
+                        Invalid,
+                        "Unknown filter for the scheduled restart: {other}"
+                    ));
                 }
             }
         }
@@ -63,7 +68,7 @@ impl Request {
     }
 
     /// Whether its conditions hold for this server.
-    pub(super) fn fits(&self, postgres: &PostgresReport) -> bool {
+    pub fn fits(&self, postgres: &PostgresReport) -> bool {
         self.role.as_ref().is_none_or(|role| role == postgres.role.word())
             && self
                 .older_than
@@ -73,36 +78,31 @@ impl Request {
 }
 
 /// `15.4` is 150004; versions before 10 have three parts.
-fn version(text: &str) -> Result<u32, OrderResponse> {
+fn version(text: &str) -> Result<u32, Refusal> {
     let parts: Result<Vec<u32>, _> = text.split('.').map(str::parse).collect();
-    let parts = parts.map_err(|_| {
-        OrderResponse::text(
-            OrderStatus::Invalid,
-            format!("Invalid PostgreSQL version: {text}"),
-        )
-    })?;
+    let parts = parts.map_err(|_| refusal!(Invalid, "Invalid PostgreSQL version: {text}"))?;
     match parts[..] {
         [major, minor] if major >= 10 => Ok(major.saturating_mul(10_000).saturating_add(minor)),
         [first, second, third] => Ok(first
             .saturating_mul(10_000)
             .saturating_add(second.saturating_mul(100))
             .saturating_add(third)),
-        _ => {
-            let why = format!("Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: {text}");
-            Err(OrderResponse::text(OrderStatus::Invalid, why))
-        }
+        _ => Err(refusal!(
+            Invalid,
+            "Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: {text}"
+        )),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Role;
+    use crate::cluster::{OrderStatus, Role};
 
     const NOW: u64 = 1_795_228_892_000;
 
-    fn read(body: &str) -> Result<Request, OrderResponse> {
-        Request::read(&serde_json::from_str(body).unwrap(), NOW)
+    fn read(body: &str) -> Result<Request, Refusal> {
+        Request::read(body, NOW)
     }
 
     /// Codes and texts as recorded from Patroni.
@@ -145,7 +145,14 @@ mod tests {
                 "Cannot schedule restart in the past",
             ),
         ] {
-            assert_eq!(read(body), Err(OrderResponse::text(status, text)), "{body}");
+            assert_eq!(
+                read(body),
+                Err(Refusal {
+                    status,
+                    message: text.to_owned()
+                }),
+                "{body}"
+            );
         }
     }
 

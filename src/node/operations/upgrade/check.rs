@@ -1,19 +1,19 @@
 //! What stands in the way of an upgrade on one node, and whether two versions hold the same rows.
 
-use super::pass::Pass;
-use super::server::{COPY, Place, SECOND};
-use super::{blocking, folder, text};
-use crate::cluster::OrderResponse;
-use crate::cluster::OrderStatus;
+use super::record::folder;
+use super::target::{COPY, TARGET, Target};
+use crate::cluster::{Failure, OrderResponse, OrderStatus, permanent, transient};
 use crate::config::{Config, PostgresConfig, effective};
-use crate::decide::upgrade::is_next_version;
+use crate::node::auxiliary::Place;
 use crate::node::disk;
+use crate::node::operations::blocking;
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::{Obstacles, OperatorFiles, Postgres, SecondData, Session, Trial};
+use crate::procedure::upgrade::check_versions;
 use serde_json::json;
 use std::path::Path;
 
-/// Memory that a second server needs, MiB: its shared buffers, and as much again for its processes.
+/// Memory that a target instance needs, MiB: its shared buffers, and as much again for its processes.
 const MEMORY_MIB: u64 = 256;
 /// Room for two sets of catalogs and pg_upgrade's WAL, bytes for each millisecond of its work: both grow with the number of objects.
 const BYTES_PER_MS: u64 = 32 << 10;
@@ -21,14 +21,8 @@ const BYTES_PER_MS: u64 = 32 << 10;
 const IN_PLACE_MS: u64 = 4_000;
 
 /// Says what stands in the way, as a JSON document with the lists `blocks` and `notes`, and in place the `seconds` without a primary.
-pub(super) async fn vet(ops: &PostgresOps, to: u32, in_place: bool) -> Result<OrderResponse, String> {
-    let found = obstacles(
-        (&ops.settings.config, &ops.settings.section),
-        &ops.postgres,
-        to,
-        in_place,
-    )
-    .await?;
+pub(super) async fn check(ops: &PostgresOps, to: u32, in_place: bool) -> Result<OrderResponse, Failure> {
+    let found = obstacles(ops, to, in_place).await?;
     let seconds = in_place.then(|| (IN_PLACE_MS + found.upgrade_ms).div_ceil(1_000));
     Ok(OrderResponse::json(
         OrderStatus::Done,
@@ -37,18 +31,10 @@ pub(super) async fn vet(ops: &PostgresOps, to: u32, in_place: bool) -> Result<Or
 }
 
 /// What stands in the way on this node.
-pub(super) async fn obstacles(
-    (config, section): (&Config, &PostgresConfig),
-    main: &Postgres,
-    to: u32,
-    in_place: bool,
-) -> Result<Obstacles, String> {
-    is_next_version(main.version().major, to)?;
-    let mut found = Session::new(main)
-        .contents()
-        .obstacles(to, in_place)
-        .await
-        .map_err(text)?;
+pub(super) async fn obstacles(ops: &PostgresOps, to: u32, in_place: bool) -> Result<Obstacles, Failure> {
+    let (config, section, main) = (&ops.settings.config, &ops.settings.section, &ops.postgres);
+    check_versions(main.version().major, to).map_err(Failure::permanent)?;
+    let mut found = Session::new(main).contents().obstacles(to, in_place).await?;
     found.blocks.extend(is_occupied(config, section));
     if !in_place {
         found
@@ -75,19 +61,19 @@ pub(super) async fn obstacles(
     .await
 }
 
-/// Has the other version read the operator's pg_hba.conf. A second server runs with rules of its own, and would first meet these when
+/// Has the other version read the operator's pg_hba.conf. A target instance runs with rules of its own, and would first meet these when
 /// it is too late.
-pub(super) async fn try_rules(pass: &Pass) -> Result<(), String> {
-    let (second, to) = (pass.place()?.postgres()?, pass.upgrade.to);
-    pass.lend_settings(&second).await?;
-    let mut setup = second.setup().clone();
+pub(super) async fn try_rules(target: &Target) -> Result<(), Failure> {
+    let (instance, to) = (target.place()?.postgres()?, target.upgrade.target);
+    target.lend_settings(&instance).await?;
+    let mut setup = instance.setup().clone();
     setup.custom_conf = Some(setup.data_dir.join(OperatorFiles::DIGEST));
-    setup.config_dir.clone_from(&pass.section.config_dir);
+    setup.config_dir.clone_from(&target.section.config_dir);
     let trial = Trial {
-        parameters: effective(&pass.section, &pass.config.scope, &pass.settings, to).parameters,
+        parameters: effective(&target.section, &target.config.scope, &target.settings, to).parameters,
         ..Trial::default()
     };
-    match second
+    match instance
         .renewed(setup)
         .start_check()
         .objections(&trial, &trial.parameters)
@@ -95,9 +81,9 @@ pub(super) async fn try_rules(pass: &Pass) -> Result<(), String> {
         .map(|found| found.hba)
     {
         Ok(Some(why)) => {
-            return Err(format!(
+            return Err(permanent!(
                 "PostgreSQL {to} would not start with the pg_hba.conf of {}: {why}",
-                pass.config.name
+                target.config.name
             ));
         }
         Ok(None) => {}
@@ -109,9 +95,8 @@ pub(super) async fn try_rules(pass: &Pass) -> Result<(), String> {
 
 /// Names a directory of somebody else's where the upgrade would make its own.
 pub(super) fn is_occupied(config: &Config, section: &PostgresConfig) -> Option<String> {
-    let is_ours =
-        |place: &Path| folder(&config.raft.data_dir).exists() || place.join(OperatorFiles::DIGEST).exists();
-    let places = [SECOND, COPY].map(|suffix| Place::data_dir(section, suffix));
+    let is_ours = |place: &Path| folder(config).exists() || place.join(OperatorFiles::DIGEST).exists();
+    let places = [TARGET, COPY].map(|suffix| Place::data_dir(section, suffix));
     let found = places.iter().find(|place| place.exists() && !is_ours(place))?;
     Some(format!(
         "{} exists, and the upgrade needs that name: move it away",
@@ -134,10 +119,10 @@ fn lacks_memory() -> Option<String> {
     let all = std::fs::read_to_string("/proc/meminfo").ok()?;
     let line = all.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
     let free_mib = line.split_whitespace().next()?.parse::<u64>().ok()? >> 10;
-    (free_mib < MEMORY_MIB).then(|| format!("the second server needs {MEMORY_MIB} MiB of memory, {free_mib} MiB are available; --in-place needs none"))
+    (free_mib < MEMORY_MIB).then(|| format!("the target instance needs {MEMORY_MIB} MiB of memory, {free_mib} MiB are available; --in-place needs none"))
 }
 
-/// Why the daemon could not log in to second servers, which trust nobody.
+/// Why the daemon could not log in to target instances, which trust nobody.
 fn cannot_log_in(section: &PostgresConfig, main: &Postgres) -> Option<String> {
     let auth = &section.auth;
     let lacks = match (&auth.replication.password, &auth.superuser.password) {
@@ -146,20 +131,20 @@ fn cannot_log_in(section: &PostgresConfig, main: &Postgres) -> Option<String> {
         _ => return None,
     };
     Some(format!(
-        "postgresql.authentication.{lacks}.password: the second servers need one"
+        "postgresql.authentication.{lacks}.password: the target instances need one"
     ))
 }
 
-/// Compares all tables of the primary with those of its second server.
-pub(super) async fn compare(ops: &PostgresOps) -> Result<OrderResponse, String> {
-    let second = ops
-        .second
-        .take()
+/// Compares all tables of the primary with those of its target instance.
+pub(super) async fn compare(ops: &PostgresOps) -> Result<OrderResponse, Failure> {
+    let instance = ops
+        .target
+        .lock()
         .await?
         .as_ref()
-        .map(|second| second.ops.session.contents());
-    let second = second.ok_or("there is no second server here")?;
-    let (tables, differ) = ops.session.contents().compare(&second).await.map_err(text)?;
+        .map(|instance| instance.ops.session.contents());
+    let instance = instance.ok_or_else(|| transient!("the target instance of this node is not running"))?;
+    let (tables, differ) = ops.session.contents().compare(&instance).await?;
     Ok(OrderResponse::json(
         OrderStatus::Done,
         json!({"tables": tables, "differ": differ}).to_string(),

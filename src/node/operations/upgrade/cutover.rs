@@ -1,20 +1,23 @@
-//! The servers of a major upgrade change places (`docs/design.md`, section 8): first the primary's, agreed with one entry of the log,
-//! then the directories on every node.
+//! The cutover of an upgrade: the primary stops, one entry of the Raft log makes its target instance the cluster's data, and every
+//! node exchanges its two data directories (`docs/design.md`, section 9).
 //!
 //! Interrupted before the entry, the primary starts again as it was. An exchange is a single rename, and is decided anew from what is on
 //! disk.
 
-use super::{blocking, demote, text};
+use super::target::{TARGET, Target};
+use super::{check, cleanup, record};
 use crate::clock;
-use crate::cluster::{Lsn, MemberName, Revision, UpgradeOrder};
-use crate::node::core::{DesiredConfig, OperationResult, VersionChange};
+use crate::cluster::{Failure, Lsn, Revision, UpgradeOrder, permanent, transient};
+use crate::node::auxiliary::Auxiliary;
+use crate::node::core::{DesiredConfig, VersionChange};
+use crate::node::operations::{blocking, demote};
 use crate::node::postgres_ops::PostgresOps;
-use crate::node::second::{self, InPlace, SecondServer};
 use crate::postgres::{Database, OperatorFiles, PostgresError, SecondData, Session};
+use crate::procedure::upgrade::duty::Stage;
 use matriarch_raft::Latest;
 use std::time::Duration;
 
-/// Time that the second server gets to confirm the last rows; clients wait meanwhile.
+/// Time that the target instance gets to confirm the last rows; clients wait meanwhile.
 const CONFIRM: Duration = Duration::from_secs(5);
 /// Time that it gets to catch up before that, while clients write.
 const CATCH_UP: Duration = Duration::from_secs(60);
@@ -28,40 +31,37 @@ const STOP: Duration = Duration::from_secs(10);
 /// The same in place, where nothing comes of a stop that is not clean.
 const STOP_IN_PLACE: Duration = Duration::from_secs(60);
 
-/// Brings the second server so far that the change of places is short, while clients write.
-pub(super) async fn prepare(
-    ops: &PostgresOps,
-    change: &VersionChange,
-    me: &MemberName,
-) -> Result<(), String> {
+/// Brings the target instance so far that the change of places is short, while clients write.
+pub(in crate::node) async fn prepare(ops: &PostgresOps, change: &VersionChange) -> Result<(), Failure> {
+    let target = Target::new(ops, (*change.upgrade).clone(), change.settings.clone());
     let work = async {
-        let mut server = ops.second.take().await?;
-        let (files, to) = (OperatorFiles(ops.postgres.clone()), change.upgrade.to);
+        let mut server = ops.target.lock().await?;
+        let (files, to) = (OperatorFiles(ops.postgres.clone()), change.upgrade.target);
         if let Some(why) = blocking(move || files.refused_by(to)).await?.pop() {
-            return Err(why);
+            return Err(Failure::Permanent(why));
         }
-        let databases = ops.session.contents().databases().await.map_err(text)?;
+        let databases = ops.session.contents().databases().await?;
         if change.upgrade.is_in_place() {
-            return InPlace::of(ops, change).prepare(&mut server).await;
+            return target.prepare_in_place(&mut server).await;
         }
-        let second = agreed(ops, server.as_mut(), change)?;
-        second::try_rules(ops, change).await?;
-        let contents = second.ops.session.contents();
-        let known = contents.databases().await.map_err(text)?;
-        carry_globals(&ops.session, &second.ops.session, &known, change).await?;
-        contents.empty_unlogged(&databases).await.map_err(text)?;
-        contents.refresh_views(&databases).await.map_err(text)?;
+        let instance = agreed(&target, &mut server).await?;
+        check::try_rules(&target).await?;
+        let contents = instance.ops.session.contents();
+        let known = contents.databases().await?;
+        carry_globals(&ops.session, &instance.ops.session, &known, change).await?;
+        contents.empty_unlogged(&databases).await?;
+        contents.refresh_views(&databases).await?;
         // From here on it is a rehearsal, in the sessions that do it again while clients wait.
-        second.close_sessions();
-        let (old, new) = second.sessions(&ops.postgres);
+        instance.close_sessions();
+        let (old, new) = instance.sessions(&ops.postgres);
         carry_globals(&old, &new, &known, change).await?;
         catch_up(&ops.session, &old, &new, &databases, change)
             .await
-            .map_err(text)
+            .map_err(Failure::from)
     };
     let outcome = work.await;
     if let Err(why) = &outcome {
-        give_up(ops, change, me, why).await;
+        give_up(ops, change, why).await;
     }
     outcome
 }
@@ -92,20 +92,16 @@ async fn catch_up(
         }
         before_ms = clock::now().since(begun);
     }
-    to.await_standbys(change.standbys, &change.upgrade.ready, CATCH_UP)
+    to.await_standbys(change.standbys, &change.upgrade.standbys, CATCH_UP)
         .await
 }
 
-/// The second server, if it is the one that the cluster knows.
-fn agreed<'a>(
-    ops: &PostgresOps,
-    server: Option<&'a mut SecondServer>,
-    change: &VersionChange,
-) -> Result<&'a mut SecondServer, String> {
-    let is_agreed = second::is_agreed(&ops.settings.config.raft.data_dir, change.upgrade.leader.as_ref());
-    server
-        .filter(|_| is_agreed)
-        .ok_or_else(|| "the second server is being made anew".to_owned())
+/// The target instance, if it is the one that the cluster knows.
+async fn agreed<'a>(target: &Target, slot: &'a mut Option<Auxiliary>) -> Result<&'a mut Auxiliary, Failure> {
+    match target.is_agreed(target.record()?.copy) {
+        true => target.attach(slot).await,
+        false => Err(transient!("the target instance is being rebuilt")),
+    }
 }
 
 /// Carries over what is no row: roles. A new database cannot be.
@@ -114,92 +110,89 @@ async fn carry_globals(
     new: &Session,
     known: &[Database],
     change: &VersionChange,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let is_new = |(_, name): &Database| !known.iter().any(|(_, known)| known == name);
-    let databases = old.contents().databases().await.map_err(text)?;
+    let databases = old.contents().databases().await?;
     if let Some((_, name)) = databases.iter().find(|database| is_new(database)) {
-        return Err(format!(
+        return Err(permanent!(
             "the database {name} was created after the upgrade began, and would be lost: drop it, or `matriarch upgrade finish` and \
              begin again"
         ));
     }
-    if old.replication().upgrade_slots().await.map_err(text)? < databases.len() {
-        return Err("a replication slot of the second server is lost; it is made anew".to_owned());
+    if old.replication().upgrade_slots().await? < databases.len() {
+        return Err(transient!(
+            "a replication slot of the target instance is lost; it is made anew"
+        ));
     }
-    if let Some(why) = old.contents().left_behind(&databases).await.map_err(text)? {
-        return Err(why);
+    if let Some(why) = old.contents().left_behind(&databases).await? {
+        return Err(Failure::Permanent(why));
     }
-    let older = change.upgrade.from.min(change.upgrade.to);
+    let older = change.upgrade.serving.min(change.upgrade.target);
     new.contents()
         .adopt_globals(&old.contents(), older)
         .await
-        .map_err(text)
+        .map_err(Failure::from)
 }
 
-/// Tells the cluster that the servers stay as they are.
-async fn give_up(ops: &PostgresOps, change: &VersionChange, me: &MemberName, why: &str) {
-    let failed = UpgradeOrder::Failed {
-        member: me.clone(),
-        since: change.upgrade.since,
-        why: why.to_owned(),
-    };
-    if let Err(why) = ops.second.agree(failed).await {
-        tracing::debug!("the cluster does not know that the upgrade has failed: {why}");
+/// Tells the cluster that the cutover is abandoned.
+async fn give_up(ops: &PostgresOps, change: &VersionChange, why: &Failure) {
+    if let Err(why) = ops
+        .target
+        .agree(UpgradeOrder::Abandon(change.epoch, why.to_string()))
+        .await
+    {
+        tracing::debug!("could not record the failure of the cutover: {why}");
     }
 }
 
-/// Stops the primary once its second server has everything, and has the cluster agree that this one goes on.
-pub(super) async fn change_version(
+/// Stops the primary once its target instance has everything, and has the cluster agree that this one goes on.
+pub(in crate::node) async fn change_version(
     ops: &PostgresOps,
     wanted: &DesiredConfig,
     change: &VersionChange,
-    me: &MemberName,
-) -> OperationResult {
+) -> Result<(), Failure> {
+    let target = Target::new(ops, (*change.upgrade).clone(), change.settings.clone());
     let complete = UpgradeOrder::Complete {
-        member: me.clone(),
         epoch: change.epoch,
         standbys: change.standbys,
     };
     let outcome = async {
-        let mut server = ops.second.take().await?;
+        let mut server = ops.target.lock().await?;
         if change.upgrade.is_in_place() {
-            let tables = ops.session.contents().table_files().await.map_err(text)?;
+            let tables = ops.session.contents().table_files().await?;
             demote::hand_over(ops, true, STOP_IN_PLACE).await?;
-            InPlace::of(ops, change).upgrade(&mut server, tables).await?;
-            return ops.second.agree(complete).await;
+            target.upgrade_in_place(tables).await?;
+            return ops.target.agree(complete).await;
         }
-        let second = agreed(ops, server.as_mut(), change)?;
-        let end = hand_over(ops, wanted, second, change).await?;
-        let late = SecondData::of(&ops.postgres)
-            .commits_after(end)
-            .await
-            .map_err(text)?;
+        let instance = agreed(&target, &mut server).await?;
+        let end = hand_over(ops, wanted, instance, change).await?;
+        let late = SecondData::of(&ops.postgres).commits_after(end).await?;
         if let Some(commit) = late.first() {
-            return Err(format!(
+            return Err(transient!(
                 "a client has written at the last moment ({commit}): try again"
             ));
         }
-        ops.second.agree(complete).await
+        ops.target.agree(complete).await
     };
     let Err(why) = outcome.await else {
-        return OperationResult::Succeeded;
+        return Ok(());
     };
     if let Err(worse) = reopen(ops, wanted).await {
         tracing::warn!("the primary stays closed until its settings are written again: {worse}");
     }
-    give_up(ops, change, me, &why).await;
-    OperationResult::Failed(why)
+    give_up(ops, change, &why).await;
+    Err(why)
 }
 
-/// Closes the primary and stops both servers. Returns the position up to which the second one, which is ready to take over, has everything.
+/// Closes the primary and stops both servers. Returns the position up to which the target, which is ready to take over, has everything.
 async fn hand_over(
     ops: &PostgresOps,
     wanted: &DesiredConfig,
-    second: &mut SecondServer,
+    instance: &mut Auxiliary,
     change: &VersionChange,
-) -> Result<Lsn, String> {
-    let (old, new) = &second.sessions(&ops.postgres);
-    second.close_sessions();
+) -> Result<Lsn, Failure> {
+    let (old, new) = &instance.sessions(&ops.postgres);
+    instance.close_sessions();
     let close = async {
         if let Err(why) = old.drain(ops.guard.watch().latest().postmaster).await {
             tracing::debug!("{why}");
@@ -209,8 +202,8 @@ async fn hand_over(
             ..wanted.clone()
         };
         ops.configure(&closed).await?;
-        ops.session.reload().await.map_err(text)?;
-        old.replication().end_clients().await.map_err(text)
+        ops.session.reload().await?;
+        old.replication().end_clients().await.map_err(Failure::from)
     };
     let look = async {
         let databases = new.contents().databases().await?;
@@ -220,11 +213,16 @@ async fn hand_over(
             .map(|present| (databases, present))
     };
     let (closed, looked) = tokio::join!(close, look);
-    let (databases, present) = closed.and(looked.map_err(text))?;
+    let (databases, present) = closed.and(looked.map_err(Failure::from))?;
     // Rows first: whatever is committed after them is found in the log, and nothing before them is missed here.
-    let end = old.replication().await_copy(CONFIRM).await.map_err(text)?;
+    let end = old.replication().await_copy(CONFIRM).await?;
     let (sequences, ()) = tokio::try_join!(
-        async { old.replication().sequences(&databases).await.map_err(text) },
+        async {
+            old.replication()
+                .sequences(&databases)
+                .await
+                .map_err(Failure::from)
+        },
         carry_globals(old, new, &databases, change),
     )?;
     let prepare = async {
@@ -234,57 +232,60 @@ async fn hand_over(
             replication.enable_subscriptions(&databases, false).await?;
             replication.create_upgrade_slots(&databases).await
         };
-        tokio::try_join!(slots, replication.set_sequences(&sequences, &present)).map_err(text)?;
+        tokio::try_join!(slots, replication.set_sequences(&sequences, &present))?;
         // Whoever takes over next must have what clients were promised.
         replication
-            .await_standbys(change.standbys, &change.upgrade.ready, CONFIRM)
-            .await
-            .map_err(text)?;
-        // To take over it must be started in its new place. If nothing comes of it, the task starts it again.
-        second.stop().await
+            .await_standbys(change.standbys, &change.upgrade.standbys, CONFIRM)
+            .await?;
+        // To take over it must be started in its new place. If nothing comes of it, it is started again.
+        instance.stop().await
     };
     let (stopped, prepared) = tokio::join!(demote::stop(ops, STOP), prepare);
     stopped.and(prepared).map(|()| end)
 }
 
 /// Admits writing clients again if the server still runs; a stopped one gets its settings at its next start.
-async fn reopen(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), String> {
+async fn reopen(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), Failure> {
     ops.configure(wanted).await?;
     if ops.guard.watch().latest().postmaster.is_some() {
-        ops.session.reload().await.map_err(text)?;
+        ops.session.reload().await?;
     }
     Ok(())
 }
 
-/// Exchanges the data directories of the two servers, which are stopped for it.
-pub(super) async fn exchange(ops: &PostgresOps, since: Revision) -> Result<(), String> {
-    let mut server = ops.second.take().await?;
-    let second = server.take().ok_or("there is no second server here")?;
-    let other = second.ops.postgres.setup().data_dir.clone();
-    let postgres = ops.postgres.clone();
-    let is_linked = second::is_linked(&ops.settings.config.raft.data_dir);
-    let (files, next) = (OperatorFiles(postgres.clone()), second.ops.postgres.clone());
+/// Exchanges the data directories of the two instances, which are stopped for it.
+pub(in crate::node) async fn exchange(ops: &PostgresOps, generation: Revision) -> Result<(), Failure> {
+    let slot = &mut *ops.target.lock().await?;
+    let next = match slot {
+        Some(instance) => instance.ops.postgres.clone(),
+        None => cleanup::existing(ops, TARGET).postgres()?,
+    };
+    let (config, main, other) = (
+        ops.settings.config.clone(),
+        SecondData::of(&ops.postgres),
+        next.setup().data_dir.clone(),
+    );
+    let is_linked = matches!(record::read(&config), Ok(Some(record)) if record.stage == Stage::Linked);
+    let files = OperatorFiles(ops.postgres.clone());
     let (stopped, left, carried) = tokio::join!(
         stop_first(ops),
-        second.leave(),
+        cleanup::detach(ops, slot),
         blocking(move || files.hand_over(&next, is_linked))
     );
     stopped.and(left).and(carried)?;
-    let dir = ops.settings.config.raft.data_dir.clone();
-    let exchange = move || {
-        SecondData::of(&postgres).exchange_data(&other).map_err(text)?;
+    ops.target.say("");
+    blocking(move || {
+        main.exchange_data(&other)?;
         // The exchange has happened, and must not be repeated.
-        if let Err(why) = second::note_exchange(&dir, since) {
+        if let Err(why) = record::exchanged(&config, generation) {
             tracing::warn!("{why}");
         }
         Ok(())
-    };
-    let exchanged = tokio::task::spawn_blocking(exchange).await.map_err(text)?;
-    ops.second.forget();
-    exchanged
+    })
+    .await
 }
 
-async fn stop_first(ops: &PostgresOps) -> Result<(), String> {
+async fn stop_first(ops: &PostgresOps) -> Result<(), Failure> {
     if ops.guard.watch().latest().postmaster.is_none() {
         return Ok(());
     }

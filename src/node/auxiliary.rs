@@ -1,29 +1,26 @@
-//! The second server itself: its place, its settings, its guard.
+//! An auxiliary PostgreSQL instance: a data directory beside the member's own, with its own guard and port, that serves no clients.
+//!
+//! It only acts. Whether it is created, started or removed is decided by the procedure that uses it, such as `procedure::upgrade`.
 
-use super::super::core::DesiredConfig;
-use super::super::local_settings::setup;
-use super::super::operations::stop_server;
-use super::super::postgres_ops::PostgresOps;
-use super::folder;
-use crate::cluster::{Moment, Settings, Shared, SyncMode};
+use super::core::DesiredConfig;
+use super::local_settings::setup;
+use super::operations::{blocking, demote};
+use super::postgres_ops::PostgresOps;
+use crate::cluster::{Failure, Settings, Shared, SyncMode, transient};
 use crate::config::{self, Config, PostgresConfig};
 use crate::guard::{Guard, GuardOptions};
-use crate::postgres::{OperatorFiles, Postgres, Session, Upstream};
+use crate::postgres::{OperatorFiles, Postgres, SecondData, Session, Upstream};
 use matriarch_raft::Latest;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Suffix of its data directory.
-pub(super) const SECOND: &str = ".second";
-/// Suffix of the copy that pg_upgrade begins with.
-pub(super) const COPY: &str = ".upgrading";
 /// Time that it gets for a clean stop.
 const STOP: Duration = Duration::from_secs(60);
 /// Time that it gets until it accepts connections.
 const START: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(10);
-/// It shares the machine with the first server, and has that one's settings only once it takes over. Workers and slots are for as many
+/// It shares the machine with the member's own instance, and has that one's settings only once it takes over. Workers and slots are for as many
 /// databases as there may be.
 const OWN_SETTINGS: [(&str, &str); 8] = [
     ("huge_pages", "off"),
@@ -33,19 +30,17 @@ const OWN_SETTINGS: [(&str, &str); 8] = [
     ("wal_writer_delay", "10ms"),
     ("max_logical_replication_workers", "64"),
     ("max_replication_slots", "80"),
-    // Its jobs run on the first server already.
+    // Its jobs run on the member's own instance already.
     ("cron.launch_active_jobs", "off"),
 ];
 
-/// Its `max_worker_processes`, unless the first server has more: a standby does not start with fewer than its data has seen.
+/// Its `max_worker_processes`, unless the member's own instance has more: a standby does not start with fewer than its data has seen.
 const WORKERS: u32 = 80;
 
-/// A second server that exists.
-pub struct SecondServer {
+/// An auxiliary instance that exists.
+pub struct Auxiliary {
     /// Its programs, files and connections.
     pub ops: PostgresOps,
-    /// Since when it has had no stream although it needs one.
-    pub(super) dry_since: Option<Moment>,
     /// While the servers are to change places: see [`sessions`](Self::sessions).
     sessions: Option<(Session, Session)>,
 }
@@ -66,17 +61,17 @@ impl Place {
         data_dir.into()
     }
 
-    /// The place with this suffix, for programs of this version.
+    /// The place with this suffix, for these programs. Its guard keeps its files in `folder`.
     pub(super) fn beside(
         config: &Config,
         section: &PostgresConfig,
-        suffix: &str,
+        (suffix, folder): (&str, PathBuf),
         port: u16,
         programs: PathBuf,
     ) -> Self {
         let data_dir = Self::data_dir(section, suffix);
         let mut own = config.clone();
-        own.raft.data_dir = folder(&config.raft.data_dir);
+        own.raft.data_dir = folder;
         let mut section = section.clone();
         section.pg_hba = Some(admitted(&section));
         section.pg_ident = None;
@@ -103,46 +98,54 @@ impl Place {
         }
     }
 
-    pub(super) fn postgres(&self) -> Result<Postgres, String> {
+    pub(super) fn postgres(&self) -> Result<Postgres, Failure> {
         let setup = setup(&self.config, &self.section, &Shared::default());
-        Postgres::new(setup).map_err(|why| why.to_string())
+        Postgres::new(setup).map_err(Failure::from)
+    }
+
+    /// Whether it has a control file.
+    pub(super) fn has_data(&self) -> Result<bool, Failure> {
+        let path = self.section.data_dir.join("global/pg_control");
+        path.try_exists()
+            .map_err(|why| transient!("{}: {why}", path.display()))
+    }
+
+    /// Removes its data directory, and ends a server that still runs in it.
+    pub(super) async fn remove_data(&self) -> Result<(), Failure> {
+        let data = SecondData::of(&self.postgres()?);
+        blocking(move || data.remove_data()).await
     }
 
     /// Attaches its guard, which may watch a running server already.
-    pub(super) async fn attach(&self) -> Result<SecondServer, String> {
+    pub(super) async fn attach(&self) -> Result<Auxiliary, Failure> {
         let dir = self.config.raft.data_dir.clone();
         make_folder(&dir)?;
-        let exe = std::env::current_exe().map_err(|why| why.to_string())?;
+        let exe = std::env::current_exe().map_err(Failure::transient)?;
         let options = GuardOptions {
             dir,
             data_dir: Some(self.section.data_dir.clone()),
             exe,
         };
-        let guard = Guard::attach(options).await.map_err(|why| why.to_string())?;
-        let ops = PostgresOps::new(self.config.clone(), self.section.clone(), guard);
-        let mut ops = ops.map_err(|why| why.to_string())?;
+        let guard = Guard::attach(options).await?;
+        let mut ops = PostgresOps::new(self.config.clone(), self.section.clone(), guard)?;
         let mut fixed: Vec<(&str, &str)> = OWN_SETTINGS.into();
         if ops.postgres.version().major >= 18 {
             fixed.push(("max_active_replication_origins", "80"));
         }
         let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
         ops.fixed = fixed.into_iter().map(owned).collect();
-        Ok(SecondServer {
-            ops,
-            dry_since: None,
-            sessions: None,
-        })
+        Ok(Auxiliary { ops, sessions: None })
     }
 }
 
 /// Creates the folder for the daemon's user only.
-pub(super) fn make_folder(dir: &Path) -> Result<(), String> {
+pub(super) fn make_folder(dir: &Path) -> Result<(), Failure> {
     use std::os::unix::fs::DirBuilderExt;
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.map_err(|why| format!("{}: {why}", dir.display()))
+    made.map_err(|why| transient!("{}: {why}", dir.display()))
 }
 
-/// Who may log in to a second server: the daemon, and replication.
+/// Who may log in to an auxiliary instance: the daemon, and replication.
 fn admitted(section: &PostgresConfig) -> Vec<String> {
     let name = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
     let superuser = &section.auth.superuser;
@@ -161,7 +164,7 @@ fn admitted(section: &PostgresConfig) -> Vec<String> {
     ]
 }
 
-/// The dynamic configuration of a second server: nothing waits for its standbys, and it has no slots of the first one.
+/// The dynamic configuration of an auxiliary instance: nothing waits for its standbys, and it has no slots of the member's own.
 pub(super) fn settings(settings: &Settings) -> Arc<Settings> {
     let mut own = settings.clone();
     own.synchronous_mode = SyncMode::Off;
@@ -180,7 +183,7 @@ pub(super) fn settings(settings: &Settings) -> Arc<Settings> {
     Arc::new(own)
 }
 
-impl SecondServer {
+impl Auxiliary {
     fn wanted(settings: Arc<Settings>, upstream: Option<Upstream>) -> DesiredConfig {
         DesiredConfig {
             settings,
@@ -195,15 +198,15 @@ impl SecondServer {
         }
     }
 
-    /// Sessions with the first server and with this one that stay open until they have changed places, or that is given up. A log-in and
+    /// Sessions with the member's own instance and with this one that stay open until they have changed places, or that is given up. A log-in and
     /// cold caches take longer than any of the statements for which clients wait.
-    pub(in crate::node) fn sessions(&mut self, first: &Postgres) -> (Session, Session) {
+    pub(super) fn sessions(&mut self, first: &Postgres) -> (Session, Session) {
         let open = || (Session::reusing(first), Session::reusing(&self.ops.postgres));
         self.sessions.get_or_insert_with(open).clone()
     }
 
     /// Closes these sessions.
-    pub(in crate::node) fn close_sessions(&mut self) {
+    pub(super) fn close_sessions(&mut self) {
         self.sessions = None;
     }
 
@@ -218,18 +221,18 @@ impl SecondServer {
         given: &Settings,
         standby: bool,
         upstream: Option<Upstream>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         let settings = settings(given);
         let wanted = Self::wanted(settings.clone(), upstream);
         self.ops.configure(&wanted).await?;
         let data = self.ops.postgres.data();
-        super::blocking(move || data.set_standby_signal(standby)).await?;
+        blocking(move || data.set_standby_signal(standby)).await?;
         self.ops.start(&settings, None).await?;
         self.await_role(standby).await
     }
 
     /// Waits until it answers as a standby, or as a server that accepts writes.
-    pub(super) async fn await_role(&self, standby: bool) -> Result<(), String> {
+    pub(super) async fn await_role(&self, standby: bool) -> Result<(), Failure> {
         let up = async {
             loop {
                 if self
@@ -243,29 +246,32 @@ impl SecondServer {
                 }
                 if !self.runs() {
                     let words = self.ops.why_not_started();
-                    return Err(words.unwrap_or_else(|| "the second server ended; see its log".to_owned()));
+                    return Err(transient!(
+                        "the auxiliary instance exited: {}",
+                        words.as_deref().unwrap_or("see its log")
+                    ));
                 }
                 tokio::time::sleep(POLL).await;
             }
         };
         let waited = tokio::time::timeout(START, up).await;
-        waited.unwrap_or_else(|_| Err("the second server does not answer".to_owned()))
+        waited.unwrap_or_else(|_| Err(transient!("the auxiliary instance does not answer")))
     }
 
     /// Stops it cleanly.
-    pub(in crate::node) async fn stop(&self) -> Result<(), String> {
+    pub(super) async fn stop(&self) -> Result<(), Failure> {
         if self.runs() {
-            stop_server(&self.ops, STOP).await?;
+            demote::finish_stop(&self.ops, STOP).await?;
         }
         Ok(())
     }
 
     /// Stops it, and ends its guard, which holds its directory.
-    pub(in crate::node) async fn leave(self) -> Result<(), String> {
+    pub(super) async fn leave(self) -> Result<(), Failure> {
         self.stop().await?;
         let guard = self.ops.guard.clone();
         drop(self);
-        guard.quit().await.map_err(|why| why.to_string())
+        guard.quit().await.map_err(Failure::from)
     }
 
     /// Its parameters under this configuration, for programs that start it themselves.

@@ -1,0 +1,310 @@
+//! The generic test of procedures. A [`Case`] runs one [`Script`] of an operator, and disturbs it when its n-th phase begins.
+//!
+//! Phases are counted as they are agreed, not listed, so a new phase is tested without a change here. A new procedure needs a script,
+//! and a check of its outcome in [`is_true`].
+
+use super::events::Event;
+use super::faults::{Fault, Who};
+use super::operator;
+use super::random::Dice;
+use super::site::SETTING;
+use super::world::World;
+use matriarch::cluster::{
+    Act, Procedure, ProcedureOutcome, RestartPhase, Revision, SiteSwitch, State, UpgradeOrder, UpgradePhase,
+    Work,
+};
+use matriarch::procedure::restart_request::Request;
+use matriarch::procedure::{self, rolling_restart, site_switch};
+use std::collections::BTreeMap;
+
+/// What an operator does. Each request is repeated until it is admitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Script {
+    /// Restarts all members.
+    RollingRestart,
+    /// Demotes the cluster, and promotes it again.
+    SiteSwitch,
+    /// Starts an upgrade, cuts over or rolls back so many times, and finishes it.
+    Upgrade(u64),
+    /// Upgrades in place.
+    InPlace,
+}
+
+/// What happens when a phase begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Disturbance {
+    /// This node loses power.
+    Crash(usize),
+    /// Its daemon is killed.
+    KillDaemon(usize),
+    /// It is cut off.
+    Isolate(usize),
+    /// The procedure is canceled.
+    Cancel,
+    /// A switchover is requested, at once or in so many milliseconds.
+    Switchover(Option<u64>),
+    /// Another operator begins.
+    Run(Script),
+}
+
+/// One run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Case {
+    /// What the operator does.
+    pub script: Script,
+    /// The index of a phase, and what happens then.
+    pub at: Option<(usize, Disturbance)>,
+}
+
+impl Script {
+    /// One script for each way through a procedure.
+    pub const ALL: [Self; 5] = [
+        Self::RollingRestart,
+        Self::SiteSwitch,
+        Self::Upgrade(1),
+        Self::Upgrade(2),
+        Self::InPlace,
+    ];
+}
+
+impl Disturbance {
+    /// Every failure of every node, and every other request.
+    pub fn all() -> Vec<Self> {
+        let failures = (0..3).flat_map(|n| [Self::Crash(n), Self::KillDaemon(n), Self::Isolate(n)]);
+        let requests = [
+            Self::Cancel,
+            Self::Switchover(None),
+            Self::Switchover(Some(3_000)),
+        ];
+        let scripts = Script::ALL
+            .into_iter()
+            .filter(|script| *script != Script::Upgrade(2));
+        failures.chain(requests).chain(scripts.map(Self::Run)).collect()
+    }
+}
+
+impl Case {
+    pub(super) fn random(dice: &mut Dice) -> Self {
+        let (script, all) = (Script::ALL[dice.below(Script::ALL.len())], Disturbance::all());
+        Self {
+            script,
+            at: Some((dice.below(10), all[dice.below(all.len())])),
+        }
+    }
+}
+
+/// What the simulation has seen of procedures.
+#[derive(Default)]
+pub struct Watch {
+    trap: Option<(usize, Disturbance)>,
+    /// The phases and outcomes in the order in which they were agreed.
+    pub phases: Vec<String>,
+    /// Scripts that have not ended.
+    scripts: usize,
+    /// How often another major version has taken over.
+    pub cutovers: u64,
+    /// Each node's postmaster at the start of a procedure.
+    postmasters: BTreeMap<Revision, Vec<u64>>,
+}
+
+/// Begins a case.
+pub fn begin(world: &mut World, case: Case) {
+    world.procedures.trap = case.at;
+    run(world, case.script);
+}
+
+fn run(world: &mut World, script: Script) {
+    world.procedures.scripts += 1;
+    world.after(1, Event::Operate(script, world.agreed().revision));
+}
+
+/// The next request of a script that began at revision `since`.
+pub fn operate(world: &mut World, script: Script, since: Revision) {
+    let state = world.agreed().clone();
+    let is_own = |procedure: &&Procedure| {
+        procedure.id > since
+            && match &procedure.work {
+                Work::RollingRestart(_) => script == Script::RollingRestart,
+                Work::SiteSwitch(_) => script == Script::SiteSwitch,
+                Work::Upgrade(_) => matches!(script, Script::Upgrade(_) | Script::InPlace),
+            }
+    };
+    let own = state.procedures.iter().rfind(is_own);
+    let to = world.nodes[Who::Primary.node(world)].pg.system.1 + 1;
+    match (script, own) {
+        (Script::SiteSwitch, _) if state.config.contains(SETTING) => {
+            operator::request(world, |view| {
+                site_switch::promote(view, None, view.state.config.replace(SETTING, ""))
+            });
+        }
+        (_, Some(procedure)) if procedure.outcome.is_some() => return world.procedures.scripts -= 1,
+        (Script::Upgrade(cutovers), Some(_)) => match state
+            .upgrade()
+            .filter(|upgrade| upgrade.phase == UpgradePhase::Ready || has_no_rollback(world))
+        {
+            Some(upgrade) if world.procedures.cutovers < cutovers && !has_no_rollback(world) => {
+                operator::upgrade(
+                    world,
+                    &UpgradeOrder::Cutover {
+                        rollback: upgrade.is_cut_over(),
+                    },
+                )
+            }
+            Some(_) => operator::upgrade(world, &UpgradeOrder::Finish),
+            None => {}
+        },
+        (_, Some(_)) => {}
+        (Script::RollingRestart, None) => operator::request(world, |view| {
+            rolling_restart::start(view, &[], &Request::default())
+        }),
+        (Script::SiteSwitch, None) => operator::request(world, |view| {
+            let (config, ttl_ms) = (view.state.config.clone() + SETTING, view.state.ttl_ms);
+            site_switch::demote(
+                view.state,
+                Act::Configure {
+                    config,
+                    ttl_ms,
+                    paused: view.state.pause.is_on(),
+                },
+                0,
+            )
+        }),
+        (_, None) => operator::upgrade(
+            world,
+            &UpgradeOrder::Start {
+                to,
+                port: None,
+                in_place: script == Script::InPlace,
+            },
+        ),
+    }
+    world.soon(100, 400, Event::Operate(script, since));
+}
+
+fn has_no_rollback(world: &World) -> bool {
+    world
+        .agreed()
+        .upgrade()
+        .is_some_and(|upgrade| upgrade.is_cut_over() && !upgrade.is_in_place())
+        && world.nodes[Who::Primary.node(world)].target.is_none()
+}
+
+/// P5: every procedure has ended or waits for an operator, and no target instance is left without an upgrade.
+pub fn is_well(world: &World) -> bool {
+    let state = world.agreed();
+    let waits = |procedure: &Procedure| matches!(&procedure.work, Work::Upgrade(upgrade) if upgrade.phase == UpgradePhase::Ready || has_no_rollback(world));
+    let is_clean = state.upgrade().is_some() || world.nodes.iter().all(|node| node.target.is_none());
+    world.procedures.scripts == 0 && state.running().all(waits) && is_clean
+}
+
+/// Checks a change of the state when it is first applied, and springs the trap.
+pub fn check_agreed(world: &mut World, before: &State, state: &State) {
+    world.procedures.cutovers += u64::from(before.system_id != state.system_id);
+    if let Some(what) = overlap(state) {
+        world.break_promise(format!("P10: {what} run at the same time"));
+    }
+    let known = |procedure: &&Procedure| {
+        before
+            .procedures
+            .iter()
+            .any(|old| (old.since, &old.outcome) == (procedure.since, &procedure.outcome))
+    };
+    let Some(changed) = state.procedures.iter().find(|procedure| !known(procedure)) else {
+        return;
+    };
+    let postmasters = world.nodes.iter().map(|node| node.pg.pm).collect();
+    world
+        .procedures
+        .postmasters
+        .entry(changed.id)
+        .or_insert(postmasters);
+    if let Some(outcome) = &changed.outcome {
+        if !is_true(world, state, changed, outcome) {
+            world.break_promise(format!(
+                "P10: procedure {} has not ended as it says: {outcome:?}",
+                changed.id
+            ));
+        }
+        let word = format!("{outcome:?}")
+            .split('(')
+            .next()
+            .unwrap_or_default()
+            .to_owned();
+        return world.procedures.phases.push(word);
+    }
+    let index = world.procedures.phases.len();
+    world
+        .procedures
+        .phases
+        .push(procedure::phase(&changed.work).name.to_owned());
+    let Some((_, disturbance)) = world.procedures.trap.take_if(|(at, _)| *at <= index) else {
+        return;
+    };
+    let ms = [60, 700, 4_000][world.dice.below(3)];
+    let fault = match disturbance {
+        Disturbance::Crash(n) => Fault::CrashNode(Who::Node(n), ms),
+        Disturbance::KillDaemon(n) => Fault::CrashDaemon(Who::Node(n), ms),
+        Disturbance::Isolate(n) => Fault::Isolate(Who::Node(n), ms),
+        Disturbance::Cancel => Fault::Cancel(changed.id),
+        Disturbance::Switchover(None) => Fault::Switchover(None),
+        Disturbance::Switchover(Some(in_ms)) => Fault::Schedule(None, in_ms),
+        Disturbance::Run(script) => return run(world, script),
+    };
+    world.soon(0, 30, Event::Fault(fault));
+}
+
+/// What must not overlap, stated without the product's table: at most one thing stops or moves the primary.
+fn overlap(state: &State) -> Option<String> {
+    let mut moving = Vec::new();
+    let mut has_switchover = state.handover.as_ref().is_some_and(|asked| !asked.failover);
+    for procedure in state.running() {
+        match &procedure.work {
+            Work::Upgrade(upgrade)
+                if !matches!(upgrade.phase, UpgradePhase::Cutover(_) | UpgradePhase::Exchange) =>
+            {
+                continue;
+            }
+            Work::RollingRestart(restart) => {
+                has_switchover &= !matches!(restart.phase, RestartPhase::Switchover(_))
+            }
+            _ => {}
+        }
+        moving.push(procedure::kind(&procedure.work));
+    }
+    moving.extend(has_switchover.then_some("switchover"));
+    if state.upgrade().is_some() && state.config.contains(SETTING) {
+        moving.extend(["upgrade", "standby cluster"]);
+    }
+    (moving.len() > 1).then(|| moving.join(" and "))
+}
+
+/// Whether an outcome is what has happened.
+fn is_true(world: &World, state: &State, procedure: &Procedure, outcome: &ProcedureOutcome) -> bool {
+    let has_succeeded = matches!(outcome, ProcedureOutcome::Succeeded(_));
+    let mut members = world
+        .nodes
+        .iter()
+        .enumerate()
+        .filter(|(_, node)| !node.witness && !state.is_removed(&node.name));
+    match &procedure.work {
+        _ if matches!(outcome, ProcedureOutcome::Unverified(_)) => true,
+        Work::RollingRestart(_) => {
+            !has_succeeded
+                || members.all(|(n, node)| node.pg.pm != world.procedures.postmasters[&procedure.id][n])
+        }
+        Work::SiteSwitch(switch) => {
+            has_succeeded && state.primacy.is_standby() == matches!(switch, SiteSwitch::VerifyStandby(_))
+        }
+        Work::Upgrade(upgrade) => {
+            let mut current = world
+                .nodes
+                .iter()
+                .filter(|node| Some(node.pg.system.0) == state.system_id);
+            let is_clean = matches!(outcome, ProcedureOutcome::Failed(_))
+                || members.all(|(_, node)| node.target.is_none());
+            has_succeeded == upgrade.is_cut_over()
+                && current.any(|node| node.pg.system.1 == upgrade.serving)
+                && is_clean
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! When the operations on the target instance of a major upgrade run. Which one is due is decided by `procedure::upgrade::duty`.
+//!
+//! A duty is decided only from an inspection that is newer than the last change of the target and of its purpose. Every failure
+//! doubles the pause before the next attempt.
+
+use super::Core;
+use super::observation::Observation;
+use super::operation::{Before, Operation, OperationResult, Slot, TargetWork};
+use crate::cluster::{Failure, MemberProgress, Moment, Revision, transient};
+use crate::decide::duty::Data;
+use crate::procedure::upgrade::duty::{Local, Purpose, TargetDuty, TargetObservation, TargetOutcome, duty};
+use crate::procedure::upgrade::running;
+
+/// Interval of the checks of a target instance, ms.
+const CHECK_MS: u64 = 1_000;
+/// Interval of a standby's restartpoints during a cutover, ms.
+const CHECKPOINT_MS: u64 = 100;
+/// How long the machine is left to the instance that has just taken over, ms. Slots keep what the other one misses.
+const REST_MS: u64 = 1_500;
+/// Pause after a first failure, ms.
+const RETRY_MS: u64 = 2_000;
+/// The same if the failure is permanent, or the next attempt copies the data.
+const SLOW_RETRY_MS: u64 = 20_000;
+/// How long a standby's target may be without a stream until it is cloned again, ms: the WAL that it needs may be gone.
+const NO_STREAM_MS: u64 = 120_000;
+/// Interval of the checks whether retired data has been kept for long enough, ms.
+const RETIRED_MS: u64 = 600_000;
+
+/// What is known about this node's target instance.
+#[derive(Debug, Default)]
+pub(super) struct TargetStatus {
+    purpose: Purpose,
+    /// The last inspection, unless the data may have been replaced since.
+    found: Option<TargetObservation>,
+    /// Whether nothing has changed since that inspection.
+    is_current: bool,
+    /// Earliest time of the next operation.
+    due: Moment,
+    /// Failures since it last replicated.
+    failures: u32,
+    /// From when on it counts as unable to continue from its position.
+    stranded_at: Option<Moment>,
+    progress: MemberProgress,
+}
+
+impl TargetStatus {
+    /// Whether its data has this system identifier; `None` if that is unknown.
+    pub(super) fn has_data_of(&self, system_id: u64) -> Option<bool> {
+        let data = self.found.as_ref()?.data.as_ref().ok()?;
+        let has = data.is_some_and(|(found, _)| found == system_id);
+        (has || self.is_current).then_some(has)
+    }
+
+    /// Forgets the inspection after the data directories were exchanged, or may have been.
+    pub(super) fn exchanged(&mut self, now: Moment) {
+        (self.found, self.is_current, self.due) = (None, false, now.plus(REST_MS));
+    }
+
+    fn fail(&mut self, why: Failure, is_expensive: bool, now: Moment) {
+        let first_ms = if is_expensive || why.is_permanent() {
+            SLOW_RETRY_MS
+        } else {
+            RETRY_MS
+        };
+        self.due = now.plus(first_ms << self.failures.min(4));
+        self.failures = self.failures.saturating_add(1);
+        (self.is_current, self.progress) = (
+            false,
+            MemberProgress {
+                error: Some(why),
+                ..MemberProgress::default()
+            },
+        );
+    }
+
+    fn succeed(&mut self, duty: &TargetDuty, outcome: TargetOutcome, now: Moment) {
+        let rest_ms = match (outcome, duty) {
+            (TargetOutcome::Found(found), _) => return (self.found, self.is_current) = (Some(found), true),
+            (TargetOutcome::Stranded, _) => {
+                self.fail(
+                    transient!("replication to the target instance cannot continue, so it is rebuilt"),
+                    true,
+                    now,
+                );
+                self.stranded_at = Some(now);
+                if self.failures == 1 {
+                    self.due = now;
+                }
+                return;
+            }
+            (TargetOutcome::Follows(lag), _) => {
+                (self.failures, self.stranded_at, self.due) = (0, None, now.plus(CHECK_MS));
+                return self.progress = MemberProgress {
+                    lag,
+                    is_done: true,
+                    ..MemberProgress::default()
+                };
+            }
+            (_, TargetDuty::Checkpoint) => Some(CHECKPOINT_MS),
+            (TargetOutcome::Waits, _) | (_, TargetDuty::Stop | TargetDuty::Announce) => Some(CHECK_MS),
+            (_, TargetDuty::CleanUp { unfreeze: None, .. }) if self.purpose.is_primary() => {
+                self.is_current = false;
+                Some(CHECK_MS)
+            }
+            (outcome, TargetDuty::CleanUp { .. } | TargetDuty::Analyze) => {
+                self.due = if outcome == TargetOutcome::Retains {
+                    now.plus(RETIRED_MS)
+                } else {
+                    Moment(u64::MAX)
+                };
+                self.is_current = false;
+                return self.progress = MemberProgress {
+                    is_done: true,
+                    ..MemberProgress::default()
+                };
+            }
+            _ => None,
+        };
+        self.is_current &= rest_ms.is_some();
+        (self.due, self.progress) = (now.plus(rest_ms.unwrap_or(0)), MemberProgress::default());
+    }
+}
+
+impl Core {
+    /// Starts afresh when the purpose of the target instance has changed. A cleanup is completed first.
+    pub(super) fn watch_target(&mut self, seen: &Observation) {
+        let purpose = Purpose::of(&seen.state, &seen.config.name);
+        if purpose != self.target.purpose && self.release_target() {
+            self.target = TargetStatus {
+                purpose,
+                found: self.target.found.take(),
+                ..TargetStatus::default()
+            };
+        }
+    }
+
+    /// Aborts the running operation on the target instance, unless that is a cleanup. Returns whether none runs now.
+    pub(super) fn release_target(&mut self) -> bool {
+        let running = self
+            .under_way
+            .auxiliary
+            .as_ref()
+            .map(|running| &running.operation);
+        if matches!(running, Some(Operation::Target(work)) if matches!(work.duty, TargetDuty::CleanUp { .. }))
+        {
+            return false;
+        }
+        self.abort(Slot::Auxiliary);
+        self.target.is_current = false;
+        true
+    }
+
+    /// The operation on the target instance that begins now.
+    pub(super) fn next_on_target(&mut self, seen: &Observation) -> Option<Operation> {
+        let mut operations = self
+            .under_way
+            .main
+            .iter()
+            .chain(&self.under_way.checkpoint)
+            .map(|running| &running.operation);
+        let is_used = self.under_way.auxiliary.is_some() || operations.any(uses_target);
+        let is_ready =
+            seen.has_postgres() && self.caught_up && !self.is_leaving() && self.data.data != Data::Unknown;
+        if is_used || !is_ready || seen.now < self.target.due {
+            return None;
+        }
+        let status = &mut self.target;
+        let decided = match status.found.as_ref().filter(|_| status.is_current) {
+            None => Ok(Some(TargetDuty::Inspect)),
+            Some(target) => {
+                let local = Local {
+                    me: &seen.config.name,
+                    serves: self.told.report.serves,
+                    system_id: self.data.system_id(),
+                    target,
+                    is_stranded: status.stranded_at.is_some_and(|at| seen.now >= at),
+                };
+                duty(&seen.state, &local)
+            }
+        };
+        let duty = match decided {
+            Ok(duty) => duty?,
+            Err(why) => {
+                self.target_failed(why, false, seen);
+                return None;
+            }
+        };
+        if duty.replaces_data() {
+            (status.found, status.stranded_at, status.progress.is_done) = (None, None, false);
+        } else if matches!(duty, TargetDuty::Follow(..)) {
+            status.stranded_at.get_or_insert(seen.now.plus(NO_STREAM_MS));
+        }
+        let (upgrade, settings) = (seen.state.upgrade().cloned(), seen.settings.clone());
+        Some(Operation::Target(Box::new(TargetWork {
+            duty,
+            upgrade,
+            settings,
+        })))
+    }
+
+    /// Applies the result of an operation on the target instance.
+    pub(super) fn settle_target(&mut self, duty: &TargetDuty, done: OperationResult, seen: &Observation) {
+        match done {
+            OperationResult::Target(outcome) => self.target.succeed(duty, outcome, seen.now),
+            OperationResult::Failed(why) => self.target_failed(why, duty.replaces_data(), seen),
+            _ => {}
+        }
+    }
+
+    fn target_failed(&mut self, why: Failure, is_expensive: bool, seen: &Observation) {
+        self.actions.warn(format!("target instance: {why}"));
+        self.target.fail(why, is_expensive, seen.now);
+    }
+
+    /// This node's part in the running upgrade, with the id of that procedure.
+    pub(super) fn upgrade_progress(&self, seen: &Observation) -> Option<(Revision, MemberProgress)> {
+        let (procedure, _) = running(&seen.state).filter(|_| seen.has_postgres())?;
+        let is_current = self.target.purpose == Purpose::of(&seen.state, &seen.config.name);
+        let progress = if is_current {
+            self.target.progress.clone()
+        } else {
+            MemberProgress::default()
+        };
+        let (activity, detail) = seen.server.target_activity.clone();
+        Some((
+            procedure.id,
+            MemberProgress {
+                activity,
+                detail,
+                ..progress
+            },
+        ))
+    }
+}
+
+/// Whether an operation on the member's own instance needs the target instance, too.
+pub(super) fn uses_target(operation: &Operation) -> bool {
+    matches!(
+        operation,
+        Operation::ChangeVersion { .. }
+            | Operation::Exchange(_)
+            | Operation::Prepare {
+                before: Before::ChangeVersion(_),
+                ..
+            }
+    )
+}

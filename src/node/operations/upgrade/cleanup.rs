@@ -1,0 +1,103 @@
+//! The operations that also run when there is no upgrade: the inspection of the target instance, and its removal.
+
+use super::record;
+use super::target::{COPY, TARGET, control};
+use crate::clock;
+use crate::cluster::{Failure, transient};
+use crate::node::auxiliary::{Auxiliary, Place};
+use crate::node::operations::blocking;
+use crate::node::postgres_ops::PostgresOps;
+use crate::postgres::{SecondData, Session};
+use crate::procedure::upgrade::duty::{Disposal, TargetObservation, TargetOutcome};
+
+/// The place of whatever data is in the directory with this suffix; no server is started there.
+pub(super) fn existing(ops: &PostgresOps, suffix: &str) -> Place {
+    let (config, section) = (&ops.settings.config, &ops.settings.section);
+    let programs = SecondData::of(&ops.postgres).programs_dir();
+    Place::beside(
+        config,
+        section,
+        (suffix, record::folder(config)),
+        section.listen.port,
+        programs,
+    )
+}
+
+/// Reads the control file and the record of the target instance.
+pub(super) async fn inspect(ops: &PostgresOps) -> TargetObservation {
+    let place = existing(ops, TARGET);
+    let data = async {
+        if !place.has_data()? {
+            return Ok(None);
+        }
+        let control = control(&place.postgres()?).await?;
+        Ok(Some((control.system_id, control.timeline)))
+    };
+    TargetObservation {
+        exists: record::folder(&ops.settings.config).try_exists().unwrap_or(true),
+        data: data.await,
+        record: record::read(&ops.settings.config),
+    }
+}
+
+/// Stops the target instance and its guard, also if an earlier run of the daemon has started them.
+pub(super) async fn detach(ops: &PostgresOps, slot: &mut Option<Auxiliary>) -> Result<(), Failure> {
+    match slot.take() {
+        Some(instance) => instance.leave().await,
+        None => existing(ops, TARGET).attach().await?.leave().await,
+    }
+}
+
+/// Removes what an upgrade has left. The schema is unfrozen even if the target instance cannot be removed.
+pub(super) async fn clean_up(
+    ops: &PostgresOps,
+    slot: &mut Option<Auxiliary>,
+    disposal: Option<Disposal>,
+    unfreeze: Option<&[u64]>,
+) -> Result<TargetOutcome, Failure> {
+    let disposed = match disposal {
+        Some(disposal) => dispose(ops, slot, disposal).await,
+        None => Ok(()),
+    };
+    ops.target.say("");
+    let replication = Session::new(&ops.postgres).replication();
+    if let Some(superseded) = unfreeze
+        && replication.is_published().await?
+    {
+        for system_id in superseded {
+            replication.drop_copy_slots(*system_id).await?;
+        }
+        replication.unsubscribe_all().await?;
+        replication.unpublish().await?;
+        tracing::info!("the upgrade has ended: the schema may be changed again");
+    }
+    disposed?;
+    let main = SecondData::of(&ops.postgres);
+    let retains = blocking(move || main.remove_retired(clock::wall_ms())).await?;
+    Ok(if retains {
+        TargetOutcome::Retains
+    } else {
+        TargetOutcome::Done
+    })
+}
+
+async fn dispose(ops: &PostgresOps, slot: &mut Option<Auxiliary>, disposal: Disposal) -> Result<(), Failure> {
+    ops.target.say("cleaning up");
+    detach(ops, slot).await?;
+    let (main, target) = (SecondData::of(&ops.postgres), existing(ops, TARGET));
+    match disposal {
+        Disposal::Keep(why) => return Err(why),
+        Disposal::Retire => {
+            tracing::info!(
+                "the data of the other version is kept for a day, in {}",
+                main.retired_dir().display()
+            );
+            let data = target.postgres()?;
+            blocking(move || main.retire(&data)).await?;
+        }
+        Disposal::Remove => target.remove_data().await?,
+    }
+    existing(ops, COPY).remove_data().await?;
+    let dir = record::folder(&ops.settings.config);
+    std::fs::remove_dir_all(&dir).map_err(|why| transient!("could not remove {}: {why}", dir.display()))
+}

@@ -1,0 +1,66 @@
+//! On a standby: the target instance is a physical standby of the primary's target instance.
+
+use super::check;
+use super::target::{Target, control};
+use crate::cluster::{Endpoint, Failure, TargetPrimary, transient};
+use crate::node::auxiliary::Auxiliary;
+use crate::postgres::Upstream;
+use crate::procedure::upgrade::duty::{Stage, TargetOutcome};
+
+impl Target {
+    /// Keeps the target instance streaming from `source`.
+    pub(super) async fn follow(
+        &self,
+        instance: &Auxiliary,
+        source: &TargetPrimary,
+        at: Endpoint,
+    ) -> Result<TargetOutcome, Failure> {
+        let (version, session) = (self.upgrade.target, &instance.ops.session);
+        let upstream = Upstream {
+            host: at.host,
+            port: at.port,
+            slot: None,
+            alias: None,
+        };
+        self.start(instance, Some(upstream)).await?;
+        let probe = session.probe().await?;
+        session.replication().drop_idle_slots().await?;
+        if !probe.is_streaming() {
+            self.handle.say(format!("PostgreSQL {version} is not streaming"));
+            return Ok(TargetOutcome::Waits);
+        }
+        if self.record()?.stage == Stage::Exchanged {
+            self.record_copy(Stage::Follows, Some(source.copy))?;
+            return Ok(TargetOutcome::Done);
+        }
+        if !self.upgrade.standbys.contains_key(&self.config.name) {
+            check::try_rules(self).await?;
+        }
+        self.announce().await?;
+        self.handle.say(format!("PostgreSQL {version} follows"));
+        Ok(TargetOutcome::Follows(None))
+    }
+
+    /// Replaces the target instance by a base backup of `source`.
+    pub(super) async fn clone_from(
+        &self,
+        slot: &mut Option<Auxiliary>,
+        source: &TargetPrimary,
+        at: &Endpoint,
+    ) -> Result<(), Failure> {
+        self.discard(slot).await?;
+        if !self.upgrade.is_cut_over() {
+            self.check().await?;
+        }
+        let postgres = self.place()?.postgres()?;
+        let progress = self.handle.show("copying the target instance of the primary");
+        postgres.new_data().base_backup(at, &[], progress).await?;
+        if control(&postgres).await?.system_id != source.system_id {
+            return Err(transient!(
+                "the server at {at} is not the target instance of {}",
+                source.member
+            ));
+        }
+        self.record_copy(Stage::Follows, Some(source.copy)).map(drop)
+    }
+}

@@ -1,0 +1,214 @@
+//! An upgrade in place: the second data directories share their tables with the member's owns (`postgres::upgrade::links`), and are made
+//! while the primary is stopped. No server runs in them before they have changed places with the member's owns.
+//!
+//! They are right only as long as nothing is written to the old version. So they belong to one attempt, which ends with its epoch.
+
+use super::TargetHandle;
+use super::target::{Target, control};
+use crate::clock;
+use crate::cluster::{
+    Failure, Incarnation, Moment, NodeOrder, OrderResponse, OrderStatus, State, TargetPrimary, transient,
+};
+use crate::node::auxiliary::Auxiliary;
+use crate::node::operations::blocking;
+use crate::postgres::{Assembly, Difference, Postgres, SecondData};
+use crate::procedure::upgrade::duty::Stage;
+use crate::procedure::upgrade::why_not_ready;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use matriarch_raft::{Awaited, Latest};
+use std::collections::HashSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long the stopped primary waits for standbys that say nothing, and a standby for its replay, ms.
+const STANDBYS_MS: u64 = 10_000;
+/// How long a standby may take to write out and link its tables, seconds.
+const LINKS_S: u64 = 120;
+/// Interval of the checks while clients wait.
+const POLL: Duration = Duration::from_millis(20);
+
+/// What the standbys fetch from the primary's node.
+#[derive(Clone)]
+pub(super) struct Offer {
+    copy: Incarnation,
+    difference: Arc<Difference>,
+    /// When a standby last asked for a piece.
+    asked_at: Moment,
+}
+
+impl Target {
+    /// Does what can be done while the primary serves.
+    pub(super) async fn prepare_in_place(&self, slot: &mut Option<Auxiliary>) -> Result<(), Failure> {
+        self.handle.say("step 1 of 4: preparing, while clients write");
+        self.check().await?;
+        self.discard(slot).await?;
+        self.create_empty().await
+    }
+
+    /// Upgrades the data of the stopped primary, whose `tables` are linked, and waits for the standbys. Fails as soon as the cluster has
+    /// given the attempt up.
+    pub(super) async fn upgrade_in_place(&self, tables: HashSet<PathBuf>) -> Result<(), Failure> {
+        let mut state = self.handle.orders()?.state();
+        let goes_on = |state: &State| {
+            state
+                .cutover()
+                .is_some_and(|now| now.generation == self.upgrade.generation)
+        };
+        let work = async {
+            self.convert(tables).await?;
+            self.await_standbys().await
+        };
+        let done = tokio::select! {
+            done = work => done,
+            _ = state.when(|state| !goes_on(state)) => Err(transient!("the upgrade was given up")),
+        };
+        self.handle.0.offer.send_replace(None);
+        done
+    }
+
+    async fn convert(&self, tables: HashSet<PathBuf>) -> Result<(), Failure> {
+        let (twin, main) = (
+            SecondData::of(&self.place_of_copy()?.postgres()?),
+            self.main.postgres.clone(),
+        );
+        blocking(move || twin.link_from(&main, &tables)).await?;
+        self.upgrade_copy("step 2 of 4: pg_upgrade").await?;
+
+        let (new, main) = (
+            SecondData::of(&self.place()?.postgres()?),
+            self.main.postgres.clone(),
+        );
+        let offer = Offer {
+            difference: Arc::new(blocking(move || new.difference_to(&main)).await?),
+            copy: self.record_copy(Stage::Linked, None)?,
+            asked_at: clock::now(),
+        };
+        self.handle.0.offer.send_replace(Some(offer));
+        self.announce().await
+    }
+
+    /// Waits until every standby has its data, or none works on that. The leader decides whether they are enough.
+    async fn await_standbys(&self) -> Result<(), Failure> {
+        let handle = &self.handle;
+        handle.say("step 3 of 4: sending the new catalogs to the standbys");
+        loop {
+            let state = handle.orders()?.state().latest();
+            let are_ready = state
+                .upgrade()
+                .is_some_and(|upgrade| why_not_ready(upgrade, &state).is_none());
+            if are_ready
+                || handle
+                    .0
+                    .offer
+                    .latest()
+                    .is_none_or(|offer| clock::now().since(offer.asked_at) > STANDBYS_MS)
+            {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// On a standby: makes the new version's data of its own tables and the primary's catalogs.
+    pub(super) async fn link(
+        &self,
+        slot: &mut Option<Auxiliary>,
+        source: &TargetPrimary,
+    ) -> Result<(), Failure> {
+        self.handle.say("fetching the new catalogs");
+        self.discard(slot).await?;
+        let place = self.place()?;
+        let ((), assembly) = tokio::try_join!(self.check(), self.fetch(source, place.postgres()?))?;
+        tokio::select! {
+            linked = self.link_tables(assembly) => linked?,
+            () = self.hold_on(source) => return Err(transient!("linking the tables takes too long")),
+        }
+        self.record_copy(Stage::Linked, Some(source.copy))?;
+        self.handle.say("its tables are linked");
+        self.announce().await
+    }
+
+    /// Tells the primary that this node is still at work, for as long as that may take.
+    async fn hold_on(&self, source: &TargetPrimary) {
+        for _ in 0..LINKS_S {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let _ = self.piece(source, u64::MAX).await;
+        }
+    }
+
+    async fn piece(&self, source: &TargetPrimary, offset: u64) -> Result<Vec<u8>, Failure> {
+        let order = NodeOrder::ReadDifference {
+            copy: source.copy,
+            offset,
+        };
+        let done = self.handle.orders()?.pass_on(source.member.as_str(), order).await;
+        if done.status != OrderStatus::Done || done.text.is_empty() {
+            return Err(transient!(
+                "{} does not send the new catalogs: {}",
+                source.member,
+                done.text
+            ));
+        }
+        BASE64_STANDARD.decode(done.text).map_err(Failure::transient)
+    }
+
+    async fn link_tables(&self, assembly: Assembly) -> Result<(), Failure> {
+        let until = clock::now().plus(STANDBYS_MS);
+        while clock::now() < until {
+            let control = control(&self.main.postgres).await?;
+            if assembly.checkpoint() == Some((control.timeline, control.checkpoint)) {
+                break;
+            }
+            self.checkpoint(None).await;
+            tokio::time::sleep(POLL).await;
+        }
+        let main = self.main.postgres.clone();
+        blocking(move || assembly.link(&main)).await
+    }
+
+    async fn fetch(&self, source: &TargetPrimary, into: Postgres) -> Result<Assembly, Failure> {
+        let (mut assembly, mut offset) = (blocking(move || Assembly::new(&into)).await?, 0);
+        while assembly.checkpoint().is_none() {
+            let piece = self.piece(source, offset).await?;
+            offset += piece.len() as u64;
+            assembly = blocking(move || assembly.write(&piece).map(|()| assembly)).await?;
+        }
+        Ok(assembly)
+    }
+
+    /// On the primary of the new version: does what pg_upgrade leaves to do.
+    pub(super) async fn analyze(&self) -> Result<(), Failure> {
+        self.handle
+            .say("step 4 of 4: collecting statistics, while clients write");
+        let contents = self.session.contents();
+        let databases = contents.databases().await?;
+        contents.update_extensions(&databases).await?;
+        Ok(contents.analyze(&databases).await?)
+    }
+}
+
+/// Answers a standby's request for a piece of the difference.
+pub(super) async fn send(
+    handle: &TargetHandle,
+    copy: Incarnation,
+    offset: u64,
+) -> Result<OrderResponse, Failure> {
+    let offer = handle
+        .0
+        .offer
+        .latest()
+        .filter(|offer| offer.copy == copy)
+        .ok_or_else(|| transient!("that attempt is over"))?;
+    handle
+        .0
+        .offer
+        .send_modify(|offer| offer.iter_mut().for_each(|offer| offer.asked_at = clock::now()));
+    blocking(move || {
+        Ok(OrderResponse::text(
+            OrderStatus::Done,
+            BASE64_STANDARD.encode(offer.difference.read(offset)?),
+        ))
+    })
+    .await
+}

@@ -1,0 +1,163 @@
+//! Carries out a node's part in a major upgrade. `procedure::upgrade::duty` decides what is done, and `node::core` when.
+//!
+//! | file | what |
+//! |---|---|
+//! | [`build`] | on the primary: copy, pg_upgrade, logical replication |
+//! | [`rollback`] | the same after a cutover, for the old version |
+//! | [`follow`] | on a standby: a physical standby of the primary's target instance |
+//! | [`in_place`] | no running target instance: the same tables under new catalogs |
+//! | [`cutover`] | the primary stops, and the data directories are exchanged |
+//! | [`check`] | what prevents an upgrade |
+//! | [`cleanup`] | inspects the target instance, and removes it at the end |
+//! | [`record`] | the file that says how complete it is |
+
+mod build;
+mod check;
+mod cleanup;
+pub(super) mod cutover;
+mod follow;
+mod in_place;
+mod record;
+mod rollback;
+mod target;
+
+use crate::clock;
+use crate::cluster::{Failure, NodeOrder, Order, OrderResponse, OrderStatus, UpgradeOrder, transient};
+use crate::leader::Orders;
+use crate::node::auxiliary::Auxiliary;
+use crate::node::core::TargetWork;
+use crate::node::postgres_ops::PostgresOps;
+use crate::procedure::upgrade::duty::{TargetDuty, TargetOutcome};
+use matriarch_raft::Latest;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use target::Target;
+use tokio::sync::{Mutex, MutexGuard, watch};
+
+/// How long an operation waits for another one to release the target instance.
+const FREE_WITHIN: Duration = Duration::from_secs(10);
+
+/// Carries out an operation on the target instance.
+pub(super) async fn run(ops: &PostgresOps, work: TargetWork) -> Result<TargetOutcome, Failure> {
+    let slot = &mut *ops.target.lock().await?;
+    let target = match (&work.duty, work.upgrade) {
+        (TargetDuty::CleanUp { disposal, unfreeze }, _) => {
+            return cleanup::clean_up(ops, slot, disposal.clone(), unfreeze.as_deref()).await;
+        }
+        (TargetDuty::Inspect, _) | (_, None) => return Ok(TargetOutcome::Found(cleanup::inspect(ops).await)),
+        (_, Some(upgrade)) => Target::new(ops, upgrade, work.settings),
+    };
+    if let Some(instance) = slot.as_mut().filter(|_| work.duty != TargetDuty::Checkpoint) {
+        instance.close_sessions();
+    }
+    match work.duty {
+        TargetDuty::Replicate(stage) => return target.replicate(target.attach(slot).await?, stage).await,
+        TargetDuty::Follow(source, at) => {
+            return target.follow(target.attach(slot).await?, &source, at).await;
+        }
+        TargetDuty::RecordExchange => record::exchanged(&target.config, target.upgrade.generation)?,
+        TargetDuty::Build => target.build(slot).await?,
+        TargetDuty::Refill => target.refill(target.attach(slot).await?).await?,
+        TargetDuty::Clone(source, at) => target.clone_from(slot, &source, &at).await?,
+        TargetDuty::Stop => target.stop(slot).await?,
+        TargetDuty::Checkpoint => target.checkpoint(slot.as_mut()).await,
+        TargetDuty::Link(source) => target.link(slot, &source).await?,
+        TargetDuty::Announce => target.announce().await?,
+        TargetDuty::Discard => target.discard(slot).await?,
+        TargetDuty::Analyze => target.analyze().await?,
+        TargetDuty::Inspect | TargetDuty::CleanUp { .. } => {}
+    }
+    Ok(TargetOutcome::Done)
+}
+
+/// Answers a request that concerns a major upgrade and changes nothing.
+pub(in crate::node) async fn answer(ops: Option<PostgresOps>, order: NodeOrder) -> OrderResponse {
+    let done = match (order, ops) {
+        (NodeOrder::CheckUpgrade { to, in_place }, Some(ops)) => check::check(&ops, to, in_place).await,
+        (NodeOrder::CheckUpgrade { .. }, None) => Ok(OrderResponse::json(OrderStatus::Done, "{}")),
+        (NodeOrder::CompareVersions, Some(ops)) => check::compare(&ops).await,
+        (NodeOrder::ReadDifference { copy, offset }, Some(ops)) => {
+            in_place::send(&ops.target, copy, offset).await
+        }
+        _ => Err(Failure::permanent("a witness holds no data")),
+    };
+    done.unwrap_or_else(|why| OrderResponse::text(OrderStatus::NotPossible, why.to_string()))
+}
+
+/// What the operations on the target instance share.
+#[derive(Clone, Default)]
+pub struct TargetHandle(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    /// `None` until an operation needs its guard.
+    instance: Mutex<Option<Auxiliary>>,
+    /// The current step, and how far it is.
+    activity: watch::Sender<(String, Option<String>)>,
+    orders: OnceLock<Orders>,
+    /// In place: what the standbys fetch from this node.
+    offer: watch::Sender<Option<in_place::Offer>>,
+}
+
+impl TargetHandle {
+    /// Enables requests to the Raft leader and to other members.
+    pub fn open(&self, orders: Orders) {
+        let _ = self.0.orders.set(orders);
+    }
+
+    /// The current step, and how far it is.
+    pub fn activity(&self) -> (String, Option<String>) {
+        self.0.activity.latest()
+    }
+
+    async fn lock(&self) -> Result<MutexGuard<'_, Option<Auxiliary>>, Failure> {
+        let free = tokio::time::timeout(FREE_WITHIN, self.0.instance.lock()).await;
+        free.map_err(|_| transient!("another operation is using the target instance"))
+    }
+
+    /// Has the Raft leader record a step.
+    async fn agree(&self, step: UpgradeOrder) -> Result<(), Failure> {
+        let done = self.orders()?.ask(Order::Upgrade(step)).await;
+        match done.status {
+            OrderStatus::Accepted => Ok(()),
+            _ => Err(Failure::Transient(done.text)),
+        }
+    }
+
+    fn orders(&self) -> Result<&Orders, Failure> {
+        self.0
+            .orders
+            .get()
+            .ok_or_else(|| transient!("this node is still starting"))
+    }
+
+    /// Reports and logs the current step.
+    fn say(&self, step: impl Into<String>) {
+        let step = step.into();
+        if self.0.activity.send_replace((step.clone(), None)).0 != step && !step.is_empty() {
+            tracing::info!("target instance: {step}");
+        }
+    }
+
+    /// Reports how far the current step is.
+    fn detail(&self, detail: String) {
+        self.0.activity.send_modify(|(_, old)| *old = Some(detail));
+    }
+
+    /// Reports a step, and its progress until the sender is dropped.
+    fn show(&self, step: &'static str) -> watch::Sender<Option<String>> {
+        let (progress, mut shown) = watch::channel(None::<String>);
+        self.say(step);
+        let (handle, begun) = (self.clone(), clock::now());
+        tokio::spawn(async move {
+            while shown.changed().await.is_ok() {
+                let part = shown.latest().unwrap_or_default();
+                if let Ok(percent @ 1..100) = part.trim_end_matches('%').parse::<u64>() {
+                    let left_s = (clock::now().since(begun) * (100 - percent) / percent).div_ceil(1_000);
+                    handle.detail(format!("{percent}%, about {left_s} s left"));
+                }
+            }
+        });
+        progress
+    }
+}

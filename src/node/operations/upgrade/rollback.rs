@@ -1,0 +1,84 @@
+//! On the primary after a cutover: the old version replicates from the new one, so that a rollback loses nothing.
+//!
+//! It continues from the slots that the cutover made. Those stay on their node, and pg_upgrade works in one direction only. So on
+//! another primary the old version's standby is promoted, emptied, and filled by logical replication. Its schema is still right,
+//! because the schema is frozen during an upgrade.
+
+use super::target::{Target, control};
+use crate::cluster::Failure;
+use crate::node::auxiliary::Auxiliary;
+use crate::postgres::{Begin, Database, SecondData};
+use crate::procedure::upgrade::duty::{Stage, TargetOutcome};
+
+impl Target {
+    /// Subscribes the instance that served until the cutover to the one that serves now.
+    pub(super) async fn reverse(
+        &self,
+        instance: &Auxiliary,
+        databases: &[Database],
+    ) -> Result<TargetOutcome, Failure> {
+        self.subscribe(instance, databases, Begin::AtSlot).await?;
+        self.record_copy(Stage::Follows, None)?;
+        Ok(TargetOutcome::Done)
+    }
+
+    /// Empties the target instance, and has it copy every row from the primary.
+    pub(super) async fn refill(&self, instance: &Auxiliary) -> Result<(), Failure> {
+        self.handle.say(format!(
+            "preparing the rollback: emptying PostgreSQL {}",
+            self.upgrade.target
+        ));
+        self.record_copy(Stage::Emptied, None)?;
+        let (first, session) = (self.session.replication(), &instance.ops.session);
+        instance.stop().await?;
+        first.drop_upgrade_slots().await?;
+        first
+            .drop_copy_slots(control(&instance.ops.postgres).await?.system_id)
+            .await?;
+        // On a timeline of its own, no other node's target instance mistakes it for the one that it has followed.
+        self.lend_settings(&instance.ops.postgres).await?;
+        instance.start(&self.settings, true, None).await?;
+        session.promote().await?;
+        instance.await_role(false).await?;
+        session.checkpoint().await?;
+        session.replication().unsubscribe_all().await?;
+        session.replication().drop_idle_slots().await?;
+        let databases = self.shared_databases(instance).await?;
+        session.contents().empty_all(&databases).await?;
+        first.create_upgrade_slots(&databases).await?;
+        self.subscribe(instance, &databases, Begin::WithCopy).await?;
+        self.record_copy(Stage::Refilling, None).map(drop)
+    }
+
+    /// Records the end of a refill once every table has been copied.
+    pub(super) async fn await_copy(
+        &self,
+        instance: &Auxiliary,
+        databases: &[Database],
+    ) -> Result<TargetOutcome, Failure> {
+        let session = &instance.ops.session;
+        let (copied, all) = session.replication().copied_tables(databases).await?;
+        self.handle.say("preparing the rollback: copying the rows");
+        self.handle.detail(format!("{copied} of {all} tables"));
+        if copied < all {
+            return Ok(TargetOutcome::Waits);
+        }
+        session.contents().analyze(databases).await?;
+        self.record_copy(Stage::Follows, None)?;
+        Ok(TargetOutcome::Done)
+    }
+
+    async fn subscribe(
+        &self,
+        instance: &Auxiliary,
+        databases: &[Database],
+        from: Begin,
+    ) -> Result<(), Failure> {
+        let (replication, conninfo) = (
+            instance.ops.session.replication(),
+            SecondData::of(&self.main.postgres).local_conninfo(),
+        );
+        replication.drop_upgrade_slots().await?;
+        Ok(replication.subscribe(databases, &conninfo, from).await?)
+    }
+}

@@ -1,0 +1,198 @@
+//! The target instance during one operation, and the steps that several operations share.
+
+use super::{TargetHandle, check, cleanup, record};
+use crate::cluster::{Failure, Incarnation, Settings, TargetPrimary, Upgrade, UpgradeOrder, transient};
+use crate::config::{Config, PostgresConfig};
+use crate::node::auxiliary::{Auxiliary, Place, make_folder};
+use crate::node::operations::blocking;
+use crate::node::postgres_ops::PostgresOps;
+use crate::postgres::{Control, OperatorFiles, Postgres, SecondData, Session, Upstream};
+use crate::procedure::upgrade::duty::{Stage, TargetRecord};
+use std::sync::Arc;
+
+/// Suffix of the target instance's data directory.
+pub(super) const TARGET: &str = ".second";
+/// Suffix of the copy that pg_upgrade begins with.
+pub(super) const COPY: &str = ".upgrading";
+
+/// The inputs of one operation.
+pub(super) struct Target {
+    pub(super) handle: TargetHandle,
+    pub(super) config: Arc<Config>,
+    pub(super) section: Arc<PostgresConfig>,
+    pub(super) settings: Arc<Settings>,
+    pub(super) upgrade: Upgrade,
+    /// The member's own instance.
+    pub(super) main: PostgresOps,
+    /// A session with that instance, which delays no probe.
+    pub(super) session: Session,
+}
+
+impl Target {
+    pub(super) fn new(ops: &PostgresOps, upgrade: Upgrade, settings: Arc<Settings>) -> Self {
+        Self {
+            handle: ops.target.clone(),
+            config: ops.settings.config.clone(),
+            section: ops.settings.section.clone(),
+            settings,
+            upgrade,
+            main: ops.clone(),
+            session: Session::new(&ops.postgres),
+        }
+    }
+
+    /// The target instance. Its guard is attached at the first use.
+    pub(super) async fn attach<'a>(
+        &self,
+        slot: &'a mut Option<Auxiliary>,
+    ) -> Result<&'a mut Auxiliary, Failure> {
+        match slot {
+            Some(instance) => Ok(instance),
+            None => Ok(slot.insert(self.place()?.attach().await?)),
+        }
+    }
+
+    /// Fails with the first obstacle on this node: `upgrade check` may not have been run, or the obstacle is newer.
+    pub(super) async fn check(&self) -> Result<(), Failure> {
+        let found = check::obstacles(&self.main, self.upgrade.target, self.upgrade.is_in_place()).await?;
+        found
+            .blocks
+            .into_iter()
+            .next()
+            .map_or(Ok(()), |why| Err(Failure::Permanent(why)))
+    }
+
+    /// The place of the target instance.
+    pub(super) fn place(&self) -> Result<Place, Failure> {
+        self.beside(TARGET, self.upgrade.target)
+    }
+
+    /// The place of the copy that pg_upgrade begins with.
+    pub(super) fn place_of_copy(&self) -> Result<Place, Failure> {
+        self.beside(COPY, self.upgrade.serving)
+    }
+
+    fn beside(&self, suffix: &str, major: u32) -> Result<Place, Failure> {
+        let programs = SecondData::of(&self.main.postgres).programs_of(major)?;
+        // In place, only pg_upgrade starts servers. They listen nowhere, but need a number.
+        let port = self.upgrade.port.unwrap_or(self.section.listen.port);
+        Ok(Place::beside(
+            &self.config,
+            &self.section,
+            (suffix, record::folder(&self.config)),
+            port,
+            programs,
+        ))
+    }
+
+    /// The record of the target instance, which must belong to this generation.
+    pub(super) fn record(&self) -> Result<TargetRecord, Failure> {
+        let record =
+            record::read(&self.config)?.filter(|record| record.generation == self.upgrade.generation);
+        record.ok_or_else(|| transient!("the target instance is being rebuilt"))
+    }
+
+    /// Records a new copy of the data, which follows the copy `of`, or else the primary. Returns its identity.
+    pub(super) fn record_copy(&self, stage: Stage, of: Option<Incarnation>) -> Result<Incarnation, Failure> {
+        record::write(&self.config, self.upgrade.generation, stage, of.is_none(), of)
+    }
+
+    /// Whether the cluster knows this copy as the primary's target instance.
+    pub(super) fn is_agreed(&self, copy: Incarnation) -> bool {
+        self.upgrade
+            .primary
+            .as_ref()
+            .is_some_and(|primary| primary.copy == copy)
+    }
+
+    /// Tells the cluster that the recorded copy is complete, unless it knows.
+    pub(super) async fn announce(&self) -> Result<(), Failure> {
+        let (
+            TargetRecord {
+                generation, copy, of, ..
+            },
+            member,
+        ) = (self.record()?, self.config.name.clone());
+        if self.is_agreed(copy) || self.upgrade.standbys.get(&member) == Some(&copy) {
+            return Ok(());
+        }
+        let step = match of {
+            Some(of) => UpgradeOrder::StandbyReady { member, copy, of },
+            None => {
+                let Control {
+                    system_id, timeline, ..
+                } = control(&self.place()?.postgres()?).await?;
+                UpgradeOrder::PrimaryReady(
+                    TargetPrimary {
+                        member,
+                        system_id,
+                        timeline,
+                        copy,
+                    },
+                    generation,
+                )
+            }
+        };
+        self.handle.agree(step).await
+    }
+
+    /// Gives another data directory the operator's settings.
+    pub(super) async fn lend_settings(&self, other: &Postgres) -> Result<(), Failure> {
+        let (files, other) = (OperatorFiles(self.main.postgres.clone()), other.clone());
+        blocking(move || files.lend(&other)).await
+    }
+
+    /// Starts the target instance unless it runs, as a standby if there is an upstream.
+    pub(super) async fn start(
+        &self,
+        instance: &Auxiliary,
+        upstream: Option<Upstream>,
+    ) -> Result<(), Failure> {
+        if instance.runs() {
+            return Ok(());
+        }
+        self.lend_settings(&instance.ops.postgres).await?;
+        instance.start(&self.settings, upstream.is_some(), upstream).await
+    }
+
+    /// Stops the target instance, and keeps its data.
+    pub(super) async fn stop(&self, slot: &mut Option<Auxiliary>) -> Result<(), Failure> {
+        self.handle.say("waiting for the target instance of the primary");
+        if self.record().is_ok() {
+            self.attach(slot).await?.stop().await?;
+        }
+        Ok(())
+    }
+
+    /// Stops the target instance and removes its data.
+    pub(super) async fn discard(&self, slot: &mut Option<Auxiliary>) -> Result<(), Failure> {
+        if let Some(why) = check::is_occupied(&self.config, &self.section) {
+            return Err(Failure::Permanent(why));
+        }
+        record::remove(&self.config)?;
+        self.handle.0.offer.send_replace(None);
+        make_folder(&record::folder(&self.config))?;
+        let old = cleanup::existing(&self.main, TARGET);
+        if slot.is_some() || old.has_data()? {
+            cleanup::detach(&self.main, slot).await?;
+        }
+        old.remove_data().await?;
+        cleanup::existing(&self.main, COPY).remove_data().await
+    }
+
+    /// Writes restartpoints on both standbys of this node. A failure only makes their stop longer.
+    pub(super) async fn checkpoint(&self, instance: Option<&mut Auxiliary>) {
+        let written = match instance.map(|instance| instance.sessions(&self.main.postgres)) {
+            Some((main, target)) => tokio::try_join!(main.checkpoint(), target.checkpoint()).map(drop),
+            None => self.session.checkpoint().await,
+        };
+        if let Err(why) = written {
+            tracing::debug!("could not write a restartpoint: {why}");
+        }
+    }
+}
+
+pub(super) async fn control(postgres: &Postgres) -> Result<Control, Failure> {
+    let data = postgres.data();
+    blocking(move || data.control()).await
+}

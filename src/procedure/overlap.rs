@@ -1,0 +1,74 @@
+//! The table of what may run at the same time. A failover, automatic or manual, outranks everything and is never checked against it.
+
+use super::{describe, kind};
+use crate::cluster::{Procedure, Refusal, Revision, State, UpgradePhase, Work, refusal};
+
+/// What occupies the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Activity {
+    /// An operator's switchover, scheduled or in progress.
+    Switchover,
+    /// A rolling restart.
+    RollingRestart,
+    /// A demotion or promotion of the cluster.
+    SiteSwitch,
+    /// An upgrade outside its cutover.
+    Upgrade,
+    /// An upgrade from the request for a cutover or rollback until the other version serves.
+    Cutover,
+}
+
+impl Activity {
+    /// The activity of a procedure in its current phase.
+    pub fn of(work: &Work) -> Self {
+        match work {
+            Work::RollingRestart(_) => Self::RollingRestart,
+            Work::SiteSwitch(_) => Self::SiteSwitch,
+            Work::Upgrade(upgrade) => match upgrade.phase {
+                UpgradePhase::Cutover(_) | UpgradePhase::Exchange => Self::Cutover,
+                _ => Self::Upgrade,
+            },
+        }
+    }
+
+    /// Whether the two may run at the same time. Pairs that are not listed exclude each other.
+    pub fn may_overlap(self, other: Self) -> bool {
+        const ALLOWED: [(Activity, Activity); 3] = [
+            // Patroni's rules apply: a new request replaces a scheduled one.
+            (Activity::Switchover, Activity::Switchover),
+            // An upgrade may last for days. Its target instances are rebuilt when the primary moves.
+            (Activity::Upgrade, Activity::Switchover),
+            (Activity::Upgrade, Activity::RollingRestart),
+        ];
+        ALLOWED.contains(&(self, other)) || ALLOWED.contains(&(other, self))
+    }
+}
+
+/// Checks that an activity may begin. `own` is the id of the procedure that it belongs to, if that is running already.
+///
+/// # Errors
+/// A conflict that names what is in the way.
+pub fn admit(state: &State, new: Activity, own: Option<Revision>) -> Result<(), Refusal> {
+    let conflicts = |other: &&Procedure| Some(other.id) != own && !new.may_overlap(Activity::of(&other.work));
+    if let Some(other) = state.running().find(conflicts) {
+        let (id, kind, what) = (other.id, kind(&other.work), describe(other));
+        return Err(refusal!(
+            Conflict,
+            "procedure {id} ({kind}) is in progress: {what}. Hint: see `matriarch procedure watch {id}`"
+        ));
+    }
+    match state
+        .handover
+        .as_ref()
+        .filter(|_| !new.may_overlap(Activity::Switchover))
+    {
+        None => Ok(()),
+        Some(asked) if asked.under_way.is_some() => {
+            Err(refusal!(Conflict, "a {} is in progress", asked.word()))
+        }
+        Some(_) => Err(refusal!(
+            Conflict,
+            "a switchover is scheduled. Hint: cancel it with `matriarch flush CLUSTER switchover`"
+        )),
+    }
+}

@@ -1,0 +1,307 @@
+//! A rolling restart: the standbys one after the other, then a switchover, then the former primary.
+//!
+//! ```text
+//!   wait --+--> restart ----> wait --> ... --> verify --> succeeded
+//!          '--> switchover -> wait
+//! ```
+//!
+//! A member has been restarted when its server has another start time and streams again. So a restart is neither lost nor repeated when
+//! a daemon or the Raft leader is replaced. The first member that does not come back, a failover or a pause ends the procedure, and the
+//! other members are left alone.
+
+use super::overlap::{Activity, admit};
+use super::restart_request::Request;
+use super::{Evidence, Limit, Phase, Proposal, Step, Waiting, data_members, list, refuse_in_pause, standbys};
+use crate::cluster::{
+    Act, MemberName, ProcedureOutcome, Refusal, Report, RestartPhase, Revision, RollingRestart, State,
+    Switchover, SwitchoverUnderWay, SyncMode, Work, refusal,
+};
+use crate::decide::slots::is_promotable;
+use crate::decide::switchover::{choose_candidate, knows_slots};
+use crate::decide::sync::may_acknowledge;
+use crate::decide::view::{View, restores, streams};
+
+/// Time for a member to stop, start and stream again, seconds: it may have much WAL to replay.
+const RETURN_S: u64 = 600;
+
+pub(super) fn phase(restart: &RollingRestart) -> Phase {
+    let (name, seconds) = match restart.phase {
+        RestartPhase::Wait => ("wait", RETURN_S),
+        RestartPhase::Switchover(_) => ("switchover", RETURN_S),
+        RestartPhase::Restart { .. } => ("restart", RETURN_S.saturating_add(restart.timeout_s.unwrap_or(0))),
+        RestartPhase::Verify => ("verify", RETURN_S),
+    };
+    Phase {
+        name,
+        can_undo: false,
+        limit: Limit::Deadline(seconds),
+    }
+}
+
+pub(super) fn describe(restart: &RollingRestart) -> String {
+    match &restart.phase {
+        RestartPhase::Wait => format!("members left to restart: {}", list(&restart.remaining)),
+        RestartPhase::Switchover(to) => format!("switching over from {} to {to}", restart.primary),
+        RestartPhase::Restart { member, .. } => format!("restarting {member}"),
+        RestartPhase::Verify => "verifying the restarted members".to_owned(),
+    }
+}
+
+/// Starts a rolling restart of those `members` for which the conditions of `request` hold; no names mean all members with data.
+///
+/// # Errors
+/// A member is unknown or unhealthy, none meets the conditions, or no standby could take over from the primary.
+pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<Proposal, Refusal> {
+    let state = view.state;
+    admit(state, Activity::RollingRestart, None)?;
+    refuse_in_pause(state)?;
+    if request.when.is_some() {
+        return Err(refusal!(Invalid, "a rolling restart cannot be scheduled"));
+    }
+    if let Some(name) = members
+        .iter()
+        .find(|name| !data_members(state).any(|member| member.0 == **name))
+    {
+        return Err(refusal!(NotFound, "no member with data is named {name}"));
+    }
+    let primary = view
+        .holding()
+        .ok_or_else(|| refusal!(NotYet, "the cluster has no primary"))?
+        .report
+        .member();
+    let mut remaining = Vec::new();
+    for name in standbys(state)
+        .chain([primary])
+        .filter(|name| members.is_empty() || members.contains(&name.0))
+    {
+        let report = view
+            .fresh(name)
+            .map(|heard| &heard.report)
+            .filter(|report| is_healthy(view, report));
+        let Some(postgres) = report.and_then(|report| report.postgres.as_ref()) else {
+            return Err(refusal!(
+                NotYet,
+                "{name} is unreachable or not streaming. Hint: repair it first, or name the other members"
+            ));
+        };
+        remaining.extend(request.fits(postgres).then(|| name.clone()));
+    }
+    if remaining.is_empty() {
+        return Err(refusal!("no member meets the restart conditions"));
+    }
+    let others = || standbys(state).filter_map(|name| state.member(name));
+    if remaining.contains(primary) && others().next().is_some() && !others().any(is_promotable) {
+        return Err(refusal!(
+            "no standby may take over from {primary}. Hint: restart it without --rolling"
+        ));
+    }
+    let restart = RollingRestart {
+        phase: RestartPhase::Wait,
+        primary: primary.clone(),
+        remaining,
+        restarted: Vec::new(),
+        timeout_s: request.timeout_s,
+    };
+    Ok(super::start(
+        Work::RollingRestart(restart),
+        None,
+        state,
+        view.wall_ms,
+    ))
+}
+
+pub(super) fn advance(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
+    let state = evidence.view.state;
+    if let Some(why) = interruption(restart, state) {
+        return Ok(expire(restart, &why));
+    }
+    let mut next = restart.clone();
+    next.remaining.retain(|name| !state.is_removed(name));
+    match &restart.phase {
+        RestartPhase::Wait => return begin_next(next, evidence),
+        RestartPhase::Verify => return verify(restart, evidence),
+        RestartPhase::Switchover(_) if state.handover.is_some() => {
+            return Err(Waiting("the switchover is in progress".to_owned()));
+        }
+        RestartPhase::Switchover(to) if state.primacy.holder() == Some(to) => next.primary = to.clone(),
+        RestartPhase::Switchover(to) => {
+            return Ok(expire(
+                restart,
+                &format!("the switchover to {to} did not complete"),
+            ));
+        }
+        RestartPhase::Restart { member, .. } if state.is_removed(member) => {}
+        RestartPhase::Restart { member, started } => {
+            if let Some(error) = evidence
+                .progress(member)
+                .and_then(|progress| progress.error.as_ref())
+            {
+                return Ok(expire(restart, &format!("could not restart {member}: {error}")));
+            }
+            let is_restarting = evidence
+                .progress(member)
+                .is_some_and(|progress| !progress.is_done);
+            if start_time(healthy(evidence, member)?).is_none_or(|now| now == started) || is_restarting {
+                return Err(Waiting(format!("{member} has not completed its restart")));
+            }
+            next.remaining.retain(|name| name != member);
+            next.restarted.push(member.clone());
+        }
+    }
+    Ok(match next.remaining.is_empty() {
+        true => enter(next, RestartPhase::Verify, None),
+        false => enter(next, RestartPhase::Wait, None),
+    })
+}
+
+/// Why no further member may be restarted: a failover shows that something is wrong, and a pause asks that nothing moves.
+fn interruption(restart: &RollingRestart, state: &State) -> Option<String> {
+    let (primary, _) = state.primacy.last()?;
+    match &restart.phase {
+        RestartPhase::Verify => None,
+        RestartPhase::Switchover(to) if to == primary => None,
+        _ if *primary != restart.primary => Some(format!("the primary changed to {primary} unexpectedly")),
+        RestartPhase::Switchover(_) => None,
+        _ => state.pause.is_on().then(|| "the cluster was paused".to_owned()),
+    }
+}
+
+/// Restarts the next member, or moves the primary away from it, once all members concerned are healthy.
+fn begin_next(restart: RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
+    let (view, state) = (evidence.view, evidence.view.state);
+    all_healthy(&restart, evidence)?;
+    let Some(member) = restart.remaining.first().cloned() else {
+        return Ok(enter(restart, RestartPhase::Verify, None));
+    };
+    if state.handover.is_some() || !state.sync.is_settled() {
+        return Err(Waiting(
+            "the primary or its synchronous standbys are being changed".to_owned(),
+        ));
+    }
+    if member != restart.primary || standbys(state).next().is_none() {
+        let started = start_time(evidence.report(&member)?).cloned().unwrap_or_default();
+        return Ok(enter(restart, RestartPhase::Restart { member, started }, None));
+    }
+    let to = choose_candidate(view, None).map_err(|not_ready| Waiting(not_ready.why))?;
+    if !knows_slots(view, &to, evidence.began) {
+        return Err(Waiting(format!(
+            "{to} has not reported its logical replication slots"
+        )));
+    }
+    let switchover = Switchover {
+        from: Some(member),
+        under_way: Some(SwitchoverUnderWay {
+            epoch: state.epoch,
+            to: to.clone(),
+        }),
+        ..Switchover::default()
+    };
+    Ok(enter(
+        restart,
+        RestartPhase::Switchover(to),
+        Some(Act::Ask(switchover)),
+    ))
+}
+
+fn verify(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
+    all_healthy(restart, evidence)?;
+    for name in &restart.restarted {
+        let postgres = evidence
+            .report(name)
+            .ok()
+            .and_then(|report| report.postgres.as_ref());
+        if let Some((parameter, ..)) = postgres.and_then(|postgres| postgres.pending_restart.first()) {
+            return Ok(Step::End(ProcedureOutcome::Failed(format!(
+                "restarted {}, but {parameter} still requires a restart of {name}. Hint: a standby cannot use a lower value than \
+                 its primary; to lower it, restart the primary first, without --rolling",
+                list(&restart.restarted)
+            ))));
+        }
+    }
+    Ok(Step::End(ProcedureOutcome::Succeeded(summary(restart))))
+}
+
+/// Ends the procedure before all members were restarted.
+pub(super) fn expire(restart: &RollingRestart, why: &str) -> Step {
+    Step::End(ProcedureOutcome::Failed(format!("{why}; {}", summary(restart))))
+}
+
+/// A restart or switchover that has begun completes by itself.
+pub(super) fn cancel(restart: &RollingRestart) -> Step {
+    Step::End(ProcedureOutcome::Canceled(summary(restart)))
+}
+
+/// The restart that this node owes for its server that was started at `started`: the procedure's id, and the time allowed for the
+/// start in seconds.
+pub fn duty(state: &State, me: &MemberName, started: &str) -> Option<(Revision, Option<u64>)> {
+    state.running().find_map(|procedure| {
+        let Work::RollingRestart(restart) = &procedure.work else { return None };
+        let is_mine = matches!(&restart.phase, RestartPhase::Restart { member, started: old } if member == me && old == started);
+        let is_calm = state.primacy.held().is_some() && interruption(restart, state).is_none();
+        (is_mine && is_calm).then_some((procedure.id, restart.timeout_s))
+    })
+}
+
+fn enter(restart: RollingRestart, phase: RestartPhase, with: Option<Act>) -> Step {
+    Step::Continue(Work::RollingRestart(RollingRestart { phase, ..restart }), with)
+}
+
+/// Which members were restarted, and which were not.
+fn summary(restart: &RollingRestart) -> String {
+    let current = match &restart.phase {
+        RestartPhase::Restart { member, .. } => Some(member),
+        _ => None,
+    };
+    let untouched = restart.remaining.iter().filter(|name| Some(*name) != current);
+    let groups = [
+        ("restarted", list(&restart.restarted)),
+        ("restart not confirmed", list(current)),
+        ("not restarted", list(untouched)),
+    ];
+    let groups = groups.iter().filter(|(_, names)| !names.is_empty());
+    groups
+        .map(|(what, names)| format!("{what}: {names}"))
+        .collect::<Vec<_>>()
+        .join("; ")
+}
+
+/// Checks the primary and every member of the procedure. In quorum mode they must also count again, or commits would wait while the
+/// next standby is down.
+fn all_healthy(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<(), Waiting> {
+    let state = evidence.view.state;
+    let is_quorum = evidence.view.settings.synchronous_mode == SyncMode::Quorum && state.sync.is_on();
+    let members = restart
+        .restarted
+        .iter()
+        .chain(&restart.remaining)
+        .chain(state.primacy.holder());
+    for name in members.filter(|name| !state.is_removed(name)) {
+        let copy = healthy(evidence, name)?.info.incarnation;
+        let should_count = is_quorum
+            && Some(name) != state.primacy.holder()
+            && state.member(name).is_some_and(may_acknowledge);
+        if should_count && !state.sync.acknowledges(name, copy) {
+            return Err(Waiting(format!("{name} is not a synchronous standby yet")));
+        }
+    }
+    Ok(())
+}
+
+fn healthy<'a>(evidence: &'a Evidence<'_>, name: &MemberName) -> Result<&'a Report, Waiting> {
+    let report = Some(evidence.report(name)?).filter(|report| is_healthy(evidence.view, report));
+    report.ok_or_else(|| Waiting(format!("{name} is not running or not streaming")))
+}
+
+fn is_healthy(view: &View<'_>, report: &Report) -> bool {
+    match view.state.primacy.held() {
+        Some((holder, epoch)) if holder == report.member() => {
+            view.leads(report, epoch) && (report.serves || view.state.primacy.is_standby())
+        }
+        Some((_, epoch)) => streams(report, epoch) || restores(report),
+        None => false,
+    }
+}
+
+fn start_time(report: &Report) -> Option<&String> {
+    report.postgres.as_ref()?.postmaster_start_time.as_ref()
+}

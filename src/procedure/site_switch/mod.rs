@@ -1,0 +1,171 @@
+//! This cluster's half of a switch between two sites: its demotion to a standby cluster, or its promotion.
+//!
+//! ```text
+//!   demote  --> verify-standby --> succeeded, with a token
+//!   promote --> verify-primary --> succeeded
+//! ```
+//!
+//! The entry that starts the procedure also adds or removes `standby_cluster`. The nodes' duties and the reaction to a failover follow
+//! from that section, by `decide::duty` and the rule `standby-cluster`, so the change completes even after the procedure has ended.
+//! No phase can be undone: the way back is the opposite switch.
+//!
+//! Two sites must never both have a primary. So a demotion yields a token that says where its WAL ends, and a promotion requires it.
+//! Where the other site is lost, an operator's confirmation takes its place and is recorded.
+
+use super::overlap::{Activity, admit};
+use super::{Evidence, Limit, Phase, Proposal, Step, Waiting, list, standbys, start};
+use crate::cluster::{Act, ProcedureOutcome, Refusal, SiteSwitch, SiteToken, State, WalEnd, Work, refusal};
+use crate::decide::view::{View, restores, streams};
+
+/// Time for a server to stop and start again, or to replay its WAL and be promoted, seconds.
+const CHANGE_S: u64 = 600;
+/// How long the last phase waits for standbys, seconds. One that needs longer is named in the outcome.
+const STANDBYS_S: u64 = 15;
+
+pub(super) fn phase(switch: &SiteSwitch) -> Phase {
+    let name = match switch {
+        SiteSwitch::Demote => "demote",
+        SiteSwitch::VerifyStandby(_) => "verify-standby",
+        SiteSwitch::Promote => "promote",
+        SiteSwitch::VerifyPrimary => "verify-primary",
+    };
+    Phase {
+        name,
+        can_undo: false,
+        limit: Limit::Deadline(CHANGE_S),
+    }
+}
+
+pub(super) fn describe(switch: &SiteSwitch) -> &'static str {
+    match switch {
+        SiteSwitch::Demote => "stopping the primary",
+        SiteSwitch::VerifyStandby(_) => "starting the standby leader",
+        SiteSwitch::Promote => "promoting the standby leader",
+        SiteSwitch::VerifyPrimary => "verifying that the primary accepts writes",
+    }
+}
+
+/// Starts a demotion together with the change of configuration that adds `standby_cluster`.
+///
+/// # Errors
+/// Another procedure is in the way.
+pub fn demote(state: &State, configure: Act, wall_ms: u64) -> Result<Proposal, Refusal> {
+    admit(state, Activity::SiteSwitch, None)?;
+    Ok(start(
+        Work::SiteSwitch(SiteSwitch::Demote),
+        Some(configure),
+        state,
+        wall_ms,
+    ))
+}
+
+/// Starts a promotion. `config` is the dynamic configuration without `standby_cluster`. Without a token, an operator has confirmed
+/// that the other cluster has no primary.
+///
+/// # Errors
+/// This is not a standby cluster, the token is not for it, or it has not received the other cluster's WAL.
+pub fn promote(view: &View<'_>, token: Option<SiteToken>, config: String) -> Result<Proposal, Refusal> {
+    let state = view.state;
+    admit(state, Activity::SiteSwitch, None)?;
+    let holder = state.primacy.holder().filter(|_| state.primacy.is_standby());
+    let holder = holder.ok_or_else(|| refusal!("this cluster is not a standby cluster"))?;
+    let end = token.map(|token| token.end);
+    if token.is_some_and(|token| state.system_id != Some(token.system_id)) {
+        return Err(refusal!("the token belongs to another database cluster"));
+    }
+    if let Some(WalEnd { timeline, lsn }) = end.filter(|end| !view.has_received(*end)) {
+        let has = view
+            .primary_position()
+            .map_or("no WAL".to_owned(), |lsn| lsn.to_string());
+        return Err(refusal!(
+            NotYet,
+            "the other cluster wrote up to {lsn} on timeline {timeline}, but {holder} has received {has}. Hint: let it catch up first"
+        ));
+    }
+    let mut proposal = start(
+        Work::SiteSwitch(SiteSwitch::Promote),
+        Some(Act::PromoteCluster { config, end }),
+        state,
+        view.wall_ms,
+    );
+    proposal.reason += &match end {
+        Some(end) => format!("; the primary of the other cluster stopped at {}", end.lsn),
+        None => "; an operator confirmed that the other cluster has no primary".to_owned(),
+    };
+    Ok(proposal)
+}
+
+pub(super) fn advance(switch: &SiteSwitch, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
+    let state = evidence.view.state;
+    let next = match switch {
+        SiteSwitch::Demote if state.primacy.is_standby() => SiteSwitch::VerifyStandby(None),
+        SiteSwitch::Demote => return Err(Waiting("the primary has not stopped".to_owned())),
+        SiteSwitch::VerifyStandby(None) => {
+            let token =
+                token(evidence).ok_or_else(|| Waiting("the standby leader is not running".to_owned()))?;
+            SiteSwitch::VerifyStandby(Some(token.to_string()))
+        }
+        SiteSwitch::VerifyStandby(Some(_)) => return succeed(evidence, "this cluster is a standby cluster"),
+        SiteSwitch::Promote if !state.primacy.is_standby() && state.is_confirmed() => {
+            SiteSwitch::VerifyPrimary
+        }
+        SiteSwitch::Promote => return Err(Waiting("no member has been promoted".to_owned())),
+        SiteSwitch::VerifyPrimary => {
+            return succeed(
+                evidence,
+                &format!("primary {} accepts writes", evidence.primary()?.member()),
+            );
+        }
+    };
+    Ok(Step::Continue(Work::SiteSwitch(next), None))
+}
+
+/// Where the WAL of the running standby leader ends. Nothing is added to it before the other cluster is promoted.
+fn token(evidence: &Evidence<'_>) -> Option<SiteToken> {
+    let view = evidence.view;
+    let (holder, epoch) = view.state.primacy.held()?;
+    let report = evidence
+        .report(holder)
+        .ok()
+        .filter(|report| view.leads(report, epoch))?;
+    let postgres = report.postgres.as_ref()?;
+    let end = WalEnd {
+        timeline: postgres.timeline?,
+        lsn: postgres.replayed?,
+    };
+    Some(SiteToken {
+        system_id: view.state.system_id?,
+        end,
+    })
+}
+
+fn succeed(evidence: &Evidence<'_>, result: &str) -> Result<Step, Waiting> {
+    let state = evidence.view.state;
+    let follows = |name| {
+        evidence
+            .report(name)
+            .is_ok_and(|report| streams(report, state.epoch) || restores(report))
+    };
+    let behind: Vec<_> = standbys(state).filter(|name| !follows(name)).collect();
+    let is_starting = behind.iter().any(|name| evidence.view.fresh(name).is_some());
+    let text = match list(behind) {
+        names if names.is_empty() => result.to_owned(),
+        names if is_starting && evidence.elapsed_s() < STANDBYS_S => {
+            return Err(Waiting(format!("not streaming yet: {names}")));
+        }
+        names => format!("{result}; not streaming: {names}"),
+    };
+    Ok(Step::End(ProcedureOutcome::Succeeded(text)))
+}
+
+pub(super) fn expire(why: &str) -> Step {
+    let text = format!(
+        "{why}. The change of configuration remains in effect. Hint: `matriarch explain` shows what the cluster waits for"
+    );
+    Step::End(ProcedureOutcome::Unverified(text))
+}
+
+/// Only stops the verification, so that other requests are admitted.
+pub(super) fn cancel() -> Step {
+    expire("canceled by an operator")
+}

@@ -1,0 +1,199 @@
+//! The status of procedures as the REST API returns it and the command line displays it.
+
+use super::{Limit, describe, kind, phase};
+use crate::cluster::{
+    Facts, MemberName, MemberProgress, Moment, Procedure, ProcedureOutcome, Revision, SiteSwitch, Switchover,
+    UpgradePhase, Work,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The document of `GET /procedures`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Procedures {
+    /// The revision that the answering node has applied. A document older than a request says nothing about that request.
+    pub revision: Revision,
+    /// The running and the most recent procedures, and a pending switchover, by ascending id.
+    pub procedures: Vec<ProcedureStatus>,
+}
+
+/// Whether a procedure is running, or how it has ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RunState {
+    /// It continues by itself.
+    #[default]
+    Running,
+    /// It waits for an operator, or for its scheduled time.
+    Waiting,
+    /// See [`ProcedureOutcome::Succeeded`].
+    Succeeded,
+    /// See [`ProcedureOutcome::Failed`].
+    Failed,
+    /// See [`ProcedureOutcome::Canceled`].
+    Canceled,
+    /// See [`ProcedureOutcome::Unverified`].
+    Unverified,
+}
+
+/// One procedure.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ProcedureStatus {
+    /// Its id.
+    pub id: Revision,
+    /// `rolling-restart`, `site-switch`, `upgrade`, `switchover` or `failover`.
+    pub kind: String,
+    /// Whether it is running.
+    pub state: RunState,
+    /// Its current or last phase.
+    pub phase: String,
+    /// Whether a cancellation now returns the cluster to its former state.
+    pub can_undo: bool,
+    /// After how many seconds the phase expires.
+    pub deadline_s: Option<u64>,
+    /// When it was started, milliseconds since 1970.
+    pub started_ms: Option<u64>,
+    /// What it is doing, or its outcome.
+    pub description: String,
+    /// What the Raft leader is waiting for.
+    pub waits_for: Option<String>,
+    /// While it runs, the part of each member with data; `None` for an unreachable one.
+    pub members: BTreeMap<MemberName, Option<MemberProgress>>,
+    /// After a demotion: the token for the promotion of the other cluster.
+    pub token: Option<String>,
+    /// The details of an upgrade.
+    pub upgrade: Option<UpgradeStatus>,
+}
+
+/// The details of an upgrade.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct UpgradeStatus {
+    /// The major version that clients use.
+    pub serving: u32,
+    /// The major version of the target instances.
+    pub target: u32,
+    /// Their port; `None` in place.
+    pub port: Option<u16>,
+    /// Whether a cutover or rollback is in progress.
+    pub in_cutover: bool,
+    /// Why the last cutover or rollback was abandoned, or could not be verified.
+    pub error: Option<String>,
+}
+
+impl Procedures {
+    /// The HTTP header with the revision from which on a request shows in this document.
+    pub const REVISION_HEADER: &str = "matriarch-revision";
+
+    /// The procedures as this node knows them.
+    pub fn of(facts: &Facts, now: Moment) -> Self {
+        let state = &facts.state;
+        let recorded = state
+            .procedures
+            .iter()
+            .map(|procedure| status(procedure, facts, now));
+        let mut procedures: Vec<_> = recorded.chain(state.handover.iter().map(switchover)).collect();
+        procedures.sort_by_key(|status| status.id);
+        Self {
+            revision: state.revision,
+            procedures,
+        }
+    }
+}
+
+impl ProcedureStatus {
+    /// Whether it has an outcome.
+    pub fn has_ended(&self) -> bool {
+        !matches!(self.state, RunState::Running | RunState::Waiting)
+    }
+}
+
+fn status(procedure: &Procedure, facts: &Facts, now: Moment) -> ProcedureStatus {
+    let (phase, runs) = (phase(&procedure.work), procedure.outcome.is_none());
+    let progress = |name: &MemberName| {
+        let aged = facts.members.iter().find(|aged| aged.report.member() == name)?;
+        let is_reachable = aged.age_ms + now.since(facts.members_at) < Facts::patience_ms(&facts.settings);
+        is_reachable.then(|| {
+            aged.report
+                .procedures
+                .get(&procedure.id)
+                .cloned()
+                .unwrap_or_default()
+        })
+    };
+    let waits_for = facts
+        .standing
+        .as_ref()
+        .and_then(|leader| leader.procedures.get(&procedure.since));
+    ProcedureStatus {
+        id: procedure.id,
+        kind: kind(&procedure.work).to_owned(),
+        state: match procedure.outcome {
+            None if phase.limit == Limit::Operator => RunState::Waiting,
+            None => RunState::Running,
+            Some(ProcedureOutcome::Succeeded(_)) => RunState::Succeeded,
+            Some(ProcedureOutcome::Failed(_)) => RunState::Failed,
+            Some(ProcedureOutcome::Canceled(_)) => RunState::Canceled,
+            Some(ProcedureOutcome::Unverified(_)) => RunState::Unverified,
+        },
+        phase: phase.name.to_owned(),
+        can_undo: runs && phase.can_undo,
+        deadline_s: match phase.limit {
+            Limit::Deadline(seconds) if runs => Some(seconds),
+            _ => None,
+        },
+        started_ms: Some(procedure.started_ms),
+        description: describe(procedure),
+        waits_for: waits_for.filter(|why| runs && !why.is_empty()).cloned(),
+        members: super::data_members(&facts.state)
+            .filter(|_| runs)
+            .map(|name| (name.clone(), progress(name)))
+            .collect(),
+        token: match &procedure.work {
+            Work::SiteSwitch(SiteSwitch::VerifyStandby(token)) if is_latest_switch(procedure, facts) => {
+                token.clone()
+            }
+            _ => None,
+        },
+        upgrade: match &procedure.work {
+            Work::Upgrade(upgrade) => Some(UpgradeStatus {
+                serving: upgrade.serving,
+                target: upgrade.target,
+                port: upgrade.port,
+                in_cutover: matches!(upgrade.phase, UpgradePhase::Cutover(_) | UpgradePhase::Exchange),
+                error: upgrade.error.clone(),
+            }),
+            _ => None,
+        },
+    }
+}
+
+/// A token proves nothing once this cluster has been promoted again, so it is no longer shown.
+fn is_latest_switch(procedure: &Procedure, facts: &Facts) -> bool {
+    let is_later = |other: &Procedure| matches!(other.work, Work::SiteSwitch(_)) && other.id > procedure.id;
+    facts.state.primacy.is_standby() && !facts.state.procedures.iter().any(is_later)
+}
+
+/// A switchover is listed while it is pending; its outcome is in the history.
+fn switchover(asked: &Switchover) -> ProcedureStatus {
+    let (state, phase, description) = match (&asked.under_way, &asked.at) {
+        (Some(begun), _) => (
+            RunState::Running,
+            asked.word(),
+            format!("moving the primary to {}", begun.to),
+        ),
+        (None, at) => (
+            RunState::Waiting,
+            "scheduled",
+            format!("scheduled for {}", at.as_ref().map_or("now", |at| &at.iso)),
+        ),
+    };
+    ProcedureStatus {
+        id: asked.asked,
+        kind: asked.word().to_owned(),
+        state,
+        phase: phase.to_owned(),
+        can_undo: asked.under_way.is_none(),
+        description,
+        ..ProcedureStatus::default()
+    }
+}

@@ -1,0 +1,482 @@
+//! A major upgrade: its phases, and every transition between them. `docs/design.md`, section 9, says why they are safe.
+//!
+//! ```text
+//!   start --> prepare <--> ready --(cutover, rollback)--> cutover --> exchange --> prepare, with the versions swapped
+//!                |           |                               '-- abandoned --> prepare
+//!                '-----------'--(finish, cancel)--> cleanup --> succeeded if clients use the new version, else canceled
+//!
+//!   start in place --> cutover --> exchange --> analyze --> cleanup --> succeeded
+//!                         '-- abandoned -------------------> cleanup --> failed
+//! ```
+//!
+//! | phase | ends when | after a failover |
+//! |---|---|---|
+//! | prepare | every member's target instance follows; before the cutover, a permanent error on the primary fails the upgrade | the target is built again on the new primary |
+//! | ready | an operator continues; back to prepare if a target instance stops replicating | back to prepare |
+//! | cutover | the stopped primary reports that its target has all commits | abandoned: it belongs to one epoch |
+//! | exchange | a primary of the other version accepts writes | the new primary has that version, too |
+//! | analyze | the primary has collected statistics | the new primary does that |
+//! | cleanup | every member has removed its target, and the primary allows schema changes | the new primary does that |
+//!
+//! What each node does in these phases is decided in [`duty`].
+
+pub mod duty;
+
+use super::overlap::{Activity, admit};
+use super::{Evidence, Limit, Phase, Proposal, Step, Waiting, data_members, refuse_in_pause, standbys, take};
+use crate::cluster::ProcedureOutcome::{Canceled, Failed, Succeeded, Unverified};
+use crate::cluster::UpgradePhase::{Analyze, CleanUp, Cutover, Exchange, Prepare, Ready};
+use crate::cluster::{
+    Act, Failure, MAJORS, MemberName, Procedure, Quorum, Refusal, Settings, State, SyncMode, Upgrade,
+    UpgradeOrder, UpgradePhase, Work, refusal,
+};
+use crate::decide::view::{View, streams};
+use std::collections::BTreeMap;
+
+/// How long the cleanup waits for a member that is unreachable or reports a permanent error, seconds.
+const HOPELESS_S: u64 = 20;
+
+pub(super) fn phase(upgrade: &Upgrade) -> Phase {
+    let is_old = !upgrade.is_cut_over();
+    let (name, can_undo, limit) = match upgrade.phase {
+        Prepare => ("prepare", is_old, Limit::Progress),
+        Ready => ("ready", is_old, Limit::Operator),
+        Cutover(_) => ("cutover", is_old, Limit::Progress),
+        Exchange => ("exchange", false, Limit::Deadline(600)),
+        Analyze => ("analyze", false, Limit::Progress),
+        CleanUp(_) => ("cleanup", false, Limit::Deadline(600)),
+    };
+    Phase {
+        name,
+        can_undo,
+        limit,
+    }
+}
+
+pub(super) fn describe(upgrade: &Upgrade) -> String {
+    let (serving, target) = (upgrade.serving, upgrade.target);
+    let action = if upgrade.is_cut_over() {
+        "rollback"
+    } else {
+        "cutover"
+    };
+    match upgrade.phase {
+        Prepare => format!("clients use PostgreSQL {serving}; preparing the {action} to {target}"),
+        Ready => format!("clients use PostgreSQL {serving}; ready for the {action} to {target}"),
+        Cutover(_) if upgrade.is_in_place() => format!("upgrading PostgreSQL {serving} to {target} in place"),
+        Cutover(_) => format!("{action} from PostgreSQL {serving} to {target}"),
+        Exchange => format!("starting PostgreSQL {serving}"),
+        Analyze => format!("clients use PostgreSQL {serving}; collecting statistics"),
+        CleanUp(_) => format!("clients use PostgreSQL {serving}; cleaning up"),
+    }
+}
+
+/// Decides on a request of an operator or a node.
+///
+/// # Errors
+/// The phase or the state of the cluster does not allow it.
+pub fn request(view: &View<'_>, order: &UpgradeOrder) -> Result<Proposal, Refusal> {
+    let state = view.state;
+    if let UpgradeOrder::Start { to, port, in_place } = order {
+        return start(view, *to, *port, *in_place);
+    }
+    let (procedure, upgrade) = running(state).ok_or_else(|| refusal!("no upgrade is in progress"))?;
+    // A late message must not change the targets that a cutover relies on. In place, they are made during the cutover.
+    let takes_targets = match upgrade.is_in_place() {
+        true => state.cutover().is_some(),
+        false => matches!(upgrade.phase, Prepare | Ready | Exchange),
+    };
+    let mut next = upgrade.clone();
+    let step = match order {
+        UpgradeOrder::Cutover { rollback } => cutover(procedure, upgrade, *rollback, state)?,
+        UpgradeOrder::Finish => finish(upgrade, view)?,
+        UpgradeOrder::PrimaryReady(target, generation)
+            if takes_targets
+                && *generation == upgrade.generation
+                && state.primacy.holder() == Some(&target.member) =>
+        {
+            if next.primary.replace(target.clone()).as_ref() != Some(target) {
+                next.standbys.clear();
+            }
+            Step::Continue(Work::Upgrade(next), None)
+        }
+        UpgradeOrder::StandbyReady { member, copy, of }
+            if takes_targets
+                && upgrade
+                    .primary
+                    .as_ref()
+                    .is_some_and(|primary| primary.copy == *of) =>
+        {
+            next.standbys.insert(member.clone(), *copy);
+            Step::Continue(Work::Upgrade(next), None)
+        }
+        UpgradeOrder::Complete { epoch, standbys } if state.cutover().is_some() && *epoch == state.epoch => {
+            complete(upgrade, *standbys, view)?
+        }
+        UpgradeOrder::Abandon(epoch, why) if upgrade.phase == Cutover(*epoch) => abandon(upgrade, why),
+        _ => {
+            return Err(refusal!(
+                "the upgrade has moved on to phase {}",
+                phase(upgrade).name
+            ));
+        }
+    };
+    Ok(take(step, procedure, state))
+}
+
+/// The upgrade that has not ended, in any phase.
+pub fn running(state: &State) -> Option<(&Procedure, &Upgrade)> {
+    state.running().find_map(|procedure| match &procedure.work {
+        Work::Upgrade(upgrade) => Some((procedure, upgrade)),
+        _ => None,
+    })
+}
+
+fn start(view: &View<'_>, to: u32, port: Option<u16>, in_place: bool) -> Result<Proposal, Refusal> {
+    let state = view.state;
+    admit(
+        state,
+        if in_place {
+            Activity::Cutover
+        } else {
+            Activity::Upgrade
+        },
+        None,
+    )?;
+    refuse_in_pause(state)?;
+    let primary = view.holding().map(|heard| &heard.report);
+    let primary = primary.filter(|report| report.serves && view.settings.standby_cluster.is_none());
+    let Some((primary, postgres)) =
+        primary.and_then(|report| Some((&report.info, report.postgres.as_ref()?)))
+    else {
+        return Err(refusal!(NotYet, "the cluster has no primary that accepts writes"));
+    };
+    let serving = postgres.server_version / 10_000;
+    check_versions(serving, to)?;
+    let port = port.unwrap_or(
+        primary
+            .postgres
+            .as_ref()
+            .map_or(5432, |at| at.port)
+            .saturating_add(1),
+    );
+    let mut servers = state
+        .members
+        .values()
+        .filter_map(|member| member.info.postgres.as_ref());
+    if !in_place && (port == 0 || servers.any(|server| server.port == port)) {
+        return Err(refusal!(
+            "the target instances cannot use port {port}. Hint: choose a free one with --port"
+        ));
+    }
+    let needed = if in_place {
+        standbys_needed(state, view.settings)
+    } else {
+        0
+    };
+    if needed > 0 && primary.raft_addr.is_empty() {
+        return Err(refusal!(
+            "the standbys fetch the new catalogs from the primary's peer port, but it has no raft.self_addr"
+        ));
+    }
+    let is_streaming = |name: &&MemberName| {
+        view.fresh(name)
+            .is_some_and(|heard| streams(&heard.report, state.epoch))
+    };
+    let streaming = standbys(state).filter(is_streaming).count();
+    if streaming < needed as usize {
+        return Err(refusal!(
+            "an upgrade in place requires {needed} streaming standbys, but there are {streaming}"
+        ));
+    }
+    let upgrade = Upgrade {
+        phase: if in_place { Cutover(state.epoch) } else { Prepare },
+        generation: state.revision.next(),
+        serving,
+        target: to,
+        port: (!in_place).then_some(port),
+        primary: None,
+        standbys: BTreeMap::new(),
+        error: None,
+    };
+    Ok(super::start(Work::Upgrade(upgrade), None, state, view.wall_ms))
+}
+
+pub(super) fn advance(upgrade: &Upgrade, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
+    let state = evidence.view.state;
+    let on_primary = || Ok::<_, Waiting>(evidence.progress(evidence.primary()?.member()));
+    let is_behind = |name: &&MemberName| evidence.progress(name).is_some_and(|progress| !progress.is_done);
+    let behind = data_members(state)
+        .find(is_behind)
+        .map(|name| format!("the target instance of {name} is not replicating"));
+    match (&upgrade.phase, why_not_ready(upgrade, state).or(behind)) {
+        (Prepare, Some(why)) => match on_primary()?.and_then(|progress| progress.error.as_ref()) {
+            Some(Failure::Permanent(error)) if !upgrade.is_cut_over() => Ok(fail(upgrade, error)),
+            _ => Err(Waiting(why)),
+        },
+        (Prepare, None) => {
+            data_members(state).try_for_each(|name| evidence.report(name).map(drop))?;
+            evidence.primary().map(|_| enter(upgrade, Ready))
+        }
+        (Ready, Some(_)) => Ok(enter(upgrade, Prepare)),
+        (Ready, None) => Err(Waiting(String::new())),
+        (Cutover(epoch), _) if *epoch != state.epoch => Ok(abandon(
+            upgrade,
+            "the primary failed or was replaced during the cutover",
+        )),
+        (Cutover(_), _) => Err(Waiting(String::new())),
+        // A server that runs in an epoch has the agreed system identifier, and so the agreed version.
+        (Exchange, _) => evidence
+            .primary()
+            .map(|_| enter(upgrade, after_exchange(upgrade))),
+        (Analyze, _) if on_primary()?.is_some_and(|progress| progress.is_done) => {
+            finish(upgrade, evidence.view).map_err(|refusal| Waiting(refusal.message))
+        }
+        (Analyze, _) => Err(Waiting(String::new())),
+        (CleanUp(outcome), _) => {
+            let is_done = |name| evidence.progress(name).is_some_and(|progress| progress.is_done);
+            let pending: Vec<_> = data_members(state)
+                .filter(|name| !is_done(name))
+                .map(|name| (name, obstacle(evidence, name)))
+                .collect();
+            if pending.is_empty() {
+                return Ok(Step::End(outcome.clone()));
+            }
+            if evidence.elapsed_s() < HOPELESS_S || pending.iter().any(|(_, obstacle)| obstacle.is_none()) {
+                return Err(Waiting(format!(
+                    "cleanup is pending on {}",
+                    super::list(pending.iter().map(|(name, _)| *name))
+                )));
+            }
+            let obstacles: Vec<String> = pending.into_iter().filter_map(|(_, obstacle)| obstacle).collect();
+            Ok(expire(upgrade, &obstacles.join("; ")))
+        }
+    }
+}
+
+/// Why it is useless to wait for a member's cleanup.
+fn obstacle(evidence: &Evidence<'_>, name: &MemberName) -> Option<String> {
+    match evidence
+        .progress(name)
+        .and_then(|progress| progress.error.as_ref())
+    {
+        Some(Failure::Permanent(error)) => Some(format!("{name}: {error}")),
+        _ => evidence
+            .view
+            .fresh(name)
+            .is_none()
+            .then(|| format!("{name} is unreachable")),
+    }
+}
+
+/// Neither phase with a deadline can be undone, and the nodes continue their part after it.
+pub(super) fn expire(upgrade: &Upgrade, why: &str) -> Step {
+    let pending =
+        |text| format!("{text}\nThe cleanup is not confirmed, and is retried by each member: {why}");
+    match &upgrade.phase {
+        CleanUp(Failed(text)) => Step::End(Failed(pending(text))),
+        CleanUp(Succeeded(text) | Canceled(text) | Unverified(text)) => Step::End(Unverified(pending(text))),
+        _ => enter(
+            &Upgrade {
+                error: Some(why.to_owned()),
+                ..upgrade.clone()
+            },
+            after_exchange(upgrade),
+        ),
+    }
+}
+
+/// During a cutover or rollback with target instances, only that step is canceled.
+pub(super) fn cancel(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal> {
+    match upgrade.phase {
+        Cutover(_) if !upgrade.is_in_place() => Ok(abandon(upgrade, "canceled by an operator")),
+        CleanUp(_) => Ok(expire(upgrade, "canceled by an operator")),
+        _ if phase(upgrade).can_undo => finish(upgrade, view),
+        _ => Err(refusal!(
+            "the upgrade cannot be canceled after a cutover to PostgreSQL {}. Hint: see `matriarch upgrade status`",
+            upgrade.serving
+        )),
+    }
+}
+
+fn cutover(procedure: &Procedure, upgrade: &Upgrade, rollback: bool, state: &State) -> Result<Step, Refusal> {
+    if upgrade.is_in_place() {
+        return Err(refusal!(
+            "an upgrade in place has no separate cutover, and no rollback"
+        ));
+    }
+    if !matches!(upgrade.phase, Prepare | Ready) {
+        return Err(refusal!(
+            Conflict,
+            "the upgrade is in phase {}: {}",
+            phase(upgrade).name,
+            describe(upgrade)
+        ));
+    }
+    if rollback != upgrade.is_cut_over() {
+        return Err(refusal!("clients already use PostgreSQL {}", upgrade.serving));
+    }
+    admit(state, Activity::Cutover, Some(procedure.id))?;
+    refuse_in_pause(state)?;
+    if let Some(why) = why_not_ready(upgrade, state) {
+        return Err(refusal!(
+            "{why}. Hint: `matriarch upgrade status` shows the progress"
+        ));
+    }
+    let mut next = Upgrade {
+        error: None,
+        ..upgrade.clone()
+    };
+    next.standbys
+        .retain(|name, _| standbys(state).any(|standby| standby == name));
+    Ok(enter(&next, Cutover(state.epoch)))
+}
+
+/// The point of no return. The new quorum has every standby that may have been counted, even one that was removed since: an election
+/// must hear from it.
+fn complete(upgrade: &Upgrade, confirmed: u32, view: &View<'_>) -> Result<Step, Refusal> {
+    let state = view.state;
+    let primary = upgrade
+        .primary
+        .as_ref()
+        .ok_or_else(|| refusal!("the primary has no target instance"))?;
+    if let Some(asked) = &state.handover {
+        return Err(refusal!("a {} was requested during the cutover", asked.word()));
+    }
+    let (members, count) = (upgrade.standbys.clone(), standbys_needed(state, view.settings));
+    let confirmed = members.len().min(confirmed as usize);
+    if confirmed < count as usize {
+        return Err(refusal!(
+            "PostgreSQL {} requires {count} standbys, but {confirmed} have its data",
+            upgrade.target
+        ));
+    }
+    let quorum = Quorum {
+        primary: primary.member.clone(),
+        copy: Some(primary.copy),
+        members,
+        count,
+    };
+    let change = Act::ChangeVersion {
+        epoch: state.epoch.next(),
+        quorum: Some(quorum).filter(|_| view.settings.synchronous_mode != SyncMode::Off),
+    };
+    let swapped = Upgrade {
+        phase: Exchange,
+        generation: state.revision.next(),
+        serving: upgrade.target,
+        target: upgrade.serving,
+        port: upgrade.port,
+        primary: None,
+        standbys: BTreeMap::new(),
+        error: None,
+    };
+    Ok(Step::Continue(Work::Upgrade(swapped), Some(change)))
+}
+
+/// Ends a cutover before the point of no return. In place, the targets are valid only while the primary stays stopped.
+fn abandon(upgrade: &Upgrade, why: &str) -> Step {
+    match upgrade.is_in_place() {
+        true => fail(upgrade, why),
+        false => enter(
+            &Upgrade {
+                error: Some(why.to_owned()),
+                ..upgrade.clone()
+            },
+            Prepare,
+        ),
+    }
+}
+
+fn fail(upgrade: &Upgrade, why: &str) -> Step {
+    enter(
+        upgrade,
+        CleanUp(Failed(format!(
+            "the cluster stays on PostgreSQL {}: {why}",
+            upgrade.serving
+        ))),
+    )
+}
+
+/// Begins the cleanup. From then on no node exchanges its directories, so none may have the current data only in its target instance.
+fn finish(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal> {
+    let (state, serving) = (view.state, upgrade.serving);
+    let is_cutover = matches!(upgrade.phase, Cutover(_));
+    if matches!(upgrade.phase, Exchange | CleanUp(_)) || is_cutover && !upgrade.is_in_place() {
+        return Err(refusal!(
+            Conflict,
+            "the upgrade is in phase {}: {}",
+            phase(upgrade).name,
+            describe(upgrade)
+        ));
+    }
+    if !state.superseded.is_empty() && !is_cutover {
+        if view.holding().is_none_or(|heard| !heard.report.serves) {
+            return Err(refusal!(NotYet, "the cluster has no primary that accepts writes"));
+        }
+        let system_id = |name| view.fresh(name)?.report.postgres.as_ref()?.system_id;
+        if let Some(late) =
+            standbys(state).find(|name| system_id(name).is_some_and(|found| state.is_superseded(found)))
+        {
+            return Err(refusal!(
+                NotYet,
+                "{late} still has the data of PostgreSQL {}",
+                upgrade.target
+            ));
+        }
+    }
+    let outcome = match upgrade.is_cut_over() {
+        true => Succeeded(format!(
+            "the cluster runs PostgreSQL {serving}. Hint: take a full backup now; earlier backups cannot be continued"
+        )),
+        false => Canceled(format!("the cluster stays on PostgreSQL {serving}")),
+    };
+    Ok(enter(upgrade, CleanUp(outcome)))
+}
+
+fn enter(upgrade: &Upgrade, phase: UpgradePhase) -> Step {
+    Step::Continue(
+        Work::Upgrade(Upgrade {
+            phase,
+            ..upgrade.clone()
+        }),
+        None,
+    )
+}
+
+fn after_exchange(upgrade: &Upgrade) -> UpgradePhase {
+    if upgrade.is_in_place() { Analyze } else { Prepare }
+}
+
+/// Why the target instances cannot take over now.
+pub fn why_not_ready(upgrade: &Upgrade, state: &State) -> Option<String> {
+    let primary = upgrade.primary.as_ref().map(|primary| &primary.member);
+    if primary.is_none() || primary != state.primacy.holder() {
+        return Some("the target instance of the primary is not ready".to_owned());
+    }
+    let late = standbys(state).find(|name| !upgrade.standbys.contains_key(name))?;
+    Some(format!("the target instance of {late} is not ready"))
+}
+
+/// How many standbys the other version needs before it may serve.
+pub fn standbys_needed(state: &State, settings: &Settings) -> u32 {
+    let wanted = match settings.synchronous_mode {
+        SyncMode::Off => 1,
+        SyncMode::On | SyncMode::Quorum => settings.synchronous_node_count.max(1),
+    };
+    wanted.min(u32::try_from(standbys(state).count()).unwrap_or(u32::MAX))
+}
+
+/// Checks that a cluster of one major version can be upgraded to the other.
+///
+/// # Errors
+/// `to` is not newer, or not supported.
+pub fn check_versions(from: u32, to: u32) -> Result<(), Refusal> {
+    let newest = *MAJORS.end();
+    if to <= from || to > newest {
+        return Err(refusal!(
+            "cannot upgrade from PostgreSQL {from} to {to}: the version must be newer, and at most {newest}"
+        ));
+    }
+    Ok(())
+}
