@@ -1,77 +1,153 @@
 //! Decides this node's present duty: what is agreed comes from `decide::duty`, what only this node knows comes first.
 
 use super::observation::Observation;
-use super::{Core, Unfit, pause};
+use super::{Core, Unfit};
 use crate::cluster::Role;
 use crate::decide::duty::{self, Duty, Local, Process};
 use crate::decide::lease;
 
-/// The present duty.
-pub(super) fn judge(core: &Core, seen: &Observation) -> Duty {
-    if !seen.has_postgres() {
-        return Duty::Wait("a witness only votes".to_owned());
-    }
-    let (ledger, now) = (&core.ledger, seen.now);
-    let promise = core.replication.promise;
-    let local = Local {
-        me: &seen.config.name,
-        data: &core.data.data,
-        fork: core.data.fork,
-        reached: ledger.reached,
-        primary: seen.primary_position(core.data.end_at),
-        unconfirmed_ms: core.primary.unconfirmed_ms(now),
-        process: core.process(seen),
-        promised: (
-            ledger.promised,
-            promise.is_some_and(|promise| promise.epoch == ledger.promised),
-        ),
-        used: ledger.used,
-        running: core.server.running,
-        lease_epoch: seen.lease.epoch,
-        lease_until: seen.lease.until,
-        guest: core.hosts_guest(seen),
-        leaving: core.is_leaving(),
-        hands_off: pause::leaves_alone(core, seen),
-        follows_elsewhere: seen.settings.standby_cluster.is_some(),
-    };
-    let expelled = seen.group.expelled.as_ref();
-    if let Some(owed) = expelled.and_then(|why| duty::out_of_place(&local, why)) {
-        return owed;
-    }
-    if !core.caught_up {
-        return before_the_group_is_heard(&local, seen);
-    }
-    let own = (!seen.state.pause.is_on())
-        .then(|| why_to_stop(core, seen))
-        .flatten();
-    if let Some(owed) = exchange(core, seen) {
-        return owed;
-    }
-    match own.map_or_else(|| duty::duty(&seen.state, &local, now), Duty::Fence) {
-        Duty::BecomePrimary { epoch, .. } if core.replication.pledge.forbids(epoch, now) => {
-            Duty::Wait("it has promised the last primary not to take over yet (failsafe mode)".to_owned())
+impl Core {
+    /// The present duty.
+    pub(super) fn decide_duty(&self, seen: &Observation) -> Duty {
+        if !seen.has_postgres() {
+            return Duty::Wait("a witness only votes".to_owned());
         }
-        Duty::Serve(epoch) if seen.state.cutover().is_some() => Duty::ChangeVersion(epoch),
-        owed => owed,
+        let (ledger, now) = (&self.ledger, seen.now);
+        let promise = self.replication.promise;
+        let local = Local {
+            me: &seen.config.name,
+            data: &self.data.data,
+            fork: self.data.fork,
+            reached: ledger.reached,
+            primary: seen.primary_position(self.data.end_at),
+            unconfirmed_ms: self.primary.unconfirmed_ms(now),
+            process: self.process(seen),
+            promised: (
+                ledger.promised,
+                promise.is_some_and(|promise| promise.epoch == ledger.promised),
+            ),
+            used: ledger.used,
+            running: self.server.running,
+            lease_epoch: seen.lease.epoch,
+            lease_until: seen.lease.until,
+            guest: self.hosts_guest(seen),
+            leaving: self.is_leaving(),
+            hands_off: self.leaves_alone(seen),
+            follows_elsewhere: seen.settings.standby_cluster.is_some(),
+        };
+        let expelled = seen.group.expelled.as_ref();
+        if let Some(owed) = expelled.and_then(|why| duty::out_of_place(&local, why)) {
+            return owed;
+        }
+        if !self.caught_up {
+            return before_the_group_is_heard(&local, seen);
+        }
+        let own = (!seen.state.pause.is_on())
+            .then(|| self.why_to_stop(seen))
+            .flatten();
+        if let Some(owed) = self.exchange_duty(seen) {
+            return owed;
+        }
+        match own.map_or_else(|| duty::duty(&seen.state, &local, now), Duty::Fence) {
+            Duty::BecomePrimary { epoch, .. } if self.replication.pledge.forbids(epoch, now) => {
+                Duty::Wait("it has promised the last primary not to take over yet (failsafe mode)".to_owned())
+            }
+            Duty::Serve(epoch) if seen.state.cutover().is_some() => Duty::ChangeVersion(epoch),
+            owed => owed,
+        }
     }
-}
 
-/// What follows from data that the cluster no longer uses, while its target instance may have the right one.
-fn exchange(core: &Core, seen: &Observation) -> Option<Duty> {
-    let (found, agreed) = (core.data.system_id()?, seen.state.system_id?);
-    if !seen.state.is_superseded(found) {
-        return None;
+    /// What follows from data that the cluster no longer uses, while its target instance may have the right one.
+    fn exchange_duty(&self, seen: &Observation) -> Option<Duty> {
+        let (found, agreed) = (self.data.system_id()?, seen.state.system_id?);
+        if !seen.state.is_superseded(found) {
+            return None;
+        }
+        match seen.state.upgrade().map(|_| self.target.has_data_of(agreed)) {
+            Some(Some(true)) => Some(Duty::Exchange),
+            Some(None) => Some(Duty::Wait("inspecting the target instance".to_owned())),
+            // Another member's primary can be copied.
+            _ => seen
+                .state
+                .primacy
+                .held()
+                .is_none()
+                .then(|| Duty::Wait("its data is from before a major upgrade".to_owned())),
+        }
     }
-    match seen.state.upgrade().map(|_| core.target.has_data_of(agreed)) {
-        Some(Some(true)) => Some(Duty::Exchange),
-        Some(None) => Some(Duty::Wait("inspecting the target instance".to_owned())),
-        // Another member's primary can be copied.
-        _ => seen
-            .state
-            .primacy
-            .held()
-            .is_none()
-            .then(|| Duty::Wait("its data is from before a major upgrade".to_owned())),
+
+    /// Why this node's primary must stop although it has its lease.
+    fn why_to_stop(&self, seen: &Observation) -> Option<String> {
+        if let Some(ms) = self.hangs_ms(seen) {
+            return Some(format!("PostgreSQL has not answered for {} s", ms / 1_000));
+        }
+        // It steps down for a full disk only if another member can take over.
+        let full = self.health.lasting_fault().filter(|_| seen.has_successor());
+        if let Some(why) = full.filter(|_| self.server.is_primary()) {
+            return Some(why.clone());
+        }
+        let unwatched = seen.server.unwatched.clone();
+        unwatched.filter(|_| self.server.promoted_in.is_some())
+    }
+
+    /// Whether a node without a place in its group still has to stop its standby before the daemon ends.
+    pub(super) fn is_withdrawing(&self, seen: &Observation) -> bool {
+        let process = self.process(seen);
+        let is_primary = self.server.running.is_some() || process == Process::Up(Some(Role::Primary));
+        let is_over = process == Process::Down && self.under_way.is_idle();
+        let stays = is_primary || is_over || self.hosts_guest(seen);
+        seen.group.expelled.is_some() && seen.has_postgres() && !stays
+    }
+
+    /// Fails if another node has this node's name, or if two primaries claim this cluster, between which only a person can
+    /// decide.
+    pub(super) fn may_take_part(&self, seen: &Observation) -> Result<(), Unfit> {
+        let (me, state) = (&seen.config.name, &seen.state);
+        if let Some(other) = &seen.answer.duplicate_of
+            && self.server.running.is_none()
+        {
+            return Err(Unfit::Misplaced(format!(
+                "Can't start; there is already a node named '{me}' running at {other}; give this one another name"
+            )));
+        }
+        let other = state.namesake(me).filter(|_| state.member(me).is_none());
+        if let Some(other) = other {
+            return Err(Unfit::Misplaced(format!(
+                "Can't start; there is a member named '{other}', and PostgreSQL does not tell '{me}' from it; give this one \
+             another name"
+            )));
+        }
+        let guest = self.hosts_guest(seen) && self.process(seen) == Process::Up(Some(Role::Primary));
+        let primary = state.primacy.last().map(|(holder, _)| holder);
+        match primary.filter(|holder| guest && state.system_id.is_some() && *holder != me) {
+            None => Ok(()),
+            Some(primary) => Err(Unfit::Misplaced(format!(
+                "postgresql.data_dir: a primary runs in {}, but the primary of this cluster is {primary}; stop the one that \
+             is not wanted, and move its directory away",
+                data_dir(seen)
+            ))),
+        }
+    }
+
+    /// Why the data directory must not be touched: it belongs to another cluster, or holds something else.
+    pub(super) fn why_foreign(&self, seen: &Observation) -> Option<String> {
+        if let (Some(found), Some(agreed)) = (self.data.system_id(), seen.state.system_id)
+        && found != agreed
+        // A major upgrade changes what is agreed, and this node may not have heard of it yet.
+        && self.caught_up
+        && !(seen.state.is_superseded(found) && (self.exchange_duty(seen).is_some() || !seen.was_primary()))
+        {
+            return Some(format!(
+                "postgresql.data_dir: {} holds database cluster {found}, this cluster's is {agreed}; move the directory away \
+             or correct the setting",
+                data_dir(seen)
+            ));
+        }
+        // A member keeps its vote, and waits until the directory can be used.
+        self.data
+            .foreign
+            .clone()
+            .filter(|_| self.ledger.system_id.is_none())
     }
 }
 
@@ -85,80 +161,6 @@ fn before_the_group_is_heard(local: &Local<'_>, seen: &Observation) -> Duty {
         (_, true) => Duty::Fence("it is a primary of no epoch".to_owned()),
         _ => Duty::Wait("waiting to hear from the group".to_owned()),
     }
-}
-
-/// Why this node's primary must stop although it has its lease.
-fn why_to_stop(core: &Core, seen: &Observation) -> Option<String> {
-    if let Some(ms) = core.hangs_ms(seen) {
-        return Some(format!("PostgreSQL has not answered for {} s", ms / 1_000));
-    }
-    // It steps down for a full disk only if another member can take over.
-    let full = core.health.lasting_fault().filter(|_| seen.has_successor());
-    if let Some(why) = full.filter(|_| core.server.is_primary()) {
-        return Some(why.clone());
-    }
-    let unwatched = seen.server.unwatched.clone();
-    unwatched.filter(|_| core.server.promoted_in.is_some())
-}
-
-/// Whether a node without a place in its group still has to stop its standby before the daemon ends.
-pub(super) fn is_withdrawing(core: &Core, seen: &Observation) -> bool {
-    let process = core.process(seen);
-    let is_primary = core.server.running.is_some() || process == Process::Up(Some(Role::Primary));
-    let is_over = process == Process::Down && core.under_way.is_idle();
-    let stays = is_primary || is_over || core.hosts_guest(seen);
-    seen.group.expelled.is_some() && seen.has_postgres() && !stays
-}
-
-/// Fails if another node has this node's name, or if two primaries claim this cluster, between which only a person can
-/// decide.
-pub(super) fn may_take_part(core: &Core, seen: &Observation) -> Result<(), Unfit> {
-    let (me, state) = (&seen.config.name, &seen.state);
-    if let Some(other) = &seen.answer.duplicate_of
-        && core.server.running.is_none()
-    {
-        return Err(Unfit::Misplaced(format!(
-            "Can't start; there is already a node named '{me}' running at {other}; give this one another name"
-        )));
-    }
-    let other = state.namesake(me).filter(|_| state.member(me).is_none());
-    if let Some(other) = other {
-        return Err(Unfit::Misplaced(format!(
-            "Can't start; there is a member named '{other}', and PostgreSQL does not tell '{me}' from it; give this one \
-             another name"
-        )));
-    }
-    let guest = core.hosts_guest(seen) && core.process(seen) == Process::Up(Some(Role::Primary));
-    let primary = state.primacy.last().map(|(holder, _)| holder);
-    match primary.filter(|holder| guest && state.system_id.is_some() && *holder != me) {
-        None => Ok(()),
-        Some(primary) => Err(Unfit::Misplaced(format!(
-            "postgresql.data_dir: a primary runs in {}, but the primary of this cluster is {primary}; stop the one that \
-             is not wanted, and move its directory away",
-            data_dir(seen)
-        ))),
-    }
-}
-
-/// Why the data directory must not be touched: it belongs to another cluster, or holds something else.
-pub(super) fn holds_another(core: &Core, seen: &Observation) -> Option<String> {
-    if let (Some(found), Some(agreed)) = (core.data.system_id(), seen.state.system_id)
-        && found != agreed
-        // A major upgrade changes what is agreed, and this node may not have heard of it yet.
-        && core.caught_up
-        && !(seen.state.is_superseded(found) && (exchange(core, seen).is_some() || !seen.was_primary()))
-    {
-        return Some(format!(
-            "postgresql.data_dir: {} holds database cluster {found}, this cluster's is {agreed}; move the directory away \
-             or correct the setting",
-            data_dir(seen)
-        ));
-    }
-    // A member keeps its vote, and waits until the directory can be used.
-    core.data
-        .foreign
-        .clone()
-        .filter(|_| core.ledger.system_id.is_none())
 }
 
 fn data_dir(seen: &Observation) -> String {

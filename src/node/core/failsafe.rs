@@ -41,70 +41,72 @@ impl Pledge {
     }
 }
 
-/// Promises the primary of `epoch`, whose WAL ends at `position`, not to take over for `ttl_ms`, or answers why not. The codes are
-/// Patroni's.
-pub(super) fn promise(
-    core: &mut Core,
-    primary: &str,
-    (epoch, position): (Epoch, Lsn),
-    ttl_ms: u64,
-    seen: &Observation,
-) -> OrderResponse {
-    let now = seen.now;
-    let held = seen.state.primacy.held();
-    if !seen.settings.failsafe_mode {
-        return OrderResponse::text(OrderStatus::PeerFailed, "failsafe_mode is off");
+impl Core {
+    /// Promises the primary of `epoch`, whose WAL ends at `position`, not to take over for `ttl_ms`, or answers why not. The codes are
+    /// Patroni's.
+    pub(super) fn pledge(
+        &mut self,
+        primary: &str,
+        (epoch, position): (Epoch, Lsn),
+        ttl_ms: u64,
+        seen: &Observation,
+    ) -> OrderResponse {
+        let now = seen.now;
+        let held = seen.state.primacy.held();
+        if !seen.settings.failsafe_mode {
+            return OrderResponse::text(OrderStatus::PeerFailed, "failsafe_mode is off");
+        }
+        if self.server.running.is_some() {
+            return OrderResponse::text(OrderStatus::Failed, "Running as a leader");
+        }
+        if held != Some((&MemberName::from(primary), epoch)) {
+            return OrderResponse::text(
+                OrderStatus::Conflict,
+                format!("{primary} does not hold epoch {epoch}"),
+            );
+        }
+        if now.since(seen.answer.at) < HEARD_MS {
+            return OrderResponse::text(
+                OrderStatus::Conflict,
+                "the voters answer here, and leases come from them",
+            );
+        }
+        if ttl_ms > seen.state.wait_ttl_ms {
+            return OrderResponse::text(OrderStatus::Conflict, format!("no lease lasts {ttl_ms} ms"));
+        }
+        let known = self.ledger.kept.filter(|(of, _)| *of == epoch).map(|(_, at)| at);
+        let limit = seen.settings.maximum_lag_on_failover;
+        let is_far = known.is_none_or(|known| known.behind(position) > limit / 4);
+        if self.ledger.pledged_ms < ttl_ms || is_far {
+            self.record(|facts| {
+                facts.pledged_ms = facts.pledged_ms.max(ttl_ms);
+                facts.kept = Some((epoch, position));
+            });
+        }
+        if !self.replication.pledge.is_for(epoch, now) {
+            self.actions.info(format!(
+                "no voter answers: failsafe mode keeps {primary} the primary"
+            ));
+        }
+        let until = lease::move_at(now, None, ttl_ms).max(self.replication.pledge.until);
+        self.replication.pledge = Pledge { epoch, until };
+        OrderResponse::text(OrderStatus::Done, "Accepted")
     }
-    if core.server.running.is_some() {
-        return OrderResponse::text(OrderStatus::Failed, "Running as a leader");
-    }
-    if held != Some((&MemberName::from(primary), epoch)) {
-        return OrderResponse::text(
-            OrderStatus::Conflict,
-            format!("{primary} does not hold epoch {epoch}"),
-        );
-    }
-    if now.since(seen.answer.at) < HEARD_MS {
-        return OrderResponse::text(
-            OrderStatus::Conflict,
-            "the voters answer here, and leases come from them",
-        );
-    }
-    if ttl_ms > seen.state.wait_ttl_ms {
-        return OrderResponse::text(OrderStatus::Conflict, format!("no lease lasts {ttl_ms} ms"));
-    }
-    let known = core.ledger.kept.filter(|(of, _)| *of == epoch).map(|(_, at)| at);
-    let limit = seen.settings.maximum_lag_on_failover;
-    let is_far = known.is_none_or(|known| known.behind(position) > limit / 4);
-    if core.ledger.pledged_ms < ttl_ms || is_far {
-        core.record(|facts| {
-            facts.pledged_ms = facts.pledged_ms.max(ttl_ms);
-            facts.kept = Some((epoch, position));
-        });
-    }
-    if !core.replication.pledge.is_for(epoch, now) {
-        core.actions.info(format!(
-            "no voter answers: failsafe mode keeps {primary} the primary"
-        ));
-    }
-    let until = lease::move_at(now, None, ttl_ms).max(core.replication.pledge.until);
-    core.replication.pledge = Pledge { epoch, until };
-    OrderResponse::text(OrderStatus::Done, "Accepted")
-}
 
-/// Why this node must not be promoted: it lacks what the last primary wrote while no voter heard it.
-pub(super) fn lacks(core: &Core, seen: &Observation) -> Option<String> {
-    let (_, last) = seen.state.primacy.last()?;
-    let (_, kept) = core.ledger.kept.filter(|(epoch, _)| *epoch == last)?;
-    let probe = seen.probe()?;
-    let behind = probe.received.max(probe.replayed)?.behind(kept);
-    let is_far = probe.in_recovery && behind > seen.settings.maximum_lag_on_failover;
-    is_far.then(|| format!("it lacks {behind} bytes that the primary wrote while no voter answered"))
-}
+    /// Why this node must not be promoted: it lacks what the last primary wrote while no voter heard it.
+    pub(super) fn why_behind_pledge(&self, seen: &Observation) -> Option<String> {
+        let (_, last) = seen.state.primacy.last()?;
+        let (_, kept) = self.ledger.kept.filter(|(epoch, _)| *epoch == last)?;
+        let probe = seen.probe()?;
+        let behind = probe.received.max(probe.replayed)?.behind(kept);
+        let is_far = probe.in_recovery && behind > seen.settings.maximum_lag_on_failover;
+        is_far.then(|| format!("it lacks {behind} bytes that the primary wrote while no voter answered"))
+    }
 
-/// Forgets a promise that has run out.
-pub(super) fn look(core: &mut Core, now: Moment) {
-    if core.ledger.pledged_ms > 0 && now >= core.replication.pledge.until {
-        core.record(|facts| facts.pledged_ms = 0);
+    /// Forgets a promise that has run out.
+    pub(super) fn watch_pledge(&mut self, now: Moment) {
+        if self.ledger.pledged_ms > 0 && now >= self.replication.pledge.until {
+            self.record(|facts| facts.pledged_ms = 0);
+        }
     }
 }

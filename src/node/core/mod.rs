@@ -262,7 +262,7 @@ impl Core {
             }
             Event::Finished(slot, done) => {
                 if let Some(ended) = self.under_way.at(slot).take() {
-                    finish::settle(self, &ended.operation, done, seen);
+                    self.settle(&ended.operation, done, seen);
                 }
             }
             Event::Unarmed(epoch) => {
@@ -284,7 +284,7 @@ impl Core {
             Event::Reached(primary, found) => self.primary.reached(primary, found, now),
             Event::ConfigurationSaved => self.server.saving = false,
             Event::Reread => self.replication.reread = true,
-            Event::Asked(order, ticket) => orders::obey(self, &order, ticket, seen),
+            Event::Asked(order, ticket) => self.take_request(&order, ticket, seen),
             Event::Stop if seen.state.pause.is_on() => {
                 self.actions
                     .info("stopping: the cluster is paused, PostgreSQL stays as it is");
@@ -303,7 +303,7 @@ impl Core {
         let is_primary = self.server.running.is_some();
         let renews = self.pulse.look(seen, is_primary, &mut self.actions);
         if let Some(why) = &seen.group.fatal
-            && !duty::is_withdrawing(self, seen)
+            && !self.is_withdrawing(seen)
         {
             return Err(Unfit::Raft(why.clone()));
         }
@@ -315,32 +315,32 @@ impl Core {
         let due = self.callbacks.look(self.process(seen), runs_epoch, leads);
         self.actions.call_back(due);
         self.compare_settings(seen);
-        pause::bind_lease(self, seen);
-        pause::note_repair(self, seen);
-        orders::spare(self, seen);
-        self.duty = self.restrict_by_wal(duty::judge(self, seen), seen);
-        orders::look(self, seen);
+        self.bind_lease(seen);
+        self.note_repair(seen);
+        self.cancel_sourceless_reinit(seen);
+        self.duty = self.restrict_by_wal(self.decide_duty(seen), seen);
+        self.watch_restarts(seen);
         if !matches!(self.duty, Duty::Fence(_)) {
-            next::drop_stale(self, seen);
+            self.drop_stale(seen);
         }
-        let steps = next::next(self, seen);
+        let steps = self.next_steps(seen);
         let owns = matches!(steps[..], [next::Step::TakeOwnership]);
-        steps.into_iter().for_each(|step| begin::take(self, step, seen));
+        steps.into_iter().for_each(|step| self.take_step(step, seen));
         if owns {
-            let steps = next::next(self, seen);
-            steps.into_iter().for_each(|step| begin::take(self, step, seen));
+            let steps = self.next_steps(seen);
+            steps.into_iter().for_each(|step| self.take_step(step, seen));
         }
         if let Some(operation) = self.next_on_target(seen) {
-            begin::begin(self, operation, seen);
+            self.begin(operation, seen);
         }
-        let calm = report::calm(self, seen);
+        let calm = self.status_line(seen);
         for line in self.told.lines.look(seen, calm) {
             self.actions.info(line);
         }
         if let Some(line) = self.told.lines.delays(seen) {
             self.actions.warn(line);
         }
-        pause::save_configuration(self, seen);
+        self.save_configuration(seen);
         self.publish(seen, renews);
         if self.may_exit(seen) {
             self.actions.push(Action::Exit(Ok(())));
@@ -373,7 +373,7 @@ impl Core {
 
     /// Takes in what the guard, the probe and the leader have reported; fails if this node must not take part.
     fn take_in(&mut self, seen: &Observation) -> Result<(), Unfit> {
-        duty::may_take_part(self, seen)?;
+        self.may_take_part(seen)?;
         let (answer, state) = (&seen.answer, &seen.state);
         if self.ledger.guest && self.process(seen) == Process::Down && self.under_way.is_idle() {
             self.record(|facts| facts.guest = false);
@@ -397,7 +397,7 @@ impl Core {
         }
         self.standby.archive.look(seen, self.data.redo);
         self.slots.look(seen);
-        failsafe::look(self, seen.now);
+        self.watch_pledge(seen.now);
         let followed = self.standby.streamed_in(seen.guard.postmaster) == Some(state.epoch);
         if followed {
             self.retries.copies = 0;
@@ -410,7 +410,8 @@ impl Core {
         }
         self.note_end(seen);
         self.watch_wal(seen);
-        duty::holds_another(self, seen).map_or(Ok(()), |why| Err(Unfit::Misplaced(why)))?;
+        self.why_foreign(seen)
+            .map_or(Ok(()), |why| Err(Unfit::Misplaced(why)))?;
         if state.system_id.is_some() && self.data.system_id() == state.system_id {
             self.record(|facts| facts.system_id = state.system_id);
         }
@@ -482,7 +483,7 @@ impl Core {
         if seen.guard.postmaster.is_some() {
             self.server.ending = Ending::now(&self.under_way);
         }
-        let report = report::report(self, seen);
+        let report = self.report(seen);
         let answers = |at: &mut Moment| seen.probed.at >= *at || seen.guard.postmaster.is_none();
         let awaited = self.told.poked_at.take_if(answers).is_some();
         let urgent = awaited || self.told.report.differs(&report);

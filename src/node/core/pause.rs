@@ -17,61 +17,63 @@ use crate::cluster::Pause;
 use crate::decide::duty::{Data, Process};
 use crate::decide::lease;
 
-/// Whether a pause leaves PostgreSQL to its operators: this node has nothing to finish, neither what one of them has asked for
-/// nor a copy or rewind that has begun, of which nobody has a use for half. A server that runs is not stopped for that.
-pub(super) fn leaves_alone(core: &Core, seen: &Observation) -> bool {
-    let is_asked = core.requests.finishing || core.requests.fresh_copy;
-    let is_half_done = core.ledger.doing.is_some() && !matches!(core.process(seen), Process::Up(_));
-    seen.state.pause.is_on() && !is_asked && !is_half_done
-}
-
-/// Looks again at data that was given up, once an operator has repaired it in a pause: its standby streams.
-pub(super) fn note_repair(core: &mut Core, seen: &Observation) {
-    let streams = seen.probe().is_some_and(|probe| probe.is_streaming());
-    let is_given_up = matches!(core.data.data, Data::Broken(_)) && core.ledger.doing.is_none();
-    if is_given_up && streams && leaves_alone(core, seen) {
-        core.data = DataDirStatus::default();
+impl Core {
+    /// Whether a pause leaves PostgreSQL to its operators: this node has nothing to finish, neither what one of them has asked for
+    /// nor a copy or rewind that has begun, of which nobody has a use for half. A server that runs is not stopped for that.
+    pub(super) fn leaves_alone(&self, seen: &Observation) -> bool {
+        let is_asked = self.requests.finishing || self.requests.fresh_copy;
+        let is_half_done = self.ledger.doing.is_some() && !matches!(self.process(seen), Process::Up(_));
+        seen.state.pause.is_on() && !is_asked && !is_half_done
     }
-}
 
-/// Removes the primary's deadline during a pause, or restores it.
-pub(super) fn bind_lease(core: &mut Core, seen: &Observation) {
-    let paused = seen.state.pause.is_on();
-    if !paused || core.standby.streamed_in.is_some() {
-        core.requests.finishing = false;
-    }
-    let held = seen.state.primacy.held().filter(|_| seen.is_holder());
-    let own = |epoch: &crate::cluster::Epoch| {
-        core.caught_up && core.server.promoted_in == Some(*epoch) && seen.lease.epoch == *epoch
-    };
-    let Some(epoch) = held.map(|(_, epoch)| epoch).filter(own) else {
-        return;
-    };
-    match seen.state.pause {
-        Pause::On => core.actions.push(Action::Loosen(epoch)),
-        Pause::Off | Pause::Ending { .. } if lease::is_endless(seen.lease.until, seen.now) => {
-            core.actions.push(Action::Tighten(epoch));
+    /// Looks again at data that was given up, once an operator has repaired it in a pause: its standby streams.
+    pub(super) fn note_repair(&mut self, seen: &Observation) {
+        let streams = seen.probe().is_some_and(|probe| probe.is_streaming());
+        let is_given_up = matches!(self.data.data, Data::Broken(_)) && self.ledger.doing.is_none();
+        if is_given_up && streams && self.leaves_alone(seen) {
+            self.data = DataDirStatus::default();
         }
-        _ => {}
     }
-}
 
-/// Saves the dynamic configuration where Patroni keeps it, after a change, and after a start together with the settings that
-/// worked: a cluster that is bootstrapped from this data, by either program, starts with them. Nothing waits for it. A copy
-/// or rewind of the data brings the file of the source.
-pub(super) fn save_configuration(core: &mut Core, seen: &Observation) {
-    let (Some(pid), config) = (seen.guard.postmaster, &seen.state.config) else {
-        return;
-    };
-    let is_saved = |(of, saved): &(i32, String)| *of == pid && saved == config;
-    let ours = core.caught_up
-        && !core.server.saving
-        && core.under_way.is_idle()
-        && !core.hosts_guest(seen)
-        && matches!(core.process(seen), Process::Up(Some(_)));
-    if ours && !config.is_empty() && !core.server.saved.as_ref().is_some_and(is_saved) {
-        core.server.saved = Some((pid, config.clone()));
-        core.server.saving = true;
-        core.actions.push(Action::SaveConfiguration(config.clone()));
+    /// Removes the primary's deadline during a pause, or restores it.
+    pub(super) fn bind_lease(&mut self, seen: &Observation) {
+        let paused = seen.state.pause.is_on();
+        if !paused || self.standby.streamed_in.is_some() {
+            self.requests.finishing = false;
+        }
+        let held = seen.state.primacy.held().filter(|_| seen.is_holder());
+        let own = |epoch: &crate::cluster::Epoch| {
+            self.caught_up && self.server.promoted_in == Some(*epoch) && seen.lease.epoch == *epoch
+        };
+        let Some(epoch) = held.map(|(_, epoch)| epoch).filter(own) else {
+            return;
+        };
+        match seen.state.pause {
+            Pause::On => self.actions.push(Action::Loosen(epoch)),
+            Pause::Off | Pause::Ending { .. } if lease::is_endless(seen.lease.until, seen.now) => {
+                self.actions.push(Action::Tighten(epoch));
+            }
+            _ => {}
+        }
+    }
+
+    /// Saves the dynamic configuration where Patroni keeps it, after a change, and after a start together with the settings that
+    /// worked: a cluster that is bootstrapped from this data, by either program, starts with them. Nothing waits for it. A copy
+    /// or rewind of the data brings the file of the source.
+    pub(super) fn save_configuration(&mut self, seen: &Observation) {
+        let (Some(pid), config) = (seen.guard.postmaster, &seen.state.config) else {
+            return;
+        };
+        let is_saved = |(of, saved): &(i32, String)| *of == pid && saved == config;
+        let ours = self.caught_up
+            && !self.server.saving
+            && self.under_way.is_idle()
+            && !self.hosts_guest(seen)
+            && matches!(self.process(seen), Process::Up(Some(_)));
+        if ours && !config.is_empty() && !self.server.saved.as_ref().is_some_and(is_saved) {
+            self.server.saved = Some((pid, config.clone()));
+            self.server.saving = true;
+            self.actions.push(Action::SaveConfiguration(config.clone()));
+        }
     }
 }
