@@ -271,14 +271,7 @@ impl PostgresOps {
         effective.command_line.extend(self.fixed.iter().cloned());
         let spec = postmaster.start_spec(&effective.command_line);
         let spec = self.start_words.keep(spec, postmaster, &self.guard);
-        let spec = StartSpec {
-            program: spec.program,
-            args: spec.args,
-            env: spec.env,
-            data_dir: spec.data_dir,
-            user: spec.user,
-            epoch,
-        };
+        let spec = StartSpec { epoch, ..spec };
         self.guard.start(spec).await.map_err(|why| why.to_string())?;
         self.filter.begins(&effective).await;
         Ok(!raised.is_empty())

@@ -35,7 +35,8 @@ impl Scripts<'_> {
         bound: Duration,
     ) -> Result<(), String> {
         let args = [action, role, self.settings.config.scope.clone()];
-        self.postgres.run_command(line, &args, &[], bound).await
+        let ran = self.postgres.run_command(line, &args, &[], bound).await;
+        ran.map_err(|why| why.to_string())
     }
 
     /// Runs the operator's `pre_promote`, which may refuse the promotion of this node.
@@ -65,7 +66,7 @@ impl Scripts<'_> {
         let Some(line) = &self.settings.config.bootstrap.post_bootstrap else {
             return Ok(());
         };
-        let (dsn, pgpass) = self.postgres.script_login()?;
+        let (dsn, pgpass) = self.postgres.script_login().map_err(|why| why.to_string())?;
         let env = [("PGPASSFILE", pgpass)];
         let ran = self
             .postgres

@@ -239,10 +239,7 @@ fn owner_by(data_dir: &Path, here: Option<fs::Metadata>) -> Result<Option<Owner>
                  give it to the user PostgreSQL shall run as"
             )));
         }
-        return Ok(Some(Owner {
-            uid: meta.uid(),
-            gid: group_of(meta.uid()).unwrap_or_else(|| meta.gid()),
-        }));
+        return Ok(Some(owner_of(&meta)));
     }
     let above = data_dir
         .ancestors()
@@ -250,10 +247,7 @@ fn owner_by(data_dir: &Path, here: Option<fs::Metadata>) -> Result<Option<Owner>
         .filter_map(|dir| fs::metadata(dir).ok())
         .find(|meta| meta.uid() != 0);
     if let Some(meta) = above {
-        return Ok(Some(Owner {
-            uid: meta.uid(),
-            gid: group_of(meta.uid()).unwrap_or_else(|| meta.gid()),
-        }));
+        return Ok(Some(owner_of(&meta)));
     }
     match nix::unistd::User::from_name("postgres") {
         Ok(Some(user)) => Ok(Some(Owner {
@@ -267,11 +261,11 @@ fn owner_by(data_dir: &Path, here: Option<fs::Metadata>) -> Result<Option<Owner>
     }
 }
 
-fn group_of(uid: u32) -> Option<u32> {
-    nix::unistd::User::from_uid(uid.into())
-        .ok()
-        .flatten()
-        .map(|user| user.gid.as_raw())
+/// The owner of a directory, with that user's primary group if the user has an account.
+fn owner_of(meta: &fs::Metadata) -> Owner {
+    let user = nix::unistd::User::from_uid(meta.uid().into()).ok().flatten();
+    let gid = user.map_or(meta.gid(), |user| user.gid.as_raw());
+    Owner { uid: meta.uid(), gid }
 }
 
 fn user_name(uid: u32) -> String {

@@ -1,6 +1,7 @@
 //! File operations on behalf of the owner of the data directory: atomic, durable writes and safe access as root.
 
 use super::error::PostgresError;
+use super::run::Program;
 use crate::sys;
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::{AccessFlags, Gid, User, faccessat, getgrouplist};
@@ -35,17 +36,12 @@ pub(super) fn chown(path: &Path, owner: Option<Owner>) -> Result<(), PostgresErr
     if fs::symlink_metadata(path).is_ok_and(|meta| meta.uid() == owner.uid) {
         return Ok(());
     }
+    let failed = PostgresError::file("give it to the owner of the data directory", path);
     if !only_root_can_change(path) {
         let why = io::Error::other("it is not the owner's, and stands in a directory that others can change");
-        return Err(PostgresError::file(
-            "give it to the owner of the data directory",
-            path,
-        )(why));
+        return Err(failed(why));
     }
-    std::os::unix::fs::lchown(path, Some(owner.uid), Some(owner.gid)).map_err(PostgresError::file(
-        "give it to the owner of the data directory",
-        path,
-    ))
+    std::os::unix::fs::lchown(path, Some(owner.uid), Some(owner.gid)).map_err(failed)
 }
 
 /// Flushes a directory, which makes its entries durable.
@@ -200,16 +196,35 @@ pub(super) async fn remove_tree_async(path: &Path) -> Result<(), PostgresError> 
     run_blocking(move || remove_tree(&path)).await
 }
 
-/// Runs a removal on a blocking thread.
-pub(super) async fn run_blocking(
-    removal: impl FnOnce() -> Result<(), PostgresError> + Send + 'static,
-) -> Result<(), PostgresError> {
-    let removed = tokio::task::spawn_blocking(removal).await;
-    removed.unwrap_or_else(|why| {
-        Err(PostgresError::Misconfigured(format!(
-            "a removal was given up: {why}"
-        )))
-    })
+/// Runs work on a thread that may block.
+pub(super) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, PostgresError> + Send + 'static,
+) -> Result<T, PostgresError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|why| Program::failed("a background task", why.to_string()))?
+}
+
+/// A path in the directory for temporary files; its file or directory is removed when this is dropped.
+pub(super) struct Temporary(pub(super) PathBuf);
+
+impl Temporary {
+    /// A path that is not in use.
+    pub(super) fn new() -> Self {
+        let name = format!("matriarch-{}-{}", std::process::id(), crate::clock::boot_ns());
+        Self(std::env::temp_dir().join(name))
+    }
+
+    /// A new file that only the owner can read.
+    pub(super) fn file(text: &str, owner: Option<Owner>) -> Result<Self, PostgresError> {
+        let file = Self::new();
+        create(&file.0, text, owner).map(|()| file)
+    }
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        let _ = remove(&self.0);
+    }
 }
 
 /// Creates a symbolic link at `path` that belongs to the owner.

@@ -54,6 +54,7 @@ mod upgrade;
 mod wal;
 
 pub use crate::cluster::MAJORS;
+pub use crate::guard::StartSpec;
 pub use binaries::{PROGRAMS, Version};
 pub use conf::start_check::{StartCheck, StartProblems, Trial};
 pub use conf::validate::Refused;
@@ -66,7 +67,7 @@ pub use datadir::old_data::OldData;
 pub use datadir::recovery::recovery_parameters;
 pub use error::PostgresError;
 pub(crate) use files::only_root_can_change;
-pub use scripts::words;
+pub use scripts::{CommandError, words};
 pub use server::postmaster::Postmaster;
 pub use server::progress::Progress;
 pub use server::run_dirs::RUN_DIRS;
@@ -74,7 +75,7 @@ pub use server::shared_memory::free_below as free_memory_below;
 pub use server::start_log::StartLog;
 pub use server::status::ServerStatus;
 pub use server::wal_senders::Streams;
-pub use setup::{Login, ServerConf, Setup, StartSpec, Upstream, slot_name};
+pub use setup::{Login, ServerConf, Setup, Upstream, slot_name};
 pub use slots::members::Slots;
 pub use slots::permanent::{LogicalSlotState, SlotFiles, SlotPlace, SlotPlaces};
 pub use sql::connections::Connections;
@@ -148,6 +149,25 @@ impl Postgres {
 
     fn owner(&self) -> Option<Owner> {
         self.programs().owner
+    }
+
+    /// Runs file operations on a thread that may block.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, PostgresError> + Send + 'static,
+    ) -> Result<T, PostgresError> {
+        let postgres = self.clone();
+        files::run_blocking(move || work(&postgres)).await
+    }
+
+    /// Reads the control file on a thread that may block.
+    async fn control(&self) -> Result<Control, PostgresError> {
+        self.blocking(|postgres| postgres.data().control()).await
+    }
+
+    /// Inspects the data directory on a thread that may block.
+    async fn inspect(&self) -> Result<DataDir, PostgresError> {
+        self.blocking(|postgres| postgres.data().inspect()).await
     }
 
     /// The data directory.

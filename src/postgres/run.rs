@@ -50,8 +50,8 @@ impl Program {
     }
 
     /// Adds arguments.
-    pub(super) fn args(mut self, args: impl IntoIterator<Item = String>) -> Self {
-        self.args.extend(args.into_iter().map(OsString::from));
+    pub(super) fn args(mut self, args: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
+        self.args.extend(args.into_iter().map(Into::into));
         self
     }
 
@@ -79,24 +79,12 @@ impl Program {
         self
     }
 
-    /// The program's environment. Most variables are dropped: the daemon's `PG*` variables must not redirect a program.
-    fn environment(&self) -> Vec<(OsString, OsString)> {
-        let kept = |name: &str| {
-            matches!(name, "PATH" | "TMPDIR" | "TZ")
-                || (self.locale && (name.starts_with("LC_") || name == "LANG"))
-        };
-        let mut all: Vec<_> = std::env::vars_os()
-            .filter(|(name, _)| name.to_str().is_some_and(kept))
-            .collect();
-        if !self.locale {
-            all.push(("LC_ALL".into(), "C".into()));
+    /// The error of a program that has exceeded its deadline.
+    fn late(&self) -> PostgresError {
+        PostgresError::Late {
+            what: self.name.to_owned(),
+            seconds: self.deadline.as_secs(),
         }
-        all.extend(
-            self.env
-                .iter()
-                .map(|(name, value)| ((*name).into(), value.clone())),
-        );
-        all
     }
 
     /// The error of a failed program.
@@ -182,22 +170,34 @@ impl Programs {
         binaries::program_path(&self.dir, &self.names, name)
     }
 
-    /// Runs a program that prints little, and returns its output; blocking.
-    pub(super) fn output(&self, program: Program) -> Result<String, PostgresError> {
+    /// The command that runs a program as the owner, with pipes for its output.
+    fn command(&self, program: &mut Program) -> std::process::Command {
         use std::os::unix::process::CommandExt;
-        let path = self.path(program.name);
-        let mut command = std::process::Command::new(&path);
+        // Most variables are dropped: the daemon's `PG*` variables must not redirect a program.
+        let kept = |name: &str| {
+            matches!(name, "PATH" | "TMPDIR" | "TZ")
+                || (program.locale && (name.starts_with("LC_") || name == "LANG"))
+        };
+        let mut command = std::process::Command::new(self.path(program.name));
         command
             .args(&program.args)
             .env_clear()
-            .envs(program.environment())
-            .current_dir("/")
-            .stdin(Stdio::null())
+            .envs(std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(kept)))
+            .envs((!program.locale).then_some(("LC_ALL", "C")))
+            .envs(program.env.clone())
+            .current_dir(&program.dir)
+            .stdin(program.stdin.take().map_or_else(Stdio::null, Stdio::from))
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         if let Some(owner) = self.owner {
             command.uid(owner.uid).gid(owner.gid);
         }
+        command
+    }
+
+    /// Runs a program that prints little, and returns its output; blocking.
+    pub(super) fn output(&self, mut program: Program) -> Result<String, PostgresError> {
+        let (path, mut command) = (self.path(program.name), self.command(&mut program));
         let mut child = command
             .spawn()
             .map_err(PostgresError::file("run the program", &path))?;
@@ -211,10 +211,7 @@ impl Programs {
             if clock::now() > deadline {
                 let _ = child.kill();
                 let _ = child.wait();
-                return Err(PostgresError::Late {
-                    what: program.name.to_owned(),
-                    seconds: program.deadline.as_secs(),
-                });
+                return Err(program.late());
             }
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -232,25 +229,13 @@ impl Programs {
     /// an error here.
     pub(super) async fn watch(
         &self,
-        program: Program,
+        mut program: Program,
         output: impl FnMut(&str) + Send,
-        errors: impl FnMut(&str) + Send,
+        mut errors: impl FnMut(&str) + Send,
     ) -> Result<Outcome, PostgresError> {
         let path = self.path(program.name);
-        let mut command = Command::new(&path);
-        command
-            .args(&program.args)
-            .env_clear()
-            .envs(program.environment());
-        command
-            .current_dir(&program.dir)
-            .stdin(program.stdin.map_or_else(Stdio::null, Stdio::from))
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
+        let mut command = Command::from(self.command(&mut program));
         command.kill_on_drop(true);
-        if let Some(owner) = self.owner {
-            command.uid(owner.uid).gid(owner.gid);
-        }
         // In a process group of its own, child processes (pg_rewind runs a server) are killed with it.
         command.process_group(0);
         sys::die_with_parent(&mut command);
@@ -259,7 +244,6 @@ impl Programs {
             .map_err(PostgresError::file("run the program", &path))?;
         let mut group = ChildGroup::of(child.id());
         let (out, err) = (child.stdout.take(), child.stderr.take());
-        let mut errors = errors;
         let mut last = VecDeque::with_capacity(LAST_LINES);
         let keep = |line: &str| {
             errors(line);
@@ -288,11 +272,7 @@ impl Programs {
             Ok(Err(why)) => Err(PostgresError::file("wait for the program", &path)(why)),
             Err(_) => {
                 let _ = child.kill().await;
-                let seconds = program.deadline.as_secs();
-                Err(PostgresError::Late {
-                    what: program.name.to_owned(),
-                    seconds,
-                })
+                Err(program.late())
             }
         }
     }

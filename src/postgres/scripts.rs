@@ -2,12 +2,35 @@
 
 use super::run::ChildGroup;
 use super::sql::routes;
-use super::{Postgres, sys};
+use super::{Postgres, PostgresError, sys};
 use crate::guard;
 use std::ffi::OsString;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use tokio::process::Command;
+
+/// Why an operator's command failed.
+#[derive(Debug, thiserror::Error)]
+pub enum CommandError {
+    /// The command line is empty or has an unclosed quote; a retry is useless.
+    #[error("'{0}' is no command")]
+    Syntax(String),
+    /// The program could not be started or awaited.
+    #[error("{0} cannot be run: {1}")]
+    Run(String, #[source] std::io::Error),
+    /// The program reported a failure; a retry may succeed.
+    #[error("{0} ended with {1}")]
+    Failed(String, ExitStatus),
+    /// The program was killed after this many seconds; a retry may succeed.
+    #[error("{0} took longer than {1} s")]
+    Timeout(String, u64),
+    /// The program succeeded, but did not create a usable data directory.
+    #[error("it ended well, but {0}")]
+    NoData(String),
+    /// An operation before or after the program failed.
+    #[error(transparent)]
+    Postgres(#[from] PostgresError),
+}
 
 /// Splits a command line as a shell would; `None` if a quote is not closed or the line is empty.
 pub fn words(line: &str) -> Option<Vec<String>> {
@@ -20,47 +43,42 @@ impl Postgres {
     /// with all its child processes.
     ///
     /// # Errors
-    /// A message for the operator that says why the command failed.
+    /// The command cannot be run, fails or times out.
     pub async fn run_command(
         &self,
         line: &str,
         args: &[String],
         env: &[(&str, OsString)],
         timeout: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), CommandError> {
         let words = words(line).unwrap_or_default();
         let (program, rest) = words
             .split_first()
-            .ok_or_else(|| format!("'{line}' is no command"))?;
+            .ok_or_else(|| CommandError::Syntax(line.to_owned()))?;
         let mut command = Command::new(program);
         command.args(rest).args(args).stdin(Stdio::null());
         for (name, _) in guard::hidden_variables() {
             command.env_remove(name);
         }
         command.env_remove("NOTIFY_SOCKET");
-        for (name, value) in env {
-            command.env(name, value);
-        }
+        command.envs(env.iter().cloned());
         if let Some(owner) = self.owner() {
             command.uid(owner.uid).gid(owner.gid);
         }
         command.kill_on_drop(true).process_group(0);
         sys::die_with_parent(&mut command);
-        let mut child = command
-            .spawn()
-            .map_err(|why| format!("{program} cannot be run: {why}"))?;
+        let cannot_run = |why| CommandError::Run(program.clone(), why);
+        let mut child = command.spawn().map_err(cannot_run)?;
         let mut group = ChildGroup::of(child.id());
-        match tokio::time::timeout(timeout, child.wait()).await {
-            Ok(Ok(status)) => {
-                group.disarm();
-                if status.success() {
-                    return Ok(());
-                }
-                Err(format!("{program} ended with {status}"))
-            }
-            Ok(Err(why)) => Err(format!("{program}: {why}")),
-            Err(_) => Err(format!("{program} took longer than {} s", timeout.as_secs())),
+        let Ok(status) = tokio::time::timeout(timeout, child.wait()).await else {
+            return Err(CommandError::Timeout(program.clone(), timeout.as_secs()));
+        };
+        let status = status.map_err(cannot_run)?;
+        group.disarm();
+        if status.success() {
+            return Ok(());
         }
+        Err(CommandError::Failed(program.clone(), status))
     }
 
     /// The connection string with which a script connects to the local server as superuser, and the password file for
@@ -68,9 +86,9 @@ impl Postgres {
     ///
     /// # Errors
     /// The password file cannot be written.
-    pub fn script_login(&self) -> Result<(String, OsString), String> {
+    pub fn script_login(&self) -> Result<(String, OsString), PostgresError> {
         let setup = self.setup();
-        setup.write_pgpass(self.owner()).map_err(|why| why.to_string())?;
+        setup.write_pgpass(self.owner())?;
         let host = routes::hosts(setup).into_iter().next().unwrap_or_default();
         let dsn = setup.script_conninfo(&host);
         Ok((dsn, setup.pgpass.clone().into_os_string()))

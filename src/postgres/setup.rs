@@ -2,7 +2,6 @@
 
 use super::files;
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::path::PathBuf;
 
 /// The configuration of a node's PostgreSQL.
@@ -107,21 +106,6 @@ pub struct ServerConf {
     pub refused: BTreeMap<String, Option<String>>,
 }
 
-/// The command that starts the server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StartSpec {
-    /// The program.
-    pub program: PathBuf,
-    /// Its arguments.
-    pub args: Vec<String>,
-    /// Variables that are added to its environment.
-    pub env: Vec<(String, String)>,
-    /// Its data directory.
-    pub data_dir: PathBuf,
-    /// The user and group ids that it runs as; `None` keeps the caller's.
-    pub user: Option<(u32, u32)>,
-}
-
 /// The name of the replication slot for a member.
 pub fn slot_name(member: &str) -> String {
     let mut name = String::new();
@@ -129,10 +113,7 @@ pub fn slot_name(member: &str) -> String {
         match c {
             'a'..='z' | '0'..='9' | '_' => name.push(c),
             '-' | '.' => name.push('_'),
-            other => {
-                // Writing to a String cannot fail.
-                let _ = write!(name, "u{:04}", u32::from(other));
-            }
+            other => name += &format!("u{:04}", u32::from(other)),
         }
     }
     name.truncate(63);

@@ -380,12 +380,8 @@ where
 
 async fn connect_socket(asker: &ProxyRole, config: &Config) -> Result<Client, Failure> {
     let socket = asker.socket.as_ref().ok_or(Failure::Refused)?;
-    let stream = match asker.owner {
-        Some(uid) => connect_as(socket, uid).map_err(|_| Failure::Network)?,
-        None => {
-            let stream = tokio::net::UnixStream::connect(socket).await;
-            stream.map_err(|_| Failure::Network)?
-        }
-    };
+    let stream = connect_as(socket, asker.owner)
+        .await
+        .map_err(|_| Failure::Network)?;
     Ok(spawn_connection(config.connect_raw(stream, NoTls).await)?)
 }

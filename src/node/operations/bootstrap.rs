@@ -57,7 +57,7 @@ async fn restore(
     let failed = |why: String| format!("bootstrap.{}: {why}", backup.name);
     progress.send_replace(Some(format!("by {}", backup.name)));
     let restored = ops.postgres.new_data().restored_by(&backup.command).await;
-    restored.map_err(failed)?;
+    restored.map_err(|why| failed(why.to_string()))?;
     let mut parameters = backup.recovery_conf.clone();
     if backup.keeps_recovery_conf {
         parameters.extend(ops.postgres.conf().left_recovery().map_err(text)?);

@@ -76,7 +76,8 @@ async fn by_command(
         let old_data = ops.postgres.old_data();
         blocking(move || old_data.move_aside()).await?;
     }
-    let made = ops.postgres.new_data().replica_by(command, at).await?;
+    let made = ops.postgres.new_data().replica_by(command, at).await;
+    let made = made.map_err(|why| why.to_string())?;
     is_ours(made.system_id, system_id)
 }
 

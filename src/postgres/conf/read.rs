@@ -25,7 +25,7 @@ impl ConfFiles {
             dir.join("postgresql.conf")
         };
         let program = Program::new("postgres", DEADLINE)
-            .args(["-C".to_owned(), name.to_owned(), "-D".to_owned()])
+            .args(["-C", name, "-D"])
             .arg(dir)
             .arg(format!("--config-file={}", file.display()));
         let output = self.postgres.programs().output(program)?;

@@ -194,7 +194,7 @@ impl StartCheck {
                 "--username=postgres",
                 "-D",
             ];
-            let program = Program::new("initdb", DEADLINE).args(plain.map(str::to_owned));
+            let program = Program::new("initdb", DEADLINE).args(plain);
             let program = program.arg(&made);
             self.postgres.programs().run(program).await?;
             source = made;
@@ -203,11 +203,9 @@ impl StartCheck {
         let prepare = move || {
             let mut place = place;
             let tried = check.prepare(&mut place, &source, &asked)?;
-            Ok::<_, PostgresError>((place, tried))
+            Ok((place, tried))
         };
-        let (place, tried) = tokio::task::spawn_blocking(prepare)
-            .await
-            .map_err(|why| Program::failed("postgres", why.to_string()))??;
+        let (place, tried) = files::run_blocking(prepare).await?;
         let mut program = Program::new("postgres", DEADLINE).arg("-D").arg(&place.dir);
         for (name, value) in overrides(&place.dir, &tried, trial.whole) {
             program = program.arg(format!("--{name}={value}"));

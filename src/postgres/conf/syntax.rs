@@ -2,7 +2,6 @@
 
 use crate::postgres::{PostgresError, files};
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 /// How deep PostgreSQL follows files that include each other.
@@ -82,19 +81,8 @@ pub(crate) fn line(name: &str, value: &str) -> String {
 
 /// Quotes a value; a line break becomes an escape.
 pub(super) fn quote(value: &str) -> String {
-    let mut text = String::with_capacity(value.len() + 2);
-    text.push('\'');
-    for c in value.chars() {
-        match c {
-            '\'' => text.push_str("''"),
-            '\\' => text.push_str("\\\\"),
-            '\n' => text.push_str("\\n"),
-            '\r' => text.push_str("\\r"),
-            other => text.push(other),
-        }
-    }
-    text.push('\'');
-    text
+    let escaped = value.replace('\\', "\\\\").replace('\'', "''");
+    format!("'{}'", escaped.replace('\n', "\\n").replace('\r', "\\r"))
 }
 
 /// Whether this is a valid parameter name: an identifier, or two joined by a dot for an extension's parameter.
@@ -111,12 +99,7 @@ pub(super) fn is_name(name: &str) -> bool {
 
 /// One line for each parameter, sorted by name.
 pub(crate) fn lines(parameters: &BTreeMap<String, String>) -> String {
-    let mut text = String::new();
-    for (name, value) in parameters {
-        // Writing to a String cannot fail.
-        let _ = text.write_str(&line(name, value));
-    }
-    text
+    parameters.iter().map(|(name, value)| line(name, value)).collect()
 }
 
 /// Parses the parameters of a file that PostgreSQL itself wrote (postgresql.auto.conf).

@@ -66,7 +66,7 @@ impl StartCheck {
         let file = memfd_file(&text).map_err(|why| Program::failed("postgres", why.to_string()))?;
         // `-D` is required, but the directory is not read.
         let mut program = Program::new("postgres", DEADLINE)
-            .args(["-C", BUFFERS, "-D", "/", "--config-file=/dev/stdin"].map(str::to_owned))
+            .args(["-C", BUFFERS, "-D", "/", "--config-file=/dev/stdin"])
             .stdin(file);
         for word in PLAIN_LOG_SETTINGS {
             program = program.arg("-c").arg(word);

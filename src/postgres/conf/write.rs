@@ -39,13 +39,9 @@ impl ConfFiles {
     /// Writes postgresql.conf, pg_hba.conf, pg_ident.conf, the password file and the marker. Returns whether a file that the
     /// server reads has changed.
     pub async fn write(&self, conf: &ServerConf) -> Result<bool, PostgresError> {
-        let (files, conf) = (self.clone(), conf.clone());
-        let written = tokio::task::spawn_blocking(move || files.write_now(&conf)).await;
-        written.unwrap_or_else(|why| {
-            Err(PostgresError::Misconfigured(format!(
-                "the configuration could not be written: {why}"
-            )))
-        })
+        let conf = conf.clone();
+        let write = move |postgres: &Postgres| postgres.conf().write_now(&conf);
+        self.postgres.blocking(write).await
     }
 
     fn write_now(&self, conf: &ServerConf) -> Result<bool, PostgresError> {

@@ -44,7 +44,7 @@ impl NewData {
             let program = Program::new("pg_basebackup", DEADLINE).arg("-D").arg(&target);
             setup
                 .with_connection(program, "-d", Remote::Replication, from)
-                .args(["-X", "stream", "-c", "fast", "--progress", "--no-password"].map(str::to_owned))
+                .args(["-X", "stream", "-c", "fast", "--progress", "--no-password"])
                 .arg(format!("--label={}", crate::postgres::wal::archiver::CLONE_LABEL))
                 .args(layout.options.clone())
         };

@@ -54,11 +54,11 @@ impl Control {
     pub(in crate::postgres) fn read(programs: &Programs, dir: &Path) -> Result<Self, PostgresError> {
         let program = Program::new("pg_controldata", DEADLINE).arg("-D").arg(dir);
         let output = programs.output(program)?;
-        Self::parse(&output).map_err(|why| Program::failed("pg_controldata", why))
+        Self::parse(&output)
     }
 
     /// Parses the output of pg_controldata in the C locale.
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, PostgresError> {
         let fields: BTreeMap<&str, &str> = text
             .lines()
             .filter_map(|line| line.split_once(':'))
@@ -85,9 +85,12 @@ impl Control {
     }
 }
 
-fn field<T: FromStr>(fields: &BTreeMap<&str, &str>, key: &str) -> Result<T, String> {
-    let value = fields.get(key).ok_or_else(|| format!("it printed no '{key}'"))?;
+fn field<T: FromStr>(fields: &BTreeMap<&str, &str>, key: &str) -> Result<T, PostgresError> {
+    let failed = |why| Program::failed("pg_controldata", why);
+    let value = fields
+        .get(key)
+        .ok_or_else(|| failed(format!("it printed no '{key}'")))?;
     value
         .parse()
-        .map_err(|_| format!("it printed '{value}' as '{key}'"))
+        .map_err(|_| failed(format!("it printed '{value}' as '{key}'")))
 }

@@ -2,7 +2,7 @@
 
 use super::old_data::is_ours;
 use crate::cluster::{CopyCommand, Endpoint};
-use crate::postgres::{Control, DataDir, NewData, files};
+use crate::postgres::{CommandError, Control, DataDir, NewData, files};
 use std::path::Path;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ impl NewData {
         &self,
         command: &CopyCommand,
         from: Option<&Endpoint>,
-    ) -> Result<Control, String> {
+    ) -> Result<Control, CommandError> {
         let setup = self.postgres.setup();
         let source = from.map(|from| setup.copy_conninfo(from)).unwrap_or_default();
         let args = ["--role=replica".to_owned(), format!("--connstring={source}")];
@@ -29,28 +29,21 @@ impl NewData {
     ///
     /// # Errors
     /// The same as for [`Self::replica_by`].
-    pub async fn restored_by(&self, command: &CopyCommand) -> Result<Control, String> {
+    pub async fn restored_by(&self, command: &CopyCommand) -> Result<Control, CommandError> {
         self.filled_by(command, &[]).await
     }
 
-    async fn filled_by(&self, command: &CopyCommand, more: &[String]) -> Result<Control, String> {
+    async fn filled_by(&self, command: &CopyCommand, more: &[String]) -> Result<Control, CommandError> {
         let setup = self.postgres.setup();
-        setup
-            .write_pgpass(self.postgres.owner())
-            .map_err(|why| why.to_string())?;
+        setup.write_pgpass(self.postgres.owner())?;
         let place = [
             format!("--scope={}", setup.scope),
             format!("--datadir={}", setup.data_dir.display()),
         ];
-        let args: Vec<String> = if command.no_params {
+        let args = if command.no_params {
             Vec::new()
         } else {
-            place
-                .iter()
-                .chain(more)
-                .chain(&command.options)
-                .cloned()
-                .collect()
+            [&place, more, &command.options].concat()
         };
         let env = [("PGPASSFILE", setup.pgpass.clone().into_os_string())];
         let ran = self
@@ -63,22 +56,16 @@ impl NewData {
         };
         if looked.is_err() && !command.keep_data {
             let (new_data, dir) = (self.postgres.new_data(), setup.real_data_dir());
-            let emptied = files::run_blocking(move || new_data.remove_unfinished(&dir)).await;
-            emptied.map_err(|why| why.to_string())?;
+            files::run_blocking(move || new_data.remove_unfinished(&dir)).await?;
         }
         looked
     }
 
-    async fn look(&self) -> Result<Control, String> {
-        let data = self.postgres.data();
-        let looked = tokio::task::spawn_blocking(move || data.inspect()).await;
-        let found = looked
-            .map_err(|why| why.to_string())?
-            .map_err(|why| why.to_string())?;
-        match found {
+    async fn look(&self) -> Result<Control, CommandError> {
+        match self.postgres.inspect().await? {
             DataDir::Present(control) => Ok(control),
-            DataDir::Absent | DataDir::Empty => Err("it ended well, but left no data".to_owned()),
-            DataDir::Incomplete(why) | DataDir::NotOurs(why) => Err(format!("it ended well, but {why}")),
+            DataDir::Absent | DataDir::Empty => Err(CommandError::NoData("left no data".to_owned())),
+            DataDir::Incomplete(why) | DataDir::NotOurs(why) => Err(CommandError::NoData(why)),
         }
     }
 

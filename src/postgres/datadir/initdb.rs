@@ -1,36 +1,12 @@
 //! Creates a database cluster with initdb.
 
-use crate::postgres::files::Owner;
+use crate::postgres::files::Temporary;
 use crate::postgres::run::Program;
 use crate::postgres::{DataDir, NewData, PostgresError, files};
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Long enough for a slow disk to flush a few thousand files.
 const DEADLINE: Duration = Duration::from_secs(600);
-
-/// A file with the superuser's password; removed when dropped.
-pub(super) struct PasswordFile(PathBuf);
-
-impl PasswordFile {
-    /// Writes a new file that only the owner can read.
-    pub(crate) fn new(text: &str, owner: Option<Owner>) -> Result<Self, PostgresError> {
-        let unique = crate::clock::boot_ns();
-        let path = std::env::temp_dir().join(format!("matriarch-{}-{unique}", std::process::id()));
-        files::create(&path, text, owner)?;
-        Ok(Self(path))
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for PasswordFile {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.0);
-    }
-}
 
 impl NewData {
     /// Creates the database cluster with these long options of initdb; returns its system identifier.
@@ -56,13 +32,10 @@ impl NewData {
             .arg(&dir)
             .arg(format!("--username={}", superuser.username));
         let secret = match &superuser.password {
-            Some(password) => Some(PasswordFile::new(
-                &format!("{password}\n"),
-                self.postgres.owner(),
-            )?),
+            Some(password) => Some(Temporary::file(&format!("{password}\n"), self.postgres.owner())?),
             None => None,
         };
-        if let Some(PasswordFile(path)) = &secret {
+        if let Some(Temporary(path)) = &secret {
             let mut option = std::ffi::OsString::from("--pwfile=");
             option.push(path);
             program = program.arg(option);

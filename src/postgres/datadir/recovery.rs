@@ -3,7 +3,7 @@
 //! Nobody can connect meanwhile, and nothing is archived. The recovery always ends on a new timeline: data of the backup's origin
 //! must not be taken for a standby's. The superuser gets the password of the node file, which the backup may not have.
 
-use super::initdb::PasswordFile;
+use crate::postgres::files::Temporary;
 use crate::postgres::run::Program;
 use crate::postgres::{Postgres, PostgresError, files};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
@@ -40,12 +40,9 @@ impl Postgres {
         files::remove_file(&data_dir.join("standby.signal"))?;
         files::remove_file(&data_dir.join("recovery.signal"))?;
         files::create(&data_dir.join("recovery.signal"), "", owner)?;
-        let input = PasswordFile::new(&self.first_statements(), owner)?;
-        let stdin =
-            std::fs::File::open(input.path()).map_err(PostgresError::file("read the file", input.path()))?;
-        let settings = SETTINGS
-            .iter()
-            .flat_map(|setting| ["-c".to_owned(), (*setting).to_owned()]);
+        let input = Temporary::file(&self.first_statements(), owner)?;
+        let stdin = std::fs::File::open(&input.0).map_err(PostgresError::file("read the file", &input.0))?;
+        let settings = SETTINGS.into_iter().flat_map(|setting| ["-c", setting]);
         let program = Program::new("postgres", DEADLINE)
             .arg("--single")
             .arg("-D")

@@ -3,9 +3,10 @@
 use super::contents::set_standby_signal;
 use crate::cluster::Endpoint;
 use crate::postgres::run::Program;
+use crate::postgres::sql::connections::query;
 use crate::postgres::sql::conninfo::Remote;
 use crate::postgres::sql::routes::connect_to_member;
-use crate::postgres::sql::session::{STATEMENT_TIMEOUT, refused, with_timeout};
+use crate::postgres::sql::session::STATEMENT_TIMEOUT;
 use crate::postgres::{Control, Postgres, PostgresError, files};
 use std::path::Path;
 use std::time::Duration;
@@ -33,12 +34,10 @@ impl Postgres {
     /// Has the primary write a record. A standby lets nobody in before it has replayed up to where the primary stood at the end of
     /// pg_rewind, and just after the beginning of a segment that is where its next record will end.
     async fn write_record(&self, primary: &Endpoint) -> Result<(), PostgresError> {
-        let work = async {
-            let live = connect_to_member(self.setup(), primary).await?;
-            let written = live.query("SELECT pg_catalog.txid_current()", &[]).await;
-            written.map(|_| ()).map_err(refused("write a record"))
-        };
-        with_timeout("a record on the primary", STATEMENT_TIMEOUT, work).await
+        const WRITE: &str = "SELECT pg_catalog.txid_current()";
+        let connecting = connect_to_member(self.setup(), primary);
+        query(connecting, STATEMENT_TIMEOUT, "write a record", WRITE, &[]).await?;
+        Ok(())
     }
 }
 
@@ -100,12 +99,9 @@ impl Rewind<'_> {
     async fn replay_remaining(&self, dir: &Path) -> Result<(), PostgresError> {
         let (postgres, place) = (self.postgres.clone(), dir.to_owned());
         let read = move || Control::read(postgres.programs(), &place);
-        let inspected = tokio::task::spawn_blocking(read).await;
-        match inspected {
-            Ok(Ok(control)) if control.state == STOPPED_STANDBY => {}
-            Ok(Err(why)) => return Err(why),
-            // A panic of the reader ends the daemon; a primary's clean stop or crash is handled by pg_rewind.
-            Ok(Ok(_)) | Err(_) => return Ok(()),
+        // A primary's clean stop or crash is handled by pg_rewind.
+        if files::run_blocking(read).await?.state != STOPPED_STANDBY {
+            return Ok(());
         }
         let program = Program::new("postgres", DEADLINE)
             .arg("--single")
@@ -126,12 +122,12 @@ impl Rewind<'_> {
 
     async fn restores(&self, dir: &Path) -> bool {
         let (conf, place) = (self.postgres.conf(), dir.to_owned());
-        let asked = tokio::task::spawn_blocking(move || conf.value_in(&place, "restore_command")).await;
-        if let Ok(Err(why)) = &asked {
+        let asked = files::run_blocking(move || conf.value_in(&place, "restore_command")).await;
+        if let Err(why) = &asked {
             // pg_rewind fails by itself if it lacks WAL.
             tracing::warn!("could not read restore_command, rewinding without the archive: {why}");
         }
-        matches!(asked, Ok(Ok(command)) if !command.is_empty())
+        matches!(asked, Ok(command) if !command.is_empty())
     }
 
     async fn pg_rewind(&self, dir: &Path) -> Result<(), (PostgresError, bool)> {

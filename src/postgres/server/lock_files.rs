@@ -135,9 +135,6 @@ impl Postmaster {
     fn zombie(&self) -> Option<u32> {
         let text = files::read(&self.postgres.data_dir().join("postmaster.pid")).ok()??;
         let pid = text.lines().next()?.trim().parse().ok()?;
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The program's name is in parentheses and may contain any character; the fields after the last one are regular.
-        let state = stat.rsplit_once(')')?.1.split_whitespace().next()?;
-        (state == "Z").then_some(pid)
+        (super::processes::stat(pid).first()? == "Z").then_some(pid)
     }
 }

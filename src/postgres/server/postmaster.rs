@@ -31,7 +31,7 @@ pub struct Postmaster {
 }
 
 impl Postmaster {
-    /// The command with which the guard starts the server.
+    /// The command with which the guard starts the server as a standby; a primary also needs its `epoch`.
     pub fn start_spec(&self, command_line: &[(String, String)]) -> StartSpec {
         let dir = self.postgres.data_dir().display();
         let mut args = vec![
@@ -54,6 +54,7 @@ impl Postmaster {
             env: Vec::new(),
             data_dir: self.postgres.data_dir().to_owned(),
             user: self.postgres.owner().map(|owner| (owner.uid, owner.gid)),
+            epoch: None,
         }
     }
 

@@ -26,3 +26,11 @@ pub(crate) fn children(postmaster: i32) -> BTreeMap<i32, String> {
         .filter_map(title)
         .collect()
 }
+
+/// The fields of `/proc/PID/stat` from the process state on; empty if the process does not exist.
+pub(crate) fn stat(pid: impl std::fmt::Display) -> Vec<String> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    // The program's name is in parentheses and may contain any character; the fields after the last one are regular.
+    let fields = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
+    fields.split_whitespace().map(str::to_owned).collect()
+}

@@ -1,7 +1,7 @@
 //! Detects whether a server in recovery makes progress. It accepts no connections yet, but its processes show whether they
 //! work.
 
-use super::processes::children;
+use super::processes::{children, stat};
 use std::fs;
 
 /// A snapshot of the work done by the recovery processes; only a difference between two snapshots is meaningful.
@@ -17,15 +17,9 @@ impl Progress {
         let mut all = children(postmaster);
         all.retain(|_, title| is_recovery_process(title));
         let done = |(pid, title)| {
-            let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
-            let stat = read("stat");
-            let fields: Vec<&str> = stat
-                .rsplit_once(')')
-                .map_or("", |(_, rest)| rest)
-                .split_whitespace()
-                .collect();
-            let ticks = fields.get(USER_AND_SYSTEM).unwrap_or_default().join("+");
-            format!("{pid} {title} {ticks} {}", read("io"))
+            let ticks = stat(pid).get(USER_AND_SYSTEM).unwrap_or_default().join("+");
+            let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
+            format!("{pid} {title} {ticks} {io}")
         };
         Self(all.into_iter().map(done).collect())
     }

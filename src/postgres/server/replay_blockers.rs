@@ -4,7 +4,8 @@
 //! A blocked startup process does not read the configuration again, so lowering `max_standby_streaming_delay` would not
 //! end a wait that has begun, and a new `primary_conninfo` has no effect until it has ended.
 
-use crate::postgres::sql::session::{PROBE_TIMEOUT, refused, with_timeout};
+use crate::postgres::sql::connections::query;
+use crate::postgres::sql::session::{PROBE_TIMEOUT, refused};
 use crate::postgres::{PostgresError, Session};
 
 /// Terminates the sessions that the startup process waits for. PostgreSQL names the holders of a lock only; for the other
@@ -48,12 +49,9 @@ impl Session {
     }
 
     async fn pids(&self, what: &'static str, sql: &str) -> Result<Vec<i32>, PostgresError> {
-        let work = async {
-            let live = self.connections.connect().await?;
-            let rows = live.client.query(sql, &[]).await.map_err(refused(what))?;
-            let pids: Result<_, _> = rows.iter().map(|row| row.try_get(0)).collect();
-            pids.map_err(refused(what))
-        };
-        with_timeout(what, PROBE_TIMEOUT, work).await
+        let connecting = async { Ok(self.connections.connect().await?.client) };
+        let rows = query(connecting, PROBE_TIMEOUT, what, sql, &[]).await?;
+        let pids: Result<_, _> = rows.iter().map(|row| row.try_get(0)).collect();
+        pids.map_err(refused(what))
     }
 }

@@ -92,12 +92,11 @@ impl Slots {
             .iter()
             .map(|(name, place)| (name.clone(), place.to_string()))
             .unzip();
-        let work = async {
-            let live = self.connections.connect().await?;
-            let moved = live.client.execute(ADVANCE, &[&names, &places]).await;
-            moved.map(|_| ()).map_err(refused("advance a replication slot"))
-        };
-        with_timeout("the advance of replication slots", STATEMENT_TIMEOUT, work).await
+        let what = "advance a replication slot";
+        self.connections
+            .rows(what, ADVANCE, &[&names, &places])
+            .await
+            .map(drop)
     }
 
     /// Drops the inactive physical slots of these members, except those that also belong to a member of `keep`.
@@ -113,35 +112,22 @@ impl Slots {
         if names.is_empty() {
             return Ok(());
         }
-        let work = async {
-            let live = self.connections.connect().await?;
-            let dropped = live.client.execute(DROP, &[&names]).await;
-            dropped.map(|_| ()).map_err(refused("drop a replication slot"))
-        };
-        with_timeout("the removal of replication slots", STATEMENT_TIMEOUT, work).await
+        let what = "drop a replication slot";
+        self.connections.rows(what, DROP, &[&names]).await.map(drop)
     }
 
     /// Terminates the connections that use the slots of these members and drops the slots; returns whether all are gone.
     pub async fn revoke(&self, members: &[MemberName]) -> Result<bool, PostgresError> {
         const END: &str = "SELECT pg_catalog.pg_terminate_backend(active_pid) FROM pg_catalog.pg_replication_slots \
              WHERE slot_name = ANY($1::text[]::name[]) AND slot_type = 'physical' AND active";
-        const LEFT: &str = "SELECT count(*) FROM pg_catalog.pg_replication_slots \
+        const LEFT: &str = "SELECT FROM pg_catalog.pg_replication_slots \
              WHERE slot_name = ANY($1::text[]::name[]) AND slot_type = 'physical'";
         let names = names(members);
-        let work = async {
-            let live = self.connections.connect().await?;
-            let ended = live.client.execute(END, &[&names]).await;
-            ended.map(|_| ()).map_err(refused("end a replication connection"))
-        };
-        with_timeout("the end of replication connections", STATEMENT_TIMEOUT, work).await?;
+        let what = "end a replication connection";
+        self.connections.rows(what, END, &[&names]).await?;
         self.remove(members, &[]).await?;
-        let work = async {
-            let live = self.connections.connect().await?;
-            let row = live.client.query_one(LEFT, &[&names]).await;
-            row.map(|row| row.get::<_, i64>(0) == 0)
-                .map_err(refused("count the replication slots"))
-        };
-        with_timeout("a look at the replication slots", STATEMENT_TIMEOUT, work).await
+        let what = "count the replication slots";
+        Ok(self.connections.rows(what, LEFT, &[&names]).await?.is_empty())
     }
 }
 

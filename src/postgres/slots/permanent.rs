@@ -11,21 +11,32 @@
 
 use crate::cluster::{Endpoint, Lsn};
 use crate::postgres::server::processes::children;
+use crate::postgres::sql::connections::query;
 use crate::postgres::sql::routes::connect_to_member;
-use crate::postgres::sql::session::{STATEMENT_TIMEOUT, refused, with_timeout};
+use crate::postgres::sql::session::{STATEMENT_TIMEOUT, with_timeout};
 use crate::postgres::{Postgres, PostgresError, Slots, files};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use tokio_postgres::Client;
-use tokio_postgres::types::ToSql;
+use tokio_postgres::Row;
 
 /// The mark of a complete slot.
 const COMPLETE: &str = "matriarch.complete";
 
 /// Prefix of the replication origin that records that a logical slot has existed.
 const ORIGIN: &str = "matriarch_slot_";
+
+/// The purposes of statements, for error messages.
+const SHOW: &str = "show its replication slots";
+const KEEP_RECORD: &str = "keep the record of logical replication slots";
+
+/// Reads the slots named in `$1` for [`places`]. Older versions lack some of the columns.
+const PLACES: &str = r#"SELECT slot_name::text, coalesce(wal_status, 'lost') = 'lost', restart_lsn::text,
+         confirmed_flush_lsn::text, catalog_xmin::text, whole @> '{"failover": true}', whole @> '{"synced": true}',
+         (confirmed_flush_lsn > pg_catalog.pg_last_wal_replay_lsn()) IS TRUE,
+         pg_catalog.concat_ws(' ', datoid, plugin, whole ->> 'two_phase')
+         FROM pg_catalog.pg_replication_slots AS slot, pg_catalog.to_jsonb(slot) AS whole WHERE slot_name = ANY($1::text[]::name[])"#;
 
 /// The state of a permanent logical slot on the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +90,11 @@ impl Slots {
         const RECORD: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'local', true), \
              pg_catalog.pg_replication_origin_create($1)";
         let origin = format!("{ORIGIN}{name}");
-        let has_existed = self.on_origins(RECORDED, &origin).await? > 0;
+        let has_existed = !self
+            .connections
+            .rows(KEEP_RECORD, RECORDED, &[&origin])
+            .await?
+            .is_empty();
         let state = match self.places(&[name.to_owned()]).await?.get(name) {
             Some(slot) if slot.is_invalid => LogicalSlotState::Invalidated,
             Some(slot) if slot.confirmed.is_none() => return Ok(LogicalSlotState::Unfinished),
@@ -92,7 +107,7 @@ impl Slots {
             }
         };
         if !has_existed {
-            self.on_origins(RECORD, &origin).await?;
+            self.connections.rows(KEEP_RECORD, RECORD, &[&origin]).await?;
         }
         Ok(state)
     }
@@ -104,17 +119,8 @@ impl Slots {
              FROM pg_catalog.pg_replication_origin WHERE pg_catalog.starts_with(roname, '{ORIGIN}') AND roname <> ALL($1)"
         );
         let origins: Vec<String> = names.iter().map(|name| format!("{ORIGIN}{name}")).collect();
-        self.on_origins(&forget, &origins).await.map(drop)
-    }
-
-    /// Runs a statement on replication origins; returns the number of its rows.
-    async fn on_origins(&self, sql: &str, parameter: &(dyn ToSql + Sync)) -> Result<u64, PostgresError> {
-        let work = async {
-            let live = self.connections.connect().await?;
-            let rows = live.client.execute(sql, &[parameter]).await;
-            rows.map_err(refused("keep the record of logical replication slots"))
-        };
-        with_timeout("the record of logical replication slots", STATEMENT_TIMEOUT, work).await
+        self.connections.rows(KEEP_RECORD, &forget, &[&origins]).await?;
+        Ok(())
     }
 
     async fn create_logical(
@@ -129,51 +135,29 @@ impl Slots {
             "SELECT pg_catalog.pg_create_logical_replication_slot($1::text::name, $2::text::name{more}) \
              WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = $1::text::name)"
         );
-        let work = async {
-            let live = self.connections.connect_to(database).await?;
-            let made = live.execute(&create, &[&name, &plugin]).await;
-            made.map(|_| ())
-                .map_err(refused("create a logical replication slot"))
-        };
-        with_timeout(
-            "the creation of a logical replication slot",
-            6 * STATEMENT_TIMEOUT,
-            work,
-        )
-        .await
+        let (what, timeout) = ("create a logical replication slot", 6 * STATEMENT_TIMEOUT);
+        let connecting = self.connections.connect_to(database);
+        query(connecting, timeout, what, &create, &[&name, &plugin]).await?;
+        Ok(())
     }
 
     /// The logical slots that have lost WAL or catalog rows that they need.
     pub async fn invalidated(&self) -> Result<Vec<String>, PostgresError> {
         const LOST: &str = "SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE slot_type = 'logical' AND wal_status = 'lost'";
-        let work = async {
-            let live = self.connections.connect().await?;
-            let rows = live.client.query(LOST, &[]).await;
-            let rows = rows.map_err(refused("show its replication slots"))?;
-            Ok(rows.iter().map(|row| row.get(0)).collect())
-        };
-        with_timeout("a look at the replication slots", STATEMENT_TIMEOUT, work).await
+        let rows = self.connections.rows(SHOW, LOST, &[]).await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
     /// Writes the running transactions to the WAL of a primary; PostgreSQL 16 and newer.
     pub async fn log_standby_snapshot(&self) -> Result<(), PostgresError> {
-        let work = async {
-            let live = self.connections.connect().await?;
-            let logged = live
-                .client
-                .batch_execute("SELECT pg_catalog.pg_log_standby_snapshot()");
-            logged.await.map_err(refused("log the running transactions"))
-        };
-        with_timeout("pg_log_standby_snapshot()", STATEMENT_TIMEOUT, work).await
+        const LOG: &str = "SELECT pg_catalog.pg_log_standby_snapshot()";
+        let what = "log the running transactions";
+        self.connections.rows(what, LOG, &[]).await.map(drop)
     }
 
     /// Where these slots of the local server stand.
     pub async fn places(&self, names: &[String]) -> Result<SlotPlaces, PostgresError> {
-        let work = async {
-            let live = self.connections.connect().await?;
-            places(&live.client, names).await
-        };
-        with_timeout("a look at the replication slots", STATEMENT_TIMEOUT, work).await
+        Ok(places(&self.connections.rows(SHOW, PLACES, &[&names]).await?))
     }
 
     /// Advances a logical slot on a standby, which connects to the slot's database for that.
@@ -181,20 +165,11 @@ impl Slots {
         const ADVANCE: &str = "SELECT pg_catalog.pg_replication_slot_advance(slot_name, least($2::text::pg_lsn, \
              pg_catalog.pg_last_wal_replay_lsn())) FROM pg_catalog.pg_replication_slots WHERE slot_name = $1::text::name \
              AND NOT active AND confirmed_flush_lsn < least($2::text::pg_lsn, pg_catalog.pg_last_wal_replay_lsn())";
-        let work = async {
-            let live = self.connections.connect_to(database).await?;
-            let moved = live.execute(ADVANCE, &[&name, &to.to_string()]).await;
-            moved
-                .map(|_| ())
-                .map_err(refused("advance a logical replication slot"))
-        };
         // It decodes what it passes over.
-        with_timeout(
-            "the advance of a logical replication slot",
-            12 * STATEMENT_TIMEOUT,
-            work,
-        )
-        .await
+        let (what, timeout) = ("advance a logical replication slot", 12 * STATEMENT_TIMEOUT);
+        let connecting = self.connections.connect_to(database);
+        query(connecting, timeout, what, ADVANCE, &[&name, &to.to_string()]).await?;
+        Ok(())
     }
 
     /// Drops slots that are permanent no longer. An absent one is no error.
@@ -207,27 +182,19 @@ impl Slots {
         if names.is_empty() {
             return Ok(());
         }
-        let work = async {
-            let live = self.connections.connect().await?;
-            let dropped = live.client.execute(DROP, &[&names]).await;
-            dropped.map(|_| ()).map_err(refused(
-                "drop a replication slot that is not among `slots` any more",
-            ))
-        };
-        with_timeout("the removal of replication slots", STATEMENT_TIMEOUT, work).await
+        let what = "drop a replication slot that is not among `slots` any more";
+        self.connections.rows(what, DROP, &[&names]).await.map(drop)
     }
 
     /// Whether this standby synchronizes slots by itself, and the copies that it has made: only PostgreSQL itself drops them.
     pub async fn synchronized(&self) -> Result<(bool, Vec<String>), PostgresError> {
         const SYNCED: &str = "SELECT pg_catalog.current_setting('sync_replication_slots')::bool, \
              ARRAY(SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE synced)";
-        let work = async {
-            let live = self.connections.connect().await?;
-            let row = live.client.query_one(SYNCED, &[]).await;
-            let row = row.map_err(refused("show its replication slots"))?;
-            Ok((row.get(0), row.get(1)))
-        };
-        with_timeout("a look at the replication slots", STATEMENT_TIMEOUT, work).await
+        let rows = self.connections.rows(SHOW, SYNCED, &[]).await?;
+        Ok(rows
+            .first()
+            .map(|row| (row.get(0), row.get(1)))
+            .unwrap_or_default())
     }
 
     /// Drops logical slots that a standby has kept from its time as primary, except those that `keeps` names: they would keep WAL for
@@ -245,16 +212,9 @@ impl Slots {
                AND NOT coalesce((pg_catalog.to_jsonb(slot)->>'synced')::bool, false) \
                AND ($1::text IS NULL OR restart_lsn < $1::text::pg_lsn OR pg_catalog.to_jsonb(slot)->>'failover' = 'true')";
         let end = end.map(|end| end.to_string());
-        let work = async {
-            let live = self.connections.connect().await?;
-            let rows = live.client.query(LEFT, &[&end]).await;
-            let rows = rows.map_err(refused("show its replication slots"))?;
-            let left = rows
-                .iter()
-                .filter(|row| !keeps(row.get(0), row.get(1), row.get(2)));
-            Ok(left.map(|row| row.get(0)).collect::<Vec<String>>())
-        };
-        let left = with_timeout("a look at the replication slots", STATEMENT_TIMEOUT, work).await?;
+        let mut rows = self.connections.rows(SHOW, LEFT, &[&end]).await?;
+        rows.retain(|row| !keeps(row.get(0), row.get(1), row.get(2)));
+        let left: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
         if !left.is_empty() {
             tracing::warn!(
                 "dropping the logical replication slots {}, which this standby has kept from its time as primary; slots: and \
@@ -270,14 +230,8 @@ impl Slots {
     pub async fn synchronize(&self, postmaster: i32) -> Result<(), PostgresError> {
         const DROP: &str = "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots \
              WHERE slot_type = 'logical' AND failover AND NOT synced AND NOT active AND pg_catalog.pg_is_in_recovery()";
-        let work = async {
-            let live = self.connections.connect().await?;
-            let dropped = live.client.execute(DROP, &[]).await;
-            dropped
-                .map(|_| ())
-                .map_err(refused("drop an outdated replication slot"))
-        };
-        with_timeout("the removal of replication slots", STATEMENT_TIMEOUT, work).await?;
+        let what = "drop an outdated replication slot";
+        self.connections.rows(what, DROP, &[]).await?;
         for (pid, _) in children(postmaster)
             .iter()
             .filter(|(_, title)| title.contains(": slotsync worker"))
@@ -295,33 +249,19 @@ impl Slots {
              WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_stat_activity WHERE backend_type = 'slotsync worker')";
         let work = async {
             let live = self.connections.connect_new().await?;
-            live.client
-                .batch_execute(SYNC)
-                .await
-                .map_err(refused("synchronize its replication slots"))
+            live.client.run("synchronize its replication slots", SYNC).await
         };
-        with_timeout(
-            "the synchronization of replication slots",
-            STATEMENT_TIMEOUT,
-            work,
-        )
-        .await
+        with_timeout("the synchronization of slots", STATEMENT_TIMEOUT, work).await
     }
 }
 
 impl Postgres {
     /// Where these slots of the primary at this address stand.
     pub async fn places_on(&self, primary: &Endpoint, names: &[String]) -> Result<SlotPlaces, PostgresError> {
-        let work = async {
-            let live = connect_to_member(self.setup(), primary).await?;
-            places(&live, names).await
-        };
-        with_timeout(
-            "a look at the primary's replication slots",
-            STATEMENT_TIMEOUT,
-            work,
-        )
-        .await
+        let connecting = connect_to_member(self.setup(), primary);
+        let what = "show the replication slots of the primary";
+        let rows = query(connecting, STATEMENT_TIMEOUT, what, PLACES, &[&names]).await?;
+        Ok(places(&rows))
     }
 
     /// The files of these logical slots of the primary at this address.
@@ -333,21 +273,11 @@ impl Postgres {
         const READ: &str = "SELECT slot_name::text, pg_catalog.pg_read_binary_file('pg_replslot/' || slot_name || '/state') \
              FROM pg_catalog.pg_replication_slots WHERE slot_name = ANY($1::text[]::name[]) AND slot_type = 'logical' \
              AND NOT pg_catalog.pg_is_in_recovery()";
-        let work = async {
-            let live = connect_to_member(self.setup(), primary).await?;
-            let rows = live.query(READ, &[&names]).await;
-            let rows = rows.map_err(refused("show the files of its replication slots"))?;
-            Ok(rows
-                .iter()
-                .map(|row| (row.get(0), without_synced(row.get(1))))
-                .collect())
-        };
-        with_timeout(
-            "the files of the primary's replication slots",
-            STATEMENT_TIMEOUT,
-            work,
-        )
-        .await
+        let connecting = connect_to_member(self.setup(), primary);
+        let what = "show the files of its replication slots";
+        let rows = query(connecting, STATEMENT_TIMEOUT, what, READ, &[&names]).await?;
+        let file = |row: &Row| (row.get(0), without_synced(row.get(1)));
+        Ok(rows.iter().map(file).collect())
     }
 }
 
@@ -420,17 +350,10 @@ fn without_synced(mut state: Vec<u8>) -> Vec<u8> {
     state
 }
 
-async fn places(client: &Client, names: &[String]) -> Result<SlotPlaces, PostgresError> {
-    // Older versions lack some of the columns.
-    const PLACES: &str = r#"SELECT slot_name::text, coalesce(wal_status, 'lost') = 'lost', restart_lsn::text,
-         confirmed_flush_lsn::text, catalog_xmin::text, whole @> '{"failover": true}', whole @> '{"synced": true}',
-         (confirmed_flush_lsn > pg_catalog.pg_last_wal_replay_lsn()) IS TRUE,
-         pg_catalog.concat_ws(' ', datoid, plugin, whole ->> 'two_phase')
-         FROM pg_catalog.pg_replication_slots AS slot, pg_catalog.to_jsonb(slot) AS whole WHERE slot_name = ANY($1::text[]::name[])"#;
-    let rows = client.query(PLACES, &[&names]).await;
-    let rows = rows.map_err(refused("show its replication slots"))?;
+/// Parses the rows of [`PLACES`].
+fn places(rows: &[Row]) -> SlotPlaces {
     let lsn = |text: Option<String>| text.and_then(|text| text.parse().ok());
-    let place = |row: &tokio_postgres::Row| {
+    let place = |row: &Row| {
         let xmin: Option<String> = row.get(4);
         let place = SlotPlace {
             fails_over: row.get(5),
@@ -444,5 +367,5 @@ async fn places(client: &Client, names: &[String]) -> Result<SlotPlaces, Postgre
         };
         (row.get(0), place)
     };
-    Ok(rows.iter().map(place).collect())
+    rows.iter().map(place).collect()
 }

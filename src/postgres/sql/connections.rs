@@ -2,14 +2,17 @@
 
 use super::probe::{self, Loaded};
 use super::routes::{Route, routes};
+use super::session::{STATEMENT_TIMEOUT, refused, with_timeout};
 use super::spare_connections::{Purpose, SpareConnections};
 use crate::postgres::{Postgres, PostgresError, Probe};
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tokio_postgres::{Client, Statement};
+use tokio_postgres::types::{FromSqlOwned, ToSql};
+use tokio_postgres::{Client, Row, Statement};
 
 /// The most connections that are reused: they are taken from `max_connections`.
 const MOST_REUSED: usize = 8;
@@ -18,6 +21,9 @@ const CLOSED_WITHIN: Duration = Duration::from_millis(50);
 
 /// Open connections by their database; the usual one has an empty name.
 type Reused = BTreeMap<String, Arc<Connection>>;
+
+/// The parameters of a statement.
+pub(crate) type Parameters<'a> = [&'a (dyn ToSql + Sync)];
 
 /// The connections to the local server as its superuser.
 pub struct Connections {
@@ -49,6 +55,17 @@ impl Connections {
     /// A connection for short statements: a new one, or a spare one if the server rejects logins.
     pub(crate) async fn connect(&self) -> Result<OpenConnection, PostgresError> {
         self.connect_for(Purpose::Short).await
+    }
+
+    /// Runs one short statement on the connection of [`Self::connect`], and returns its rows.
+    pub(crate) async fn rows(
+        &self,
+        what: &'static str,
+        sql: &str,
+        parameters: &Parameters<'_>,
+    ) -> Result<Vec<Row>, PostgresError> {
+        let connecting = async { Ok(self.connect().await?.client) };
+        query(connecting, STATEMENT_TIMEOUT, what, sql, parameters).await
     }
 
     /// A connection to another database than the usual one.
@@ -98,7 +115,7 @@ impl Connections {
         let mut last = (String::new(), "the server listens nowhere".to_owned());
         for route in &routes {
             match route.to_database(database).connect(&self.data_dir).await {
-                Ok((client, task)) => return Ok(Connection { client, task }),
+                Ok(connection) => return Ok(connection),
                 Err(failure) => last = (route.at.clone(), failure.why),
             }
         }
@@ -116,9 +133,7 @@ impl Connections {
         let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner).clone();
         for route in &routes {
             let (at, failure) = match route.connect(&self.data_dir).await {
-                Ok((client, task)) => {
-                    return Ok(OpenConnection::new(Arc::new(Connection { client, task }), false));
-                }
+                Ok(connection) => return Ok(OpenConnection::new(Arc::new(connection), false)),
                 Err(failure) => (route.at.clone(), failure),
             };
             let why = failure.why;
@@ -144,10 +159,49 @@ impl Connections {
     }
 }
 
+/// Connects, runs one statement and returns its rows, all within `timeout`. `what` is the purpose of the statement, as a verb phrase.
+pub(crate) async fn query(
+    connecting: impl Future<Output = Result<impl Borrow<Connection>, PostgresError>>,
+    timeout: Duration,
+    what: &'static str,
+    sql: &str,
+    parameters: &Parameters<'_>,
+) -> Result<Vec<Row>, PostgresError> {
+    let work = async {
+        let live = connecting.await?;
+        live.borrow().query(sql, parameters).await.map_err(refused(what))
+    };
+    with_timeout(&format!("the statement to {what}"), timeout, work).await
+}
+
 /// A client and the task that serves its connection; closed when dropped.
 pub(crate) struct Connection {
-    pub(crate) client: Client,
-    pub(crate) task: JoinHandle<()>,
+    client: Client,
+    task: JoinHandle<()>,
+}
+
+impl Connection {
+    /// Spawns the task that serves a new connection. The client reports the end of the connection to its user.
+    pub(super) fn spawn((client, connection): (Client, impl Future + Send + 'static)) -> Self {
+        let task = tokio::spawn(async move { drop(connection.await) });
+        Self { client, task }
+    }
+
+    /// Runs statements that take no parameters.
+    pub(crate) async fn run(&self, what: &'static str, sql: &str) -> Result<(), PostgresError> {
+        self.batch_execute(sql).await.map_err(refused(what))
+    }
+
+    /// The value that a query of one row and one column returns.
+    pub(crate) async fn value<T: FromSqlOwned>(
+        &self,
+        what: &'static str,
+        sql: &str,
+        parameters: &Parameters<'_>,
+    ) -> Result<T, PostgresError> {
+        let row = self.query_one(sql, parameters).await;
+        row.and_then(|row| row.try_get(0)).map_err(refused(what))
+    }
 }
 
 impl std::ops::Deref for Connection {

@@ -4,7 +4,6 @@ use crate::cluster::Endpoint;
 use crate::postgres::files::Owner;
 use crate::postgres::run::Program;
 use crate::postgres::{Login, PostgresError, Setup, Upstream, files};
-use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 /// Timeouts with which libpq gives up an unresponsive server after about two seconds.
@@ -33,17 +32,14 @@ impl Conninfo {
         let plain =
             !value.is_empty() && !value.contains(|c: char| c.is_whitespace() || c == '\'' || c == '\\');
         let space = if self.0.is_empty() { "" } else { " " };
-        // Writing to a String cannot fail.
-        let _ = if plain {
-            write!(self.0, "{space}{key}={value}")
-        } else {
-            write!(
-                self.0,
-                "{space}{key}='{}'",
-                value.replace('\\', "\\\\").replace('\'', "\\'")
-            )
-        };
+        let value = if plain { value.to_owned() } else { quoted(value) };
+        self.0 += &format!("{space}{key}={value}");
     }
+}
+
+/// A value in a connection string.
+pub(crate) fn quoted(value: &str) -> String {
+    format!("'{}'", value.replace('\\', "\\\\").replace('\'', "\\'"))
 }
 
 impl Setup {

@@ -1,6 +1,6 @@
 //! Waits for running transactions and logins to end before a switchover stops the server.
 
-use super::session::{refused, with_timeout};
+use super::session::with_timeout;
 use crate::clock;
 use crate::cluster::Moment;
 use crate::postgres::server::processes::children;
@@ -42,10 +42,11 @@ impl Session {
             let (live, begun) = (live?, clock::now());
             let mut deadline = DrainDeadline::new(begun);
             loop {
-                let row = live.client.query_one(BUSY_CLIENTS, &[&SCAN_APPLICATION]).await;
-                let at_work: i64 = row
-                    .and_then(|row| row.try_get(0))
-                    .map_err(refused("say who is at work"))?;
+                let what = "count its active clients";
+                let at_work: i64 = live
+                    .client
+                    .value(what, BUSY_CLIENTS, &[&SCAN_APPLICATION])
+                    .await?;
                 let now = clock::now();
                 let late = now.since(begun) >= LOGIN_WAIT_MS;
                 let is_logging_in = !late && postmaster.is_some_and(is_login_in_progress);

@@ -6,6 +6,7 @@
 //! PostgreSQL exits when that file no longer names it.
 
 use crate::postgres::files::is_same_path;
+use crate::postgres::server::processes::stat;
 use std::path::Path;
 use tokio::net::UnixStream;
 use tokio_postgres::{Client, SimpleQueryMessage};
@@ -38,7 +39,7 @@ pub(super) async fn verify_server(
     });
     let backend = row.and_then(|row| row.get(0)?.parse().ok());
     let dir = row.and_then(|row| row.get(1)).map(Path::new);
-    let parent = backend.and_then(parent);
+    let parent = backend.and_then(|pid: i32| stat(pid).get(1)?.parse().ok());
     let is_ours = match (parent, dir) {
         (Some(parent), Some(dir)) => postmaster == Some(parent) && is_same_path(dir, data_dir),
         // `/proc` may hide the processes of other users.
@@ -49,12 +50,6 @@ pub(super) async fn verify_server(
         true => Ok(()),
         false => Err(OtherServer(parent)),
     }
-}
-
-fn parent(pid: i32) -> Option<i32> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The program's name is in parentheses and may contain any character; the fields after the last one are regular.
-    stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
 }
 
 /// Another server, by the process id of its postmaster if known.

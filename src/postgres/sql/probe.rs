@@ -23,7 +23,7 @@ SELECT s.standby,
   CASE WHEN s.standby THEN pg_catalog.pg_is_wal_replay_paused() ELSE false END AS replay_paused,
   s.standby AND EXISTS (SELECT FROM pg_catalog.pg_stat_get_activity(NULL) WHERE backend_type = 'startup'
     AND (wait_event_type IN ('Lock', 'BufferPin') OR wait_event LIKE 'RecoveryConflict%')) AS replay_conflict,
-  r.status AS wal_receiver, r.latest_end_lsn::text AS latest_end, r.sender_host, r.sender_port,
+  r.status AS wal_receiver, r.latest_end_lsn::text AS latest_end, r.sender_host,
   to_char(pg_catalog.pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US') || '+00:00'
     AS start_time,
   pg_catalog.current_setting('server_version_num')::bigint AS server_version,
@@ -134,8 +134,6 @@ pub struct Probe {
     pub latest_end: Option<Lsn>,
     /// Standby: the host from which it streams.
     pub sender_host: Option<String>,
-    /// Standby: the port from which it streams.
-    pub sender_port: Option<i32>,
     /// The start time of the postmaster, as `2026-11-21 02:41:13.370277+00:00`.
     pub start_time: String,
     /// `server_version_num`.
@@ -202,7 +200,6 @@ impl Probe {
             restores: row.try_get("restores")?,
             latest_end: lsn("latest_end")?,
             sender_host: row.try_get("sender_host")?,
-            sender_port: row.try_get("sender_port")?,
             start_time: row.try_get("start_time")?,
             server_version: number("server_version")?
                 .and_then(|number| u32::try_from(number).ok())

@@ -1,6 +1,6 @@
 //! Proves on the primary that its synchronous standbys have all WAL that any former synchronous standby acknowledged.
 
-use super::connections::OpenConnection;
+use super::connections::Connection;
 use super::session::{parse_lsn, refused, with_timeout};
 use crate::postgres::{Connections, PostgresError, Session};
 use std::time::Duration;
@@ -54,56 +54,46 @@ impl Session {
     /// Whether a standby has loaded an empty `primary_conninfo` and has no WAL receiver process, not even one that is still
     /// connecting, which `pg_stat_wal_receiver` does not show.
     pub async fn receives_nothing(&self) -> Result<bool, PostgresError> {
-        const SQL: &str = "SELECT (pg_catalog.current_setting('primary_conninfo') = '' AND NOT EXISTS (SELECT FROM \
-             pg_catalog.pg_stat_get_activity(NULL) WHERE backend_type = 'walreceiver'))::text";
-        let work = async { Ok(text(&self.connections.connect().await?, SQL).await? == "true") };
+        const SQL: &str = "SELECT pg_catalog.current_setting('primary_conninfo') = '' AND NOT EXISTS (SELECT FROM \
+             pg_catalog.pg_stat_get_activity(NULL) WHERE backend_type = 'walreceiver')";
+        let work = async {
+            let live = self.connections.connect().await?.client;
+            live.value("show its WAL receiver", SQL, &[]).await
+        };
         with_timeout("a look at the receiver", LOOK_TIMEOUT, work).await
     }
 }
 
 impl Proof {
     async fn attempt(&self, connections: &Connections) -> Result<(), PostgresError> {
+        const NAMES: &str = "SELECT pg_catalog.current_setting('synchronous_standby_names')";
+        const FLUSHED: &str = "SELECT pg_catalog.pg_current_wal_flush_lsn()::text";
         let live = loop {
             let live = connections.connect().await?;
-            if text(
-                &live,
-                "SELECT pg_catalog.current_setting('synchronous_standby_names')",
-            )
-            .await?
-                == self.names
-                && (!live.is_spare || is_answered(connections).await)
-            {
-                break live;
+            let names: String = live.client.value("show a parameter", NAMES, &[]).await?;
+            if names == self.names && (!live.is_spare || is_answered(connections).await) {
+                break live.client;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         };
-        let sql = |what| refused(what);
         if self.count == 0 {
             return Ok(());
         }
         if self.first {
-            live.client
-                .batch_execute("CHECKPOINT")
-                .await
-                .map_err(sql("write a checkpoint"))?;
+            live.run("write a checkpoint", "CHECKPOINT").await?;
         }
         end_streams(&live, &self.dropped).await?;
         let mark = "SET synchronous_commit = local; \
              SELECT pg_catalog.pg_logical_emit_message(true, 'matriarch', 'synchronous standbys')";
-        live.client
-            .batch_execute(mark)
-            .await
-            .map_err(sql("write a record"))?;
-        let position = text(&live, "SELECT pg_catalog.pg_current_wal_flush_lsn()::text").await?;
+        live.run("write a record", mark).await?;
+        let position: String = live.value("report its WAL position", FLUSHED, &[]).await?;
         let mark = parse_lsn("report its WAL position", &position)?;
         const HAVE: &str = "SELECT count(DISTINCT lower(application_name)) FROM pg_catalog.pg_stat_replication \
              WHERE lower(application_name) = ANY($1) AND state = 'streaming' AND flush_lsn >= $2::text::pg_lsn";
         let members: Vec<String> = self.members.iter().map(|name| name.to_lowercase()).collect();
         loop {
-            let row = live.client.query_one(HAVE, &[&members, &mark.to_string()]).await;
-            let have: i64 = row
-                .and_then(|row| row.try_get(0))
-                .map_err(sql("say what its standbys have"))?;
+            let what = "show the positions of its standbys";
+            let have: i64 = live.value(what, HAVE, &[&members, &mark.to_string()]).await?;
             if have >= i64::from(self.count) {
                 return Ok(());
             }
@@ -120,7 +110,7 @@ async fn is_answered(connections: &Connections) -> bool {
     )
 }
 
-async fn end_streams(live: &OpenConnection, names: &[String]) -> Result<(), PostgresError> {
+async fn end_streams(live: &Connection, names: &[String]) -> Result<(), PostgresError> {
     if names.is_empty() {
         return Ok(());
     }
@@ -129,25 +119,13 @@ async fn end_streams(live: &OpenConnection, names: &[String]) -> Result<(), Post
     const LEFT: &str = "SELECT count(*) FROM pg_catalog.pg_stat_get_activity(NULL) WHERE pid = ANY($1)";
     let names: Vec<String> = names.iter().map(|name| name.to_lowercase()).collect();
     let rows = live
-        .client
         .query(END, &[&names])
         .await
         .map_err(refused("end a stream"))?;
     let pids: Result<Vec<i32>, _> = rows.iter().map(|row| row.try_get(0)).collect();
     let pids = pids.map_err(refused("end a stream"))?;
-    loop {
-        let row = live.client.query_one(LEFT, &[&pids]).await;
-        let left: i64 = row
-            .and_then(|row| row.try_get(0))
-            .map_err(refused("say who streams"))?;
-        if left == 0 {
-            return Ok(());
-        }
+    while live.value::<i64>("list its WAL senders", LEFT, &[&pids]).await? != 0 {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-async fn text(live: &OpenConnection, sql: &str) -> Result<String, PostgresError> {
-    let row = live.client.query_one(sql, &[]).await;
-    row.and_then(|row| row.try_get(0)).map_err(refused("answer"))
+    Ok(())
 }

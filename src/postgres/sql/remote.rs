@@ -54,8 +54,7 @@ impl Postgres {
         endpoint: &Endpoint,
         commands: &[&str],
     ) -> Result<Vec<String>, PostgresError> {
-        let program =
-            Program::new("psql", DEADLINE).args(["-XAtw", "-v", "ON_ERROR_STOP=1"].map(str::to_owned));
+        let program = Program::new("psql", DEADLINE).args(["-XAtw", "-v", "ON_ERROR_STOP=1"]);
         let program = commands
             .iter()
             .fold(program, |program, command| program.arg("-c").arg(command));

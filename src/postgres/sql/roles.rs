@@ -1,10 +1,10 @@
 //! Creates the database roles that Matriarch uses.
 
-use super::session::{refused, with_timeout};
+use super::connections::Connection;
+use super::session::with_timeout;
 use crate::postgres::{Login, Postgres, PostgresError, Session};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use std::time::Duration;
-use tokio_postgres::Client;
 
 /// Timeout for all roles together.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -28,10 +28,7 @@ impl Postgres {
         let work = async {
             let live = session.connections.connect().await?;
             let client = &live.client;
-            client
-                .batch_execute(QUIET)
-                .await
-                .map_err(refused("keep passwords out of its log"))?;
+            client.run("keep passwords out of its log", QUIET).await?;
             ensure(client, superuser, "SUPERUSER LOGIN", new).await?;
             if replication.username != superuser.username {
                 ensure(client, replication, "REPLICATION LOGIN", new).await?;
@@ -43,10 +40,7 @@ impl Postgres {
                 let role = escape_identifier(&rewind.username);
                 for function in REWIND_FUNCTIONS {
                     let grant = format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {role}");
-                    client
-                        .batch_execute(&grant)
-                        .await
-                        .map_err(refused("let the rewind role read files"))?;
+                    client.run("let the rewind role read files", &grant).await?;
                 }
             }
             Ok(())
@@ -55,16 +49,15 @@ impl Postgres {
     }
 }
 
-async fn ensure(client: &Client, login: &Login, attributes: &str, update: bool) -> Result<(), PostgresError> {
+async fn ensure(
+    client: &Connection,
+    login: &Login,
+    attributes: &str,
+    update: bool,
+) -> Result<(), PostgresError> {
+    const EXISTS: &str = "SELECT EXISTS (SELECT FROM pg_catalog.pg_roles WHERE rolname = $1::text::name)";
     let what = "create a role";
-    let exists = client
-        .query_opt(
-            "SELECT FROM pg_catalog.pg_roles WHERE rolname = $1::text::name",
-            &[&login.username],
-        )
-        .await
-        .map_err(refused(what))?
-        .is_some();
+    let exists: bool = client.value(what, EXISTS, &[&login.username]).await?;
     if exists && !update {
         return Ok(());
     }
@@ -74,8 +67,6 @@ async fn ensure(client: &Client, login: &Login, attributes: &str, update: bool) 
         Some(password) => format!(" PASSWORD {}", escape_literal(password)),
         None => String::new(),
     };
-    client
-        .batch_execute(&format!("{verb} ROLE {role} WITH {attributes}{password}"))
-        .await
-        .map_err(refused(what))
+    let statement = format!("{verb} ROLE {role} WITH {attributes}{password}");
+    client.run(what, &statement).await
 }

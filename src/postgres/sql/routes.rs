@@ -14,10 +14,9 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use tokio::net::UnixStream;
-use tokio::task::JoinHandle;
 use tokio_postgres::config::SslMode;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, Config, Error, NoTls};
+use tokio_postgres::{Config, Error, NoTls};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 /// The session has superuser rights: no user's function may replace a system function. Timeouts are enforced by the caller.
@@ -33,12 +32,13 @@ pub(super) struct Route {
     /// accepts.
     owner: Option<u32>,
     /// The TLS configuration, or why it is unusable; `None` connects without TLS.
-    tls: Option<Result<MakeRustlsConnect, String>>,
+    tls: Option<Result<MakeRustlsConnect, ConnectError>>,
     /// The address for error messages.
     pub(crate) at: String,
 }
 
 /// The reason why a route does not work.
+#[derive(Clone)]
 pub(super) struct ConnectError {
     pub(crate) why: String,
     /// Another server answers at this address.
@@ -65,74 +65,57 @@ impl Route {
         route
     }
 
-    /// Connects to the server that runs in `data_dir`; returns the client and the task that serves it. Another server that
-    /// answers receives nothing but, over TCP, the login and one query.
-    pub(crate) async fn connect(&self, data_dir: &Path) -> Result<(Client, JoinHandle<()>), ConnectError> {
+    /// Connects to the server that runs in `data_dir`. Another server that answers receives nothing but, over TCP, the login
+    /// and one query.
+    pub(crate) async fn connect(&self, data_dir: &Path) -> Result<Connection, ConnectError> {
         let postmaster = identity::postmaster(data_dir).await;
         let refusal = |other_server: &OtherServer| ConnectError {
             why: other_server.text(data_dir),
             other_server: true,
             code: None,
         };
-        if let Some(socket) = &self.socket {
-            let stream = match self.owner {
-                Some(uid) => connect_as(socket, uid),
-                None => UnixStream::connect(socket).await,
-            };
-            let stream = stream.map_err(|why| why.to_string())?;
+        let connection = if let Some(socket) = &self.socket {
+            let stream = connect_as(socket, self.owner)
+                .await
+                .map_err(|why| why.to_string())?;
             let listener = identity::listener(&stream);
             if listener.is_some() && listener != postmaster {
                 return Err(refusal(&OtherServer(listener)));
             }
-            let (client, connection) = self
-                .config
-                .connect_raw(stream, NoTls)
-                .await
-                .map_err(connect_error)?;
-            let task = tokio::spawn(async move { drop(connection.await) });
-            if listener.is_none() {
-                let proof = identity::verify_server(&client, postmaster, data_dir).await;
-                proof.map_err(|other_server| refusal(&other_server))?;
+            let connection = Connection::spawn(self.config.connect_raw(stream, NoTls).await?);
+            if listener.is_some() {
+                return Ok(connection);
             }
-            return Ok((client, task));
-        }
-        let (client, task) = self.connect_tcp().await?;
-        let proof = identity::verify_server(&client, postmaster, data_dir).await;
+            connection
+        } else {
+            self.connect_tcp().await?
+        };
+        let proof = identity::verify_server(&connection, postmaster, data_dir).await;
         proof.map_err(|other_server| refusal(&other_server))?;
-        Ok((client, task))
+        Ok(connection)
     }
 
-    async fn connect_tcp(&self) -> Result<(Client, JoinHandle<()>), ConnectError> {
-        // The client reports the end of its connection to its user.
-        match &self.tls {
-            Some(Ok(tls)) => {
-                let (client, connection) = self.config.connect(tls.clone()).await.map_err(connect_error)?;
-                Ok((client, tokio::spawn(async move { drop(connection.await) })))
-            }
-            Some(Err(why)) => Err(format!("postgresql.authentication.superuser: {why}").into()),
-            None => {
-                let (client, connection) = self.config.connect(NoTls).await.map_err(connect_error)?;
-                Ok((client, tokio::spawn(async move { drop(connection.await) })))
-            }
+    async fn connect_tcp(&self) -> Result<Connection, ConnectError> {
+        Ok(match self.tls.clone() {
+            Some(tls) => Connection::spawn(self.config.connect(tls?).await?),
+            None => Connection::spawn(self.config.connect(NoTls).await?),
+        })
+    }
+}
+
+impl From<Error> for ConnectError {
+    fn from(why: Error) -> Self {
+        Self {
+            code: why.code().cloned(),
+            ..words(&why).into()
         }
     }
 }
 
-fn connect_error(why: Error) -> ConnectError {
-    ConnectError {
-        why: words(&why),
-        other_server: false,
-        code: why.code().cloned(),
-    }
-}
-
-/// Connects to another member's server with the login of pg_rewind, which may read files there.
-pub(crate) async fn connect_to_member(setup: &Setup, at: &Endpoint) -> Result<Connection, PostgresError> {
-    let login = &setup.rewind;
+/// The parameters that all connections with this login have.
+fn config(setup: &Setup, login: &Login) -> Config {
     let mut config = Config::new();
     config
-        .host(&at.host)
-        .port(at.port)
         .user(&login.username)
         .dbname(&setup.database)
         .application_name("matriarch")
@@ -141,10 +124,14 @@ pub(crate) async fn connect_to_member(setup: &Setup, at: &Endpoint) -> Result<Co
     if let Some(password) = &login.password {
         config.password(password);
     }
-    let failed = |why: String| PostgresError::LogIn {
-        at: at.to_string(),
-        why,
-    };
+    config
+}
+
+/// Connects to another member's server with the login of pg_rewind, which may read files there.
+pub(crate) async fn connect_to_member(setup: &Setup, at: &Endpoint) -> Result<Connection, PostgresError> {
+    let login = &setup.rewind;
+    let mut config = config(setup, login);
+    config.host(&at.host).port(at.port);
     let mut last = String::new();
     for mode in modes(login) {
         config.ssl_mode(mode);
@@ -156,11 +143,14 @@ pub(crate) async fn connect_to_member(setup: &Setup, at: &Endpoint) -> Result<Co
             at: at.to_string(),
         };
         match route.connect_tcp().await {
-            Ok((client, task)) => return Ok(Connection { client, task }),
+            Ok(connection) => return Ok(connection),
             Err(failure) => last = failure.why,
         }
     }
-    Err(failed(last))
+    Err(PostgresError::LogIn {
+        at: at.to_string(),
+        why: last,
+    })
 }
 
 /// What libpq checks of a server's certificate under the login's `sslmode`.
@@ -173,9 +163,12 @@ fn belief(login: &Login) -> Verification {
     }
 }
 
-/// Connects to a socket as another user if the daemon runs as root; the server sees that user. The call never blocks, so the
-/// thread does no other work as that user.
-pub(crate) fn connect_as(path: &Path, uid: u32) -> io::Result<UnixStream> {
+/// Connects to a socket, as the user `owner` if the daemon runs as root; the server sees that user. That call never blocks, so
+/// the thread does no other work as that user.
+pub(crate) async fn connect_as(path: &Path, owner: Option<u32>) -> io::Result<UnixStream> {
+    let Some(uid) = owner else {
+        return UnixStream::connect(path).await;
+    };
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     let socket = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
     let address = UnixAddr::new(path)?;
@@ -188,20 +181,9 @@ pub(crate) fn connect_as(path: &Path, uid: u32) -> io::Result<UnixStream> {
 /// All routes, the preferred one first. pg_hba.conf may reject one route (`peer`, `hostssl`) and accept the next. If the
 /// daemon runs as root, it first connects as the `owner` of the data directory, whom `peer` accepts.
 pub(super) fn routes(setup: &Setup, owner: Option<Owner>) -> Vec<Route> {
-    let mut common = Config::new();
-    common
-        .port(setup.port)
-        .user(&setup.superuser.username)
-        .dbname(&setup.database)
-        .application_name("matriarch")
-        .connect_timeout(PROBE_TIMEOUT)
-        .options(SETTINGS);
-    if let Some(password) = &setup.superuser.password {
-        common.password(password);
-    }
-    let route = |host: &str, mode: SslMode, tls: Option<Result<MakeRustlsConnect, String>>| {
-        let mut config = common.clone();
-        config.host(host).ssl_mode(mode);
+    let route = |host: &str, mode: SslMode, tls: Option<Result<MakeRustlsConnect, ConnectError>>| {
+        let mut config = config(setup, &setup.superuser);
+        config.host(host).port(setup.port).ssl_mode(mode);
         let at = format!("{host}:{}", setup.port);
         let dir = host.starts_with('/').then(|| Path::new(host));
         Route {
@@ -245,7 +227,7 @@ fn modes(login: &Login) -> Vec<SslMode> {
 }
 
 /// The TLS configuration of a login.
-fn tls(login: &Login, belief: Verification) -> Result<MakeRustlsConnect, String> {
+fn tls(login: &Login, belief: Verification) -> Result<MakeRustlsConnect, ConnectError> {
     let file = |name: &str| login.options.get(name).map(PathBuf::from);
     let identity = file("sslcert")
         .zip(file("sslkey"))
@@ -257,7 +239,11 @@ fn tls(login: &Login, belief: Verification) -> Result<MakeRustlsConnect, String>
     client_config(belief, file("sslrootcert").as_deref(), identity.as_ref())
         .map(MakeRustlsConnect::new)
         // This setting has libpq's name for the key's password.
-        .map_err(|why| why.replace("keyfile_password", "sslpassword"))
+        .map_err(|why| {
+            format!("postgresql.authentication.superuser: {why}")
+                .replace("keyfile_password", "sslpassword")
+                .into()
+        })
 }
 
 /// The socket directory and the TCP address of the local server, the preferred one first.

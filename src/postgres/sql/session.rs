@@ -106,11 +106,9 @@ impl Session {
                 answer => answer,
             };
             let before = before.map_err(refused(what))?;
-            let result = live
-                .client
-                .batch_execute("SELECT pg_catalog.pg_reload_conf()")
-                .await;
-            result.map_err(refused(what))?;
+            live.client
+                .run(what, "SELECT pg_catalog.pg_reload_conf()")
+                .await?;
             // The load time never changes if the files contain an error.
             let load_time_changed = async {
                 while live.text(AT).await.is_ok_and(|at| at == before) {
@@ -128,10 +126,7 @@ impl Session {
     pub async fn checkpoint(&self) -> Result<(), PostgresError> {
         let work = async {
             let live = self.connections.connect_for(Purpose::Long).await?;
-            live.client
-                .batch_execute("CHECKPOINT")
-                .await
-                .map_err(refused("write a checkpoint"))
+            live.client.run("write a checkpoint", "CHECKPOINT").await
         };
         with_timeout("a checkpoint", CHECKPOINT_TIMEOUT, work).await
     }
@@ -142,14 +137,11 @@ impl Session {
              WHERE lower(application_name) = lower($1) AND state = 'streaming')";
         let work = async {
             let live = self.connections.connect().await?;
-            loop {
-                let row = live.client.query_one(STREAMS, &[&member.as_str()]).await;
-                let streams = row.and_then(|row| row.try_get(0));
-                if streams.map_err(refused("say who streams"))? {
-                    return Ok(());
-                }
+            let (what, name) = ("list its WAL senders", member.as_str());
+            while !live.client.value::<bool>(what, STREAMS, &[&name]).await? {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
+            Ok(())
         };
         with_timeout("the stream of the next primary", STREAM_TIMEOUT, work).await
     }
@@ -157,19 +149,12 @@ impl Session {
     /// The values of these numeric parameters; those that the server does not know are left out.
     pub async fn numbers(&self, names: &[&str]) -> Result<BTreeMap<String, u64>, PostgresError> {
         const VALUES: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE name = ANY($1::text[])";
-        let work = async {
-            let live = self.connections.connect().await?;
-            let rows = live.client.query(VALUES, &[&names]).await;
-            let rows = rows.map_err(refused("show its parameters"))?;
-            let pair = |row: &Row| {
-                Some((
-                    row.try_get(0).ok()?,
-                    row.try_get::<_, String>(1).ok()?.parse().ok()?,
-                ))
-            };
-            Ok(rows.iter().filter_map(pair).collect())
-        };
-        with_timeout("a look at parameters", STATEMENT_TIMEOUT, work).await
+        let rows = self
+            .connections
+            .rows("show its parameters", VALUES, &[&names])
+            .await?;
+        let pair = |row: &Row| Some((row.get(0), row.try_get::<_, &str>(1).ok()?.parse().ok()?));
+        Ok(rows.iter().filter_map(pair).collect())
     }
 
     async fn execute(&self, what: &'static str, sql: &str) -> Result<(), PostgresError> {
@@ -186,7 +171,7 @@ impl Session {
                 }
             }
             let live = self.connections.connect().await?;
-            live.client.batch_execute(sql).await.map_err(refused(what))?;
+            live.client.run(what, sql).await?;
             *kept = Some(live);
             Ok(())
         };

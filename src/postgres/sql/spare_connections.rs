@@ -2,7 +2,7 @@
 //! not, or all connections are in use. A failover then needs no login.
 
 use super::connections::{Connection, OpenConnection};
-use super::session::{STATEMENT_TIMEOUT, refused, with_timeout};
+use super::session::{STATEMENT_TIMEOUT, with_timeout};
 use crate::clock;
 use crate::cluster::Moment;
 use crate::postgres::{Connections, PostgresError};
@@ -49,7 +49,7 @@ impl SpareConnections {
 async fn disable_idle_timeout(live: &OpenConnection) -> Result<(), PostgresError> {
     const STAY: &str = "SELECT pg_catalog.set_config(name, '0', false) FROM pg_catalog.pg_settings \
          WHERE name = 'idle_session_timeout'";
-    live.client.batch_execute(STAY).await.map_err(refused("rest"))
+    live.client.run("disable idle_session_timeout", STAY).await
 }
 
 impl Connections {

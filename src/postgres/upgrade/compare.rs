@@ -47,10 +47,7 @@ impl Contents {
     async fn reader(&self, database: &str) -> Result<Arc<Connection>, PostgresError> {
         let work = async {
             let reader = self.session.connections.connect_to(database).await?;
-            reader
-                .batch_execute(SETTINGS)
-                .await
-                .map_err(refused("prepare the comparison"))?;
+            reader.run("prepare the comparison", SETTINGS).await?;
             Ok(reader)
         };
         with_timeout("a connection for the comparison", super::SHORT, work).await
@@ -73,21 +70,13 @@ impl Contents {
             // The lock ends with its connection.
             let work = async {
                 let holder = holder;
-                holder
-                    .batch_execute(&lock)
-                    .await
-                    .map_err(refused("hold its writers"))?;
+                holder.run("hold its writers", &lock).await?;
                 replication.await_copy(HELD).await?;
                 for reader in &both {
-                    let taken = reader
-                        .batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT")
-                        .await;
-                    taken.map_err(refused("take a snapshot"))?;
+                    let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT";
+                    reader.run("take a snapshot", begin).await?;
                 }
-                holder
-                    .batch_execute("ROLLBACK")
-                    .await
-                    .map_err(refused("release its writers"))
+                holder.run("release its writers", "ROLLBACK").await
             };
             match with_timeout("a moment without writers", HELD, work).await {
                 Err(_) if attempts < ATTEMPTS => tokio::time::sleep(HELD).await,

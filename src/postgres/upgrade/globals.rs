@@ -2,7 +2,7 @@
 
 use super::{Contents, SHORT};
 use crate::postgres::PostgresError;
-use crate::postgres::sql::session::{refused, with_timeout};
+use crate::postgres::sql::session::with_timeout;
 use std::collections::BTreeMap;
 
 /// Every role, membership and setting: a name, and the statements that create it, give it its present form, and remove it. Whatever a
@@ -111,8 +111,7 @@ impl Contents {
             let quiet = "BEGIN; SET LOCAL log_statement = none; SET LOCAL log_min_error_statement = panic; \
                          SET LOCAL log_min_duration_statement = -1; SET LOCAL log_min_duration_sample = -1";
             for step in [quiet, &steps.join("; "), "COMMIT"] {
-                let done = live.client.batch_execute(step).await;
-                done.map_err(refused("take over the roles"))?;
+                live.client.run("take over the roles", step).await?;
             }
             Ok(())
         };

@@ -12,6 +12,7 @@
 
 use super::{Contents, SecondData};
 use crate::cluster::{Lsn, Timeline};
+use crate::postgres::wal::end::segment_name;
 use crate::postgres::{Postgres, PostgresError, files};
 use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -58,18 +59,8 @@ impl SecondData {
             ));
         }
         // The record of the checkpoint may reach into the next segment.
-        let (number, in_4_gb) = (
-            control.checkpoint.0 / control.segment,
-            (1 << 32) / control.segment,
-        );
-        let segments = [number, number + 1].map(|n| {
-            format!(
-                "pg_wal/{:08X}{:08X}{:08X}",
-                control.timeline.0,
-                n / in_4_gb,
-                n % in_4_gb
-            )
-        });
+        let segments = [control.checkpoint.0, control.checkpoint.0 + control.segment]
+            .map(|at| segment_name(control.timeline, at, control.segment));
         let is_needed = |path: &Path, meta: &Metadata| {
             let path = path.to_string_lossy();
             match path.split_once('/') {
@@ -80,7 +71,7 @@ impl SecondData {
                 Some(("pg_wal", name)) => {
                     meta.is_dir()
                         || name.ends_with(".history")
-                        || segments.iter().any(|segment| *segment == path)
+                        || segments.iter().any(|segment| segment == name)
                 }
                 Some((dir, _)) => dir != "pg_replslot",
             }

@@ -45,17 +45,11 @@ impl Session {
         timeout: Duration,
     ) -> Result<Vec<Vec<String>>, PostgresError> {
         let work = async {
-            let messages = match database {
-                Some(database) => {
-                    self.connections
-                        .connect_to(database)
-                        .await?
-                        .simple_query(sql)
-                        .await
-                }
-                None => self.connections.connect().await?.client.simple_query(sql).await,
+            let live = match database {
+                Some(database) => self.connections.connect_to(database).await?,
+                None => self.connections.connect().await?.client,
             };
-            let messages = messages.map_err(refused(what))?;
+            let messages = live.simple_query(sql).await.map_err(refused(what))?;
             let row = |message: &SimpleQueryMessage| match message {
                 SimpleQueryMessage::Row(row) => Some(
                     (0..row.len())
@@ -67,6 +61,20 @@ impl Session {
             Ok(messages.iter().filter_map(row).collect())
         };
         with_timeout(what, timeout, work).await
+    }
+
+    /// Runs statements in each of these databases in turn.
+    async fn run_in_each(
+        &self,
+        databases: &[Database],
+        what: &'static str,
+        sql: &str,
+        timeout: Duration,
+    ) -> Result<(), PostgresError> {
+        for (_, name) in databases {
+            self.run_sql(Some(name), what, sql, timeout).await?;
+        }
+        Ok(())
     }
 
     /// What its databases hold.
@@ -105,12 +113,8 @@ impl Contents {
              AND relispopulated ORDER BY c.oid LOOP \
              BEGIN EXECUTE 'REFRESH MATERIALIZED VIEW ' || view; \
              EXCEPTION WHEN OTHERS THEN RAISE WARNING '% is not refreshed: %', view, SQLERRM; END; END LOOP; END $d$";
-        for (_, name) in databases {
-            self.session
-                .run_sql(Some(name), "refresh its materialized views", SQL, LONG)
-                .await?;
-        }
-        Ok(())
+        let what = "refresh its materialized views";
+        self.session.run_in_each(databases, what, SQL, LONG).await
     }
 
     /// Collects statistics for the planner. A table that refuses is named in the log.
@@ -127,12 +131,7 @@ impl Contents {
             )
             .await?;
             for step in steps {
-                let work = async {
-                    connection
-                        .batch_execute(&step)
-                        .await
-                        .map_err(refused("analyze a table"))
-                };
+                let work = connection.run("analyze a table", &step);
                 match with_timeout("ANALYZE of a table", 24 * LONG, work).await {
                     Err(why) if !connection.is_closed() => tracing::warn!("database {name}: {step}: {why}"),
                     done => done?,
@@ -178,12 +177,8 @@ impl Contents {
              FOR part IN SELECT oid::regclass FROM pg_class WHERE relkind = 'r' AND oid >= 16384 AND {which} LOOP \
              EXECUTE format('TRUNCATE ONLY %s CASCADE', part); COMMIT; END LOOP; END $d$"
         );
-        for (_, name) in databases {
-            self.session
-                .run_sql(Some(name), "empty its tables", &sql, LONG)
-                .await?;
-        }
-        Ok(())
+        let what = "empty its tables";
+        self.session.run_in_each(databases, what, &sql, LONG).await
     }
 
     /// The values that a short query of one column finds in a database.

@@ -2,7 +2,8 @@
 
 use super::{Database, LONG, NAME, SHORT};
 use crate::cluster::{Incarnation, Lsn, MemberName};
-use crate::postgres::sql::session::{parse_lsn, refused, with_timeout};
+use crate::postgres::sql::conninfo::quoted;
+use crate::postgres::sql::session::{parse_lsn, with_timeout};
 use crate::postgres::{PostgresError, Session};
 use postgres_protocol::escape::escape_literal;
 use std::collections::{BTreeMap, HashSet};
@@ -16,6 +17,9 @@ const REFUSE: &str = concat!(include_str!("schema.sql"), include_str!("refuse.sq
 const ALLOW: &str = concat!(include_str!("schema.sql"), include_str!("allow.sql"));
 /// Names of the slots, for LIKE.
 const SLOTS: &str = "slot_name LIKE 'matriarch\\_upgrade\\_%'";
+
+/// The purpose of a statement, for error messages.
+const POSITION: &str = "report its WAL position";
 
 /// The positions of sequences: qualified name, last value, and whether that was given out.
 type Sequences = Vec<[String; 3]>;
@@ -48,6 +52,16 @@ impl Session {
 }
 
 impl Replication {
+    /// Runs statements that do not wait for others; see [`Session::run_sql`].
+    async fn rows(
+        &self,
+        database: Option<&str>,
+        what: &'static str,
+        sql: &str,
+    ) -> Result<Vec<Vec<String>>, PostgresError> {
+        self.session.run_sql(database, what, sql, SHORT).await
+    }
+
     /// Prepares the databases of the primary for a copy that follows by logical replication.
     pub async fn publish(&self, databases: &[Database]) -> Result<(), PostgresError> {
         // `is_published` looks at the last one only, which is therefore the first to begin and the last to end.
@@ -67,21 +81,16 @@ impl Replication {
     /// Whether an upgrade has left something in the database that this daemon uses; then it has in the others, too.
     pub async fn is_published(&self) -> Result<bool, PostgresError> {
         let sql = format!("SELECT FROM pg_publication WHERE pubname = '{NAME}'");
-        let rows = self
-            .session
-            .run_sql(None, "list its publications", &sql, SHORT)
-            .await?;
+        let rows = self.rows(None, "list its publications", &sql).await?;
         Ok(!rows.is_empty())
     }
 
     /// Ends the publication, and allows changes of the schema again.
     pub async fn unpublish(&self) -> Result<(), PostgresError> {
         self.drop_upgrade_slots().await?;
-        for (_, name) in self.session.contents().databases().await? {
-            let what = "end the upgrade in a database";
-            self.session.run_sql(Some(&name), what, ALLOW, 3 * SHORT).await?;
-        }
-        Ok(())
+        let databases = self.session.contents().databases().await?;
+        let what = "end the upgrade in a database";
+        self.session.run_in_each(&databases, what, ALLOW, 3 * SHORT).await
     }
 
     /// Creates a logical slot in every database. Returns the position from which all of them can stream: a copy that has replayed up
@@ -103,11 +112,7 @@ impl Replication {
     pub async fn upgrade_slots(&self) -> Result<usize, PostgresError> {
         let sql =
             format!("SELECT FROM pg_replication_slots WHERE {SLOTS} AND wal_status IS DISTINCT FROM 'lost'");
-        Ok(self
-            .session
-            .run_sql(None, "list its slots", &sql, SHORT)
-            .await?
-            .len())
+        Ok(self.rows(None, "list its slots", &sql).await?.len())
     }
 
     /// Drops the slots of a copy that follows no more.
@@ -125,16 +130,16 @@ impl Replication {
         let end = format!(
             "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE active AND {which}"
         );
-        let drop =
+        let remove =
             format!("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE {which}");
         let what = "drop the slots of the upgrade";
-        self.session.run_sql(None, what, &end, SHORT).await?;
+        self.rows(None, what, &end).await?;
         let mut attempts = 0;
         loop {
-            match self.session.run_sql(None, what, &drop, SHORT).await {
+            match self.rows(None, what, &remove).await {
                 // A stream that was ended holds its slot for a moment.
                 Err(_) if attempts < 20 => tokio::time::sleep(Duration::from_millis(100)).await,
-                done => return done.map(drop_rows),
+                done => return done.map(drop),
             }
             attempts += 1;
         }
@@ -147,19 +152,15 @@ impl Replication {
             "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots s WHERE NOT active AND NOT temporary AND NOT {SLOTS} \
              AND coalesce(to_jsonb(s)->>'synced', 'false') = 'false'"
         );
-        self.session
-            .run_sql(None, "drop slots that nobody uses", &sql, SHORT)
+        self.rows(None, "drop slots that nobody uses", &sql)
             .await
-            .map(drop_rows)
+            .map(drop)
     }
 
     /// Completes the present WAL segment.
     pub async fn finish_segment(&self) -> Result<(), PostgresError> {
         const SQL: &str = "SELECT pg_logical_emit_message(false, 'matriarch', ''); SELECT pg_switch_wal()";
-        self.session
-            .run_sql(None, "complete a WAL segment", SQL, SHORT)
-            .await
-            .map(drop_rows)
+        self.rows(None, "complete a WAL segment", SQL).await.map(drop)
     }
 
     /// Has this server follow another one by logical replication. `conninfo` connects to the other, without a database.
@@ -172,21 +173,11 @@ impl Replication {
         let what = "follow by logical replication";
         // Without it the tables' owners write, whom row-level security may refuse that.
         const OWNER: &str = "SELECT CASE WHEN current_setting('server_version_num')::int >= 160000 THEN ', run_as_owner = true' END";
-        let owner = self
-            .session
-            .run_sql(None, what, OWNER, SHORT)
-            .await?
-            .concat()
-            .concat();
+        let owner = self.rows(None, what, OWNER).await?.concat().concat();
         for (oid, name) in databases {
             // An attempt that was interrupted has come this far; a new subscription would forget what it has applied.
             let runs = format!("{} AND subenabled", subscription());
-            if !self
-                .session
-                .run_sql(Some(name), what, &runs, SHORT)
-                .await?
-                .is_empty()
-            {
+            if !self.rows(Some(name), what, &runs).await?.is_empty() {
                 continue;
             }
             self.unsubscribe(name).await?;
@@ -196,7 +187,7 @@ impl Replication {
                 "CREATE SUBSCRIPTION {NAME} CONNECTION {target} PUBLICATION {NAME} \
                  WITH (create_slot = false, slot_name = '{NAME}_{oid}', copy_data = {copies}, enabled = false{owner})"
             );
-            self.session.run_sql(Some(name), what, &create, SHORT).await?;
+            self.rows(Some(name), what, &create).await?;
             let begin = match from {
                 Begin::AtSlot | Begin::WithCopy => String::new(),
                 Begin::At(from) => format!(
@@ -205,7 +196,7 @@ impl Replication {
                 ),
             };
             let enable = format!("{begin}ALTER SUBSCRIPTION {NAME} ENABLE");
-            self.session.run_sql(Some(name), what, &enable, SHORT).await?;
+            self.rows(Some(name), what, &enable).await?;
         }
         Ok(())
     }
@@ -213,10 +204,7 @@ impl Replication {
     /// How many databases have a subscription, and in how many it is enabled.
     pub async fn subscriptions(&self) -> Result<(usize, usize), PostgresError> {
         let sql = format!("SELECT subenabled FROM pg_subscription WHERE subname = '{NAME}'");
-        let rows = self
-            .session
-            .run_sql(None, "list its subscriptions", &sql, SHORT)
-            .await?;
+        let rows = self.rows(None, "list its subscriptions", &sql).await?;
         let enabled = rows.iter().flatten().filter(|enabled| *enabled == "t");
         Ok((rows.len(), enabled.count()))
     }
@@ -240,33 +228,24 @@ impl Replication {
     pub async fn enable_subscriptions(&self, databases: &[Database], on: bool) -> Result<(), PostgresError> {
         let word = if on { "ENABLE" } else { "DISABLE" };
         let sql = format!("ALTER SUBSCRIPTION {NAME} {word}");
-        for (_, name) in databases {
-            let what = "pause logical replication, or go on with it";
-            self.session.run_sql(Some(name), what, &sql, SHORT).await?;
-        }
-        Ok(())
+        let what = "pause logical replication, or go on with it";
+        self.session.run_in_each(databases, what, &sql, SHORT).await
     }
 
     async fn unsubscribe(&self, database: &str) -> Result<(), PostgresError> {
         // Not in one transaction, and without a word to the other server, which may be gone.
         let what = "end logical replication";
         let exists = subscription();
-        if self
-            .session
-            .run_sql(Some(database), what, &exists, SHORT)
-            .await?
-            .is_empty()
-        {
+        if self.rows(Some(database), what, &exists).await?.is_empty() {
             return Ok(());
         }
         for step in ["DISABLE", "SET (slot_name = NONE)"] {
             let sql = format!("ALTER SUBSCRIPTION {NAME} {step}");
-            self.session.run_sql(Some(database), what, &sql, SHORT).await?;
+            self.rows(Some(database), what, &sql).await?;
         }
-        self.session
-            .run_sql(Some(database), what, &format!("DROP SUBSCRIPTION {NAME}"), SHORT)
+        self.rows(Some(database), what, &format!("DROP SUBSCRIPTION {NAME}"))
             .await
-            .map(drop_rows)
+            .map(drop)
     }
 
     /// Ends all subscriptions of the upgrade.
@@ -283,10 +262,7 @@ impl Replication {
             "SELECT max(pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn))::bigint FROM pg_replication_slots \
              WHERE {SLOTS} HAVING bool_and(active)"
         );
-        let rows = self
-            .session
-            .run_sql(None, "say how far the copy is", &sql, SHORT)
-            .await?;
+        let rows = self.rows(None, "say how far the copy is", &sql).await?;
         let lag = rows.first().and_then(|row| row.first()?.parse::<i64>().ok());
         Ok(lag.map(|lag| u64::try_from(lag).unwrap_or(0)))
     }
@@ -295,7 +271,7 @@ impl Replication {
     pub async fn end_clients(&self) -> Result<u64, PostgresError> {
         const SQL: &str = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity \
              WHERE backend_type IN ('client backend', 'autovacuum worker') AND application_name NOT LIKE 'matriarch%'";
-        let rows = self.session.run_sql(None, "end its sessions", SQL, SHORT).await?;
+        let rows = self.rows(None, "end its sessions", SQL).await?;
         Ok(rows
             .first()
             .and_then(|row| row.first()?.parse().ok())
@@ -305,27 +281,22 @@ impl Replication {
     /// Waits until the copy has confirmed all that the local server has written by now; returns that position.
     pub async fn await_copy(&self, timeout: Duration) -> Result<Lsn, PostgresError> {
         let work = async {
-            let live = self.session.connections.connect().await?;
+            let live = self.session.connections.connect().await?.client;
             // An asynchronous commit may not be written yet: one that is flushed now brings it along.
             let flush = "SET synchronous_commit = local; SET default_transaction_read_only = off; \
                          SELECT pg_logical_emit_message(true, 'matriarch', '')";
-            let flushed = live.client.batch_execute(flush).await;
-            flushed.map_err(refused("write its log to the end"))?;
-            let end = live.text("SELECT pg_current_wal_lsn()::text").await;
-            let end = end.map_err(refused("say where its log ends"))?;
+            live.run("flush its WAL", flush).await?;
+            let end: String = live
+                .value(POSITION, "SELECT pg_current_wal_lsn()::text", &[])
+                .await?;
             let sql = format!(
-                "SELECT coalesce(bool_and(active AND confirmed_flush_lsn >= '{end}'), false)::text FROM pg_replication_slots \
+                "SELECT coalesce(bool_and(active AND confirmed_flush_lsn >= '{end}'), false) FROM pg_replication_slots \
                  WHERE {SLOTS}"
             );
-            while live
-                .text(&sql)
-                .await
-                .map_err(refused("say how far the copy is"))?
-                != "true"
-            {
+            while !live.value::<bool>("say how far the copy is", &sql, &[]).await? {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
-            parse_lsn("report its WAL position", &end)
+            parse_lsn(POSITION, &end)
         };
         with_timeout("the copy's confirmation of the last rows", timeout, work).await
     }
@@ -343,18 +314,17 @@ impl Replication {
             .collect::<Vec<_>>()
             .join(", ");
         let work = async {
-            let live = self.session.connections.connect().await?;
-            let end = live.text("SELECT pg_current_wal_flush_lsn()::text").await;
-            let end = end.map_err(refused("say where its log ends"))?;
+            let live = self.session.connections.connect().await?.client;
+            let end: String = live
+                .value(POSITION, "SELECT pg_current_wal_flush_lsn()::text", &[])
+                .await?;
             let sql = format!(
-                "SELECT (count(DISTINCT application_name) >= {count})::text FROM pg_stat_replication WHERE state = 'streaming' AND flush_lsn >= '{end}' \
+                "SELECT count(DISTINCT application_name) >= {count} FROM pg_stat_replication WHERE state = 'streaming' AND flush_lsn >= '{end}' \
                  AND application_name = ANY (ARRAY[{names}]::text[])"
             );
-            while live
-                .text(&sql)
-                .await
-                .map_err(refused("say how far its standbys are"))?
-                != "true"
+            while !live
+                .value::<bool>("say how far its standbys are", &sql, &[])
+                .await?
             {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
@@ -371,7 +341,7 @@ impl Replication {
         let what = "show its sequences";
         let mut found = BTreeMap::new();
         for (_, name) in databases {
-            let rows = self.session.run_sql(Some(name), what, SQL, SHORT).await?;
+            let rows = self.rows(Some(name), what, SQL).await?;
             let whole = |row: Vec<String>| <[String; 3]>::try_from(row).ok();
             let (mut known, fresh): (Sequences, Sequences) = rows
                 .into_iter()
@@ -386,7 +356,7 @@ impl Replication {
                     )
                 };
                 let sql = part.iter().map(each).collect::<Vec<_>>().join("; ");
-                let rows = self.session.run_sql(Some(name), what, &sql, SHORT).await?;
+                let rows = self.rows(Some(name), what, &sql).await?;
                 known.extend(rows.into_iter().filter_map(whole));
             }
             found.insert(name.clone(), known);
@@ -414,9 +384,7 @@ impl Replication {
             let sql = format!(
                 "SELECT count(setval(name::regclass, value::bigint, called::bool)) FROM (VALUES {values}) AS s (name, value, called)"
             );
-            self.session
-                .run_sql(Some(database), "set its sequences", &sql, SHORT)
-                .await?;
+            self.rows(Some(database), "set its sequences", &sql).await?;
         }
         Ok(())
     }
@@ -428,11 +396,4 @@ fn subscription() -> String {
         "SELECT FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid \
          WHERE d.datname = current_database() AND s.subname = '{NAME}'"
     )
-}
-
-fn drop_rows(_: Vec<Vec<String>>) {}
-
-/// A value in a connection string.
-pub(super) fn quoted(value: &str) -> String {
-    format!("'{}'", value.replace('\\', "\\\\").replace('\'', "\\'"))
 }

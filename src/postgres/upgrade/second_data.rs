@@ -1,12 +1,12 @@
 //! The files of a second server: made by pg_upgrade, exchanged with the first one's, removed.
 
-use super::replication::quoted;
 use super::{Contents, SHORT};
 use crate::clock;
 use crate::cluster::Lsn;
 use crate::postgres::datadir::contents::set_standby_signal;
 use crate::postgres::run::Program;
 use crate::postgres::server::shared_memory;
+use crate::postgres::sql::conninfo::quoted;
 use crate::postgres::sql::routes;
 use crate::postgres::{Postgres, PostgresError, binaries, files};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
@@ -116,13 +116,12 @@ impl SecondData {
         mut progress: impl FnMut(&str) + Send,
     ) -> Result<(), PostgresError> {
         let (setup, owner) = (self.postgres.setup(), self.postgres.owner());
-        let place =
-            std::env::temp_dir().join(format!("matriarch-{}-{}", std::process::id(), clock::boot_ns()));
-        files::make_private_dir(&place, owner)?;
-        let _scratch = Scratch(place.clone());
+        let scratch = files::Temporary::new();
+        let place = &scratch.0;
+        files::make_private_dir(place, owner)?;
         let jobs = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(8));
         let program = Program::new("pg_upgrade", UPGRADE)
-            .within(&place)
+            .within(place)
             .arg("--link")
             .arg(format!("--jobs={jobs}"))
             .arg(format!("--username={}", setup.superuser.username))
@@ -135,15 +134,14 @@ impl SecondData {
             .arg("--new-datadir")
             .arg(self.postgres.data_dir())
             .arg("--socketdir")
-            .arg(&place)
+            .arg(place)
             .args(options.iter().cloned());
         let mut last = Vec::new();
         let look = |line: &str| {
             progress(line);
             last.push(line.trim().to_owned());
         };
-        let finished = self.postgres.programs().watch(program, look, |_| ()).await;
-        let finished = finished?;
+        let finished = self.postgres.programs().watch(program, look, |_| ()).await?;
         if !finished.success {
             // Its words begin with the step that has failed.
             let failed = last
@@ -186,9 +184,7 @@ impl SecondData {
 
     /// The commits in the log of the stopped server after this position, one line each.
     pub async fn commits_after(&self, from: Lsn) -> Result<Vec<String>, PostgresError> {
-        let data = self.postgres.data();
-        let control = tokio::task::spawn_blocking(move || data.control()).await;
-        let control = control.map_err(|why| Program::failed("pg_waldump", why.to_string()))??;
+        let control = self.postgres.control().await?;
         let program = Program::new("pg_waldump", Duration::from_secs(10))
             .arg("--path")
             .arg(self.postgres.data_dir().join("pg_wal"))
@@ -284,14 +280,5 @@ impl SecondData {
             files::remove(&dir.join(name))?;
         }
         files::remove_tree(&dir).map(|()| false)
-    }
-}
-
-/// The working directory of pg_upgrade; removed when dropped.
-struct Scratch(PathBuf);
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = files::remove_tree(&self.0);
     }
 }

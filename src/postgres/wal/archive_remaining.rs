@@ -3,7 +3,7 @@
 //! The new primary archives what a crashed server has left, but only as far as some member has retained it. pg_rewind, a clone
 //! and the restartpoints of a standby remove these segments here, so this is the last chance for the rest.
 
-use super::archiver::HOLD;
+use super::archiver::{HOLD, expand};
 use crate::cluster::{Lsn, Timeline, WalFile};
 use crate::postgres::{Postgres, PostgresError, Wal, files};
 use std::time::Duration;
@@ -45,10 +45,7 @@ impl Wal {
         let Some((command, names)) = self.postgres.blocking(pending_files).await? else {
             return Ok(());
         };
-        let control = self
-            .postgres
-            .blocking(|postgres| postgres.data().control())
-            .await?;
+        let control = self.postgres.control().await?;
         let (dir, status) = (self.postgres.data_dir(), self.dir().join("archive_status"));
         for name in names {
             let file = WalFile::parse(&name, control.segment);
@@ -94,21 +91,7 @@ fn pending_files(postgres: &Postgres) -> Result<Option<(String, Vec<String>)>, P
 
 /// The archive command for one segment, with `%p`, `%f` and `%%` replaced.
 fn expand_placeholders(command: &str, name: &str) -> String {
-    let mut line = String::with_capacity(command.len() + name.len());
-    let mut rest = command.chars();
-    while let Some(c) = rest.next() {
-        match (c, rest.clone().next()) {
-            ('%', Some('p')) => line.push_str(&format!("pg_wal/{name}")),
-            ('%', Some('f')) => line.push_str(name),
-            ('%', Some('%')) => line.push('%'),
-            (other, _) => {
-                line.push(other);
-                continue;
-            }
-        }
-        rest.next();
-    }
-    line
+    expand(command, &[("%p", &format!("pg_wal/{name}")), ("%f", name)])
 }
 
 #[cfg(test)]

@@ -171,15 +171,8 @@ impl Archiver {
     /// # Errors
     /// The server does not answer.
     pub async fn switch_segment(&self) -> Result<(), PostgresError> {
-        let work = async {
-            let live = self.session.connections.connect().await?;
-            let switched = live
-                .client
-                .batch_execute("SELECT pg_catalog.pg_switch_wal()")
-                .await;
-            switched.map_err(refused("switch to a new WAL segment"))
-        };
-        with_timeout("a switch to a new WAL segment", STATEMENT_TIMEOUT, work).await
+        let (what, sql) = ("switch to a new WAL segment", "SELECT pg_catalog.pg_switch_wal()");
+        self.session.connections.rows(what, sql, &[]).await.map(drop)
     }
 
     /// Prepares a standby that has a `restore_command` for its promotion: closes the restore gate, and puts the archiver on hold
@@ -273,9 +266,8 @@ impl Archiver {
             }
             let read = async {
                 let live = connect_to_member(self.postgres.setup(), peer).await?;
-                let row = live.client.query_one(READ, &[&path, &size.cast_signed()]).await;
-                row.and_then(|row| row.try_get::<_, Option<Vec<u8>>>(0))
-                    .map_err(refused("read a WAL file"))
+                live.value::<Option<Vec<u8>>>("read a WAL file", READ, &[&path, &size.cast_signed()])
+                    .await
             };
             match with_timeout("the copy of a WAL file", FETCH_TIMEOUT.1, read).await {
                 Ok(Some(bytes)) if is_whole(file, &bytes, size) => {
@@ -314,7 +306,10 @@ impl Store for Archiver {
             files::make_dir_as_owner(&scratch, 0o700)
         };
         self.postgres.blocking(empty).await?;
-        let line = expand(&self.restore_command, &name);
+        // `%r` names the oldest possible segment, so that the command cleans up nothing.
+        let (path, oldest) = (format!("{SCRATCH}/RECOVERYXLOG"), "0".repeat(24));
+        let placeholders = [("%p", path.as_str()), ("%f", &name), ("%r", &oldest)];
+        let line = expand(&self.restore_command, &placeholders);
         let script = r#"cd "$1" && eval "$2" >/dev/null 2>&1"#;
         let args = ["-c", script, "restore", &dir.to_string_lossy(), &line].map(str::to_owned);
         let timeout = match file {
@@ -385,18 +380,6 @@ impl Store for Archiver {
 }
 
 impl Postgres {
-    /// Runs file operations on a thread that may block.
-    pub(super) async fn blocking<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Self) -> Result<T, PostgresError> + Send + 'static,
-    ) -> Result<T, PostgresError> {
-        let postgres = self.clone();
-        let done = tokio::task::spawn_blocking(move || work(&postgres)).await;
-        done.map_err(|why| {
-            PostgresError::file("access the directory", self.data_dir())(io::Error::other(why))
-        })?
-    }
-
     fn status_dir(&self) -> PathBuf {
         self.wal().dir().join("archive_status")
     }
@@ -533,12 +516,9 @@ fn compare(fetched: &Path, local: &Path) -> io::Result<Lookup> {
     }
 }
 
-/// `restore_command` for one file. `%r` names the oldest possible segment, so that the command cleans up nothing.
-fn expand(command: &str, name: &str) -> String {
-    let expand = |part: &str| {
-        part.replace("%p", &format!("{SCRATCH}/RECOVERYXLOG"))
-            .replace("%f", name)
-            .replace("%r", &"0".repeat(24))
-    };
+/// Replaces the placeholders and `%%` in an `archive_command` or a `restore_command`.
+pub(super) fn expand(command: &str, placeholders: &[(&str, &str)]) -> String {
+    let replace = |part: String, (name, value): &(&str, &str)| part.replace(name, value);
+    let expand = |part: &str| placeholders.iter().fold(part.to_owned(), replace);
     command.split("%%").map(expand).collect::<Vec<_>>().join("%")
 }

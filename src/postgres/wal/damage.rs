@@ -62,8 +62,7 @@ impl Wal {
     /// its checkpoint. This must be known before the start: a server that ends its recovery early writes other records there, and
     /// its standbys overwrite theirs with them.
     pub async fn verify_recoverable(&self, end: WalEnd) -> Result<(), MissingWal> {
-        let data = self.postgres.data();
-        if let Ok(Ok(control)) = tokio::task::spawn_blocking(move || data.control()).await
+        if let Ok(control) = self.postgres.control().await
             && control.timeline == end.timeline
             && control.redo < end.lsn
         {
@@ -99,8 +98,7 @@ impl Wal {
             // Flushed WAL that cannot be read is damaged too.
             Ok(!is_incomplete(&control, end.lsn, received, word).unwrap_or(false))
         };
-        let failed = |why| PostgresError::file("read the WAL", &self.dir())(io::Error::other(why));
-        tokio::task::spawn_blocking(read).await.map_err(failed)?
+        files::run_blocking(read).await
     }
 
     /// Whether every record that lies wholly in a complete segment is valid. The segment begins at `start`, and its file is in `dir`.
@@ -110,10 +108,7 @@ impl Wal {
         timeline: Timeline,
         start: Lsn,
     ) -> Result<bool, PostgresError> {
-        let control = self
-            .postgres
-            .blocking(|postgres| postgres.data().control())
-            .await?;
+        let control = self.postgres.control().await?;
         let range = start.0..start.0 + control.segment;
         let program = waldump(&dir, timeline, range, control.segment, true);
         let finished = self.postgres.programs().watch(program, |_| (), |_| ()).await?;

@@ -85,9 +85,8 @@ impl DiscardedWal {
 
     /// Copies the WAL of the stopped server that is not part of `history`; `None` if there is none.
     pub async fn keep(&self, history: &ClusterHistory) -> Result<Option<KeptWal>, PostgresError> {
-        let (wal, data) = (self.postgres.wal(), self.postgres.data());
-        let inspected = self.blocking(move || data.inspect()).await?;
-        let DataDir::Present(control) = inspected else {
+        let wal = self.postgres.wal();
+        let DataDir::Present(control) = self.postgres.inspect().await? else {
             return Ok(None);
         };
         let Some(end) = wal.end(None).await? else {
@@ -116,7 +115,7 @@ impl DiscardedWal {
             return Ok(None);
         }
         let (this, discarded) = (self.clone(), names.len());
-        let (dir, kept) = self.blocking(move || this.copy(end, &names, size)).await?;
+        let (dir, kept) = files::run_blocking(move || this.copy(end, &names, size)).await?;
         Ok(Some(KeptWal {
             dir,
             departure,
@@ -174,16 +173,6 @@ impl DiscardedWal {
     fn stores(&self) -> [Store; 2] {
         let beside = files::with_suffix(&self.postgres.setup().real_data_dir(), &format!(".{NAME}"));
         [(beside, true), (self.daemon_dir.join(NAME), false)].map(|(dir, is_owners)| Store { dir, is_owners })
-    }
-
-    async fn blocking<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> Result<T, PostgresError> + Send + 'static,
-    ) -> Result<T, PostgresError> {
-        let failed = |why| {
-            PostgresError::file("keep the discarded WAL", self.postgres.data_dir())(io::Error::other(why))
-        };
-        tokio::task::spawn_blocking(work).await.map_err(failed)?
     }
 }
 

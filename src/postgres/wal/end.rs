@@ -3,7 +3,7 @@
 //! The position follows the convention of `pg_current_wal_flush_lsn`: an end at a page boundary lies before the next page's
 //! header, so that the position of a standby that received everything does not compare as lower.
 
-use crate::cluster::{Lsn, Timeline, WalEnd};
+use crate::cluster::{Lsn, Timeline, WalEnd, WalFile};
 use crate::postgres::datadir::control::Control;
 use crate::postgres::run::Program;
 use crate::postgres::{DataDir, Postgres, PostgresError, files};
@@ -100,12 +100,8 @@ impl Wal {
 
     /// The end of the last complete record, with the position where recovery would begin.
     pub async fn left_log(&self, hint: Option<Lsn>) -> Result<Option<WalOnDisk>, PostgresError> {
-        let data = self.postgres.data();
-        let inspected = tokio::task::spawn_blocking(move || data.inspect()).await;
-        let control = match inspected {
-            Ok(Ok(DataDir::Present(control))) => control,
-            Ok(Ok(_)) | Err(_) => return Ok(None),
-            Ok(Err(why)) => return Err(why),
+        let DataDir::Present(control) = self.postgres.inspect().await? else {
+            return Ok(None);
         };
         let segments = self.segments(control.segment)?;
         let mut known: BTreeSet<Timeline> = segments.iter().map(|(timeline, _)| *timeline).collect();
@@ -242,21 +238,15 @@ pub(super) fn header_size(at: u64, control: &Control) -> u64 {
 
 /// The name of the segment file that contains a position.
 pub(super) fn segment_name(timeline: Timeline, at: u64, segment: u64) -> String {
-    let (high, low) = (at >> 32, (at & 0xffff_ffff) / segment.max(1));
-    format!("{:08X}{high:08X}{low:08X}", timeline.0)
+    WalFile::Segment(timeline, Lsn(at)).name(segment)
 }
 
 /// Parses the timeline and the start position from the name of a segment file.
 pub(super) fn segment_of(name: &str, segment: u64) -> Option<(Timeline, u64)> {
-    if name.len() != 24 {
-        return None;
+    match WalFile::parse(name, segment)? {
+        WalFile::Segment(timeline, start) => Some((timeline, start.0)),
+        _ => None,
     }
-    let part = |range: std::ops::Range<usize>| u32::from_str_radix(name.get(range)?, 16).ok();
-    let (timeline, high, low) = (part(0..8)?, part(8..16)?, part(16..24)?);
-    Some((
-        Timeline(timeline),
-        (u64::from(high) << 32) + u64::from(low) * segment,
-    ))
 }
 
 /// The range that can be read from segments without a gap: it starts at `from`, or at the timeline's first segment after it.

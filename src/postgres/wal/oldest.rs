@@ -1,5 +1,6 @@
 //! Finds the oldest WAL in pg_wal; a standby that needs an older segment must get it from an archive.
 
+use super::end::segment_of;
 use crate::cluster::Lsn;
 use crate::postgres::Wal;
 
@@ -16,17 +17,10 @@ impl Wal {
     }
 }
 
-/// Parses `TTTTTTTTXXXXXXXXYYYYYYYY`: the timeline, and the segment number in two parts.
+/// The position at which a segment file begins; `None` for other files, and for a segment that is still being created.
 fn segment_start(name: &str, size: u64) -> Option<Lsn> {
-    if name.len() != 24 || !name.bytes().all(|byte| byte.is_ascii_hexdigit()) || !size.is_power_of_two() {
-        return None;
-    }
-    let part = |range| u64::from_str_radix(name.get(range)?, 16).ok();
-    let (high, low) = (part(8..16)?, part(16..24)?);
-    let start = low
-        .checked_mul(size)
-        .filter(|start| *start <= u64::from(u32::MAX))?;
-    Some(Lsn((high << 32) + start))
+    let (_, start) = segment_of(name, size).filter(|_| size.is_power_of_two())?;
+    Some(Lsn(start))
 }
 
 #[cfg(test)]
