@@ -1,5 +1,6 @@
 //! The crate's only unsafe code: system calls that have no safe wrapper, each with its proof.
 
+use nix::errno::{Errno, ErrnoSentinel};
 use nix::sys::signal::Signal;
 use std::ffi::CStr;
 use std::io;
@@ -94,11 +95,21 @@ pub enum Fork {
     Parent(i32),
 }
 
+/// The result of a system call that returns -1 and sets `errno` on failure.
+fn checked(code: impl ErrnoSentinel + PartialEq) -> io::Result<()> {
+    Ok(Errno::result(code).map(drop)?)
+}
+
+fn require_single_thread() -> io::Result<()> {
+    match std::fs::read_dir("/proc/self/task")?.count() {
+        1 => Ok(()),
+        _ => Err(io::Error::other("a process with several threads must not fork")),
+    }
+}
+
 /// Forks a process that has one thread only; refused otherwise.
 pub fn fork_single_threaded() -> io::Result<Fork> {
-    if std::fs::read_dir("/proc/self/task")?.count() != 1 {
-        return Err(io::Error::other("a process with several threads must not fork"));
-    }
+    require_single_thread()?;
     // SAFETY: with one thread no lock can be held by a thread that does not exist in the child.
     match unsafe { libc::fork() } {
         -1 => Err(io::Error::last_os_error()),
@@ -110,9 +121,7 @@ pub fn fork_single_threaded() -> io::Result<Fork> {
 /// Forks a process that is no child of this one but of this one's parent: its end is nobody's business here. For a
 /// process with one thread only, as [`fork_single_threaded`]; the child does nothing but execute.
 pub fn fork_sibling() -> io::Result<Fork> {
-    if std::fs::read_dir("/proc/self/task")?.count() != 1 {
-        return Err(io::Error::other("a process with several threads must not fork"));
-    }
+    require_single_thread()?;
     let flags = libc::c_long::from(libc::CLONE_PARENT | libc::SIGCHLD);
     // SAFETY: without CLONE_VM and with no stack given this is fork(2), the memory is copied; with one thread no lock
     // can be held by a thread that does not exist in the child.
@@ -133,15 +142,15 @@ pub fn watchdog_timeout(device: BorrowedFd<'_>) -> nix::Result<u32> {
     let mut seconds = 0;
     // SAFETY: WDIOC_GETTIMEOUT writes one int, for which there is room.
     unsafe { watchdog_calls::get_timeout(device.as_raw_fd(), &mut seconds) }?;
-    u32::try_from(seconds).map_err(|_| nix::errno::Errno::EINVAL)
+    u32::try_from(seconds).map_err(|_| Errno::EINVAL)
 }
 
 /// Sets that; answers what the device made of it.
 pub fn set_watchdog_timeout(device: BorrowedFd<'_>, seconds: u32) -> nix::Result<u32> {
-    let mut seconds = i32::try_from(seconds).map_err(|_| nix::errno::Errno::EINVAL)?;
+    let mut seconds = i32::try_from(seconds).map_err(|_| Errno::EINVAL)?;
     // SAFETY: WDIOC_SETTIMEOUT reads and writes one int.
     unsafe { watchdog_calls::set_timeout(device.as_raw_fd(), &mut seconds) }?;
-    u32::try_from(seconds).map_err(|_| nix::errno::Errno::EINVAL)
+    u32::try_from(seconds).map_err(|_| Errno::EINVAL)
 }
 
 /// Ends this process at once: no destructor, no buffer.
@@ -246,9 +255,7 @@ pub fn file_id(dir: BorrowedFd<'_>, path: &CStr) -> io::Result<FileId> {
             answer.as_mut_ptr(),
         )
     };
-    if code != 0 {
-        return Err(io::Error::last_os_error());
-    }
+    checked(code)?;
     // SAFETY: statx is plain numbers, zeroed before and filled in by the kernel.
     let found = unsafe { answer.assume_init() };
     Ok(FileId {
@@ -341,11 +348,7 @@ pub fn as_file_user<T>(uid: u32, gid: u32, act: impl FnOnce() -> T) -> T {
 pub fn lock_memory() -> io::Result<()> {
     // SAFETY: takes flags only.
     let code = unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_ONFAULT) };
-    if code == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    checked(code)
 }
 
 /// Runs this thread before every ordinary process; what it starts is ordinary again. Of several such threads a higher
@@ -372,11 +375,7 @@ fn real_time_thread(thread: libc::pid_t, priority: i32) -> io::Result<()> {
         param.sched_priority = priority;
         libc::sched_setscheduler(thread, libc::SCHED_RR | libc::SCHED_RESET_ON_FORK, &param)
     };
-    if code == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    checked(code)
 }
 
 /// Runs every thread of this process whose name begins so before ordinary processes. For threads of libraries, which offer no
@@ -438,11 +437,7 @@ pub fn hurry() -> io::Result<()> {
             failed => failed,
         }
     };
-    if code == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
+    checked(code)
 }
 
 /// Gives this session as much of the processors as `nice -n -10` gives a process: where the kernel groups processes by
@@ -546,9 +541,5 @@ pub fn send_frame(interface: u32, frame: &[u8]) -> io::Result<()> {
             size_of::<libc::sockaddr_ll>() as libc::socklen_t,
         )
     };
-    if sent < 0 {
-        Err(io::Error::last_os_error())
-    } else {
-        Ok(())
-    }
+    checked(sent)
 }

@@ -2,6 +2,7 @@
 
 use crate::node::matriarch_binary;
 use crate::processes;
+use matriarch::config::MoveSessions;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
@@ -103,7 +104,8 @@ impl LoneProxy {
 
     fn instruct(&mut self, orders: &Orders) {
         let Orders { at, port, .. } = orders;
-        let asker = json!({"username": "postgres", "database": "postgres", "sslmode": "disable"});
+        let asker =
+            json!({"username": "postgres", "superuser": "", "database": "postgres", "sslmode": "disable"});
         let certificate = orders.certificate.as_ref();
         let certificate =
             certificate.map(|(file, key)| json!({"certfile": file, "keyfile": key, "password": null}));
@@ -111,7 +113,8 @@ impl LoneProxy {
             "rw": format!("{at}:{port}"), "ro": format!("{at}:{}", port + 1), "hold_ms": 10_000,
             "handshake_ms": orders.handshake_ms, "most": 100_000, "most_of_one": 0,
             "proxy_protocol": false, "ro_on_primary": true, "asker": orders.is_movable.then_some(asker),
-            "certificate": certificate,
+            "certificate": certificate, "balancers": [], "logins": 0, "allow_superusers": false,
+            "allow_replication": false, "ignores_server_name": false, "move_sessions": MoveSessions::default(),
         }});
         for (name, value) in orders.options.as_object().into_iter().flatten() {
             terms["terms"][name] = value.clone();
@@ -131,7 +134,7 @@ impl LoneProxy {
         let until = matriarch::clock::boot_ns() / 1_000_000 + FOR_EVER_MS;
         self.order(&json!({"lease": {"epoch": epoch, "until": until}}));
         let all: Vec<_> = primary.iter().collect();
-        self.order(&json!({"routes": {"epoch": epoch, "rw": primary, "next": next, "ro": [], "all": all}}));
+        self.order(&json!({"routes": {"epoch": epoch, "rw": primary, "next": next, "ro": [], "all": all, "peers": []}}));
     }
 
     /// One of its counters, half a second old at most; zero before it was ever told.

@@ -1,7 +1,7 @@
 //! The guard's side of the connection with the daemon; one daemon is connected at a time.
 
-use super::wire::{Answer, Event, Greeting, LINE_LIMIT, PROTOCOL, Request, StateMessage};
-use crate::helper::ControlSocket;
+use super::wire::{Answer, Event, Greeting, PROTOCOL, Refusal, Request, StateMessage};
+use crate::helper::{ControlSocket, LINE_LIMIT};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -83,7 +83,7 @@ impl DaemonConnection {
     }
 
     /// Answers a request, with the next state that is sent.
-    pub(super) fn answer(&mut self, id: u64, result: Result<i32, String>) {
+    pub(super) fn answer(&mut self, id: u64, result: Result<i32, Refusal>) {
         self.answers.push(Answer { id, result });
     }
 

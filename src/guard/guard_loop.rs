@@ -8,7 +8,7 @@ use super::page::Page;
 use super::process::say;
 use super::process_group::{ProcessGroup, ROUND_MS};
 use super::watchdog::Watchdog;
-use super::wire::{LEVEL, Launch, RequestKind, StateMessage};
+use super::wire::{Launch, Refusal, RequestKind, StateMessage};
 use crate::clock;
 use crate::cluster::{Epoch, Moment};
 use crate::decide::lease::is_endless;
@@ -200,7 +200,7 @@ impl GuardLoop {
             return;
         };
         if fenced.is_some() {
-            self.answer(id, Err("the lease ended before the start".to_owned()));
+            self.answer(id, Err(Refusal::LeaseEnded));
             return;
         }
         if let Err(refusal) = self.is_leased(&plan) {
@@ -210,7 +210,7 @@ impl GuardLoop {
         let exits_before = (self.processes.exits, self.processes.last_exit);
         match self.processes.start(&plan, &self.inherited) {
             Ok(launched) => {
-                let program = plan.program.display().to_string();
+                let program = plan.spec.program.display().to_string();
                 self.launching = Some(PendingStart {
                     id,
                     launched,
@@ -234,7 +234,7 @@ impl GuardLoop {
             Some(failure) => {
                 let (exits, last_exit) = launching.exits_before;
                 self.processes.forget_child(pid, exits, last_exit, clock::now());
-                Err(failure)
+                Err(Refusal::Failed(failure))
             }
             None => Ok(pid),
         };
@@ -290,7 +290,7 @@ impl GuardLoop {
             }
             RequestKind::Adopt(adoption) => {
                 if self.waiting_start.is_some() || self.launching.is_some() || self.lease.fencing.is_some() {
-                    Err("a start or a fence is under way".to_owned())
+                    Err(Refusal::Busy)
                 } else {
                     let adopted = self.processes.adopt(adoption.pid, &adoption.data_dir);
                     adopted.map(|()| adoption.pid)
@@ -319,51 +319,47 @@ impl GuardLoop {
             },
             RequestKind::Quit => {
                 self.exiting = self.processes.idle() && self.lease.armed.is_none();
-                if self.exiting {
-                    Ok(0)
-                } else {
-                    Err("PostgreSQL runs or a lease is armed".to_owned())
-                }
+                if self.exiting { Ok(0) } else { Err(Refusal::InUse) }
             }
         };
         self.answer(id, result);
     }
 
     /// Stops controlling PostgreSQL. While the cluster is paused there is no failover, so nothing has to be killed in time.
-    fn release(&mut self, now: Moment) -> Result<(), String> {
+    fn release(&mut self, now: Moment) -> Result<(), Refusal> {
         let deadline = self.lease.armed.map(|(_, deadline)| deadline);
         let bound = deadline.is_some_and(|deadline| !is_endless(deadline, now));
         if bound || self.lease.fencing.is_some() || self.processes.sweeping() {
-            return Err("a lease, or the end of PostgreSQL, is under way".to_owned());
+            return Err(if bound { Refusal::InUse } else { Refusal::Busy });
         }
         self.processes.released = true;
         self.processes.release();
         Ok(())
     }
 
-    fn may_start(&mut self, plan: &Launch) -> Result<(), String> {
+    fn may_start(&mut self, plan: &Launch) -> Result<(), Refusal> {
         if let Some(pid) = self.processes.postmaster {
-            return Err(format!("postmaster {pid} runs already"));
+            return Err(Refusal::Running(pid));
         }
         if self.waiting_start.is_some() || self.lease.fencing.is_some() {
-            return Err("another start or a fence is under way".to_owned());
+            return Err(Refusal::Busy);
         }
         self.is_leased(plan)?;
-        self.processes.lock_data_dir(Some(&plan.data_dir))
+        self.processes.lock_data_dir(Some(&plan.spec.data_dir))
     }
 
     /// A primary may start only with an armed deadline; without one it would never be fenced.
-    fn is_leased(&self, plan: &Launch) -> Result<(), String> {
-        match plan.epoch {
+    fn is_leased(&self, plan: &Launch) -> Result<(), Refusal> {
+        match plan.spec.epoch {
             Some(epoch) if self.lease.armed.is_none_or(|(armed, _)| armed != epoch) => {
-                Err(format!("the deadline of epoch {epoch} does not stand"))
+                Err(Refusal::NotArmed(epoch))
             }
-            Some(_) => self.watchdog.refusal().map_or(Ok(()), Err),
+            Some(_) => self.watchdog.refusal().map(Refusal::Failed).map_or(Ok(()), Err),
             None => Ok(()),
         }
     }
 
-    fn answer(&mut self, id: u64, result: Result<i32, String>) {
+    fn answer(&mut self, id: u64, result: Result<i32, Refusal>) {
         if let Some(daemon) = &mut self.daemon {
             daemon.answer(id, result);
         }
@@ -378,8 +374,6 @@ impl GuardLoop {
             fencing: self.lease.fencing.is_some(),
             fenced: self.lease.fenced,
             armed: self.lease.armed,
-            heartbeat: self.ticks,
-            level: LEVEL,
             watchdog: self.watchdog.state(),
         };
         if self

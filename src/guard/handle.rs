@@ -2,10 +2,9 @@
 
 use super::link::{self, Call};
 use super::page::Page;
-use super::wire::{Adoption, Identity, Launch, Orders, RequestKind};
+use super::wire::{Adoption, Launch, Orders, RequestKind};
 use super::{GuardError, GuardState, Messenger, Signal, StartSpec, WatchdogOrder};
 use crate::cluster::{Epoch, Lsn, Moment};
-use matriarch_raft::Latest;
 use nix::unistd::{AccessFlags, Gid, Uid, User};
 use std::ffi::{CString, OsStr};
 use std::path::PathBuf;
@@ -137,9 +136,6 @@ impl Guard {
     /// Adopts a running postmaster that somebody else started in this data directory: it is watched, signalled and fenced
     /// like one that the guard started. But it is not the guard's child, so it does not die with the guard.
     pub async fn adopt(&self, pid: i32, data_dir: PathBuf) -> Result<(), GuardError> {
-        if !self.state.latest().adopts {
-            return Err(GuardError::Refused("it is of an older version".to_owned()));
-        }
         let adoption = Adoption { pid, data_dir };
         self.ask("adopt", RequestKind::Adopt(adoption), QUICK_MS)
             .await
@@ -149,9 +145,6 @@ impl Guard {
     /// Makes the guard stop controlling PostgreSQL until a daemon connects again: while the cluster is paused, others may
     /// stop and start it. Refused while a deadline is armed.
     pub async fn release(&self) -> Result<(), GuardError> {
-        if !self.state.latest().releases {
-            return Err(GuardError::Refused("it is of an older version".to_owned()));
-        }
         self.ask("release", RequestKind::Release, QUICK_MS)
             .await
             .map(drop)
@@ -177,9 +170,6 @@ impl Guard {
         messenger: Option<Messenger>,
         watchdog: Option<WatchdogOrder>,
     ) -> Result<(), GuardError> {
-        if !self.state.latest().takes_orders {
-            return Err(GuardError::Refused("it is of an older version".to_owned()));
-        }
         let orders = Orders { messenger, watchdog };
         self.ask("order", RequestKind::Orders(orders), QUICK_MS)
             .await
@@ -230,15 +220,8 @@ fn may_enter(home: Option<&OsStr>) -> bool {
 
 /// Looks up the user's groups and home directory in the daemon: name services may wait for a network, which the guard must
 /// never do.
-fn prepare_launch(spec: StartSpec, home: Option<&OsStr>) -> Result<Launch, GuardError> {
-    let StartSpec {
-        program,
-        args,
-        mut env,
-        data_dir,
-        user,
-        epoch,
-    } = spec;
+fn prepare_launch(mut spec: StartSpec, home: Option<&OsStr>) -> Result<Launch, GuardError> {
+    let (user, env) = (spec.user, &mut spec.env);
     let uid = user.map_or_else(Uid::effective, |(uid, _)| Uid::from_raw(uid));
     let account = User::from_uid(uid).ok().flatten();
     if let Some(account) = &account
@@ -255,30 +238,19 @@ fn prepare_launch(spec: StartSpec, home: Option<&OsStr>) -> Result<Launch, Guard
             }
         }
     }
-    let identity = user.map(|(uid, gid)| {
+    let groups = user.map_or_else(Vec::new, |(_, gid)| {
         let name = account.and_then(|account| CString::new(account.name).ok());
         let groups = nix::unistd::getgrouplist(&name.unwrap_or_default(), Gid::from_raw(gid));
         let groups = groups.map(|groups| groups.iter().map(|group| group.as_raw()).collect());
-        Identity {
-            uid,
-            gid,
-            groups: groups.unwrap_or_else(|_| vec![gid]),
-        }
+        groups.unwrap_or_else(|_| vec![gid])
     });
-    for path in [&program, &data_dir] {
+    for path in [&spec.program, &spec.data_dir] {
         if path.to_str().is_none() || !path.is_absolute() {
             let why = format!("{} must be an absolute path in UTF-8", path.display());
             return Err(GuardError::Refused(why));
         }
     }
-    Ok(Launch {
-        program,
-        args,
-        env,
-        data_dir,
-        identity,
-        epoch,
-    })
+    Ok(Launch { spec, groups })
 }
 
 #[cfg(test)]
@@ -297,10 +269,15 @@ mod tests {
         };
         let own = User::from_uid(Uid::effective()).unwrap().unwrap().dir;
         let told = prepare_launch(spec(), Some(OsStr::new("/nonexistent"))).unwrap();
-        assert!(told.env.contains(&("HOME".to_owned(), own.display().to_string())));
+        assert!(
+            told.spec
+                .env
+                .contains(&("HOME".to_owned(), own.display().to_string()))
+        );
         assert!(
             prepare_launch(spec(), Some(OsStr::new("/")))
                 .unwrap()
+                .spec
                 .env
                 .is_empty(),
             "it inherits its own"

@@ -1,16 +1,16 @@
 //! Starts a postmaster: what happens between fork and exec, and how an error is reported.
 
-use super::wire::{Identity, Launch};
+use super::wire::Launch;
 use crate::helper::may_inherit;
 use crate::sys::{self, Fork};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::signal::Signal;
 use nix::unistd::{Gid, Pid, Uid};
-use std::ffi::{CString, OsString};
+use std::ffi::{CString, NulError, OsString};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 
 const PG_ARENAS: &str = "PG_MALLOC_ARENA_MAX";
 
@@ -115,39 +115,28 @@ struct Plan<'a> {
     args: Vec<CString>,
     env: Vec<CString>,
     data_dir: CString,
-    identity: Option<&'a Identity>,
+    user: Option<(u32, u32)>,
+    groups: &'a [u32],
     oom_score: &'a str,
 }
 
 impl<'a> Plan<'a> {
     fn new(launch: &'a Launch, inherited: &'a Inherited) -> io::Result<Self> {
-        let program = CString::new(launch.program.as_os_str().as_bytes())?;
-        let args = launch.args.iter().map(|arg| CString::new(arg.as_str()));
-        let given = |name: &OsString| {
-            launch
-                .env
-                .iter()
-                .any(|(set, _)| set.as_bytes() == name.as_bytes())
-        };
-        let kept = inherited.env.iter().filter(|(name, _)| !given(name)).cloned();
-        let set = launch
+        let spec = &launch.spec;
+        let program = CString::new(spec.program.as_os_str().as_bytes())?;
+        let is_given = |name: &OsString| spec.env.iter().any(|(set, _)| name == set.as_str());
+        let oom = unprotect_backends(&inherited.oom_score);
+        let kept = inherited
             .env
             .iter()
-            .map(|(name, value)| (OsString::from(name), OsString::from(value)));
-        let oom = unprotect_backends(&inherited.oom_score);
-        let oom = oom.into_iter().filter(|(name, _)| !given(name));
-        let env = kept.chain(oom).chain(set).map(|(mut name, value)| {
-            name.push("=");
-            name.push(value);
-            CString::new(name.into_vec())
-        });
+            .chain(&oom)
+            .filter(|(name, _)| !is_given(name));
         Ok(Self {
-            args: std::iter::once(Ok(program.clone()))
-                .chain(args)
-                .collect::<Result<_, _>>()?,
-            env: env.collect::<Result<_, _>>()?,
-            data_dir: CString::new(launch.data_dir.as_os_str().as_bytes())?,
-            identity: launch.identity.as_ref(),
+            args: arguments(&program, &spec.args)?,
+            env: environment(kept, &spec.env)?,
+            data_dir: CString::new(spec.data_dir.as_os_str().as_bytes())?,
+            user: spec.user,
+            groups: &launch.groups,
             oom_score: &inherited.oom_score,
             program,
         })
@@ -159,8 +148,8 @@ impl<'a> Plan<'a> {
         let _ = nix::unistd::setsid();
         // Before the user changes: only root may lower the score again.
         let _ = std::fs::write("/proc/self/oom_score_adj", self.oom_score);
-        if let Some(identity) = self.identity {
-            become_user(identity).map_err(|errno| (b'u', errno))?;
+        if let Some(user) = self.user {
+            become_user(user, self.groups).map_err(|errno| (b'u', errno))?;
         }
         // The kernel clears this signal when the user changes, so it is set only now. If the guard has died before, the
         // parent is another process.
@@ -175,9 +164,27 @@ impl<'a> Plan<'a> {
     }
 }
 
-fn become_user(identity: &Identity) -> nix::Result<()> {
-    let groups: Vec<Gid> = identity.groups.iter().map(|gid| Gid::from_raw(*gid)).collect();
-    let (uid, gid) = (Uid::from_raw(identity.uid), Gid::from_raw(identity.gid));
+/// The argument vector for `execve`.
+pub(super) fn arguments(program: &CString, args: &[String]) -> Result<Vec<CString>, NulError> {
+    let args = args.iter().map(|arg| CString::new(arg.as_str()));
+    std::iter::once(Ok(program.clone())).chain(args).collect()
+}
+
+/// The environment for `execve`: the inherited variables, followed by those that are set.
+pub(super) fn environment<'a>(
+    inherited: impl Iterator<Item = &'a (OsString, OsString)>,
+    set: &[(String, String)],
+) -> Result<Vec<CString>, NulError> {
+    let inherited = inherited.map(|(name, value)| [name.as_bytes(), value.as_bytes()].join(&b'='));
+    let set = set
+        .iter()
+        .map(|(name, value)| format!("{name}={value}").into_bytes());
+    inherited.chain(set).map(CString::new).collect()
+}
+
+fn become_user((uid, gid): (u32, u32), groups: &[u32]) -> nix::Result<()> {
+    let groups: Vec<Gid> = groups.iter().map(|gid| Gid::from_raw(*gid)).collect();
+    let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
     nix::unistd::setgroups(&groups)?;
     nix::unistd::setresgid(gid, gid, gid)?;
     nix::unistd::setresuid(uid, uid, uid)

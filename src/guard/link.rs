@@ -3,18 +3,17 @@
 use super::Exit;
 use super::handle::{GuardOptions, Shared};
 use super::page::Page;
-use super::wire::{Answer, Event, Greeting, LINE_LIMIT, NAMES, PROTOCOL, Request, RequestKind, StateMessage};
+use super::wire::{Answer, Event, Greeting, NAMES, PROTOCOL, Request, RequestKind, StateMessage};
 use super::{GuardError, GuardState};
-use crate::helper;
+use crate::helper::{self, Channel};
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
+use tokio::io::Interest;
 use tokio::net::UnixStream;
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 
@@ -23,8 +22,8 @@ use tracing::{info, warn};
 const ATTACH_MS: u64 = 5000;
 /// The time between two attempts to connect to a guard, in milliseconds.
 const RETRY_MS: u64 = 200;
-/// A guard that does not accept a request within this time, in milliseconds, counts as lost.
-const SEND_MS: u64 = 2000;
+/// A guard that does not accept a request within this time counts as lost.
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request and the channel for its answer.
 #[derive(Debug)]
@@ -65,12 +64,6 @@ struct Link {
     exits_before: u64,
 }
 
-/// A connection to the guard.
-struct Connection {
-    reader: BufReader<OwnedReadHalf>,
-    writer: OwnedWriteHalf,
-}
-
 /// Why a connection ended.
 enum EndReason {
     Broken(io::Error),
@@ -78,7 +71,7 @@ enum EndReason {
 }
 
 impl Link {
-    async fn run(mut self, mut line: Connection) {
+    async fn run(mut self, mut line: Channel) {
         loop {
             let over = self.serve(line).await;
             self.shared.disconnect();
@@ -100,10 +93,9 @@ impl Link {
     }
 
     /// Forwards requests and events until the connection breaks.
-    async fn serve(&mut self, mut line: Connection) -> EndReason {
+    async fn serve(&mut self, mut line: Channel) -> EndReason {
         let mut open: HashMap<u64, oneshot::Sender<Result<i32, GuardError>>> = HashMap::new();
         let (mut last, mut quitting) = (0, None);
-        let mut text = Vec::new();
         loop {
             tokio::select! {
                 call = self.calls.recv() => {
@@ -112,17 +104,17 @@ impl Link {
                     if matches!(ask, RequestKind::Quit) {
                         quitting = Some(last);
                     }
-                    if let Err(error) = line.send(&Request { id: last, ask }).await {
+                    if let Err(error) = line.send(&Request { id: last, ask }, SEND_TIMEOUT).await {
                         return EndReason::Broken(error);
                     }
                     open.insert(last, answer);
                 }
-                event = line.event(&mut text) => match event {
+                event = line.receive() => match event {
                     Ok(Event::State(message)) => self.publish(message),
                     Ok(Event::Answer(Answer { id, result })) => {
                         let quit = quitting == Some(id) && result.is_ok();
                         if let Some(answer) = open.remove(&id) {
-                            let _ = answer.send(result.map_err(GuardError::Refused));
+                            let _ = answer.send(result.map_err(|why| GuardError::Refused(why.to_string())));
                         }
                         if quit {
                             return EndReason::Finished;
@@ -161,18 +153,14 @@ impl Link {
                 clean: message.clean,
                 fencing: message.fencing,
                 fenced: message.fenced.max(state.fenced),
-                heartbeat: message.heartbeat,
                 armed: message.armed,
                 watchdog: message.watchdog,
-                takes_orders: message.level >= 1,
-                adopts: message.level >= 2,
-                releases: message.level >= 3,
             };
         });
     }
 
     /// Connects to a guard, spawning one if necessary, and takes its lease page and first state.
-    async fn connect(&mut self) -> Result<Connection, GuardError> {
+    async fn connect(&mut self) -> Result<Channel, GuardError> {
         let limit = Duration::from_millis(ATTACH_MS);
         match tokio::time::timeout(limit, self.try_connect()).await {
             Ok(done) => done,
@@ -183,12 +171,12 @@ impl Link {
         }
     }
 
-    async fn try_connect(&mut self) -> Result<Connection, GuardError> {
-        let stream = match self.connect_socket().await {
+    async fn try_connect(&mut self) -> Result<Channel, GuardError> {
+        let stream = match helper::connect(&self.options.dir, NAMES).await {
             Ok(stream) => stream,
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
                 self.spawn().await?;
-                self.connect_socket()
+                helper::connect(&self.options.dir, NAMES)
                     .await
                     .map_err(|error| self.unusable(&error))?
             }
@@ -203,12 +191,8 @@ impl Link {
             )));
         }
         let page = Page::open(memory.as_fd()).map_err(|error| self.unusable(&error))?;
-        let (reader, writer) = stream.into_split();
-        let mut line = Connection {
-            reader: BufReader::new(reader),
-            writer,
-        };
-        let message = match line.event(&mut Vec::new()).await {
+        let mut line = Channel::new(stream);
+        let message = match line.receive().await {
             Ok(Event::State(message)) => message,
             Ok(Event::Answer(_)) => return Err(GuardError::Lost),
             Err(error) => return Err(self.unusable(&error)),
@@ -234,20 +218,14 @@ impl Link {
         self.pid = pid;
     }
 
-    async fn connect_socket(&self) -> io::Result<UnixStream> {
-        helper::connect(&self.options.dir, NAMES).await
-    }
-
     async fn spawn(&self) -> Result<(), GuardError> {
         let GuardOptions { dir, data_dir, exe } = &self.options;
         let mut arguments = vec![OsStr::new("guard"), OsStr::new("--dir"), dir.as_os_str()];
         if let Some(data_dir) = data_dir {
             arguments.extend([OsStr::new("--data-dir"), data_dir.as_os_str()]);
         }
-        if helper::spawn(exe, &arguments)
-            .await
-            .map_err(GuardError::Unusable)?
-        {
+        let spawned = helper::spawn(exe, &arguments).await;
+        if spawned.map_err(|why| GuardError::Unusable(why.to_string()))? {
             info!("a guard was started for {}", dir.display());
         }
         Ok(())
@@ -258,27 +236,6 @@ impl Link {
             "the guard of {} cannot be used: {error}",
             self.options.dir.display()
         ))
-    }
-}
-
-impl Connection {
-    async fn send(&mut self, request: &Request) -> io::Result<()> {
-        let mut text = serde_json::to_vec(request)?;
-        text.push(b'\n');
-        let sent = tokio::time::timeout(Duration::from_millis(SEND_MS), self.writer.write_all(&text));
-        sent.await.map_err(|_| io::Error::from(ErrorKind::TimedOut))?
-    }
-
-    /// The next event. If this is cancelled, the part of the line that was read stays in `text`.
-    async fn event(&mut self, text: &mut Vec<u8>) -> io::Result<Event> {
-        let room = u64::try_from(LINE_LIMIT.saturating_sub(text.len())).unwrap_or(0);
-        (&mut self.reader).take(room).read_until(b'\n', text).await?;
-        if text.last() != Some(&b'\n') {
-            return Err(ErrorKind::UnexpectedEof.into());
-        }
-        let event = serde_json::from_slice(text);
-        text.clear();
-        Ok(event?)
     }
 }
 

@@ -2,14 +2,14 @@
 //!
 //! The program is not a child of the guard (a sweep would take it for PostgreSQL's), and the guard does not wait for it.
 
-use super::launch::Inherited;
+use super::launch::{Inherited, arguments, environment};
 use super::process::say;
 use super::state::Messenger;
 use crate::cluster::{Epoch, Lsn, Moment};
 use crate::sys::{self, Fork};
-use std::ffi::{CString, OsString};
+use std::ffi::CString;
 use std::io;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 
 /// A running daemon acknowledges the fence within this time, in milliseconds. If it is only late, the peers are told twice; if it
 /// hangs, clients wait for this.
@@ -76,25 +76,8 @@ fn send(messenger: &Messenger, epoch: Epoch, position: Lsn, inherited: &Inherite
         epoch.0.to_string(),
         position.to_string(),
     ];
-    let args = words.iter().chain(&messenger.args);
-    let args: Vec<CString> = std::iter::once(Ok(program.clone()))
-        .chain(args.map(|arg| CString::new(arg.as_str())))
-        .collect::<Result<_, _>>()?;
-    let set = messenger
-        .env
-        .iter()
-        .map(|(name, value)| (OsString::from(name), OsString::from(value)));
-    let env: Vec<CString> = inherited
-        .env
-        .iter()
-        .cloned()
-        .chain(set)
-        .map(|(mut name, value)| {
-            name.push("=");
-            name.push(value);
-            CString::new(name.into_vec())
-        })
-        .collect::<Result<_, _>>()?;
+    let args = arguments(&program, &[words.as_slice(), &messenger.args].concat())?;
+    let env = environment(inherited.env.iter(), &messenger.env)?;
     match sys::fork_sibling()? {
         Fork::Parent(_) => Ok(()),
         Fork::Child => {

@@ -3,14 +3,14 @@
 use super::guard_loop::GuardLoop;
 use super::launch::Inherited;
 use super::wire::NAMES;
-use crate::helper::{ANOTHER_LIVES, ControlSocket, Side, detach};
+use crate::helper::{ControlSocket, run_detached};
 use crate::sys;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, SigmaskHow, sigprocmask};
 use std::ffi::OsString;
 use std::fmt::{self, Write as _};
-use std::io::{self, ErrorKind};
-use std::os::fd::{AsFd, OwnedFd};
+use std::io;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -24,14 +24,13 @@ pub fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
         say(format_args!("usage: matriarch guard --dir DIR [--data-dir DIR]"));
         return ExitCode::from(2);
     };
-    match detach() {
-        Ok(Side::Starter(code)) => ExitCode::from(code),
-        Ok(Side::Stayer(ready)) => guard(options, ready),
-        Err(error) => {
-            say(format_args!("cannot start: {error}"));
-            ExitCode::FAILURE
-        }
-    }
+    let dir = options.dir.clone();
+    let serve = |guard_loop: GuardLoop| {
+        guard_loop.run();
+        ExitCode::SUCCESS
+    };
+    let report = |error| say(format_args!("cannot guard from {}: {error}", dir.display()));
+    run_detached(|| set_up(options), serve, report)
 }
 
 struct Options {
@@ -52,32 +51,6 @@ impl Options {
         }
         Some(Self { dir: dir?, data_dir })
     }
-}
-
-fn guard(options: Options, ready: OwnedFd) -> ExitCode {
-    match prepare(options) {
-        Ok(guard_loop) => {
-            let _ = nix::unistd::write(&ready, &[0]);
-            drop(ready);
-            guard_loop.run();
-            ExitCode::SUCCESS
-        }
-        Err(code) => {
-            let _ = nix::unistd::write(&ready, &[code]);
-            ExitCode::from(code)
-        }
-    }
-}
-
-fn prepare(options: Options) -> Result<GuardLoop, u8> {
-    let dir = options.dir.clone();
-    set_up(options).map_err(|error| match error.kind() {
-        ErrorKind::WouldBlock => ANOTHER_LIVES,
-        _ => {
-            say(format_args!("cannot guard from {}: {error}", dir.display()));
-            1
-        }
-    })
 }
 
 fn set_up(options: Options) -> io::Result<GuardLoop> {

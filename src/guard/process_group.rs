@@ -2,7 +2,7 @@
 
 use super::launch::{Inherited, Launched, launch};
 use super::sweep::{ProcessFilter, ProcessScanner};
-use super::wire::Launch;
+use super::wire::{Launch, Refusal};
 use crate::cluster::Moment;
 use crate::sys::{self, FileId, Reaped};
 use nix::fcntl::{Flock, FlockArg};
@@ -107,18 +107,20 @@ impl ProcessGroup {
     }
 
     /// Adopts a postmaster that somebody else started in this directory.
-    pub(super) fn adopt(&mut self, pid: i32, dir: &Path) -> Result<(), String> {
+    pub(super) fn adopt(&mut self, pid: i32, dir: &Path) -> Result<(), Refusal> {
         if let Some(pid) = self.postmaster {
-            return Err(format!("postmaster {pid} runs already"));
+            return Err(Refusal::Running(pid));
         }
         if self.sweep.is_some() {
-            return Err("what an ended PostgreSQL left behind is being removed".to_owned());
+            return Err(Refusal::Busy);
         }
         self.lock_data_dir(Some(dir))?;
         // The process is opened before it is checked, so that the checked process is the adopted one.
-        let process = sys::open_process(pid).map_err(|error| format!("process {pid}: {error}"))?;
+        let process =
+            sys::open_process(pid).map_err(|error| Refusal::Failed(format!("process {pid}: {error}")))?;
         if !self.scanner.would_match(pid, &self.filter) || has_ended(&process) {
-            return Err(format!("process {pid} is no PostgreSQL of {}", dir.display()));
+            let why = format!("process {pid} is no PostgreSQL of {}", dir.display());
+            return Err(Refusal::Failed(why));
         }
         self.adopted = Some(process);
         self.postmaster = Some(pid);
@@ -233,7 +235,7 @@ impl ProcessGroup {
     }
 
     /// Locks a data directory, by default the known one, against other guards.
-    pub(super) fn lock_data_dir(&mut self, dir: Option<&Path>) -> Result<(), String> {
+    pub(super) fn lock_data_dir(&mut self, dir: Option<&Path>) -> Result<(), Refusal> {
         let Some(dir) = dir.map(Path::to_owned).or_else(|| self.data_dir.clone()) else {
             return Ok(());
         };
@@ -250,10 +252,7 @@ impl ProcessGroup {
             self.dir_lock = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
                 Ok(lock) => Some(lock),
                 Err((_, nix::errno::Errno::EWOULDBLOCK)) => {
-                    return Err(format!(
-                        "another guard holds the data directory {}",
-                        dir.display()
-                    ));
+                    return Err(Refusal::Locked(dir.display().to_string()));
                 }
                 // Some network file systems cannot lock directories; then only the lock on the Raft directory protects it.
                 Err(_) => None,
@@ -270,10 +269,11 @@ impl ProcessGroup {
     }
 
     /// Starts a postmaster in a data directory without other processes.
-    pub(super) fn start(&mut self, plan: &Launch, inherited: &Inherited) -> Result<Launched, String> {
-        self.filter.program = locate(&plan.program);
-        let launched = launch(plan, inherited)
-            .map_err(|error| format!("{} could not be started: {error}", plan.program.display()))?;
+    pub(super) fn start(&mut self, plan: &Launch, inherited: &Inherited) -> Result<Launched, Refusal> {
+        self.filter.program = locate(&plan.spec.program);
+        let program = plan.spec.program.display();
+        let failed = |error| Refusal::Failed(format!("{program} could not be started: {error}"));
+        let launched = launch(plan, inherited).map_err(failed)?;
         self.postmaster = Some(launched.pid);
         self.adopted = None;
         self.filter.own_children = true;
@@ -285,11 +285,12 @@ impl ProcessGroup {
     }
 
     /// Sends a signal to the postmaster.
-    pub(super) fn signal(&self, signal: i32) -> Result<(), String> {
-        let signal = Signal::try_from(signal).map_err(|_| format!("{signal} is no signal"))?;
-        let pid = self.postmaster.ok_or("no postmaster runs under this guard")?;
+    pub(super) fn signal(&self, signal: i32) -> Result<(), Refusal> {
+        let signal =
+            Signal::try_from(signal).map_err(|_| Refusal::Failed(format!("{signal} is no signal")))?;
+        let pid = self.postmaster.ok_or(Refusal::NotRunning)?;
         self.signal_postmaster(pid, signal)
-            .map_err(|error| error.to_string())
+            .map_err(|error| Refusal::Failed(error.to_string()))
     }
 }
 

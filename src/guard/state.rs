@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
 /// The command that starts a postmaster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartSpec {
     /// The `postgres` program.
     pub program: PathBuf,
@@ -126,18 +126,10 @@ pub struct GuardState {
     pub fencing: bool,
     /// The last epoch whose fence is complete, with every process reaped.
     pub fenced: Option<Epoch>,
-    /// The number of the guard's ticks when it sent this state; [`super::Guard::heartbeat`] returns the present one.
-    pub heartbeat: u64,
     /// The epoch and deadline that the guard has accepted. Extensions send no event, so the deadline may be outdated.
     pub armed: Option<(Epoch, Moment)>,
     /// The state of the watchdog.
     pub watchdog: WatchdogState,
-    /// The guard supports [`super::Guard::order`]; a running guard of an older version may not.
-    pub takes_orders: bool,
-    /// The guard supports [`super::Guard::adopt`].
-    pub adopts: bool,
-    /// The guard supports [`super::Guard::release`].
-    pub releases: bool,
 }
 
 /// Why a request to the guard failed, grouped by what the caller can do about it.

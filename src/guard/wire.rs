@@ -2,9 +2,9 @@
 //!
 //! First the guard sends a greeting of fixed format together with the lease page's descriptor. This format never changes, so
 //! that any daemon can determine the protocol version of any guard. Then both sides send lines of JSON. A daemon is upgraded
-//! while its guard runs, so fields may be added (with a default) but never change their meaning.
+//! while its guard runs, so after a release a field may only be added with a default; any other change needs a new [`PROTOCOL`].
 
-use super::state::{Messenger, WatchdogOrder, WatchdogState};
+use super::state::{Messenger, StartSpec, WatchdogOrder, WatchdogState};
 use crate::cluster::{Epoch, Moment};
 use crate::helper::Names;
 use serde::{Deserialize, Serialize};
@@ -13,15 +13,11 @@ use std::path::PathBuf;
 
 /// The protocol version of this program.
 pub(super) const PROTOCOL: u32 = 1;
-/// The feature level of this program's guard, see [`StateMessage::level`].
-pub(super) const LEVEL: u32 = 3;
 /// The names of the guard's socket and lock file in the Raft data directory.
 pub(super) const NAMES: Names = Names {
     socket: Cow::Borrowed(c"guard.sock"),
     lock: "guard.lock",
 };
-/// The length in bytes of the longest accepted line.
-pub(super) const LINE_LIMIT: usize = 1 << 20;
 
 const MAGIC: [u8; 8] = *b"MTRGUARD";
 
@@ -73,11 +69,11 @@ pub(super) enum RequestKind {
     KillAll,
     /// Exit if nothing runs.
     Quit,
-    /// Replace the standing orders. Requires level 1.
+    /// Replace the standing orders.
     Orders(Orders),
-    /// Adopt a postmaster that somebody else started. Requires level 2.
+    /// Adopt a postmaster that somebody else started.
     Adopt(Adoption),
-    /// Stop controlling PostgreSQL until a daemon connects again. Requires level 3.
+    /// Stop controlling PostgreSQL until a daemon connects again.
     Release,
 }
 
@@ -91,29 +87,16 @@ pub(super) struct Adoption {
 /// A postmaster to start. The daemon has resolved the user, because name services may block.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Launch {
-    pub(super) program: PathBuf,
-    pub(super) args: Vec<String>,
-    pub(super) env: Vec<(String, String)>,
-    pub(super) data_dir: PathBuf,
-    pub(super) identity: Option<Identity>,
-    pub(super) epoch: Option<Epoch>,
+    pub(super) spec: StartSpec,
+    /// The groups of the user that it runs as.
+    pub(super) groups: Vec<u32>,
 }
 
 /// Orders that hold until they are replaced.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Orders {
-    #[serde(default)]
     pub(super) messenger: Option<Messenger>,
-    #[serde(default)]
     pub(super) watchdog: Option<WatchdogOrder>,
-}
-
-/// The user that a postmaster runs as.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Identity {
-    pub(super) uid: u32,
-    pub(super) gid: u32,
-    pub(super) groups: Vec<u32>,
 }
 
 /// A message from the guard.
@@ -124,11 +107,35 @@ pub(super) enum Event {
     Answer(Answer),
 }
 
-/// The answer to a request: a number or an error message.
+/// The answer to a request: a number, or why it was refused.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Answer {
     pub(super) id: u64,
-    pub(super) result: Result<i32, String>,
+    pub(super) result: Result<i32, Refusal>,
+}
+
+/// Why the guard has not carried out a request.
+#[derive(Debug, thiserror::Error, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Refusal {
+    /// The request may succeed when the work in progress has ended.
+    #[error("a start, a fence or the cleanup after an exit is in progress")]
+    Busy,
+    #[error("postmaster {0} runs already")]
+    Running(i32),
+    #[error("no postmaster runs under this guard")]
+    NotRunning,
+    #[error("PostgreSQL is running or a lease is armed")]
+    InUse,
+    #[error("the lease ended before the start")]
+    LeaseEnded,
+    #[error("no deadline is armed for epoch {0}")]
+    NotArmed(Epoch),
+    #[error("another guard holds the data directory {0}")]
+    Locked(String),
+    /// A process, a binary or the watchdog cannot be used; a retry is useless until the cause is removed.
+    #[error("{0}")]
+    Failed(String),
 }
 
 /// The state of the guard.
@@ -142,26 +149,15 @@ pub(super) struct StateMessage {
     pub(super) fencing: bool,
     pub(super) fenced: Option<Epoch>,
     pub(super) armed: Option<(Epoch, Moment)>,
-    #[serde(default)]
-    pub(super) heartbeat: u64,
-    /// The features that this guard supports beyond the first version of the protocol: 1 has standing orders, 2 adopts, 3
-    /// releases.
-    #[serde(default)]
-    pub(super) level: u32,
-    #[serde(default)]
     pub(super) watchdog: WatchdogState,
 }
 
 impl StateMessage {
-    /// Whether `new` holds no news for the daemon: ticks and extensions of a deadline are on the lease page.
+    /// Whether `new` holds no news for the daemon: extensions of a deadline are on the lease page.
     pub(super) fn is_equivalent(&self, new: &Self) -> bool {
         let epoch = |state: &Self| state.armed.map(|(epoch, _)| epoch);
-        epoch(self) == epoch(new)
-            && Self {
-                heartbeat: new.heartbeat,
-                armed: new.armed,
-                ..*self
-            } == *new
+        let armed = new.armed;
+        epoch(self) == epoch(new) && Self { armed, ..*self } == *new
     }
 }
 
@@ -193,7 +189,7 @@ mod tests {
             serde_json::to_string(&RequestKind::Release).unwrap(),
             r#""release""#
         );
-        let state = r#"{"state":{"postmaster":7,"exits":1,"last_exit":9,"clean":false,"fencing":false,"fenced":2,"armed":[3,4000],"later":1}}"#;
+        let state = r#"{"state":{"postmaster":7,"exits":1,"last_exit":9,"clean":false,"fencing":false,"fenced":2,"armed":[3,4000],"watchdog":"off","later":1}}"#;
         let Event::State(told) = serde_json::from_str(state).unwrap() else {
             panic!()
         };

@@ -1,10 +1,12 @@
 //! Helper processes, which outlive the daemon that started them and are found again by the next daemon, and the sockets in the
 //! Raft data directory.
 
+mod channel;
 mod environment;
 mod socket;
 mod start;
 
+pub(crate) use channel::{Channel, LINE_LIMIT};
 pub(crate) use environment::may_inherit;
 pub(crate) use socket::{ControlSocket, Names, is_ours};
-pub(crate) use start::{ANOTHER_LIVES, Side, connect, connect_unchecked, detach, spawn};
+pub(crate) use start::{SpawnError, connect, connect_unchecked, run_detached, spawn};

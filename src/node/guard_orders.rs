@@ -39,7 +39,7 @@ impl GuardOrders {
             let looked = clock::now();
             let state = watch.latest_and_update();
             let orders = (self.guard.pid(), self.messenger(), self.watchdog());
-            if state.connected && state.takes_orders && given.as_ref() != Some(&orders) {
+            if state.connected && given.as_ref() != Some(&orders) {
                 match self.guard.order(orders.1.clone(), orders.2.clone()).await {
                     Ok(()) => given = Some(orders),
                     Err(why) => tracing::warn!("the guard did not take its orders: {why}"),

@@ -347,7 +347,6 @@ impl PostgresOps {
         }
         let state = self.guard.watch().latest();
         let why = match state.watchdog {
-            _ if !state.takes_orders => "the guard that runs is of an older version".to_owned(),
             WatchdogState::Unusable(why) => why.to_string(),
             WatchdogState::Armed { .. } => return None,
             WatchdogState::Off if armed => "it is not armed".to_owned(),

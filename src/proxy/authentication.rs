@@ -14,13 +14,13 @@
 //! an unknown user, an expired password), only the server can check the client's answer, in a new connection.
 
 use super::client::Client;
-use super::error_response::{self, Refusal};
+use super::error_response::Refusal;
 use super::first_packet::ConnectionRequest;
 use super::relay;
 use super::server::{self, LoginConnection};
 use super::session::{
     ClientKey, Credentials, PLAIN_SCRAM, PLUS_SCRAM, ScramClient, ScramError, ScramServer, Stored, Verifier,
-    nonce,
+    encode, fatal_error, first_message, nonce,
 };
 use super::state::ProxyState;
 use crate::cluster::Epoch;
@@ -68,7 +68,7 @@ impl From<ScramError> for Rejection {
             ScramError::Unbound => "28000",
             _ => "08P01",
         };
-        Self::Error(error_response::error("FATAL", code, &why.to_string(), None))
+        Self::Error(fatal_error(code, &why.to_string(), None, None))
     }
 }
 
@@ -130,11 +130,7 @@ impl Authentication<'_> {
             (MD5, Stored::Md5(hash)) => known(Credentials::Md5(hash)),
             (PASSWORD, _) => {
                 let asked = std::mem::take(&mut self.connection.answer);
-                self.client
-                    .stream
-                    .send(&asked)
-                    .await
-                    .map_err(|_| Rejection::Closed)?;
+                self.send_to_client(&asked).await?;
                 let answer = self.answer().await?;
                 let password = answer.strip_suffix(&[0]).unwrap_or(&answer);
                 let password = String::from_utf8(password.to_vec());
@@ -186,7 +182,7 @@ impl Authentication<'_> {
         let mut at = 0;
         loop {
             let answer = self.connection.answer.get(at..).unwrap_or_default();
-            match message(answer) {
+            match first_message(answer) {
                 Some((b'N' | b'v', body)) => at += 5 + body.len(),
                 Some((b'R', body)) => return Ok(code(body).map(|code| (code, at))),
                 Some(_) => return Ok(None),
@@ -218,12 +214,8 @@ impl Authentication<'_> {
             mechanisms.push(0);
         }
         mechanisms.push(0);
-        told.extend(encode(b'R', &mechanisms));
-        self.client
-            .stream
-            .send(&told)
-            .await
-            .map_err(|_| Rejection::Closed)?;
+        told.extend(encode(b'R', &[&mechanisms]));
+        self.send_to_client(&told).await?;
         let answer = self.answer().await?;
         let end = answer.iter().position(|byte| *byte == 0);
         let parts = end.and_then(|end| Some((answer.get(..end)?, answer.get(end + 5..)?)));
@@ -235,8 +227,8 @@ impl Authentication<'_> {
             &challenge,
             &nonce().ok_or(Rejection::Closed)?,
         )?;
-        self.challenge_client(SASL_GOES_ON, scram_server.message())
-            .await?;
+        let request = encode(b'R', &[&SASL_GOES_ON.to_be_bytes(), scram_server.message()]);
+        self.send_to_client(&request).await?;
         let last = self.answer().await?;
         let Some((key, ours)) = scram_server.finish(&last, Some(verifier))? else {
             // The server then sends the error itself and logs it.
@@ -249,19 +241,18 @@ impl Authentication<'_> {
         if !scram_client.is_proven_by(&theirs) {
             return Err(ScramError::Malformed.into());
         }
-        let proof = [&SASL_ENDS.to_be_bytes(), ours.as_bytes()].concat();
-        self.connection.answer.splice(..0, encode(b'R', &proof));
+        let proof = encode(b'R', &[&SASL_ENDS.to_be_bytes(), ours.as_bytes()]);
+        self.connection.answer.splice(..0, proof);
         Ok(Some(key))
     }
 
-    async fn challenge_client(&mut self, code: u32, auth_request: &[u8]) -> Result<(), Rejection> {
-        let auth_request = encode(b'R', &[&code.to_be_bytes(), auth_request].concat());
-        let said = self.client.stream.send(&auth_request).await;
-        said.map_err(|_| Rejection::Closed)
+    async fn send_to_client(&mut self, bytes: &[u8]) -> Result<(), Rejection> {
+        let sent = self.client.stream.send(bytes).await;
+        sent.map_err(|_| Rejection::Closed)
     }
 
     async fn answer_server(&mut self, answer: &[u8]) -> Result<(), Rejection> {
-        let said = self.connection.server.stream.send(&encode(b'p', answer)).await;
+        let said = self.connection.server.stream.send(&encode(b'p', &[answer])).await;
         said.map_err(|_| Rejection::Closed)
     }
 
@@ -270,7 +261,7 @@ impl Authentication<'_> {
     async fn server_message(&mut self, code: u32) -> Result<Vec<u8>, Rejection> {
         loop {
             let answer = &mut self.connection.answer;
-            match message(answer) {
+            match first_message(answer) {
                 Some((b'R', body)) if self::code(body) == Some(code) => {
                     let length = 5 + body.len();
                     let said = body.get(4..).unwrap_or_default().to_vec();
@@ -303,7 +294,7 @@ impl Authentication<'_> {
         };
         set_waiting_for_client(self.client, true);
         loop {
-            match message(&self.client.inbox) {
+            match first_message(&self.client.inbox) {
                 Some((b'p', body)) => {
                     let (length, answer) = (5 + body.len(), body.to_vec());
                     self.client.inbox.drain(..length);
@@ -341,18 +332,6 @@ async fn primary_changed(proxy: &ProxyState, epoch: Option<Epoch>) {
     if routes.when(|routes| routes.epoch > epoch).await.is_err() {
         std::future::pending::<()>().await;
     }
-}
-
-/// The first message of these bytes, if it is complete.
-fn message(bytes: &[u8]) -> Option<(u8, &[u8])> {
-    let ([kind, length @ ..], rest) = bytes.split_first_chunk::<5>()?;
-    let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
-    Some((*kind, rest.get(..length.checked_sub(4)?)?))
-}
-
-fn encode(kind: u8, body: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(4 + body.len()).unwrap_or(u32::MAX);
-    [&[kind][..], &length.to_be_bytes(), body].concat()
 }
 
 fn code(body: &[u8]) -> Option<u32> {

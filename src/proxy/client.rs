@@ -192,7 +192,7 @@ impl Handshake {
     /// ends the connection.
     async fn request(&mut self) -> Option<(ConnectionRequest, Vec<u8>)> {
         let handshake = self.counters.handshakes.hold();
-        let request = self.deadline.with(self.client.request()).await.flatten();
+        let request = self.deadline.with(self.client.request()).await;
         drop(handshake);
         let Some((request, packet)) = request else {
             // A connection that is closed without any data is a monitor's, and no error.
@@ -353,10 +353,6 @@ fn secret() -> [u8; SECRET] {
 
 /// Whether this address may send the PROXY protocol with another client's address.
 fn is_balancer(options: &ProxyOptions, from: IpAddr) -> bool {
-    // An older daemon sends no list.
-    if options.balancers.is_empty() {
-        return true;
-    }
     let mut networks = options
         .balancers
         .iter()
@@ -435,20 +431,16 @@ impl Client {
         }
     }
 
-    /// Reads the client's request and its packet. The inner `None` means garbage or a closed connection.
-    async fn request(&mut self) -> Option<Option<(ConnectionRequest, Vec<u8>)>> {
+    /// Reads the client's request and its packet. `None` means garbage or a closed connection.
+    async fn request(&mut self) -> Option<(ConnectionRequest, Vec<u8>)> {
         loop {
             match first_packet::parse(&self.inbox) {
                 Parsed::Found(request, length) => {
                     let packet = self.inbox.drain(..length).collect();
-                    return Some(Some((request, packet)));
+                    return Some((request, packet));
                 }
-                Parsed::Garbage => return Some(None),
-                Parsed::More => {
-                    if self.read_more().await.is_none() {
-                        return Some(None);
-                    }
-                }
+                Parsed::Garbage => return None,
+                Parsed::More => self.read_more().await?,
             }
         }
     }

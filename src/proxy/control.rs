@@ -2,20 +2,18 @@
 
 use super::commit_proof;
 use super::listener::{Listeners, Workers};
-use super::messages::{self, Event, Order, PROTOCOL};
+use super::messages::{Event, Order, PROTOCOL};
 use super::peers;
 use super::state::ProxyState;
 use super::tls::TlsFiles;
 use super::users::Users;
 use crate::clock;
 use crate::cluster::Moment;
-use crate::helper::{ControlSocket, is_ours};
+use crate::helper::{Channel, ControlSocket, is_ours};
 use matriarch_raft::{Awaited, Latest};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncWriteExt, BufReader};
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
 
 /// The interval for reporting counters, checking the socket file and retrying ports that could not be opened.
@@ -33,17 +31,11 @@ pub(crate) struct ControlLoop {
     listeners: Listeners,
     users: Users,
     tls: TlsFiles,
-    connection: Option<Connection>,
+    connection: Option<Channel>,
     /// The last reported result of opening the ports; each change is reported once.
-    reported: Result<(), String>,
+    reported: Option<Event>,
     /// When the remaining sessions are ended, if the proxy is stopping.
     stop_at: Option<Moment>,
-}
-
-struct Connection {
-    reader: BufReader<OwnedReadHalf>,
-    writer: OwnedWriteHalf,
-    text: Vec<u8>,
 }
 
 impl ControlLoop {
@@ -55,7 +47,7 @@ impl ControlLoop {
             users: Users::default(),
             tls: TlsFiles::default(),
             connection: None,
-            reported: Err(String::new()),
+            reported: None,
             stop_at: None,
         }
     }
@@ -97,13 +89,8 @@ impl ControlLoop {
 
     /// Switches to a new daemon connection; the newest one replaces the others.
     async fn accept_daemon(&mut self, stream: UnixStream) {
-        let (reader, writer) = stream.into_split();
-        self.connection = Some(Connection {
-            reader: BufReader::new(reader),
-            writer,
-            text: Vec::new(),
-        });
-        self.reported = Err(String::new());
+        self.connection = Some(Channel::new(stream));
+        self.reported = None;
         self.send(&Event::Greeting {
             protocol: PROTOCOL,
             pid: nix::unistd::getpid().as_raw(),
@@ -144,10 +131,10 @@ impl ControlLoop {
             return;
         }
         let outcome = self.listeners.open(&options, &self.workers);
-        if outcome != self.reported {
-            self.reported.clone_from(&outcome);
-            self.send(&outcome.map_or_else(Event::Note, |()| Event::Listening))
-                .await;
+        let event = outcome.map_or_else(|why| Event::Note(why.to_string()), |()| Event::Listening);
+        if self.reported.as_ref() != Some(&event) {
+            self.send(&event).await;
+            self.reported = Some(event);
         }
     }
 
@@ -158,11 +145,9 @@ impl ControlLoop {
     }
 
     async fn send(&mut self, event: &Event) {
-        let Some(connection) = &mut self.connection else {
-            return;
-        };
-        let said = tokio::time::timeout(SEND, connection.writer.write_all(&messages::to_line(event))).await;
-        if !matches!(said, Ok(Ok(()))) {
+        if let Some(connection) = &mut self.connection
+            && connection.send(event, SEND).await.is_err()
+        {
             self.connection = None;
         }
     }
@@ -184,9 +169,9 @@ impl ControlLoop {
 }
 
 /// Reads the daemon's next order; pending forever without a daemon. Cancel-safe: a partly read line is kept.
-async fn next_order(connection: &mut Option<Connection>) -> io::Result<Order> {
+async fn next_order(connection: &mut Option<Channel>) -> io::Result<Order> {
     let Some(connection) = connection else {
         return std::future::pending().await;
     };
-    messages::read_line(&mut connection.reader, &mut connection.text).await
+    connection.receive().await
 }

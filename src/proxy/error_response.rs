@@ -1,5 +1,7 @@
 //! The proxy's own error messages: ErrorResponse of PostgreSQL's protocol, version 3.
 
+use super::session::{fatal_error, first_message};
+
 /// Why a client is refused or disconnected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
@@ -81,46 +83,16 @@ impl Refusal {
 
     /// Encodes the ErrorResponse.
     pub(crate) fn to_message(self) -> Vec<u8> {
-        error("FATAL", self.code(), self.message(), self.hint())
+        fatal_error(self.code(), self.message(), None, self.hint())
     }
-}
-
-/// Encodes an ErrorResponse. The texts must not contain a zero byte.
-pub(crate) fn error(severity: &str, code: &str, message: &str, hint: Option<&str>) -> Vec<u8> {
-    let mut fields = Vec::with_capacity(64 + message.len());
-    let mut field = |kind: u8, text: &str| {
-        fields.push(kind);
-        fields.extend_from_slice(text.as_bytes());
-        fields.push(0);
-    };
-    field(b'S', severity);
-    field(b'V', severity);
-    field(b'C', code);
-    field(b'M', message);
-    if let Some(hint) = hint {
-        field(b'H', hint);
-    }
-    fields.push(0);
-    let length = u32::try_from(fields.len() + 4).unwrap_or(u32::MAX);
-    let mut spoken = vec![b'E'];
-    spoken.extend_from_slice(&length.to_be_bytes());
-    spoken.extend_from_slice(&fields);
-    spoken
 }
 
 /// The complete messages in these bytes, and the rest.
 fn messages(mut bytes: &[u8]) -> (Vec<(u8, &[u8])>, &[u8]) {
     let mut found = Vec::new();
-    while let Some(([kind, length @ ..], rest)) = bytes.split_first_chunk::<5>() {
-        let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
-        let Some((body, behind)) = length
-            .checked_sub(4)
-            .and_then(|length| rest.split_at_checked(length))
-        else {
-            break;
-        };
-        found.push((*kind, body));
-        bytes = behind;
+    while let Some((kind, body)) = first_message(bytes) {
+        found.push((kind, body));
+        bytes = bytes.get(5 + body.len()..).unwrap_or_default();
     }
     (found, bytes)
 }
@@ -142,10 +114,7 @@ pub(crate) fn asks(bytes: &[u8]) -> bool {
 
 /// The SQLSTATE of the ErrorResponse that begins here; `None` if it is another message or incomplete.
 pub(crate) fn sqlstate(bytes: &[u8]) -> Option<&[u8]> {
-    let (head, rest) = bytes.split_first_chunk::<5>()?;
-    let [b'E', length @ ..] = head else { return None };
-    let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
-    let fields = rest.get(..length.checked_sub(4)?)?;
+    let (_, fields) = first_message(bytes).filter(|(kind, _)| *kind == b'E')?;
     let code = fields
         .split(|byte| *byte == 0)
         .find_map(|field| field.strip_prefix(b"C"));
@@ -158,7 +127,7 @@ mod tests {
 
     #[test]
     fn an_error_is_spoken_and_read() {
-        let spoken = error("FATAL", "57P03", "no", Some("wait"));
+        let spoken = fatal_error("57P03", "no", None, Some("wait"));
         assert_eq!(spoken, b"E\0\0\0\x24SFATAL\0VFATAL\0C57P03\0Mno\0Hwait\0\0");
         assert_eq!(sqlstate(&spoken), Some(&b"57P03"[..]));
         assert_eq!(sqlstate(spoken.get(..20).unwrap()), None);

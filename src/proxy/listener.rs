@@ -3,6 +3,7 @@
 //! The first thread accepts all connections; those that it serves itself are not passed between threads.
 
 use super::client::{Accepted, Port};
+use super::error::ProxyError;
 use super::messages::ProxyOptions;
 use super::state::{Counters, ProxyState};
 use nix::sys::socket::{setsockopt, sockopt};
@@ -14,6 +15,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 /// Connections that can be queued for a thread.
 const QUEUE: usize = 256;
@@ -146,13 +148,7 @@ fn keep_timer_pending() {
 /// An open port; closed when dropped.
 pub(crate) struct Listener {
     address: String,
-    task: tokio::task::JoinHandle<()>,
-}
-
-impl Drop for Listener {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    _task: JoinSet<()>,
 }
 
 /// The ports for writers and readers.
@@ -164,7 +160,7 @@ pub(crate) struct Listeners {
 
 impl Listeners {
     /// Opens the configured ports that are not open yet.
-    pub(crate) fn open(&mut self, options: &ProxyOptions, workers: &Arc<Workers>) -> Result<(), String> {
+    pub(crate) fn open(&mut self, options: &ProxyOptions, workers: &Arc<Workers>) -> Result<(), ProxyError> {
         for (slot, address, port) in [
             (&mut self.rw, &options.rw, Port::Rw),
             (&mut self.ro, &options.ro, Port::Ro),
@@ -173,15 +169,12 @@ impl Listeners {
                 continue;
             }
             *slot = None;
-            let listener =
-                listen(address).map_err(|error| format!("the proxy cannot listen on {address}: {error}"))?;
-            let task = workers
-                .first
-                .runtime
-                .spawn(accept(listener, port, workers.clone()));
+            let listener = listen(address).map_err(|error| ProxyError::Listen(address.clone(), error))?;
+            let mut task = JoinSet::new();
+            task.spawn_on(accept(listener, port, workers.clone()), &workers.first.runtime);
             *slot = Some(Listener {
                 address: address.clone(),
-                task,
+                _task: task,
             });
         }
         Ok(())

@@ -1,18 +1,15 @@
 //! Messages between the daemon and its proxy: options, routes and lease one way, counters and events the other.
 //!
-//! A daemon may be upgraded while its proxy keeps running, so fields may be added (with a default) but never change their
-//! meaning.
+//! A daemon may be upgraded while its proxy keeps running, so after a release a field may only be added with a default; any other
+//! change needs a new [`PROTOCOL`].
 
 use crate::cluster::{Endpoint, Epoch, Moment, ProxyStatus};
 use crate::config::MoveSessions;
 use crate::helper::Names;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt;
-use std::io;
 use std::path::PathBuf;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
 /// The proxy's options, from the section `proxy:` of the node file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,42 +26,31 @@ pub struct ProxyOptions {
     pub most: usize,
     /// The maximum number of connections per client address; zero means no limit.
     pub most_of_one: usize,
-    /// Whether the PROXY protocol is in use. A proxy that does not know `balancers` expects it on every connection.
+    /// Whether the PROXY protocol is in use.
     pub proxy_protocol: bool,
     /// The addresses and networks of load balancers, whose connections begin with the PROXY protocol.
-    #[serde(default)]
     pub balancers: Vec<String>,
     /// The maximum number of log-ins in progress; zero means no limit.
-    #[serde(default)]
     pub logins: usize,
     /// Whether superusers may connect from other machines.
-    #[serde(default)]
     pub allow_superusers: bool,
     /// Whether replication connections may come from other machines.
-    #[serde(default)]
     pub allow_replication: bool,
     /// Whether readers go to the primary if no replica is suitable.
     pub ro_on_primary: bool,
     /// The role that the proxy itself uses to query servers.
-    #[serde(default)]
     pub asker: Option<ProxyRole>,
     /// The password file for users whose own log-in does not prove enough to log them in at the next primary.
-    #[serde(default)]
     pub auth_file: Option<PathBuf>,
     /// The certificate shown to clients; without one, the server negotiates encryption.
-    #[serde(default)]
     pub certificate: Option<Certificate>,
     /// libpq's `sslmode` towards servers; by default, connections are encrypted if the client's is.
-    #[serde(default)]
     pub sslmode: Option<String>,
     /// The CA certificates that verify the servers.
-    #[serde(default)]
     pub sslrootcert: Option<PathBuf>,
     /// Without `sslmode`: whether certificates are verified as by `verify-ca`, not `verify-full`.
-    #[serde(default)]
     pub ignores_server_name: bool,
     /// When idle sessions are moved to the next primary.
-    #[serde(default)]
     pub move_sessions: MoveSessions,
 }
 
@@ -95,21 +81,16 @@ pub struct ProxyRole {
     /// The password, if one is needed.
     pub password: Option<String>,
     /// The cluster's superuser, also where the proxy uses another role.
-    #[serde(default)]
     pub superuser: String,
     /// A database that the role may connect to.
     pub database: String,
     /// libpq's `sslmode`.
-    #[serde(default)]
     pub sslmode: Option<String>,
     /// The CA certificates that verify the servers.
-    #[serde(default)]
     pub sslrootcert: Option<PathBuf>,
     /// The Unix socket of the local server.
-    #[serde(default)]
     pub socket: Option<PathBuf>,
     /// The user id that root switches to for connecting to that socket.
-    #[serde(default)]
     pub owner: Option<u32>,
 }
 
@@ -133,16 +114,12 @@ pub struct Routes {
     /// All servers, for cancel requests whose backend is not known here.
     pub all: Vec<Endpoint>,
     /// The addresses for writers of the other nodes' proxies.
-    #[serde(default)]
     pub peers: Vec<String>,
     /// While no gate is open: the next primary, which already accepts log-ins as a standby.
-    #[serde(default)]
     pub next: Option<Endpoint>,
     /// The system identifier of the cluster: another server may answer at the primary's address.
-    #[serde(default)]
     pub system_id: Option<u64>,
     /// The primary itself, if `rw` is a pooler in front of it.
-    #[serde(default)]
     pub behind: Option<Endpoint>,
 }
 
@@ -202,31 +179,6 @@ pub(crate) const NAMES: Names = Names {
     socket: Cow::Borrowed(c"proxy.sock"),
     lock: "proxy.lock",
 };
-/// The maximum length of a line, in bytes.
-pub(crate) const LINE_LIMIT: u64 = 1 << 20;
-
-/// Encodes a message as a line of JSON.
-pub(crate) fn to_line<T: Serialize>(message: &T) -> Vec<u8> {
-    let mut line = serde_json::to_vec(message).unwrap_or_default();
-    line.push(b'\n');
-    line
-}
-
-/// Reads the next message. Cancel-safe: a partly read line stays in `text`.
-pub(crate) async fn read_line<T: DeserializeOwned>(
-    reader: &mut (impl AsyncBufRead + Unpin),
-    text: &mut Vec<u8>,
-) -> io::Result<T> {
-    let read = u64::try_from(text.len()).unwrap_or(u64::MAX);
-    let room = LINE_LIMIT.saturating_sub(read);
-    reader.take(room).read_until(b'\n', text).await?;
-    if text.last() != Some(&b'\n') {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    let message = serde_json::from_slice(text);
-    text.clear();
-    Ok(message?)
-}
 
 #[cfg(test)]
 mod tests {
@@ -238,8 +190,10 @@ mod tests {
             epoch: Epoch(3),
             until: Moment(9),
         });
-        assert_eq!(to_line(&lease), b"{\"lease\":{\"epoch\":3,\"until\":9}}\n");
-        let routes = r#"{"routes":{"epoch":2,"rw":{"host":"a","port":1},"ro":[],"all":[],"later":0}}"#;
+        let line = serde_json::to_string(&lease).unwrap();
+        assert_eq!(line, r#"{"lease":{"epoch":3,"until":9}}"#);
+        let routes =
+            r#"{"routes":{"epoch":2,"rw":{"host":"a","port":1},"ro":[],"all":[],"peers":[],"later":0}}"#;
         let Order::Routes(routes) = serde_json::from_str(routes).unwrap() else {
             panic!()
         };

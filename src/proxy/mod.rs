@@ -93,6 +93,7 @@ mod cancel;
 mod client;
 mod commit_proof;
 mod control;
+mod error;
 mod first_packet;
 mod listener;
 mod logins;

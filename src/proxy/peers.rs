@@ -5,18 +5,19 @@
 //! the answer is not secret (`GET /cluster` shows the same). The proxy accepts only servers that its own daemon has named, and
 //! counts the lease from before it sent the request.
 
-use super::messages::{self, Lease, ProxyOptions, Routes};
+use super::messages::{Lease, ProxyOptions, Routes};
 use super::proxy_protocol;
 use super::state::ProxyState;
 use super::stream::Stream;
 use crate::clock;
 use crate::cluster::{Endpoint, Moment};
+use crate::helper::Channel;
 use matriarch_raft::Latest;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncWriteExt, BufReader};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 /// The request code, in place of a protocol version. PostgreSQL's own request codes have 1234 in the upper half.
@@ -52,7 +53,7 @@ pub(crate) async fn answer(proxy: &ProxyState, stream: &mut Stream) {
         left_ms,
         fresh: proxy.daemon_silent_ms() < SILENT_MS,
     };
-    let _ = tokio::time::timeout(DEADLINE, stream.send(&messages::to_line(&status))).await;
+    let _ = Channel::new(stream).send(&status, DEADLINE).await;
 }
 
 /// Asks the other proxies whenever the daemon is silent. Never returns.
@@ -94,7 +95,7 @@ async fn ask(peer: &str, options: &ProxyOptions) -> io::Result<PeerStatus> {
     request.extend_from_slice(&8_u32.to_be_bytes());
     request.extend_from_slice(&REQUEST.to_be_bytes());
     stream.write_all(&request).await?;
-    messages::read_line(&mut BufReader::new(stream), &mut Vec::new()).await
+    Channel::new(stream).receive().await
 }
 
 /// Combines the answers: the newest epoch, preferably from a proxy whose daemon responds, and the longest lease of that epoch.

@@ -4,13 +4,11 @@ use super::control::ControlLoop;
 use super::listener::Workers;
 use super::messages::NAMES;
 use super::state::ProxyState;
-use crate::helper::ControlSocket;
-use crate::helper::{ANOTHER_LIVES, Side, detach};
+use crate::helper::{ControlSocket, run_detached};
 use crate::sys;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::ffi::OsString;
-use std::io::{self, ErrorKind};
-use std::os::fd::OwnedFd;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -30,46 +28,16 @@ pub fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
         eprintln!("usage: matriarch proxy --dir DIR");
         return ExitCode::from(2);
     };
-    match detach() {
-        Ok(Side::Starter(code)) => ExitCode::from(code),
-        Ok(Side::Stayer(ready)) => run_detached(&dir, ready),
-        Err(error) => {
-            eprintln!("matriarch proxy: cannot start: {error}");
-            ExitCode::FAILURE
-        }
-    }
+    let prepare = || ControlSocket::open(&dir, NAMES).and_then(|socket| set_up().map(|()| socket));
+    let serve = |socket| serve(socket).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    let report = |error| eprintln!("matriarch proxy: cannot serve from {}: {error}", dir.display());
+    run_detached(prepare, serve, report)
 }
 
 fn parse(mut args: impl Iterator<Item = OsString>) -> Option<PathBuf> {
     let name = args.next()?;
     let dir = std::path::absolute(args.next()?).ok()?;
     (name == "--dir" && args.next().is_none()).then_some(dir)
-}
-
-fn run_detached(dir: &Path, ready: OwnedFd) -> ExitCode {
-    match ControlSocket::open(dir, NAMES).and_then(|socket| {
-        set_up()?;
-        Ok(socket)
-    }) {
-        Ok(socket) => {
-            let _ = nix::unistd::write(&ready, &[0]);
-            drop(ready);
-            match serve(socket) {
-                Ok(()) => ExitCode::SUCCESS,
-                Err(_) => ExitCode::FAILURE,
-            }
-        }
-        Err(error) => {
-            let code = if error.kind() == ErrorKind::WouldBlock {
-                ANOTHER_LIVES
-            } else {
-                eprintln!("matriarch proxy: cannot serve from {}: {error}", dir.display());
-                1
-            };
-            let _ = nix::unistd::write(&ready, &[code]);
-            ExitCode::from(code)
-        }
-    }
 }
 
 fn set_up() -> io::Result<()> {

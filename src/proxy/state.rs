@@ -192,6 +192,7 @@ pub(crate) struct Backend {
 }
 
 /// State shared by all sessions.
+#[derive(Default)]
 pub(crate) struct ProxyState {
     pub(crate) options: watch::Sender<Arc<ProxyOptions>>,
     pub(crate) routes: watch::Sender<Arc<Routes>>,
@@ -226,24 +227,8 @@ impl ProxyState {
     /// Creates the state with one set of counters per thread.
     pub(crate) fn new(threads: usize) -> Self {
         Self {
-            options: watch::Sender::default(),
-            routes: watch::Sender::default(),
-            stopping: watch::Sender::default(),
-            clients: Arc::default(),
-            loads: Arc::default(),
-            commit_proofs: ProofService::default(),
-            users: watch::Sender::default(),
-            note: watch::Sender::default(),
-            tls: watch::Sender::default(),
-            superuser: SuperuserConnections::default(),
-            logins: Arc::default(),
-            gate: AtomicU64::new(0),
             counters: (0..threads).map(|_| Arc::default()).collect(),
-            lease: AtomicLease::default(),
-            keys: Mutex::default(),
-            signals: Mutex::default(),
-            next: AtomicU64::new(0),
-            daemon_heard_at: AtomicU64::new(0),
+            ..Self::default()
         }
     }
 

@@ -1,13 +1,14 @@
 //! The daemon's side of the proxy: keeps it running while the node file has a `proxy` section, and sends it options, routes and
 //! lease.
 
+use super::error::ProxyError;
 use super::messages::{self, Event, NAMES, Order, PROTOCOL, ProxyOptions, Routes};
 use super::routing::{self, Local};
 use crate::certificates::Certificates;
 use crate::clock;
 use crate::cluster::{Facts, Gate, Moment, ProxyStatus};
 use crate::config::Config;
-use crate::helper;
+use crate::helper::{self, Channel};
 use crate::postgres::Postgres;
 use matriarch_raft::{Awaited, Latest};
 use std::ffi::OsStr;
@@ -15,8 +16,6 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncWriteExt, BufReader};
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::watch;
 
 /// The certificate of the local server is known within this time.
@@ -69,11 +68,6 @@ struct SentState {
     lease: Option<messages::Lease>,
 }
 
-struct Connection {
-    reader: BufReader<OwnedReadHalf>,
-    writer: OwnedWriteHalf,
-}
-
 impl ProxySupervisor {
     /// Runs until told to stop and the proxy has exited.
     pub async fn run(mut self) {
@@ -94,7 +88,7 @@ impl ProxySupervisor {
             if self.stop.latest() {
                 return;
             }
-            if let Err(why) = outcome
+            if let Err(why) = outcome.map_err(|why| why.to_string())
                 && why != last_error
             {
                 tracing::warn!("{why}");
@@ -116,7 +110,7 @@ impl ProxySupervisor {
     }
 
     /// Connects to the proxy, starting it if necessary. If no proxy is wanted, connects only to one that is running, to stop it.
-    async fn connect(&self) -> Result<Option<Connection>, String> {
+    async fn connect(&self) -> Result<Option<Channel>, ProxyError> {
         let wanted = self.config.latest().proxy.is_some();
         let found = match helper::connect(&self.dir, NAMES).await {
             Ok(stream) => Some(stream),
@@ -126,42 +120,29 @@ impl ProxySupervisor {
                 if helper::spawn(&self.exe, &arguments).await? {
                     tracing::info!("a proxy was started");
                 }
-                let stream = helper::connect(&self.dir, NAMES).await;
-                Some(stream.map_err(|error| format!("the proxy cannot be reached: {error}"))?)
+                Some(helper::connect(&self.dir, NAMES).await?)
             }
         };
-        Ok(found.map(|stream| {
-            let (reader, writer) = stream.into_split();
-            Connection {
-                reader: BufReader::new(reader),
-                writer,
-            }
-        }))
+        Ok(found.map(Channel::new))
     }
 
     /// Sends orders and processes events until the connection ends.
-    async fn serve(&mut self, mut connection: Connection) -> Result<(), String> {
-        let broken = |error: io::Error| format!("the connection to the proxy broke: {error}");
-        let mut text = Vec::new();
-        match connection.next_event(&mut text).await.map_err(broken)? {
+    async fn serve(&mut self, mut connection: Channel) -> Result<(), ProxyError> {
+        match connection.receive().await? {
             Event::Greeting {
                 protocol: PROTOCOL,
                 pid,
             } => tracing::debug!("connected to the proxy (pid {pid})"),
-            _ => {
-                return Err(format!(
-                    "the proxy that runs here speaks another protocol than {PROTOCOL}: end it, and another is started"
-                ));
-            }
+            _ => return Err(ProxyError::Protocol),
         }
         let mut sent = SentState::default();
         loop {
             let stopping = self.stop.latest_and_update();
             if stopping || self.config.latest_and_update().proxy.is_none() {
-                return self.stop_proxy(connection).await.map_err(broken);
+                return Ok(self.stop_proxy(connection).await?);
             }
             for order in self.orders(&mut sent) {
-                connection.send(&order).await.map_err(broken)?;
+                connection.send(&order, SEND).await?;
             }
             let Self {
                 facts,
@@ -185,9 +166,9 @@ impl ProxySupervisor {
                     tracing::warn!("the proxy says nothing any more");
                     lives.send_replace(false);
                 }
-                event = connection.next_event(&mut text) => {
+                event = connection.receive() => {
                     sent.heard_at = clock::now();
-                    match event.map_err(broken)? {
+                    match event? {
                         Event::Tally(tally) => drop(tally_to.send_replace(Some(tally))),
                         Event::Note(note) => tracing::warn!("{note}"),
                         Event::Listening => {
@@ -258,25 +239,12 @@ impl ProxySupervisor {
     }
 
     /// Tells the proxy to stop and waits until it has exited.
-    async fn stop_proxy(&self, mut connection: Connection) -> io::Result<()> {
-        connection.send(&Order::Stop(DRAIN_MS)).await?;
-        let mut text = Vec::new();
-        let ended = async { while connection.next_event(&mut text).await.is_ok() {} };
+    async fn stop_proxy(&self, mut connection: Channel) -> io::Result<()> {
+        connection.send(&Order::Stop(DRAIN_MS), SEND).await?;
+        let ended = async { while connection.receive::<Event>().await.is_ok() {} };
         if tokio::time::timeout(STOP_TIMEOUT, ended).await.is_err() {
             tracing::warn!("the proxy was told to end and has not");
         }
         Ok(())
-    }
-}
-
-impl Connection {
-    async fn send(&mut self, order: &Order) -> io::Result<()> {
-        let said = tokio::time::timeout(SEND, self.writer.write_all(&messages::to_line(order))).await;
-        said.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
-    }
-
-    /// Reads the next event. Cancel-safe: a partly read line stays in `text`.
-    async fn next_event(&mut self, text: &mut Vec<u8>) -> io::Result<Event> {
-        messages::read_line(&mut self.reader, text).await
     }
 }

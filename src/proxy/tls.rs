@@ -4,6 +4,7 @@
 //! 5929) ties a log-in to this certificate through [`ClientTls::binding`]. If no certificate can be used, the server negotiates
 //! encryption, as with `proxy.tls: passthrough`; the proxy then cannot read the session and never moves it.
 
+use super::error::ProxyError;
 use super::messages::{Certificate, ProxyOptions};
 use super::state::ProxyState;
 use super::stream::{Rewind, Stream};
@@ -17,7 +18,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
 use sha2::{Digest, Sha224, Sha256, Sha384, Sha512};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 use tokio::net::TcpStream;
@@ -54,26 +55,23 @@ pub(crate) struct Tls {
 }
 
 impl ClientTls {
-    fn load(certificate: &Certificate) -> Result<Self, String> {
+    fn load(certificate: &Certificate) -> Result<Self, ProxyError> {
         let Certificate {
             certfile,
             keyfile,
             password,
         } = certificate;
-        let bad = |file: &Path, why: &str| format!("{}: {why}", file.display());
         let chain = CertificateDer::pem_file_iter(certfile)
             .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-            .map_err(|why| bad(certfile, &why.to_string()))?;
+            .map_err(ProxyError::file(certfile))?;
         let binding = chain.first().and_then(binding);
         let password = password.clone().map(Secret::new);
-        let key = private_key(keyfile, password.as_ref()).map_err(|why| bad(keyfile, &why))?;
+        let key = private_key(keyfile, password.as_ref()).map_err(ProxyError::file(keyfile))?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(|why| why.to_string())?
-            .with_no_client_auth()
-            .with_single_cert(chain, key)
-            .map_err(|why| bad(certfile, &why.to_string()))?;
+            .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+            .map_err(ProxyError::file(certfile))?;
         config.alpn_protocols = vec![ALPN.to_vec()];
         // As in PostgreSQL: clients never resume a TLS session.
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -115,7 +113,7 @@ fn binding(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
 }
 
 impl ServerTls {
-    fn load(options: &ProxyOptions) -> Result<Self, String> {
+    fn load(options: &ProxyOptions) -> Result<Self, ProxyError> {
         let belief = match (options.sslmode.as_deref(), &options.sslrootcert) {
             (Some("disable"), _) => return Ok(Self::unloaded(options)),
             (None | Some("require"), None) => Verification::Anybody,
@@ -125,7 +123,7 @@ impl ServerTls {
             _ => Verification::Named,
         };
         let mut config = client_config(belief, options.sslrootcert.as_deref(), None)
-            .map_err(|why| format!("the proxy could not load the CA of the servers (sslrootcert): {why}"))?;
+            .map_err(|why| ProxyError::ServerCa(why.to_string()))?;
         config.alpn_protocols = vec![ALPN.to_vec()];
         config.resumption = rustls::client::Resumption::disabled();
         Ok(Self {
@@ -199,7 +197,7 @@ impl TlsFiles {
                 if !matches!(&self.loaded, Some((known, _)) if has_same_server_tls(known, &options)) {
                     tls.servers = ServerTls::unloaded(&options);
                 }
-                notes.push(why);
+                notes.push(why.to_string());
             }
         }
         match options.certificate.as_ref().map(ClientTls::load) {

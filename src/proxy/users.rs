@@ -1,6 +1,7 @@
 //! Loads `proxy.auth_file` and reloads it when it changes. The file is for users whose own log-in does not prove enough to log
 //! them in at another server.
 
+use super::error::ProxyError;
 use super::session::Userlist;
 use super::state::ProxyState;
 use matriarch_raft::Latest;
@@ -33,24 +34,26 @@ impl Users {
             (self.path, self.stamp) = (Some(path.clone()), None);
         }
         let note = match self.read(&path, proxy) {
-            Ok(None) => return None,
-            Ok(Some(note)) => note,
-            Err(why) => format!("proxy.auth_file: {}: {why}", path.display()),
+            Ok(false) => return None,
+            Ok(true) => String::new(),
+            Err(why) => format!("proxy.auth_file: {why}"),
         };
         let news = self.last_note != note;
         self.last_note.clone_from(&note);
         (news && !note.is_empty()).then_some(note)
     }
 
-    fn read(&mut self, path: &Path, proxy: &ProxyState) -> Result<Option<String>, String> {
+    /// Returns whether the file has changed.
+    fn read(&mut self, path: &Path, proxy: &ProxyState) -> Result<bool, ProxyError> {
         let found = std::fs::metadata(path).and_then(|data| Ok((data.modified()?, data.len())));
-        let stamp = found.map_err(|why| why.to_string())?;
+        let stamp = found.map_err(ProxyError::file(path))?;
         if self.stamp == Some(stamp) {
-            return Ok(None);
+            return Ok(false);
         }
-        let text = std::fs::read_to_string(path).map_err(|why| why.to_string())?;
+        let text = std::fs::read_to_string(path).map_err(ProxyError::file(path))?;
         self.stamp = Some(stamp);
-        proxy.users.send_replace(Arc::new(Userlist::parse(&text)?));
-        Ok(Some(String::new()))
+        let users = Userlist::parse(&text).map_err(ProxyError::file(path))?;
+        proxy.users.send_replace(Arc::new(users));
+        Ok(true)
     }
 }

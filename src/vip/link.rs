@@ -9,7 +9,7 @@ use rtnetlink::packet_route::address::{
 };
 use rtnetlink::packet_route::link::LinkAttribute;
 use std::net::IpAddr;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 
 /// Why an operation on an interface failed.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +36,8 @@ pub enum LinkError {
 #[derive(Debug)]
 pub struct Link {
     handle: Handle,
-    connection: JoinHandle<()>,
+    /// The task that serves the connection; it is aborted when this is dropped.
+    _task: JoinSet<()>,
     name: String,
     /// Interface index.
     pub index: u32,
@@ -44,17 +45,11 @@ pub struct Link {
     pub hardware: Vec<u8>,
 }
 
-impl Drop for Link {
-    fn drop(&mut self) {
-        self.connection.abort();
-    }
-}
-
 impl Link {
     /// Finds the interface.
     pub async fn open(name: &str) -> Result<Self, LinkError> {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(LinkError::Socket)?;
-        let connection = tokio::spawn(connection);
+        let task = JoinSet::from_iter([connection]);
         let found = handle
             .link()
             .get()
@@ -63,7 +58,6 @@ impl Link {
             .try_next()
             .await;
         let Ok(Some(message)) = found else {
-            connection.abort();
             return Err(LinkError::Missing(name.to_owned()));
         };
         let hardware = message.attributes.iter().find_map(|attribute| match attribute {
@@ -72,7 +66,7 @@ impl Link {
         });
         Ok(Self {
             handle,
-            connection,
+            _task: task,
             name: name.to_owned(),
             index: message.header.index,
             hardware: hardware.unwrap_or_default(),

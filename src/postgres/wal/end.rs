@@ -237,7 +237,7 @@ pub(super) fn header_size(at: u64, control: &Control) -> u64 {
 }
 
 /// The name of the segment file that contains a position.
-pub(super) fn segment_name(timeline: Timeline, at: u64, segment: u64) -> String {
+pub(crate) fn segment_name(timeline: Timeline, at: u64, segment: u64) -> String {
     WalFile::Segment(timeline, Lsn(at)).name(segment)
 }
 

@@ -31,6 +31,5 @@ impl Describing {
 
 /// Encodes the Describe message for the statement with this name.
 pub(super) fn describe(name: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(name.len() + 6).unwrap_or(u32::MAX);
-    [b"D", &length.to_be_bytes()[..], b"S", name, b"\0"].concat()
+    super::encode(b'D', &[b"S", name, b"\0"])
 }

@@ -2,7 +2,8 @@
 
 use super::backend::BackendState;
 use super::description::describe;
-use super::login::{At, LoginError, push_message};
+use super::frame::push_message;
+use super::login::{At, LoginError};
 use super::reader::Setting;
 use super::state::{SessionState, Statement};
 

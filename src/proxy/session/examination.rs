@@ -5,8 +5,7 @@
 //! unnamed ones are kept.
 
 use super::difference::{literal, set_config};
-use super::frame::{Framer, Piece, ProtocolViolation};
-use super::login::push_message;
+use super::frame::{Framer, Piece, ProtocolViolation, push_message};
 use super::marks::Fixed;
 use super::notice::field;
 use super::reader::Setting;

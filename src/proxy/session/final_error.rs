@@ -15,45 +15,41 @@ pub fn unanswered() -> Vec<u8> {
 }
 
 fn unknown(detail: &str) -> Vec<u8> {
-    error(
+    fatal_error(
         "40003",
         "terminating connection because it is not known whether the transaction was committed",
         Some(detail),
-        "Connect again and look whether the transaction took effect before repeating it.",
+        Some("Connect again and look whether the transaction took effect before repeating it."),
     )
 }
 
 /// The error for a session that cannot be moved to the new primary.
 pub fn moved_away(why: Fixed) -> Vec<u8> {
-    error(
+    fatal_error(
         "57P01",
         "terminating connection because another server becomes the primary",
         Some(&format!("The session could not be taken along: {why}.")),
-        "Connect again.",
+        Some("Connect again."),
     )
 }
 
-/// Encodes an ErrorResponse with severity FATAL.
-fn error(code: &str, message: &str, detail: Option<&str>, hint: &str) -> Vec<u8> {
-    let mut fields = Vec::with_capacity(128 + message.len() + hint.len());
+/// Encodes an ErrorResponse with severity FATAL. The texts must not contain a zero byte.
+pub fn fatal_error(code: &str, message: &str, detail: Option<&str>, hint: Option<&str>) -> Vec<u8> {
+    let mut fields = Vec::new();
     let parts = [
         (b'S', Some("FATAL")),
         (b'V', Some("FATAL")),
         (b'C', Some(code)),
         (b'M', Some(message)),
         (b'D', detail),
-        (b'H', Some(hint)),
+        (b'H', hint),
     ];
     for (kind, text) in parts {
         if let Some(text) = text {
-            fields.push(kind);
-            fields.extend_from_slice(text.as_bytes());
-            fields.push(0);
+            fields.extend([&[kind], text.as_bytes(), &[0]].concat());
         }
     }
-    fields.push(0);
-    let length = u32::try_from(fields.len() + 4).unwrap_or(u32::MAX);
-    [b"E", &length.to_be_bytes()[..], &fields].concat()
+    super::encode(b'E', &[&fields, &[0]])
 }
 
 #[cfg(test)]

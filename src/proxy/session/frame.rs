@@ -95,3 +95,27 @@ impl Framer {
         })
     }
 }
+
+/// Encodes a message whose body consists of these parts.
+pub fn encode(kind: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let mut message = Vec::new();
+    push_message(&mut message, kind, parts);
+    message
+}
+
+/// Appends an encoded message.
+pub(super) fn push_message(out: &mut Vec<u8>, kind: u8, parts: &[&[u8]]) {
+    let length: usize = parts.iter().map(|part| part.len()).sum();
+    out.push(kind);
+    out.extend_from_slice(&u32::try_from(length + 4).unwrap_or(u32::MAX).to_be_bytes());
+    for part in parts {
+        out.extend_from_slice(part);
+    }
+}
+
+/// The kind and the body of the first message in these bytes, if it is complete.
+pub fn first_message(bytes: &[u8]) -> Option<(u8, &[u8])> {
+    let ([kind, length @ ..], rest) = bytes.split_first_chunk::<HEAD>()?;
+    let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
+    Some((*kind, rest.get(..length.checked_sub(4)?)?))
+}

@@ -19,7 +19,7 @@
 
 use super::backend::BackendState;
 use super::description::{Describing, Description};
-use super::frame::{Framer, Piece, ProtocolViolation};
+use super::frame::{Framer, Piece, ProtocolViolation, encode, push_message};
 use super::key::BackendKey;
 use super::marks::Fixed;
 use super::notice::field;
@@ -183,9 +183,7 @@ impl Login {
     /// Continues after the promotion. The returned bytes make the server report whether it is the primary.
     pub fn arrive(&mut self) -> Vec<u8> {
         self.at = At::Primary;
-        let mut sync = Vec::new();
-        push_message(&mut sync, b'S', &[]);
-        sync
+        encode(b'S', &[])
     }
 
     /// Marks the server as one that has not proven its identity.
@@ -410,14 +408,4 @@ fn salted(hash: &str, salt: [u8; 4]) -> String {
 
 fn failed(error: std::io::Error) -> LoginError {
     LoginError::Scram(error.to_string())
-}
-
-/// Appends an encoded message.
-pub(super) fn push_message(out: &mut Vec<u8>, kind: u8, parts: &[&[u8]]) {
-    let length: usize = parts.iter().map(|part| part.len()).sum();
-    out.push(kind);
-    out.extend_from_slice(&u32::try_from(length + 4).unwrap_or(u32::MAX).to_be_bytes());
-    for part in parts {
-        out.extend_from_slice(part);
-    }
 }

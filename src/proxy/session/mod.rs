@@ -68,8 +68,8 @@ pub use answers::SECRET;
 pub use backend::BackendState;
 pub use effects::Effects;
 pub use examination::{Examination, Examined};
-pub use final_error::{moved_away, unanswered, unknown_commit};
-pub use frame::ProtocolViolation;
+pub use final_error::{fatal_error, moved_away, unanswered, unknown_commit};
+pub use frame::{ProtocolViolation, encode, first_message};
 pub use key::BackendKey;
 pub use login::{At, Login, LoginError, Step};
 pub use marks::Fixed;
@@ -80,4 +80,4 @@ pub use scram::{
 };
 pub use state::{SessionState, option as startup_option};
 pub use tracker::{Forward, Insertion, SessionTracker, with_insertions};
-pub use userlist::{Credentials, Stored, Userlist};
+pub use userlist::{Credentials, Stored, Userlist, UserlistError};

@@ -3,9 +3,8 @@
 use super::answers::{AnswerReader, Message, Progress, SECRET};
 use super::backend::BackendState;
 use super::description::describe;
-use super::frame::{Framer, Piece, ProtocolViolation};
+use super::frame::{Framer, Piece, ProtocolViolation, push_message};
 use super::key::BackendKey;
-use super::login::push_message;
 use super::marks::{Fixed, Marks};
 use super::notice;
 use super::queue::{Queue, Request};

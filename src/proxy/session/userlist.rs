@@ -48,6 +48,17 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
+/// An error in a password file, with the number of its line.
+#[derive(Debug, thiserror::Error)]
+pub enum UserlistError {
+    /// The line cannot be parsed.
+    #[error("line {0}: \"user\" \"password\" is expected, with the quotation marks")]
+    Syntax(usize),
+    /// An earlier line has the same user.
+    #[error("line {0}: the user \"{1}\" is there twice")]
+    Duplicate(usize, String),
+}
+
 /// The passwords of all known users.
 #[derive(Clone, Debug, Default)]
 pub struct Userlist {
@@ -59,8 +70,8 @@ impl Userlist {
     /// begin with `;` or `#` are ignored.
     ///
     /// # Errors
-    /// A sentence that names the faulty line.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// A line is invalid or repeats a user.
+    pub fn parse(text: &str) -> Result<Self, UserlistError> {
         let mut users = HashMap::new();
         for (number, line) in (1..).zip(text.lines()) {
             let line = line.trim_start();
@@ -69,9 +80,7 @@ impl Userlist {
             }
             let both = quoted(line).and_then(|(user, rest)| Some((user, quoted(rest.trim_start())?.0)));
             let Some((user, password)) = both.filter(|(user, _)| !user.is_empty()) else {
-                return Err(format!(
-                    "line {number}: \"user\" \"password\" is expected, with the quotation marks"
-                ));
+                return Err(UserlistError::Syntax(number));
             };
             let credentials = if is_hash(&password) || password.is_empty() {
                 Credentials::None
@@ -79,7 +88,7 @@ impl Userlist {
                 Credentials::Password(password)
             };
             if users.insert(user.clone(), credentials).is_some() {
-                return Err(format!("line {number}: the user \"{user}\" is there twice"));
+                return Err(UserlistError::Duplicate(number, user));
             }
         }
         Ok(Self { users })
@@ -141,7 +150,7 @@ mod tests {
                 "line 2: the user \"a\" is there twice",
             ),
         ] {
-            let error = Userlist::parse(text).unwrap_err();
+            let error = Userlist::parse(text).unwrap_err().to_string();
             assert!(error.starts_with(expected), "{error}");
         }
     }

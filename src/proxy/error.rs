@@ -1,0 +1,42 @@
+//! Errors of the proxy's setup and supervision. All are reported to the operator.
+
+use super::messages::PROTOCOL;
+use crate::helper::SpawnError;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// Why the proxy cannot be run as configured.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProxyError {
+    /// A port cannot be opened; a retry may succeed.
+    #[error("the proxy cannot listen on {0}: {1}")]
+    Listen(String, #[source] io::Error),
+    /// A file cannot be used; a retry is useless until it changes.
+    #[error("{}: {why}", path.display())]
+    File { path: PathBuf, why: String },
+    /// The same for the CA of the servers.
+    #[error("the proxy could not load the CA of the servers (sslrootcert): {0}")]
+    ServerCa(String),
+    /// The proxy process did not start.
+    #[error(transparent)]
+    Spawn(#[from] SpawnError),
+    /// The daemon has no connection to the proxy process; a retry may succeed.
+    #[error("the connection to the proxy failed: {0}")]
+    Connection(#[from] io::Error),
+    /// A retry is useless until the running proxy process has ended.
+    #[error(
+        "the proxy that runs here speaks another protocol than {PROTOCOL}: end it, and another is started"
+    )]
+    Protocol,
+}
+
+impl ProxyError {
+    /// Returns a closure for `map_err` on the use of a file.
+    pub(crate) fn file<E: ToString>(path: &Path) -> impl FnOnce(E) -> Self {
+        let path = path.to_owned();
+        move |why| Self::File {
+            path,
+            why: why.to_string(),
+        }
+    }
+}
