@@ -9,6 +9,7 @@
 
 use clap::{Parser, ValueEnum};
 use matriarch_chaos::Options;
+use matriarch_chaos::chaos::Error;
 use matriarch_chaos::chaos::arena::{Arena, Profile};
 use matriarch_chaos::chaos::fault::Fault;
 use matriarch_chaos::chaos::production::operator::Action;
@@ -90,7 +91,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn judge(arguments: &Arguments) -> Result<bool, String> {
+fn judge(arguments: &Arguments) -> Result<bool, Error> {
     let mode = Mode::named(&arguments.mode).ok_or("--mode is async, on or quorum")?;
     let (kinds, actions) = selection(arguments)?;
     let profile = match (arguments.profile, arguments.sites, arguments.upgrade) {
@@ -172,16 +173,14 @@ fn names() -> impl Iterator<Item = &'static str> {
 }
 
 /// The faults and operator commands that `--only` and `--except` leave.
-fn selection(arguments: &Arguments) -> Result<(Vec<Fault>, Vec<Action>), String> {
+fn selection(arguments: &Arguments) -> Result<(Vec<Fault>, Vec<Action>), Error> {
     let Arguments { only, except, .. } = arguments;
     if let Some(unknown) = only
         .iter()
         .chain(except)
         .find(|given| names().all(|name| name != *given))
     {
-        return Err(format!(
-            "unknown fault or command \"{unknown}\"; --list shows all"
-        ));
+        return Err(format!("unknown fault or command \"{unknown}\"; --list shows all").into());
     }
     let is_selected = |name: &str| {
         (only.is_empty() || only.iter().any(|given| given == name))

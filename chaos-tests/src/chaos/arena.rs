@@ -1,5 +1,6 @@
 //! A cluster in a network of its own, each node on a disk and in a control group of its own.
 
+use crate::chaos::Error;
 use crate::chaos::cable::Cable;
 use crate::chaos::disk::{self, Disk};
 use crate::chaos::failing_syncs::FailingSyncs;
@@ -171,7 +172,7 @@ impl Arena {
     /// The error says what this machine lacks; then everything is as before, but for the thread.
     ///
     /// `wanted`: what is loaded into every process is so only where a fault needs it.
-    pub fn enter(profile: Profile, options: Options, wanted: &[Tool]) -> Result<Self, String> {
+    pub fn enter(profile: Profile, options: Options, wanted: &[Tool]) -> Result<Self, Error> {
         if !Uid::effective().is_root() {
             return Err("needs root".into());
         }
@@ -192,8 +193,8 @@ impl Arena {
         network.join_clients()?;
         let mut missing = BTreeMap::new();
         if let Err(why) = network.can_cut() {
-            missing.insert(Tool::StandbySite, why.clone());
-            missing.insert(Tool::Nft, why);
+            missing.insert(Tool::StandbySite, why.to_string());
+            missing.insert(Tool::Nft, why.to_string());
         }
         if pgbackrest.is_none() {
             missing.insert(Tool::Archive, "the bare profile has no archive".into());
@@ -233,8 +234,8 @@ impl Arena {
             })
         });
         let mut cluster = TestCluster::housed("chaos", &ips, options, |i, dir| {
-            let note = |tool, why| {
-                missing.borrow_mut().insert(tool, why);
+            let note = |tool, why: Error| {
+                missing.borrow_mut().insert(tool, why.to_string());
             };
             let disk = Disk::new(dir)
                 .map_err(|why| note(Tool::Disk, why))
@@ -288,7 +289,7 @@ impl Arena {
     }
 
     /// Starts every node and waits until all are there; the error is what a daemon said that gave up, or a portrait.
-    pub async fn grow(&mut self) -> Result<(), String> {
+    pub async fn grow(&mut self) -> Result<(), Error> {
         for node in &mut self.cluster.nodes {
             node.start();
         }
@@ -296,11 +297,11 @@ impl Arena {
         while !self.cluster.is_whole().await {
             for node in &mut self.cluster.nodes {
                 if let Some(status) = node.exit() {
-                    return Err(format!("{} gave up ({status}): {}", node.name, node.log_tail(2)));
+                    return Err(format!("{} gave up ({status}): {}", node.name, node.log_tail(2)).into());
                 }
             }
             if boot_ns() - begun > GROWN_NS {
-                return Err(self.cluster.portrait().await);
+                return Err(self.cluster.portrait().await.into());
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -313,36 +314,36 @@ impl Arena {
     }
 
     /// The disk of a node.
-    pub fn disk(&self, node: usize) -> Result<Arc<Disk>, String> {
+    pub fn disk(&self, node: usize) -> Result<Arc<Disk>, Error> {
         let disk = self.disks[node].as_ref().and_then(Weak::upgrade);
         disk.ok_or_else(|| "no disk of its own".into())
     }
 
     /// The control group of a node.
-    pub fn freezer(&self, node: usize) -> Result<Arc<Freezer>, String> {
+    pub fn freezer(&self, node: usize) -> Result<Arc<Freezer>, Error> {
         self.freezers[node]
             .clone()
             .ok_or_else(|| "no control group of its own".into())
     }
 
     /// What makes a node's syncs fail.
-    pub fn syncs(&self, node: usize) -> Result<Arc<FailingSyncs>, String> {
+    pub fn syncs(&self, node: usize) -> Result<Arc<FailingSyncs>, Error> {
         self.syncs[node]
             .clone()
             .ok_or_else(|| "no library was built".into())
     }
 
     /// Has a node's wall clock differ from this machine's by so many seconds.
-    pub fn set_clock(&self, node: usize, offset_s: i64) -> Result<(), String> {
+    pub fn set_clock(&self, node: usize, offset_s: i64) -> Result<(), Error> {
         let path = self.cluster.nodes[node].dir.with_extension("clock");
-        std::fs::write(path, format!("{offset_s:+}\n")).map_err(|error| error.to_string())
+        std::fs::write(path, format!("{offset_s:+}\n")).map_err(Error::from)
     }
 
     /// Has a node's wall clock run at so many percent of its pace from now on; `set_clock` sets it right.
-    pub fn set_pace(&self, node: usize, percent: u32) -> Result<(), String> {
+    pub fn set_pace(&self, node: usize, percent: u32) -> Result<(), Error> {
         let path = self.cluster.nodes[node].dir.with_extension("clock");
         let pace = f64::from(percent) / 100.0;
-        std::fs::write(path, format!("+0 x{pace}\n")).map_err(|error| error.to_string())
+        std::fs::write(path, format!("+0 x{pace}\n")).map_err(Error::from)
     }
 
     /// What a service manager does: a daemon that ended by itself is noted and started again.
@@ -363,7 +364,7 @@ impl Arena {
     }
 
     /// Waits until there is one primary, everybody streams and votes; how long that took, in seconds.
-    pub async fn await_health(&mut self, deadline_s: u64) -> Result<f64, String> {
+    pub async fn await_health(&mut self, deadline_s: u64) -> Result<f64, Error> {
         let begun = boot_ns();
         loop {
             self.supervise();
@@ -372,7 +373,7 @@ impl Arena {
                 return Ok(seconds(boot_ns() - begun));
             }
             if boot_ns() - begun > deadline_s * 1_000_000_000 {
-                return Err(self.cluster.portrait().await);
+                return Err(self.cluster.portrait().await.into());
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -380,7 +381,7 @@ impl Arena {
 }
 
 /// Beside the node's directory, which is its disk.
-fn failing_syncs(dir: &Path) -> Result<Arc<FailingSyncs>, String> {
+fn failing_syncs(dir: &Path) -> Result<Arc<FailingSyncs>, Error> {
     let home = dir.parent().ok_or("a directory without a parent")?;
     let library = FailingSyncs::build(home)?;
     FailingSyncs::new(library, dir.with_extension("eio")).map(Arc::new)

@@ -1,6 +1,7 @@
 //! A long cable: a thread carries the frames between two devices, each late by another time, so that some overtake
 //! others, and some twice. What `tc netem` does, for kernels without it.
 
+use crate::chaos::Error;
 use crate::chaos::dice::Dice;
 use crate::chaos::netns::Netns;
 use crate::sys;
@@ -41,12 +42,12 @@ struct Counts {
 
 impl Cable {
     /// Between these two devices of a network, which nothing else may connect.
-    pub fn new(netns: &Netns, devices: [&str; 2], seed: u64) -> Result<Self, String> {
+    pub fn new(netns: &Netns, devices: [&str; 2], seed: u64) -> Result<Self, Error> {
         let ends = std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
                 netns.enter()?;
                 let open = |device| sys::frames(device).map_err(|why| format!("frames of {device}: {why}"));
-                Ok::<_, String>([open(devices[0])?, open(devices[1])?])
+                Ok::<_, Error>([open(devices[0])?, open(devices[1])?])
             });
             thread.join().expect("the thread that opens the devices")
         })?;

@@ -1,5 +1,6 @@
 //! A node's own disk: an ext4 in a file, which can be filled up and whose power can be cut.
 
+use crate::chaos::Error;
 use crate::sys;
 use nix::sys::statvfs::statvfs;
 use std::fs::File;
@@ -20,10 +21,10 @@ pub struct Disk {
 
 impl Disk {
     /// Makes a disk and mounts it on this empty directory.
-    pub fn new(mounted: &Path) -> Result<Self, String> {
+    pub fn new(mounted: &Path) -> Result<Self, Error> {
         let image = mounted.with_extension("img");
-        let file = File::create(&image).map_err(|error| error.to_string())?;
-        file.set_len(SIZE).map_err(|error| error.to_string())?;
+        let file = File::create(&image)?;
+        file.set_len(SIZE)?;
         let name = image.display().to_string();
         // No blocks are kept for root: a full disk must be full for PostgreSQL and for the daemon alike.
         run("mkfs.ext4", &["-q", "-m", "0", &name])?;
@@ -35,7 +36,7 @@ impl Disk {
         Ok(disk)
     }
 
-    fn mount(&self) -> Result<(), String> {
+    fn mount(&self) -> Result<(), Error> {
         let (image, mounted) = (
             self.image.display().to_string(),
             self.mounted.display().to_string(),
@@ -43,8 +44,8 @@ impl Disk {
         run("mount", &["-o", "loop", &image, &mounted])
     }
 
-    fn umount(&self) -> Result<(), String> {
-        let mut last = String::new();
+    fn umount(&self) -> Result<(), Error> {
+        let mut last = Error::from("umount was not attempted");
         for _ in 0..UMOUNT_ATTEMPTS {
             match run("umount", &[&self.mounted.display().to_string()]) {
                 Ok(()) => return Ok(()),
@@ -56,8 +57,8 @@ impl Disk {
     }
 
     /// The power goes: nothing is written from now on. The witness is a write that fails.
-    pub fn cut_power(&self) -> Result<(), String> {
-        let root = File::open(&self.mounted).map_err(|error| error.to_string())?;
+    pub fn cut_power(&self) -> Result<(), Error> {
+        let root = File::open(&self.mounted)?;
         sys::cut_power(&root).map_err(|error| format!("FS_IOC_SHUTDOWN: {error}"))?;
         match File::create(self.mounted.join("after-the-end")) {
             Ok(_) => Err("a file could be made after the power was cut".into()),
@@ -66,16 +67,16 @@ impl Disk {
     }
 
     /// The power comes back; nothing may run there.
-    pub fn restore_power(&self) -> Result<(), String> {
+    pub fn restore_power(&self) -> Result<(), Error> {
         self.umount()?;
         self.mount()
     }
 
     /// Fills the disk. The witness is a write that fails.
-    pub fn fill(&self) -> Result<(), String> {
+    pub fn fill(&self) -> Result<(), Error> {
         let path = self.ballast();
         for _ in 0..20 {
-            let stat = statvfs(&self.mounted).map_err(|error| error.to_string())?;
+            let stat = statvfs(&self.mounted).map_err(std::io::Error::from)?;
             let free = stat.blocks_available() * stat.fragment_size();
             let already = path.metadata().map_or(0, |meta| meta.len());
             if free < 64 * 1024 {
@@ -91,8 +92,7 @@ impl Disk {
         let mut rest = std::fs::OpenOptions::new()
             .create(true)
             .append(true)
-            .open(self.mounted.join("ballast-rest"))
-            .map_err(|error| error.to_string())?;
+            .open(self.mounted.join("ballast-rest"))?;
         for _ in 0..64 {
             if rest
                 .write_all(&[1_u8; 64 * 1024])
@@ -121,7 +121,7 @@ impl Disk {
     }
 
     /// Writes everything to the disk that is not there yet.
-    pub fn sync(&self) -> Result<(), String> {
+    pub fn sync(&self) -> Result<(), Error> {
         run("sync", &["-f", &self.mounted.display().to_string()])
     }
 }
@@ -136,7 +136,7 @@ impl Drop for Disk {
 }
 
 /// Runs a command to its end.
-pub fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
+pub fn run(program: &str, arguments: &[&str]) -> Result<(), Error> {
     let output = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
@@ -146,5 +146,5 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
         return Ok(());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    Err(format!("{program} {arguments:?}: {}", said.trim()))
+    Err(format!("{program} {arguments:?}: {}", said.trim()).into())
 }

@@ -1,5 +1,6 @@
 //! Syncs of one program of one node that fail on demand, by a library that its processes load before libc.
 
+use crate::chaos::Error;
 use crate::chaos::disk;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,17 +16,17 @@ pub struct FailingSyncs {
 
 impl FailingSyncs {
     /// Builds the library in this directory.
-    pub fn build(dir: &Path) -> Result<PathBuf, String> {
+    pub fn build(dir: &Path) -> Result<PathBuf, Error> {
         let (source, library) = (dir.join("failing_syncs.c"), dir.join("failing_syncs.so"));
-        fs::write(&source, SOURCE).map_err(|error| error.to_string())?;
+        fs::write(&source, SOURCE)?;
         let [input, output] = [&source, &library].map(|path| path.display().to_string());
         disk::run("cc", &["-shared", "-fPIC", "-O1", "-o", &output, &input, "-ldl"])?;
         Ok(library)
     }
 
     /// A switch whose marks lie in this directory, which is made.
-    pub fn new(library: PathBuf, marks: PathBuf) -> Result<Self, String> {
-        fs::create_dir_all(&marks).map_err(|error| error.to_string())?;
+    pub fn new(library: PathBuf, marks: PathBuf) -> Result<Self, Error> {
+        fs::create_dir_all(&marks)?;
         Ok(Self { library, marks })
     }
 
@@ -40,13 +41,13 @@ impl FailingSyncs {
     }
 
     /// From now on every sync of this program fails.
-    pub fn begin(&self, program: &str) -> Result<(), String> {
+    pub fn begin(&self, program: &str) -> Result<(), Error> {
         let mark = self.marks.join(program);
         let made = fs::write(&mark, "").and_then(|()| {
             // PostgreSQL's processes are another user's.
             fs::set_permissions(&mark, fs::Permissions::from_mode(0o666))
         });
-        made.map_err(|error| error.to_string())
+        made.map_err(Error::from)
     }
 
     /// How many have failed.

@@ -1,5 +1,6 @@
 //! The faults by name, what each needs, and what is left to undo after one.
 
+use crate::chaos::Error;
 use crate::chaos::arena::{Arena, Tool};
 use crate::chaos::hurt_members::{self, Outcast};
 use crate::chaos::{hurt_data, hurt_disk, hurt_moment, hurt_network, hurt_process, hurt_sync};
@@ -192,7 +193,7 @@ impl Fault {
 
     /// Makes it happen and returns when there is proof; the error says why it hit nothing. `pick` chooses where
     /// the name leaves a choice.
-    pub async fn inject(self, arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
+    pub async fn inject(self, arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
         match self {
             Self::KillPostmaster
             | Self::KillBackend
@@ -329,31 +330,31 @@ impl Hurt {
                 }
                 Remedy::Thaw(node) => {
                     if let Err(error) = arena.freezer(*node).and_then(|freezer| freezer.set(false)) {
-                        said.push(error);
+                        said.push(error.to_string());
                     }
                     arena.held[*node] = false;
                 }
-                Remedy::Reconnect(name) => said.extend(arena.network.heal(name).err()),
+                Remedy::Reconnect(name) => said.extend(message(arena.network.heal(name))),
                 Remedy::Hasten => said.extend(hurt_network::hasten(arena)),
                 Remedy::Empty(node) => {
                     if let Ok(disk) = arena.disk(*node) {
                         disk.empty();
                     }
                 }
-                Remedy::Repair(node) => said.extend(hurt_disk::repair(arena, *node).err()),
+                Remedy::Repair(node) => said.extend(message(hurt_disk::repair(arena, *node))),
                 Remedy::StartDamaged(node) => said.push(hurt_disk::start_damaged(arena, *node).await),
                 Remedy::LetIn(outcast) => arena.outcasts.push(*outcast),
                 Remedy::Sync(node, program) => {
                     arena
                         .syncs(*node)
-                        .map_or_else(|why| said.push(why), |syncs| syncs.end(program));
+                        .map_or_else(|why| said.push(why.to_string()), |syncs| syncs.end(program));
                     // Only the daemon's fault held it down.
                     if *program == "matriarch" {
                         arena.held[*node] = false;
                     }
                     arena.supervise();
                 }
-                Remedy::SetClock(node) => said.extend(arena.set_clock(*node, 0).err()),
+                Remedy::SetClock(node) => said.extend(message(arena.set_clock(*node, 0))),
             }
         }
         said
@@ -361,13 +362,13 @@ impl Hurt {
 }
 
 /// The primary as the clients see it, if no fault holds its processes down.
-pub async fn primary(arena: &Arena) -> Result<usize, String> {
+pub async fn primary(arena: &Arena) -> Result<usize, Error> {
     let node = arena.cluster.primary().await.ok_or("no primary was to be seen")?;
     free(arena, node)
 }
 
 /// A node of the choice's, if no fault holds its processes down.
-pub fn any(arena: &Arena, pick: u64) -> Result<usize, String> {
+pub fn any(arena: &Arena, pick: u64) -> Result<usize, Error> {
     free(
         arena,
         usize::try_from(pick % u64::try_from(arena.held.len()).unwrap()).unwrap(),
@@ -375,16 +376,21 @@ pub fn any(arena: &Arena, pick: u64) -> Result<usize, String> {
 }
 
 /// A standby of the choice's.
-pub async fn standby(arena: &Arena, pick: u64) -> Result<usize, String> {
+pub async fn standby(arena: &Arena, pick: u64) -> Result<usize, Error> {
     let primary = arena.cluster.primary().await.ok_or("no primary was to be seen")?;
     let others = arena.cluster.others(primary);
     free(arena, others[usize::try_from(pick % 2).unwrap()])
 }
 
 /// This node, if no fault holds its processes down.
-pub fn free(arena: &Arena, node: usize) -> Result<usize, String> {
+pub fn free(arena: &Arena, node: usize) -> Result<usize, Error> {
     if arena.held[node] || !arena.cluster.nodes[node].has_daemon() {
-        return Err(format!("{} is down already", arena.cluster.nodes[node].name));
+        return Err(format!("{} is down already", arena.cluster.nodes[node].name).into());
     }
     Ok(node)
+}
+
+/// The error of an undo step, for the report.
+pub(super) fn message(outcome: Result<(), Error>) -> Option<String> {
+    outcome.err().map(|error| error.to_string())
 }

@@ -1,5 +1,6 @@
 //! A control group for one node: all its processes stand still at once, as on a machine that is paused.
 
+use crate::chaos::Error;
 use matriarch::clock::boot_ns;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -13,9 +14,9 @@ pub struct Freezer(PathBuf);
 
 impl Freezer {
     /// A new group, where control groups of version 2 are mounted.
-    pub fn new() -> Result<Self, String> {
+    pub fn new() -> Result<Self, Error> {
         static COUNTER: AtomicU32 = AtomicU32::new(0);
-        let mounts = std::fs::read_to_string("/proc/mounts").map_err(|error| error.to_string())?;
+        let mounts = std::fs::read_to_string("/proc/mounts")?;
         let root = mounts
             .lines()
             .map(|line| line.split(' ').collect::<Vec<_>>())
@@ -37,22 +38,21 @@ impl Freezer {
     }
 
     /// Freezes or thaws, and waits until the kernel says that it is done.
-    pub fn set(&self, frozen: bool) -> Result<(), String> {
+    pub fn set(&self, frozen: bool) -> Result<(), Error> {
         let (order, wanted) = if frozen {
             ("1", "frozen 1")
         } else {
             ("0", "frozen 0")
         };
-        std::fs::write(self.0.join("cgroup.freeze"), order).map_err(|error| error.to_string())?;
+        std::fs::write(self.0.join("cgroup.freeze"), order)?;
         let end = boot_ns() + DEADLINE_NS;
         loop {
-            let events =
-                std::fs::read_to_string(self.0.join("cgroup.events")).map_err(|error| error.to_string())?;
+            let events = std::fs::read_to_string(self.0.join("cgroup.events"))?;
             if events.lines().any(|line| line == wanted) {
                 return Ok(());
             }
             if boot_ns() > end {
-                return Err(format!("the control group does not become '{wanted}'"));
+                return Err(format!("the control group does not become '{wanted}'").into());
             }
             std::thread::sleep(Duration::from_millis(1));
         }

@@ -2,12 +2,13 @@
 //!
 //! They run alone (see [`Fault::runs_alone`]), on a healthy cluster, so every acknowledged commit has another copy.
 
+use crate::chaos::Error;
 use crate::chaos::arena::{Arena, NODES};
 use crate::chaos::fault::{self, Fault, Hurt, Remedy};
 use crate::chaos::hurt_moment::ask_for;
 use crate::chaos::hurt_process::kill_nodes;
 use crate::chaos::production::archive::{Archive, Condition};
-use crate::chaos::production::{Error, poll};
+use crate::chaos::production::poll;
 use crate::processes;
 use matriarch::cluster::Lsn;
 use nix::sys::signal::Signal;
@@ -21,7 +22,7 @@ use std::time::Duration;
 const FAILOVER: Duration = Duration::from_secs(30);
 
 /// Injects one of these faults.
-pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
+pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
     let primary = await_redundancy(arena).await?;
     let standby = fault::standby(arena, pick).await?;
     match fault {
@@ -96,7 +97,7 @@ async fn await_redundancy(arena: &Arena) -> Result<usize, Error> {
 }
 
 /// Kills the primary's node and waits for another primary. It is a violation if none comes.
-async fn fail_over(fault: Fault, arena: &mut Arena, primary: usize) -> Result<Hurt, String> {
+async fn fail_over(fault: Fault, arena: &mut Arena, primary: usize) -> Result<Hurt, Error> {
     let hurt = kill_nodes(fault, arena, &[primary])?;
     let elected = poll("a new primary", FAILOVER, async || {
         Ok(arena.cluster.primary().await)
@@ -119,7 +120,7 @@ async fn fail_over(fault: Fault, arena: &mut Arena, primary: usize) -> Result<Hu
 }
 
 /// Leaves five segments unarchived, and then changes the primary: by a switchover, by a crash, or by the loss of its data directory.
-async fn slow_archive(arena: &mut Arena, primary: usize, standby: usize, pick: u64) -> Result<Hurt, String> {
+async fn slow_archive(arena: &mut Arena, primary: usize, standby: usize, pick: u64) -> Result<Hurt, Error> {
     for _ in 0..5 {
         let switch = "SELECT pg_logical_emit_message(true, 'chaos', ''); SELECT pg_switch_wal()";
         arena.cluster.nodes[primary].postgres.sql(switch).await?;
@@ -138,14 +139,14 @@ async fn slow_archive(arena: &mut Arena, primary: usize, standby: usize, pick: u
 }
 
 /// Overwrites four bytes of WAL that a standby has flushed and not replayed, and switches over to it.
-async fn damaged_wal(arena: &Arena, primary: usize, standby: usize) -> Result<Hurt, String> {
+async fn damaged_wal(arena: &Arena, primary: usize, standby: usize) -> Result<Hurt, Error> {
     let postgres = &arena.cluster.nodes[standby].postgres;
     postgres.sql("SELECT pg_wal_replay_pause()").await?;
     let damaged = damage_record(arena, primary, standby).await;
     let answer = match &damaged {
         Ok(_) => ask_for(arena, primary, standby)
             .await
-            .unwrap_or_else(|refusal| refusal),
+            .unwrap_or_else(|refusal| refusal.to_string()),
         Err(_) => String::new(),
     };
     // This fails if the server has been promoted or is restarting, and either ends the pause too.
@@ -154,7 +155,7 @@ async fn damaged_wal(arena: &Arena, primary: usize, standby: usize) -> Result<Hu
     Ok(Hurt::new(Fault::DamagedWal, vec![standby], witness, Vec::new()))
 }
 
-async fn damage_record(arena: &Arena, primary: usize, standby: usize) -> Result<String, String> {
+async fn damage_record(arena: &Arena, primary: usize, standby: usize) -> Result<String, Error> {
     let (source, target) = (&arena.cluster.nodes[primary], &arena.cluster.nodes[standby]);
     // The record is longer than what the paused server has read ahead.
     let emit = "SELECT pg_logical_emit_message(true, 'chaos', repeat('x', 65536))";
@@ -188,7 +189,7 @@ async fn damage_record(arena: &Arena, primary: usize, standby: usize) -> Result<
     let mut before = [0; 4];
     segment.read_exact_at(&mut before, offset).map_err(Error::Io)?;
     if &before != b"xxxx" {
-        return Err(format!("the record is not at offset {offset} of {file}"));
+        return Err(format!("the record is not at offset {offset} of {file}").into());
     }
     segment.write_all_at(b"oops", offset).map_err(Error::Io)?;
     Ok(format!(
@@ -198,7 +199,7 @@ async fn damage_record(arena: &Arena, primary: usize, standby: usize) -> Result<
 }
 
 /// Takes a snapshot of a node, lets commits and Raft entries pass, kills `victims`, and reverts the node to the snapshot.
-async fn old_disk(fault: Fault, arena: &mut Arena, node: usize, victims: &[usize]) -> Result<Hurt, String> {
+async fn old_disk(fault: Fault, arena: &mut Arena, node: usize, victims: &[usize]) -> Result<Hurt, Error> {
     let dir = arena.cluster.nodes[node].dir.clone();
     let snapshot = dir.with_extension("snapshot");
     let freezer = arena.freezer(node)?;
@@ -278,7 +279,7 @@ fn mirror(from: &Path, to: &Path, changed_since_s: i64) -> std::io::Result<()> {
 }
 
 /// Kills every process of the second site's standby leader.
-pub async fn kill_standby_leader(arena: &mut Arena) -> Result<Hurt, String> {
+pub async fn kill_standby_leader(arena: &mut Arena) -> Result<Hurt, Error> {
     let site = arena.standby_site().ok_or("there is no second site")?;
     let leader = site.leader().await.ok_or("no standby leader was found")?;
     if site.held.contains(&true) {

@@ -1,5 +1,6 @@
 //! Faults of disks: full, without power, and a Raft store that is lost or damaged.
 
+use crate::chaos::Error;
 use crate::chaos::arena::{Arena, NODES};
 use crate::chaos::fault::{self, Fault, Hurt, Remedy};
 use crate::chaos::hurt_process::kill_nodes;
@@ -13,7 +14,7 @@ use std::time::Duration;
 const REFUSAL_NS: u64 = 3_000_000_000;
 
 /// Makes one of them happen.
-pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
+pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
     match fault {
         Fault::DiskFull => {
             let node = fault::primary(arena).await?;
@@ -71,7 +72,7 @@ pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, 
 
 /// A node whose store may be taken: only while all others have theirs. Two of three stores are the group's memory, and
 /// who loses both must be asked, not healed.
-async fn one_store_only(arena: &Arena, pick: u64) -> Result<usize, String> {
+async fn one_store_only(arena: &Arena, pick: u64) -> Result<usize, Error> {
     let node = fault::any(arena, pick)?;
     if arena.cluster.is_whole().await {
         Ok(node)
@@ -80,7 +81,7 @@ async fn one_store_only(arena: &Arena, pick: u64) -> Result<usize, String> {
     }
 }
 
-fn cut_power(fault: Fault, arena: &mut Arena, nodes: &[usize]) -> Result<Hurt, String> {
+fn cut_power(fault: Fault, arena: &mut Arena, nodes: &[usize]) -> Result<Hurt, Error> {
     let mut disks = Vec::new();
     for node in nodes {
         fault::free(arena, *node)?;
@@ -110,7 +111,7 @@ fn cut_power(fault: Fault, arena: &mut Arena, nodes: &[usize]) -> Result<Hurt, S
 }
 
 /// Brings a dead disk back as it was, and the node with it.
-pub fn repair(arena: &mut Arena, node: usize) -> Result<(), String> {
+pub fn repair(arena: &mut Arena, node: usize) -> Result<(), Error> {
     processes::kill_all_of(&arena.cluster.nodes[node].dir);
     if arena.cluster.nodes[node].has_daemon() {
         arena.cluster.nodes[node].reap();
@@ -122,7 +123,7 @@ pub fn repair(arena: &mut Arena, node: usize) -> Result<(), String> {
 }
 
 /// Damages the largest file of a store, where the choice says.
-fn damage(fault: Fault, store: &Path, pick: u64) -> Result<String, String> {
+fn damage(fault: Fault, store: &Path, pick: u64) -> Result<String, Error> {
     let text = |error: std::io::Error| error.to_string();
     let mut files = Vec::new();
     collect(store, &mut files);

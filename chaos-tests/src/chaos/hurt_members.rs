@@ -4,6 +4,7 @@
 //! it is started when it has been let in, which is asked for as soon as the cluster can decide: that may be long after
 //! the fault is over, where others hold nodes down.
 
+use crate::chaos::Error;
 use crate::chaos::arena::{Arena, NODES};
 use crate::chaos::fault::{self, Fault, Hurt, Remedy};
 use crate::processes;
@@ -28,7 +29,7 @@ pub struct Outcast {
 }
 
 /// Takes a standby out, and kills a node while that is carried out.
-pub async fn inject(arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
+pub async fn inject(arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
     if !arena.outcasts.is_empty() {
         return Err("another one is out already".into());
     }

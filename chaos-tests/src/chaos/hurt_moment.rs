@@ -1,5 +1,6 @@
 //! Faults that must hit a moment: a promotion, a base backup, a rewind; restarts in turn; clocks that jump or drift.
 
+use crate::chaos::Error;
 use crate::chaos::arena::{Arena, NODES};
 use crate::chaos::fault::{self, Fault, Hurt, Remedy};
 use crate::chaos::hurt_process::kill_nodes;
@@ -16,7 +17,7 @@ const STOP_NS: u64 = 60_000_000_000;
 const PACED: Duration = Duration::from_secs(1);
 
 /// Makes one of them happen.
-pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
+pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
     match fault {
         Fault::RollingRestart => rolling_restart(arena).await,
         Fault::RollingStop => rolling_stop(arena).await,
@@ -37,7 +38,7 @@ pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, 
             let there = now.as_ref().ok().and_then(|text| text.parse::<i64>().ok());
             let Some(there) = there.filter(|there| (there - here - hours * 3600).abs() <= 60) else {
                 arena.set_clock(node, 0)?;
-                return Err(format!("the clock did not jump: {now:?} at {here}"));
+                return Err(format!("the clock did not jump: {now:?} at {here}").into());
             };
             let witness = format!("PostgreSQL's clock is {} s off", there - here);
             Ok(Hurt::new(
@@ -51,7 +52,7 @@ pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, 
 }
 
 /// A wall clock that runs too slow or too fast. The proof: how far PostgreSQL's own went meanwhile.
-pub async fn drift(arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
+pub async fn drift(arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
     let node = fault::any(arena, pick)?;
     let percent = [50, 80, 120, 200][usize::try_from(pick / 8 % 4).unwrap()];
     arena.set_pace(node, percent)?;
@@ -63,20 +64,20 @@ pub async fn drift(arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
         }
         outcome => {
             arena.set_clock(node, 0)?;
-            Err(format!("the clock did not drift: {outcome:?}, not {percent} %"))
+            Err(format!("the clock did not drift: {outcome:?}, not {percent} %").into())
         }
     }
 }
 
 /// How fast PostgreSQL's clock goes on a node, by two looks.
-async fn pace_of(arena: &Arena, node: usize) -> Result<f64, String> {
+async fn pace_of(arena: &Arena, node: usize) -> Result<f64, Error> {
     let look = async || {
         let text = arena.cluster.nodes[node]
             .postgres
             .sql("SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint")
             .await?;
         let there: i64 = text.parse().map_err(|_| "no clock was read")?;
-        Ok::<_, String>((boot_ns(), there))
+        Ok::<_, Error>((boot_ns(), there))
     };
     let first = look().await?;
     tokio::time::sleep(PACED).await;
@@ -85,20 +86,20 @@ async fn pace_of(arena: &Arena, node: usize) -> Result<f64, String> {
 }
 
 /// Waits for a moment without pause: it may last for milliseconds only.
-async fn catch<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<T, String> {
+async fn catch<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<T, Error> {
     let end = boot_ns() + MOMENT_NS;
     loop {
         if let Some(found) = look() {
             return Ok(found);
         }
         if boot_ns() > end {
-            return Err(format!("{what} was not seen within 15 s"));
+            return Err(format!("{what} was not seen within 15 s").into());
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
-async fn kill_in_promote(arena: &mut Arena) -> Result<Hurt, String> {
+async fn kill_in_promote(arena: &mut Arena) -> Result<Hurt, Error> {
     let node = fault::primary(arena).await?;
     let others = arena.cluster.others(node);
     let marks: Vec<usize> = others
@@ -136,7 +137,7 @@ async fn kill_in_promote(arena: &mut Arena) -> Result<Hurt, String> {
 }
 
 /// Catches a tool of a node and kills the whole node while it runs.
-async fn kill_with_tool(fault: Fault, arena: &mut Arena, node: usize, tool: &str) -> Result<Hurt, String> {
+async fn kill_with_tool(fault: Fault, arena: &mut Arena, node: usize, tool: &str) -> Result<Hurt, Error> {
     let dir = arena.cluster.nodes[node].dir.clone();
     let found = catch(tool, || {
         processes::of(&dir)
@@ -155,7 +156,7 @@ async fn kill_with_tool(fault: Fault, arena: &mut Arena, node: usize, tool: &str
     })
 }
 
-async fn kill_in_backup(arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
+async fn kill_in_backup(arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
     let node = fault::standby(arena, pick).await?;
     kill_nodes(Fault::KillInBackup, arena, &[node])?;
     // It may be gone already, where the node was about to copy anyway.
@@ -165,7 +166,7 @@ async fn kill_in_backup(arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
     kill_with_tool(Fault::KillInBackup, arena, node, "pg_basebackup").await
 }
 
-async fn kill_in_rewind(arena: &mut Arena) -> Result<Hurt, String> {
+async fn kill_in_rewind(arena: &mut Arena) -> Result<Hurt, Error> {
     let node = fault::primary(arena).await?;
     kill_nodes(Fault::KillInRewind, arena, &[node])?;
     let end = boot_ns() + MOMENT_NS;
@@ -181,7 +182,7 @@ async fn kill_in_rewind(arena: &mut Arena) -> Result<Hurt, String> {
 }
 
 /// Asks for another primary. A refusal in words is an answer too, but no fault.
-pub async fn ask_for(arena: &Arena, from: usize, to: usize) -> Result<String, String> {
+pub async fn ask_for(arena: &Arena, from: usize, to: usize) -> Result<String, Error> {
     let name = |node: usize| &arena.cluster.nodes[node].name;
     let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, name(from), name(to));
     match arena.cluster.nodes[from]
@@ -190,13 +191,13 @@ pub async fn ask_for(arena: &Arena, from: usize, to: usize) -> Result<String, St
         .await
     {
         Ok((200, text)) => Ok(text),
-        Ok((status, text)) => Err(format!("{status}: {text}")),
-        Err(why) => Err(format!("no answer: {why}")),
+        Ok((status, text)) => Err(format!("{status}: {text}").into()),
+        Err(why) => Err(format!("no answer: {why}").into()),
     }
 }
 
 /// There and back.
-async fn switchover(arena: &Arena, pick: u64) -> Result<Hurt, String> {
+async fn switchover(arena: &Arena, pick: u64) -> Result<Hurt, Error> {
     let from = fault::primary(arena).await?;
     let to = fault::standby(arena, pick).await?;
     let mut said = vec![ask_for(arena, from, to).await?];
@@ -205,12 +206,16 @@ async fn switchover(arena: &Arena, pick: u64) -> Result<Hurt, String> {
     while !arena.cluster.nodes[from].rest.is_streaming().await && boot_ns() < end {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    said.push(ask_for(arena, to, from).await.unwrap_or_else(|why| why));
+    said.push(
+        ask_for(arena, to, from)
+            .await
+            .unwrap_or_else(|why| why.to_string()),
+    );
     let (nodes, witness) = (vec![from, to], said.join("; "));
     Ok(Hurt::new(Fault::Switchover, nodes, witness, Vec::new()))
 }
 
-async fn kill_in_switchover(arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
+async fn kill_in_switchover(arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
     let from = fault::primary(arena).await?;
     let to = fault::standby(arena, pick).await?;
     let mark = arena.cluster.nodes[from].log().len();
@@ -223,7 +228,7 @@ async fn kill_in_switchover(arena: &mut Arena, pick: u64) -> Result<Hurt, String
         tokio::select! {
             caught = caught => caught?,
             answer = ask_for(arena, from, to) => {
-                return Err(format!("it was over before it was seen to begin: {answer:?}"));
+                return Err(format!("it was over before it was seen to begin: {answer:?}").into());
             }
         }
     }
@@ -233,7 +238,7 @@ async fn kill_in_switchover(arena: &mut Arena, pick: u64) -> Result<Hurt, String
     Ok(Hurt { witness, ..hurt })
 }
 
-async fn rolling_restart(arena: &mut Arena) -> Result<Hurt, String> {
+async fn rolling_restart(arena: &mut Arena) -> Result<Hurt, Error> {
     let mut pids = Vec::new();
     for node in 0..NODES {
         if fault::free(arena, node).is_err() {
@@ -254,7 +259,7 @@ async fn rolling_restart(arena: &mut Arena) -> Result<Hurt, String> {
     ))
 }
 
-async fn rolling_stop(arena: &mut Arena) -> Result<Hurt, String> {
+async fn rolling_stop(arena: &mut Arena) -> Result<Hurt, Error> {
     let mut took = Vec::new();
     for node in 0..NODES {
         if fault::free(arena, node).is_err() {
@@ -264,10 +269,7 @@ async fn rolling_stop(arena: &mut Arena) -> Result<Hurt, String> {
         arena.cluster.nodes[node].terminate();
         while arena.cluster.nodes[node].exit().is_none() {
             if boot_ns() - begun > STOP_NS {
-                return Err(format!(
-                    "{} did not stop within 60 s",
-                    arena.cluster.nodes[node].name
-                ));
+                return Err(format!("{} did not stop within 60 s", arena.cluster.nodes[node].name).into());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

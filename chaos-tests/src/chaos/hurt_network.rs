@@ -1,6 +1,7 @@
 //! Faults of the network: cuts inside the switch, proven by the packets that they swallow.
 
 use crate::addresses::POSTGRES_PORT;
+use crate::chaos::Error;
 use crate::chaos::arena::{Arena, NODES};
 use crate::chaos::cable::Cable;
 use crate::chaos::fault::{self, Fault, Hurt, Remedy};
@@ -13,7 +14,7 @@ use std::time::Duration;
 const WITNESS_NS: u64 = 5_000_000_000;
 
 /// Makes one of them happen.
-pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
+pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
     let (nodes, silent, ways) = ways(fault, arena, pick).await?;
     arena.cuts += 1;
     let name = format!("cut{}", arena.cuts);
@@ -39,7 +40,7 @@ pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, 
 }
 
 /// Slow cables for all nodes. The proof: frames that came, among them some that had overtaken others.
-pub async fn delay(arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
+pub async fn delay(arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
     if !arena.cables.is_empty() {
         return Err("the cables are slow already".into());
     }
@@ -62,7 +63,7 @@ pub async fn delay(arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
         }
         if boot_ns() > end {
             hasten(arena);
-            return Err(format!("no frame overtook another: {counts:?}"));
+            return Err(format!("no frame overtook another: {counts:?}").into());
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -72,14 +73,14 @@ pub async fn delay(arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
 pub fn hasten(arena: &mut Arena) -> Vec<String> {
     let counts: Vec<[u64; 3]> = arena.cables.drain(..).map(|cable| cable.counts()).collect();
     let mut said = vec![format!("frames late, overtaking, twice: {counts:?}")];
-    said.extend((0..NODES).filter_map(|node| arena.network.short_cable(node).err()));
+    said.extend((0..NODES).filter_map(|node| super::fault::message(arena.network.short_cable(node))));
     said
 }
 
 type Plan = (Vec<usize>, Vec<usize>, Vec<Way>);
 
 /// Nodes hit, nodes left without a majority, ways cut.
-async fn ways(fault: Fault, arena: &Arena, pick: u64) -> Result<Plan, String> {
+async fn ways(fault: Fault, arena: &Arena, pick: u64) -> Result<Plan, Error> {
     let unseen = "no primary was to be seen";
     let cluster = &arena.cluster;
     let from_others = |node: usize| {
@@ -162,7 +163,7 @@ async fn ways(fault: Fault, arena: &Arena, pick: u64) -> Result<Plan, String> {
 }
 
 /// Packets swallowed for each way, once every way has swallowed one; or once one has, at the deadline.
-async fn witness(arena: &Arena, name: &str, fault: Fault) -> Result<Vec<u64>, String> {
+async fn witness(arena: &Arena, name: &str, fault: Fault) -> Result<Vec<u64>, Error> {
     let end = boot_ns() + WITNESS_NS;
     loop {
         let counts = arena.network.swallowed(name)?;

@@ -1,12 +1,13 @@
 //! Faults of processes: killed, stopped, frozen.
 
+use crate::chaos::Error;
 use crate::chaos::arena::Arena;
 use crate::chaos::fault::{self, Fault, Hurt, Remedy};
 use crate::processes;
 use nix::sys::signal::Signal;
 
 /// Makes one of them happen.
-pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
+pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
     match fault {
         Fault::KillPostmaster => {
             let node = fault::primary(arena).await?;
@@ -82,7 +83,7 @@ pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, 
 }
 
 /// The primary in half of the cases, where faults are worth most; else any node.
-async fn choose(arena: &Arena, pick: u64) -> Result<usize, String> {
+async fn choose(arena: &Arena, pick: u64) -> Result<usize, Error> {
     if pick.is_multiple_of(2) {
         fault::primary(arena).await
     } else {
@@ -90,7 +91,7 @@ async fn choose(arena: &Arena, pick: u64) -> Result<usize, String> {
     }
 }
 
-fn kill_one(fault: Fault, node: usize, pid: Option<i32>, what: &str) -> Result<Hurt, String> {
+fn kill_one(fault: Fault, node: usize, pid: Option<i32>, what: &str) -> Result<Hurt, Error> {
     let pid = pid
         .filter(|pid| processes::is_alive(*pid))
         .ok_or_else(|| format!("no {what} ran"))?;
@@ -101,7 +102,7 @@ fn kill_one(fault: Fault, node: usize, pid: Option<i32>, what: &str) -> Result<H
 }
 
 /// Kills nodes whole, at once as far as one program can.
-pub fn kill_nodes(fault: Fault, arena: &mut Arena, nodes: &[usize]) -> Result<Hurt, String> {
+pub fn kill_nodes(fault: Fault, arena: &mut Arena, nodes: &[usize]) -> Result<Hurt, Error> {
     for node in nodes {
         fault::free(arena, *node)?;
     }
@@ -126,13 +127,13 @@ fn stop_one(
     node: usize,
     pid: Option<i32>,
     what: &str,
-) -> Result<Hurt, String> {
+) -> Result<Hurt, Error> {
     let pid = pid
         .filter(|pid| processes::is_alive(*pid))
         .ok_or_else(|| format!("no {what} ran"))?;
     processes::send(pid, Signal::SIGSTOP);
     if !processes::await_stopped(pid) {
-        return Err(format!("{what} {pid} died before it stood still"));
+        return Err(format!("{what} {pid} died before it stood still").into());
     }
     arena.held[node] = true;
     let witness = format!("{what} {pid} is in state T");
@@ -144,7 +145,7 @@ fn stop_one(
     ))
 }
 
-fn freeze(fault: Fault, arena: &mut Arena, node: usize) -> Result<Hurt, String> {
+fn freeze(fault: Fault, arena: &mut Arena, node: usize) -> Result<Hurt, Error> {
     arena.freezer(node)?.set(true)?;
     arena.held[node] = true;
     let witness = "the control group says that it is frozen".into();

@@ -1,5 +1,6 @@
 //! Faults of one program's syncs: what was written stays, and the program is told that it may not.
 
+use crate::chaos::Error;
 use crate::chaos::arena::{Arena, NODES};
 use crate::chaos::fault::{self, Fault, Hurt, Remedy};
 use crate::rest;
@@ -23,7 +24,7 @@ fn agree(arena: &Arena, except: usize, turn: u64) {
 }
 
 /// Makes one of them happen.
-pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, String> {
+pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
     // The primary's PostgreSQL is where it matters most, and a standby's acknowledges commits.
     let node = match pick % 3 {
         0 | 1 if fault == Fault::SyncPostgres => fault::primary(arena).await?,
@@ -63,10 +64,7 @@ pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, 
     let refused = syncs.refused(program);
     if refused == 0 {
         syncs.end(program);
-        return Err(format!(
-            "{program} of {} synced nothing",
-            arena.cluster.nodes[node].name
-        ));
+        return Err(format!("{program} of {} synced nothing", arena.cluster.nodes[node].name).into());
     }
     let name = &arena.cluster.nodes[node].name;
     let witness = format!("{refused} syncs of {program} on {name} have failed: {said}");

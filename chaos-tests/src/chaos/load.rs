@@ -1,5 +1,6 @@
 //! All clients together: started once the cluster is there, stopped when the faults are over.
 
+use crate::chaos::Error;
 use crate::chaos::arena::NODES;
 use crate::chaos::history::{History, Shared};
 use crate::chaos::session::{Aim, Session};
@@ -56,7 +57,7 @@ pub struct Load {
 
 impl Load {
     /// Makes the tables and starts everybody.
-    pub async fn start(cluster: &TestCluster) -> Result<Self, String> {
+    pub async fn start(cluster: &TestCluster) -> Result<Self, Error> {
         writer::prepare(cluster).await;
         let primary = cluster.await_primary(20, |_| true).await;
         for table in [load_lists::TABLE, load_register::TABLE, load_bank::TABLE] {

@@ -23,6 +23,7 @@ pub mod arena;
 pub mod cable;
 pub mod dice;
 pub mod disk;
+mod error;
 pub mod failing_syncs;
 pub mod fault;
 pub mod freezer;
@@ -54,3 +55,5 @@ pub mod truth;
 pub mod upgrade;
 pub mod verdict;
 pub mod watch;
+
+pub use error::Error;

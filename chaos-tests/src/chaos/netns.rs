@@ -1,5 +1,6 @@
 //! A network namespace without a name: it lives as long as its descriptor or a process in it, and leaves nothing behind.
 
+use crate::chaos::Error;
 use nix::sched::{CloneFlags, setns, unshare};
 use std::fs::File;
 use std::io::Write as _;
@@ -12,12 +13,12 @@ pub struct Netns(File);
 
 impl Netns {
     /// A new one with nothing but a loopback device, which is up.
-    pub fn new() -> Result<Self, String> {
+    pub fn new() -> Result<Self, Error> {
         let made = std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
                 unshare(CloneFlags::CLONE_NEWNET)
                     .map_err(|error| format!("unshare of a network: {error}"))?;
-                File::open("/proc/thread-self/ns/net").map_err(|error| error.to_string())
+                File::open("/proc/thread-self/ns/net").map_err(Error::from)
             });
             thread.join().expect("the thread that makes a namespace")
         })?;
@@ -32,8 +33,8 @@ impl Netns {
     }
 
     /// Moves the calling thread, and every thread it starts from now on, into this namespace.
-    pub fn enter(&self) -> Result<(), String> {
-        setns(&self.0, CloneFlags::CLONE_NEWNET).map_err(|error| format!("setns: {error}"))
+    pub fn enter(&self) -> Result<(), Error> {
+        setns(&self.0, CloneFlags::CLONE_NEWNET).map_err(|error| format!("setns: {error}").into())
     }
 
     /// Starts a command in it.
@@ -48,12 +49,12 @@ impl Netns {
     }
 
     /// Runs a command in it to its end; its output, or what it complained about.
-    pub fn run(&self, program: &str, arguments: &[&str]) -> Result<String, String> {
+    pub fn run(&self, program: &str, arguments: &[&str]) -> Result<String, Error> {
         self.feed(program, arguments, "")
     }
 
     /// The same with this text as its input.
-    pub fn feed(&self, program: &str, arguments: &[&str], input: &str) -> Result<String, String> {
+    pub fn feed(&self, program: &str, arguments: &[&str], input: &str) -> Result<String, Error> {
         let mut command = Command::new(program);
         command
             .args(arguments)
@@ -74,7 +75,7 @@ impl Netns {
             Ok(String::from_utf8_lossy(&output.stdout).into_owned())
         } else {
             let said = String::from_utf8_lossy(&output.stderr);
-            Err(format!("{program} {arguments:?}: {}", said.trim()))
+            Err(format!("{program} {arguments:?}: {}", said.trim()).into())
         }
     }
 }

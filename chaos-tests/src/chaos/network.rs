@@ -13,6 +13,7 @@
 //! No namespace has a name, so runs overlap and nothing is left when the last process is gone. A cut is an nft table of
 //! its own in the switch: no node can notice how it is made. Its counters are the witness.
 
+use crate::chaos::Error;
 use crate::chaos::cable::Cable;
 use crate::chaos::netns::Netns;
 use std::net::Ipv4Addr;
@@ -103,7 +104,7 @@ pub struct Network {
 
 impl Network {
     /// A network for so many nodes. Needs root; the error says what is missing.
-    pub fn new(count: usize) -> Result<Self, String> {
+    pub fn new(count: usize) -> Result<Self, Error> {
         let switch = Netns::new()?;
         switch.run("ip", &["link", "add", "br0", "type", "bridge"])?;
         switch.run("ip", &["link", "set", "br0", "up"])?;
@@ -123,7 +124,7 @@ impl Network {
         Ok(network)
     }
 
-    fn plug(&self, port: Port, address: Ipv4Addr) -> Result<(), String> {
+    fn plug(&self, port: Port, address: Ipv4Addr) -> Result<(), Error> {
         let device = port.device();
         let home = match port {
             Port::Node(i) => {
@@ -157,13 +158,13 @@ impl Network {
     }
 
     /// A pair of devices, of which the other is named so.
-    fn link(&self, device: &str, other: &[&str]) -> Result<(), String> {
+    fn link(&self, device: &str, other: &[&str]) -> Result<(), Error> {
         let add = ["link", "add", device, "type", "veth", "peer"];
         self.switch.run("ip", &[&add, other].concat()).map(drop)
     }
 
     /// Connects a node's port with the switch.
-    pub fn short_cable(&self, i: usize) -> Result<(), String> {
+    pub fn short_cable(&self, i: usize) -> Result<(), Error> {
         for end in cable_ends(i) {
             self.switch
                 .run("ip", &["link", "set", &end, "master", &format!("b{i}"), "up"])?;
@@ -172,7 +173,7 @@ impl Network {
     }
 
     /// Connects it by a slow cable instead, until that is dropped and `short_cable` is called.
-    pub fn long_cable(&self, i: usize, seed: u64) -> Result<Cable, String> {
+    pub fn long_cable(&self, i: usize, seed: u64) -> Result<Cable, Error> {
         let [near, far] = cable_ends(i);
         for end in [&near, &far] {
             self.switch.run("ip", &["link", "set", end, "nomaster"])?;
@@ -186,18 +187,18 @@ impl Network {
     }
 
     /// Moves the calling thread among the clients.
-    pub fn join_clients(&self) -> Result<(), String> {
+    pub fn join_clients(&self) -> Result<(), Error> {
         self.clients.enter()
     }
 
     /// Whether cuts can be made here; the error names what is missing.
-    pub fn can_cut(&self) -> Result<(), String> {
+    pub fn can_cut(&self) -> Result<(), Error> {
         self.cut("probe", &Way::both(Port::Node(0), Port::Clients))?;
         self.heal("probe")
     }
 
     /// Cuts these ways under this name.
-    pub fn cut(&self, name: &str, ways: &[Way]) -> Result<(), String> {
+    pub fn cut(&self, name: &str, ways: &[Way]) -> Result<(), Error> {
         let mut text = format!(
             "table bridge {name} {{\n chain cut {{\n  type filter hook forward priority 0; policy accept;\n"
         );
@@ -216,7 +217,7 @@ impl Network {
     }
 
     /// How many packets a cut has swallowed so far, for each of its ways.
-    pub fn swallowed(&self, name: &str) -> Result<Vec<u64>, String> {
+    pub fn swallowed(&self, name: &str) -> Result<Vec<u64>, Error> {
         let text = self.switch.run("nft", &["list", "table", "bridge", name])?;
         Ok(text
             .lines()
@@ -232,7 +233,7 @@ impl Network {
     }
 
     /// Ends a cut.
-    pub fn heal(&self, name: &str) -> Result<(), String> {
+    pub fn heal(&self, name: &str) -> Result<(), Error> {
         self.switch
             .run("nft", &["delete", "table", "bridge", name])
             .map(drop)

@@ -1,5 +1,6 @@
 //! One run: grow, load, hurt and heal by the schedule, settle, judge.
 
+use crate::chaos::Error;
 use crate::chaos::arena::{Arena, NODES, seconds};
 use crate::chaos::fault::{Fault, Hurt};
 use crate::chaos::hurt_members;
@@ -130,7 +131,7 @@ pub fn possible(arena: &Arena, kinds: &[Fault]) -> (Vec<Fault>, Vec<String>) {
 }
 
 /// Runs a plan in an arena. `ends_early` becomes true when somebody wants it over.
-pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) -> Result<Run, String> {
+pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) -> Result<Run, Error> {
     let (kinds, skipped) = possible(arena, &plan.kinds);
     let length_ms = u64::try_from(plan.length.as_millis()).unwrap();
     // An upgrade needs all nodes for a while, or it never comes to a switch.
@@ -168,7 +169,7 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
     let over = boot_ns();
     if let Some(upgrader) = &mut upgrader {
         let unfinished = tokio::select! {
-            stopped = upgrader.stop() => stopped.err(),
+            stopped = upgrader.stop() => stopped.err().map(|why| why.to_string()),
             never = stage.supervise() => never,
         };
         stage.arena.violations.extend(unfinished);
@@ -177,7 +178,7 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
     let health = stage.arena.await_health(HEALTH_S).await;
     stage.tell(&format!(
         "all undone, health: {:?}",
-        health.as_ref().map_err(String::len)
+        health.as_ref().map_err(|why| why.to_string().len())
     ));
     let flows = load.flows(FLOW, 20).await;
     let mut history = load.stop().await;
@@ -191,7 +192,7 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
     };
     match last_words(arena, &history, &faults, plan).await {
         Ok(found) => verdict = found,
-        Err(why) => verdict.violations.push(why),
+        Err(why) => verdict.violations.push(why.to_string()),
     }
     verdict.violations.append(&mut arena.violations);
     if let Some((stopped, production)) = stopped.zip(arena.production.as_mut()) {
@@ -234,7 +235,7 @@ pub async fn last_words(
     history: &crate::chaos::history::History,
     faults: &[Healed],
     plan: &Plan,
-) -> Result<Verdict, String> {
+) -> Result<Verdict, Error> {
     // Whoever waited for health before has it; whoever did not get it is judged all the same.
     let _ = arena.await_health(5).await;
     let end = boot_ns() + TOLD_NS;

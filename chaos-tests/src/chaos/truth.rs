@@ -1,5 +1,6 @@
 //! What the cluster holds when everything is over, as the primary tells it.
 
+use crate::chaos::Error;
 use crate::chaos::serial::Orders;
 use crate::node::Node;
 use std::collections::{BTreeMap, HashMap};
@@ -22,7 +23,7 @@ pub struct Truth {
 }
 
 /// Reads it all on one node.
-pub async fn read(node: &Node) -> Result<Truth, String> {
+pub async fn read(node: &Node) -> Result<Truth, Error> {
     let lists = table(
         node,
         "SELECT coalesce(string_agg(k || ':' || array_to_string(v, ','), ' '), '') FROM lists",
@@ -94,7 +95,7 @@ pub const DIGEST: &str = "SELECT md5(coalesce(string_agg(t, ' ' ORDER BY t), '')
      SELECT 'g' || id FROM ledger UNION ALL \
      SELECT 'j' || writer || ':' || seq FROM judge) AS everything";
 
-async fn table(node: &Node, query: &str) -> Result<Vec<Vec<String>>, String> {
+async fn table(node: &Node, query: &str) -> Result<Vec<Vec<String>>, Error> {
     let text = node.postgres.sql(query).await?;
     Ok(text
         .split_whitespace()

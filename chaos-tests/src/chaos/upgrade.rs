@@ -2,6 +2,7 @@
 //!
 //! In the production profile the operator follows docs/upgrade.md once instead: start, switch, a new backup, finish.
 
+use crate::chaos::Error;
 use crate::chaos::history::History;
 use crate::chaos::production::Production;
 use crate::chaos::production::archive::Archive;
@@ -113,14 +114,15 @@ impl Upgrader {
     }
 
     /// Gives no more orders. A single upgrade is completed first; the error says that it was not.
-    pub async fn stop(&mut self) -> Result<(), String> {
+    pub async fn stop(&mut self) -> Result<(), Error> {
         let is_late = self.is_once && tokio::time::timeout(COMPLETION, &mut self.task).await.is_err();
         self.task.abort();
         if is_late {
             return Err(format!(
                 "the upgrade was not complete {} s after the last fault",
                 COMPLETION.as_secs()
-            ));
+            )
+            .into());
         }
         Ok(())
     }

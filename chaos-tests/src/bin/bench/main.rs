@@ -23,6 +23,7 @@ mod switchover;
 mod upgrade;
 
 use clap::Parser;
+use matriarch_chaos::chaos::Error;
 
 /// Measures failover gaps, lost rows and idle cost of Matriarch on this machine.
 #[derive(Parser)]
@@ -133,7 +134,7 @@ async fn main() {
     println!("{}", report(&arguments, &floor, &rows));
 }
 
-fn show(table: Result<String, String>) {
+fn show(table: Result<String, Error>) {
     match table {
         Ok(table) => println!("{table}"),
         Err(why) => {

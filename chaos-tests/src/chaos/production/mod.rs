@@ -16,7 +16,6 @@
 pub mod application;
 pub mod archive;
 pub mod audit;
-mod error;
 mod node_files;
 pub mod operator;
 pub mod server;
@@ -24,7 +23,7 @@ pub mod standby_site;
 pub mod subscriber;
 pub mod workload;
 
-pub use error::Error;
+pub use super::Error;
 
 use crate::chaos::network::Network;
 use crate::cluster::{FORM_S, TestCluster};

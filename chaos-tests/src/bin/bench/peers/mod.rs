@@ -7,6 +7,7 @@ mod patroni;
 mod system;
 
 use matriarch::clock::boot_ns;
+use matriarch_chaos::chaos::Error;
 use matriarch_chaos::oracle;
 use matriarch_chaos::writer::Write;
 use patroni::Timings;
@@ -49,7 +50,7 @@ struct Cell {
 }
 
 /// Measures every system and returns the table.
-pub(crate) async fn measure(mode: &str, trials: usize, only: &str) -> Result<String, String> {
+pub(crate) async fn measure(mode: &str, trials: usize, only: &str) -> Result<String, Error> {
     let makers: [(&str, Option<Timings>, bool); 4] = [
         ("Patroni + etcd + HAProxy, defaults", Some(Timings::DEFAULT), true),
         ("the same at their minima", Some(Timings::LEAST), true),
@@ -87,7 +88,7 @@ pub(crate) async fn measure(mode: &str, trials: usize, only: &str) -> Result<Str
     Ok(table(mode, trials, &columns))
 }
 
-async fn one(system: &mut System, fault: Fault, cell: &mut Cell) -> Result<(), String> {
+async fn one(system: &mut System, fault: Fault, cell: &mut Cell) -> Result<(), Error> {
     let old = system.await_whole(DEADLINE_S).await?;
     system.clear(old).await?;
     let client = system.client();

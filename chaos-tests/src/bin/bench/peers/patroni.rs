@@ -1,6 +1,7 @@
 //! Patroni with three members of etcd, unpacked from the registries' packages into a temporary directory.
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT, REST_PORT};
+use matriarch_chaos::chaos::Error;
 use matriarch_chaos::cluster::{give_to_postgres, postgres_ids};
 use matriarch_chaos::companions::Running;
 use matriarch_chaos::node_file::PASSWORD;
@@ -65,7 +66,7 @@ pub(super) struct Programs {
 }
 
 /// Fetches them: `etcd` by apt-get without installing it, Patroni by pip into an environment of its own.
-pub(super) fn fetch() -> Result<Programs, String> {
+pub(super) fn fetch() -> Result<Programs, Error> {
     let dir = tempfile::Builder::new()
         .prefix("peers-")
         .tempdir()
@@ -97,7 +98,7 @@ pub(super) fn fetch() -> Result<Programs, String> {
     Ok(Programs { dir })
 }
 
-fn run(dir: &Path, program: &str, arguments: &[&str]) -> Result<(), String> {
+fn run(dir: &Path, program: &str, arguments: &[&str]) -> Result<(), Error> {
     let output = Command::new(program)
         .args(arguments)
         .current_dir(dir)
@@ -108,7 +109,7 @@ fn run(dir: &Path, program: &str, arguments: &[&str]) -> Result<(), String> {
         return Ok(());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    Err(format!("{program} {arguments:?}: {}", said.trim()))
+    Err(format!("{program} {arguments:?}: {}", said.trim()).into())
 }
 
 impl Programs {
@@ -133,7 +134,7 @@ pub(super) struct Patroni {
 }
 
 impl Patroni {
-    pub(super) fn new(programs: &Programs, timings: &Timings, mode: &str) -> Result<Self, String> {
+    pub(super) fn new(programs: &Programs, timings: &Timings, mode: &str) -> Result<Self, Error> {
         let addresses = Addresses::take(3);
         let nodes: Vec<Ipv4Addr> = (0..3).map(|i| addresses.ip(i)).collect();
         let failed = |error: std::io::Error| error.to_string();
@@ -218,7 +219,7 @@ impl Patroni {
         text
     }
 
-    pub(super) fn start(&mut self, node: usize) -> Result<(), String> {
+    pub(super) fn start(&mut self, node: usize) -> Result<(), Error> {
         let home = self.node_dir(node);
         let log = std::fs::OpenOptions::new()
             .create(true)

@@ -3,6 +3,7 @@
 use super::patroni::{Patroni, Programs, Timings};
 use matriarch::clock::boot_ns;
 use matriarch_chaos::addresses::{POSTGRES_PORT, REST_PORT};
+use matriarch_chaos::chaos::Error;
 use matriarch_chaos::companions::{self, Running, program};
 use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::{Node, Options, TestCluster, Writer, processes, rest, writer};
@@ -37,11 +38,11 @@ pub(super) async fn until(
     what: &str,
     deadline_s: u64,
     condition: impl AsyncFn() -> bool,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     let begun = boot_ns();
     while !condition().await {
         if boot_ns() - begun > deadline_s * 1_000_000_000 {
-            return Err(format!("waited {deadline_s} s in vain for {what}"));
+            return Err(format!("waited {deadline_s} s in vain for {what}").into());
         }
         tokio::time::sleep(POLL).await;
     }
@@ -50,7 +51,7 @@ pub(super) async fn until(
 
 impl System {
     /// Three of our nodes, behind HAProxy with the file in configs/ or not.
-    pub(super) async fn ours(mode: &str, balanced: bool) -> Result<Self, String> {
+    pub(super) async fn ours(mode: &str, balanced: bool) -> Result<Self, Error> {
         let synchronous_mode = ["on", "quorum"].into_iter().find(|known| *known == mode);
         let mut cluster = TestCluster::new(
             3,
@@ -82,7 +83,7 @@ impl System {
     }
 
     /// Three of Patroni's.
-    pub(super) async fn patroni(programs: &Programs, timings: &Timings, mode: &str) -> Result<Self, String> {
+    pub(super) async fn patroni(programs: &Programs, timings: &Timings, mode: &str) -> Result<Self, Error> {
         let mut patroni = Patroni::new(programs, timings, mode)?;
         for node in 0..patroni.nodes.len() {
             patroni.start(node)?;
@@ -97,7 +98,7 @@ impl System {
         system.prepare().await
     }
 
-    async fn prepare(self) -> Result<Self, String> {
+    async fn prepare(self) -> Result<Self, Error> {
         let primary = self.await_whole(super::DEADLINE_S).await?;
         let table = "CREATE TABLE IF NOT EXISTS judge (writer int NOT NULL, seq bigint NOT NULL)";
         self.run(primary, table).await?;
@@ -146,7 +147,7 @@ impl System {
     }
 
     /// Waits until there is a primary and two others stream, and the client's way leads there.
-    pub(super) async fn await_whole(&self, deadline_s: u64) -> Result<usize, String> {
+    pub(super) async fn await_whole(&self, deadline_s: u64) -> Result<usize, Error> {
         until("one primary and two that stream", deadline_s, async || {
             self.is_whole().await
         })
@@ -158,7 +159,7 @@ impl System {
         }
         self.primary()
             .await
-            .ok_or_else(|| "the primary did not last".to_owned())
+            .ok_or_else(|| "the primary did not last".into())
     }
 
     async fn is_whole(&self) -> bool {
@@ -174,18 +175,18 @@ impl System {
         members.len() == 3 && streaming.count() == 2
     }
 
-    async fn run(&self, node: usize, statement: &str) -> Result<(), String> {
+    async fn run(&self, node: usize, statement: &str) -> Result<(), Error> {
         let config = Self::config(self.nodes()[node], POSTGRES_PORT);
         query(&config, statement).await.map(drop)
     }
 
     /// Removes the rows of the last trial.
-    pub(super) async fn clear(&self, primary: usize) -> Result<(), String> {
+    pub(super) async fn clear(&self, primary: usize) -> Result<(), Error> {
         self.run(primary, "TRUNCATE judge").await
     }
 
     /// What the primary has now.
-    pub(super) async fn rows(&self) -> Result<HashMap<(i32, i64), u32>, String> {
+    pub(super) async fn rows(&self) -> Result<HashMap<(i32, i64), u32>, Error> {
         let primary = self.primary().await.ok_or("no primary to ask for the rows")?;
         let config = Self::config(self.nodes()[primary], POSTGRES_PORT);
         let (client, connection) = config.connect(NoTls).await.map_err(|error| error.to_string())?;
@@ -205,7 +206,7 @@ impl System {
     }
 
     /// A switchover to whoever comes first; the answer is awaited.
-    pub(super) async fn switch_over(&self, from: usize) -> Result<(), String> {
+    pub(super) async fn switch_over(&self, from: usize) -> Result<(), Error> {
         let to = (0..3).find(|node| *node != from).unwrap_or_default();
         let body = format!(
             r#"{{"leader": "node{}", "candidate": "node{}"}}"#,
@@ -214,7 +215,7 @@ impl System {
         );
         match rest::send(self.nodes()[from], REST_PORT, "POST", "/switchover", &body).await {
             Ok((200, _)) => Ok(()),
-            other => Err(format!("the switchover was refused: {other:?}")),
+            other => Err(format!("the switchover was refused: {other:?}").into()),
         }
     }
 
@@ -226,7 +227,7 @@ impl System {
     }
 
     /// SIGKILL to the postmaster alone.
-    pub(super) fn kill_postmaster(&self, node: usize) -> Result<(), String> {
+    pub(super) fn kill_postmaster(&self, node: usize) -> Result<(), Error> {
         let file = self.dir(node).join("data/postmaster.pid");
         let text = std::fs::read_to_string(&file).map_err(|error| format!("{}: {error}", file.display()))?;
         let pid = text.lines().next().and_then(|line| line.trim().parse().ok());
@@ -243,7 +244,7 @@ impl System {
     }
 
     /// Starts a node that was killed.
-    pub(super) fn start(&mut self, node: usize) -> Result<(), String> {
+    pub(super) fn start(&mut self, node: usize) -> Result<(), Error> {
         match &mut self.kind {
             Kind::Ours(cluster) => {
                 cluster.nodes[node].start();
@@ -254,14 +255,14 @@ impl System {
     }
 }
 
-async fn query(config: &Config, statement: &str) -> Result<(), String> {
+async fn query(config: &Config, statement: &str) -> Result<(), Error> {
     let work = async {
         let (client, connection) = config.connect(NoTls).await.map_err(|error| error.to_string())?;
         let driver = tokio::spawn(connection);
         let done = client.batch_execute(statement).await;
         driver.abort();
-        done.map_err(|error| writer::describe(&error))
+        done.map_err(|error| writer::describe(&error).into())
     };
     let done = tokio::time::timeout(Duration::from_secs(5), work).await;
-    done.unwrap_or_else(|_| Err(format!("{statement}: no answer")))
+    done.unwrap_or_else(|_| Err(format!("{statement}: no answer").into()))
 }

@@ -3,6 +3,7 @@
 use super::ways::{self, Way};
 use matriarch::clock::boot_ns;
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
+use matriarch_chaos::chaos::Error;
 use matriarch_chaos::crowd;
 use matriarch_chaos::lone_proxy::{LoneProxy, Orders};
 use matriarch_chaos::processes;
@@ -20,7 +21,7 @@ const TOLD: Duration = Duration::from_millis(1_200);
 const GONE_S: u64 = 10;
 
 /// Everything of this page, as Markdown.
-pub(super) async fn measure(visits: usize) -> Result<String, String> {
+pub(super) async fn measure(visits: usize) -> Result<String, Error> {
     let dir = ways::directory()?;
     let addresses = Addresses::take(1);
     let at = addresses.ip(0);
@@ -50,7 +51,7 @@ fn resident_mib(pid: i32) -> f64 {
 }
 
 /// Resident memory of each program with so many clients that have logged in and rest.
-async fn idle(ways: &[Way], count: usize) -> Result<String, String> {
+async fn idle(ways: &[Way], count: usize) -> Result<String, Error> {
     let mut text = format!(
         "Resident memory with {count} clients that rest (a server that does nothing)\n\n\
          | | without clients, MiB | with them, MiB | for 1,000, MiB |\n|---|---|---|---|\n"

@@ -1,6 +1,7 @@
 //! One load: pgbench with its arguments, and what it and the processes say afterwards.
 
 use super::ways::{DATABASE, Way};
+use matriarch_chaos::chaos::Error;
 use matriarch_chaos::{plain, processes};
 use std::process::Command;
 
@@ -83,7 +84,7 @@ impl Load {
     }
 
     /// Runs it through this way; `None` if the way cannot carry it.
-    pub(super) fn run(&self, way: &Way, seconds: usize, tls: bool) -> Result<Option<Outcome>, String> {
+    pub(super) fn run(&self, way: &Way, seconds: usize, tls: bool) -> Result<Option<Outcome>, Error> {
         if way.forgets_statements && self.kind == Kind::SelectPrepared {
             return Ok(None);
         }
@@ -119,7 +120,7 @@ impl Load {
             line.split_whitespace().next()?.parse::<f64>().ok()
         };
         if !output.status.success() {
-            return Err(trouble());
+            return Err(trouble().into());
         }
         let tps = value("tps = ").ok_or_else(trouble)?;
         let done = value("number of transactions actually processed: ").ok_or_else(trouble)?;

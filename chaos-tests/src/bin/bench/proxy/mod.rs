@@ -10,6 +10,7 @@ mod ways;
 
 use crate::{middle, spread};
 use load::{Load, Outcome};
+use matriarch_chaos::chaos::Error;
 use ways::{Site, Way};
 
 /// The part without pgbench, by name.
@@ -39,7 +40,7 @@ struct Row {
 }
 
 /// Measures everything and returns the tables.
-pub(crate) async fn measure(extent: &Extent) -> Result<String, String> {
+pub(crate) async fn measure(extent: &Extent) -> Result<String, Error> {
     matriarch_chaos::crowd::raise_limit();
     if let Some(rounds) = extent.duel {
         return duel(extent, rounds);
@@ -55,7 +56,7 @@ pub(crate) async fn measure(extent: &Extent) -> Result<String, String> {
 }
 
 /// Every load through every way in turn, in an order that rotates.
-fn run(extent: &Extent, ways: &[&Way], rounds: usize) -> Result<Vec<Row>, String> {
+fn run(extent: &Extent, ways: &[&Way], rounds: usize) -> Result<Vec<Row>, Error> {
     let mut rows = Vec::new();
     for load in Load::all(extent.quick) {
         if load.name().contains(&extent.only) {
@@ -77,7 +78,7 @@ fn run(extent: &Extent, ways: &[&Way], rounds: usize) -> Result<Vec<Row>, String
 }
 
 /// Matriarch against HAProxy, as ratios within a round.
-fn duel(extent: &Extent, rounds: usize) -> Result<String, String> {
+fn duel(extent: &Extent, rounds: usize) -> Result<String, Error> {
     let site = Site::open(extent.tls)?;
     let ways: Vec<&Way> = site
         .ways
@@ -114,7 +115,7 @@ fn middle_half(mut values: Vec<f64>) -> String {
 }
 
 /// What pgbench says.
-fn loads(extent: &Extent) -> Result<String, String> {
+fn loads(extent: &Extent) -> Result<String, Error> {
     let site = Site::open(extent.tls)?;
     let ways: Vec<&Way> = site.ways.iter().collect();
     let rounds = if extent.quick { 4 } else { 7 };

@@ -1,6 +1,7 @@
 //! The ways to one plain PostgreSQL: directly, and through each program that may stand in between.
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
+use matriarch_chaos::chaos::Error;
 use matriarch_chaos::cluster::{give_to_postgres, postgres_ids};
 use matriarch_chaos::companions::{Running, program};
 use matriarch_chaos::lone_proxy::{LoneProxy, Orders};
@@ -57,7 +58,7 @@ impl Way {
     }
 
     /// In a session of its own, as a service has it: Linux gives each session its share of a busy machine.
-    fn through(mut self, program: &Path, arguments: &[&OsStr]) -> Result<Self, String> {
+    fn through(mut self, program: &Path, arguments: &[&OsStr]) -> Result<Self, Error> {
         let mut command = Command::new("setsid");
         command.arg(program).args(arguments);
         let process = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
@@ -89,7 +90,7 @@ impl Drop for Server {
 
 impl Site {
     /// Starts everything, with a filled database; with TLS on both sides of each program, if wanted.
-    pub(super) fn open(tls: bool) -> Result<Self, String> {
+    pub(super) fn open(tls: bool) -> Result<Self, Error> {
         let addresses = Addresses::take(1);
         let dir = directory()?;
         let at = addresses.ip(0);
@@ -134,7 +135,7 @@ impl Site {
 }
 
 /// A temporary directory that servers of another user may enter.
-pub(super) fn directory() -> Result<tempfile::TempDir, String> {
+pub(super) fn directory() -> Result<tempfile::TempDir, Error> {
     let dir = tempfile::Builder::new().prefix("ways-").tempdir();
     let dir = dir.map_err(|error| error.to_string())?;
     let open = std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755));
@@ -153,11 +154,11 @@ pub(super) fn in_between(
     server: (Ipv4Addr, u16),
     certificate: Option<Certificate>,
     is_movable: bool,
-) -> Result<Vec<Way>, String> {
+) -> Result<Vec<Way>, Error> {
     let file = |name: &str, text: &str| {
         let path = dir.join(name);
         std::fs::write(&path, text).map_err(|error| format!("{}: {error}", path.display()))?;
-        Ok::<_, String>(path)
+        Ok::<_, Error>(path)
     };
     let users = file("users.txt", "\"postgres\" \"secret\"\n")?;
     let mut ways = Vec::new();
@@ -220,11 +221,11 @@ pub(super) fn in_between(
     Ok(ways)
 }
 
-fn await_port(at: Ipv4Addr, port: u16, name: &str) -> Result<(), String> {
+fn await_port(at: Ipv4Addr, port: u16, name: &str) -> Result<(), Error> {
     let mut waited = Duration::ZERO;
     while std::net::TcpStream::connect((at, port)).is_err() {
         if waited > DEADLINE {
-            return Err(format!("{name} does not listen on {at}:{port}"));
+            return Err(format!("{name} does not listen on {at}:{port}").into());
         }
         std::thread::sleep(POLL);
         waited += POLL;

@@ -1,10 +1,14 @@
-//! Failures of the production profile's own steps.
+//! Failures of the steps of a chaos run or a benchmark.
 
 use std::time::Duration;
 
-/// Why a step failed. A run cannot continue after one during setup; in the audit it becomes a finding.
+/// Why a step failed. A run cannot continue after one during setup; in the audit it becomes a finding, and a fault
+/// that could not be injected is not counted.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// A precondition does not hold, or a step did not have its effect.
+    #[error("{0}")]
+    Failed(String),
     /// A file or a process could not be created, read or written.
     #[error(transparent)]
     Io(#[from] std::io::Error),
@@ -42,9 +46,14 @@ fn detail(last: Option<&Error>) -> String {
     last.map_or_else(String::new, |last| format!(": {last}"))
 }
 
-/// Runs and faults report their failures as text.
-impl From<Error> for String {
-    fn from(error: Error) -> Self {
-        error.to_string()
+impl From<String> for Error {
+    fn from(message: String) -> Self {
+        Self::Failed(message)
+    }
+}
+
+impl From<&str> for Error {
+    fn from(message: &str) -> Self {
+        Self::Failed(message.to_owned())
     }
 }
