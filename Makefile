@@ -17,7 +17,7 @@ check: prepare
 
 # Everything. The integration tests run target/debug/matriarch, so it is built first; those of major upgrades need a newer PostgreSQL.
 test: prepare
-	@.ci/prepare drivers
+	@.ci/prepare drivers || true
 	@.ci/versions 18 >/dev/null || true
 	cargo build --workspace --locked
 	@.ci/test
@@ -34,7 +34,7 @@ test-versions: prepare
 # and through a proxy that moves them (10 minutes). STREAMS=500 for fewer.
 STREAMS ?= 10000
 test-drivers: prepare
-	@.ci/prepare all-drivers
+	@.ci/prepare all-drivers || true
 	cargo build --workspace --locked
 	cargo build --manifest-path chaos-tests/drivers/rust/Cargo.toml --locked
 	cargo test -p matriarch-chaos --test drivers --locked -- --nocapture

@@ -367,6 +367,9 @@ mod tests {
     #[test]
     fn root_steps_in_only_where_nobody_can_have_put_a_link() {
         if !nix::unistd::geteuid().is_root() {
+            // The test harness would capture and drop the output of `eprintln!`.
+            let line = "SKIPPED postgres::files::tests: needs root\n";
+            io::stderr().write_all(line.as_bytes()).unwrap();
             return;
         }
         let dir = tempfile::tempdir().unwrap();

@@ -89,7 +89,7 @@ async fn a_machine_that_thaws_after_its_lease_ends_postgresql_at_once() {
     let mut thaws = Vec::new();
     for _ in 0..freezes.unwrap_or(1) {
         let Some(late) = freeze_once(&cluster).await else {
-            eprintln!("no control groups here: nothing was frozen, nothing is shown");
+            matriarch_chaos::skipped!("no control group can be frozen here");
             return;
         };
         println!("acknowledged after the thaw: {} at {late:?} us", late.len());

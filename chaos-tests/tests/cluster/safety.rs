@@ -29,6 +29,7 @@ async fn nothing_that_is_not_ours_has_a_capability() {
     let Some((uid, gid)) =
         matriarch_chaos::cluster::postgres_ids().filter(|_| nix::unistd::geteuid().is_root())
     else {
+        matriarch_chaos::skipped!("needs root");
         return;
     };
     let script = "#!/bin/sh\ncat /proc/self/status > $(dirname $0)/$1.status\n";

@@ -99,7 +99,7 @@ async fn postgresql_starts_as_its_user_and_stops_clean() {
 #[tokio::test]
 async fn a_protected_daemon_protects_its_postmaster_and_not_the_backends() {
     if !may_protect() {
-        eprintln!("no process may be protected here: nothing is shown");
+        matriarch_chaos::skipped!("oom_score_adj cannot be lowered here");
         return;
     }
     let ward = Ward::new();

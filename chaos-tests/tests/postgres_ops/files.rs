@@ -19,6 +19,7 @@ fn understood(dir: &Path, name: &str) -> String {
 #[tokio::test]
 async fn links_lead_root_nowhere() {
     if !nix::unistd::geteuid().is_root() {
+        matriarch_chaos::skipped!("needs root");
         return;
     }
     let site = Site::new();
@@ -153,7 +154,7 @@ fn the_programs_are_a_whole_set() {
 #[test]
 fn programs_run_as_the_owner() {
     let Some((uid, gid)) = postgres_ids() else {
-        matriarch_chaos::skipped!("not root");
+        matriarch_chaos::skipped!("needs root");
         return;
     };
     let site = Site::new();

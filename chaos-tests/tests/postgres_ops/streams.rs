@@ -115,7 +115,7 @@ async fn the_owner_of_the_data_needs_no_password_where_peer_lets_him_in() {
     let site = Site::new();
     let mut primary = site.primary(0).await;
     if !nix::unistd::geteuid().is_root() {
-        matriarch_chaos::skipped!("the role would have to have this user's name");
+        matriarch_chaos::skipped!("needs root");
         return;
     }
     let mut conf = primary.conf(None);
