@@ -44,7 +44,7 @@ pub struct Options {
     pub shared_parameters: Vec<&'static str>,
     /// `use_slots`.
     pub use_slots: bool,
-    /// Words before the daemon's command line, such as `setpriv`; in an arena.
+    /// Words before the daemon's command line, such as `setpriv`; in a testbed.
     pub prefix: Vec<&'static str>,
     /// PostgreSQL listens on every address of its node, not on the node's own alone.
     pub everywhere: bool,

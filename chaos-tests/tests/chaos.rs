@@ -8,18 +8,18 @@
 )]
 
 use matriarch::clock::boot_ns;
-use matriarch_chaos::chaos::arena::{Arena, Profile, Tool, in_arena, in_arena_with, seconds};
-use matriarch_chaos::chaos::fault::{Fault, Hurt};
+use matriarch_chaos::chaos::fault::{Fault, InjectedFault};
 use matriarch_chaos::chaos::history::{Call, History};
 use matriarch_chaos::chaos::load::Load;
-use matriarch_chaos::chaos::network::{Port, Way};
+use matriarch_chaos::chaos::network::{Direction, Port};
 use matriarch_chaos::chaos::production::Production;
 use matriarch_chaos::chaos::production::application::Application;
 use matriarch_chaos::chaos::production::audit::{self, Acknowledged, Part};
 use matriarch_chaos::chaos::production::operator::Action;
 use matriarch_chaos::chaos::production::server::Server;
 use matriarch_chaos::chaos::run::{self, Plan};
-use matriarch_chaos::chaos::verdict::{Healed, Mode};
+use matriarch_chaos::chaos::testbed::{Profile, Testbed, Tool, in_testbed, in_testbed_with, seconds};
+use matriarch_chaos::chaos::verdict::{Mode, UndoneFault};
 use matriarch_chaos::writer::{self, Writer};
 use matriarch_chaos::{Options, oracle};
 use std::time::Duration;
@@ -50,38 +50,38 @@ fn plan() -> Plan {
 /// Injects a fault under load, lets `meanwhile` run, undoes it, and asks the oracle.
 async fn under(
     fault: Fault,
-    arena: &mut Arena,
-    meanwhile: impl AsyncFnOnce(&Load, &Hurt),
-) -> (Healed, History) {
-    arena.grow().await.unwrap();
-    let load = Load::start(&arena.cluster).await.unwrap();
+    testbed: &mut Testbed,
+    meanwhile: impl AsyncFnOnce(&Load, &InjectedFault),
+) -> (UndoneFault, History) {
+    testbed.grow().await.unwrap();
+    let load = Load::start(&testbed.cluster).await.unwrap();
     assert!(
         load.flows(20, FAILOVER_S).await,
         "no writes flow before the fault"
     );
     // A busy node may not say in time that it is the primary.
     let end = boot_ns() + FAILOVER_S * 1_000_000_000;
-    let hurt = loop {
-        match fault.inject(arena, 0).await {
-            Ok(hurt) => break hurt,
+    let injected = loop {
+        match fault.inject(testbed, 0).await {
+            Ok(injected) => break injected,
             Err(why) => assert!(boot_ns() < end, "{} hits nothing: {why}", fault.name()),
         }
         tokio::time::sleep(Duration::from_millis(25)).await;
     };
-    eprintln!("{}: {}", fault.name(), hurt.witness);
-    meanwhile(&load, &hurt).await;
+    eprintln!("{}: {}", fault.name(), injected.witness);
+    meanwhile(&load, &injected).await;
     let until = boot_ns();
-    assert_eq!(hurt.heal(arena).await, Vec::<String>::new());
-    let healed = Healed {
-        hurt,
+    assert_eq!(injected.heal(testbed).await, Vec::<String>::new());
+    let healed = UndoneFault {
+        injected,
         until,
         over: boot_ns(),
     };
-    let took = arena.await_health(HEALTH_S).await.expect("everybody is back");
+    let took = testbed.await_health(HEALTH_S).await.expect("everybody is back");
     eprintln!("healthy {took:.1} s after the end of {}", fault.name());
     assert!(load.flows(20, FAILOVER_S).await, "no writes flow after the fault");
     let history = load.stop().await;
-    let verdict = run::last_words(arena, &history, std::slice::from_ref(&healed), &plan())
+    let verdict = run::check_final_state(testbed, &history, std::slice::from_ref(&healed), &plan())
         .await
         .unwrap();
     assert_eq!(verdict.violations, Vec::<String>::new());
@@ -89,17 +89,17 @@ async fn under(
 }
 
 /// What was acknowledged while the fault lasted, by the node it hit and by the others.
-fn during(healed: &Healed, history: &History) -> (Vec<Call>, Vec<Call>) {
-    let is_during = |call: &Call| call.end > healed.hurt.since && call.end < healed.until;
+fn during(healed: &UndoneFault, history: &History) -> (Vec<Call>, Vec<Call>) {
+    let is_during = |call: &Call| call.end > healed.injected.since && call.end < healed.until;
     history
         .acknowledged()
         .into_iter()
         .filter(is_during)
-        .partition(|call| healed.hurt.nodes.contains(&call.node))
+        .partition(|call| healed.injected.nodes.contains(&call.node))
 }
 
 /// Asserts that the node that was hit accepted nothing a lease later and nothing beside another.
-fn demand_one_after_the_other(healed: &Healed, history: &History) {
+fn demand_one_after_the_other(healed: &UndoneFault, history: &History) {
     let (there, elsewhere) = during(healed, history);
     let first = elsewhere
         .iter()
@@ -110,7 +110,7 @@ fn demand_one_after_the_other(healed: &Healed, history: &History) {
         "{} acknowledged there, {} elsewhere, the first {:.2} s after the cut",
         there.len(),
         elsewhere.len(),
-        seconds(first - healed.hurt.since)
+        seconds(first - healed.injected.since)
     );
     let late: Vec<&Call> = there.iter().filter(|call| call.begin > first).collect();
     assert!(
@@ -122,13 +122,13 @@ fn demand_one_after_the_other(healed: &Healed, history: &History) {
 
 #[test]
 fn the_primary_is_cut_off_under_load_and_refuses_before_another_accepts() {
-    in_arena(
+    in_testbed(
         Options::default(),
         "cut-primary",
         Some(Tool::Nft),
-        async |arena| {
-            let (healed, history) = under(Fault::CutPrimary, arena, async |load, hurt| {
-                await_elsewhere(load, hurt).await;
+        async |testbed| {
+            let (healed, history) = under(Fault::CutPrimary, testbed, async |load, injected| {
+                await_elsewhere(load, injected).await;
             })
             .await;
             demand_one_after_the_other(&healed, &history);
@@ -144,35 +144,35 @@ fn a_leader_that_is_cut_from_the_primary_leaves_the_lead_to_who_hears_it() {
         ttl: 4.0,
         ..Options::synchronous("quorum")
     };
-    in_arena(options, "cut-from-leader", Some(Tool::Nft), async |arena| {
-        arena.grow().await.unwrap();
-        writer::prepare(&arena.cluster).await;
-        let client = Writer::start(&arena.cluster);
-        client.await_flow(&arena.cluster, FLOW, FAILOVER_S).await;
+    in_testbed(options, "cut-from-leader", Some(Tool::Nft), async |testbed| {
+        testbed.grow().await.unwrap();
+        writer::prepare(&testbed.cluster).await;
+        let client = Writer::start(&testbed.cluster);
+        client.await_flow(&testbed.cluster, FLOW, FAILOVER_S).await;
         let mut stayed = false;
         for attempt in 0..ATTEMPTS {
-            stayed = cut_from_leader(arena, &format!("cut{attempt}"), &client).await;
+            stayed = cut_from_leader(testbed, &format!("cut{attempt}"), &client).await;
             if stayed {
                 break;
             }
         }
         assert!(stayed, "primacy moved each time");
         let writes = client.stop().await;
-        let primary = arena.cluster.await_whole(HEALTH_S).await;
-        let verdict = oracle::judge(&arena.cluster, primary, &writes).await;
+        let primary = testbed.cluster.await_whole(HEALTH_S).await;
+        let verdict = oracle::judge(&testbed.cluster, primary, &writes).await;
         verdict.demand_nothing_lost();
     });
 }
 
 /// Cuts the leader from the primary, and heals that once another leads and the lease would be over; whether the client
 /// noticed nothing.
-async fn cut_from_leader(arena: &mut Arena, name: &str, client: &Writer) -> bool {
-    let (primary, leader) = arena.cluster.await_leader_elsewhere(HEALTH_S).await;
-    let before = (arena.cluster.nodes[leader].log().len(), client.connections());
-    let ways = Way::both(Port::Node(primary), Port::Node(leader));
-    arena.network.cut(name, &ways).unwrap();
+async fn cut_from_leader(testbed: &mut Testbed, name: &str, client: &Writer) -> bool {
+    let (primary, leader) = testbed.cluster.await_leader_elsewhere(HEALTH_S).await;
+    let before = (testbed.cluster.nodes[leader].log().len(), client.connections());
+    let ways = Direction::both(Port::Node(primary), Port::Node(leader));
+    testbed.network.cut(name, &ways).unwrap();
     let begun = boot_ns();
-    let cluster = &arena.cluster;
+    let cluster = &testbed.cluster;
     cluster
         .until("another leader or another primary", FAILOVER_S, async || {
             let (leads, serves) = (cluster.raft_leader().await, cluster.primary().await);
@@ -187,25 +187,25 @@ async fn cut_from_leader(arena: &mut Arena, name: &str, client: &Writer) -> bool
     client.await_flow(cluster, FLOW, FAILOVER_S).await;
     let word = format!("which hears {}", cluster.nodes[primary].name);
     let handed_over = cluster.nodes[leader].log_since(before.0).contains(&word);
-    let swallowed = arena.network.swallowed(name).unwrap();
+    let swallowed = testbed.network.swallowed(name).unwrap();
     eprintln!(
         "handed over: {handed_over}, new connections: {}, packets swallowed {swallowed:?}",
         client.connections() - before.1
     );
     assert!(swallowed.iter().all(|packets| *packets > 0), "{swallowed:?}");
-    arena.network.heal(name).unwrap();
+    testbed.network.heal(name).unwrap();
     handed_over && client.connections() == before.1
 }
 
 #[test]
 fn the_primary_is_heard_by_nobody_and_another_takes_over() {
-    in_arena(
+    in_testbed(
         Options::default(),
         "one-way-out",
         Some(Tool::Nft),
-        async |arena| {
-            let (healed, history) = under(Fault::OneWayOut, arena, async |load, hurt| {
-                await_elsewhere(load, hurt).await;
+        async |testbed| {
+            let (healed, history) = under(Fault::OneWayOut, testbed, async |load, injected| {
+                await_elsewhere(load, injected).await;
             })
             .await;
             demand_one_after_the_other(&healed, &history);
@@ -215,19 +215,24 @@ fn the_primary_is_heard_by_nobody_and_another_takes_over() {
 
 #[test]
 fn the_primary_hears_nobody_and_another_takes_over() {
-    in_arena(Options::default(), "one-way-in", Some(Tool::Nft), async |arena| {
-        let (healed, history) = under(Fault::OneWayIn, arena, async |load, hurt| {
-            await_elsewhere(load, hurt).await;
-        })
-        .await;
-        demand_one_after_the_other(&healed, &history);
-    });
+    in_testbed(
+        Options::default(),
+        "one-way-in",
+        Some(Tool::Nft),
+        async |testbed| {
+            let (healed, history) = under(Fault::OneWayIn, testbed, async |load, injected| {
+                await_elsewhere(load, injected).await;
+            })
+            .await;
+            demand_one_after_the_other(&healed, &history);
+        },
+    );
 }
 
 /// Waits until rows were acknowledged by a node that the fault did not hit.
-async fn await_elsewhere(load: &Load, hurt: &Hurt) {
+async fn await_elsewhere(load: &Load, injected: &InjectedFault) {
     let end = boot_ns() + FAILOVER_S * 1_000_000_000;
-    while !load.flows_elsewhere(&hurt.nodes, hurt.since) {
+    while !load.flows_elsewhere(&injected.nodes, injected.since) {
         assert!(boot_ns() < end, "nobody took over");
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
@@ -236,20 +241,20 @@ async fn await_elsewhere(load: &Load, hurt: &Hurt) {
 
 #[test]
 fn no_node_reaches_another_and_nobody_accepts_a_write_a_lease_later() {
-    in_arena(
+    in_testbed(
         Options::default(),
         "cut-majority",
         Some(Tool::Nft),
-        async |arena| {
-            let (healed, history) = under(Fault::CutMajority, arena, async |_, hurt| {
+        async |testbed| {
+            let (healed, history) = under(Fault::CutMajority, testbed, async |_, injected| {
                 // The time without a majority is what is tested.
-                let end = hurt.since + (TTL_MS + 4_000) * 1_000_000;
+                let end = injected.since + (TTL_MS + 4_000) * 1_000_000;
                 while boot_ns() < end {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             })
             .await;
-            let deadline = healed.hurt.since + (TTL_MS + 300) * 1_000_000;
+            let deadline = healed.injected.since + (TTL_MS + 300) * 1_000_000;
             let (there, _) = during(&healed, &history);
             let late: Vec<&Call> = there.iter().filter(|call| call.begin > deadline).collect();
             assert!(
@@ -270,7 +275,7 @@ fn a_short_production_run_passes_the_audit_and_each_part_of_the_audit_can_fail()
     let profile = Profile::Production {
         has_standby_site: true,
     };
-    in_arena_with(profile, options, "production", None, async |arena| {
+    in_testbed_with(profile, options, "production", None, async |testbed| {
         let plan = Plan {
             seed: 11,
             length: Duration::from_secs(20),
@@ -279,14 +284,14 @@ fn a_short_production_run_passes_the_audit_and_each_part_of_the_audit_can_fail()
             actions: vec![Action::Switchover, Action::EditConfig],
             ..plan()
         };
-        let outcome = run::run(arena, &plan, || false).await.unwrap();
+        let outcome = run::run(testbed, &plan, || false).await.unwrap();
         eprintln!("{}\n{:?}", outcome.sentence(), outcome.verdict);
         assert_eq!(outcome.verdict.violations, Vec::<String>::new());
         assert!(!outcome.faults.is_empty(), "no fault hit: {:?}", outcome.missed);
 
-        let production = arena.production.as_ref().unwrap();
+        let production = testbed.production.as_ref().unwrap();
         a_blocked_client_is_reported(production).await;
-        damage_to_each_copy_is_reported(arena, production).await;
+        damage_to_each_copy_is_reported(testbed, production).await;
     });
 }
 
@@ -321,11 +326,11 @@ async fn a_blocked_client_is_reported(production: &Production) {
 }
 
 /// One row is kept from a member, a second-site member, the subscriber and the archive; and an index loses its entry.
-async fn damage_to_each_copy_is_reported(arena: &Arena, production: &Production) {
+async fn damage_to_each_copy_is_reported(testbed: &Testbed, production: &Production) {
     let patience = Duration::from_secs(FAILOVER_S);
     let index = production.primary().await.unwrap();
     let primary = &production.members[index];
-    let standby = &production.members[arena.cluster.others(index)[0]];
+    let standby = &production.members[testbed.cluster.others(index)[0]];
     let remote = &production.standby_site.as_ref().unwrap().members[0];
     for server in [standby, remote] {
         sql(server, "postgres", "SELECT pg_wal_replay_pause()").await;

@@ -8,7 +8,7 @@
 )]
 
 use matriarch_chaos::addresses::POSTGRES_PORT;
-use matriarch_chaos::chaos::arena::{Arena, in_arena};
+use matriarch_chaos::chaos::testbed::{Testbed, in_testbed};
 use matriarch_chaos::{Options, processes};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
@@ -38,16 +38,16 @@ fn options(address: &str) -> Options {
 }
 
 /// Whether a node's machine has the address.
-fn has(arena: &Arena, node: usize, address: &str) -> bool {
-    let listed = arena
+fn has(testbed: &Testbed, node: usize, address: &str) -> bool {
+    let listed = testbed
         .network
         .node(node)
         .run("ip", &["-o", "addr", "show", "dev", "eth0"]);
     listed.unwrap().contains(&format!(" {address}/"))
 }
 
-fn hardware(arena: &Arena, node: usize) -> String {
-    let listed = arena
+fn hardware(testbed: &Testbed, node: usize) -> String {
+    let listed = testbed
         .network
         .node(node)
         .run("ip", &["-o", "link", "show", "dev", "eth0"])
@@ -71,8 +71,8 @@ fn neighbour(address: &str) -> String {
 }
 
 /// A session at this port of the address.
-async fn session(arena: &Arena, port: u16) -> Option<Client> {
-    let direct = arena.cluster.nodes[0].postgres.client_config();
+async fn session(testbed: &Testbed, port: u16) -> Option<Client> {
+    let direct = testbed.cluster.nodes[0].postgres.client_config();
     let mut through = tokio_postgres::Config::new();
     through
         .host(ADDRESS)
@@ -87,8 +87,8 @@ async fn session(arena: &Arena, port: u16) -> Option<Client> {
 }
 
 /// The node that a client finds at this port of the address, if it may write there.
-async fn found(arena: &Arena, port: u16) -> Option<String> {
-    let row = session(arena, port)
+async fn found(testbed: &Testbed, port: u16) -> Option<String> {
+    let row = session(testbed, port)
         .await?
         .query_one(
             "SELECT pg_is_in_recovery(), current_setting('data_directory')",
@@ -100,17 +100,17 @@ async fn found(arena: &Arena, port: u16) -> Option<String> {
 }
 
 /// Waits until exactly this node has the address and a client is served there.
-async fn await_at(arena: &Arena, node: usize) {
-    let data = arena.cluster.nodes[node].data_dir().display().to_string();
-    arena
+async fn await_at(testbed: &Testbed, node: usize) {
+    let data = testbed.cluster.nodes[node].data_dir().display().to_string();
+    testbed
         .cluster
         .until("the address is at the primary alone", FAILOVER_S, async || {
-            (0..3).all(|i| has(arena, i, ADDRESS) == (i == node))
-                && found(arena, POSTGRES_PORT).await.as_deref() == Some(&data)
+            (0..3).all(|i| has(testbed, i, ADDRESS) == (i == node))
+                && found(testbed, POSTGRES_PORT).await.as_deref() == Some(&data)
         })
         .await;
-    let hardware = hardware(arena, node);
-    arena
+    let hardware = hardware(testbed, node);
+    testbed
         .cluster
         .until(
             "the neighbours know where the address is",
@@ -122,60 +122,60 @@ async fn await_at(arena: &Arena, node: usize) {
 
 #[test]
 fn the_address_is_where_the_primary_is() {
-    in_arena(
+    in_testbed(
         options(&format!("{ADDRESS}/24")),
         "the address is where the primary is",
         None,
-        async |arena| {
-            arena.grow().await.unwrap();
-            let first = arena.cluster.await_primary(FAILOVER_S, |_| true).await;
-            await_at(arena, first).await;
+        async |testbed| {
+            testbed.grow().await.unwrap();
+            let first = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
+            await_at(testbed, first).await;
             // The daemon hangs: the guard ends PostgreSQL, and its messenger takes the address away.
-            arena.cluster.nodes[first].freeze_daemon();
-            let second = arena
+            testbed.cluster.nodes[first].freeze_daemon();
+            let second = testbed
                 .cluster
                 .await_primary(FAILOVER_S, |node| node != first)
                 .await;
-            await_at(arena, second).await;
-            arena.cluster.nodes[first].thaw_daemon();
-            arena.cluster.await_whole(RETURN_S).await;
-            await_at(arena, second).await;
+            await_at(testbed, second).await;
+            testbed.cluster.nodes[first].thaw_daemon();
+            testbed.cluster.await_whole(RETURN_S).await;
+            await_at(testbed, second).await;
             // The daemon is killed and comes back within its lease: the address and its sessions stay.
-            let client = session(arena, POSTGRES_PORT).await.unwrap();
+            let client = session(testbed, POSTGRES_PORT).await.unwrap();
             let started = "SELECT pg_postmaster_start_time()::text";
-            let before = arena.cluster.nodes[second].postgres.sql(started).await;
-            arena.cluster.nodes[second].kill_daemon();
-            assert!(has(arena, second, ADDRESS));
-            arena.cluster.nodes[second].start();
-            arena.cluster.await_whole(RETURN_S).await;
-            let third = arena.cluster.await_primary(FAILOVER_S, |_| true).await;
-            await_at(arena, third).await;
-            if arena.cluster.nodes[third].postgres.sql(started).await == before {
+            let before = testbed.cluster.nodes[second].postgres.sql(started).await;
+            testbed.cluster.nodes[second].kill_daemon();
+            assert!(has(testbed, second, ADDRESS));
+            testbed.cluster.nodes[second].start();
+            testbed.cluster.await_whole(RETURN_S).await;
+            let third = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
+            await_at(testbed, third).await;
+            if testbed.cluster.nodes[third].postgres.sql(started).await == before {
                 client
                     .batch_execute("SELECT 1")
                     .await
                     .expect("the session has survived");
             }
             // Everything of the node is killed and nobody is left to remove the address: who comes back does.
-            arena.cluster.nodes[third].kill_whole();
-            arena
+            testbed.cluster.nodes[third].kill_whole();
+            testbed
                 .cluster
                 .await_primary(FAILOVER_S, |node| node != third)
                 .await;
-            assert!(has(arena, third, ADDRESS), "who removed it?");
-            arena.cluster.nodes[third].start();
-            arena.cluster.await_whole(RETURN_S).await;
-            let last = arena.cluster.await_primary(FAILOVER_S, |_| true).await;
-            await_at(arena, last).await;
+            assert!(has(testbed, third, ADDRESS), "who removed it?");
+            testbed.cluster.nodes[third].start();
+            testbed.cluster.await_whole(RETURN_S).await;
+            let last = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
+            await_at(testbed, last).await;
         },
     );
 }
 
 /// The one node that has the address; two never have.
-fn bearer(arena: &Arena) -> Option<usize> {
+fn bearer(testbed: &Testbed) -> Option<usize> {
     let all = || {
         (0..3)
-            .filter(|node| has(arena, *node, ADDRESS))
+            .filter(|node| has(testbed, *node, ADDRESS))
             .collect::<Vec<usize>>()
     };
     let mut there = all();
@@ -188,22 +188,22 @@ fn bearer(arena: &Arena) -> Option<usize> {
 }
 
 /// Waits until one of these nodes has the address and a client is led to the primary there.
-async fn await_borne(arena: &Arena, fits: impl Fn(usize) -> bool) -> usize {
+async fn await_borne(testbed: &Testbed, fits: impl Fn(usize) -> bool) -> usize {
     let what = "the address is at one node, whose proxy leads to the primary";
     let borne = async || {
-        let there = bearer(arena).filter(|node| fits(*node))?;
-        found(arena, PROXY_PORT).await.map(|_| there)
+        let there = bearer(testbed).filter(|node| fits(*node))?;
+        found(testbed, PROXY_PORT).await.map(|_| there)
     };
-    let node = arena.cluster.find(what, FAILOVER_S, borne).await;
-    let hardware = hardware(arena, node);
+    let node = testbed.cluster.find(what, FAILOVER_S, borne).await;
+    let hardware = hardware(testbed, node);
     let what = "the neighbours know where the address is";
     let told = async || neighbour(ADDRESS) == hardware;
-    arena.cluster.until(what, FAILOVER_S, told).await;
+    testbed.cluster.until(what, FAILOVER_S, told).await;
     node
 }
 
-fn proxy_pid(arena: &Arena, node: usize) -> i32 {
-    let all = processes::of(&arena.cluster.nodes[node].dir);
+fn proxy_pid(testbed: &Testbed, node: usize) -> i32 {
+    let all = processes::of(&testbed.cluster.nodes[node].dir);
     let proxy = all
         .iter()
         .find(|process| process.args.iter().any(|word| word == "proxy"));
@@ -216,22 +216,22 @@ fn the_address_is_where_a_proxy_lives() {
     options
         .sections
         .push_str("  role: proxy\nproxy:\n  allow_superusers: true\n");
-    in_arena(
+    in_testbed(
         options,
         "the address is where a proxy lives",
         None,
-        async |arena| {
-            arena.grow().await.unwrap();
+        async |testbed| {
+            testbed.grow().await.unwrap();
             let mut comes_back = 0;
             let second = loop {
-                let first = await_borne(arena, |_| true).await;
+                let first = await_borne(testbed, |_| true).await;
                 // The proxy hangs, and nobody else: its daemon gives the address up.
-                let hung = proxy_pid(arena, first);
+                let hung = proxy_pid(testbed, first);
                 processes::freeze(hung);
-                await_borne(arena, |node| node != first).await;
+                await_borne(testbed, |node| node != first).await;
                 processes::thaw(hung);
-                arena.cluster.await_whole(RETURN_S).await;
-                let now = await_borne(arena, |_| true).await;
+                testbed.cluster.await_whole(RETURN_S).await;
+                let now = await_borne(testbed, |_| true).await;
                 if now != first {
                     break now;
                 }
@@ -239,33 +239,33 @@ fn the_address_is_where_a_proxy_lives() {
                 assert!(comes_back < ATTEMPTS, "it has no reason to come back");
             };
             // Everything of the node is killed and nobody is left to remove the address: the kernel does.
-            arena.cluster.nodes[second].kill_whole();
-            let third = await_borne(arena, |node| node != second).await;
-            arena.cluster.nodes[second].start();
-            arena.cluster.await_whole(RETURN_S).await;
+            testbed.cluster.nodes[second].kill_whole();
+            let third = await_borne(testbed, |node| node != second).await;
+            testbed.cluster.nodes[second].start();
+            testbed.cluster.await_whole(RETURN_S).await;
             // The daemon hangs: its proxy lives on, and its address ends with what the kernel was told.
-            arena.cluster.nodes[third].freeze_daemon();
-            await_borne(arena, |node| node != third).await;
-            arena.cluster.nodes[third].thaw_daemon();
-            arena.cluster.await_whole(RETURN_S).await;
-            await_borne(arena, |_| true).await;
+            testbed.cluster.nodes[third].freeze_daemon();
+            await_borne(testbed, |node| node != third).await;
+            testbed.cluster.nodes[third].thaw_daemon();
+            testbed.cluster.await_whole(RETURN_S).await;
+            await_borne(testbed, |_| true).await;
         },
     );
 }
 
 /// Clients that wait for an answer at these ports of the address, and so send nothing. Each ends when its query does.
-async fn waiting_clients(arena: &Arena, ports: &[u16]) -> JoinSet<()> {
+async fn waiting_clients(testbed: &Testbed, ports: &[u16]) -> JoinSet<()> {
     let mut clients = JoinSet::new();
     for port in ports.iter().flat_map(|port| [*port; 4]) {
-        let connect = async || session(arena, port).await;
-        let client = arena.cluster.find("a session", FAILOVER_S, connect).await;
+        let connect = async || session(testbed, port).await;
+        let client = testbed.cluster.find("a session", FAILOVER_S, connect).await;
         clients.spawn(async move { drop(client.batch_execute("SELECT pg_sleep(3600)").await) });
     }
-    let primary = arena.cluster.await_primary(FAILOVER_S, |_| true).await;
+    let primary = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
     let running = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
     let all = Ok(clients.len().to_string());
-    let are_running = async || arena.cluster.nodes[primary].postgres.sql(running).await == all;
-    arena
+    let are_running = async || testbed.cluster.nodes[primary].postgres.sql(running).await == all;
+    testbed
         .cluster
         .until("the queries run", FAILOVER_S, are_running)
         .await;
@@ -299,14 +299,14 @@ fn no_client_hangs_when_the_address_leaves_the_primary() {
     options
         .sections
         .push_str("proxy:\n  allow_superusers: true\n  handshake_timeout: 3s\n");
-    in_arena(options, "no client of the primary hangs", None, async |arena| {
-        arena.grow().await.unwrap();
-        let first = arena.cluster.await_primary(FAILOVER_S, |_| true).await;
-        let second = arena.cluster.others(first)[0];
+    in_testbed(options, "no client of the primary hangs", None, async |testbed| {
+        testbed.grow().await.unwrap();
+        let first = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
+        let second = testbed.cluster.others(first)[0];
         let ports = [POSTGRES_PORT, PROXY_PORT];
-        let mut clients = waiting_clients(arena, &ports).await;
+        let mut clients = waiting_clients(testbed, &ports).await;
         // The proxy would move this session, so nothing but a reset closes its connection.
-        let idle = session(arena, PROXY_PORT).await.unwrap();
+        let idle = session(testbed, PROXY_PORT).await.unwrap();
         clients.spawn(async move {
             while !idle.is_closed() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -316,29 +316,29 @@ fn no_client_hangs_when_the_address_leaves_the_primary() {
         for _ in 0..4 {
             clients.spawn(reconnecting_client(stop.clone()));
         }
-        arena.cluster.switch_over(first, second).await;
-        await_at(arena, second).await;
+        testbed.cluster.switch_over(first, second).await;
+        await_at(testbed, second).await;
         stop.store(true, Ordering::SeqCst);
         assert_none_hangs(clients, "a switchover").await;
-        arena.cluster.await_whole(RETURN_S).await;
+        testbed.cluster.await_whole(RETURN_S).await;
 
-        let clients = waiting_clients(arena, &ports).await;
-        let (status, text) = arena.cluster.nodes[second]
+        let clients = waiting_clients(testbed, &ports).await;
+        let (status, text) = testbed.cluster.nodes[second]
             .rest
             .order("POST", "/restart", "{}")
             .await;
         assert_eq!(status, 200, "{text}");
         assert_none_hangs(clients, "a restart").await;
-        let second = arena.cluster.await_whole(RETURN_S).await;
+        let second = testbed.cluster.await_whole(RETURN_S).await;
 
-        let clients = waiting_clients(arena, &ports).await;
-        arena.cluster.nodes[second].terminate();
+        let clients = waiting_clients(testbed, &ports).await;
+        testbed.cluster.nodes[second].terminate();
         assert_none_hangs(clients, "a stop of the daemon").await;
-        let third = arena
+        let third = testbed
             .cluster
             .await_primary(FAILOVER_S, |node| node != second)
             .await;
-        await_at(arena, third).await;
+        await_at(testbed, third).await;
     });
 }
 
@@ -348,65 +348,65 @@ fn no_client_hangs_when_the_address_leaves_a_proxy() {
     options
         .sections
         .push_str("  role: proxy\nproxy:\n  allow_superusers: true\n");
-    in_arena(options, "no client of the proxy hangs", None, async |arena| {
-        arena.grow().await.unwrap();
-        let holder = await_borne(arena, |_| true).await;
+    in_testbed(options, "no client of the proxy hangs", None, async |testbed| {
+        testbed.grow().await.unwrap();
+        let holder = await_borne(testbed, |_| true).await;
         // On the primary's node the queries would end with PostgreSQL, before the address is removed.
-        if arena.cluster.await_primary(FAILOVER_S, |_| true).await == holder {
-            arena
+        if testbed.cluster.await_primary(FAILOVER_S, |_| true).await == holder {
+            testbed
                 .cluster
-                .switch_over(holder, arena.cluster.others(holder)[0])
+                .switch_over(holder, testbed.cluster.others(holder)[0])
                 .await;
-            arena.cluster.await_whole(RETURN_S).await;
+            testbed.cluster.await_whole(RETURN_S).await;
         }
-        let clients = waiting_clients(arena, &[PROXY_PORT]).await;
-        arena.cluster.nodes[holder].terminate();
+        let clients = waiting_clients(testbed, &[PROXY_PORT]).await;
+        testbed.cluster.nodes[holder].terminate();
         assert_none_hangs(clients, "a stop of the daemon").await;
-        await_borne(arena, |node| node != holder).await;
+        await_borne(testbed, |node| node != holder).await;
     });
 }
 
 /// A client that knows where the address is says nothing any more, and is told that it is elsewhere.
-async fn moves_by_word_alone(arena: &mut Arena, address: &str) {
-    arena.grow().await.unwrap();
-    let first = arena.cluster.await_primary(FAILOVER_S, |_| true).await;
-    let knows = async |arena: &Arena, node: usize, asks: bool| {
-        let hardware = hardware(arena, node);
+async fn moves_by_word_alone(testbed: &mut Testbed, address: &str) {
+    testbed.grow().await.unwrap();
+    let first = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
+    let knows = async |testbed: &Testbed, node: usize, asks: bool| {
+        let hardware = hardware(testbed, node);
         let known = async || {
             if asks {
                 // Refused or not: the kernel has to know the neighbour to be told.
                 let to = SocketAddr::new(address.parse().unwrap(), POSTGRES_PORT);
                 let _ = TcpStream::connect_timeout(&to, Duration::from_secs(1));
             }
-            has(arena, node, address) && neighbour(address) == hardware
+            has(testbed, node, address) && neighbour(address) == hardware
         };
         let what = "the client knows the primary's machine";
-        arena.cluster.until(what, FAILOVER_S, known).await;
+        testbed.cluster.until(what, FAILOVER_S, known).await;
     };
-    knows(arena, first, true).await;
-    arena.cluster.nodes[first].kill_whole();
+    knows(testbed, first, true).await;
+    testbed.cluster.nodes[first].kill_whole();
     // As long as nobody is there to do it, the machine that was left behind keeps the address: an operator removes it.
-    arena
+    testbed
         .network
         .node(first)
         .run("ip", &["link", "set", "eth0", "down"])
         .unwrap();
-    let second = arena
+    let second = testbed
         .cluster
         .await_primary(FAILOVER_S, |node| node != first)
         .await;
-    knows(arena, second, false).await;
+    knows(testbed, second, false).await;
 }
 
 #[test]
 fn an_ipv6_address_is_advertised() {
     let options = options(&format!("{ADDRESS_V6}/64"));
-    in_arena(options, "an IPv6 address is advertised", None, async |arena| {
+    in_testbed(options, "an IPv6 address is advertised", None, async |testbed| {
         let added = Command::new("ip")
             .args(["addr", "add", "fd77::100/64", "dev", "eth0", "nodad"])
             .status();
         assert!(added.unwrap().success());
-        moves_by_word_alone(arena, ADDRESS_V6).await;
+        moves_by_word_alone(testbed, ADDRESS_V6).await;
     });
 }
 
@@ -425,9 +425,9 @@ fn the_right_to_administer_the_network_is_enough() {
         ],
         ..options(&format!("{ADDRESS}/24"))
     };
-    in_arena(options, "CAP_NET_ADMIN is enough", None, async |arena| {
-        moves_by_word_alone(arena, ADDRESS).await;
-        let pid = arena
+    in_testbed(options, "CAP_NET_ADMIN is enough", None, async |testbed| {
+        moves_by_word_alone(testbed, ADDRESS).await;
+        let pid = testbed
             .cluster
             .nodes
             .iter()

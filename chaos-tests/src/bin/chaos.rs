@@ -4,16 +4,16 @@
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a judge that cannot judge ends with its message"
+    reason = "a test program that cannot continue exits with its message"
 )]
 
 use clap::{Parser, ValueEnum};
 use matriarch_chaos::Options;
 use matriarch_chaos::chaos::Error;
-use matriarch_chaos::chaos::arena::{Arena, Profile};
 use matriarch_chaos::chaos::fault::Fault;
 use matriarch_chaos::chaos::production::operator::Action;
 use matriarch_chaos::chaos::run::{self, Plan, Run};
+use matriarch_chaos::chaos::testbed::{Profile, Testbed};
 use matriarch_chaos::chaos::verdict::Mode;
 use matriarch_chaos::chaos::{report, upgrade};
 use std::path::PathBuf;
@@ -81,7 +81,7 @@ fn main() -> ExitCode {
         }
         return ExitCode::SUCCESS;
     }
-    match judge(&arguments) {
+    match check(&arguments) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(why) => {
@@ -91,7 +91,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn judge(arguments: &Arguments) -> Result<bool, Error> {
+fn check(arguments: &Arguments) -> Result<bool, Error> {
     let mode = Mode::named(&arguments.mode).ok_or("--mode is async, on or quorum")?;
     let (kinds, actions) = selection(arguments)?;
     let profile = match (arguments.profile, arguments.sites, arguments.upgrade) {
@@ -118,7 +118,7 @@ fn judge(arguments: &Arguments) -> Result<bool, Error> {
     };
     // The thread is moved among the clients here; the runtime it makes lives there.
     let wanted: Vec<_> = kinds.iter().filter_map(|fault| fault.needs()).collect();
-    let mut arena = Arena::enter(profile, options, &wanted)?;
+    let mut testbed = Testbed::enter(profile, options, &wanted)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -138,7 +138,7 @@ fn judge(arguments: &Arguments) -> Result<bool, Error> {
         "chaos of seed {seed}, mode {mode:?}, PostgreSQL {}, {} minutes, {}",
         matriarch_chaos::plain::major(),
         arguments.minutes,
-        arena.cluster.dir().display()
+        testbed.cluster.dir().display()
     );
     let over = Arc::new(AtomicBool::new(false));
     let outcome = runtime.block_on(async {
@@ -154,13 +154,13 @@ fn judge(arguments: &Arguments) -> Result<bool, Error> {
             eprintln!("ending early: undoing every fault");
             wanted.store(true, Ordering::SeqCst);
         });
-        run::run(&mut arena, &plan, || over.load(Ordering::SeqCst)).await
+        run::run(&mut testbed, &plan, || over.load(Ordering::SeqCst)).await
     });
     let page = arguments
         .report
         .clone()
         .unwrap_or_else(|| std::env::temp_dir().join(format!("chaos-{seed}.html")));
-    keep_logs(&arena, arguments, &page);
+    keep_logs(&testbed, arguments, &page);
     let outcome = outcome?;
     std::fs::write(&page, report::page(&outcome)).map_err(|error| format!("{}: {error}", page.display()))?;
     tell(&outcome, &page);
@@ -197,16 +197,16 @@ fn selection(arguments: &Arguments) -> Result<(Vec<Fault>, Vec<Action>), Error> 
     Ok((faults.collect(), actions.collect()))
 }
 
-fn keep_logs(arena: &Arena, arguments: &Arguments, page: &std::path::Path) {
+fn keep_logs(testbed: &Testbed, arguments: &Arguments, page: &std::path::Path) {
     let dir = arguments
         .logs
         .clone()
         .unwrap_or_else(|| page.with_extension("logs"));
     let _ = std::fs::create_dir_all(&dir);
-    for node in &arena.cluster.nodes {
+    for node in &testbed.cluster.nodes {
         let _ = std::fs::write(dir.join(format!("{}.log", node.name)), node.log());
     }
-    let standby_site = arena
+    let standby_site = testbed
         .production
         .iter()
         .flat_map(|production| &production.standby_site);
@@ -218,7 +218,7 @@ fn keep_logs(arena: &Arena, arguments: &Arguments, page: &std::path::Path) {
         ("subscriber.log", "subscriber.log"),
         ("restore/data.log", "restore.log"),
     ] {
-        let _ = std::fs::copy(arena.cluster.dir().join(from), dir.join(to));
+        let _ = std::fs::copy(testbed.cluster.dir().join(from), dir.join(to));
     }
     eprintln!("logs: {}", dir.display());
 }

@@ -2,8 +2,8 @@
 //! others, and some twice. What `tc netem` does, for kernels without it.
 
 use crate::chaos::Error;
-use crate::chaos::dice::Dice;
 use crate::chaos::netns::Netns;
+use crate::chaos::rng::Rng;
 use crate::sys;
 use matriarch::clock::boot_ns;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -54,7 +54,7 @@ impl Cable {
         let (counts, over) = (Arc::<Counts>::default(), Arc::<AtomicBool>::default());
         let carrier = Carrier {
             ends,
-            dice: Dice::new(seed),
+            rng: Rng::new(seed),
             counts: counts.clone(),
             on_the_way: BinaryHeap::new(),
             entered: 0,
@@ -92,7 +92,7 @@ type Frame = (u64, u64, usize, Vec<u8>);
 
 struct Carrier {
     ends: [OwnedFd; 2],
-    dice: Dice,
+    rng: Rng,
     counts: Arc<Counts>,
     on_the_way: BinaryHeap<Reverse<Frame>>,
     entered: u64,
@@ -118,11 +118,11 @@ impl Carrier {
     fn take_in(&mut self, buffer: &mut [u8]) {
         for from in 0..2 {
             while let Ok(length) = read(&self.ends[from], buffer) {
-                let copies = if self.dice.one_in(TWICE) { 2 } else { 1 };
+                let copies = if self.rng.one_in(TWICE) { 2 } else { 1 };
                 self.counts.twice.fetch_add(copies - 1, Ordering::Relaxed);
                 for _ in 0..copies {
                     self.entered += 1;
-                    let due = boot_ns() + LATE_NS + self.dice.below(MORE_NS);
+                    let due = boot_ns() + LATE_NS + self.rng.below(MORE_NS);
                     let frame = (due, self.entered, 1 - from, buffer[..length].to_vec());
                     self.on_the_way.push(Reverse(frame));
                 }

@@ -1,9 +1,9 @@
 //! The faults by name, what each needs, and what is left to undo after one.
 
 use crate::chaos::Error;
-use crate::chaos::arena::{Arena, Tool};
-use crate::chaos::hurt_members::{self, Outcast};
-use crate::chaos::{hurt_data, hurt_disk, hurt_moment, hurt_network, hurt_process, hurt_sync};
+use crate::chaos::inject_membership::{self, RemovedMember};
+use crate::chaos::testbed::{Testbed, Tool};
+use crate::chaos::{inject_data, inject_disk, inject_fsync, inject_network, inject_process, inject_timing};
 use matriarch::clock::boot_ns;
 
 macro_rules! faults {
@@ -193,7 +193,7 @@ impl Fault {
 
     /// Makes it happen and returns when there is proof; the error says why it hit nothing. `pick` chooses where
     /// the name leaves a choice.
-    pub async fn inject(self, arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
+    pub async fn inject(self, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
         match self {
             Self::KillPostmaster
             | Self::KillBackend
@@ -206,7 +206,7 @@ impl Fault {
             | Self::StopGuard
             | Self::StopPostmaster
             | Self::FreezeNode
-            | Self::FreezePrimary => hurt_process::inject(self, arena, pick).await,
+            | Self::FreezePrimary => inject_process::inject(self, testbed, pick).await,
             Self::CutPrimary
             | Self::IsolatePrimary
             | Self::CutLeader
@@ -219,14 +219,14 @@ impl Fault {
             | Self::Lossy
             | Self::SlowLink
             | Self::CutSites
-            | Self::CutMajority => hurt_network::inject(self, arena, pick).await,
+            | Self::CutMajority => inject_network::inject(self, testbed, pick).await,
             Self::OldDiskPrimary
             | Self::OldDiskNode
             | Self::DamagedWal
             | Self::StopReceiver
             | Self::SlowArchive
-            | Self::HungArchive => hurt_data::inject(self, arena, pick).await,
-            Self::KillStandbyLeader => hurt_data::kill_standby_leader(arena).await,
+            | Self::HungArchive => inject_data::inject(self, testbed, pick).await,
+            Self::KillStandbyLeader => inject_data::kill_standby_leader(testbed).await,
             Self::DiskFull
             | Self::DiskDead
             | Self::PowerOne
@@ -234,10 +234,10 @@ impl Fault {
             | Self::PowerAll
             | Self::RaftLost
             | Self::RaftTruncated
-            | Self::RaftFlipped => hurt_disk::inject(self, arena, pick).await,
-            Self::Delay => hurt_network::delay(arena, pick).await,
-            Self::SyncPostgres | Self::SyncDaemon => hurt_sync::inject(self, arena, pick).await,
-            Self::KillInMembership => hurt_members::inject(arena, pick).await,
+            | Self::RaftFlipped => inject_disk::inject(self, testbed, pick).await,
+            Self::Delay => inject_network::delay(testbed, pick).await,
+            Self::SyncPostgres | Self::SyncDaemon => inject_fsync::inject(self, testbed, pick).await,
+            Self::KillInMembership => inject_membership::inject(testbed, pick).await,
             Self::RollingRestart
             | Self::RollingStop
             | Self::KillInPromote
@@ -245,15 +245,15 @@ impl Fault {
             | Self::KillInRewind
             | Self::Switchover
             | Self::KillInSwitchover
-            | Self::ClockJump => hurt_moment::inject(self, arena, pick).await,
-            Self::ClockDrift => hurt_moment::drift(arena, pick).await,
+            | Self::ClockJump => inject_timing::inject(self, testbed, pick).await,
+            Self::ClockDrift => inject_timing::drift(testbed, pick).await,
         }
     }
 }
 
 /// One thing to undo.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Remedy {
+pub enum UndoStep {
     /// Start the node's daemon.
     Start(usize),
     /// Start the nodes of the second site.
@@ -265,7 +265,7 @@ pub enum Remedy {
     /// End a cut.
     Reconnect(String),
     /// Short cables again.
-    Hasten,
+    RemoveDelay,
     /// Make room on the node's disk.
     Empty(usize),
     /// Start a node whose Raft store is damaged; if it refuses, do what an operator does: remove the store.
@@ -275,14 +275,14 @@ pub enum Remedy {
     /// Set the node's wall clock right.
     SetClock(usize),
     /// Let a member in again that was taken out, as soon as the cluster can decide, and start it.
-    LetIn(Outcast),
+    LetIn(RemovedMember),
     /// The syncs of this program of the node are syncs again.
     Sync(usize, &'static str),
 }
 
 /// A fault that has happened.
 #[derive(Clone, Debug)]
-pub struct Hurt {
+pub struct InjectedFault {
     /// Which.
     pub fault: Fault,
     /// When it was proven, and when it was undone.
@@ -294,67 +294,67 @@ pub struct Hurt {
     /// Nodes that must not acknowledge a write one ttl later, for as long as it lasts: without a majority.
     pub silent: Vec<usize>,
     /// What undoes it.
-    pub remedies: Vec<Remedy>,
+    pub undo_steps: Vec<UndoStep>,
 }
 
-impl Hurt {
+impl InjectedFault {
     /// A fault that has just been proven.
-    pub fn new(fault: Fault, nodes: Vec<usize>, witness: String, remedies: Vec<Remedy>) -> Self {
+    pub fn new(fault: Fault, nodes: Vec<usize>, witness: String, undo_steps: Vec<UndoStep>) -> Self {
         Self {
             fault,
             since: boot_ns(),
             witness,
             nodes,
             silent: Vec::new(),
-            remedies,
+            undo_steps,
         }
     }
 
     /// Undoes it. What it says is worth showing.
-    pub async fn heal(&self, arena: &mut Arena) -> Vec<String> {
+    pub async fn heal(&self, testbed: &mut Testbed) -> Vec<String> {
         let mut said = Vec::new();
-        for remedy in &self.remedies {
-            match remedy {
-                Remedy::Start(node) => {
-                    arena.held[*node] = false;
-                    arena.supervise();
+        for step in &self.undo_steps {
+            match step {
+                UndoStep::Start(node) => {
+                    testbed.held[*node] = false;
+                    testbed.supervise();
                 }
-                Remedy::StartStandbySite => {
-                    if let Some(site) = arena.standby_site() {
+                UndoStep::StartStandbySite => {
+                    if let Some(site) = testbed.standby_site() {
                         site.start();
                     }
                 }
-                Remedy::Continue(node, pid) => {
+                UndoStep::Continue(node, pid) => {
                     crate::processes::thaw(*pid);
-                    arena.held[*node] = false;
+                    testbed.held[*node] = false;
                 }
-                Remedy::Thaw(node) => {
-                    if let Err(error) = arena.freezer(*node).and_then(|freezer| freezer.set(false)) {
+                UndoStep::Thaw(node) => {
+                    if let Err(error) = testbed.freezer(*node).and_then(|freezer| freezer.set(false)) {
                         said.push(error.to_string());
                     }
-                    arena.held[*node] = false;
+                    testbed.held[*node] = false;
                 }
-                Remedy::Reconnect(name) => said.extend(message(arena.network.heal(name))),
-                Remedy::Hasten => said.extend(hurt_network::hasten(arena)),
-                Remedy::Empty(node) => {
-                    if let Ok(disk) = arena.disk(*node) {
+                UndoStep::Reconnect(name) => said.extend(message(testbed.network.heal(name))),
+                UndoStep::RemoveDelay => said.extend(inject_network::remove_delay(testbed)),
+                UndoStep::Empty(node) => {
+                    if let Ok(disk) = testbed.disk(*node) {
                         disk.empty();
                     }
                 }
-                Remedy::Repair(node) => said.extend(message(hurt_disk::repair(arena, *node))),
-                Remedy::StartDamaged(node) => said.push(hurt_disk::start_damaged(arena, *node).await),
-                Remedy::LetIn(outcast) => arena.outcasts.push(*outcast),
-                Remedy::Sync(node, program) => {
-                    arena
+                UndoStep::Repair(node) => said.extend(message(inject_disk::repair(testbed, *node))),
+                UndoStep::StartDamaged(node) => said.push(inject_disk::start_damaged(testbed, *node).await),
+                UndoStep::LetIn(removed_member) => testbed.removed_members.push(*removed_member),
+                UndoStep::Sync(node, program) => {
+                    testbed
                         .syncs(*node)
                         .map_or_else(|why| said.push(why.to_string()), |syncs| syncs.end(program));
                     // Only the daemon's fault held it down.
                     if *program == "matriarch" {
-                        arena.held[*node] = false;
+                        testbed.held[*node] = false;
                     }
-                    arena.supervise();
+                    testbed.supervise();
                 }
-                Remedy::SetClock(node) => said.extend(message(arena.set_clock(*node, 0))),
+                UndoStep::SetClock(node) => said.extend(message(testbed.set_clock(*node, 0))),
             }
         }
         said
@@ -362,30 +362,38 @@ impl Hurt {
 }
 
 /// The primary as the clients see it, if no fault holds its processes down.
-pub async fn primary(arena: &Arena) -> Result<usize, Error> {
-    let node = arena.cluster.primary().await.ok_or("no primary was to be seen")?;
-    free(arena, node)
+pub async fn primary(testbed: &Testbed) -> Result<usize, Error> {
+    let node = testbed
+        .cluster
+        .primary()
+        .await
+        .ok_or("no primary was to be seen")?;
+    free(testbed, node)
 }
 
 /// A node of the choice's, if no fault holds its processes down.
-pub fn any(arena: &Arena, pick: u64) -> Result<usize, Error> {
+pub fn any(testbed: &Testbed, pick: u64) -> Result<usize, Error> {
     free(
-        arena,
-        usize::try_from(pick % u64::try_from(arena.held.len()).unwrap()).unwrap(),
+        testbed,
+        usize::try_from(pick % u64::try_from(testbed.held.len()).unwrap()).unwrap(),
     )
 }
 
 /// A standby of the choice's.
-pub async fn standby(arena: &Arena, pick: u64) -> Result<usize, Error> {
-    let primary = arena.cluster.primary().await.ok_or("no primary was to be seen")?;
-    let others = arena.cluster.others(primary);
-    free(arena, others[usize::try_from(pick % 2).unwrap()])
+pub async fn standby(testbed: &Testbed, pick: u64) -> Result<usize, Error> {
+    let primary = testbed
+        .cluster
+        .primary()
+        .await
+        .ok_or("no primary was to be seen")?;
+    let others = testbed.cluster.others(primary);
+    free(testbed, others[usize::try_from(pick % 2).unwrap()])
 }
 
 /// This node, if no fault holds its processes down.
-pub fn free(arena: &Arena, node: usize) -> Result<usize, Error> {
-    if arena.held[node] || !arena.cluster.nodes[node].has_daemon() {
-        return Err(format!("{} is down already", arena.cluster.nodes[node].name).into());
+pub fn free(testbed: &Testbed, node: usize) -> Result<usize, Error> {
+    if testbed.held[node] || !testbed.cluster.nodes[node].has_daemon() {
+        return Err(format!("{} is down already", testbed.cluster.nodes[node].name).into());
     }
     Ok(node)
 }

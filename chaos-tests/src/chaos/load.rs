@@ -1,9 +1,9 @@
 //! All clients together: started once the cluster is there, stopped when the faults are over.
 
 use crate::chaos::Error;
-use crate::chaos::arena::NODES;
 use crate::chaos::history::{History, Shared};
 use crate::chaos::session::{Aim, Session};
+use crate::chaos::testbed::NODES;
 use crate::chaos::{load_bank, load_cancel, load_lists, load_register, load_standby};
 use crate::cluster::TestCluster;
 use crate::rest::RestApi;

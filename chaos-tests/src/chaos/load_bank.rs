@@ -1,8 +1,8 @@
 //! Clients that move money between accounts, and sometimes count it all.
 
-use crate::chaos::dice::Dice;
 use crate::chaos::history::{Call, Fate, Total, Transfer};
 use crate::chaos::load::{self, Crew};
+use crate::chaos::rng::Rng;
 use crate::chaos::session::{Aim, Failure, STAMP, Session};
 use matriarch::clock::boot_ns;
 use std::time::Duration;
@@ -20,21 +20,21 @@ const PACE: Duration = Duration::from_millis(20);
 
 /// A client that lives until the crew stops.
 pub async fn client(crew: Crew, number: u32, aim: Aim) {
-    let mut dice = Dice::new(u64::from(number));
+    let mut rng = Rng::new(u64::from(number));
     load::live(&crew, aim, |session| {
-        let mut dice = Dice::new(dice.next_u64());
+        let mut rng = Rng::new(rng.next_u64());
         let crew = crew.clone();
-        async move { work(&crew, number, &session, &mut dice).await }
+        async move { work(&crew, number, &session, &mut rng).await }
     })
     .await;
 }
 
-async fn work(crew: &Crew, number: u32, session: &Session, dice: &mut Dice) {
+async fn work(crew: &Crew, number: u32, session: &Session, rng: &mut Rng) {
     while crew.goes_on() {
-        let fate = if dice.one_in(5) {
+        let fate = if rng.one_in(5) {
             count(crew, number, session).await
         } else {
-            transfer(crew, number, session, dice).await
+            transfer(crew, number, session, rng).await
         };
         if fate == Fate::Unknown || session.client.is_closed() {
             return;
@@ -65,11 +65,11 @@ async fn count(crew: &Crew, number: u32, session: &Session) -> Fate {
     Fate::Ok
 }
 
-async fn transfer(crew: &Crew, number: u32, session: &Session, dice: &mut Dice) -> Fate {
+async fn transfer(crew: &Crew, number: u32, session: &Session, rng: &mut Rng) -> Fate {
     let mut call = session.call(number);
     let id = crew.number();
     let before = session.unwaited();
-    if fill(session, dice, id, &mut call).await.is_ok() {
+    if fill(session, rng, id, &mut call).await.is_ok() {
         call.fate = match session.run("COMMIT").await {
             Ok(()) => Fate::Ok,
             Err(failure) => failure.of_commit(),
@@ -87,10 +87,10 @@ async fn transfer(crew: &Crew, number: u32, session: &Session, dice: &mut Dice) 
 }
 
 /// Everything up to the commit. Accounts are locked in one order, so that nobody waits in a circle.
-async fn fill(session: &Session, dice: &mut Dice, id: i64, call: &mut Call) -> Result<(), Failure> {
-    let source = dice.between(1, ACCOUNTS);
-    let target = 1 + (source + dice.below(ACCOUNTS - 1)) % ACCOUNTS;
-    let amount = dice.between(1, 9);
+async fn fill(session: &Session, rng: &mut Rng, id: i64, call: &mut Call) -> Result<(), Failure> {
+    let source = rng.between(1, ACCOUNTS);
+    let target = 1 + (source + rng.below(ACCOUNTS - 1)) % ACCOUNTS;
+    let amount = rng.between(1, 9);
     let change = |account: u64| {
         let sign = if account == source { '-' } else { '+' };
         format!("UPDATE accounts SET balance = balance {sign} {amount} WHERE id = {account}")

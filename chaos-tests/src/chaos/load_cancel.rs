@@ -1,8 +1,8 @@
 //! A driver that gives a statement 300 ms and then sends a cancel request, as drivers with a timeout do.
 
-use crate::chaos::dice::Dice;
 use crate::chaos::history::Fate;
 use crate::chaos::load::{self, Crew};
+use crate::chaos::rng::Rng;
 use crate::chaos::session::{Aim, Session};
 use crate::writer::{Outcome, Write};
 use matriarch::clock::boot_ns;
@@ -18,16 +18,16 @@ const WRITER: i32 = 50;
 
 /// A client that lives until the crew stops.
 pub async fn client(crew: Crew, number: u32) {
-    let mut dice = Dice::new(u64::from(number));
+    let mut rng = Rng::new(u64::from(number));
     load::live(&crew, Aim::Primary, |session| {
-        let mut dice = Dice::new(dice.next_u64());
+        let mut rng = Rng::new(rng.next_u64());
         let crew = crew.clone();
-        async move { work(&crew, &session, &mut dice).await }
+        async move { work(&crew, &session, &mut rng).await }
     })
     .await;
 }
 
-async fn work(crew: &Crew, session: &Session, dice: &mut Dice) {
+async fn work(crew: &Crew, session: &Session, rng: &mut Rng) {
     // The sleep takes longer than the patience now and then, so that also without a standby something is cancelled.
     let text = concat!(
         "INSERT INTO judge SELECT $1, $2 FROM pg_sleep($3) RETURNING ",
@@ -37,7 +37,7 @@ async fn work(crew: &Crew, session: &Session, dice: &mut Dice) {
         return;
     };
     while crew.goes_on() {
-        let sleep = if dice.one_in(20) { 0.29 } else { 0.0 };
+        let sleep = if rng.one_in(20) { 0.29 } else { 0.0 };
         let (write, fate) = insert_one(crew, session, &insert, sleep).await;
         crew.history.lock().unwrap().rows.push(write);
         if fate == Fate::Unknown || session.client.is_closed() {

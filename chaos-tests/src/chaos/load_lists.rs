@@ -1,8 +1,8 @@
 //! Clients whose serializable transactions append to several lists and read them.
 
-use crate::chaos::dice::Dice;
 use crate::chaos::history::{Call, Fate, ListTxn, Step};
 use crate::chaos::load::{self, Crew};
+use crate::chaos::rng::Rng;
 use crate::chaos::session::{Aim, Failure, STAMP, Session};
 use matriarch::clock::boot_ns;
 use std::time::Duration;
@@ -19,11 +19,11 @@ const PACE: Duration = Duration::from_millis(20);
 
 /// A client that lives until the crew stops.
 pub async fn client(crew: Crew, number: u32, aim: Aim) {
-    let mut dice = Dice::new(u64::from(number));
+    let mut rng = Rng::new(u64::from(number));
     load::live(&crew, aim, |session| {
-        let mut dice = Dice::new(dice.next_u64());
+        let mut rng = Rng::new(rng.next_u64());
         let crew = crew.clone();
-        async move { work(&crew, number, &session, &mut dice).await }
+        async move { work(&crew, number, &session, &mut rng).await }
     })
     .await;
 }
@@ -34,12 +34,12 @@ struct Statements {
     stamp: Statement,
 }
 
-async fn work(crew: &Crew, number: u32, session: &Session, dice: &mut Dice) {
+async fn work(crew: &Crew, number: u32, session: &Session, rng: &mut Rng) {
     let Ok(statements) = prepare(session).await else {
         return;
     };
     while crew.goes_on() {
-        let txn = transact(crew, number, session, &statements, dice).await;
+        let txn = transact(crew, number, session, &statements, rng).await;
         let fate = txn.call.fate;
         let steps = txn.steps.len();
         let is_broken = session.client.is_closed() || fate == Fate::Unknown;
@@ -73,12 +73,12 @@ async fn transact(
     number: u32,
     session: &Session,
     statements: &Statements,
-    dice: &mut Dice,
+    rng: &mut Rng,
 ) -> ListTxn {
     let mut call = session.call(number);
     let mut steps = Vec::new();
     let before = session.unwaited();
-    let done = fill(crew, session, statements, dice, &mut call, &mut steps).await;
+    let done = fill(crew, session, statements, rng, &mut call, &mut steps).await;
     if done.is_ok() {
         call.fate = match session.run("COMMIT").await {
             Ok(()) => Fate::Ok,
@@ -99,15 +99,15 @@ async fn fill(
     crew: &Crew,
     session: &Session,
     statements: &Statements,
-    dice: &mut Dice,
+    rng: &mut Rng,
     call: &mut Call,
     steps: &mut Vec<Step>,
 ) -> Result<(), Failure> {
     session.run("BEGIN ISOLATION LEVEL SERIALIZABLE").await?;
-    for _ in 0..dice.between(1, 4) {
+    for _ in 0..rng.between(1, 4) {
         let value = crew.number();
-        let key = value / PER_LIST * 10 + i64::try_from(dice.below(ACTIVE)).unwrap();
-        if dice.one_in(2) {
+        let key = value / PER_LIST * 10 + i64::try_from(rng.below(ACTIVE)).unwrap();
+        if rng.one_in(2) {
             steps.push(Step::Append(key, value));
             session.rows(&statements.append, &[&key, &value]).await?;
         } else {

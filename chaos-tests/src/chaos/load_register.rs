@@ -1,8 +1,8 @@
 //! Clients that read a register and set it if it still holds what they read.
 
-use crate::chaos::dice::Dice;
 use crate::chaos::history::{Fate, RegisterOp};
 use crate::chaos::load::{self, Crew};
+use crate::chaos::rng::Rng;
 use crate::chaos::session::{Aim, STAMP, Session};
 use matriarch::clock::boot_ns;
 use std::time::Duration;
@@ -17,16 +17,16 @@ const PACE: Duration = Duration::from_millis(15);
 
 /// A client that lives until the crew stops.
 pub async fn client(crew: Crew, number: u32, aim: Aim) {
-    let mut dice = Dice::new(u64::from(number));
+    let mut rng = Rng::new(u64::from(number));
     load::live(&crew, aim, |session| {
-        let mut dice = Dice::new(dice.next_u64());
+        let mut rng = Rng::new(rng.next_u64());
         let crew = crew.clone();
-        async move { work(&crew, number, &session, &mut dice).await }
+        async move { work(&crew, number, &session, &mut rng).await }
     })
     .await;
 }
 
-async fn work(crew: &Crew, number: u32, session: &Session, dice: &mut Dice) {
+async fn work(crew: &Crew, number: u32, session: &Session, rng: &mut Rng) {
     let read = format!("SELECT v, version, {STAMP} FROM registers WHERE k = $1");
     let set = format!(
         "UPDATE registers SET v = $2, version = version + 1 WHERE k = $1 AND v = $3 \
@@ -37,8 +37,8 @@ async fn work(crew: &Crew, number: u32, session: &Session, dice: &mut Dice) {
     };
     let mut last = 0;
     while crew.goes_on() {
-        let key = i64::try_from(dice.below(REGISTERS)).unwrap();
-        let wrote = (!dice.one_in(3)).then(|| crew.number());
+        let key = i64::try_from(rng.below(REGISTERS)).unwrap();
+        let wrote = (!rng.one_in(3)).then(|| crew.number());
         let expected: i64 = last;
         let mut call = session.call(number);
         let before = session.unwaited();

@@ -1,18 +1,18 @@
 //! Losses: acknowledged writes that are gone, writes that are there twice or should not be, readings that vanished.
 
+use crate::chaos::final_state::FinalState;
 use crate::chaos::history::{Call, Fate, History, Step};
-use crate::chaos::truth::Truth;
 use crate::chaos::verdict::{Mode, Verdict, fates_of_rows};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// `maximum_lag_on_failover` where nobody set it.
 const MAXIMUM_LAG: i64 = 1 << 20;
 
-/// Judges them.
-pub fn judge(history: &History, truth: &Truth, mode: Mode, ttl_ms: u64, verdict: &mut Verdict) {
-    let known: HashSet<i64> = truth.lists.values().flatten().copied().collect();
-    let lost = lost_calls(history, truth, &known);
-    let rows_lost = rows(history, truth, mode, verdict);
+/// Checks them.
+pub fn check(history: &History, final_state: &FinalState, mode: Mode, ttl_ms: u64, verdict: &mut Verdict) {
+    let known: HashSet<i64> = final_state.lists.values().flatten().copied().collect();
+    let lost = lost_calls(history, final_state, &known);
+    let rows_lost = rows(history, final_state, mode, verdict);
     let acknowledged_lost = lost.len() + rows_lost;
     verdict.count("acknowledged writes lost", acknowledged_lost);
     if mode == Mode::Async {
@@ -21,7 +21,7 @@ pub fn judge(history: &History, truth: &Truth, mode: Mode, ttl_ms: u64, verdict:
         let found: Vec<String> = lost.iter().map(|call| format!("{call:?}")).collect();
         verdict.blame("an acknowledged write is lost", &found);
     }
-    let wrong: Vec<String> = truth
+    let wrong: Vec<String> = final_state
         .ledger
         .iter()
         .filter(|(_, count)| **count > 1)
@@ -31,15 +31,17 @@ pub fn judge(history: &History, truth: &Truth, mode: Mode, ttl_ms: u64, verdict:
     let failed: Vec<String> = history
         .transfers
         .iter()
-        .filter(|transfer| transfer.call.fate == Fate::Failed && truth.ledger.contains_key(&transfer.id))
+        .filter(|transfer| {
+            transfer.call.fate == Fate::Failed && final_state.ledger.contains_key(&transfer.id)
+        })
         .map(|transfer| format!("{transfer:?}"))
         .collect();
     verdict.blame("a write that failed is there", &failed);
-    vanished(history, truth, &known, mode, verdict);
+    vanished(history, final_state, &known, mode, verdict);
 }
 
 /// Acknowledged transactions whose effect is gone.
-fn lost_calls(history: &History, truth: &Truth, known: &HashSet<i64>) -> Vec<Call> {
+fn lost_calls(history: &History, final_state: &FinalState, known: &HashSet<i64>) -> Vec<Call> {
     let lists = history.lists.iter().filter(|txn| {
         let is_gone = |step: &Step| matches!(step, Step::Append(_, value) if !known.contains(value));
         txn.call.fate == Fate::Ok && txn.steps.iter().any(is_gone)
@@ -47,8 +49,8 @@ fn lost_calls(history: &History, truth: &Truth, known: &HashSet<i64>) -> Vec<Cal
     let transfers = history
         .transfers
         .iter()
-        .filter(|transfer| transfer.call.fate == Fate::Ok && !truth.ledger.contains_key(&transfer.id));
-    let newest = |key: i64| truth.registers.get(&key).map_or(0, |(_, version)| *version);
+        .filter(|transfer| transfer.call.fate == Fate::Ok && !final_state.ledger.contains_key(&transfer.id));
+    let newest = |key: i64| final_state.registers.get(&key).map_or(0, |(_, version)| *version);
     let registers = history.registers.iter().filter(|op| {
         let version = op.saw.map_or(0, |(_, version)| version);
         op.call.fate == Fate::Ok && op.wrote.is_some() && version > newest(op.key)
@@ -62,23 +64,23 @@ fn lost_calls(history: &History, truth: &Truth, known: &HashSet<i64>) -> Vec<Cal
 }
 
 /// Numbered rows; returns how many acknowledged ones are gone.
-fn rows(history: &History, truth: &Truth, mode: Mode, verdict: &mut Verdict) -> usize {
+fn rows(history: &History, final_state: &FinalState, mode: Mode, verdict: &mut Verdict) -> usize {
     let fates = fates_of_rows(history);
-    let found: Vec<String> = truth
+    let found: Vec<String> = final_state
         .rows
         .iter()
         .filter(|(_, count)| **count > 1)
         .map(|(row, count)| format!("row {row:?} is there {count} times"))
         .collect();
     verdict.blame("a write was repeated", &found);
-    let found: Vec<String> = truth
+    let found: Vec<String> = final_state
         .rows
         .keys()
         .filter(|row| fates.get(row) == Some(&Fate::Failed))
         .map(|row| format!("row {row:?}"))
         .collect();
     verdict.blame("a write that failed is there", &found);
-    let weighed = crate::oracle::weigh(&truth.rows, &history.rows);
+    let weighed = crate::oracle::weigh(&final_state.rows, &history.rows);
     let found: Vec<String> = weighed.holes.iter().map(|row| format!("{row:?}")).collect();
     verdict.blame("an acknowledged row is missing in the middle", &found);
     if mode != Mode::Async {
@@ -139,7 +141,13 @@ fn bound(history: &History, lost: &[Call], known: &HashSet<i64>, ttl_ms: u64, ve
 /// What was read is there in the end, at the same place of the same list. Without synchronous replication it may be lost
 /// with its write; with it, what a standby showed before it was acknowledged may be: PostgreSQL sends the log to every
 /// standby before the chosen ones have answered, and a standby shows what it has replayed.
-fn vanished(history: &History, truth: &Truth, known: &HashSet<i64>, mode: Mode, verdict: &mut Verdict) {
+fn vanished(
+    history: &History,
+    final_state: &FinalState,
+    known: &HashSet<i64>,
+    mode: Mode,
+    verdict: &mut Verdict,
+) {
     let empty = Vec::new();
     let fates: HashMap<i64, Fate> = history
         .lists
@@ -167,7 +175,7 @@ fn vanished(history: &History, truth: &Truth, known: &HashSet<i64>, mode: Mode, 
         .flat_map(|read| read.lists.iter().map(move |(key, seen)| (&read.call, *key, seen)));
     let (mut wrong, mut gone) = (Vec::new(), HashSet::new());
     for (call, key, seen) in on_primary.chain(on_standbys) {
-        let last = truth.lists.get(&key).unwrap_or(&empty);
+        let last = final_state.lists.get(&key).unwrap_or(&empty);
         let same = seen.iter().zip(last).take_while(|(a, b)| a == b).count();
         for value in &seen[same..] {
             match fates.get(value) {

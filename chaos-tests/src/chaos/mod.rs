@@ -3,38 +3,37 @@
 //! ```text
 //!   seed -> schedule -+            +-> history --+
 //!                     v            |             v
-//!   run:   arena <- fault     load (clients)  verdict <- truth (what is there in the end)
+//!   run: testbed <- fault     load (clients)  verdict <- final_state
 //!         /  |   \                               |
 //!   network disk freezer           watch ----> report
 //! ```
 //!
-//! - `arena`: three nodes around a switch, each with a disk and a control group; this program lives among the clients.
-//! - `fault`: names; `hurt_*` make one happen and return with the proof; a `Remedy` undoes it.
+//! - `testbed`: three nodes around a switch, each with a disk and a control group; this program lives among the clients.
+//! - `fault`: names; `inject_*` make one happen and return with the proof; an `UndoStep` undoes it.
 //! - `load*`: the clients. What they were told is in `history`, with times of the boot-time clock.
 //! - `production`: TLS, proxy, virtual IP, archive, subscriber, second site, operator; and the audit of every copy.
-//! - `verdict`, `losses`, `serial`, `registers`: the oracle, pure functions of history, truth and faults.
+//! - `verdict`, `losses`, `serial`, `registers`: the oracle, pure functions of the history, the final state and the faults.
 //!
 //! Invariants: nothing is decided by chance but from the seed; a fault that hit nothing is never counted; an answer
 //! that did not come is unknown, and of the unknown nothing is demanded.
 //!
 //! Caveats: one kernel, so one boot-time clock for all nodes; a seed repeats the schedule, not the cluster's state at
-//! that moment. Entering an arena moves the calling thread into other namespaces for good.
-pub mod arena;
+//! that moment. Entering a testbed moves the calling thread into other namespaces for good.
 pub mod cable;
-pub mod dice;
 pub mod disk;
 mod error;
 pub mod failing_syncs;
 pub mod fault;
+pub mod final_state;
 pub mod freezer;
 pub mod history;
-mod hurt_data;
-mod hurt_disk;
-pub mod hurt_members;
-mod hurt_moment;
-mod hurt_network;
-mod hurt_process;
-mod hurt_sync;
+mod inject_data;
+mod inject_disk;
+mod inject_fsync;
+pub mod inject_membership;
+mod inject_network;
+mod inject_process;
+mod inject_timing;
 pub mod load;
 mod load_bank;
 mod load_cancel;
@@ -47,11 +46,12 @@ pub mod network;
 pub mod production;
 pub mod registers;
 pub mod report;
+pub mod rng;
 pub mod run;
 pub mod schedule;
 pub mod serial;
 pub mod session;
-pub mod truth;
+pub mod testbed;
 pub mod upgrade;
 pub mod verdict;
 pub mod watch;

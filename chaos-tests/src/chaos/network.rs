@@ -45,7 +45,7 @@ impl Port {
 
 /// What becomes of the packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Toll {
+pub enum PacketLoss {
     /// All are lost.
     All,
     /// So many of a hundred are lost.
@@ -54,7 +54,7 @@ pub enum Toll {
     Above(u32),
 }
 
-impl Toll {
+impl PacketLoss {
     /// The condition under which a packet is dropped, as nft says it.
     fn condition(self) -> String {
         match self {
@@ -67,7 +67,7 @@ impl Toll {
 
 /// One direction that is cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Way {
+pub struct Direction {
     /// From here,
     pub from: Port,
     /// to there,
@@ -75,17 +75,17 @@ pub struct Way {
     /// all packets, or only those of TCP from this port.
     pub source_port: Option<u16>,
     /// How much of it.
-    pub toll: Toll,
+    pub loss: PacketLoss,
 }
 
-impl Way {
+impl Direction {
     /// Everything from here to there.
     pub fn one(from: Port, to: Port) -> Self {
         Self {
             from,
             to,
             source_port: None,
-            toll: Toll::All,
+            loss: PacketLoss::All,
         }
     }
 
@@ -193,12 +193,12 @@ impl Network {
 
     /// Whether cuts can be made here; the error names what is missing.
     pub fn can_cut(&self) -> Result<(), Error> {
-        self.cut("probe", &Way::both(Port::Node(0), Port::Clients))?;
+        self.cut("probe", &Direction::both(Port::Node(0), Port::Clients))?;
         self.heal("probe")
     }
 
     /// Cuts these ways under this name.
-    pub fn cut(&self, name: &str, ways: &[Way]) -> Result<(), Error> {
+    pub fn cut(&self, name: &str, ways: &[Direction]) -> Result<(), Error> {
         let mut text = format!(
             "table bridge {name} {{\n chain cut {{\n  type filter hook forward priority 0; policy accept;\n"
         );
@@ -207,9 +207,9 @@ impl Network {
             let only = way
                 .source_port
                 .map_or_else(String::new, |port| format!("ether type ip tcp sport {port} "));
-            let toll = way.toll.condition();
+            let loss = way.loss.condition();
             text.push_str(&format!(
-                "  iifname \"{from}\" oifname \"{to}\" {only}{toll}counter drop\n"
+                "  iifname \"{from}\" oifname \"{to}\" {only}{loss}counter drop\n"
             ));
         }
         text.push_str(" }\n}\n");

@@ -1,7 +1,7 @@
 //! One page that shows a run: verdict, time line of faults, roles and commits, and every number.
 
-use crate::chaos::arena::{NODES, seconds};
 use crate::chaos::run::Run;
+use crate::chaos::testbed::{NODES, seconds};
 use crate::chaos::watch::Look;
 use std::fmt::Write as _;
 
@@ -48,10 +48,10 @@ pub fn page(run: &Run) -> String {
         let _ = write!(
             html,
             "<tr><td>{:.1}<td>{}<td>{:.1}<td>{}<td>{}</tr>",
-            seconds(healed.hurt.since - run.begun),
-            healed.hurt.fault.name(),
-            seconds(healed.over - healed.hurt.since),
-            escape(&healed.hurt.witness),
+            seconds(healed.injected.since - run.begun),
+            healed.injected.fault.name(),
+            seconds(healed.over - healed.injected.since),
+            escape(&healed.injected.witness),
             escape(&run.said(healed)),
         );
     }
@@ -79,7 +79,11 @@ fn time_line(run: &Run) -> String {
         begun: run.begun,
         length: seconds(run.ended - run.begun).max(1.0),
     };
-    let mut kinds: Vec<&str> = run.faults.iter().map(|healed| healed.hurt.fault.name()).collect();
+    let mut kinds: Vec<&str> = run
+        .faults
+        .iter()
+        .map(|healed| healed.injected.fault.name())
+        .collect();
     kinds.sort_unstable();
     kinds.dedup();
     let mut body = String::new();
@@ -89,10 +93,10 @@ fn time_line(run: &Run) -> String {
         for healed in run
             .faults
             .iter()
-            .filter(|healed| healed.hurt.fault.name() == kind)
+            .filter(|healed| healed.injected.fault.name() == kind)
         {
-            let (from, to) = (scale.x(healed.hurt.since), scale.x(healed.over));
-            let title = format!("{kind}: {}", escape(&healed.hurt.witness));
+            let (from, to) = (scale.x(healed.injected.since), scale.x(healed.over));
+            let title = format!("{kind}: {}", escape(&healed.injected.witness));
             bar(&mut body, (from, to), y, "#d9822b", &title);
         }
         y += LINE;

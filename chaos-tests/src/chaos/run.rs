@@ -1,18 +1,18 @@
-//! One run: grow, load, hurt and heal by the schedule, settle, judge.
+//! One run: start the cluster and the load, inject and undo faults by the schedule, wait for recovery, check the result.
 
 use crate::chaos::Error;
-use crate::chaos::arena::{Arena, NODES, seconds};
-use crate::chaos::fault::{Fault, Hurt};
-use crate::chaos::hurt_members;
+use crate::chaos::fault::{Fault, InjectedFault};
+use crate::chaos::final_state;
+use crate::chaos::inject_membership;
 use crate::chaos::load::Load;
 use crate::chaos::production::Production;
 use crate::chaos::production::application::Disturbance;
 use crate::chaos::production::operator::{Action, Operator};
 use crate::chaos::production::workload::Workload;
 use crate::chaos::schedule::{self, Entry};
-use crate::chaos::truth;
+use crate::chaos::testbed::{NODES, Testbed, seconds};
 use crate::chaos::upgrade::Upgrader;
-use crate::chaos::verdict::{self, Healed, Mode, Verdict};
+use crate::chaos::verdict::{self, Mode, UndoneFault, Verdict};
 use crate::chaos::watch::{Sample, Watch};
 use matriarch::clock::boot_ns;
 use std::time::Duration;
@@ -59,7 +59,7 @@ pub struct Run {
     /// End of the load.
     pub ended: u64,
     /// What happened.
-    pub faults: Vec<Healed>,
+    pub faults: Vec<UndoneFault>,
     /// Faults this machine cannot make, with the reason.
     pub skipped: Vec<String>,
     /// Faults that hit nothing.
@@ -107,8 +107,11 @@ impl Run {
     }
 
     /// What was said when a fault was undone.
-    pub fn said(&self, healed: &Healed) -> String {
-        let of_it = self.said.iter().filter(|(since, _)| *since == healed.hurt.since);
+    pub fn said(&self, healed: &UndoneFault) -> String {
+        let of_it = self
+            .said
+            .iter()
+            .filter(|(since, _)| *since == healed.injected.since);
         of_it
             .map(|(_, what)| what.as_str())
             .collect::<Vec<_>>()
@@ -117,9 +120,9 @@ impl Run {
 }
 
 /// The faults of a plan that this machine can make, and why not the others.
-pub fn possible(arena: &Arena, kinds: &[Fault]) -> (Vec<Fault>, Vec<String>) {
+pub fn possible(testbed: &Testbed, kinds: &[Fault]) -> (Vec<Fault>, Vec<String>) {
     let mut skipped = Vec::new();
-    let can = |fault: &&Fault| match fault.needs().and_then(|tool| arena.missing.get(&tool)) {
+    let can = |fault: &&Fault| match fault.needs().and_then(|tool| testbed.missing.get(&tool)) {
         None => true,
         Some(why) => {
             skipped.push(format!("{}: {why}", fault.name()));
@@ -130,29 +133,29 @@ pub fn possible(arena: &Arena, kinds: &[Fault]) -> (Vec<Fault>, Vec<String>) {
     (kinds, skipped)
 }
 
-/// Runs a plan in an arena. `ends_early` becomes true when somebody wants it over.
-pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) -> Result<Run, Error> {
-    let (kinds, skipped) = possible(arena, &plan.kinds);
+/// Runs a plan in a testbed. `ends_early` becomes true when somebody wants it over.
+pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bool) -> Result<Run, Error> {
+    let (kinds, skipped) = possible(testbed, &plan.kinds);
     let length_ms = u64::try_from(plan.length.as_millis()).unwrap();
     // An upgrade needs all nodes for a while, or it never comes to a switch.
     let stretch = if plan.upgrade.is_some() { 3 } else { 1 };
     let mut entries = schedule::draw(plan.seed, length_ms / stretch, &kinds);
     entries.iter_mut().for_each(|entry| entry.at_ms *= stretch);
-    arena.grow().await?;
-    if let Some(production) = &mut arena.production {
-        production.start(&arena.cluster).await?;
+    testbed.grow().await?;
+    if let Some(production) = &mut testbed.production {
+        production.start(&testbed.cluster).await?;
     }
-    let load = Load::start(&arena.cluster).await?;
-    let watch = Watch::start(&arena.cluster);
-    let mut workload = arena
+    let load = Load::start(&testbed.cluster).await?;
+    let watch = Watch::start(&testbed.cluster);
+    let mut workload = testbed
         .production
         .as_ref()
         .map(|production| Workload::start(production, plan));
     let mut upgrader = plan
         .upgrade
-        .map(|to| Upgrader::start(&arena.cluster, arena.production.as_ref(), to));
+        .map(|to| Upgrader::start(&testbed.cluster, testbed.production.as_ref(), to));
     let mut stage = Stage {
-        arena,
+        testbed,
         begun: boot_ns(),
         loud: plan.loud,
         active: Vec::new(),
@@ -172,10 +175,10 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
             stopped = upgrader.stop() => stopped.err().map(|why| why.to_string()),
             never = stage.supervise() => never,
         };
-        stage.arena.violations.extend(unfinished);
+        stage.testbed.violations.extend(unfinished);
     }
     let mut verdict = Verdict::default();
-    let health = stage.arena.await_health(HEALTH_S).await;
+    let health = stage.testbed.await_health(HEALTH_S).await;
     stage.tell(&format!(
         "all undone, health: {:?}",
         health.as_ref().map_err(|why| why.to_string().len())
@@ -190,14 +193,14 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
         Some(workload) => Some(workload.stop(disturbances).await),
         None => None,
     };
-    match last_words(arena, &history, &faults, plan).await {
+    match check_final_state(testbed, &history, &faults, plan).await {
         Ok(found) => verdict = found,
         Err(why) => verdict.violations.push(why.to_string()),
     }
-    verdict.violations.append(&mut arena.violations);
-    if let Some((stopped, production)) = stopped.zip(arena.production.as_mut()) {
+    verdict.violations.append(&mut testbed.violations);
+    if let Some((stopped, production)) = stopped.zip(testbed.production.as_mut()) {
         stopped
-            .judge(production, &arena.cluster, &history, plan.mode, &mut verdict)
+            .check(production, &testbed.cluster, &history, plan.mode, &mut verdict)
             .await;
     }
     verdict
@@ -207,7 +210,7 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
         eprintln!("{portrait}");
     }
     verdict.health(health.ok(), flows, HEALTH_S);
-    verdict.gave_up(&arena.gave_up, &faults, over);
+    verdict.gave_up(&testbed.gave_up, &faults, over);
     let mut acknowledged: Vec<u64> = history.acknowledged().iter().map(|call| call.end).collect();
     acknowledged.sort_unstable();
     let mut gaps: Vec<(u64, u64)> = acknowledged.windows(2).map(|pair| (pair[0], pair[1])).collect();
@@ -229,35 +232,41 @@ pub async fn run(arena: &mut Arena, plan: &Plan, ends_early: impl Fn() -> bool) 
     })
 }
 
-/// Reads what is there, judges it, and compares the nodes.
-pub async fn last_words(
-    arena: &mut Arena,
+/// Reads what is there, checks it, and compares the nodes.
+pub async fn check_final_state(
+    testbed: &mut Testbed,
     history: &crate::chaos::history::History,
-    faults: &[Healed],
+    faults: &[UndoneFault],
     plan: &Plan,
 ) -> Result<Verdict, Error> {
-    // Whoever waited for health before has it; whoever did not get it is judged all the same.
-    let _ = arena.await_health(5).await;
+    // Whoever waited for health before has it; whoever did not get it is checked all the same.
+    let _ = testbed.await_health(5).await;
     let end = boot_ns() + TOLD_NS;
     let primary = loop {
-        match arena.cluster.primary().await {
+        match testbed.cluster.primary().await {
             Some(primary) => break primary,
             None if boot_ns() > end => return Err("no primary in the end".into()),
             None => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     };
-    let truth = truth::read(&arena.cluster.nodes[primary]).await?;
-    let mut verdict = verdict::judge(history, &truth, faults, plan.mode, plan.ttl_ms);
-    let wanted = arena.cluster.nodes[primary].postgres.sql(truth::DIGEST).await?;
+    let final_state = final_state::read(&testbed.cluster.nodes[primary]).await?;
+    let mut verdict = verdict::check(history, &final_state, faults, plan.mode, plan.ttl_ms);
+    let wanted = testbed.cluster.nodes[primary]
+        .postgres
+        .sql(final_state::DIGEST)
+        .await?;
     for node in 0..NODES {
         let end = boot_ns() + LEVEL_NS;
         loop {
-            let found = arena.cluster.nodes[node].postgres.sql(truth::DIGEST).await;
+            let found = testbed.cluster.nodes[node]
+                .postgres
+                .sql(final_state::DIGEST)
+                .await;
             if found.as_ref() == Ok(&wanted) {
                 break;
             }
             if boot_ns() > end {
-                let name = &arena.cluster.nodes[node].name;
+                let name = &testbed.cluster.nodes[node].name;
                 verdict.violations.push(format!(
                     "{name} differs from the primary: {found:?}, not {wanted}"
                 ));
@@ -271,11 +280,11 @@ pub async fn last_words(
 
 /// The faults under way.
 struct Stage<'a> {
-    arena: &'a mut Arena,
+    testbed: &'a mut Testbed,
     begun: u64,
     loud: bool,
-    active: Vec<(u64, Hurt)>,
-    healed: Vec<Healed>,
+    active: Vec<(u64, InjectedFault)>,
+    healed: Vec<UndoneFault>,
     missed: Vec<String>,
     said: Vec<(u64, String)>,
     /// When faults were being injected, whether they hit or not, and when they were in effect.
@@ -295,13 +304,13 @@ impl Stage<'_> {
         let mut delay_ms = 0;
         while !ends_early() {
             let now_ms = (boot_ns() - self.begun) / 1_000_000;
-            self.arena.supervise();
-            for said in hurt_members::let_in(self.arena).await {
+            self.testbed.supervise();
+            for said in inject_membership::let_in(self.testbed).await {
                 self.tell(&said);
             }
             if let Some(due) = self.active.iter().position(|(until, _)| *until <= now_ms) {
-                let (_, hurt) = self.active.remove(due);
-                self.heal(hurt).await;
+                let (_, injected) = self.active.remove(due);
+                self.heal(injected).await;
                 continue;
             }
             if let Some(entry) = next.next_if(|entry| entry.at_ms + delay_ms <= now_ms.min(length_ms)) {
@@ -329,15 +338,15 @@ impl Stage<'_> {
     /// Restarts daemons and readmits members for as long as it is polled.
     async fn supervise<T>(&mut self) -> T {
         loop {
-            self.arena.supervise();
-            hurt_members::let_in(self.arena).await;
+            self.testbed.supervise();
+            inject_membership::let_in(self.testbed).await;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
     async fn heal_all(&mut self) {
-        for (_, hurt) in std::mem::take(&mut self.active) {
-            self.heal(hurt).await;
+        for (_, injected) in std::mem::take(&mut self.active) {
+            self.heal(injected).await;
         }
     }
 
@@ -349,11 +358,11 @@ impl Stage<'_> {
 
     /// Waits for a healthy cluster; records a violation if there is none.
     async fn require_health(&mut self, after: &str) -> bool {
-        let is_healthy = self.arena.await_health(HEALTH_S).await.is_ok();
+        let is_healthy = self.testbed.await_health(HEALTH_S).await.is_ok();
         if !is_healthy {
             let violation = format!("not healthy {HEALTH_S} s after {after}");
             self.tell(&violation);
-            self.arena.violations.push(violation);
+            self.testbed.violations.push(violation);
         }
         is_healthy
     }
@@ -371,20 +380,22 @@ impl Stage<'_> {
 
     /// Rebuilds a subscriber that has lost its slot, so that the remaining faults test it too.
     async fn rebuild_subscriber(&mut self, operator: Option<&Operator>) {
-        let Some(production) = &self.arena.production else {
+        let Some(production) = &self.testbed.production else {
             return;
         };
-        if !production.has_refused_subscriber(&self.arena.cluster).await {
+        if !production.has_refused_subscriber(&self.testbed.cluster).await {
             return;
         }
         let _suspended = self.quiesce(operator).await;
         if self.require_health("the faults that lost the logical slot").await
             && let Some(Production {
                 subscriber, members, ..
-            }) = &mut self.arena.production
+            }) = &mut self.testbed.production
         {
-            let rebuilt = subscriber.rebuild_if_refused(&self.arena.cluster, members).await;
-            self.arena
+            let rebuilt = subscriber
+                .rebuild_if_refused(&self.testbed.cluster, members)
+                .await;
+            self.testbed
                 .violations
                 .extend(rebuilt.err().map(|error| error.to_string()));
             self.tell("the subscriber had lost its slot, and was rebuilt");
@@ -393,43 +404,44 @@ impl Stage<'_> {
 
     async fn inject(&mut self, entry: &Entry) {
         let name = entry.fault.name();
-        let held = self.arena.held;
+        let held = self.testbed.held;
         let begin = boot_ns();
-        let outcome = entry.fault.inject(self.arena, entry.pick).await;
+        let outcome = entry.fault.inject(self.testbed, entry.pick).await;
         self.disturbances.push(Disturbance {
             begin,
             end: boot_ns(),
             is_planned: entry.fault.is_planned(),
         });
         match outcome {
-            Ok(hurt) => {
-                self.tell(&format!("{name}: {}", hurt.witness));
+            Ok(injected) => {
+                self.tell(&format!("{name}: {}", injected.witness));
                 let until_ms = (boot_ns() - self.begun) / 1_000_000 + entry.hold_ms;
-                self.active.push((until_ms, hurt));
+                self.active.push((until_ms, injected));
             }
             Err(why) => {
                 self.tell(&format!("{name} hit nothing: {why}"));
-                // What it had begun is undone: it has no remedy that would do it later.
-                self.arena.held = held;
+                // What it had begun is undone: it has no undo step that would do it later.
+                self.testbed.held = held;
                 self.missed.push(format!("{name}: {why}"));
             }
         }
     }
 
-    async fn heal(&mut self, hurt: Hurt) {
+    async fn heal(&mut self, injected: InjectedFault) {
         let until = boot_ns();
-        let said = hurt.heal(self.arena).await;
-        self.tell(&format!("{} undone {}", hurt.fault.name(), said.join("; ")));
-        self.said.extend(said.into_iter().map(|what| (hurt.since, what)));
-        if !hurt.fault.is_planned() {
+        let said = injected.heal(self.testbed).await;
+        self.tell(&format!("{} undone {}", injected.fault.name(), said.join("; ")));
+        self.said
+            .extend(said.into_iter().map(|what| (injected.since, what)));
+        if !injected.fault.is_planned() {
             self.disturbances.push(Disturbance {
-                begin: hurt.since,
+                begin: injected.since,
                 end: boot_ns(),
                 is_planned: false,
             });
         }
-        self.healed.push(Healed {
-            hurt,
+        self.healed.push(UndoneFault {
+            injected,
             until,
             over: boot_ns(),
         });

@@ -1,7 +1,7 @@
 //! What happens when: made from the seed alone, before anything runs.
 
-use crate::chaos::dice::Dice;
 use crate::chaos::fault::Fault;
+use crate::chaos::rng::Rng;
 
 /// Calm before the first fault, milliseconds.
 const CALM_MS: u64 = 4_000;
@@ -21,7 +21,7 @@ pub struct Entry {
 
 /// Faults for so many milliseconds. Each kind comes once before one comes a second time.
 pub fn draw(seed: u64, length_ms: u64, kinds: &[Fault]) -> Vec<Entry> {
-    let mut dice = Dice::new(seed);
+    let mut rng = Rng::new(seed);
     let mut entries = Vec::new();
     let mut at_ms = CALM_MS;
     let mut deck: Vec<Fault> = Vec::new();
@@ -29,28 +29,28 @@ pub fn draw(seed: u64, length_ms: u64, kinds: &[Fault]) -> Vec<Entry> {
         if deck.is_empty() {
             deck = kinds.to_vec();
             for i in (1..deck.len()).rev() {
-                let other = dice.below(u64::try_from(i + 1).unwrap());
+                let other = rng.below(u64::try_from(i + 1).unwrap());
                 deck.swap(i, usize::try_from(other).unwrap());
             }
         }
         let Some(fault) = deck.pop() else { break };
         // Short ones end before a lease does, long ones after it.
-        let hold_ms = if dice.one_in(4) {
-            dice.between(100, 1_500)
+        let hold_ms = if rng.one_in(4) {
+            rng.between(100, 1_500)
         } else {
-            dice.between(2_500, 9_000)
+            rng.between(2_500, 9_000)
         };
         entries.push(Entry {
             at_ms,
             fault,
             hold_ms,
-            pick: dice.next_u64(),
+            pick: rng.next_u64(),
         });
         // One in four comes while the last one lasts.
-        at_ms += if dice.one_in(4) {
+        at_ms += if rng.one_in(4) {
             hold_ms / 2
         } else {
-            hold_ms + dice.between(500, 7_000)
+            hold_ms + rng.between(500, 7_000)
         };
     }
     entries

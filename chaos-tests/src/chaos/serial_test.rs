@@ -1,8 +1,8 @@
 //! The checker on histories known to be wrong, and against trying every order on thousands of small random ones.
 
 use super::*;
-use crate::chaos::dice::Dice;
 use crate::chaos::history::Call;
+use crate::chaos::rng::Rng;
 
 fn txn(begin: u64, end: u64, fate: Fate, steps: Vec<Step>) -> ListTxn {
     let call = Call {
@@ -145,42 +145,42 @@ fn extend(part: &[&ListTxn], used: &mut [bool], lists: &mut Orders, orders: &Ord
 }
 
 /// A random history: transactions run one after the other, then reads and times are disturbed.
-fn random(dice: &mut Dice) -> (Vec<ListTxn>, Orders) {
+fn random(rng: &mut Rng) -> (Vec<ListTxn>, Orders) {
     let mut lists: Orders = [(1, Vec::new()), (2, Vec::new())].into();
     let mut value = 0;
     let mut txns = Vec::new();
-    for i in 0..dice.between(2, 6) {
+    for i in 0..rng.between(2, 6) {
         let mut steps = Vec::new();
         let mut after = lists.clone();
-        for _ in 0..dice.between(1, 3) {
-            let key = i64::try_from(dice.between(1, 2)).unwrap();
-            if dice.one_in(2) {
+        for _ in 0..rng.between(1, 3) {
+            let key = i64::try_from(rng.between(1, 2)).unwrap();
+            if rng.one_in(2) {
                 value += 1;
                 after.get_mut(&key).unwrap().push(value);
                 steps.push(append(key, value));
             } else {
                 let mut seen = after[&key].clone();
-                if dice.one_in(8) {
+                if rng.one_in(8) {
                     seen.pop();
                 }
                 steps.push(read(key, &seen));
             }
         }
-        let fate = if dice.one_in(5) { Fate::Unknown } else { Fate::Ok };
-        if fate == Fate::Ok || dice.one_in(2) {
+        let fate = if rng.one_in(5) { Fate::Unknown } else { Fate::Ok };
+        if fate == Fate::Ok || rng.one_in(2) {
             lists = after;
         }
-        let begin = (10 * i).saturating_sub(dice.below(25));
-        txns.push(txn(begin, 10 * i + 5 + dice.below(25), fate, steps));
+        let begin = (10 * i).saturating_sub(rng.below(25));
+        txns.push(txn(begin, 10 * i + 5 + rng.below(25), fate, steps));
     }
-    if dice.one_in(4) {
+    if rng.one_in(4) {
         let list = lists.get_mut(&1).unwrap();
         let length = list.len();
         if length > 1 {
             list.swap(length - 1, length - 2);
         }
     }
-    if dice.one_in(4) {
+    if rng.one_in(4) {
         let (a, b) = (txns[0].call.clone(), txns[1].call.clone());
         (txns[0].call.begin, txns[0].call.end) = (b.begin, b.end);
         (txns[1].call.begin, txns[1].call.end) = (a.begin, a.end);
@@ -190,10 +190,10 @@ fn random(dice: &mut Dice) -> (Vec<ListTxn>, Orders) {
 
 #[test]
 fn the_checker_says_what_trying_every_order_says() {
-    let mut dice = Dice::new(7);
+    let mut rng = Rng::new(7);
     let (mut right, mut bad) = (0, 0);
     for round in 0..20_000 {
-        let (txns, lists) = random(&mut dice);
+        let (txns, lists) = random(&mut rng);
         let all: Vec<&ListTxn> = txns.iter().collect();
         let found = check(&all, &lists, true);
         let is_right = explained(&all, &lists);

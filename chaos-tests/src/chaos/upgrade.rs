@@ -27,7 +27,7 @@ const COMPLETION: Duration = Duration::from_secs(240);
 /// The parameter that makes clients add the major version to their stamps.
 pub const VERSIONS: &str = "judge.versions: 1000";
 
-/// The options of a cluster that can be upgraded, and judged afterwards.
+/// The options of a cluster that can be upgraded, and checked afterwards.
 pub fn options(mut options: Options) -> Options {
     options.shared_parameters.extend(["wal_level: logical", VERSIONS]);
     options.upgradable()

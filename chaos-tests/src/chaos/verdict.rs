@@ -1,17 +1,17 @@
 //! The oracle: what the clients were told, held against what is there in the end.
 //!
 //! In a synchronous mode an acknowledged write exists exactly once afterwards, whatever happened. In async mode a change
-//! of primary may cost the newest ones: they are counted, their span in the WAL is bounded, and each timeline is judged
+//! of primary may cost the newest ones: they are counted, their span in the WAL is bounded, and each timeline is checked
 //! as a world of its own. Two things are excused, counted and shown, never hidden: what a node acknowledges in the moment
 //! in which it wakes from a freeze that stopped daemon and guard alike (without a watchdog nothing can prevent that in
 //! async mode), and reads that a deposed primary answered before its lease was over.
 
-use crate::chaos::arena::seconds;
-use crate::chaos::fault::{Fault, Hurt};
+use crate::chaos::fault::{Fault, InjectedFault};
+use crate::chaos::final_state::FinalState;
 use crate::chaos::history::{Call, Fate, History, ListTxn, RegisterOp, Step};
 use crate::chaos::load_bank::MONEY;
 use crate::chaos::serial::{self, Orders};
-use crate::chaos::truth::Truth;
+use crate::chaos::testbed::seconds;
 use crate::chaos::{losses, registers};
 use crate::writer::Outcome;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -57,9 +57,9 @@ impl Mode {
 
 /// A fault that happened, with the moment in which it was undone.
 #[derive(Clone, Debug)]
-pub struct Healed {
+pub struct UndoneFault {
     /// The fault.
-    pub hurt: Hurt,
+    pub injected: InjectedFault,
     /// When undoing began.
     pub until: u64,
     /// When it was undone.
@@ -107,11 +107,11 @@ impl Verdict {
     }
 
     /// A daemon ends by itself only where a fault took its disk, its store or its membership. `over` is when the last one was undone.
-    pub fn gave_up(&mut self, ends: &[(u64, usize, String)], faults: &[Healed], over: u64) {
+    pub fn gave_up(&mut self, ends: &[(u64, usize, String)], faults: &[UndoneFault], over: u64) {
         for (at, node, why) in ends {
             let is_excused = faults.iter().any(|healed| {
                 let takes_disk = matches!(
-                    healed.hurt.fault,
+                    healed.injected.fault,
                     Fault::DiskFull
                         | Fault::DiskDead
                         | Fault::PowerOne
@@ -121,12 +121,12 @@ impl Verdict {
                         | Fault::RaftFlipped
                         | Fault::SyncDaemon
                 );
-                let is_out = healed.hurt.fault == Fault::KillInMembership
+                let is_out = healed.injected.fault == Fault::KillInMembership
                     && why.contains("was taken out of the cluster");
-                is_out && healed.hurt.nodes.contains(node)
+                is_out && healed.injected.nodes.contains(node)
                     || takes_disk
-                        && healed.hurt.nodes.contains(node)
-                        && *at + 1_000_000_000 >= healed.hurt.since
+                        && healed.injected.nodes.contains(node)
+                        && *at + 1_000_000_000 >= healed.injected.since
                         && *at <= healed.over.min(over) + 5_000_000_000
             });
             let text = format!("the daemon of node{} ended by itself: {why}", node + 1);
@@ -139,8 +139,14 @@ impl Verdict {
     }
 }
 
-/// Judges a run. `ttl_ms` is the length of a lease.
-pub fn judge(history: &History, truth: &Truth, faults: &[Healed], mode: Mode, ttl_ms: u64) -> Verdict {
+/// Checks a run. `ttl_ms` is the length of a lease.
+pub fn check(
+    history: &History,
+    final_state: &FinalState,
+    faults: &[UndoneFault],
+    mode: Mode,
+    ttl_ms: u64,
+) -> Verdict {
     let mut verdict = Verdict::default();
     let acknowledged = history.acknowledged();
     verdict.count("acknowledged commits", acknowledged.len());
@@ -158,20 +164,24 @@ pub fn judge(history: &History, truth: &Truth, faults: &[Healed], mode: Mode, tt
     }
     one_writer(&acknowledged, faults, mode, &mut verdict);
     silent(&acknowledged, faults, ttl_ms, &mut verdict);
-    losses::judge(history, truth, mode, ttl_ms, &mut verdict);
-    money(history, truth, &mut verdict);
-    lists(history, truth, &acknowledged, mode, ttl_ms, &mut verdict);
+    losses::check(history, final_state, mode, ttl_ms, &mut verdict);
+    money(history, final_state, &mut verdict);
+    lists(history, final_state, &acknowledged, mode, ttl_ms, &mut verdict);
     verdict
 }
 
 /// Never two nodes that acknowledge at once, never two on one timeline.
-fn one_writer(acknowledged: &[Call], faults: &[Healed], mode: Mode, verdict: &mut Verdict) {
+fn one_writer(acknowledged: &[Call], faults: &[UndoneFault], mode: Mode, verdict: &mut Verdict) {
     let wakings: Vec<(usize, u64, u64)> = faults
         .iter()
-        .filter(|healed| matches!(healed.hurt.fault, Fault::FreezeNode | Fault::FreezePrimary))
+        .filter(|healed| matches!(healed.injected.fault, Fault::FreezeNode | Fault::FreezePrimary))
         .flat_map(|healed| {
             let span = (healed.until, healed.over + WAKING_NS);
-            healed.hurt.nodes.iter().map(move |node| (*node, span.0, span.1))
+            healed
+                .injected
+                .nodes
+                .iter()
+                .map(move |node| (*node, span.0, span.1))
         })
         .collect();
     let was_waking = |call: &Call| {
@@ -225,16 +235,17 @@ pub fn overlaps(acknowledged: &[Call]) -> Vec<(Call, Call)> {
 }
 
 /// Nobody without a majority accepts a write that was sent a ttl after the majority was lost.
-fn silent(acknowledged: &[Call], faults: &[Healed], ttl_ms: u64, verdict: &mut Verdict) {
+fn silent(acknowledged: &[Call], faults: &[UndoneFault], ttl_ms: u64, verdict: &mut Verdict) {
     let mut found = Vec::new();
     for healed in faults {
-        let deadline = healed.hurt.since + ttl_ms * 1_000_000 + SLACK_NS;
+        let deadline = healed.injected.since + ttl_ms * 1_000_000 + SLACK_NS;
         for call in acknowledged {
-            if healed.hurt.silent.contains(&call.node) && call.begin > deadline && call.end < healed.until {
-                let late = seconds(call.begin - healed.hurt.since);
+            if healed.injected.silent.contains(&call.node) && call.begin > deadline && call.end < healed.until
+            {
+                let late = seconds(call.begin - healed.injected.since);
                 found.push(format!(
                     "{} since {late:.1} s: {call:?}",
-                    healed.hurt.fault.name()
+                    healed.injected.fault.name()
                 ));
             }
         }
@@ -242,7 +253,7 @@ fn silent(acknowledged: &[Call], faults: &[Healed], ttl_ms: u64, verdict: &mut V
     verdict.blame("acknowledged without a majority", &found);
 }
 
-fn money(history: &History, truth: &Truth, verdict: &mut Verdict) {
+fn money(history: &History, final_state: &FinalState, verdict: &mut Verdict) {
     let wrong: Vec<String> = history
         .totals
         .iter()
@@ -250,10 +261,10 @@ fn money(history: &History, truth: &Truth, verdict: &mut Verdict) {
         .map(|total| format!("{total:?}"))
         .collect();
     verdict.blame("money was made or lost", &wrong);
-    if truth.money != MONEY || truth.crooked != 0 {
+    if final_state.money != MONEY || final_state.crooked != 0 {
         verdict.violations.push(format!(
             "money was made or lost: {} in the end, {} accounts differ from the ledger",
-            truth.money, truth.crooked
+            final_state.money, final_state.crooked
         ));
     }
 }
@@ -261,7 +272,7 @@ fn money(history: &History, truth: &Truth, verdict: &mut Verdict) {
 /// Lists and registers: strictly serializable, and what was read stays.
 fn lists(
     history: &History,
-    truth: &Truth,
+    final_state: &FinalState,
     acknowledged: &[Call],
     mode: Mode,
     ttl_ms: u64,
@@ -292,7 +303,7 @@ fn lists(
     }
     let mut wrong = Vec::new();
     if mode == Mode::Async {
-        for (timeline, orders) in worlds(history, truth) {
+        for (timeline, orders) in worlds(history, final_state) {
             let known: HashSet<i64> = orders.values().flatten().copied().collect();
             let world: Vec<&ListTxn> = history
                 .lists
@@ -310,7 +321,7 @@ fn lists(
             );
         }
     } else {
-        wrong = serial::check(&kept, &truth.lists, true);
+        wrong = serial::check(&kept, &final_state.lists, true);
     }
     verdict.blame("not strictly serializable", &wrong);
     verdict.blame(
@@ -335,7 +346,7 @@ fn is_visible(txn: &ListTxn, known: &HashSet<i64>) -> bool {
 }
 
 /// The lists as each timeline knew them: the longest reading, and the end's where that goes on from it.
-fn worlds(history: &History, truth: &Truth) -> BTreeMap<i32, Orders> {
+fn worlds(history: &History, final_state: &FinalState) -> BTreeMap<i32, Orders> {
     let mut worlds: BTreeMap<i32, Orders> = BTreeMap::new();
     for txn in history.lists.iter().filter(|txn| txn.call.fate == Fate::Ok) {
         let world = worlds.entry(txn.call.timeline).or_default();
@@ -360,7 +371,7 @@ fn worlds(history: &History, truth: &Truth) -> BTreeMap<i32, Orders> {
         .collect();
     for (timeline, world) in &mut worlds {
         for (key, order) in world {
-            let last = truth.lists.get(key).map_or(&[][..], Vec::as_slice);
+            let last = final_state.lists.get(key).map_or(&[][..], Vec::as_slice);
             // What a later timeline appended is of another world.
             let length = last
                 .iter()

@@ -22,16 +22,21 @@ fn append(call: Call, key: i64, value: i64) -> ListTxn {
     }
 }
 
-fn truth(list: &[i64]) -> Truth {
-    Truth {
+fn final_state(list: &[i64]) -> FinalState {
+    FinalState {
         lists: [(1, list.to_vec())].into(),
         money: MONEY,
-        ..Truth::default()
+        ..FinalState::default()
     }
 }
 
-fn violations(history: &History, truth: &Truth, faults: &[Healed], mode: Mode) -> Vec<String> {
-    judge(history, truth, faults, mode, 2_000).violations
+fn violations(
+    history: &History,
+    final_state: &FinalState,
+    faults: &[UndoneFault],
+    mode: Mode,
+) -> Vec<String> {
+    check(history, final_state, faults, mode, 2_000).violations
 }
 
 fn two_writes() -> History {
@@ -48,7 +53,7 @@ fn two_writes() -> History {
 fn everything_there_is_right_in_every_mode() {
     for mode in [Mode::Async, Mode::On, Mode::Quorum] {
         assert_eq!(
-            violations(&two_writes(), &truth(&[10, 11]), &[], mode),
+            violations(&two_writes(), &final_state(&[10, 11]), &[], mode),
             Vec::<String>::new()
         );
     }
@@ -57,21 +62,21 @@ fn everything_there_is_right_in_every_mode() {
 #[test]
 fn a_lost_tail_is_counted_in_async_mode_and_blamed_in_the_others() {
     assert_eq!(
-        violations(&two_writes(), &truth(&[10]), &[], Mode::Async),
+        violations(&two_writes(), &final_state(&[10]), &[], Mode::Async),
         Vec::<String>::new()
     );
-    assert!(!violations(&two_writes(), &truth(&[10]), &[], Mode::Quorum).is_empty());
+    assert!(!violations(&two_writes(), &final_state(&[10]), &[], Mode::Quorum).is_empty());
 }
 
 #[test]
 fn a_loss_in_the_middle_and_a_loss_beyond_the_lag_are_blamed_in_async_mode() {
-    assert!(!violations(&two_writes(), &truth(&[11]), &[], Mode::Async).is_empty());
+    assert!(!violations(&two_writes(), &final_state(&[11]), &[], Mode::Async).is_empty());
     let mut far = two_writes();
     far.lists[0].call.lsn = 100;
     far.lists[1].call.lsn = 100 + (2 << 20);
     far.lists[1].call.begin += 60_000_000_000;
     far.lists[1].call.end += 60_000_000_000;
-    assert!(!violations(&far, &truth(&[]), &[], Mode::Async).is_empty());
+    assert!(!violations(&far, &final_state(&[]), &[], Mode::Async).is_empty());
 }
 
 #[test]
@@ -83,18 +88,18 @@ fn two_writers_at_once_are_blamed_unless_the_old_one_was_just_waking() {
     history
         .lists
         .push(append(call(0, 9_001, 9_002, Fate::Ok, 1, 300), 1, 13));
-    let world = truth(&[10, 12]);
+    let world = final_state(&[10, 12]);
     assert!(
         violations(&history, &world, &[], Mode::Async)
             .iter()
             .any(|what| what.contains("two nodes"))
     );
-    let hurt = Hurt {
+    let injected = InjectedFault {
         since: 1_000_000_000,
-        ..Hurt::new(Fault::FreezePrimary, vec![0], String::new(), Vec::new())
+        ..InjectedFault::new(Fault::FreezePrimary, vec![0], String::new(), Vec::new())
     };
-    let frozen = [Healed {
-        hurt,
+    let frozen = [UndoneFault {
+        injected,
         until: 9_000_000_000,
         over: 9_001_000_000,
     }];
@@ -116,17 +121,17 @@ fn an_acknowledgement_without_a_majority_is_blamed() {
     history
         .lists
         .push(append(call(0, 5_000, 5_001, Fate::Ok, 1, 300), 1, 12));
-    let hurt = Hurt {
+    let injected = InjectedFault {
         since: 1_000_000_000,
         silent: vec![0],
-        ..Hurt::new(Fault::CutPrimary, vec![0], String::new(), Vec::new())
+        ..InjectedFault::new(Fault::CutPrimary, vec![0], String::new(), Vec::new())
     };
-    let cut = [Healed {
-        hurt,
+    let cut = [UndoneFault {
+        injected,
         until: 9_000_000_000,
         over: 9_001_000_000,
     }];
-    let found = violations(&history, &truth(&[10, 11, 12]), &cut, Mode::Async);
+    let found = violations(&history, &final_state(&[10, 11, 12]), &cut, Mode::Async);
     assert_eq!(found.len(), 1, "{found:?}");
     assert!(found[0].contains("without a majority"));
 }
@@ -143,7 +148,7 @@ fn money_that_appears_and_a_transfer_that_is_there_twice_are_blamed() {
         call: call(0, 0, 1, Fate::Ok, 1, 100),
         id: 5,
     });
-    let mut world = truth(&[10, 11]);
+    let mut world = final_state(&[10, 11]);
     world.ledger.insert(5, 2);
     let found = violations(&history, &world, &[], Mode::Async);
     assert_eq!(found.len(), 2, "{found:?}");
@@ -158,10 +163,10 @@ fn a_value_read_and_gone_later_is_blamed_in_synchronous_modes() {
         steps: vec![Step::Read(1, vec![10, 11])],
     });
     assert_eq!(
-        violations(&history, &truth(&[10]), &[], Mode::Async),
+        violations(&history, &final_state(&[10]), &[], Mode::Async),
         Vec::<String>::new()
     );
-    assert!(!violations(&history, &truth(&[10]), &[], Mode::On).is_empty());
+    assert!(!violations(&history, &final_state(&[10]), &[], Mode::On).is_empty());
 }
 
 #[test]
@@ -171,7 +176,7 @@ fn a_value_read_on_a_standby_and_gone_later_is_blamed_if_it_had_been_acknowledge
         call: call(1, 4, 5, Fate::Ok, 0, 0),
         lists: vec![(1, vec![10, 11])],
     });
-    let count = |history: &History| violations(history, &truth(&[10]), &[], Mode::On).len();
+    let count = |history: &History| violations(history, &final_state(&[10]), &[], Mode::On).len();
     let blamed = count(&history);
     history.lists[1].call.fate = Fate::Unknown;
     assert!(blamed > 0);
@@ -199,7 +204,7 @@ fn a_list_that_lost_its_end_may_go_on_differently_on_the_next_timeline_only() {
         .push(read(call(0, 6, 7, Fate::Ok, 1, 210), &[10, 11]));
     history.lists[4].steps.push(Step::Read(2, Vec::new()));
     history.lists.push(elsewhere);
-    let mut world = truth(&[10, 12]);
+    let mut world = final_state(&[10, 12]);
     world.lists.insert(2, vec![20]);
     assert_eq!(
         violations(&history, &world, &[], Mode::Async),
@@ -225,10 +230,10 @@ fn a_cluster_that_does_not_come_back_is_blamed_and_one_without_writes_too() {
 #[test]
 fn a_daemon_that_ends_by_itself_is_blamed_unless_its_own_disk_was_taken_then() {
     let s = 1_000_000_000;
-    let healed = |fault, node| Healed {
-        hurt: Hurt {
+    let healed = |fault, node| UndoneFault {
+        injected: InjectedFault {
             since: 10 * s,
-            ..Hurt::new(fault, vec![node], String::new(), Vec::new())
+            ..InjectedFault::new(fault, vec![node], String::new(), Vec::new())
         },
         until: 15 * s,
         over: 16 * s,

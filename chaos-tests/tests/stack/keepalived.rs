@@ -3,7 +3,7 @@
 use crate::{FAILOVER_S, RETURN_S, arrives_at, through};
 use matriarch_chaos::Options;
 use matriarch_chaos::addresses::{POSTGRES_PORT, REST_PORT};
-use matriarch_chaos::chaos::arena::{Arena, NODES, in_arena};
+use matriarch_chaos::chaos::testbed::{NODES, Testbed, in_testbed};
 use matriarch_chaos::companions::{Running, program};
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -14,19 +14,19 @@ const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
 const MOVE_S: u64 = FAILOVER_S + 10;
 
 /// One on each node's machine; they end with this.
-fn start(program: &Path, arena: &Arena) -> Vec<Running> {
+fn start(program: &Path, testbed: &Testbed) -> Vec<Running> {
     let shipped = include_str!("../../../configs/keepalived.conf");
     assert!(shipped.contains("http://127.0.0.1:8008/primary") && shipped.contains("10.0.0.100/24"));
     (0..NODES)
         .map(|i| {
-            let node = &arena.cluster.nodes[i];
+            let node = &testbed.cluster.nodes[i];
             let text = shipped
                 .replace(
                     "http://127.0.0.1:8008",
                     &format!("http://{}:{REST_PORT}", node.ip),
                 )
                 .replace("10.0.0.100/24", &format!("{ADDRESS}/24"));
-            let dir = arena.cluster.dir().join(format!("keepalived{i}"));
+            let dir = testbed.cluster.dir().join(format!("keepalived{i}"));
             std::fs::create_dir(&dir).unwrap();
             let file = dir.join("keepalived.conf");
             std::fs::write(&file, text).unwrap();
@@ -42,26 +42,26 @@ fn start(program: &Path, arena: &Arena) -> Vec<Running> {
                 .stdin(Stdio::null())
                 .stdout(std::fs::File::create(dir.join("log")).unwrap())
                 .stderr(Stdio::null());
-            Running(arena.network.node(i).spawn(command).unwrap())
+            Running(testbed.network.node(i).spawn(command).unwrap())
         })
         .collect()
 }
 
-fn has(arena: &Arena, node: usize) -> bool {
-    let listed = arena
+fn has(testbed: &Testbed, node: usize) -> bool {
+    let listed = testbed
         .network
         .node(node)
         .run("ip", &["-o", "addr", "show", "dev", "eth0"]);
     listed.unwrap().contains(&format!(" {ADDRESS}/"))
 }
 
-async fn await_at(arena: &Arena, node: usize) {
-    let config = through(&arena.cluster, ADDRESS, POSTGRES_PORT);
-    arena
+async fn await_at(testbed: &Testbed, node: usize) {
+    let config = through(&testbed.cluster, ADDRESS, POSTGRES_PORT);
+    testbed
         .cluster
         .until("the address is at the primary alone", MOVE_S, async || {
-            (0..NODES).all(|i| has(arena, i) == (i == node))
-                && arrives_at(&arena.cluster, &config, node).await
+            (0..NODES).all(|i| has(testbed, i) == (i == node))
+                && arrives_at(&testbed.cluster, &config, node).await
         })
         .await;
 }
@@ -75,22 +75,22 @@ fn keepalived_with_our_probe_moves_the_address() {
         everywhere: true,
         ..Options::default()
     };
-    in_arena(options, "keepalived moves the address", None, async |arena| {
-        arena.grow().await.unwrap();
-        let _all = start(&program, arena);
-        let first = arena.cluster.await_primary(FAILOVER_S, |_| true).await;
-        await_at(arena, first).await;
-        let second = arena.cluster.others(first)[0];
-        arena.cluster.switch_over(first, second).await;
-        await_at(arena, second).await;
-        arena.cluster.nodes[second].kill_whole();
-        let third = arena
+    in_testbed(options, "keepalived moves the address", None, async |testbed| {
+        testbed.grow().await.unwrap();
+        let _all = start(&program, testbed);
+        let first = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
+        await_at(testbed, first).await;
+        let second = testbed.cluster.others(first)[0];
+        testbed.cluster.switch_over(first, second).await;
+        await_at(testbed, second).await;
+        testbed.cluster.nodes[second].kill_whole();
+        let third = testbed
             .cluster
             .await_primary(FAILOVER_S, |node| node != second)
             .await;
-        await_at(arena, third).await;
-        arena.cluster.nodes[second].start();
-        arena.cluster.await_whole(RETURN_S).await;
-        await_at(arena, third).await;
+        await_at(testbed, third).await;
+        testbed.cluster.nodes[second].start();
+        testbed.cluster.await_whole(RETURN_S).await;
+        await_at(testbed, third).await;
     });
 }

@@ -1,6 +1,6 @@
 //! What a cluster costs in which nothing happens.
 
-use crate::beats::Beats;
+use crate::heartbeats::Beats;
 use matriarch_chaos::{Options, TestCluster, node::Node, processes};
 use std::time::Duration;
 

@@ -12,10 +12,10 @@
     reason = "a measurement that cannot be made ends with its message"
 )]
 
-mod beats;
 mod calm;
 mod failover;
 mod floor;
+mod heartbeats;
 mod idle;
 mod peers;
 mod proxy;

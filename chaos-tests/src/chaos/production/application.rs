@@ -5,8 +5,8 @@
 
 use super::{DATABASES, VIRTUAL_IP};
 use crate::addresses::POSTGRES_PORT;
-use crate::chaos::arena::{NODES, seconds};
 use crate::chaos::network;
+use crate::chaos::testbed::{NODES, seconds};
 use crate::node_file::PASSWORD;
 use matriarch::clock::boot_ns;
 use rustls::ClientConfig;

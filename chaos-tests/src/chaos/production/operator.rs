@@ -2,9 +2,9 @@
 
 use super::Error;
 use super::node_files::SCOPE;
-use crate::chaos::dice::Dice;
 use crate::chaos::netns::Netns;
 use crate::chaos::network::Network;
+use crate::chaos::rng::Rng;
 use crate::cluster::TestCluster;
 use crate::node::{Node, matriarch_binary};
 use crate::rest::RestApi;
@@ -169,23 +169,23 @@ impl Operator {
         let (stop, mut stopped) = oneshot::channel();
         let own_turn = Arc::clone(&turn);
         let task = tokio::spawn(async move {
-            let (mut dice, mut deck, mut executed) = (Dice::new(!seed), Vec::new(), Vec::new());
+            let (mut rng, mut deck, mut executed) = (Rng::new(!seed), Vec::new(), Vec::new());
             while !actions.is_empty() {
                 tokio::select! {
                     biased;
                     _ = &mut stopped => break,
-                    () = tokio::time::sleep(Duration::from_millis(dice.between(4_000, 14_000))) => {}
+                    () = tokio::time::sleep(Duration::from_millis(rng.between(4_000, 14_000))) => {}
                 }
                 if deck.is_empty() {
                     deck.clone_from(&actions);
                 }
-                let action = deck.swap_remove(usize::try_from(dice.below(deck.len() as u64)).unwrap());
+                let action = deck.swap_remove(usize::try_from(rng.below(deck.len() as u64)).unwrap());
                 let _turn = own_turn.lock().await;
                 let begin = boot_ns();
-                let outcome = execute(action, &terminals, Dice::new(dice.next_u64())).await;
+                let outcome = execute(action, &terminals, Rng::new(rng.next_u64())).await;
                 let end = boot_ns();
                 if let Some(since) = log_since {
-                    let [begin, end] = [begin, end].map(|at| crate::chaos::arena::seconds(at - since));
+                    let [begin, end] = [begin, end].map(|at| crate::chaos::testbed::seconds(at - since));
                     let text = outcome.as_ref().map_or_else(ToString::to_string, Clone::clone);
                     eprintln!("{end:7.2} s  {} (since {begin:.2} s): {text}", action.name());
                 }
@@ -215,21 +215,21 @@ impl Operator {
 }
 
 /// Runs a command on a random node, and returns its text if it succeeded.
-async fn execute(action: Action, terminals: &[Terminal], mut dice: Dice) -> Result<String, Error> {
+async fn execute(action: Action, terminals: &[Terminal], mut rng: Rng) -> Result<String, Error> {
     let mut standbys = Vec::new();
     for terminal in terminals {
         if !terminal.rest.is_primary().await {
             standbys.push(terminal);
         }
     }
-    let any = dice.pick(terminals);
+    let any = rng.pick(terminals);
     let standby = if standbys.is_empty() {
         any
     } else {
-        *dice.pick(&standbys)
+        *rng.pick(&standbys)
     };
-    let command = action.command(&standby.name, &any.name, dice.next_u64());
-    let outcome = dice.pick(terminals).run(&command).await;
+    let command = action.command(&standby.name, &any.name, rng.next_u64());
+    let outcome = rng.pick(terminals).run(&command).await;
     if action == Action::Pause {
         // A pause that reported a failure may have taken effect too.
         tokio::time::sleep(PAUSED).await;

@@ -6,7 +6,7 @@ use super::operator::{Action, Executed, Operator};
 use super::{Error, Production};
 use crate::chaos::history::History;
 use crate::chaos::run::Plan;
-use crate::chaos::verdict::{Healed, Mode, Verdict};
+use crate::chaos::verdict::{Mode, UndoneFault, Verdict};
 use crate::cluster::TestCluster;
 use crate::plain;
 use matriarch::clock::boot_ns;
@@ -52,7 +52,7 @@ impl Workload {
     }
 
     /// Stops the operator. A paused primary needs no majority, so faults that overlapped a pause no longer demand that it stops writing.
-    pub async fn stop_operator(&mut self, faults: &mut [Healed]) {
+    pub async fn stop_operator(&mut self, faults: &mut [UndoneFault]) {
         if let Some(operator) = self.operator.take() {
             self.commands = operator.stop().await;
         }
@@ -62,8 +62,8 @@ impl Workload {
             .filter(|command| command.action == Action::Pause)
         {
             for healed in faults.iter_mut() {
-                if healed.hurt.since <= pause.end && pause.begin <= healed.over {
-                    healed.hurt.silent.clear();
+                if healed.injected.since <= pause.end && pause.begin <= healed.over {
+                    healed.injected.silent.clear();
                 }
             }
         }
@@ -86,7 +86,7 @@ impl Workload {
 
 impl Finished {
     /// Rebuilds refused followers, runs the audit, and adds the results to the verdict.
-    pub async fn judge(
+    pub async fn check(
         &self,
         production: &mut Production,
         cluster: &TestCluster,

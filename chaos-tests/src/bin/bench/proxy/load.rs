@@ -1,6 +1,6 @@
 //! One load: pgbench with its arguments, and what it and the processes say afterwards.
 
-use super::ways::{DATABASE, Way};
+use super::targets::{DATABASE, Target};
 use matriarch_chaos::chaos::Error;
 use matriarch_chaos::{plain, processes};
 use std::process::Command;
@@ -83,19 +83,19 @@ impl Load {
         format!("{}, {} client{plural}", self.kind.name(), self.clients)
     }
 
-    /// Runs it through this way; `None` if the way cannot carry it.
-    pub(super) fn run(&self, way: &Way, seconds: usize, tls: bool) -> Result<Option<Outcome>, Error> {
-        if way.forgets_statements && self.kind == Kind::SelectPrepared {
+    /// Runs it through this target; `None` if the target cannot carry it.
+    pub(super) fn run(&self, target: &Target, seconds: usize, tls: bool) -> Result<Option<Outcome>, Error> {
+        if target.forgets_statements && self.kind == Kind::SelectPrepared {
             return Ok(None);
         }
         // pgbench counts the time that its clients take to connect.
         let seconds = seconds + self.clients / 100;
-        let cpu = || way.pid.map_or(0, |pid| processes::usage(pid).cpu_ns);
+        let cpu = || target.pid.map_or(0, |pid| processes::usage(pid).cpu_ns);
         let logs = tempfile::tempdir().map_err(|error| error.to_string())?;
         let mut command = Command::new(plain::bin_dir().join("pgbench"));
         command
             .args(["-n", "-U", "postgres"])
-            .args(["-h", &way.at.to_string(), "-p", &way.port.to_string()])
+            .args(["-h", &target.at.to_string(), "-p", &target.port.to_string()])
             .args(["-T", &seconds.to_string(), "-c", &self.clients.to_string()])
             .args(["-j", &self.clients.min(2).to_string()])
             .args(self.kind.arguments())
@@ -113,7 +113,7 @@ impl Load {
         let text = String::from_utf8_lossy(&output.stdout);
         let trouble = || {
             let said = String::from_utf8_lossy(&output.stderr);
-            format!("{}, {}: {said}{text}", way.name, self.name())
+            format!("{}, {}: {said}{text}", target.name, self.name())
         };
         let value = |key: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(key))?;

@@ -4,14 +4,14 @@
 //! rotates, so that whatever else the machine does falls on all of them. A ratio is taken to the direct connection of the
 //! same round. The built-in proxy is told by the measurement what a daemon would tell it.
 
-mod crowd;
+mod connections;
 mod load;
-mod ways;
+mod targets;
 
 use crate::{middle, spread};
 use load::{Load, Outcome};
 use matriarch_chaos::chaos::Error;
-use ways::{Site, Way};
+use targets::{Site, Target};
 
 /// The part without pgbench, by name.
 const CROWD: &str = "crowd";
@@ -33,7 +33,7 @@ pub(crate) struct Extent {
     pub(crate) duel: Option<usize>,
 }
 
-/// One load: for each way the outcomes of all rounds.
+/// One load: for each target the outcomes of all rounds.
 struct Row {
     load: Load,
     outcomes: Vec<Vec<Option<Outcome>>>,
@@ -50,26 +50,26 @@ pub(crate) async fn measure(extent: &Extent) -> Result<String, Error> {
         text.push_str(&loads(extent)?);
     }
     if !extent.tls && (extent.only.is_empty() || extent.only == CROWD) {
-        text.push_str(&crowd::measure(extent.visits).await?);
+        text.push_str(&connections::measure(extent.visits).await?);
     }
     Ok(text)
 }
 
-/// Every load through every way in turn, in an order that rotates.
-fn run(extent: &Extent, ways: &[&Way], rounds: usize) -> Result<Vec<Row>, Error> {
+/// Every load through every target in turn, in an order that rotates.
+fn run(extent: &Extent, targets: &[&Target], rounds: usize) -> Result<Vec<Row>, Error> {
     let mut rows = Vec::new();
     for load in Load::all(extent.quick) {
         if load.name().contains(&extent.only) {
-            let outcomes = ways.iter().map(|_| Vec::new()).collect();
+            let outcomes = targets.iter().map(|_| Vec::new()).collect();
             rows.push(Row { load, outcomes });
         }
     }
     for round in 0..rounds {
         for (place, row) in rows.iter_mut().enumerate() {
-            for turn in 0..ways.len() {
-                let way = (turn + round + place) % ways.len();
-                let outcome = row.load.run(ways[way], SECONDS, extent.tls)?;
-                row.outcomes[way].push(outcome);
+            for turn in 0..targets.len() {
+                let target = (turn + round + place) % targets.len();
+                let outcome = row.load.run(targets[target], SECONDS, extent.tls)?;
+                row.outcomes[target].push(outcome);
             }
             eprintln!("round {}/{rounds}: {}", round + 1, row.load.name());
         }
@@ -80,17 +80,17 @@ fn run(extent: &Extent, ways: &[&Way], rounds: usize) -> Result<Vec<Row>, Error>
 /// Matriarch against HAProxy, as ratios within a round.
 fn duel(extent: &Extent, rounds: usize) -> Result<String, Error> {
     let site = Site::open(extent.tls)?;
-    let ways: Vec<&Way> = site
-        .ways
+    let targets: Vec<&Target> = site
+        .targets
         .iter()
-        .filter(|way| ["Matriarch", "HAProxy"].contains(&way.name))
+        .filter(|target| ["Matriarch", "HAProxy"].contains(&target.name))
         .collect();
     let mut text = format!(
         "`make bench-proxy{} DUEL={rounds}` ({rounds} rounds of {SECONDS} s; Matriarch as ratio to HAProxy in the same round): median \
          (middle half)\n\n| load | transactions/s | processor time of a transaction |\n|---|---|---|\n",
         if extent.quick { " QUICK=1" } else { "" }
     );
-    for row in run(extent, &ways, rounds)? {
+    for row in run(extent, &targets, rounds)? {
         let ratios = |of: fn(&Outcome) -> f64| {
             let pairs = row.outcomes[0].iter().zip(&row.outcomes[1]);
             let ratio = |(ours, theirs): (&Option<Outcome>, &Option<Outcome>)| {
@@ -117,19 +117,19 @@ fn middle_half(mut values: Vec<f64>) -> String {
 /// What pgbench says.
 fn loads(extent: &Extent) -> Result<String, Error> {
     let site = Site::open(extent.tls)?;
-    let ways: Vec<&Way> = site.ways.iter().collect();
+    let targets: Vec<&Target> = site.targets.iter().collect();
     let rounds = if extent.quick { 4 } else { 7 };
-    let rows = run(extent, &ways, rounds)?;
+    let rows = run(extent, &targets, rounds)?;
     let mut text = format!(
         "`make bench-proxy{}{}` ({rounds} rounds of {SECONDS} s, interleaved; direct in transactions/s, the others as ratio to \
          it in the same round): median (min-max)\n\n{}\n\
          Processor time of the program in between, ms per 10,000 transactions: median\n\n{}\n",
         if extent.quick { " QUICK=1" } else { "" },
         if extent.tls { " TLS=1" } else { "" },
-        throughput(&ways, &rows),
-        processor(&ways, &rows)
+        throughput(&targets, &rows),
+        processor(&targets, &rows)
     );
-    if let Some(table) = latency(&ways, &rows) {
+    if let Some(table) = latency(&targets, &rows) {
         text.push_str(&format!(
             "Added latency, one client, µs (direct: absolute): median of the rounds\n\n{table}\n"
         ));
@@ -137,21 +137,21 @@ fn loads(extent: &Extent) -> Result<String, Error> {
     Ok(text)
 }
 
-fn head(first: &str, ways: &[&Way]) -> String {
-    let names: Vec<&str> = ways.iter().map(|way| way.name).collect();
+fn head(first: &str, targets: &[&Target]) -> String {
+    let names: Vec<&str> = targets.iter().map(|target| target.name).collect();
     format!(
         "| {first} | {} |\n|---{}|\n",
         names.join(" | "),
-        "|---".repeat(ways.len())
+        "|---".repeat(targets.len())
     )
 }
 
-fn throughput(ways: &[&Way], rows: &[Row]) -> String {
-    let mut text = head("load", ways);
+fn throughput(targets: &[&Target], rows: &[Row]) -> String {
+    let mut text = head("load", targets);
     for row in rows {
         text.push_str(&format!("| {} ", row.load.name()));
-        for (way, outcomes) in row.outcomes.iter().enumerate() {
-            let cell = if way == 0 {
+        for (target, outcomes) in row.outcomes.iter().enumerate() {
+            let cell = if target == 0 {
                 let tps: Vec<f64> = outcomes.iter().flatten().map(|outcome| outcome.tps).collect();
                 let (least, most) = ends(&tps);
                 format!("{:.0} ({least:.0}-{most:.0})", median(&tps))
@@ -173,8 +173,8 @@ fn throughput(ways: &[&Way], rows: &[Row]) -> String {
     text
 }
 
-fn processor(ways: &[&Way], rows: &[Row]) -> String {
-    let mut text = head("load", &ways[1..]);
+fn processor(targets: &[&Target], rows: &[Row]) -> String {
+    let mut text = head("load", &targets[1..]);
     for row in rows {
         text.push_str(&format!("| {} ", row.load.name()));
         for outcomes in &row.outcomes[1..] {
@@ -196,9 +196,9 @@ fn processor(ways: &[&Way], rows: &[Row]) -> String {
 }
 
 /// Of the first load with one client.
-fn latency(ways: &[&Way], rows: &[Row]) -> Option<String> {
+fn latency(targets: &[&Target], rows: &[Row]) -> Option<String> {
     let row = rows.iter().find(|row| row.load.clients == 1)?;
-    let mut text = head(&row.load.name(), ways);
+    let mut text = head(&row.load.name(), targets);
     let quantile = |of: fn(&Outcome) -> f64| -> Vec<f64> {
         let values = row
             .outcomes

@@ -1,8 +1,8 @@
 //! Faults of one program's syncs: what was written stays, and the program is told that it may not.
 
 use crate::chaos::Error;
-use crate::chaos::arena::{Arena, NODES};
-use crate::chaos::fault::{self, Fault, Hurt, Remedy};
+use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
+use crate::chaos::testbed::{NODES, Testbed};
 use crate::rest;
 use matriarch::clock::boot_ns;
 use std::time::Duration;
@@ -14,8 +14,8 @@ const WITNESS_NS: u64 = 15_000_000_000;
 const AGREE_NS: u64 = 500_000_000;
 
 /// Has the cluster agree on something that changes nothing. Nobody waits for the answer: who gives it may be about to end.
-fn agree(arena: &Arena, except: usize, turn: u64) {
-    let other = &arena.cluster.nodes[(except + 1) % NODES];
+fn agree(testbed: &Testbed, except: usize, turn: u64) {
+    let other = &testbed.cluster.nodes[(except + 1) % NODES];
     let ((ip, port), body) = (
         other.rest_addr(),
         format!(r#"{{"loop_wait": {}}}"#, 10 + turn % 20),
@@ -24,27 +24,27 @@ fn agree(arena: &Arena, except: usize, turn: u64) {
 }
 
 /// Makes one of them happen.
-pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
+pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     // The primary's PostgreSQL is where it matters most, and a standby's acknowledges commits.
     let node = match pick % 3 {
-        0 | 1 if fault == Fault::SyncPostgres => fault::primary(arena).await?,
-        _ => fault::any(arena, pick / 3 % u64::try_from(NODES).unwrap())?,
+        0 | 1 if fault == Fault::SyncPostgres => fault::primary(testbed).await?,
+        _ => fault::any(testbed, pick / 3 % u64::try_from(NODES).unwrap())?,
     };
     let (program, word) = match fault {
         Fault::SyncPostgres => ("postgres", "PANIC:"),
         _ => ("matriarch", "Error:"),
     };
-    let syncs = arena.syncs(node)?;
-    let mark = arena.cluster.nodes[node].log().len();
+    let syncs = testbed.syncs(node)?;
+    let mark = testbed.cluster.nodes[node].log().len();
     syncs.begin(program)?;
     if fault == Fault::SyncDaemon {
         // Nobody starts it before its disk is well again.
-        arena.held[node] = true;
+        testbed.held[node] = true;
     }
     let end = boot_ns() + WITNESS_NS;
     let (mut agreed, mut turn) = (boot_ns(), pick % 100);
     let said = loop {
-        let log = arena.cluster.nodes[node].log_since(mark);
+        let log = testbed.cluster.nodes[node].log_since(mark);
         let line = log.lines().find(|line| line.contains(word)).map(str::to_owned);
         if syncs.refused(program) > 0
             && let Some(line) = line
@@ -54,7 +54,7 @@ pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, 
         if fault == Fault::SyncDaemon && boot_ns() > agreed {
             agreed = boot_ns() + AGREE_NS;
             turn += 1;
-            agree(arena, node, turn);
+            agree(testbed, node, turn);
         }
         if boot_ns() > end {
             break "it has said nothing of it yet".to_owned();
@@ -64,14 +64,14 @@ pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, 
     let refused = syncs.refused(program);
     if refused == 0 {
         syncs.end(program);
-        return Err(format!("{program} of {} synced nothing", arena.cluster.nodes[node].name).into());
+        return Err(format!("{program} of {} synced nothing", testbed.cluster.nodes[node].name).into());
     }
-    let name = &arena.cluster.nodes[node].name;
+    let name = &testbed.cluster.nodes[node].name;
     let witness = format!("{refused} syncs of {program} on {name} have failed: {said}");
-    Ok(Hurt::new(
+    Ok(InjectedFault::new(
         fault,
         vec![node],
         witness,
-        vec![Remedy::Sync(node, program)],
+        vec![UndoStep::Sync(node, program)],
     ))
 }

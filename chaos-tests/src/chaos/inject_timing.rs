@@ -1,9 +1,9 @@
 //! Faults that must hit a moment: a promotion, a base backup, a rewind; restarts in turn; clocks that jump or drift.
 
 use crate::chaos::Error;
-use crate::chaos::arena::{Arena, NODES};
-use crate::chaos::fault::{self, Fault, Hurt, Remedy};
-use crate::chaos::hurt_process::kill_nodes;
+use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
+use crate::chaos::inject_process::kill_nodes;
+use crate::chaos::testbed::{NODES, Testbed};
 use crate::processes;
 use matriarch::clock::boot_ns;
 use std::time::Duration;
@@ -17,62 +17,67 @@ const STOP_NS: u64 = 60_000_000_000;
 const PACED: Duration = Duration::from_secs(1);
 
 /// Makes one of them happen.
-pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
+pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     match fault {
-        Fault::RollingRestart => rolling_restart(arena).await,
-        Fault::RollingStop => rolling_stop(arena).await,
-        Fault::KillInPromote => kill_in_promote(arena).await,
-        Fault::KillInBackup => kill_in_backup(arena, pick).await,
-        Fault::KillInRewind => kill_in_rewind(arena).await,
-        Fault::Switchover => switchover(arena, pick).await,
-        Fault::KillInSwitchover => kill_in_switchover(arena, pick).await,
+        Fault::RollingRestart => rolling_restart(testbed).await,
+        Fault::RollingStop => rolling_stop(testbed).await,
+        Fault::KillInPromote => kill_in_promote(testbed).await,
+        Fault::KillInBackup => kill_in_backup(testbed, pick).await,
+        Fault::KillInRewind => kill_in_rewind(testbed).await,
+        Fault::Switchover => switchover(testbed, pick).await,
+        Fault::KillInSwitchover => kill_in_switchover(testbed, pick).await,
         _ => {
-            let node = fault::any(arena, pick)?;
+            let node = fault::any(testbed, pick)?;
             let hours = [-24, -1, 1, 24][usize::try_from(pick / 8 % 4).unwrap()];
-            arena.set_clock(node, hours * 3600)?;
-            let now = arena.cluster.nodes[node]
+            testbed.set_clock(node, hours * 3600)?;
+            let now = testbed.cluster.nodes[node]
                 .postgres
                 .sql("SELECT extract(epoch FROM now())::bigint")
                 .await;
             let here = i64::try_from(matriarch::clock::wall_ms() / 1000).unwrap();
             let there = now.as_ref().ok().and_then(|text| text.parse::<i64>().ok());
             let Some(there) = there.filter(|there| (there - here - hours * 3600).abs() <= 60) else {
-                arena.set_clock(node, 0)?;
+                testbed.set_clock(node, 0)?;
                 return Err(format!("the clock did not jump: {now:?} at {here}").into());
             };
             let witness = format!("PostgreSQL's clock is {} s off", there - here);
-            Ok(Hurt::new(
+            Ok(InjectedFault::new(
                 fault,
                 vec![node],
                 witness,
-                vec![Remedy::SetClock(node)],
+                vec![UndoStep::SetClock(node)],
             ))
         }
     }
 }
 
 /// A wall clock that runs too slow or too fast. The proof: how far PostgreSQL's own went meanwhile.
-pub async fn drift(arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
-    let node = fault::any(arena, pick)?;
+pub async fn drift(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
+    let node = fault::any(testbed, pick)?;
     let percent = [50, 80, 120, 200][usize::try_from(pick / 8 % 4).unwrap()];
-    arena.set_pace(node, percent)?;
-    match pace_of(arena, node).await {
+    testbed.set_pace(node, percent)?;
+    match pace_of(testbed, node).await {
         Ok(pace) if (pace - f64::from(percent) / 100.0).abs() < 0.1 => {
             let witness = format!("PostgreSQL's clock runs at {pace:.2} of its pace");
-            let remedies = vec![Remedy::SetClock(node)];
-            Ok(Hurt::new(Fault::ClockDrift, vec![node], witness, remedies))
+            let undo_steps = vec![UndoStep::SetClock(node)];
+            Ok(InjectedFault::new(
+                Fault::ClockDrift,
+                vec![node],
+                witness,
+                undo_steps,
+            ))
         }
         outcome => {
-            arena.set_clock(node, 0)?;
+            testbed.set_clock(node, 0)?;
             Err(format!("the clock did not drift: {outcome:?}, not {percent} %").into())
         }
     }
 }
 
 /// How fast PostgreSQL's clock goes on a node, by two looks.
-async fn pace_of(arena: &Arena, node: usize) -> Result<f64, Error> {
+async fn pace_of(testbed: &Testbed, node: usize) -> Result<f64, Error> {
     let look = async || {
-        let text = arena.cluster.nodes[node]
+        let text = testbed.cluster.nodes[node]
             .postgres
             .sql("SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint")
             .await?;
@@ -99,46 +104,51 @@ async fn catch<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<T, 
     }
 }
 
-async fn kill_in_promote(arena: &mut Arena) -> Result<Hurt, Error> {
-    let node = fault::primary(arena).await?;
-    let others = arena.cluster.others(node);
+async fn kill_in_promote(testbed: &mut Testbed) -> Result<InjectedFault, Error> {
+    let node = fault::primary(testbed).await?;
+    let others = testbed.cluster.others(node);
     let marks: Vec<usize> = others
         .iter()
-        .map(|i| arena.cluster.nodes[*i].log().len())
+        .map(|i| testbed.cluster.nodes[*i].log().len())
         .collect();
-    let first = kill_nodes(Fault::KillInPromote, arena, &[node])?;
+    let first = kill_nodes(Fault::KillInPromote, testbed, &[node])?;
     let promoting = "received promote request";
     let caught = catch("a promotion", || {
         others.iter().zip(&marks).find_map(|(i, mark)| {
-            let log = arena.cluster.nodes[*i].log_since(*mark);
+            let log = testbed.cluster.nodes[*i].log_since(*mark);
             log.contains(promoting).then_some(*i)
         })
     })
     .await;
     let Ok(second) = caught else {
-        return Ok(Hurt {
+        return Ok(InjectedFault {
             witness: "the primary was killed, but no promotion was caught".into(),
             ..first
         });
     };
-    let killed = kill_nodes(Fault::KillInPromote, arena, &[second]);
-    let Ok(hurt) = killed else { return Ok(first) };
+    let killed = kill_nodes(Fault::KillInPromote, testbed, &[second]);
+    let Ok(injected) = killed else { return Ok(first) };
     let mut nodes = first.nodes.clone();
     nodes.push(second);
-    Ok(Hurt {
+    Ok(InjectedFault {
         witness: format!(
             "{} had received its promote request and was killed",
-            arena.cluster.nodes[second].name
+            testbed.cluster.nodes[second].name
         ),
-        remedies: [first.remedies, hurt.remedies].concat(),
+        undo_steps: [first.undo_steps, injected.undo_steps].concat(),
         nodes,
-        ..hurt
+        ..injected
     })
 }
 
 /// Catches a tool of a node and kills the whole node while it runs.
-async fn kill_with_tool(fault: Fault, arena: &mut Arena, node: usize, tool: &str) -> Result<Hurt, Error> {
-    let dir = arena.cluster.nodes[node].dir.clone();
+async fn kill_with_tool(
+    fault: Fault,
+    testbed: &mut Testbed,
+    node: usize,
+    tool: &str,
+) -> Result<InjectedFault, Error> {
+    let dir = testbed.cluster.nodes[node].dir.clone();
     let found = catch(tool, || {
         processes::of(&dir)
             .into_iter()
@@ -149,43 +159,43 @@ async fn kill_with_tool(fault: Fault, arena: &mut Arena, node: usize, tool: &str
         Ok(process) => format!("{tool} {} ran and was killed with its node", process.pid),
         Err(why) => return Err(why),
     };
-    let hurt = kill_nodes(fault, arena, &[node])?;
-    Ok(Hurt {
+    let injected = kill_nodes(fault, testbed, &[node])?;
+    Ok(InjectedFault {
         witness: seen,
-        ..hurt
+        ..injected
     })
 }
 
-async fn kill_in_backup(arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
-    let node = fault::standby(arena, pick).await?;
-    kill_nodes(Fault::KillInBackup, arena, &[node])?;
+async fn kill_in_backup(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
+    let node = fault::standby(testbed, pick).await?;
+    kill_nodes(Fault::KillInBackup, testbed, &[node])?;
     // It may be gone already, where the node was about to copy anyway.
-    let _ = std::fs::remove_dir_all(arena.cluster.nodes[node].data_dir());
-    arena.held[node] = false;
-    arena.supervise();
-    kill_with_tool(Fault::KillInBackup, arena, node, "pg_basebackup").await
+    let _ = std::fs::remove_dir_all(testbed.cluster.nodes[node].data_dir());
+    testbed.held[node] = false;
+    testbed.supervise();
+    kill_with_tool(Fault::KillInBackup, testbed, node, "pg_basebackup").await
 }
 
-async fn kill_in_rewind(arena: &mut Arena) -> Result<Hurt, Error> {
-    let node = fault::primary(arena).await?;
-    kill_nodes(Fault::KillInRewind, arena, &[node])?;
+async fn kill_in_rewind(testbed: &mut Testbed) -> Result<InjectedFault, Error> {
+    let node = fault::primary(testbed).await?;
+    kill_nodes(Fault::KillInRewind, testbed, &[node])?;
     let end = boot_ns() + MOMENT_NS;
-    while arena.cluster.primary().await.is_none_or(|other| other == node) {
+    while testbed.cluster.primary().await.is_none_or(|other| other == node) {
         if boot_ns() > end {
             break;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    arena.held[node] = false;
-    arena.supervise();
-    kill_with_tool(Fault::KillInRewind, arena, node, "pg_rewind").await
+    testbed.held[node] = false;
+    testbed.supervise();
+    kill_with_tool(Fault::KillInRewind, testbed, node, "pg_rewind").await
 }
 
 /// Asks for another primary. A refusal in words is an answer too, but no fault.
-pub async fn ask_for(arena: &Arena, from: usize, to: usize) -> Result<String, Error> {
-    let name = |node: usize| &arena.cluster.nodes[node].name;
+pub async fn ask_for(testbed: &Testbed, from: usize, to: usize) -> Result<String, Error> {
+    let name = |node: usize| &testbed.cluster.nodes[node].name;
     let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, name(from), name(to));
-    match arena.cluster.nodes[from]
+    match testbed.cluster.nodes[from]
         .rest
         .send("POST", "/switchover", &body)
         .await
@@ -197,61 +207,61 @@ pub async fn ask_for(arena: &Arena, from: usize, to: usize) -> Result<String, Er
 }
 
 /// There and back.
-async fn switchover(arena: &Arena, pick: u64) -> Result<Hurt, Error> {
-    let from = fault::primary(arena).await?;
-    let to = fault::standby(arena, pick).await?;
-    let mut said = vec![ask_for(arena, from, to).await?];
+async fn switchover(testbed: &Testbed, pick: u64) -> Result<InjectedFault, Error> {
+    let from = fault::primary(testbed).await?;
+    let to = fault::standby(testbed, pick).await?;
+    let mut said = vec![ask_for(testbed, from, to).await?];
     // The way back needs the former primary to follow again, which other faults may hinder.
     let end = boot_ns() + MOMENT_NS;
-    while !arena.cluster.nodes[from].rest.is_streaming().await && boot_ns() < end {
+    while !testbed.cluster.nodes[from].rest.is_streaming().await && boot_ns() < end {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     said.push(
-        ask_for(arena, to, from)
+        ask_for(testbed, to, from)
             .await
             .unwrap_or_else(|why| why.to_string()),
     );
     let (nodes, witness) = (vec![from, to], said.join("; "));
-    Ok(Hurt::new(Fault::Switchover, nodes, witness, Vec::new()))
+    Ok(InjectedFault::new(Fault::Switchover, nodes, witness, Vec::new()))
 }
 
-async fn kill_in_switchover(arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
-    let from = fault::primary(arena).await?;
-    let to = fault::standby(arena, pick).await?;
-    let mark = arena.cluster.nodes[from].log().len();
+async fn kill_in_switchover(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
+    let from = fault::primary(testbed).await?;
+    let to = fault::standby(testbed, pick).await?;
+    let mark = testbed.cluster.nodes[from].log().len();
     {
         let caught = catch("the stop of the primary", || {
-            let log = arena.cluster.nodes[from].log_since(mark);
+            let log = testbed.cluster.nodes[from].log_since(mark);
             log.contains("received fast shutdown request").then_some(())
         });
         // Whoever asks hangs up when the stop is seen.
         tokio::select! {
             caught = caught => caught?,
-            answer = ask_for(arena, from, to) => {
+            answer = ask_for(testbed, from, to) => {
                 return Err(format!("it was over before it was seen to begin: {answer:?}").into());
             }
         }
     }
-    let hurt = kill_nodes(Fault::KillInSwitchover, arena, &[to])?;
-    let (from, to) = (&arena.cluster.nodes[from].name, &arena.cluster.nodes[to].name);
+    let injected = kill_nodes(Fault::KillInSwitchover, testbed, &[to])?;
+    let (from, to) = (&testbed.cluster.nodes[from].name, &testbed.cluster.nodes[to].name);
     let witness = format!("{from} was stopping for {to}, which was killed");
-    Ok(Hurt { witness, ..hurt })
+    Ok(InjectedFault { witness, ..injected })
 }
 
-async fn rolling_restart(arena: &mut Arena) -> Result<Hurt, Error> {
+async fn rolling_restart(testbed: &mut Testbed) -> Result<InjectedFault, Error> {
     let mut pids = Vec::new();
     for node in 0..NODES {
-        if fault::free(arena, node).is_err() {
+        if fault::free(testbed, node).is_err() {
             continue;
         }
-        let old = arena.cluster.nodes[node].daemon_pid();
-        arena.cluster.nodes[node].kill_daemon();
-        arena.cluster.nodes[node].start();
-        pids.push((old, arena.cluster.nodes[node].daemon_pid()));
-        await_answer(arena, node).await;
+        let old = testbed.cluster.nodes[node].daemon_pid();
+        testbed.cluster.nodes[node].kill_daemon();
+        testbed.cluster.nodes[node].start();
+        pids.push((old, testbed.cluster.nodes[node].daemon_pid()));
+        await_answer(testbed, node).await;
     }
     let witness = format!("daemons before and after: {pids:?}");
-    Ok(Hurt::new(
+    Ok(InjectedFault::new(
         Fault::RollingRestart,
         vec![0, 1, 2],
         witness,
@@ -259,31 +269,36 @@ async fn rolling_restart(arena: &mut Arena) -> Result<Hurt, Error> {
     ))
 }
 
-async fn rolling_stop(arena: &mut Arena) -> Result<Hurt, Error> {
+async fn rolling_stop(testbed: &mut Testbed) -> Result<InjectedFault, Error> {
     let mut took = Vec::new();
     for node in 0..NODES {
-        if fault::free(arena, node).is_err() {
+        if fault::free(testbed, node).is_err() {
             continue;
         }
         let begun = boot_ns();
-        arena.cluster.nodes[node].terminate();
-        while arena.cluster.nodes[node].exit().is_none() {
+        testbed.cluster.nodes[node].terminate();
+        while testbed.cluster.nodes[node].exit().is_none() {
             if boot_ns() - begun > STOP_NS {
-                return Err(format!("{} did not stop within 60 s", arena.cluster.nodes[node].name).into());
+                return Err(format!("{} did not stop within 60 s", testbed.cluster.nodes[node].name).into());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         took.push((boot_ns() - begun) / 1_000_000);
-        arena.cluster.nodes[node].start();
-        await_answer(arena, node).await;
+        testbed.cluster.nodes[node].start();
+        await_answer(testbed, node).await;
     }
     let witness = format!("daemons ended after {took:?} ms");
-    Ok(Hurt::new(Fault::RollingStop, vec![0, 1, 2], witness, Vec::new()))
+    Ok(InjectedFault::new(
+        Fault::RollingStop,
+        vec![0, 1, 2],
+        witness,
+        Vec::new(),
+    ))
 }
 
-async fn await_answer(arena: &Arena, node: usize) {
+async fn await_answer(testbed: &Testbed, node: usize) {
     let end = boot_ns() + MOMENT_NS;
-    while arena.cluster.nodes[node].rest.get("/patroni").await.is_none() && boot_ns() < end {
+    while testbed.cluster.nodes[node].rest.get("/patroni").await.is_none() && boot_ns() < end {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

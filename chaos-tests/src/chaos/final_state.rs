@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 
 /// Everything the clients may have changed.
 #[derive(Debug, Default)]
-pub struct Truth {
+pub struct FinalState {
     /// The lists.
     pub lists: Orders,
     /// Value and version of each register.
@@ -23,7 +23,7 @@ pub struct Truth {
 }
 
 /// Reads it all on one node.
-pub async fn read(node: &Node) -> Result<Truth, Error> {
+pub async fn read(node: &Node) -> Result<FinalState, Error> {
     let lists = table(
         node,
         "SELECT coalesce(string_agg(k || ':' || array_to_string(v, ','), ' '), '') FROM lists",
@@ -55,7 +55,7 @@ pub async fn read(node: &Node) -> Result<Truth, Error> {
              - coalesce((SELECT sum(amount) FROM ledger WHERE source = a.id), 0)",
         )
         .await?;
-    Ok(Truth {
+    Ok(FinalState {
         lists: lists
             .iter()
             .map(|row| {

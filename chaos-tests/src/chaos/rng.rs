@@ -2,9 +2,9 @@
 
 /// The generator.
 #[derive(Clone, Debug)]
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
+impl Rng {
     /// A generator for this seed.
     pub fn new(seed: u64) -> Self {
         Self(seed)

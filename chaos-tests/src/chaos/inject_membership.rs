@@ -5,8 +5,8 @@
 //! the fault is over, where others hold nodes down.
 
 use crate::chaos::Error;
-use crate::chaos::arena::{Arena, NODES};
-use crate::chaos::fault::{self, Fault, Hurt, Remedy};
+use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
+use crate::chaos::testbed::{NODES, Testbed};
 use crate::processes;
 use matriarch::clock::boot_ns;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const MOMENT_NS: u64 = 10_000_000_000;
 
 /// A member that was taken out and is to come back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Outcast {
+pub struct RemovedMember {
     /// Which.
     pub node: usize,
     /// Who dies while it joins, if it can be killed then.
@@ -29,50 +29,55 @@ pub struct Outcast {
 }
 
 /// Takes a standby out, and kills a node while that is carried out.
-pub async fn inject(arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
-    if !arena.outcasts.is_empty() {
+pub async fn inject(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
+    if !testbed.removed_members.is_empty() {
         return Err("another one is out already".into());
     }
     let end = boot_ns() + MOMENT_NS;
-    while !arena.cluster.is_whole().await {
+    while !testbed.cluster.is_whole().await {
         if boot_ns() > end {
             return Err("not every node was there for 10 s, and nobody takes one out then".into());
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let primary = fault::primary(arena).await?;
-    let leaving = fault::standby(arena, pick).await?;
+    let primary = fault::primary(testbed).await?;
+    let leaving = fault::standby(testbed, pick).await?;
     let third = NODES - primary - leaving;
-    let victim = fault::free(arena, [third, leaving, primary][at(pick / 2, 3)])?;
-    let name = arena.cluster.nodes[leaving].name.clone();
+    let victim = fault::free(testbed, [third, leaving, primary][at(pick / 2, 3)])?;
+    let name = testbed.cluster.nodes[leaving].name.clone();
     let body = format!(r#"{{"name": "{name}", "force": true}}"#);
-    let api = arena.cluster.nodes[primary].rest.clone();
+    let api = testbed.cluster.nodes[primary].rest.clone();
     let asked = tokio::spawn(async move { api.send("DELETE", "/members", &body).await });
     // From before it is agreed until after the vote is gone.
     tokio::time::sleep(Duration::from_millis(pick / 6 % 400)).await;
-    let killed = processes::kill_all_of(&arena.cluster.nodes[victim].dir);
-    arena.held[victim] = true;
-    arena.cluster.nodes[victim].reap();
-    arena.held[leaving] = true;
+    let killed = processes::kill_all_of(&testbed.cluster.nodes[victim].dir);
+    testbed.held[victim] = true;
+    testbed.cluster.nodes[victim].reap();
+    testbed.held[leaving] = true;
     let answer = match tokio::time::timeout(ORDER, asked).await {
         Ok(Ok(Ok((status, text)))) => format!("{status} {text}"),
         _ => "no answer".to_owned(),
     };
     let witness = format!(
         "{name} is taken out ({answer}), {killed} processes of {} were alive and none is left",
-        arena.cluster.nodes[victim].name
+        testbed.cluster.nodes[victim].name
     );
-    let outcast = Outcast {
+    let removed_member = RemovedMember {
         node: leaving,
         victim: at(pick / 3, NODES),
         after_ms: pick / 9 % 1_500,
     };
-    let mut remedies = vec![Remedy::LetIn(outcast)];
+    let mut undo_steps = vec![UndoStep::LetIn(removed_member)];
     if victim != leaving {
-        remedies.push(Remedy::Start(victim));
+        undo_steps.push(UndoStep::Start(victim));
     }
     let nodes = vec![leaving, victim];
-    Ok(Hurt::new(Fault::KillInMembership, nodes, witness, remedies))
+    Ok(InjectedFault::new(
+        Fault::KillInMembership,
+        nodes,
+        witness,
+        undo_steps,
+    ))
 }
 
 fn at(pick: u64, count: usize) -> usize {
@@ -80,26 +85,26 @@ fn at(pick: u64, count: usize) -> usize {
 }
 
 /// Asks for everybody who was taken out to be let in, and starts who was. What it says is worth showing.
-pub async fn let_in(arena: &mut Arena) -> Vec<String> {
+pub async fn let_in(testbed: &mut Testbed) -> Vec<String> {
     let mut said = Vec::new();
-    for outcast in arena.outcasts.clone() {
-        let Some(answer) = ask(arena, outcast.node).await else {
+    for removed_member in testbed.removed_members.clone() {
+        let Some(answer) = ask(testbed, removed_member.node).await else {
             continue;
         };
-        arena.outcasts.retain(|other| *other != outcast);
-        arena.held[outcast.node] = false;
-        arena.supervise();
+        testbed.removed_members.retain(|other| *other != removed_member);
+        testbed.held[removed_member.node] = false;
+        testbed.supervise();
         said.push(answer);
-        said.extend(kill_meanwhile(arena, outcast).await);
+        said.extend(kill_meanwhile(testbed, removed_member).await);
     }
     said
 }
 
 /// The answer, once somebody says that it may join.
-async fn ask(arena: &Arena, outcast: usize) -> Option<String> {
-    let body = format!(r#"{{"name": "{}"}}"#, arena.cluster.nodes[outcast].name);
-    for node in (0..NODES).filter(|node| *node != outcast && !arena.held[*node]) {
-        let asked = arena.cluster.nodes[node].rest.send("POST", "/members", &body);
+async fn ask(testbed: &Testbed, removed_member: usize) -> Option<String> {
+    let body = format!(r#"{{"name": "{}"}}"#, testbed.cluster.nodes[removed_member].name);
+    for node in (0..NODES).filter(|node| *node != removed_member && !testbed.held[*node]) {
+        let asked = testbed.cluster.nodes[node].rest.send("POST", "/members", &body);
         if let Ok(Ok((200, text))) = tokio::time::timeout(ORDER, asked).await {
             return Some(text);
         }
@@ -107,17 +112,17 @@ async fn ask(arena: &Arena, outcast: usize) -> Option<String> {
     None
 }
 
-async fn kill_meanwhile(arena: &mut Arena, outcast: Outcast) -> Option<String> {
-    let victim = fault::free(arena, outcast.victim).ok()?;
-    tokio::time::sleep(Duration::from_millis(outcast.after_ms)).await;
+async fn kill_meanwhile(testbed: &mut Testbed, removed_member: RemovedMember) -> Option<String> {
+    let victim = fault::free(testbed, removed_member.victim).ok()?;
+    tokio::time::sleep(Duration::from_millis(removed_member.after_ms)).await;
     // It may have ended by itself meanwhile, which is noted where daemons are looked after.
-    arena.supervise();
-    let killed = processes::kill_all_of(&arena.cluster.nodes[victim].dir);
-    arena.cluster.nodes[victim].reap();
-    arena.supervise();
-    let names = [victim, outcast.node].map(|node| arena.cluster.nodes[node].name.clone());
+    testbed.supervise();
+    let killed = processes::kill_all_of(&testbed.cluster.nodes[victim].dir);
+    testbed.cluster.nodes[victim].reap();
+    testbed.supervise();
+    let names = [victim, removed_member.node].map(|node| testbed.cluster.nodes[node].name.clone());
     Some(format!(
         "{} ({killed} processes) was killed and started {} ms after {} could join",
-        names[0], outcast.after_ms, names[1]
+        names[0], removed_member.after_ms, names[1]
     ))
 }

@@ -1,6 +1,6 @@
 //! What many connections cost at a server that does nothing: while they rest, and when they have gone.
 
-use super::ways::{self, Way};
+use super::targets::{self, Target};
 use matriarch::clock::boot_ns;
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::chaos::Error;
@@ -22,13 +22,13 @@ const GONE_S: u64 = 10;
 
 /// Everything of this page, as Markdown.
 pub(super) async fn measure(visits: usize) -> Result<String, Error> {
-    let dir = ways::directory()?;
+    let dir = targets::directory()?;
     let addresses = Addresses::take(1);
     let at = addresses.ip(0);
     let _sink = Sink::open(at, POSTGRES_PORT).await;
-    let ways = ways::in_between(dir.path(), at, (at, POSTGRES_PORT), None, false)?;
-    let mut text = idle(&ways, crowd::room(CLIENTS)).await?;
-    drop(ways);
+    let targets = targets::in_between(dir.path(), at, (at, POSTGRES_PORT), None, false)?;
+    let mut text = idle(&targets, crowd::room(CLIENTS)).await?;
+    drop(targets);
     let place = dir.path().join("proxy");
     std::fs::create_dir(&place).map_err(|error| error.to_string())?;
     let orders = Orders::new(at, PORT, (at, POSTGRES_PORT));
@@ -51,24 +51,24 @@ fn resident_mib(pid: i32) -> f64 {
 }
 
 /// Resident memory of each program with so many clients that have logged in and rest.
-async fn idle(ways: &[Way], count: usize) -> Result<String, Error> {
+async fn idle(targets: &[Target], count: usize) -> Result<String, Error> {
     let mut text = format!(
         "Resident memory with {count} clients that rest (a server that does nothing)\n\n\
          | | without clients, MiB | with them, MiB | for 1,000, MiB |\n|---|---|---|---|\n"
     );
-    for way in ways {
-        let resident = || way.pid.map_or(0.0, resident_mib);
+    for target in targets {
+        let resident = || target.pid.map_or(0.0, resident_mib);
         let before = resident();
-        let there = crowd::open(way.at, way.port, count).await;
-        let there = there.map_err(|error| format!("{}: {error}", way.name))?;
+        let there = crowd::open(target.at, target.port, count).await;
+        let there = there.map_err(|error| format!("{}: {error}", target.name))?;
         let after = resident();
         drop(there);
         let each = (after - before) * 1_000.0 / count as f64;
         text.push_str(&format!(
             "| {} | {before:.1} | {after:.1} | {each:.2} |\n",
-            way.name
+            target.name
         ));
-        eprintln!("{count} clients that rest: {}", way.name);
+        eprintln!("{count} clients that rest: {}", target.name);
     }
     text.push('\n');
     Ok(text)

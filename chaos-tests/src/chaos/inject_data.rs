@@ -3,12 +3,12 @@
 //! They run alone (see [`Fault::runs_alone`]), on a healthy cluster, so every acknowledged commit has another copy.
 
 use crate::chaos::Error;
-use crate::chaos::arena::{Arena, NODES};
-use crate::chaos::fault::{self, Fault, Hurt, Remedy};
-use crate::chaos::hurt_moment::ask_for;
-use crate::chaos::hurt_process::kill_nodes;
+use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
+use crate::chaos::inject_process::kill_nodes;
+use crate::chaos::inject_timing::ask_for;
 use crate::chaos::production::archive::{Archive, Condition};
 use crate::chaos::production::poll;
+use crate::chaos::testbed::{NODES, Testbed};
 use crate::processes;
 use matriarch::cluster::Lsn;
 use nix::sys::signal::Signal;
@@ -22,25 +22,25 @@ use std::time::Duration;
 const FAILOVER: Duration = Duration::from_secs(30);
 
 /// Injects one of these faults.
-pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
-    let primary = await_redundancy(arena).await?;
-    let standby = fault::standby(arena, pick).await?;
+pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
+    let primary = await_redundancy(testbed).await?;
+    let standby = fault::standby(testbed, pick).await?;
     match fault {
-        Fault::OldDiskPrimary => old_disk(fault, arena, primary, &Vec::from_iter(0..NODES)).await,
+        Fault::OldDiskPrimary => old_disk(fault, testbed, primary, &Vec::from_iter(0..NODES)).await,
         Fault::OldDiskNode => {
-            let node = fault::any(arena, pick)?;
-            old_disk(fault, arena, node, &[node]).await
+            let node = fault::any(testbed, pick)?;
+            old_disk(fault, testbed, node, &[node]).await
         }
         Fault::DamagedWal => {
             // Otherwise `restore_command` would supply an intact copy of the segment.
-            let archive = arena.production.as_ref().map(|production| &production.archive);
+            let archive = testbed.production.as_ref().map(|production| &production.archive);
             archive.map_or(Ok(()), |archive| archive.set(Condition::Failing))?;
-            let hurt = damaged_wal(arena, primary, standby).await;
+            let injected = damaged_wal(testbed, primary, standby).await;
             archive.map_or(Ok(()), |archive| archive.set(Condition::Normal))?;
-            hurt
+            injected
         }
         Fault::StopReceiver => {
-            let pid = arena.cluster.nodes[standby].postgres.processes().into_iter();
+            let pid = testbed.cluster.nodes[standby].postgres.processes().into_iter();
             let pid = pid.filter(|process| process.title().contains("walreceiver"));
             let pid = pid
                 .map(|process| process.pid)
@@ -50,101 +50,112 @@ pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, 
             if !processes::await_stopped(pid) {
                 return Err("the WAL receiver exited before it stopped".into());
             }
-            let hurt = fail_over(fault, arena, primary).await;
+            let injected = fail_over(fault, testbed, primary).await;
             processes::thaw(pid);
-            let hurt = hurt?;
-            let witness = format!("WAL receiver {pid} was in state T; {}", hurt.witness);
-            Ok(Hurt { witness, ..hurt })
+            let injected = injected?;
+            let witness = format!("WAL receiver {pid} was in state T; {}", injected.witness);
+            Ok(InjectedFault { witness, ..injected })
         }
         _ => {
-            let before = archive(arena).delayed();
-            let hurt = if fault == Fault::HungArchive {
-                archive(arena).set(Condition::Hung)?;
-                fail_over(fault, arena, primary).await
+            let before = archive(testbed).delayed();
+            let injected = if fault == Fault::HungArchive {
+                archive(testbed).set(Condition::Hung)?;
+                fail_over(fault, testbed, primary).await
             } else {
-                archive(arena).set(Condition::Slow)?;
-                slow_archive(arena, primary, standby, pick / 2).await
+                archive(testbed).set(Condition::Slow)?;
+                slow_archive(testbed, primary, standby, pick / 2).await
             };
-            archive(arena).set(Condition::Normal)?;
-            let (hurt, delayed) = (hurt?, archive(arena).delayed() - before);
-            let witness = format!("{delayed} pgBackRest commands were delayed; {}", hurt.witness);
-            Ok(Hurt { witness, ..hurt })
+            archive(testbed).set(Condition::Normal)?;
+            let (injected, delayed) = (injected?, archive(testbed).delayed() - before);
+            let witness = format!("{delayed} pgBackRest commands were delayed; {}", injected.witness);
+            Ok(InjectedFault { witness, ..injected })
         }
     }
 }
 
-fn archive(arena: &Arena) -> &Archive {
-    let production = arena.production.as_ref();
+fn archive(testbed: &Testbed) -> &Archive {
+    let production = testbed.production.as_ref();
     &production.expect("the fault requires an archive").archive
 }
 
 /// Waits for a primary that, in a synchronous mode, does not acknowledge commits alone, and for standbys that have caught up.
-async fn await_redundancy(arena: &Arena) -> Result<usize, Error> {
-    let is_synchronous = arena.cluster.options.synchronous_mode.is_some();
+async fn await_redundancy(testbed: &Testbed) -> Result<usize, Error> {
+    let is_synchronous = testbed.cluster.options.synchronous_mode.is_some();
     let query = format!(
         "SELECT count(*) = {} AND (bool_or(sync_state IN ('sync', 'quorum')) OR NOT {is_synchronous}) FROM pg_stat_replication \
          WHERE application_name ~ '^node[0-9]+$' AND state = 'streaming' AND pg_current_wal_lsn() - replay_lsn < 1000000",
         NODES - 1
     );
     poll("two standbys that have caught up", FAILOVER, async || {
-        let Some(primary) = arena.cluster.primary().await else {
+        let Some(primary) = testbed.cluster.primary().await else {
             return Ok(None);
         };
-        let answer = arena.cluster.nodes[primary].postgres.sql(&query).await;
+        let answer = testbed.cluster.nodes[primary].postgres.sql(&query).await;
         Ok((answer.as_deref() == Ok("t")).then_some(primary))
     })
     .await
 }
 
 /// Kills the primary's node and waits for another primary. It is a violation if none comes.
-async fn fail_over(fault: Fault, arena: &mut Arena, primary: usize) -> Result<Hurt, Error> {
-    let hurt = kill_nodes(fault, arena, &[primary])?;
+async fn fail_over(fault: Fault, testbed: &mut Testbed, primary: usize) -> Result<InjectedFault, Error> {
+    let injected = kill_nodes(fault, testbed, &[primary])?;
     let elected = poll("a new primary", FAILOVER, async || {
-        Ok(arena.cluster.primary().await)
+        Ok(testbed.cluster.primary().await)
     })
     .await;
     let witness = match elected {
         Ok(node) => {
-            let took = crate::chaos::arena::seconds(matriarch::clock::boot_ns() - hurt.since);
+            let took = crate::chaos::testbed::seconds(matriarch::clock::boot_ns() - injected.since);
             format!(
                 "the primary was killed, and {} took over after {took:.1} s",
-                arena.cluster.nodes[node].name
+                testbed.cluster.nodes[node].name
             )
         }
         Err(error) => {
-            arena.violations.push(format!("{}: {error}", fault.name()));
+            testbed.violations.push(format!("{}: {error}", fault.name()));
             "the primary was killed, and no node took over".to_owned()
         }
     };
-    Ok(Hurt { witness, ..hurt })
+    Ok(InjectedFault { witness, ..injected })
 }
 
 /// Leaves five segments unarchived, and then changes the primary: by a switchover, by a crash, or by the loss of its data directory.
-async fn slow_archive(arena: &mut Arena, primary: usize, standby: usize, pick: u64) -> Result<Hurt, Error> {
+async fn slow_archive(
+    testbed: &mut Testbed,
+    primary: usize,
+    standby: usize,
+    pick: u64,
+) -> Result<InjectedFault, Error> {
     for _ in 0..5 {
         let switch = "SELECT pg_logical_emit_message(true, 'chaos', ''); SELECT pg_switch_wal()";
-        arena.cluster.nodes[primary].postgres.sql(switch).await?;
+        testbed.cluster.nodes[primary].postgres.sql(switch).await?;
     }
     if pick.is_multiple_of(3) {
-        let answer = ask_for(arena, primary, standby).await?;
-        return Ok(Hurt::new(Fault::SlowArchive, vec![primary], answer, Vec::new()));
+        let answer = ask_for(testbed, primary, standby).await?;
+        return Ok(InjectedFault::new(
+            Fault::SlowArchive,
+            vec![primary],
+            answer,
+            Vec::new(),
+        ));
     }
-    let mut hurt = fail_over(Fault::SlowArchive, arena, primary).await?;
-    if pick % 3 == 1 && arena.cluster.primary().await.is_some() {
-        fs::remove_dir_all(arena.cluster.nodes[primary].data_dir()).map_err(Error::Io)?;
-        hurt.witness
+    let mut injected = fail_over(Fault::SlowArchive, testbed, primary).await?;
+    if pick % 3 == 1 && testbed.cluster.primary().await.is_some() {
+        fs::remove_dir_all(testbed.cluster.nodes[primary].data_dir()).map_err(Error::Io)?;
+        injected
+            .witness
             .push_str("; the old primary's data directory was removed");
     }
-    Ok(hurt)
+    Ok(injected)
 }
 
 /// Overwrites four bytes of WAL that a standby has flushed and not replayed, and switches over to it.
-async fn damaged_wal(arena: &Arena, primary: usize, standby: usize) -> Result<Hurt, Error> {
-    let postgres = &arena.cluster.nodes[standby].postgres;
+async fn damaged_wal(testbed: &Testbed, primary: usize, standby: usize) -> Result<InjectedFault, Error> {
+    let postgres = &testbed.cluster.nodes[standby].postgres;
     postgres.sql("SELECT pg_wal_replay_pause()").await?;
-    let damaged = damage_record(arena, primary, standby).await;
+    let damaged = damage_record(testbed, primary, standby).await;
     let answer = match &damaged {
-        Ok(_) => ask_for(arena, primary, standby)
+        Ok(_) => ask_for(testbed, primary, standby)
             .await
             .unwrap_or_else(|refusal| refusal.to_string()),
         Err(_) => String::new(),
@@ -152,11 +163,16 @@ async fn damaged_wal(arena: &Arena, primary: usize, standby: usize) -> Result<Hu
     // This fails if the server has been promoted or is restarting, and either ends the pause too.
     let _ = postgres.sql("SELECT pg_wal_replay_resume()").await;
     let witness = format!("{}; switchover: {answer}", damaged?);
-    Ok(Hurt::new(Fault::DamagedWal, vec![standby], witness, Vec::new()))
+    Ok(InjectedFault::new(
+        Fault::DamagedWal,
+        vec![standby],
+        witness,
+        Vec::new(),
+    ))
 }
 
-async fn damage_record(arena: &Arena, primary: usize, standby: usize) -> Result<String, Error> {
-    let (source, target) = (&arena.cluster.nodes[primary], &arena.cluster.nodes[standby]);
+async fn damage_record(testbed: &Testbed, primary: usize, standby: usize) -> Result<String, Error> {
+    let (source, target) = (&testbed.cluster.nodes[primary], &testbed.cluster.nodes[standby]);
     // The record is longer than what the paused server has read ahead.
     let emit = "SELECT pg_logical_emit_message(true, 'chaos', repeat('x', 65536))";
     let end: Lsn = source
@@ -199,10 +215,15 @@ async fn damage_record(arena: &Arena, primary: usize, standby: usize) -> Result<
 }
 
 /// Takes a snapshot of a node, lets commits and Raft entries pass, kills `victims`, and reverts the node to the snapshot.
-async fn old_disk(fault: Fault, arena: &mut Arena, node: usize, victims: &[usize]) -> Result<Hurt, Error> {
-    let dir = arena.cluster.nodes[node].dir.clone();
+async fn old_disk(
+    fault: Fault,
+    testbed: &mut Testbed,
+    node: usize,
+    victims: &[usize],
+) -> Result<InjectedFault, Error> {
+    let dir = testbed.cluster.nodes[node].dir.clone();
     let snapshot = dir.with_extension("snapshot");
-    let freezer = arena.freezer(node)?;
+    let freezer = testbed.freezer(node)?;
     // The first pass runs beside the node, so that the freeze for the second one is too short for a failover.
     let started_s = i64::try_from(matriarch::clock::wall_ms() / 1_000).unwrap();
     mirror_node(&dir, &snapshot, i64::MIN)?;
@@ -213,31 +234,31 @@ async fn old_disk(fault: Fault, arena: &mut Arena, node: usize, victims: &[usize
     for loop_wait in [11, 12, 10] {
         let change = format!(r#"{{"loop_wait": {loop_wait}}}"#);
         // Only the Raft entry matters, and the others suffice if one is refused.
-        let _ = arena.cluster.nodes[node]
+        let _ = testbed.cluster.nodes[node]
             .rest
             .send("PATCH", "/config", &change)
             .await;
         tokio::time::sleep(Duration::from_millis(700)).await;
     }
-    await_redundancy(arena).await?;
-    let role = if arena.cluster.nodes[node].rest.is_primary().await {
+    await_redundancy(testbed).await?;
+    let role = if testbed.cluster.nodes[node].rest.is_primary().await {
         "primary"
     } else {
         "standby"
     };
-    let hurt = kill_nodes(fault, arena, victims)?;
+    let injected = kill_nodes(fault, testbed, victims)?;
     mirror_node(&snapshot, &dir, i64::MIN)?;
     fs::remove_dir_all(&snapshot).map_err(Error::Io)?;
     // A power failure later in the run must not undo a part of this.
-    if let Ok(disk) = arena.disk(node) {
+    if let Ok(disk) = testbed.disk(node) {
         disk.sync()?;
     }
-    let name = &arena.cluster.nodes[node].name;
+    let name = &testbed.cluster.nodes[node].name;
     let witness = format!(
         "the data and Raft directories of {name} ({role}) were reverted; {}",
-        hurt.witness
+        injected.witness
     );
-    Ok(Hurt { witness, ..hurt })
+    Ok(InjectedFault { witness, ..injected })
 }
 
 fn mirror_node(from: &Path, to: &Path, changed_since_s: i64) -> Result<(), Error> {
@@ -279,8 +300,8 @@ fn mirror(from: &Path, to: &Path, changed_since_s: i64) -> std::io::Result<()> {
 }
 
 /// Kills every process of the second site's standby leader.
-pub async fn kill_standby_leader(arena: &mut Arena) -> Result<Hurt, Error> {
-    let site = arena.standby_site().ok_or("there is no second site")?;
+pub async fn kill_standby_leader(testbed: &mut Testbed) -> Result<InjectedFault, Error> {
+    let site = testbed.standby_site().ok_or("there is no second site")?;
     let leader = site.leader().await.ok_or("no standby leader was found")?;
     if site.held.contains(&true) {
         return Err("a node of the second site is down already".into());
@@ -293,10 +314,10 @@ pub async fn kill_standby_leader(arena: &mut Arena) -> Result<Hurt, Error> {
         "{killed} processes of {} at the second site were killed",
         node.name
     );
-    Ok(Hurt::new(
+    Ok(InjectedFault::new(
         Fault::KillStandbyLeader,
         Vec::new(),
         witness,
-        vec![Remedy::StartStandbySite],
+        vec![UndoStep::StartStandbySite],
     ))
 }

@@ -1,4 +1,4 @@
-//! The ways to one plain PostgreSQL: directly, and through each program that may stand in between.
+//! The targets of the benchmark: one plain PostgreSQL server, reached directly and through each proxy.
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::chaos::Error;
@@ -24,8 +24,8 @@ const POOL: u32 = 220;
 const DEADLINE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(20);
 
-/// One way.
-pub(super) struct Way {
+/// One target.
+pub(super) struct Target {
     pub(super) name: &'static str,
     pub(super) at: Ipv4Addr,
     pub(super) port: u16,
@@ -38,7 +38,7 @@ pub(super) struct Way {
     _program: Option<Running>,
 }
 
-impl Way {
+impl Target {
     fn new(name: &'static str, at: Ipv4Addr, port: u16) -> Self {
         Self {
             name,
@@ -73,7 +73,7 @@ impl Way {
 /// A server with everything in front of it.
 pub(super) struct Site {
     /// The first is the direct one. Before the rest: fields are dropped in this order.
-    pub(super) ways: Vec<Way>,
+    pub(super) targets: Vec<Target>,
     _server: Server,
     _dir: tempfile::TempDir,
     _addresses: Addresses,
@@ -117,8 +117,8 @@ impl Site {
             "pgbench",
             &[&to[..], &["-i", "-q", "-s", SCALE, DATABASE]].concat(),
         );
-        let mut ways = vec![Way::new("direct", at, POSTGRES_PORT)];
-        ways.extend(in_between(
+        let mut targets = vec![Target::new("direct", at, POSTGRES_PORT)];
+        targets.extend(in_between(
             dir.path(),
             at,
             (at, POSTGRES_PORT),
@@ -126,7 +126,7 @@ impl Site {
             true,
         )?);
         Ok(Self {
-            ways,
+            targets,
             _server: server,
             _dir: dir,
             _addresses: addresses,
@@ -136,7 +136,7 @@ impl Site {
 
 /// A temporary directory that servers of another user may enter.
 pub(super) fn directory() -> Result<tempfile::TempDir, Error> {
-    let dir = tempfile::Builder::new().prefix("ways-").tempdir();
+    let dir = tempfile::Builder::new().prefix("targets-").tempdir();
     let dir = dir.map_err(|error| error.to_string())?;
     let open = std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755));
     open.map_err(|error| error.to_string())?;
@@ -154,14 +154,14 @@ pub(super) fn in_between(
     server: (Ipv4Addr, u16),
     certificate: Option<Certificate>,
     is_movable: bool,
-) -> Result<Vec<Way>, Error> {
+) -> Result<Vec<Target>, Error> {
     let file = |name: &str, text: &str| {
         let path = dir.join(name);
         std::fs::write(&path, text).map_err(|error| format!("{}: {error}", path.display()))?;
         Ok::<_, Error>(path)
     };
     let users = file("users.txt", "\"postgres\" \"secret\"\n")?;
-    let mut ways = Vec::new();
+    let mut targets = Vec::new();
     let passes = certificate
         .is_some()
         .then_some(("Matriarch, passthrough", 5_010, None));
@@ -176,7 +176,7 @@ pub(super) fn in_between(
             certificate,
             ..Orders::new(at, port, server)
         };
-        ways.push(Way::new(name, at, port).through_proxy(LoneProxy::start(&place, &orders)));
+        targets.push(Target::new(name, at, port).through_proxy(LoneProxy::start(&place, &orders)));
     }
     let clients = crowd::room(usize::MAX) + 100;
     let haproxy = program("haproxy").ok_or("HAProxy is needed")?;
@@ -187,7 +187,7 @@ pub(super) fn in_between(
     );
     let text = file("haproxy.cfg", &text)?;
     let arguments = [OsStr::new("-db"), OsStr::new("-f"), text.as_os_str()];
-    ways.push(Way::new("HAProxy", at, 5_020).through(&haproxy, &arguments)?);
+    targets.push(Target::new("HAProxy", at, 5_020).through(&haproxy, &arguments)?);
     let pgbouncer = program("pgbouncer").ok_or("pgBouncer is needed")?;
     let encrypts = certificate.map_or_else(String::new, |(file, key)| {
         let (file, key) = (file.display(), key.display());
@@ -214,11 +214,11 @@ pub(super) fn in_between(
         }
         let file = file(&format!("pgbouncer-{mode}.ini"), &text)?;
         arguments.push(file.as_os_str());
-        let mut way = Way::new(name, at, port).through(&pgbouncer, &arguments)?;
-        way.forgets_statements = mode == "transaction";
-        ways.push(way);
+        let mut target = Target::new(name, at, port).through(&pgbouncer, &arguments)?;
+        target.forgets_statements = mode == "transaction";
+        targets.push(target);
     }
-    Ok(ways)
+    Ok(targets)
 }
 
 fn await_port(at: Ipv4Addr, port: u16, name: &str) -> Result<(), Error> {

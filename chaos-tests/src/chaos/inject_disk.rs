@@ -1,9 +1,9 @@
 //! Faults of disks: full, without power, and a Raft store that is lost or damaged.
 
 use crate::chaos::Error;
-use crate::chaos::arena::{Arena, NODES};
-use crate::chaos::fault::{self, Fault, Hurt, Remedy};
-use crate::chaos::hurt_process::kill_nodes;
+use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
+use crate::chaos::inject_process::kill_nodes;
+use crate::chaos::testbed::{NODES, Testbed};
 use crate::processes;
 use matriarch::clock::boot_ns;
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
@@ -14,57 +14,67 @@ use std::time::Duration;
 const REFUSAL_NS: u64 = 3_000_000_000;
 
 /// Makes one of them happen.
-pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, Error> {
+pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     match fault {
         Fault::DiskFull => {
-            let node = fault::primary(arena).await?;
-            let disk = arena.disk(node)?;
+            let node = fault::primary(testbed).await?;
+            let disk = testbed.disk(node)?;
             if disk.is_filled() {
                 return Err("it is full already".into());
             }
             disk.fill()?;
-            let witness = format!("{}: a write failed", arena.cluster.nodes[node].name);
-            Ok(Hurt::new(fault, vec![node], witness, vec![Remedy::Empty(node)]))
+            let witness = format!("{}: a write failed", testbed.cluster.nodes[node].name);
+            Ok(InjectedFault::new(
+                fault,
+                vec![node],
+                witness,
+                vec![UndoStep::Empty(node)],
+            ))
         }
         Fault::DiskDead => {
-            let node = fault::primary(arena).await?;
-            arena.disk(node)?.cut_power()?;
+            let node = fault::primary(testbed).await?;
+            testbed.disk(node)?.cut_power()?;
             // What runs there is left alone; what ends there cannot be started before the disk is back.
-            arena.held[node] = true;
-            let witness = format!("{}: a file could not be made", arena.cluster.nodes[node].name);
-            Ok(Hurt::new(fault, vec![node], witness, vec![Remedy::Repair(node)]))
+            testbed.held[node] = true;
+            let witness = format!("{}: a file could not be made", testbed.cluster.nodes[node].name);
+            Ok(InjectedFault::new(
+                fault,
+                vec![node],
+                witness,
+                vec![UndoStep::Repair(node)],
+            ))
         }
         Fault::PowerOne => {
-            let node = fault::any(arena, pick)?;
-            cut_power(fault, arena, &[node])
+            let node = fault::any(testbed, pick)?;
+            cut_power(fault, testbed, &[node])
         }
         Fault::PowerTwo => {
-            let spared = fault::any(arena, pick)?;
-            let others = arena.cluster.others(spared);
-            let hurt = cut_power(fault, arena, &others)?;
-            Ok(Hurt {
+            let spared = fault::any(testbed, pick)?;
+            let others = testbed.cluster.others(spared);
+            let injected = cut_power(fault, testbed, &others)?;
+            Ok(InjectedFault {
                 silent: vec![spared],
-                ..hurt
+                ..injected
             })
         }
-        Fault::PowerAll => cut_power(fault, arena, &(0..NODES).collect::<Vec<_>>()),
+        Fault::PowerAll => cut_power(fault, testbed, &(0..NODES).collect::<Vec<_>>()),
         Fault::RaftLost => {
-            let node = one_store_only(arena, pick).await?;
-            let hurt = kill_nodes(fault, arena, &[node])?;
-            arena.cluster.nodes[node].wipe_raft();
-            Ok(Hurt {
+            let node = one_store_only(testbed, pick).await?;
+            let injected = kill_nodes(fault, testbed, &[node])?;
+            testbed.cluster.nodes[node].wipe_raft();
+            Ok(InjectedFault {
                 witness: "its Raft directory existed and is gone".into(),
-                ..hurt
+                ..injected
             })
         }
         _ => {
-            let node = one_store_only(arena, pick).await?;
-            let hurt = kill_nodes(fault, arena, &[node])?;
-            let witness = damage(fault, &arena.cluster.nodes[node].dir.join("raft"), pick)?;
-            Ok(Hurt {
+            let node = one_store_only(testbed, pick).await?;
+            let injected = kill_nodes(fault, testbed, &[node])?;
+            let witness = damage(fault, &testbed.cluster.nodes[node].dir.join("raft"), pick)?;
+            Ok(InjectedFault {
                 witness,
-                remedies: vec![Remedy::StartDamaged(node)],
-                ..hurt
+                undo_steps: vec![UndoStep::StartDamaged(node)],
+                ..injected
             })
         }
     }
@@ -72,25 +82,25 @@ pub async fn inject(fault: Fault, arena: &mut Arena, pick: u64) -> Result<Hurt, 
 
 /// A node whose store may be taken: only while all others have theirs. Two of three stores are the group's memory, and
 /// who loses both must be asked, not healed.
-async fn one_store_only(arena: &Arena, pick: u64) -> Result<usize, Error> {
-    let node = fault::any(arena, pick)?;
-    if arena.cluster.is_whole().await {
+async fn one_store_only(testbed: &Testbed, pick: u64) -> Result<usize, Error> {
+    let node = fault::any(testbed, pick)?;
+    if testbed.cluster.is_whole().await {
         Ok(node)
     } else {
         Err("not every node is there, and a second store must not be lost".into())
     }
 }
 
-fn cut_power(fault: Fault, arena: &mut Arena, nodes: &[usize]) -> Result<Hurt, Error> {
+fn cut_power(fault: Fault, testbed: &mut Testbed, nodes: &[usize]) -> Result<InjectedFault, Error> {
     let mut disks = Vec::new();
     for node in nodes {
-        fault::free(arena, *node)?;
-        disks.push(arena.disk(*node)?);
+        fault::free(testbed, *node)?;
+        disks.push(testbed.disk(*node)?);
     }
     // A machine without power does not see its disk fail: everything stands still before the disk does.
     let freezers: Vec<_> = nodes
         .iter()
-        .filter_map(|node| arena.freezer(*node).ok())
+        .filter_map(|node| testbed.freezer(*node).ok())
         .collect();
     for freezer in &freezers {
         freezer.set(true)?;
@@ -98,27 +108,27 @@ fn cut_power(fault: Fault, arena: &mut Arena, nodes: &[usize]) -> Result<Hurt, E
     for disk in &disks {
         disk.cut_power()?;
     }
-    let hurt = kill_nodes(fault, arena, nodes);
+    let injected = kill_nodes(fault, testbed, nodes);
     for freezer in &freezers {
         freezer.set(false)?;
     }
     for disk in &disks {
         disk.restore_power()?;
     }
-    let hurt = hurt?;
-    let witness = format!("a write failed on each disk; {}", hurt.witness);
-    Ok(Hurt { witness, ..hurt })
+    let injected = injected?;
+    let witness = format!("a write failed on each disk; {}", injected.witness);
+    Ok(InjectedFault { witness, ..injected })
 }
 
 /// Brings a dead disk back as it was, and the node with it.
-pub fn repair(arena: &mut Arena, node: usize) -> Result<(), Error> {
-    processes::kill_all_of(&arena.cluster.nodes[node].dir);
-    if arena.cluster.nodes[node].has_daemon() {
-        arena.cluster.nodes[node].reap();
+pub fn repair(testbed: &mut Testbed, node: usize) -> Result<(), Error> {
+    processes::kill_all_of(&testbed.cluster.nodes[node].dir);
+    if testbed.cluster.nodes[node].has_daemon() {
+        testbed.cluster.nodes[node].reap();
     }
-    arena.disk(node)?.restore_power()?;
-    arena.held[node] = false;
-    arena.supervise();
+    testbed.disk(node)?.restore_power()?;
+    testbed.held[node] = false;
+    testbed.supervise();
     Ok(())
 }
 
@@ -176,21 +186,21 @@ fn collect(dir: &Path, files: &mut Vec<(u64, PathBuf)>) {
 }
 
 /// Starts a node whose store is damaged. If it refuses, the store is removed as an operator would do it.
-pub async fn start_damaged(arena: &mut Arena, node: usize) -> String {
-    arena.cluster.nodes[node].start();
+pub async fn start_damaged(testbed: &mut Testbed, node: usize) -> String {
+    testbed.cluster.nodes[node].start();
     let end = boot_ns() + REFUSAL_NS;
-    let name = arena.cluster.nodes[node].name.clone();
+    let name = testbed.cluster.nodes[node].name.clone();
     while boot_ns() < end {
-        if let Some(status) = arena.cluster.nodes[node].exit() {
-            let last = arena.cluster.nodes[node].log_tail(1);
-            processes::kill_all_of(&arena.cluster.nodes[node].dir);
-            arena.cluster.nodes[node].wipe_raft();
-            arena.held[node] = false;
-            arena.supervise();
+        if let Some(status) = testbed.cluster.nodes[node].exit() {
+            let last = testbed.cluster.nodes[node].log_tail(1);
+            processes::kill_all_of(&testbed.cluster.nodes[node].dir);
+            testbed.cluster.nodes[node].wipe_raft();
+            testbed.held[node] = false;
+            testbed.supervise();
             return format!("{name} refused its damaged store ({status}: {last}); the store was removed");
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    arena.held[node] = false;
+    testbed.held[node] = false;
     format!("{name} accepted its damaged store")
 }

@@ -5,7 +5,7 @@ use crate::chaos::cable::Cable;
 use crate::chaos::disk::{self, Disk};
 use crate::chaos::failing_syncs::FailingSyncs;
 use crate::chaos::freezer::Freezer;
-use crate::chaos::hurt_members::{self, Outcast};
+use crate::chaos::inject_membership::{self, RemovedMember};
 use crate::chaos::netns::Netns;
 use crate::chaos::network::{self, CLIENTS, NETWORK, Network};
 use crate::chaos::production::archive::Archive;
@@ -24,7 +24,7 @@ use std::process::{Child, Command};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-/// Nodes of an arena.
+/// Nodes of a testbed.
 pub const NODES: usize = 3;
 
 /// A cluster grows from empty directories within this time.
@@ -49,7 +49,7 @@ pub enum Tool {
     StandbySite,
 }
 
-/// What kind of cluster an arena holds.
+/// What kind of cluster a testbed holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
     /// Three nodes without TLS, and nothing around them.
@@ -61,8 +61,8 @@ pub enum Profile {
     },
 }
 
-/// The arena. Dropping it ends and removes everything.
-pub struct Arena {
+/// The testbed. Dropping it ends and removes everything.
+pub struct Testbed {
     /// What surrounds the cluster in the production profile. It uses the cluster's directory, so it is dropped first.
     pub production: Option<Production>,
     /// The cluster.
@@ -78,7 +78,7 @@ pub struct Arena {
     /// Broken promises that were observed during a fault.
     pub violations: Vec<String>,
     /// Members that were taken out and are to come back.
-    pub outcasts: Vec<Outcast>,
+    pub removed_members: Vec<RemovedMember>,
     /// Numbers the cuts.
     pub cuts: u32,
     /// The nodes' cables, while they are slow.
@@ -167,7 +167,7 @@ impl Home for Place {
 
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
-impl Arena {
+impl Testbed {
     /// Builds it and moves the calling thread among the clients: a runtime made by this thread afterwards lives there.
     /// The error says what this machine lacks; then everything is as before, but for the thread.
     ///
@@ -267,7 +267,7 @@ impl Arena {
             Production::install(&mut cluster, standby_site, &network, pgbackrest)
                 .unwrap_or_else(|error| panic!("could not install the production profile: {error}"))
         });
-        let arena = Self {
+        let testbed = Self {
             production,
             violations: Vec::new(),
             cluster,
@@ -275,17 +275,17 @@ impl Arena {
             missing: missing.into_inner(),
             held: [false; NODES],
             gave_up: Vec::new(),
-            outcasts: Vec::new(),
+            removed_members: Vec::new(),
             cuts: 0,
             cables: Vec::new(),
             syncs,
             disks,
             freezers,
         };
-        for disk in (0..NODES).filter_map(|i| arena.disk(i).ok()) {
+        for disk in (0..NODES).filter_map(|i| testbed.disk(i).ok()) {
             disk.sync()?;
         }
-        Ok(arena)
+        Ok(testbed)
     }
 
     /// Starts every node and waits until all are there; the error is what a daemon said that gave up, or a portrait.
@@ -368,8 +368,8 @@ impl Arena {
         let begun = boot_ns();
         loop {
             self.supervise();
-            hurt_members::let_in(self).await;
-            if self.outcasts.is_empty() && self.cluster.is_whole().await {
+            inject_membership::let_in(self).await;
+            if self.removed_members.is_empty() && self.cluster.is_whole().await {
                 return Ok(seconds(boot_ns() - begun));
             }
             if boot_ns() - begun > deadline_s * 1_000_000_000 {
@@ -393,29 +393,34 @@ pub fn seconds(ns: u64) -> f64 {
     ns as f64 / 1e9
 }
 
-/// Runs a test in an arena, on a thread of its own: entering moves the thread into other namespaces. What this machine
+/// Runs a test in a testbed, on a thread of its own: entering moves the thread into other namespaces. What this machine
 /// lacks for it is said, and the test is skipped.
-pub fn in_arena(options: Options, name: &str, tool: Option<Tool>, work: impl AsyncFnOnce(&mut Arena) + Send) {
-    in_arena_with(Profile::Bare, options, name, tool, work);
+pub fn in_testbed(
+    options: Options,
+    name: &str,
+    tool: Option<Tool>,
+    work: impl AsyncFnOnce(&mut Testbed) + Send,
+) {
+    in_testbed_with(Profile::Bare, options, name, tool, work);
 }
 
 /// The same with any profile.
-pub fn in_arena_with(
+pub fn in_testbed_with(
     profile: Profile,
     options: Options,
     name: &str,
     tool: Option<Tool>,
-    work: impl AsyncFnOnce(&mut Arena) + Send,
+    work: impl AsyncFnOnce(&mut Testbed) + Send,
 ) {
     let body = || {
-        let mut arena = match Arena::enter(profile, options, &[]) {
-            Ok(arena) => arena,
+        let mut testbed = match Testbed::enter(profile, options, &[]) {
+            Ok(testbed) => testbed,
             Err(why) => {
                 crate::skipped!("{name}: {why}");
                 return;
             }
         };
-        if let Some(why) = tool.and_then(|tool| arena.missing.get(&tool)) {
+        if let Some(why) = tool.and_then(|tool| testbed.missing.get(&tool)) {
             crate::skipped!("{name}: {why}");
             return;
         }
@@ -424,7 +429,7 @@ pub fn in_arena_with(
             .enable_all()
             .build()
             .expect("a runtime");
-        runtime.block_on(work(&mut arena));
+        runtime.block_on(work(&mut testbed));
     };
     // One at a time: each has three nodes and twenty clients.
     static TURN: Mutex<()> = Mutex::new(());
