@@ -39,9 +39,9 @@ const ENDS: [&str; 2] = ["57P01", "40003"];
 const UNPARSED: &str = "26000";
 
 /// A generator of numbers (splitmix64): the same stream for the same seed, everywhere.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn roll(&mut self, sides: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -82,7 +82,7 @@ const SETTINGS: [&str; 9] = [
     "bytea_output",
 ];
 
-fn value(dice: &mut Dice, name: &str) -> String {
+fn value(rng: &mut Rng, name: &str) -> String {
     let values: &[&str] = match name {
         "work_mem" => &["'1MB'", "'7MB'", "DEFAULT", "'nonsense'"],
         "statement_timeout" => &["'1h'", "7200000", "DEFAULT"],
@@ -93,23 +93,23 @@ fn value(dice: &mut Dice, name: &str) -> String {
         "bytea_output" => &["'escape'", "'hex'"],
         _ => &["'a'", "'it''s \"so\"'", "''"],
     };
-    dice.one(values).to_owned()
+    rng.one(values).to_owned()
 }
 
 /// One statement, without a semicolon.
-fn statement(dice: &mut Dice) -> String {
-    let setting = dice.one(&SETTINGS);
-    let number = dice.roll(9);
-    match dice.roll(34) {
-        0..=3 => format!("SET {setting} = {}", value(dice, setting)),
-        4 => format!("SET LOCAL {setting} = {}", value(dice, setting)),
+fn statement(rng: &mut Rng) -> String {
+    let setting = rng.one(&SETTINGS);
+    let number = rng.roll(9);
+    match rng.roll(34) {
+        0..=3 => format!("SET {setting} = {}", value(rng, setting)),
+        4 => format!("SET LOCAL {setting} = {}", value(rng, setting)),
         5 => format!("RESET {setting}"),
         6 => {
             // An hour at least: no statement takes as long.
             let value = number + 3_600_000;
             format!(
                 "SELECT set_config('{setting}', '{value}', {})",
-                dice.one(&["true", "false"])
+                rng.one(&["true", "false"])
             )
         }
         7..=11 => format!("SHOW {setting}"),
@@ -126,40 +126,40 @@ fn statement(dice: &mut Dice) -> String {
         21 => "SELECT pg_advisory_unlock_all()".to_owned(),
         22 => format!("PREPARE p{number} AS SELECT {number}"),
         23 => format!("EXECUTE p{number}"),
-        24 => dice
+        24 => rng
             .one(&["DEALLOCATE ALL", "DISCARD ALL", "RESET ALL", "DISCARD TEMP"])
             .to_owned(),
         25 if number < 5 => format!("SELECT leave('{number}')"),
         25 => "TABLE tenant".to_owned(),
-        26 => dice
+        26 => rng
             .one(&[
                 "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE",
                 "SET SESSION CHARACTERISTICS AS TRANSACTION READ WRITE",
                 "SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY, DEFERRABLE",
             ])
             .to_owned(),
-        27 => dice
+        27 => rng
             .one(&["SET ROLE other", "RESET ROLE", "SELECT current_user"])
             .to_owned(),
-        28 => dice.one(&["LISTEN x", "UNLISTEN *", "NOTIFY x, 'y'"]).to_owned(),
-        29 => dice
+        28 => rng.one(&["LISTEN x", "UNLISTEN *", "NOTIFY x, 'y'"]).to_owned(),
+        29 => rng
             .one(&["SELECT nextval('counter')", "SELECT setval('counter', 5)"])
             .to_owned(),
         30 => format!("DO $$ BEGIN PERFORM set_config('app.tenant', '{number}', false); END $$"),
         31 => "SET standard_conforming_strings = on".to_owned(),
         32 => format!("SELECT E'\\\\{number}'::bytea, 0.1::float8 + {number}"),
-        _ => format!("ALTER TABLE rows ALTER n TYPE {}", dice.one(&["int", "bigint"])),
+        _ => format!("ALTER TABLE rows ALTER n TYPE {}", rng.one(&["int", "bigint"])),
     }
 }
 
 /// A text of one statement or several, or one that copies rows.
-fn text(dice: &mut Dice) -> String {
-    match dice.roll(16) {
-        0 => format!("BEGIN; {}; COMMIT", statement(dice)),
-        1 => format!("BEGIN; {}; COMMIT; {}", statement(dice), statement(dice)),
-        2 => format!("{}; {}", statement(dice), statement(dice)),
-        3 => format!("BEGIN; {}; ROLLBACK", statement(dice)),
-        4 => dice
+fn text(rng: &mut Rng) -> String {
+    match rng.roll(16) {
+        0 => format!("BEGIN; {}; COMMIT", statement(rng)),
+        1 => format!("BEGIN; {}; COMMIT; {}", statement(rng), statement(rng)),
+        2 => format!("{}; {}", statement(rng), statement(rng)),
+        3 => format!("BEGIN; {}; ROLLBACK", statement(rng)),
+        4 => rng
             .one(&[
                 "COPY rows FROM STDIN",
                 "COPY rows TO STDOUT",
@@ -168,14 +168,14 @@ fn text(dice: &mut Dice) -> String {
                 "ROLLBACK",
             ])
             .to_owned(),
-        5 => format!("{} -- {}", statement(dice), statement(dice)),
-        _ => statement(dice),
+        5 => format!("{} -- {}", statement(rng), statement(rng)),
+        _ => statement(rng),
     }
 }
 
 /// A pipeline of the extended protocol.
-fn pipeline(dice: &mut Dice) -> Vec<(u8, Vec<u8>)> {
-    let name = dice.one(&["", "", "a", "b", "c"]);
+fn pipeline(rng: &mut Rng) -> Vec<(u8, Vec<u8>)> {
+    let name = rng.one(&["", "", "a", "b", "c"]);
     let texts = [
         "INSERT INTO rows VALUES ($1, '2026-12-21 12:00')",
         "SELECT n, at FROM rows WHERE n <> $1",
@@ -184,14 +184,14 @@ fn pipeline(dice: &mut Dice) -> Vec<(u8, Vec<u8>)> {
         "SET work_mem = '3MB'",
     ];
     let mut all = Vec::new();
-    let parse = [name, "\0", dice.one(&texts), "\0\0\0"].concat().into_bytes();
-    if dice.roll(3) > 0 {
+    let parse = [name, "\0", rng.one(&texts), "\0\0\0"].concat().into_bytes();
+    if rng.roll(3) > 0 {
         all.push((b'P', parse));
     }
-    if dice.roll(3) == 0 {
+    if rng.roll(3) == 0 {
         all.push((b'D', format!("S{name}\0").into_bytes()));
     }
-    if dice.roll(4) > 0 {
+    if rng.roll(4) > 0 {
         // One parameter in text, and rows in text.
         let mut bind = format!("\0{name}\0").into_bytes();
         bind.extend([0, 0, 0, 1, 0, 0, 0, 1, b'7', 0, 0]);
@@ -199,7 +199,7 @@ fn pipeline(dice: &mut Dice) -> Vec<(u8, Vec<u8>)> {
         all.push((b'D', b"P\0".to_vec()));
         all.push((b'E', vec![0; 5]));
     }
-    if dice.roll(8) == 0 {
+    if rng.roll(8) == 0 {
         all.push((b'C', format!("S{name}\0").into_bytes()));
     }
     all.push((b'S', Vec::new()));
@@ -207,14 +207,14 @@ fn pipeline(dice: &mut Dice) -> Vec<(u8, Vec<u8>)> {
 }
 
 fn stream(seed: u64) -> Vec<Step> {
-    let mut dice = Dice(seed);
+    let mut rng = Rng(seed);
     let mut steps = Vec::new();
     for _ in 0..STEPS {
-        steps.push(match dice.roll(20) {
-            0..=9 => Step::Ask(text(&mut dice)),
-            10..=13 => Step::Say(pipeline(&mut dice)),
+        steps.push(match rng.roll(20) {
+            0..=9 => Step::Ask(text(&mut rng)),
+            10..=13 => Step::Say(pipeline(&mut rng)),
             14 => Step::Meanwhile(
-                dice.one(&[
+                rng.one(&[
                     "ALTER TABLE rows ALTER at TYPE timestamptz",
                     "ALTER TABLE rows ALTER at TYPE timestamp",
                     "ALTER TABLE rows ADD IF NOT EXISTS more int",
@@ -222,9 +222,9 @@ fn stream(seed: u64) -> Vec<Step> {
                 ])
                 .to_owned(),
             ),
-            15 if dice.roll(4) == 0 => Step::Role(dice.one(&["work_mem = '5MB'", "search_path = other"]).to_owned()),
+            15 if rng.roll(4) == 0 => Step::Role(rng.one(&["work_mem = '5MB'", "search_path = other"]).to_owned()),
             _ => Step::Move {
-                planned: dice.roll(2) == 0,
+                planned: rng.roll(2) == 0,
             },
         });
     }

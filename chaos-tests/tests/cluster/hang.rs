@@ -1,6 +1,6 @@
 //! PostgreSQL hangs: connections are made and nothing is answered, for longer than `primary_hang_timeout`.
 
-use crate::half_done::catch_who;
+use crate::interrupted_copies::catch_who;
 use crate::{Crowd, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, Verdict, processes};
 use std::time::Duration;

@@ -6,9 +6,12 @@
     clippy::indexing_slicing
 )]
 
+mod fixture;
 mod margin;
-mod ward;
 
+use fixture::{
+    Fixture, comm, cpu_ms, eventually, in_some_attempt, kill, memory_kb, postgres_user, run, until,
+};
 use matriarch::clock;
 use matriarch::cluster::{Epoch, Moment};
 use matriarch::decide::lease::ENDLESS_MS;
@@ -23,7 +26,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio_postgres::Client;
-use ward::{Ward, comm, cpu_ms, eventually, in_some_attempt, kill, memory_kb, postgres_user, run, until};
 
 /// Whether this process could make itself the last to be chosen when memory runs out.
 fn may_protect() -> bool {
@@ -36,10 +38,10 @@ fn may_protect() -> bool {
 
 #[tokio::test]
 async fn postgresql_starts_as_its_user_and_stops_clean() {
-    let ward = Ward::new();
-    let guard = ward.attach().await;
+    let fixture = Fixture::new();
+    let guard = fixture.attach().await;
     assert!(guard.watch().latest().clean);
-    let (pid, client) = ward.start(&guard).await;
+    let (pid, client) = fixture.start(&guard).await;
     let state = guard.watch().latest();
     assert_eq!((state.postmaster, state.clean), (Some(pid), false));
 
@@ -74,7 +76,7 @@ async fn postgresql_starts_as_its_user_and_stops_clean() {
     );
 
     assert!(
-        matches!(guard.start(ward.spec()).await, Err(GuardError::Refused(_))),
+        matches!(guard.start(fixture.spec()).await, Err(GuardError::Refused(_))),
         "one at a time"
     );
     assert!(
@@ -93,7 +95,7 @@ async fn postgresql_starts_as_its_user_and_stops_clean() {
     let keeper = guard.pid().unwrap();
     guard.quit().await.unwrap();
     eventually("the guard has gone", || comm(keeper) != "matriarch-guard").await;
-    assert!(!ward.raft.path().join("guard.sock").exists());
+    assert!(!fixture.raft.path().join("guard.sock").exists());
 }
 
 #[tokio::test]
@@ -102,17 +104,17 @@ async fn a_protected_daemon_protects_its_postmaster_and_not_the_backends() {
         matriarch_chaos::skipped!("oom_score_adj cannot be lowered here");
         return;
     }
-    let ward = Ward::new();
-    let wrapper = ward.raft.path().join("protected");
-    let program = ward::matriarch();
+    let fixture = Fixture::new();
+    let wrapper = fixture.raft.path().join("protected");
+    let program = fixture::matriarch();
     let script = format!(
         "#!/bin/sh\necho -500 > /proc/self/oom_score_adj\nexec '{}' \"$@\"\n",
         program.display()
     );
     std::fs::write(&wrapper, script).unwrap();
     std::fs::set_permissions(&wrapper, std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
-    let guard = ward.attach_as(wrapper).await;
-    let (pid, client) = ward.start(&guard).await;
+    let guard = fixture.attach_as(wrapper).await;
+    let (pid, client) = fixture.start(&guard).await;
     let score = |pid: i32| {
         let text = std::fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).unwrap();
         text.trim().parse::<i32>().unwrap()
@@ -127,13 +129,13 @@ async fn a_protected_daemon_protects_its_postmaster_and_not_the_backends() {
 
 #[tokio::test]
 async fn a_program_that_cannot_be_executed_is_an_error_and_no_exit() {
-    let ward = Ward::new();
-    let guard = ward.attach().await;
+    let fixture = Fixture::new();
+    let guard = fixture.attach().await;
     let program = PathBuf::from("/nowhere/postgres");
     let missing = guard
         .start(StartSpec {
             program,
-            ..ward.spec()
+            ..fixture.spec()
         })
         .await;
     let Err(GuardError::Refused(why)) = missing else {
@@ -145,19 +147,19 @@ async fn a_program_that_cannot_be_executed_is_an_error_and_no_exit() {
     );
     let state = until(&guard, "clean again", |state| state.clean).await;
     assert_eq!((state.exits, state.postmaster), (0, None));
-    let (_, client) = ward.start(&guard).await;
+    let (_, client) = fixture.start(&guard).await;
     client.query_one("select 1", &[]).await.unwrap();
 }
 
 #[tokio::test]
 async fn orphans_of_a_killed_postmaster_never_block_a_start() {
-    let ward = Ward::new();
-    let guard = ward.attach().await;
+    let fixture = Fixture::new();
+    let guard = fixture.attach().await;
     let mut times = Vec::new();
     for round in 1..=10 {
-        let (pid, _client) = ward.start(&guard).await;
-        let orphan = ward.busy_backend().await;
-        let all = ward.inhabitants();
+        let (pid, _client) = fixture.start(&guard).await;
+        let orphan = fixture.busy_backend().await;
+        let all = fixture.inhabitants();
         assert!(
             all.contains(&pid) && all.contains(&orphan) && all.len() > 4,
             "{all:?}"
@@ -172,7 +174,7 @@ async fn orphans_of_a_killed_postmaster_never_block_a_start() {
             (known - killed) / 1_000_000,
             (clock::boot_ns() - killed) / 1_000_000,
         ));
-        assert_eq!(ward.inhabitants(), Vec::<i32>::new());
+        assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
     }
     println!("postmaster killed: (exit known, all reaped) after ms: {times:?}");
 }
@@ -183,14 +185,14 @@ async fn the_log_collector_writes_down_the_last_words() {
 }
 
 async fn last_words_written() -> Result<(), String> {
-    let ward = Ward::new();
-    let guard = ward.attach().await;
-    let mut spec = ward.spec();
+    let fixture = Fixture::new();
+    let guard = fixture.attach().await;
+    let mut spec = fixture.spec();
     spec.args
         .extend(["-c", "logging_collector=on", "-c", "log_filename=all.log"].map(str::to_owned));
     let pid = guard.start(spec).await.unwrap();
-    ward.client().await;
-    let orphan = ward.busy_backend().await;
+    fixture.client().await;
+    let orphan = fixture.busy_backend().await;
     let killed = clock::now();
     guard.signal(Signal::SIGQUIT).await.unwrap();
     until(&guard, "a clean exit", |state| state.exits == 1 && state.clean).await;
@@ -198,12 +200,12 @@ async fn last_words_written() -> Result<(), String> {
         "SIGQUIT with a log collector: all reaped after {} ms",
         clock::now().since(killed)
     );
-    let log = std::fs::read_to_string(ward.data().join("log/all.log")).unwrap();
+    let log = std::fs::read_to_string(fixture.data().join("log/all.log")).unwrap();
     assert_ne!(
         (comm(pid).as_str(), comm(orphan).as_str()),
         ("postgres", "postgres")
     );
-    assert_eq!(ward.inhabitants(), Vec::<i32>::new());
+    assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
     log.ends_with("database system is shut down\n")
         .then_some(())
         .ok_or(log)
@@ -235,10 +237,10 @@ async fn what_is_not_renewed_is_fenced_by_the_deadline() {
 }
 
 async fn renewed_and_fenced() -> Result<(), String> {
-    let ward = Ward::new();
-    let guard = ward.attach().await;
-    let (pid, client) = ward.start(&guard).await;
-    let busy = ward.busy_backend().await;
+    let fixture = Fixture::new();
+    let guard = fixture.attach().await;
+    let (pid, client) = fixture.start(&guard).await;
+    let busy = fixture.busy_backend().await;
     let writes = writer(client).await;
     let begun = clock::now();
     let mut deadline = Moment(0);
@@ -267,7 +269,7 @@ async fn renewed_and_fenced() -> Result<(), String> {
         return Err(format!("an acknowledgement at {last} us, after {deadline:?}"));
     }
     assert_eq!((state.postmaster, state.armed, state.exits), (None, None, 1));
-    assert_eq!(ward.inhabitants(), Vec::<i32>::new());
+    assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
     assert_ne!(comm(busy), "postgres");
     assert!(matches!(
         guard.arm(Epoch(7), deadline.plus(60_000)),
@@ -281,7 +283,7 @@ async fn renewed_and_fenced() -> Result<(), String> {
     );
 
     guard.arm(Epoch(8), clock::now().plus(60_000)).unwrap();
-    let (_, client) = ward.start(&guard).await;
+    let (_, client) = fixture.start(&guard).await;
     client
         .query_one("select count(*) from written", &[])
         .await
@@ -295,10 +297,10 @@ async fn stopped_processes_are_killed_in_time() {
 }
 
 async fn stopped_and_fenced() -> Result<(), String> {
-    let ward = Ward::new();
-    let guard = ward.attach().await;
-    let (pid, client) = ward.start(&guard).await;
-    let stopped = ward.busy_backend().await;
+    let fixture = Fixture::new();
+    let guard = fixture.attach().await;
+    let (pid, client) = fixture.start(&guard).await;
+    let stopped = fixture.busy_backend().await;
     drop(client);
     let deadline = clock::now().plus(1000);
     guard.arm(Epoch(1), deadline).unwrap();
@@ -306,7 +308,7 @@ async fn stopped_and_fenced() -> Result<(), String> {
     kill(pid, Signal::SIGSTOP);
     until(&guard, "fenced", |state| state.fenced == Some(Epoch(1))).await;
     let told = clock::now();
-    assert_eq!(ward.inhabitants(), Vec::<i32>::new());
+    assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
     println!(
         "fence of stopped processes: all reaped and told {} ms before the deadline",
         deadline.since(told)
@@ -318,16 +320,16 @@ async fn stopped_and_fenced() -> Result<(), String> {
 
 #[tokio::test]
 async fn a_daemon_that_comes_back_finds_its_postgresql_and_one_that_does_not_is_fenced() {
-    let ward = Ward::new();
-    let guard = ward.attach().await;
+    let fixture = Fixture::new();
+    let guard = fixture.attach().await;
     let keeper = guard.pid();
-    let (pid, client) = ward.start(&guard).await;
+    let (pid, client) = fixture.start(&guard).await;
     let deadline = clock::now().plus(60_000);
     guard.arm(Epoch(2), deadline).unwrap();
     until(&guard, "armed", |state| state.armed == Some((Epoch(2), deadline))).await;
     drop(guard);
 
-    let guard = ward.attach().await;
+    let guard = fixture.attach().await;
     let state = guard.watch().latest();
     assert_eq!((guard.pid(), state.postmaster), (keeper, Some(pid)));
     assert_eq!((state.armed, state.exits), (Some((Epoch(2), deadline)), 0));
@@ -346,23 +348,23 @@ async fn a_daemon_that_comes_back_finds_its_postgresql_and_one_that_does_not_is_
     })
     .await;
     drop(guard);
-    eventually("fenced without a daemon", || ward.inhabitants().is_empty()).await;
-    let guard = ward.attach().await;
+    eventually("fenced without a daemon", || fixture.inhabitants().is_empty()).await;
+    let guard = fixture.attach().await;
     assert_eq!(guard.watch().latest().fenced, Some(Epoch(3)));
 }
 
 #[tokio::test]
 async fn postgresql_ends_with_its_guard_and_starts_under_the_next() {
-    let ward = Ward::new();
-    let guard = ward.attach().await;
-    let (_, client) = ward.start(&guard).await;
-    let orphan = ward.busy_backend().await;
+    let fixture = Fixture::new();
+    let guard = fixture.attach().await;
+    let (_, client) = fixture.start(&guard).await;
+    let orphan = fixture.busy_backend().await;
     let keeper = guard.pid().unwrap();
     kill(keeper, Signal::SIGKILL);
     until(&guard, "the loss", |state| !state.connected).await;
     let state = until(&guard, "another guard", |state| state.connected).await;
     let next = guard.pid().unwrap();
-    ward.guards.lock().unwrap().push(next);
+    fixture.guards.lock().unwrap().push(next);
     assert_ne!(next, keeper);
     assert_eq!((state.postmaster, state.exits), (None, 1));
     assert_eq!(state.last_exit, Some(Exit::GuardDied));
@@ -370,10 +372,10 @@ async fn postgresql_ends_with_its_guard_and_starts_under_the_next() {
 
     guard.kill_all().await.unwrap();
     assert!(guard.watch().latest().clean);
-    assert_eq!(ward.inhabitants(), Vec::<i32>::new());
+    assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
     assert_ne!(comm(orphan), "postgres");
     drop(client);
-    let (_, client) = ward.start(&guard).await;
+    let (_, client) = fixture.start(&guard).await;
     client.query_one("select 1", &[]).await.unwrap();
 }
 
@@ -399,12 +401,12 @@ impl Drop for Bystander {
 
 #[tokio::test]
 async fn an_operators_program_in_the_data_directory_survives() {
-    let ward = Ward::new();
-    let mut operator = Bystander::in_dir(&ward.data());
-    let guard = ward.attach().await;
-    ward.start(&guard).await;
+    let fixture = Fixture::new();
+    let mut operator = Bystander::in_dir(&fixture.data());
+    let guard = fixture.attach().await;
+    fixture.start(&guard).await;
     guard.kill_all().await.unwrap();
-    ward.start(&guard).await;
+    fixture.start(&guard).await;
     guard.arm(Epoch(1), clock::now().plus(400)).unwrap();
     until(&guard, "fenced", |state| {
         state.fenced == Some(Epoch(1)) && state.clean
@@ -419,17 +421,17 @@ async fn a_postgresql_that_somebody_else_started_is_fenced_too() {
 }
 
 async fn found_and_fenced() -> Result<(), String> {
-    let ward = Ward::new();
-    let spec = ward.spec();
+    let fixture = Fixture::new();
+    let spec = fixture.spec();
     let mut command = Command::new(&spec.program);
-    command.args(&spec.args).current_dir(ward.data());
+    command.args(&spec.args).current_dir(fixture.data());
     if let Some((uid, gid)) = spec.user {
         command.uid(uid).gid(gid);
     }
     let mut postmaster = command.spawn().unwrap();
-    let client = ward.client().await;
+    let client = fixture.client().await;
     client.query_one("select 1", &[]).await.unwrap();
-    let guard = ward.attach().await;
+    let guard = fixture.attach().await;
     assert!(!guard.watch().latest().clean);
     let deadline = clock::now().plus(800);
     guard.arm(Epoch(1), deadline).unwrap();
@@ -437,7 +439,7 @@ async fn found_and_fenced() -> Result<(), String> {
     let told = clock::now();
     assert!(state.clean);
     postmaster.wait().unwrap();
-    assert_eq!(ward.inhabitants(), Vec::<i32>::new());
+    assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
     (told < deadline)
         .then_some(())
         .ok_or_else(|| format!("told {} ms late", told.since(deadline)))
@@ -445,58 +447,61 @@ async fn found_and_fenced() -> Result<(), String> {
 
 #[tokio::test]
 async fn a_guard_whose_directory_was_wiped_stops_postgresql_and_goes() {
-    let ward = Ward::new();
-    let guard = ward.attach().await;
+    let fixture = Fixture::new();
+    let guard = fixture.attach().await;
     let keeper = guard.pid().unwrap();
-    ward.start(&guard).await;
-    for entry in std::fs::read_dir(ward.raft.path()).unwrap() {
+    fixture.start(&guard).await;
+    for entry in std::fs::read_dir(fixture.raft.path()).unwrap() {
         std::fs::remove_file(entry.unwrap().path()).unwrap();
     }
     drop(guard);
-    let next = ward.attach().await;
+    let next = fixture.attach().await;
     assert_ne!(next.pid(), Some(keeper));
     eventually("the old guard has gone", || comm(keeper) != "matriarch-guard").await;
-    ward.start(&next).await;
+    fixture.start(&next).await;
 }
 
 /// A pause, in which another program takes the server over: neither a directory that is removed nor the postmaster's end
 /// concerns the guard any more.
 #[tokio::test]
 async fn a_released_postgresql_is_left_to_itself() {
-    let ward = Ward::new();
-    let guard = ward.attach().await;
+    let fixture = Fixture::new();
+    let guard = fixture.attach().await;
     let keeper = guard.pid().unwrap();
-    let (_, client) = ward.start(&guard).await;
+    let (_, client) = fixture.start(&guard).await;
     guard.arm(Epoch(1), clock::now().plus(600_000)).unwrap();
     let refused = guard.release().await;
     assert!(matches!(refused, Err(GuardError::Refused(_))), "{refused:?}");
     guard.arm(Epoch(1), clock::now().plus(ENDLESS_MS)).unwrap();
     guard.release().await.unwrap();
     drop(guard);
-    for entry in std::fs::read_dir(ward.raft.path()).unwrap() {
+    for entry in std::fs::read_dir(fixture.raft.path()).unwrap() {
         std::fs::remove_file(entry.unwrap().path()).unwrap();
     }
     // It looks around every second.
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     client.query_one("select 1", &[]).await.unwrap();
 
-    let (data, home) = (ward.data().display().to_string(), ward.home.path().display());
+    let (data, home) = (
+        fixture.data().display().to_string(),
+        fixture.home.path().display(),
+    );
     let options = format!("-c listen_addresses= -c unix_socket_directories={home}");
     run("pg_ctl", &["-D", &data, "-w", "-m", "fast", "stop"]);
     run(
         "pg_ctl",
         &["-D", &data, "-w", "-l", "/dev/null", "-o", &options, "start"],
     );
-    let client = ward.client().await;
+    let client = fixture.client().await;
     eventually("the guard has gone", || comm(keeper) != "matriarch-guard").await;
     client.query_one("select 1", &[]).await.unwrap();
 }
 
 #[tokio::test]
 async fn the_guard_is_small_and_idle_and_shows_its_heartbeat() {
-    let ward = Ward::new();
-    let guard = ward.attach().await;
-    let (_, _client) = ward.start(&guard).await;
+    let fixture = Fixture::new();
+    let guard = fixture.attach().await;
+    let (_, _client) = fixture.start(&guard).await;
     guard.arm(Epoch(1), clock::now().plus(3000)).unwrap();
     let keeper = guard.pid().unwrap();
     let (beats, cpu, since) = (guard.heartbeat(), cpu_ms(keeper), clock::now());

@@ -1,6 +1,6 @@
 //! How much of the guard's margin a fence needs under load: the last acknowledged commit, measured against the deadline.
 
-use crate::ward::{PATIENCE, Ward, postgres_user, program, until};
+use crate::fixture::{Fixture, PATIENCE, postgres_user, program, until};
 use matriarch::clock;
 use matriarch::cluster::Epoch;
 use nix::time::{ClockId, clock_gettime};
@@ -22,15 +22,15 @@ fn boot_us() -> i64 {
 }
 
 /// As the user who may connect, and may write its log where the data lies.
-fn pgbench(ward: &Ward, args: &[&str]) -> Command {
+fn pgbench(fixture: &Fixture, args: &[&str]) -> Command {
     let mut command = Command::new(program("pgbench"));
     command
         .arg("-h")
-        .arg(ward.home.path())
+        .arg(fixture.home.path())
         .args(["-U", "postgres"])
         .args(args)
         .arg("postgres")
-        .current_dir(ward.home.path())
+        .current_dir(fixture.home.path())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
@@ -95,14 +95,14 @@ fn spread(what: &str, values: &mut [i64]) {
 #[ignore = "a measurement of minutes"]
 async fn the_last_commit_under_a_hundred_connections_lies_before_the_deadline() {
     let fences: u64 = std::env::var("FENCES").map_or(30, |text| text.parse().unwrap());
-    let ward = Ward::new();
-    let guard = ward.attach().await;
-    let mut spec = ward.spec();
+    let fixture = Fixture::new();
+    let guard = fixture.attach().await;
+    let mut spec = fixture.spec();
     spec.args.extend(["-c", "max_connections=130"].map(str::to_owned));
     guard.start(spec.clone()).await.unwrap();
-    drop(ward.client().await);
+    drop(fixture.client().await);
     assert!(
-        pgbench(&ward, &["-i", "-q", "-s", "10"])
+        pgbench(&fixture, &["-i", "-q", "-s", "10"])
             .status()
             .unwrap()
             .success()
@@ -111,8 +111,8 @@ async fn the_last_commit_under_a_hundred_connections_lies_before_the_deadline() 
     let args = ["-n", "-N", "-j", "2", "-T", "600", "-l", prefix, "-c", &clients];
     let (mut commits, mut reaped, mut counts) = (Vec::new(), Vec::new(), 0);
     for epoch in 1..=fences {
-        let mut load = Load(pgbench(&ward, &args).spawn().unwrap());
-        let watcher = ward.client().await;
+        let mut load = Load(pgbench(&fixture, &args).spawn().unwrap());
+        let watcher = fixture.client().await;
         let busy = "select count(*) from pg_stat_activity where application_name = 'pgbench'";
         let at_work = async {
             while watcher.query_one(busy, &[]).await.unwrap().get::<_, i64>(0) < 100 {
@@ -128,12 +128,12 @@ async fn the_last_commit_under_a_hundred_connections_lies_before_the_deadline() 
         let deadline_us = i64::try_from(deadline.0).unwrap() * 1_000;
         reaped.push(boot_us() - deadline_us);
         load.0.wait().unwrap();
-        let (last, count) = last_commit_us(ward.home.path());
+        let (last, count) = last_commit_us(fixture.home.path());
         commits.push(last - offset - deadline_us);
         counts += count;
-        assert!(ward.inhabitants().is_empty());
+        assert!(fixture.inhabitants().is_empty());
         guard.start(spec.clone()).await.unwrap();
-        drop(ward.client().await);
+        drop(fixture.client().await);
     }
     println!("\n{fences} fences, {CLIENTS} connections, {counts} commits; ms relative to the deadline");
     println!("| | least | median | p99 | most |\n|---|---|---|---|---|");

@@ -10,10 +10,10 @@
 mod connecting;
 mod copies;
 mod files;
-mod half;
-mod log_end;
-mod moves;
+mod incomplete_segments;
+mod session_moves;
 mod site;
 mod streams;
 mod tls;
 mod unreadable;
+mod wal_end;

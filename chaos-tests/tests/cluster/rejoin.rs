@@ -1,6 +1,6 @@
 //! Nodes that were away come back: by streaming, by pg_rewind, or by a new copy.
 
-use crate::half_done::catch_who;
+use crate::interrupted_copies::catch_who;
 use crate::{Crowd, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, Writer, plain, processes, writer};
 use std::os::unix::fs::PermissionsExt;

@@ -12,9 +12,9 @@ const FAULTS: usize = 12;
 const PAUSE_MS: u64 = 3_000;
 
 /// A small generator (xorshift): the same seed makes the same storm, as far as the machine allows.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, limit: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -90,7 +90,7 @@ async fn faults_at_random_never_make_two_writers_and_everybody_comes_back() {
     let seed = number("STORM_SEED", matriarch::clock::boot_ns() | 1);
     let faults = number("STORM_FAULTS", u64::try_from(FAULTS).unwrap());
     let pause_ms = number("STORM_PAUSE_MS", PAUSE_MS);
-    let mut dice = Dice(seed);
+    let mut rng = Rng(seed);
     let synchronous_mode = match std::env::var("STORM_MODE").as_deref() {
         Ok("on") => Some("on"),
         Ok("quorum") => Some("quorum"),
@@ -102,8 +102,8 @@ async fn faults_at_random_never_make_two_writers_and_everybody_comes_back() {
     let mut plights = [Plight::Well; 3];
     eprintln!("the storm of seed {seed}, {}", cluster.dir().display());
     for fault in 0..faults {
-        let node = usize::try_from(dice.below(3)).unwrap();
-        let kind = dice.below(5);
+        let node = usize::try_from(rng.below(3)).unwrap();
+        let kind = rng.below(5);
         let what = if plights[node] == Plight::Well {
             hurt(&mut cluster, node, kind, &mut plights[node])
         } else {
@@ -111,7 +111,7 @@ async fn faults_at_random_never_make_two_writers_and_everybody_comes_back() {
             "mended"
         };
         eprintln!("{fault}: {}: {what}", cluster.nodes[node].name);
-        tokio::time::sleep(Duration::from_millis(dice.below(pause_ms))).await;
+        tokio::time::sleep(Duration::from_millis(rng.below(pause_ms))).await;
         for node in &mut cluster.nodes {
             let ended = node.exit();
             assert!(ended.is_none(), "seed {seed}: {} gave up: {ended:?}", node.name);

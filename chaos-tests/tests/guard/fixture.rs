@@ -60,13 +60,13 @@ pub(crate) fn directory() -> TempDir {
 }
 
 /// One guard and its data directory. Dropping it kills, by pid, whatever is left.
-pub(crate) struct Ward {
+pub(crate) struct Fixture {
     pub(crate) raft: TempDir,
     pub(crate) home: TempDir,
     pub(crate) guards: Mutex<Vec<i32>>,
 }
 
-impl Ward {
+impl Fixture {
     pub(crate) fn new() -> Self {
         let home = directory();
         let data = home.path().join("data");
@@ -189,7 +189,7 @@ impl Ward {
     }
 }
 
-impl Drop for Ward {
+impl Drop for Fixture {
     fn drop(&mut self) {
         for guard in self.guards.get_mut().unwrap() {
             if comm(*guard) == "matriarch-guard" {
