@@ -94,7 +94,7 @@ impl LoneProxy {
         // Ends with the proxy.
         std::thread::spawn(move || {
             while let Some(mut said) = hear(&mut reader) {
-                if let Some(counters) = said.get_mut("tally") {
+                if let Some(counters) = said.get_mut("status") {
                     *tally.lock().expect("nobody panics here") = counters.take();
                 }
             }
@@ -109,7 +109,7 @@ impl LoneProxy {
         let certificate = orders.certificate.as_ref();
         let certificate =
             certificate.map(|(file, key)| json!({"certfile": file, "keyfile": key, "password": null}));
-        let mut terms = json!({"terms": {
+        let mut terms = json!({"options": {
             "rw": format!("{at}:{port}"), "ro": format!("{at}:{}", port + 1), "hold_ms": 10_000,
             "handshake_ms": orders.handshake_ms, "most": 100_000, "most_of_one": 0,
             "proxy_protocol": false, "ro_on_primary": true, "asker": orders.is_movable.then_some(asker),
@@ -117,7 +117,7 @@ impl LoneProxy {
             "allow_replication": false, "ignores_server_name": false, "move_sessions": MoveSessions::default(),
         }});
         for (name, value) in orders.options.as_object().into_iter().flatten() {
-            terms["terms"][name] = value.clone();
+            terms["options"][name] = value.clone();
         }
         self.order(&terms);
         self.lead(1, Some(orders.server), None);

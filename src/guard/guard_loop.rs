@@ -277,12 +277,12 @@ impl GuardLoop {
 
     fn handle(&mut self, id: u64, ask: RequestKind, now: Moment) {
         let result = match ask {
-            RequestKind::Look => {
+            RequestKind::ReadLease => {
                 self.enforce(now);
                 self.update_watchdog(now);
                 Ok(0)
             }
-            RequestKind::Orders(orders) => {
+            RequestKind::Configure(orders) => {
                 self.fence_notifier.messenger = orders.messenger;
                 self.watchdog.order(orders.watchdog);
                 self.update_watchdog(now);
@@ -419,7 +419,7 @@ impl GuardLoop {
         }
         self.inspected_at = now;
         self.processes.refresh_clean();
-        let lost = self.daemon.is_none() && !self.socket.stands();
+        let lost = self.daemon.is_none() && !self.socket.is_linked();
         if lost && self.processes.postmaster.is_some() && !self.processes.released {
             // The directory was wiped, so no daemon can find this guard again and PostgreSQL has no manager.
             self.processes.end_all(now.plus(LOST_SOCKET_MS));
@@ -435,7 +435,8 @@ impl GuardLoop {
         }
         let alone = !guarding && self.daemon.is_none();
         self.exiting
-            || alone && (released || now.since(self.last_needed_at) >= IDLE_EXIT_MS || !self.socket.stands())
+            || alone
+                && (released || now.since(self.last_needed_at) >= IDLE_EXIT_MS || !self.socket.is_linked())
     }
 
     /// Waits for an event or for the next tick.

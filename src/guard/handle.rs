@@ -2,7 +2,7 @@
 
 use super::link::{self, Call};
 use super::page::Page;
-use super::wire::{Adoption, Launch, Orders, RequestKind};
+use super::wire::{Adoption, Launch, RequestKind, Settings};
 use super::{GuardError, GuardState, Messenger, Signal, StartSpec, WatchdogOrder};
 use crate::cluster::{Epoch, Lsn, Moment};
 use nix::unistd::{AccessFlags, Gid, Uid, User};
@@ -170,8 +170,8 @@ impl Guard {
         messenger: Option<Messenger>,
         watchdog: Option<WatchdogOrder>,
     ) -> Result<(), GuardError> {
-        let orders = Orders { messenger, watchdog };
-        self.ask("order", RequestKind::Orders(orders), QUICK_MS)
+        let orders = Settings { messenger, watchdog };
+        self.ask("order", RequestKind::Configure(orders), QUICK_MS)
             .await
             .map(drop)
     }
@@ -193,7 +193,7 @@ impl Guard {
     fn wake_guard(&self) {
         let (answer, _) = oneshot::channel();
         let _ = self.calls.try_send(Call {
-            ask: RequestKind::Look,
+            ask: RequestKind::ReadLease,
             answer,
         });
     }

@@ -60,7 +60,7 @@ pub(super) struct Request {
 #[serde(rename_all = "snake_case")]
 pub(super) enum RequestKind {
     /// Read the lease page now.
-    Look,
+    ReadLease,
     /// Start a postmaster.
     Start(Launch),
     /// Send the postmaster a signal, by its number.
@@ -69,8 +69,8 @@ pub(super) enum RequestKind {
     KillAll,
     /// Exit if nothing runs.
     Quit,
-    /// Replace the standing orders.
-    Orders(Orders),
+    /// Replace the settings.
+    Configure(Settings),
     /// Adopt a postmaster that somebody else started.
     Adopt(Adoption),
     /// Stop controlling PostgreSQL until a daemon connects again.
@@ -92,9 +92,9 @@ pub(super) struct Launch {
     pub(super) groups: Vec<u32>,
 }
 
-/// Orders that hold until they are replaced.
+/// Settings that apply until they are replaced.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Orders {
+pub(super) struct Settings {
     pub(super) messenger: Option<Messenger>,
     pub(super) watchdog: Option<WatchdogOrder>,
 }

@@ -86,13 +86,13 @@ impl ControlSocket {
     }
 
     /// Whether the socket's path still leads to this socket.
-    pub(crate) fn stands(&self) -> bool {
+    pub(crate) fn is_linked(&self) -> bool {
         sys::file_id(self.dir.as_fd(), &self.names.socket).is_ok_and(|found| found.same(&self.id))
     }
 
     /// Removes the socket's file if it is still this socket's.
     pub(crate) fn close(&self) {
-        if self.stands() {
+        if self.is_linked() {
             let _ = std::fs::remove_file(proc_path(self.dir.as_fd()).join(self.names.socket()));
         }
     }

@@ -2,7 +2,7 @@
 
 use super::commit_proof;
 use super::listener::{Listeners, Workers};
-use super::messages::{Event, Order, PROTOCOL};
+use super::messages::{Event, PROTOCOL, Request};
 use super::peers;
 use super::state::ProxyState;
 use super::tls::TlsFiles;
@@ -98,17 +98,17 @@ impl ControlLoop {
         .await;
     }
 
-    async fn apply(&mut self, order: Order) {
+    async fn apply(&mut self, order: Request) {
         self.proxy.note_daemon_message();
         match order {
-            Order::Terms(options) => {
+            Request::Options(options) => {
                 self.proxy.options.send_replace(Arc::new(*options));
                 self.reload().await;
                 self.open().await;
             }
-            Order::Routes(routes) => self.proxy.set_routes(routes),
-            Order::Lease(lease) => self.proxy.set_lease(lease),
-            Order::Stop(drain_ms) => {
+            Request::Routes(routes) => self.proxy.set_routes(routes),
+            Request::Lease(lease) => self.proxy.set_lease(lease),
+            Request::Stop(drain_ms) => {
                 self.listeners = Listeners::default();
                 self.stop_at = Some(clock::now().plus(drain_ms));
                 self.proxy.stop(false);
@@ -141,7 +141,7 @@ impl ControlLoop {
     /// Reports the counters, even if unchanged: the daemon takes a silent proxy for hung.
     async fn report_status(&mut self) {
         let status = self.proxy.status();
-        self.send(&Event::Tally(status)).await;
+        self.send(&Event::Status(status)).await;
     }
 
     async fn send(&mut self, event: &Event) {
@@ -164,12 +164,12 @@ impl ControlLoop {
             return clock::now() >= last || status.rw + status.ro == 0;
         }
         // The Raft directory was wiped: no daemon will connect again.
-        self.connection.is_none() && !socket.stands()
+        self.connection.is_none() && !socket.is_linked()
     }
 }
 
 /// Reads the daemon's next order; pending forever without a daemon. Cancel-safe: a partly read line is kept.
-async fn next_order(connection: &mut Option<Channel>) -> io::Result<Order> {
+async fn next_order(connection: &mut Option<Channel>) -> io::Result<Request> {
     let Some(connection) = connection else {
         return std::future::pending().await;
     };

@@ -142,9 +142,9 @@ pub struct Lease {
 /// A message from the daemon to the proxy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Order {
+pub(crate) enum Request {
     /// Replaces the options.
-    Terms(Box<ProxyOptions>),
+    Options(Box<ProxyOptions>),
     /// Replaces the routes.
     Routes(Routes),
     /// Replaces the lease.
@@ -165,7 +165,7 @@ pub(crate) enum Event {
         pid: i32,
     },
     /// The current counters.
-    Tally(ProxyStatus),
+    Status(ProxyStatus),
     /// A message for the operator.
     Note(String),
     /// Both ports are open.
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn lines_keep_their_words() {
-        let lease = Order::Lease(Lease {
+        let lease = Request::Lease(Lease {
             epoch: Epoch(3),
             until: Moment(9),
         });
@@ -194,14 +194,14 @@ mod tests {
         assert_eq!(line, r#"{"lease":{"epoch":3,"until":9}}"#);
         let routes =
             r#"{"routes":{"epoch":2,"rw":{"host":"a","port":1},"ro":[],"all":[],"peers":[],"later":0}}"#;
-        let Order::Routes(routes) = serde_json::from_str(routes).unwrap() else {
+        let Request::Routes(routes) = serde_json::from_str(routes).unwrap() else {
             panic!()
         };
         assert_eq!((routes.epoch, routes.rw.unwrap().port), (Epoch(2), 1));
-        let tally: Event = serde_json::from_str(r#"{"tally":{"rw":1}}"#).unwrap();
+        let tally: Event = serde_json::from_str(r#"{"status":{"rw":1}}"#).unwrap();
         assert_eq!(
             tally,
-            Event::Tally(ProxyStatus {
+            Event::Status(ProxyStatus {
                 rw: 1,
                 ..ProxyStatus::default()
             })

@@ -226,7 +226,7 @@ async fn find_primary(
             Ok(Err(Some(LoginError::Fixed(why)))) => return Err(MoveError::Fixed(why)),
             // The early log-in may have failed only because it was early: try again at once.
             _ if was_there => {}
-            Ok(Err(Some(why))) if !why.may_pass() => {
+            Ok(Err(Some(why))) if !why.is_retryable() => {
                 note(proxy, &session.state, &why);
                 return Err(MoveError::Refused);
             }
@@ -482,7 +482,7 @@ impl LoginAttempt {
             match step {
                 Step::More => {}
                 Step::Send(bytes) => heard = self.send(&bytes).await.map_err(|_| None)?,
-                Step::Standing => return Ok(None),
+                Step::AwaitingPromotion => return Ok(None),
                 Step::Done(state) => return Ok(Some(state)),
             }
         }

@@ -328,13 +328,14 @@ async fn connect(
 
 async fn connect_tcp(asker: &ProxyRole, mut config: Config, server: &Endpoint) -> Result<Client, Failure> {
     let sslmode = asker.sslmode.as_deref().unwrap_or("prefer");
-    let belief = match sslmode {
+    let verification = match sslmode {
         "verify-ca" => Verification::Signed,
         "verify-full" => Verification::Named,
         _ => Verification::Anybody,
     };
-    let is_proven = belief != Verification::Anybody;
-    let tls = client_config(belief, asker.sslrootcert.as_deref(), None).map_err(|_| Failure::Refused)?;
+    let is_proven = verification != Verification::Anybody;
+    let tls =
+        client_config(verification, asker.sslrootcert.as_deref(), None).map_err(|_| Failure::Refused)?;
     let mut tls = MakeRustlsConnect::new(tls);
     // Whether to use TLS, for each attempt.
     let attempts: &[bool] = match sslmode {

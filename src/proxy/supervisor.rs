@@ -2,7 +2,7 @@
 //! lease.
 
 use super::error::ProxyError;
-use super::messages::{self, Event, NAMES, Order, PROTOCOL, ProxyOptions, Routes};
+use super::messages::{self, Event, NAMES, PROTOCOL, ProxyOptions, Request, Routes};
 use super::routing::{self, Local};
 use crate::certificates::Certificates;
 use crate::clock;
@@ -169,7 +169,7 @@ impl ProxySupervisor {
                 event = connection.receive() => {
                     sent.heard_at = clock::now();
                     match event? {
-                        Event::Tally(tally) => drop(tally_to.send_replace(Some(tally))),
+                        Event::Status(tally) => drop(tally_to.send_replace(Some(tally))),
                         Event::Note(note) => tracing::warn!("{note}"),
                         Event::Listening => {
                             sent.listens = true;
@@ -184,7 +184,7 @@ impl ProxySupervisor {
     }
 
     /// The orders for everything that has changed since it was last sent.
-    fn orders(&mut self, sent: &mut SentState) -> Vec<Order> {
+    fn orders(&mut self, sent: &mut SentState) -> Vec<Request> {
         let mut orders = Vec::new();
         let config = self.config.latest();
         let Some(section) = &config.proxy else {
@@ -218,7 +218,7 @@ impl ProxySupervisor {
                 }
             }
             sent.options = Some(options.clone());
-            orders.push(Order::Terms(Box::new(options)));
+            orders.push(Request::Options(Box::new(options)));
         }
         let gate = self.gate.latest_and_update();
         let Some(facts) = self.facts.latest_and_update() else {
@@ -228,19 +228,19 @@ impl ProxySupervisor {
         let lease = routing::lease(&facts);
         if sent.lease != Some(lease) {
             sent.lease = Some(lease);
-            orders.push(Order::Lease(lease));
+            orders.push(Request::Lease(lease));
         }
         let routes = routing::routes(&facts, gate.as_ref(), section.max_lag);
         if sent.routes.as_ref() != Some(&routes) {
             sent.routes = Some(routes.clone());
-            orders.push(Order::Routes(routes));
+            orders.push(Request::Routes(routes));
         }
         orders
     }
 
     /// Tells the proxy to stop and waits until it has exited.
     async fn stop_proxy(&self, mut connection: Channel) -> io::Result<()> {
-        connection.send(&Order::Stop(DRAIN_MS), SEND).await?;
+        connection.send(&Request::Stop(DRAIN_MS), SEND).await?;
         let ended = async { while connection.receive::<Event>().await.is_ok() {} };
         if tokio::time::timeout(STOP_TIMEOUT, ended).await.is_err() {
             tracing::warn!("the proxy was told to end and has not");

@@ -114,7 +114,7 @@ fn binding(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
 
 impl ServerTls {
     fn load(options: &ProxyOptions) -> Result<Self, ProxyError> {
-        let belief = match (options.sslmode.as_deref(), &options.sslrootcert) {
+        let verification = match (options.sslmode.as_deref(), &options.sslrootcert) {
             (Some("disable"), _) => return Ok(Self::unloaded(options)),
             (None | Some("require"), None) => Verification::Anybody,
             (None, Some(_)) if options.ignores_server_name => Verification::Signed,
@@ -122,12 +122,12 @@ impl ServerTls {
             (Some("require" | "verify-ca"), _) => Verification::Signed,
             _ => Verification::Named,
         };
-        let mut config = client_config(belief, options.sslrootcert.as_deref(), None)
+        let mut config = client_config(verification, options.sslrootcert.as_deref(), None)
             .map_err(|why| ProxyError::ServerCa(why.to_string()))?;
         config.alpn_protocols = vec![ALPN.to_vec()];
         config.resumption = rustls::client::Resumption::disabled();
         Ok(Self {
-            is_proven: belief != Verification::Anybody,
+            is_proven: verification != Verification::Anybody,
             connector: Some(TlsConnector::from(Arc::new(config))),
             ..Self::unloaded(options)
         })

@@ -172,7 +172,7 @@ async fn log_in(login: &mut Login, stream: &mut TcpStream) -> Result<Option<Back
         match login.feed(&buffer[..got])? {
             Step::More => {}
             Step::Send(bytes) => stream.write_all(&bytes).await.unwrap(),
-            Step::Standing => return Ok(None),
+            Step::AwaitingPromotion => return Ok(None),
             Step::Done(landed) => return Ok(Some(landed)),
         }
     }

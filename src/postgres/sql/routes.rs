@@ -139,7 +139,7 @@ pub(crate) async fn connect_to_member(setup: &Setup, at: &Endpoint) -> Result<Co
             config: config.clone(),
             socket: None,
             owner: None,
-            tls: (mode != SslMode::Disable).then(|| tls(login, belief(login))),
+            tls: (mode != SslMode::Disable).then(|| tls(login, verification(login))),
             at: at.to_string(),
         };
         match route.connect_tcp().await {
@@ -154,7 +154,7 @@ pub(crate) async fn connect_to_member(setup: &Setup, at: &Endpoint) -> Result<Co
 }
 
 /// What libpq checks of a server's certificate under the login's `sslmode`.
-fn belief(login: &Login) -> Verification {
+fn verification(login: &Login) -> Verification {
     match login.options.get("sslmode").map_or("prefer", String::as_str) {
         "verify-full" => Verification::Named,
         "verify-ca" => Verification::Signed,
@@ -227,7 +227,7 @@ fn modes(login: &Login) -> Vec<SslMode> {
 }
 
 /// The TLS configuration of a login.
-fn tls(login: &Login, belief: Verification) -> Result<MakeRustlsConnect, ConnectError> {
+fn tls(login: &Login, verification: Verification) -> Result<MakeRustlsConnect, ConnectError> {
     let file = |name: &str| login.options.get(name).map(PathBuf::from);
     let identity = file("sslcert")
         .zip(file("sslkey"))
@@ -236,7 +236,7 @@ fn tls(login: &Login, belief: Verification) -> Result<MakeRustlsConnect, Connect
             key,
             password: login.key_password.clone().map(Secret::new),
         });
-    client_config(belief, file("sslrootcert").as_deref(), identity.as_ref())
+    client_config(verification, file("sslrootcert").as_deref(), identity.as_ref())
         .map(MakeRustlsConnect::new)
         // This setting has libpq's name for the key's password.
         .map_err(|why| {

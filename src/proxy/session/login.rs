@@ -12,7 +12,7 @@
 //! could reuse them.
 //!
 //! The log-in may begin while the server is still a standby, so that no client waits for it after the promotion. The session then
-//! waits ([`Step::Standing`]) until [`Login::arrive`] is called.
+//! waits ([`Step::AwaitingPromotion`]) until [`Login::arrive`] is called.
 //!
 //! No session is created that the client could not have created itself: a user is logged in only after the first server has
 //! accepted it, and only as the same role.
@@ -72,7 +72,7 @@ impl LoginError {
 
     /// Whether a retry may succeed: the server is starting up, shutting down, has no free connection, or has not been promoted
     /// yet.
-    pub fn may_pass(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         match self {
             Self::Refused { code, .. } => matches!(code.as_str(), "57P03" | "53300"),
             Self::Standby => true,
@@ -106,7 +106,7 @@ pub enum Step {
     /// Send these bytes to the server.
     Send(Vec<u8>),
     /// The session is ready at a standby that is about to be promoted.
-    Standing,
+    AwaitingPromotion,
     /// The session is ready and idle. The connection has everything that it relies on.
     Done(BackendState),
 }
@@ -208,7 +208,7 @@ impl Login {
                     if self.hear(kind, &body, &mut out)? {
                         if self.at == At::Standby {
                             self.stage = Stage::Waiting;
-                            return Ok(Step::Standing);
+                            return Ok(Step::AwaitingPromotion);
                         }
                         return Ok(Step::Done(std::mem::take(&mut self.server)));
                     }
