@@ -270,14 +270,7 @@ impl PostgresOps {
         effective.command_line.extend(self.fixed.iter().cloned());
         let spec = postmaster.start_spec(&effective.command_line);
         let spec = self.start_words.keep(spec, postmaster, &self.guard);
-        let spec = StartSpec {
-            program: spec.program,
-            args: spec.args,
-            env: spec.env,
-            data_dir: spec.data_dir,
-            user: spec.user,
-            epoch,
-        };
+        let spec = StartSpec { epoch, ..spec };
         self.guard.start(spec).await?;
         self.filter.begins(&effective).await;
         Ok(!raised.is_empty())
@@ -349,7 +342,6 @@ impl PostgresOps {
         }
         let state = self.guard.watch().latest();
         let why = match state.watchdog {
-            _ if !state.takes_orders => "the guard that runs is of an older version".to_owned(),
             WatchdogState::Unusable(why) => why.to_string(),
             WatchdogState::Armed { .. } => return None,
             WatchdogState::Off if armed => "it is not armed".to_owned(),

@@ -328,13 +328,14 @@ async fn connect(
 
 async fn connect_tcp(asker: &ProxyRole, mut config: Config, server: &Endpoint) -> Result<Client, Failure> {
     let sslmode = asker.sslmode.as_deref().unwrap_or("prefer");
-    let belief = match sslmode {
+    let verification = match sslmode {
         "verify-ca" => Verification::Signed,
         "verify-full" => Verification::Named,
         _ => Verification::Anybody,
     };
-    let is_proven = belief != Verification::Anybody;
-    let tls = client_config(belief, asker.sslrootcert.as_deref(), None).map_err(|_| Failure::Refused)?;
+    let is_proven = verification != Verification::Anybody;
+    let tls =
+        client_config(verification, asker.sslrootcert.as_deref(), None).map_err(|_| Failure::Refused)?;
     let mut tls = MakeRustlsConnect::new(tls);
     // Whether to use TLS, for each attempt.
     let attempts: &[bool] = match sslmode {
@@ -380,12 +381,8 @@ where
 
 async fn connect_socket(asker: &ProxyRole, config: &Config) -> Result<Client, Failure> {
     let socket = asker.socket.as_ref().ok_or(Failure::Refused)?;
-    let stream = match asker.owner {
-        Some(uid) => connect_as(socket, uid).map_err(|_| Failure::Network)?,
-        None => {
-            let stream = tokio::net::UnixStream::connect(socket).await;
-            stream.map_err(|_| Failure::Network)?
-        }
-    };
+    let stream = connect_as(socket, asker.owner)
+        .await
+        .map_err(|_| Failure::Network)?;
     Ok(spawn_connection(config.connect_raw(stream, NoTls).await)?)
 }

@@ -1,8 +1,9 @@
 //! A long cable: a thread carries the frames between two devices, each late by another time, so that some overtake
 //! others, and some twice. What `tc netem` does, for kernels without it.
 
-use crate::chaos::dice::Dice;
+use crate::chaos::Error;
 use crate::chaos::netns::Netns;
+use crate::chaos::rng::Rng;
 use crate::sys;
 use matriarch::clock::boot_ns;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -41,19 +42,19 @@ struct Counts {
 
 impl Cable {
     /// Between these two devices of a network, which nothing else may connect.
-    pub fn new(netns: &Netns, devices: [&str; 2], seed: u64) -> Result<Self, String> {
+    pub fn new(netns: &Netns, devices: [&str; 2], seed: u64) -> Result<Self, Error> {
         let ends = std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
                 netns.enter()?;
                 let open = |device| sys::frames(device).map_err(|why| format!("frames of {device}: {why}"));
-                Ok::<_, String>([open(devices[0])?, open(devices[1])?])
+                Ok::<_, Error>([open(devices[0])?, open(devices[1])?])
             });
             thread.join().expect("the thread that opens the devices")
         })?;
         let (counts, over) = (Arc::<Counts>::default(), Arc::<AtomicBool>::default());
         let carrier = Carrier {
             ends,
-            dice: Dice::new(seed),
+            rng: Rng::new(seed),
             counts: counts.clone(),
             on_the_way: BinaryHeap::new(),
             entered: 0,
@@ -91,7 +92,7 @@ type Frame = (u64, u64, usize, Vec<u8>);
 
 struct Carrier {
     ends: [OwnedFd; 2],
-    dice: Dice,
+    rng: Rng,
     counts: Arc<Counts>,
     on_the_way: BinaryHeap<Reverse<Frame>>,
     entered: u64,
@@ -117,11 +118,11 @@ impl Carrier {
     fn take_in(&mut self, buffer: &mut [u8]) {
         for from in 0..2 {
             while let Ok(length) = read(&self.ends[from], buffer) {
-                let copies = if self.dice.one_in(TWICE) { 2 } else { 1 };
+                let copies = if self.rng.one_in(TWICE) { 2 } else { 1 };
                 self.counts.twice.fetch_add(copies - 1, Ordering::Relaxed);
                 for _ in 0..copies {
                     self.entered += 1;
-                    let due = boot_ns() + LATE_NS + self.dice.below(MORE_NS);
+                    let due = boot_ns() + LATE_NS + self.rng.below(MORE_NS);
                     let frame = (due, self.entered, 1 - from, buffer[..length].to_vec());
                     self.on_the_way.push(Reverse(frame));
                 }

@@ -36,7 +36,9 @@ pub(super) async fn bootstrap(
         } else {
             ops.configure(&wanted).await?;
         }
-        let patience = StartDeadline::new(settings.postgresql.pg_ctl_timeout_s, move || successors.exist());
+        let patience = StartDeadline::new(ops.effective(settings).pg_ctl_timeout_s, move || {
+            successors.exist()
+        });
         serve_from_disk(&ops, settings, epoch, patience).await?;
         let roles = ops.postgres.create_roles(&ops.session, create).await;
         roles?;

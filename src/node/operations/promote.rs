@@ -29,7 +29,7 @@ pub(super) async fn promote(
     if let Err(why) = ops.scripts().pre_promote(&wanted.settings).await {
         return OperationResult::Declined(epoch, why.to_string());
     }
-    let patience = StartDeadline::new(wanted.settings.postgresql.pg_ctl_timeout_s, move || {
+    let patience = StartDeadline::new(ops.effective(&wanted.settings).pg_ctl_timeout_s, move || {
         successors.exist()
     });
     let work = async {

@@ -12,14 +12,14 @@
 //! could reuse them.
 //!
 //! The log-in may begin while the server is still a standby, so that no client waits for it after the promotion. The session then
-//! waits ([`Step::Standing`]) until [`Login::arrive`] is called.
+//! waits ([`Step::AwaitingPromotion`]) until [`Login::arrive`] is called.
 //!
 //! No session is created that the client could not have created itself: a user is logged in only after the first server has
 //! accepted it, and only as the same role.
 
 use super::backend::BackendState;
 use super::description::{Describing, Description};
-use super::frame::{Framer, Piece, ProtocolViolation};
+use super::frame::{Framer, Piece, ProtocolViolation, encode, push_message};
 use super::key::BackendKey;
 use super::marks::Fixed;
 use super::notice::field;
@@ -72,7 +72,7 @@ impl LoginError {
 
     /// Whether a retry may succeed: the server is starting up, shutting down, has no free connection, or has not been promoted
     /// yet.
-    pub fn may_pass(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         match self {
             Self::Refused { code, .. } => matches!(code.as_str(), "57P03" | "53300"),
             Self::Standby => true,
@@ -106,7 +106,7 @@ pub enum Step {
     /// Send these bytes to the server.
     Send(Vec<u8>),
     /// The session is ready at a standby that is about to be promoted.
-    Standing,
+    AwaitingPromotion,
     /// The session is ready and idle. The connection has everything that it relies on.
     Done(BackendState),
 }
@@ -183,9 +183,7 @@ impl Login {
     /// Continues after the promotion. The returned bytes make the server report whether it is the primary.
     pub fn arrive(&mut self) -> Vec<u8> {
         self.at = At::Primary;
-        let mut sync = Vec::new();
-        push_message(&mut sync, b'S', &[]);
-        sync
+        encode(b'S', &[])
     }
 
     /// Marks the server as one that has not proven its identity.
@@ -210,7 +208,7 @@ impl Login {
                     if self.hear(kind, &body, &mut out)? {
                         if self.at == At::Standby {
                             self.stage = Stage::Waiting;
-                            return Ok(Step::Standing);
+                            return Ok(Step::AwaitingPromotion);
                         }
                         return Ok(Step::Done(std::mem::take(&mut self.server)));
                     }
@@ -410,14 +408,4 @@ fn salted(hash: &str, salt: [u8; 4]) -> String {
 
 fn failed(error: std::io::Error) -> LoginError {
     LoginError::Scram(error.to_string())
-}
-
-/// Appends an encoded message.
-pub(super) fn push_message(out: &mut Vec<u8>, kind: u8, parts: &[&[u8]]) {
-    let length: usize = parts.iter().map(|part| part.len()).sum();
-    out.push(kind);
-    out.extend_from_slice(&u32::try_from(length + 4).unwrap_or(u32::MAX).to_be_bytes());
-    for part in parts {
-        out.extend_from_slice(part);
-    }
 }

@@ -1,10 +1,11 @@
 //! A cluster in a network of its own, each node on a disk and in a control group of its own.
 
+use crate::chaos::Error;
 use crate::chaos::cable::Cable;
 use crate::chaos::disk::{self, Disk};
 use crate::chaos::failing_syncs::FailingSyncs;
 use crate::chaos::freezer::Freezer;
-use crate::chaos::hurt_members::{self, Outcast};
+use crate::chaos::inject_membership::{self, RemovedMember};
 use crate::chaos::netns::Netns;
 use crate::chaos::network::{self, CLIENTS, NETWORK, Network};
 use crate::chaos::production::archive::Archive;
@@ -23,7 +24,7 @@ use std::process::{Child, Command};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-/// Nodes of an arena.
+/// Nodes of a testbed.
 pub const NODES: usize = 3;
 
 /// A cluster grows from empty directories within this time.
@@ -48,7 +49,7 @@ pub enum Tool {
     StandbySite,
 }
 
-/// What kind of cluster an arena holds.
+/// What kind of cluster a testbed holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
     /// Three nodes without TLS, and nothing around them.
@@ -60,8 +61,8 @@ pub enum Profile {
     },
 }
 
-/// The arena. Dropping it ends and removes everything.
-pub struct Arena {
+/// The testbed. Dropping it ends and removes everything.
+pub struct Testbed {
     /// What surrounds the cluster in the production profile. It uses the cluster's directory, so it is dropped first.
     pub production: Option<Production>,
     /// The cluster.
@@ -77,7 +78,7 @@ pub struct Arena {
     /// Broken promises that were observed during a fault.
     pub violations: Vec<String>,
     /// Members that were taken out and are to come back.
-    pub outcasts: Vec<Outcast>,
+    pub removed_members: Vec<RemovedMember>,
     /// Numbers the cuts.
     pub cuts: u32,
     /// The nodes' cables, while they are slow.
@@ -166,12 +167,12 @@ impl Home for Place {
 
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
-impl Arena {
+impl Testbed {
     /// Builds it and moves the calling thread among the clients: a runtime made by this thread afterwards lives there.
     /// The error says what this machine lacks; then everything is as before, but for the thread.
     ///
     /// `wanted`: what is loaded into every process is so only where a fault needs it.
-    pub fn enter(profile: Profile, options: Options, wanted: &[Tool]) -> Result<Self, String> {
+    pub fn enter(profile: Profile, options: Options, wanted: &[Tool]) -> Result<Self, Error> {
         if !Uid::effective().is_root() {
             return Err("needs root".into());
         }
@@ -192,8 +193,8 @@ impl Arena {
         network.join_clients()?;
         let mut missing = BTreeMap::new();
         if let Err(why) = network.can_cut() {
-            missing.insert(Tool::StandbySite, why.clone());
-            missing.insert(Tool::Nft, why);
+            missing.insert(Tool::StandbySite, why.to_string());
+            missing.insert(Tool::Nft, why.to_string());
         }
         if pgbackrest.is_none() {
             missing.insert(Tool::Archive, "the bare profile has no archive".into());
@@ -233,8 +234,8 @@ impl Arena {
             })
         });
         let mut cluster = TestCluster::housed("chaos", &ips, options, |i, dir| {
-            let note = |tool, why| {
-                missing.borrow_mut().insert(tool, why);
+            let note = |tool, why: Error| {
+                missing.borrow_mut().insert(tool, why.to_string());
             };
             let disk = Disk::new(dir)
                 .map_err(|why| note(Tool::Disk, why))
@@ -266,7 +267,7 @@ impl Arena {
             Production::install(&mut cluster, standby_site, &network, pgbackrest)
                 .unwrap_or_else(|error| panic!("could not install the production profile: {error}"))
         });
-        let arena = Self {
+        let testbed = Self {
             production,
             violations: Vec::new(),
             cluster,
@@ -274,21 +275,21 @@ impl Arena {
             missing: missing.into_inner(),
             held: [false; NODES],
             gave_up: Vec::new(),
-            outcasts: Vec::new(),
+            removed_members: Vec::new(),
             cuts: 0,
             cables: Vec::new(),
             syncs,
             disks,
             freezers,
         };
-        for disk in (0..NODES).filter_map(|i| arena.disk(i).ok()) {
+        for disk in (0..NODES).filter_map(|i| testbed.disk(i).ok()) {
             disk.sync()?;
         }
-        Ok(arena)
+        Ok(testbed)
     }
 
     /// Starts every node and waits until all are there; the error is what a daemon said that gave up, or a portrait.
-    pub async fn grow(&mut self) -> Result<(), String> {
+    pub async fn grow(&mut self) -> Result<(), Error> {
         for node in &mut self.cluster.nodes {
             node.start();
         }
@@ -296,11 +297,11 @@ impl Arena {
         while !self.cluster.is_whole().await {
             for node in &mut self.cluster.nodes {
                 if let Some(status) = node.exit() {
-                    return Err(format!("{} gave up ({status}): {}", node.name, node.log_tail(2)));
+                    return Err(format!("{} gave up ({status}): {}", node.name, node.log_tail(2)).into());
                 }
             }
             if boot_ns() - begun > GROWN_NS {
-                return Err(self.cluster.portrait().await);
+                return Err(self.cluster.portrait().await.into());
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -313,36 +314,36 @@ impl Arena {
     }
 
     /// The disk of a node.
-    pub fn disk(&self, node: usize) -> Result<Arc<Disk>, String> {
+    pub fn disk(&self, node: usize) -> Result<Arc<Disk>, Error> {
         let disk = self.disks[node].as_ref().and_then(Weak::upgrade);
         disk.ok_or_else(|| "no disk of its own".into())
     }
 
     /// The control group of a node.
-    pub fn freezer(&self, node: usize) -> Result<Arc<Freezer>, String> {
+    pub fn freezer(&self, node: usize) -> Result<Arc<Freezer>, Error> {
         self.freezers[node]
             .clone()
             .ok_or_else(|| "no control group of its own".into())
     }
 
     /// What makes a node's syncs fail.
-    pub fn syncs(&self, node: usize) -> Result<Arc<FailingSyncs>, String> {
+    pub fn syncs(&self, node: usize) -> Result<Arc<FailingSyncs>, Error> {
         self.syncs[node]
             .clone()
             .ok_or_else(|| "no library was built".into())
     }
 
     /// Has a node's wall clock differ from this machine's by so many seconds.
-    pub fn set_clock(&self, node: usize, offset_s: i64) -> Result<(), String> {
+    pub fn set_clock(&self, node: usize, offset_s: i64) -> Result<(), Error> {
         let path = self.cluster.nodes[node].dir.with_extension("clock");
-        std::fs::write(path, format!("{offset_s:+}\n")).map_err(|error| error.to_string())
+        std::fs::write(path, format!("{offset_s:+}\n")).map_err(Error::from)
     }
 
     /// Has a node's wall clock run at so many percent of its pace from now on; `set_clock` sets it right.
-    pub fn set_pace(&self, node: usize, percent: u32) -> Result<(), String> {
+    pub fn set_pace(&self, node: usize, percent: u32) -> Result<(), Error> {
         let path = self.cluster.nodes[node].dir.with_extension("clock");
         let pace = f64::from(percent) / 100.0;
-        std::fs::write(path, format!("+0 x{pace}\n")).map_err(|error| error.to_string())
+        std::fs::write(path, format!("+0 x{pace}\n")).map_err(Error::from)
     }
 
     /// What a service manager does: a daemon that ended by itself is noted and started again.
@@ -363,16 +364,16 @@ impl Arena {
     }
 
     /// Waits until there is one primary, everybody streams and votes; how long that took, in seconds.
-    pub async fn await_health(&mut self, deadline_s: u64) -> Result<f64, String> {
+    pub async fn await_health(&mut self, deadline_s: u64) -> Result<f64, Error> {
         let begun = boot_ns();
         loop {
             self.supervise();
-            hurt_members::let_in(self).await;
-            if self.outcasts.is_empty() && self.cluster.is_whole().await {
+            inject_membership::let_in(self).await;
+            if self.removed_members.is_empty() && self.cluster.is_whole().await {
                 return Ok(seconds(boot_ns() - begun));
             }
             if boot_ns() - begun > deadline_s * 1_000_000_000 {
-                return Err(self.cluster.portrait().await);
+                return Err(self.cluster.portrait().await.into());
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -380,7 +381,7 @@ impl Arena {
 }
 
 /// Beside the node's directory, which is its disk.
-fn failing_syncs(dir: &Path) -> Result<Arc<FailingSyncs>, String> {
+fn failing_syncs(dir: &Path) -> Result<Arc<FailingSyncs>, Error> {
     let home = dir.parent().ok_or("a directory without a parent")?;
     let library = FailingSyncs::build(home)?;
     FailingSyncs::new(library, dir.with_extension("eio")).map(Arc::new)
@@ -392,29 +393,34 @@ pub fn seconds(ns: u64) -> f64 {
     ns as f64 / 1e9
 }
 
-/// Runs a test in an arena, on a thread of its own: entering moves the thread into other namespaces. What this machine
+/// Runs a test in a testbed, on a thread of its own: entering moves the thread into other namespaces. What this machine
 /// lacks for it is said, and the test is skipped.
-pub fn in_arena(options: Options, name: &str, tool: Option<Tool>, work: impl AsyncFnOnce(&mut Arena) + Send) {
-    in_arena_with(Profile::Bare, options, name, tool, work);
+pub fn in_testbed(
+    options: Options,
+    name: &str,
+    tool: Option<Tool>,
+    work: impl AsyncFnOnce(&mut Testbed) + Send,
+) {
+    in_testbed_with(Profile::Bare, options, name, tool, work);
 }
 
 /// The same with any profile.
-pub fn in_arena_with(
+pub fn in_testbed_with(
     profile: Profile,
     options: Options,
     name: &str,
     tool: Option<Tool>,
-    work: impl AsyncFnOnce(&mut Arena) + Send,
+    work: impl AsyncFnOnce(&mut Testbed) + Send,
 ) {
     let body = || {
-        let mut arena = match Arena::enter(profile, options, &[]) {
-            Ok(arena) => arena,
+        let mut testbed = match Testbed::enter(profile, options, &[]) {
+            Ok(testbed) => testbed,
             Err(why) => {
                 crate::skipped!("{name}: {why}");
                 return;
             }
         };
-        if let Some(why) = tool.and_then(|tool| arena.missing.get(&tool)) {
+        if let Some(why) = tool.and_then(|tool| testbed.missing.get(&tool)) {
             crate::skipped!("{name}: {why}");
             return;
         }
@@ -423,7 +429,7 @@ pub fn in_arena_with(
             .enable_all()
             .build()
             .expect("a runtime");
-        runtime.block_on(work(&mut arena));
+        runtime.block_on(work(&mut testbed));
     };
     // One at a time: each has three nodes and twenty clients.
     static TURN: Mutex<()> = Mutex::new(());
