@@ -74,17 +74,17 @@ vip:
   # Who holds it: the primary, from the moment it serves until it is fenced; or one node whose built-in proxy lives, whoever is primary. The same on every node.
   role: primary
 
-#notify:
-  #haproxy:
-    # HAProxy's runtime socket (`stats socket ... level admin`), a path or host:port, or a list of them: servers are marked up and down there as the primary changes. Without it HAProxy finds out by its checks.
-    #socket: /run/haproxy/admin.sock
-    # The backend or listen section whose servers carry the members' names. Default: primary.
-    #backend: primary
-  #pgbouncer:
-    # Where pgBouncer listens, or the directory of its unix socket, or a list of them: it is paused during a switchover and resumed after it.
-    #address: 127.0.0.1:6432
-    # One of its admin_users. Default: pgbouncer.
-    #username: pgbouncer
+notify:
+  haproxy:
+    # HAProxy's runtime socket (`stats socket ... level admin`), a path or host:port, or a list of them: servers are marked up and down there as the primary changes. Without this section HAProxy finds out by its checks.
+    socket: /run/haproxy/admin.sock
+    # The backend or listen section whose servers carry the members' names.
+    backend: primary
+  pgbouncer:
+    # Where pgBouncer listens, or the directory of its unix socket, or a list of them: it is paused during a switchover and resumed after it. Without this section pgBouncer is not notified.
+    address: 127.0.0.1:6432
+    # One of its admin_users.
+    username: pgbouncer
     # The password of that user.
     #password: console-secret
     # The databases that are paused. Default: all.
@@ -192,8 +192,6 @@ postgresql:
   database: postgres
   # Administer through the unix socket instead of TCP.
   use_unix_socket: false
-  # The same for local replication connections.
-  use_unix_socket_repl: false
   authentication:
     superuser:
       # superuser administers, replication streams, rewind runs pg_rewind (default: superuser). They are made in a new cluster.
@@ -427,47 +425,15 @@ log:
 #   bootstrap.dcs.postgresql.create_replica_method -> bootstrap.dcs.postgresql.create_replica_methods
 
 # Sections of an external store, no longer needed:
-#   etcd
-#   etcd3
-#   consul
-#   zookeeper
-#   exhibitor
-#   kubernetes
-#   citus
+#   etcd|etcd3|consul|zookeeper|exhibitor|kubernetes|citus
 
 # Accepted without effect, with a warning:
 #   thread_pool_size: it tunes Patroni's own server
 #   thread_stack_size: it tunes Patroni's own server
-#   ttl: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   loop_wait: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   retry_timeout: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   report_interval: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   maximum_lag_on_failover: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   maximum_lag_on_syncnode: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   check_timeline: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   max_timelines_history: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   primary_start_timeout: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   primary_stop_timeout: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   primary_hang_timeout: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   master_start_timeout: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   master_stop_timeout: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   synchronous_mode: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   synchronous_mode_strict: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   synchronous_node_count: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   failsafe_mode: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   pause: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   standby_cluster: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   slots: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   ignore_slots: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   member_slots_ttl: it belongs to bootstrap.dcs, and Patroni does not read it here either
-#   raft.min_timeout: our Raft timings are heartbeat_interval, election_min and election_max
-#   raft.max_timeout: our Raft timings are heartbeat_interval, election_min and election_max
-#   raft.connection_timeout: our Raft timings are heartbeat_interval, election_min and election_max
-#   raft.append_entries_period: our Raft timings are heartbeat_interval, election_min and election_max
-#   raft.connection_retry_time: our Raft timings are heartbeat_interval, election_min and election_max
-#   raft.leader_fallback_timeout: our Raft timings are heartbeat_interval, election_min and election_max
+#   raft.min_timeout|max_timeout|connection_timeout|append_entries_period|connection_retry_time|leader_fallback_timeout: our Raft timings are heartbeat_interval, election_min and election_max
 #   restapi.request_queue_size: it tunes Patroni's own server
 #   restapi.thread_pool_size: it tunes Patroni's own server
+#   postgresql.use_unix_socket_repl: postgresql.use_unix_socket applies to all local connections
 #   postgresql.use_slots: it is one setting of the whole cluster, bootstrap.dcs.postgresql.use_slots
 #   postgresql.krbsrvname: it is not built yet
 #   bootstrap.users: Patroni 4 makes no users either; make roles in bootstrap.post_bootstrap
@@ -475,3 +441,4 @@ log:
 #   bootstrap.dcs.max_timelines_history|primary_race_backoff: it is not built yet
 #   log.traceback_level: our errors say their reason in words and carry no traceback
 #   log.deduplicate_heartbeat_logs: there are no heartbeat lines
+#   any key of bootstrap.dcs at the root of the file: Patroni does not read it there either

@@ -10,7 +10,7 @@
 
 use crate::clock;
 use crate::cluster::CertificateStatus;
-use crate::config::{Config, Renewal};
+use crate::config::{Config, PemContent, Renewal};
 use crate::postgres::Postgres;
 use matriarch_raft::Awaited;
 use rustls_pki_types::CertificateDer;
@@ -64,7 +64,7 @@ impl Certificates {
             .map(|(name, file)| (format!("postgresql.parameters.{name}"), file));
         Self {
             shown,
-            ..Self::of(named(config).into_iter().chain(server))
+            ..Self::of(named(config).chain(server))
         }
     }
 
@@ -87,46 +87,12 @@ impl Certificates {
 }
 
 /// Every certificate file in the node file, with its configuration key.
-fn named(config: &Config) -> Vec<(String, PathBuf)> {
-    let (raft, rest, ctl) = (&config.raft, &config.restapi, &config.ctl);
-    let doors = [
-        ("raft.certfile", &raft.certfile),
-        ("raft.cafile", &raft.cafile),
-        ("restapi.certfile", &rest.certfile),
-        ("restapi.cafile", &rest.cafile),
-        ("ctl.certfile", &ctl.certfile),
-        ("ctl.cacert", &ctl.cacert),
-    ];
-    let proxy = config.proxy.as_ref();
-    let proxy = [
-        ("proxy.certfile", proxy.and_then(|proxy| proxy.certfile.clone())),
-        (
-            "proxy.sslrootcert",
-            proxy.and_then(|proxy| proxy.sslrootcert.clone()),
-        ),
-    ];
-    let proxy = proxy
-        .into_iter()
-        .filter_map(|(key, file)| Some((key.to_owned(), file?)));
-    let doors = doors
-        .into_iter()
-        .filter_map(|(key, file)| Some((key.to_owned(), file.clone()?)));
-    let auth = config.postgresql.as_ref().map(|section| &section.auth);
-    let logins = auth.into_iter().flat_map(|auth| {
-        [
-            ("superuser", &auth.superuser),
-            ("replication", &auth.replication),
-            ("rewind", &auth.rewind),
-        ]
-    });
-    let logins = logins.flat_map(|(role, login)| {
-        ["sslcert", "sslrootcert"].into_iter().filter_map(move |option| {
-            let file = login.options.get(option)?;
-            let key = format!("postgresql.authentication.{role}.{option}");
-            Some((key, PathBuf::from(file)))
-        })
-    });
-    doors.chain(logins).chain(proxy).collect()
+fn named(config: &Config) -> impl Iterator<Item = (String, PathBuf)> {
+    let files = config
+        .pem_files
+        .iter()
+        .filter(|file| file.content == PemContent::Certificate);
+    files.map(|file| (file.key.clone(), file.path.clone()))
 }
 
 /// Whether a file holds certificate authorities. It lists old and new ones side by side, so the last expiry counts; in a
@@ -214,20 +180,9 @@ fn version(file: &Path) -> Version {
 
 /// Versions of all files of certificates, keys and revocations, including those that cannot be read yet.
 fn versions(config: &Config, server: &[(&'static str, PathBuf)]) -> BTreeMap<PathBuf, Version> {
-    let (raft, rest, ctl) = (&config.raft, &config.restapi, &config.ctl);
-    let keys = [
-        &raft.keyfile,
-        &raft.crlfile,
-        &rest.keyfile,
-        &rest.crlfile,
-        &ctl.keyfile,
-    ];
-    let named = named(config).into_iter().map(|(_, file)| file);
-    let files = named.chain(server.iter().map(|(_, file)| file.clone()));
-    files
-        .chain(keys.into_iter().flatten().cloned())
-        .map(|file| (file.clone(), version(&file)))
-        .collect()
+    let named = config.pem_files.iter().map(|file| &file.path);
+    let files = named.chain(server.iter().map(|(_, file)| file));
+    files.map(|file| (file.clone(), version(file))).collect()
 }
 
 /// Detects when every user of the files must read them again.

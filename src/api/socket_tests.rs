@@ -4,7 +4,7 @@ use super::connection_limit::MAX_CONNECTIONS;
 use super::fixtures::facts;
 use super::{Access, ApiError, ApiHandle, ApiOptions, Identity, Operator, serve};
 use crate::cluster::Facts;
-use crate::config::{Allowed, Credentials, RestApi, Secret, VerifyClient};
+use crate::config::{Allowed, Credentials, RestApi, Secret};
 use crate::rest_client::connect_local;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -434,13 +434,7 @@ pub(super) fn rest(authentication: Option<Credentials>, allowed: &[&str]) -> Res
         listen: String::new(),
         connect_address: String::new(),
         authentication,
-        certfile: None,
-        keyfile: None,
-        keyfile_password: None,
-        cafile: None,
-        crlfile: None,
-        verify_client: VerifyClient::None,
-        ciphers: None,
+        tls: None,
         http_extra_headers: Default::default(),
         https_extra_headers: Default::default(),
         server_tokens: String::new(),

@@ -1,6 +1,6 @@
 //! TLS of the REST API: certificate, key, cipher suites, and client certificates.
 
-use crate::config::Secret;
+pub use crate::config::{TlsOptions, VerifyClient};
 use crate::tls::keys::private_key;
 use crate::tls::pinned::Pinned;
 use rustls::crypto::CryptoProvider;
@@ -19,37 +19,6 @@ const REVOKED: &str = "list of revoked certificates";
 /// Why a list that OpenSSL has made may be refused.
 const CRL_VERSION: &str =
     "it must be a version 2 list, which openssl makes with crlnumber in its configuration";
-
-/// Whether clients must present a certificate (`verify_client`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum VerifyClient {
-    /// No certificate is requested.
-    #[default]
-    None,
-    /// A certificate is requested; an invalid one is refused.
-    Optional,
-    /// A valid certificate is required.
-    Required,
-}
-
-/// The TLS configuration.
-#[derive(Clone, Debug)]
-pub struct TlsOptions {
-    /// Certificate chain, PEM (`restapi.certfile`).
-    pub certfile: PathBuf,
-    /// Private key, PEM; if absent, `certfile` holds it too (`restapi.keyfile`).
-    pub keyfile: Option<PathBuf>,
-    /// Password of the private key (`restapi.keyfile_password`).
-    pub keyfile_password: Option<Secret>,
-    /// CA certificates that sign client certificates (`restapi.cafile`).
-    pub cafile: Option<PathBuf>,
-    /// Client certificates that these CAs have revoked (`restapi.crlfile`).
-    pub crlfile: Option<PathBuf>,
-    /// Whether clients must present a certificate (`restapi.verify_client`).
-    pub verify_client: VerifyClient,
-    /// IANA numbers of the enabled cipher suites in order of preference; `None` enables all (`restapi.ciphers`).
-    pub ciphers: Option<Vec<u16>>,
-}
 
 /// Why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]

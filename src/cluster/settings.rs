@@ -15,7 +15,7 @@ pub enum SyncMode {
     Quorum,
 }
 
-/// Cluster-wide settings (Patroni's `bootstrap.dcs` and our own).
+/// Cluster-wide settings (Patroni's `bootstrap.dcs` and our own). The defaults come from the table of keys in `config`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
     /// Lease length, milliseconds (`ttl`, in seconds, fractions allowed).
@@ -30,8 +30,6 @@ pub struct Settings {
     pub report_interval_ms: u64,
     /// A standby further behind than this many bytes is not promoted.
     pub maximum_lag_on_failover: u64,
-    /// Patroni's `check_timeline`; has no effect, because candidates on an older timeline are always rejected.
-    pub check_timeline: bool,
     /// How long a primary may take to return before another is promoted, seconds.
     pub primary_start_timeout_s: u64,
     /// Longest clean stop in synchronous mode, seconds; zero is unlimited.
@@ -261,54 +259,6 @@ impl Settings {
     /// Whether `ignore_slots` protects the physical slot of this name.
     pub fn ignores_slot(&self, slot: &str) -> bool {
         self.ignored_slots.iter().any(|pattern| pattern.fits(slot, None))
-    }
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self {
-            ttl_ms: 2_000,
-            maximum_ttl_ms: 20_000,
-            loop_wait_s: 10,
-            retry_timeout_s: 10,
-            report_interval_ms: 200,
-            maximum_lag_on_failover: 1_048_576,
-            check_timeline: false,
-            primary_start_timeout_s: 300,
-            primary_stop_timeout_s: 0,
-            primary_hang_timeout_ms: 10_000,
-            synchronous_mode: SyncMode::Off,
-            synchronous_mode_strict: false,
-            synchronous_node_count: 1,
-            maximum_lag_on_syncnode: None,
-            synchronous_standby_timeout_ms: 1_000,
-            fence_after_ms: 500,
-            stale_reads_wait: false,
-            member_slots_ttl_ms: 1_800_000,
-            slots: BTreeMap::new(),
-            ignored_slots: Vec::new(),
-            failsafe_mode: false,
-            paused: false,
-            standby_cluster: None,
-            postgresql: PostgresSettings::default(),
-        }
-    }
-}
-
-impl Default for PostgresSettings {
-    fn default() -> Self {
-        Self {
-            use_pg_rewind: false,
-            use_slots: true,
-            remove_on_rewind_failure: None,
-            remove_on_diverged_timelines: None,
-            parameters: BTreeMap::new(),
-            recovery_conf: BTreeMap::new(),
-            pg_hba: None,
-            pg_ident: None,
-            pg_ctl_timeout_s: 60,
-            shared: Shared::default(),
-        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! An entry of `restapi.allowlist`: an IP address, a network or a host name.
 
+use super::problem::Invalid;
 use ipnet::IpNet;
 use std::net::IpAddr;
 
@@ -17,7 +18,7 @@ impl Allowed {
     ///
     /// # Errors
     /// What is wrong, with an example.
-    pub fn parse(word: &str) -> Result<Self, String> {
+    pub fn parse(word: &str) -> Result<Self, Invalid> {
         let bare = word.trim_start_matches('[').trim_end_matches(']');
         let address = || bare.parse::<IpAddr>().map(|ip| IpNet::from(ip.to_canonical()));
         if let Ok(network) = bare.parse().or_else(|_| address()) {
@@ -29,9 +30,9 @@ impl Allowed {
         if word.chars().all(is_name) && last.contains(|c: char| !c.is_ascii_digit()) {
             return Ok(Self::Host(word.to_owned()));
         }
-        Err(format!(
+        Err(Invalid(format!(
             "\"{word}\" is neither an address, a network nor a host; write it like 10.0.0.11, 10.0.0.0/24 or node1.example.org"
-        ))
+        )))
     }
 }
 

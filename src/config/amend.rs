@@ -1,6 +1,7 @@
 //! Changes to the dynamic configuration: merging, entity tags, and checking the result.
 
 use super::gucs::{self, Rule};
+use super::problem::Invalid;
 use super::shown;
 use crate::cluster::Settings;
 use serde_json::{Map, Value};
@@ -53,9 +54,12 @@ pub fn is_meant(if_match: &str, config: &str) -> bool {
         .any(|meant| matches!(meant.trim(), "*") || meant.trim() == tag)
 }
 
-fn object(text: &str) -> Result<Object, String> {
-    serde_json::from_str(text)
-        .map_err(|why| format!("the configuration is no JSON object such as {{\"ttl\": 2}}: {why}"))
+fn object(text: &str) -> Result<Object, Invalid> {
+    serde_json::from_str(text).map_err(|why| {
+        Invalid(format!(
+            "the configuration is no JSON object such as {{\"ttl\": 2}}: {why}"
+        ))
+    })
 }
 
 /// Merges as Patroni does: `null` removes, objects are merged, and 20 equals "20". Returns whether anything changed.
@@ -120,7 +124,7 @@ pub fn new_parameters(old: &Settings, new: &Settings) -> Result<NewParameters, V
         for (name, text) in new.iter().filter(|(name, text)| old.get(*name) != Some(text)) {
             let idle = |why: &str| format!("postgresql.{section}.{name} has no effect: {why}");
             match gucs::controlled(name).map(|row| (row.rule, row.validate(text))) {
-                Some((Rule::FromNodeFile | Rule::Fixed, Err(why))) => found.idle.push(idle(&why)),
+                Some((Rule::FromNodeFile | Rule::Fixed, Err(why))) => found.idle.push(idle(&why.0)),
                 Some((_, Err(why))) => wrong.push(format!("postgresql.{section}.{name}: {why}")),
                 // Not in newer releases of PostgreSQL; it is translated to `wal_keep_size`.
                 Some(_) if name == "wal_keep_segments" => {}

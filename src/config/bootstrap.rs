@@ -1,6 +1,7 @@
 //! The first dynamic configuration of a cluster that is created from existing data.
 
 use super::gucs::{self, Rule};
+use super::problem::Invalid;
 use super::settings;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -57,9 +58,10 @@ pub fn founding(dcs: &str, patroni: Option<&str>, in_force: &BTreeMap<String, St
 }
 
 /// Patroni's copy without the keys that cannot be used; an error if nothing can be used.
-fn take_over(kept: &str, dcs: &str, left_out: &mut Vec<String>) -> Result<String, String> {
-    let mut root: Value = serde_json::from_str(kept).map_err(|error| format!("it is not JSON: {error}"))?;
-    let keys = root.as_object_mut().ok_or("it is no JSON object")?;
+fn take_over(kept: &str, dcs: &str, left_out: &mut Vec<String>) -> Result<String, Invalid> {
+    let mut root: Value =
+        serde_json::from_str(kept).map_err(|error| Invalid(format!("it is not JSON: {error}")))?;
+    let keys = root.as_object_mut().ok_or(Invalid::new("it is no JSON object"))?;
     // `patronictl pause` is run before Patroni is stopped, and nobody would end the pause here.
     keys.remove("pause");
     if let Some(ttl) = our_ttl(dcs) {
@@ -78,7 +80,9 @@ fn take_over(kept: &str, dcs: &str, left_out: &mut Vec<String>) -> Result<String
             }
         }
         if !fewer {
-            return Err(problems.first().map(ToString::to_string).unwrap_or_default());
+            return Err(Invalid(
+                problems.first().map(ToString::to_string).unwrap_or_default(),
+            ));
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Server parameters that an operator cannot choose freely: controlled ones, which are equal on all nodes or come from other
 //! keys of the node file, and reserved ones.
 
+use super::problem::Invalid;
 use super::units;
 
 /// How the value of a controlled parameter is validated.
@@ -55,16 +56,12 @@ pub(crate) const CONTROLLED: &[Controlled] = &[
     row("max_worker_processes", "8", Rule::AtLeast(2)),
     row("wal_log_hints", "on", Rule::Fixed),
     Controlled {
-        name: "wal_keep_size",
-        default: "128MB",
-        rule: Rule::AtLeastBytes(16 << 20),
         on_command_line: false,
+        ..row("wal_keep_size", "128MB", Rule::AtLeastBytes(16 << 20))
     },
     Controlled {
-        name: "wal_keep_segments",
-        default: "8",
-        rule: Rule::AtLeast(1),
         on_command_line: false,
+        ..row("wal_keep_segments", "8", Rule::AtLeast(1))
     },
 ];
 
@@ -104,32 +101,34 @@ pub(crate) fn reserved(name: &str) -> Option<&'static str> {
 
 impl Controlled {
     /// The value to use, or why the given one is invalid.
-    pub(crate) fn validate(&self, text: &str) -> Result<String, String> {
+    pub(crate) fn validate(&self, text: &str) -> Result<String, Invalid> {
         let text = text.trim();
-        let least = |least: &dyn std::fmt::Display| format!("{text} is not a number of at least {least}");
         match self.rule {
-            Rule::FromNodeFile => Err("it comes from the node file".to_owned()),
+            Rule::FromNodeFile => Err(Invalid::new("it comes from the node file")),
             Rule::Fixed if units::boolean(text) == units::boolean(self.default) => {
                 Ok(self.default.to_owned())
             }
-            Rule::Fixed => Err(format!("it is always {}", self.default)),
+            Rule::Fixed => Err(Invalid(format!("it is always {}", self.default))),
             Rule::AtLeast(bound) => match text.parse::<i64>() {
                 Ok(number) if number >= bound => Ok(number.to_string()),
-                _ => Err(least(&bound)),
+                _ => Err(Invalid(format!("{text} is not a number of at least {bound}"))),
             },
             Rule::AtLeastBytes(bound) => match units::bytes(text, 1 << 20) {
                 Some(bytes) if bytes >= bound => Ok(text.to_owned()),
-                _ => Err(format!("{text} is not a size of at least {}MB", bound >> 20)),
+                _ => Err(Invalid(format!(
+                    "{text} is not a size of at least {}MB",
+                    bound >> 20
+                ))),
             },
             Rule::Flag => match units::boolean(text) {
                 Some(true) => Ok("on".to_owned()),
                 Some(false) => Ok("off".to_owned()),
-                None => Err(format!("{text} is neither on nor off")),
+                None => Err(Invalid(format!("{text} is neither on nor off"))),
             },
             Rule::WalLevel => match text {
                 "replica" | "hot_standby" => Ok("replica".to_owned()),
                 "logical" => Ok("logical".to_owned()),
-                _ => Err(format!("{text} is neither replica nor logical")),
+                _ => Err(Invalid(format!("{text} is neither replica nor logical"))),
             },
         }
     }

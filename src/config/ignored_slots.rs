@@ -1,5 +1,6 @@
 //! Reads `ignore_slots`: descriptions of replication slots that are never dropped.
 
+use super::problem::Invalid;
 use super::reader::Reader;
 use super::value::{Node, Value};
 use crate::cluster::SlotPattern;
@@ -23,50 +24,42 @@ pub(super) fn ignored_slots(reader: &mut Reader) -> Vec<SlotPattern> {
             &[]
         }
     };
-    let mut patterns = Vec::new();
-    for item in items {
-        match check(item) {
-            Err(why) => reader.problem(PATH, why),
-            Ok(()) => patterns.push(pattern(item)),
-        }
-    }
-    patterns
+    items
+        .iter()
+        .filter_map(|item| reader.valid(PATH, pattern(item)))
+        .collect()
 }
 
-fn pattern(item: &Node) -> SlotPattern {
-    let text = |field: &str| given(item, field).map(str::to_owned);
-    SlotPattern {
-        name: text("name"),
-        is_logical: given(item, "type").map(|word| word == "logical"),
-        database: text("database"),
-        plugin: text("plugin"),
-    }
-}
-
-fn check(item: &Node) -> Result<(), String> {
+fn pattern(item: &Node) -> Result<SlotPattern, Invalid> {
     if !matches!(item.value, Value::Map(_)) {
-        return Err(format!("must be a list of slots, {EXAMPLE}"));
+        return Err(Invalid(format!("must be a list of slots, {EXAMPLE}")));
     }
     for (field, value) in item.entries() {
         if !FIELDS.contains(&field.as_str()) {
-            return Err(format!(
+            return Err(Invalid(format!(
                 "\"{field}\" does not describe a slot; write name, type, database or plugin"
-            ));
+            )));
         }
         if !value.is_null() && value.text().is_none() {
-            return Err(format!("the {field} of a slot must be one text"));
+            return Err(Invalid(format!("the {field} of a slot must be one text")));
         }
     }
+    let text = |field: &str| given(item, field).map(str::to_owned);
     match given(item, "type") {
-        None | Some("physical" | "logical") => Ok(()),
-        Some(other) => Err(format!(
+        kind @ (None | Some("physical" | "logical")) => Ok(SlotPattern {
+            name: text("name"),
+            is_logical: kind.map(|word| word == "logical"),
+            database: text("database"),
+            plugin: text("plugin"),
+        }),
+        Some(other) => Err(Invalid(format!(
             "\"{other}\" is not a type of slots; write physical or logical"
-        )),
+        ))),
     }
 }
 
 /// A field's text, unless it is empty.
-fn given<'a>(item: &'a Node, field: &str) -> Option<&'a str> {
+pub(super) fn given<'a>(item: &'a Node, field: &str) -> Option<&'a str> {
     item.get(field)
         .and_then(Node::text)
         .filter(|text| !text.is_empty())

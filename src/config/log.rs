@@ -1,39 +1,28 @@
 //! Reads the section `log:`.
 
-use super::keys::{self, Presence};
+use super::keys::{self, Kind};
 use super::log_format::{LogField, LogFormat};
 use super::model::Log;
 use super::reader::Reader;
 use super::value::{Node, Value};
 use std::collections::BTreeMap;
 
-const LEVELS: &[&str] = &[
-    "NOTSET", "DEBUG", "INFO", "WARNING", "WARN", "ERROR", "CRITICAL", "FATAL",
-];
-
 pub(crate) fn read(reader: &mut Reader) -> Log {
     let (format, keys) = format(reader);
     Log {
-        level: reader.choice("log.level").unwrap_or("INFO").to_owned(),
+        level: reader.choice("log.level").unwrap_or_default().to_owned(),
         loggers: loggers(reader),
         json: reader.choice("log.type") == Some("json"),
         format,
         keys,
         dateformat: dateformat(reader),
         static_fields: static_fields(reader),
-        queue: number(reader, "log.max_queue_size", 1000),
+        queue: reader.number("log.max_queue_size").unwrap_or_default(),
         dir: reader.path("log.dir"),
-        file_num: number(reader, "log.file_num", 4),
+        file_num: reader.number("log.file_num").unwrap_or_default(),
         file_size: reader.bytes("log.file_size"),
         mode: mode(reader),
     }
-}
-
-fn number<T: TryFrom<i64>>(reader: &mut Reader, key: &str, usual: T) -> T {
-    let number = reader.number(key);
-    number
-        .and_then(|number| T::try_from(number).ok())
-        .unwrap_or(usual)
 }
 
 fn mode(reader: &mut Reader) -> Option<u32> {
@@ -51,9 +40,9 @@ fn mode(reader: &mut Reader) -> Option<u32> {
 fn format(reader: &mut Reader) -> (LogFormat, Option<Vec<(String, LogField)>>) {
     const KEY: &str = "log.format";
     let node = reader.node(KEY);
-    let mut unknown = Vec::new();
     let text = match node.as_ref().map(|node| &node.value) {
         Some(Value::List(items)) => {
+            let mut unknown = Vec::new();
             let keys = items.iter().flat_map(renamed);
             let keys: Vec<_> = keys
                 .filter_map(|(name, key)| {
@@ -83,20 +72,10 @@ fn format(reader: &mut Reader) -> (LogFormat, Option<Vec<(String, LogField)>>) {
         Some(Value::Scalar { text, .. }) => Some(text.clone()),
         _ => None,
     };
-    let parsed = text.map(|text| LogFormat::parse(&text));
-    let format = match parsed {
-        Some(Ok((format, names))) => {
-            unknown = names;
-            Some(format)
-        }
-        Some(Err(message)) => {
-            reader.problem(KEY, message);
-            None
-        }
-        None => None,
-    };
+    let parsed = text.and_then(|text| reader.valid(KEY, LogFormat::parse(&text)));
+    let (format, unknown) = parsed.unwrap_or_else(|| (LogFormat::patroni_default(), Vec::new()));
     warn_unknown(reader, &unknown);
-    (format.unwrap_or_else(LogFormat::patroni_default), None)
+    (format, None)
 }
 
 /// `levelname`, or `levelname: level` to use another key.
@@ -148,7 +127,7 @@ fn loggers(reader: &mut Reader) -> BTreeMap<String, String> {
     let mut found = reader.parameters("log.loggers");
     found.retain(|name, level| {
         let path = format!("log.loggers.{name}");
-        let is_level = LEVELS.iter().any(|known| known.eq_ignore_ascii_case(level));
+        let is_level = matches!(keys::kind("log.level"), Kind::Choice(levels) if levels.contains(&level.to_ascii_uppercase().as_str()));
         let is_ours =
             name == "matriarch" || name.starts_with("matriarch.") || name.starts_with("matriarch_raft");
         if !is_level {
@@ -168,24 +147,6 @@ fn loggers(reader: &mut Reader) -> BTreeMap<String, String> {
 impl Default for Log {
     /// The defaults in the table of keys.
     fn default() -> Self {
-        let given = |key: &'static str| match keys::find(key).map(|key| key.presence) {
-            Some(Presence::Default(text)) => text,
-            _ => "",
-        };
-        let number = |key: &'static str| given(key).parse().unwrap_or(0);
-        Self {
-            level: given("log.level").to_owned(),
-            loggers: BTreeMap::new(),
-            json: false,
-            format: LogFormat::patroni_default(),
-            keys: None,
-            dateformat: None,
-            static_fields: Vec::new(),
-            queue: 1000,
-            dir: None,
-            file_num: number("log.file_num"),
-            file_size: number("log.file_size"),
-            mode: None,
-        }
+        read(&mut Reader::of_defaults())
     }
 }

@@ -1,5 +1,6 @@
 //! `log.format` in the syntax of Python's `logging`, such as `%(levelname)-8s`.
 
+use super::problem::Invalid;
 use std::fmt;
 
 /// A field of a log line.
@@ -116,7 +117,7 @@ impl LogFormat {
     ///
     /// # Errors
     /// The text is not a valid format.
-    pub fn parse(text: &str) -> Result<(Self, Vec<String>), String> {
+    pub fn parse(text: &str) -> Result<(Self, Vec<String>), Invalid> {
         let (mut pieces, mut unknown, mut plain) = (Vec::new(), Vec::new(), String::new());
         let mut rest = text;
         while let Some((before, after)) = rest.split_once('%') {
@@ -129,14 +130,14 @@ impl LogFormat {
             let (name, after) = after
                 .strip_prefix('(')
                 .and_then(|after| after.split_once(')'))
-                .ok_or_else(|| format!("\"{text}\" has a % that begins no field; write fields like %(message)s, and %% for a percent sign"))?;
+                .ok_or_else(|| Invalid(format!("\"{text}\" has a % that begins no field; write fields like %(message)s, and %% for a percent sign")))?;
             let layout: String = after.chars().take_while(|c| !c.is_ascii_alphabetic()).collect();
             let after = after.get(layout.len()..).unwrap_or_default();
             let mut kind = after.chars();
             if !matches!(kind.next(), Some('s' | 'd' | 'i' | 'f' | 'r')) {
-                return Err(format!(
+                return Err(Invalid(format!(
                     "%({name}) does not say how it is written; write %({name})s"
-                ));
+                )));
             }
             rest = kind.as_str();
             match LogField::from_name(name) {
@@ -146,7 +147,9 @@ impl LogFormat {
                         pieces.push(LogPiece::Text(std::mem::take(&mut plain)));
                     }
                     pieces.push(parse_layout(field, &layout).ok_or_else(|| {
-                        format!("%({name}){layout} is no layout; write it like %({name})-8s")
+                        Invalid(format!(
+                            "%({name}){layout} is no layout; write it like %({name})-8s"
+                        ))
                     })?);
                 }
             }
@@ -203,7 +206,7 @@ mod tests {
             ("%(message)*s", "%(message)* is no layout"),
         ] {
             let error = LogFormat::parse(text).unwrap_err();
-            assert!(error.contains(told), "{error}");
+            assert!(error.0.contains(told), "{error}");
         }
         let (format, unknown) = LogFormat::parse("%(taskName)s|%(message).3s %%").unwrap();
         assert_eq!(unknown, ["taskName"]);

@@ -4,7 +4,7 @@
 use super::model::Restore;
 use super::reader::Reader;
 use super::units;
-use super::value::{Node, Value, yaml_bool};
+use super::value::{Node, Value};
 use crate::cluster::{CopyCommand, ReplicaMethods};
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ const OWN: [&str; 10] = [
 pub(crate) fn is_method(root: &Node, path: &str, name: &str, node: &Node) -> bool {
     let named = |key: &str| {
         let value = root.at(&format!("{path}.{key}"));
-        value.is_some_and(|value| texts(value).any(|one| one == name))
+        value.is_some_and(|value| value.words().any(|one| one == name))
     };
     let listed = match path {
         "bootstrap" => named("method"),
@@ -42,24 +42,9 @@ pub(crate) fn is_method(root: &Node, path: &str, name: &str, node: &Node) -> boo
     matches!(node.value, Value::Map(_)) && (listed || node.get(COMMAND).is_some())
 }
 
-fn texts(node: &Node) -> impl Iterator<Item = &str> {
-    let items = match &node.value {
-        Value::List(items) => items.as_slice(),
-        _ => std::slice::from_ref(node),
-    };
-    items
-        .iter()
-        .filter_map(Node::text)
-        .flat_map(|text| text.split(','))
-        .map(str::trim)
-}
-
 /// Reads the replica methods of the section at `path`.
 pub(crate) fn replica_methods(reader: &mut Reader, path: &str) -> ReplicaMethods {
-    let mut order = reader.words(&format!("{path}.create_replica_methods"));
-    if order.is_empty() {
-        order = reader.words(&format!("{path}.create_replica_method"));
-    }
+    let order = reader.words(&format!("{path}.create_replica_methods"));
     let section = reader.root().at(path).cloned();
     let mut commands = BTreeMap::new();
     for (name, node) in section.iter().flat_map(Node::entries) {
@@ -74,9 +59,7 @@ pub(crate) fn replica_methods(reader: &mut Reader, path: &str) -> ReplicaMethods
 
 /// Reads `bootstrap.method` and its section; `None` for initdb.
 pub(crate) fn restore(reader: &mut Reader) -> Option<Restore> {
-    let method = reader
-        .text("bootstrap.method")
-        .filter(|method| !method.trim().is_empty())?;
+    let method = reader.nonblank("bootstrap.method")?;
     let name = method.trim();
     if name.eq_ignore_ascii_case(INITDB) {
         return None;
@@ -125,14 +108,10 @@ fn copy_command(reader: &mut Reader, path: &str, name: &str, node: &Node) -> Cop
 
 /// An option as scripts written for Patroni expect it: a boolean is Python's.
 fn option((key, node): &(String, Node)) -> Option<String> {
-    let value = match &node.value {
-        Value::Scalar { text, plain: true } => match yaml_bool(text) {
-            Some(true) => "True",
-            Some(false) => "False",
-            None => text,
-        },
-        Value::Scalar { text, .. } => text,
-        _ => return None,
+    let value = match node.boolean() {
+        Some(true) => "True",
+        Some(false) => "False",
+        None => node.text()?,
     };
     Some(format!("--{key}={value}"))
 }
@@ -172,7 +151,7 @@ mod tests {
             "",
         )
         .unwrap();
-        let methods = found.postgresql.unwrap().replica_methods;
+        let methods = found.postgresql.unwrap().own.replica_methods;
         assert_eq!(methods.order, ["pgbackrest", "wal_e", "basebackup"]);
         let pgbackrest = &methods.commands["pgbackrest"];
         assert!(pgbackrest.keep_data && pgbackrest.no_params && !pgbackrest.no_leader);

@@ -3,9 +3,9 @@
 //! The text is kept as it was written, comments included (only line ends of Windows become those of Linux): keys without effect do no harm, and keeping them makes the way back
 //! shorter. Only the missing section `raft:` is added and, if requested, the `ttl` changed.
 
-use super::keys::{self, Support};
+use super::keys::{self, PEER_PORT, Support};
 use super::problem::Problem;
-use super::raft::{PEER_PORT, guess_host, store_hosts};
+use super::raft::{guess_host, store_peers};
 use super::reader::Reader;
 use super::value::{Node, Value};
 use super::{Config, bootstrap, node_file, notes, settings, sources, units};
@@ -31,9 +31,9 @@ pub struct Migration {
     /// The keys that take effect, in the order of the file.
     pub obeyed: Vec<String>,
     /// The keys without effect, and why.
-    pub without_effect: Vec<String>,
+    pub without_effect: Vec<Problem>,
     /// What must be changed by hand before a node can start with the file.
-    pub refused: Vec<String>,
+    pub refused: Vec<Problem>,
     /// Further information for the operator.
     pub notes: Vec<String>,
     /// The section that was added.
@@ -70,11 +70,8 @@ pub fn migration(
     reader.warnings = after.warnings;
     reader.problems = unread;
     let mut config = node_file::read(&mut reader, path, env);
-    let key = |problem: &Problem| (problem.source_name.clone(), problem.line);
-    reader.warnings.sort_by_key(key);
-    reader.problems.sort_by_key(key);
-    done.without_effect = reader.warnings.iter().map(Problem::to_string).collect();
-    done.refused = reader.problems.iter().map(Problem::to_string).collect();
+    done.without_effect = reader.warnings;
+    done.refused = reader.problems;
     let kept = read_patroni_config(&mut config);
     done.notes = notes(&config);
     done.notes.extend(kept);
@@ -109,11 +106,7 @@ fn read_patroni_config(config: &mut Config) -> Vec<String> {
 fn obeyed(node: &Node, path: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (name, child) in node.entries() {
-        let full = if path.is_empty() {
-            name.clone()
-        } else {
-            format!("{path}.{name}")
-        };
+        let full = keys::join(path, name);
         match keys::find(&full) {
             _ if child.is_null() => {}
             Some(key) if matches!(key.support, Support::Used | Support::OldName(_)) => found.push(full),
@@ -199,11 +192,7 @@ fn add_raft(done: &mut Migration, root: &Node, wishes: &MigrationOptions) {
     };
     let mut partners: Vec<String> = wishes.partners.iter().map(with_port).collect();
     if partners.is_empty() {
-        let hosts = own
-            .as_deref()
-            .map(|own| store_hosts(root, own))
-            .unwrap_or_default();
-        partners = hosts.iter().map(|host| units::join(host, PEER_PORT)).collect();
+        partners = store_peers(root);
         if !partners.is_empty() {
             done.to_do.push(
                 "see that the hosts of the former store are the other nodes of this cluster".to_owned(),

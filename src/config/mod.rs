@@ -15,7 +15,7 @@
 //! ```
 //!
 //! Invariants:
-//! - `keys.rs` is the only table of keys: checks, defaults, variables and `configs/reference.yaml` follow it.
+//! - `keys.rs` is the only table of keys: checks, defaults, old names, variables and `configs/reference.yaml` follow it.
 //! - All problems are reported at once, each with its place, its key and a correction. A problem stops the node before anything
 //!   is changed; a warning names what has no effect. Nothing is ignored silently.
 //! - A setting that asks for more safety than is implemented is refused, never partly applied.
@@ -77,16 +77,17 @@ pub use bootstrap::{InitialConfig, KEPT_BY_PATRONI, founding, inherited_paramete
 pub use commands::{changed_commands, without_commands};
 pub use effective::{Effective, SYNCHRONIZES_SLOTS, effective};
 pub(crate) use gucs::is_unknown_to;
+pub use keys::{PEER_PORT, POSTGRES_PORT, REST_PORT};
 pub use log_format::{LogField, LogFormat, LogPiece};
 pub use migration::{Migration, MigrationOptions, migration};
 pub use model::{
-    Authentication, Bootstrap, CommandOption, Config, Credentials, Ctl, InitdbOption, Listen, Log, Login,
-    MoveSessions, PostgresConfig, Proxy, RaftConfig, RestApi, Restore, VerifyClient, Vip, VipRole, Watchdog,
-    WatchdogMode,
+    Authentication, Bootstrap, Config, Credentials, Ctl, Listen, Log, Login, MoveSessions, PemContent,
+    PemFile, PostgresConfig, Proxy, RaftConfig, RestApi, Restore, TlsOptions, VerifyClient, Vip, VipRole,
+    Watchdog, WatchdogMode,
 };
 pub use notify::{Haproxy, Notify, Pgbouncer, SocketAddress};
 pub use operator::{Operator, OwnDaemon, operator};
-pub use problem::Problem;
+pub use problem::{Invalid, Problem};
 pub use relations::{check_ttl, notes, ttl_floor_ms};
 pub use releases::start_race;
 pub use renewal::Renewal;
@@ -94,6 +95,7 @@ pub use reread::{ReloadedConfig, reread};
 pub use secret::Secret;
 pub use settings::{mistyped, settings};
 pub use shown::{STARS, difference, masked, shown_config};
+pub use units::join as host_port;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -112,6 +114,8 @@ pub struct Loaded {
     pub warnings: Vec<String>,
     /// The configuration as written, environment included, with secrets masked.
     pub shown: serde_json::Value,
+    /// The secrets that are set, each with its key.
+    pub secrets: Vec<(String, Vec<Secret>)>,
 }
 
 /// Reads a node file or directory and the environment.
@@ -144,15 +148,12 @@ pub(crate) fn load_all(path: &Path, env: &BTreeMap<String, String>) -> (Option<L
     let mut reader = reader::Reader::new(written.root, "");
     reader.warnings = written.warnings;
     let config = node_file::read(&mut reader, path, env);
-    // In the order of the file, so that it can be corrected from top to bottom.
-    let key = |problem: &Problem| (problem.source_name.clone(), problem.line);
-    reader.warnings.sort_by_key(key);
-    reader.problems.sort_by_key(key);
     let warnings = reader.warnings.iter().map(ToString::to_string).collect();
     let loaded = Loaded {
         config,
         warnings,
         shown: shown::shown(reader.root()),
+        secrets: reader.all_secrets(),
     };
     (Some(loaded), reader.problems)
 }

@@ -4,7 +4,7 @@ use super::allowed::Allowed;
 use super::log_format::{LogField, LogFormat};
 use super::notify::Notify;
 use super::secret::Secret;
-use crate::cluster::{CopyCommand, Endpoint, MemberName, ReplicaMethods, Settings, Tags};
+use crate::cluster::{CopyCommand, Endpoint, MemberName, Settings, Shared, Tags};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,8 +19,6 @@ pub struct Config {
     pub name: MemberName,
     /// The cluster's name, also PostgreSQL's `cluster_name`.
     pub scope: String,
-    /// Accepted for compatibility with Patroni; it has no effect.
-    pub namespace: String,
     /// The REST API.
     pub restapi: RestApi,
     /// The Raft group.
@@ -43,6 +41,30 @@ pub struct Config {
     pub log: Log,
     /// How the command line and other nodes call the REST API.
     pub ctl: Ctl,
+    /// The PEM files that these sections name.
+    pub pem_files: Vec<PemFile>,
+}
+
+/// A PEM file and the key that names it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PemFile {
+    /// The key, such as `raft.certfile`.
+    pub key: String,
+    /// Its value.
+    pub path: PathBuf,
+    /// What the file must contain.
+    pub content: PemContent,
+}
+
+/// The content of a PEM file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PemContent {
+    /// A certificate chain, or CA certificates.
+    Certificate,
+    /// A private key.
+    PrivateKey,
+    /// A certificate revocation list.
+    Revocations,
 }
 
 /// User name and password of HTTP basic authentication.
@@ -75,17 +97,11 @@ pub enum VerifyClient {
     Required,
 }
 
-/// `restapi:`.
+/// The TLS keys of `restapi:`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct RestApi {
-    /// Listening address, `host:port`.
-    pub listen: String,
-    /// The address that other nodes use, `host:port`.
-    pub connect_address: String,
-    /// Credentials required for unsafe methods.
-    pub authentication: Option<Credentials>,
-    /// Certificate (PEM); enables TLS.
-    pub certfile: Option<PathBuf>,
+pub struct TlsOptions {
+    /// Certificate chain (PEM).
+    pub certfile: PathBuf,
     /// Private key (PEM); if absent, it is in `certfile`.
     pub keyfile: Option<PathBuf>,
     /// Password of the private key.
@@ -98,6 +114,19 @@ pub struct RestApi {
     pub verify_client: VerifyClient,
     /// IANA numbers of the enabled cipher suites in order of preference; `None` enables all.
     pub ciphers: Option<Vec<u16>>,
+}
+
+/// `restapi:`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RestApi {
+    /// Listening address, `host:port`.
+    pub listen: String,
+    /// The address that other nodes use, `host:port`.
+    pub connect_address: String,
+    /// Credentials required for unsafe methods.
+    pub authentication: Option<Credentials>,
+    /// TLS, if `certfile` is set.
+    pub tls: Option<TlsOptions>,
     /// Headers added to every answer.
     pub http_extra_headers: BTreeMap<String, String>,
     /// Headers added to every answer over TLS.
@@ -120,7 +149,9 @@ impl RestApi {
 
     /// Whether unsafe methods require a client certificate.
     pub fn requires_certificate(&self) -> bool {
-        self.certfile.is_some() && self.verify_client != VerifyClient::None
+        self.tls
+            .as_ref()
+            .is_some_and(|tls| tls.verify_client != VerifyClient::None)
     }
 
     /// Whether nothing restricts the callers of unsafe methods. Only those on this machine are then allowed.
@@ -161,17 +192,6 @@ pub struct RaftConfig {
     pub election_max_ms: u64,
 }
 
-impl RaftConfig {
-    /// Whether the timings are the defaults.
-    pub fn has_default_timing(&self) -> bool {
-        (
-            self.heartbeat_interval_ms,
-            self.election_min_ms,
-            self.election_max_ms,
-        ) == (50, 200, 400)
-    }
-}
-
 /// Where PostgreSQL listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listen {
@@ -182,7 +202,7 @@ pub struct Listen {
 }
 
 /// How one of our roles logs in to PostgreSQL.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Login {
     /// The role.
     pub username: String,
@@ -206,28 +226,6 @@ pub struct Authentication {
     /// Runs pg_rewind; the superuser if none is configured.
     pub rewind: Login,
 }
-
-/// A long option of a PostgreSQL program, without its dashes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CommandOption {
-    /// The name, such as `data-checksums`.
-    pub name: String,
-    /// The text after `=`, if any.
-    pub value: Option<String>,
-}
-
-impl CommandOption {
-    /// The option as written on a command line.
-    pub fn long(&self) -> String {
-        match &self.value {
-            Some(value) => format!("--{}={value}", self.name),
-            None => format!("--{}", self.name),
-        }
-    }
-}
-
-/// An option of initdb.
-pub type InitdbOption = CommandOption;
 
 /// `postgresql:`.
 #[derive(Clone, Debug, PartialEq)]
@@ -254,8 +252,6 @@ pub struct PostgresConfig {
     pub auth: Authentication,
     /// Whether the superuser connects through the Unix socket.
     pub use_unix_socket: bool,
-    /// Whether replication connects through the Unix socket.
-    pub use_unix_socket_repl: bool,
     /// This node's own server parameters in PostgreSQL's syntax, without controlled ones.
     pub parameters: BTreeMap<String, String>,
     /// Lines of pg_hba.conf; `None` leaves the file unchanged.
@@ -264,22 +260,12 @@ pub struct PostgresConfig {
     pub pg_ident: Option<Vec<String>>,
     /// Recovery parameters of this node.
     pub recovery_conf: BTreeMap<String, String>,
-    /// Options of pg_basebackup.
-    pub basebackup: Vec<CommandOption>,
-    /// Options of pg_rewind.
-    pub rewind: Vec<CommandOption>,
-    /// How this node makes copies of the data.
-    pub replica_methods: ReplicaMethods,
+    /// This node's commands and options, which override those of the dynamic configuration.
+    pub own: Shared,
     /// This node's timeout of a start or stop, seconds.
     pub pg_ctl_timeout_s: Option<u64>,
     /// A file included instead of `postgresql.base.conf`.
     pub custom_conf: Option<PathBuf>,
-    /// Commands by event name.
-    pub callbacks: BTreeMap<String, String>,
-    /// Command run before a promotion.
-    pub pre_promote: Option<String>,
-    /// Command run before a clean stop.
-    pub before_stop: Option<String>,
     /// Whether commands in the dynamic configuration are used too.
     pub dynamic_commands: bool,
     /// This node's setting for pg_rewind.
@@ -297,8 +283,8 @@ pub struct Bootstrap {
     pub dcs: String,
     /// The same, parsed.
     pub settings: Settings,
-    /// Options of initdb.
-    pub initdb: Vec<InitdbOption>,
+    /// Options of initdb, each as `--x=y`.
+    pub initdb: Vec<String>,
     /// Creates the cluster from a backup instead of by initdb.
     pub restore: Option<Restore>,
     /// Lines of the initial pg_hba.conf.

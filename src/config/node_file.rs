@@ -1,10 +1,11 @@
 //! Reads the sections that every node has into a [`Config`].
 
 use super::allowed::Allowed;
-use super::keys;
+use super::keys::{self, Kind, REST_PORT};
 use super::methods;
 use super::model::{
-    Bootstrap, Config, Credentials, Ctl, RestApi, VerifyClient, Vip, VipRole, Watchdog, WatchdogMode,
+    Bootstrap, Config, Credentials, Ctl, RestApi, TlsOptions, VerifyClient, Vip, VipRole, Watchdog,
+    WatchdogMode,
 };
 use super::options;
 use super::postgresql;
@@ -24,7 +25,6 @@ use std::path::Path;
 const SCOPE_BYTES: usize = 63;
 /// A copy that does not count for synchronous commits yet streams with ` (new)` appended to its name.
 const NAME_BYTES: usize = 57;
-const REST_PORT: u16 = 8008;
 
 /// Reads the whole file; the configuration is meaningful only if the reader has no problems afterwards.
 pub(crate) fn read(reader: &mut Reader, path: &Path, env: &BTreeMap<String, String>) -> Config {
@@ -38,9 +38,10 @@ pub(crate) fn read(reader: &mut Reader, path: &Path, env: &BTreeMap<String, Stri
         .map(|(host, _)| host)
         .unwrap_or_default();
     let holds_data = holds_data(reader);
+    // Accepted for compatibility with Patroni; nothing uses the value.
+    reader.text("namespace");
     let config = Config {
         path: path.to_owned(),
-        namespace: reader.text("namespace").unwrap_or_default(),
         restapi: restapi(reader, &own_host),
         postgresql: holds_data.then(|| postgresql::read(reader, &name, &own_host, env)),
         bootstrap: bootstrap(reader),
@@ -51,6 +52,7 @@ pub(crate) fn read(reader: &mut Reader, path: &Path, env: &BTreeMap<String, Stri
         proxy: super::proxy::read(reader),
         log: super::log::read(reader),
         ctl: ctl(reader),
+        pem_files: reader.pem_files(),
         name: MemberName(name),
         scope,
         raft,
@@ -58,6 +60,7 @@ pub(crate) fn read(reader: &mut Reader, path: &Path, env: &BTreeMap<String, Stri
     if reader.problems.is_empty() {
         relations::check(reader, &config);
     }
+    reader.sort();
     config
 }
 
@@ -66,27 +69,22 @@ fn holds_data(reader: &mut Reader) -> bool {
     if reader.has("postgresql") {
         return true;
     }
-    let keys: Vec<String> = reader
-        .root()
-        .entries()
-        .iter()
-        .map(|(key, _)| key.clone())
-        .collect();
-    if keys.iter().any(|key| key == "postgresql") {
+    if reader.root().has_key("postgresql") {
         reader.problem(
             "postgresql",
             "is empty; fill it, or remove it if this node shall only vote",
         );
     }
-    let unknown = keys
+    let is_typo = |key: &String| key != "postgresql" && nearest(key, ["postgresql"].into_iter()).is_some();
+    if let Some((typo, _)) = reader
+        .root()
+        .entries()
         .iter()
-        .filter(|key| *key != "postgresql" && keys::find(key).is_none());
-    if let Some(typo) = unknown
-        .into_iter()
-        .find(|key| nearest(key, ["postgresql"].into_iter()).is_some())
+        .find(|(key, _)| is_typo(key))
+        .cloned()
     {
         let message = "looks like `postgresql`, without which this node would only vote; correct it";
-        reader.problem(typo, message);
+        reader.problem(&typo, message);
     }
     false
 }
@@ -115,7 +113,7 @@ fn check_name(reader: &mut Reader, key: &str, name: &str, most: usize) {
 fn restapi(reader: &mut Reader, own_host: &str) -> RestApi {
     let listen = reader.listener("restapi.listen", REST_PORT);
     let connect = reader.address("restapi.connect_address", Some(REST_PORT));
-    let (listen_host, port) = listen.clone().unwrap_or_else(|| (own_host.to_owned(), REST_PORT));
+    let (listen_host, port) = listen.unwrap_or_else(|| (own_host.to_owned(), REST_PORT));
     let (connect_host, connect_port) = connect.unwrap_or_else(|| {
         let host = if units::is_wildcard(&listen_host) {
             own_host.to_owned()
@@ -124,12 +122,26 @@ fn restapi(reader: &mut Reader, own_host: &str) -> RestApi {
         };
         (host, port)
     });
-    if units::is_wildcard(&connect_host) {
-        reader.problem(
-            "restapi.connect_address",
-            wildcard_message(&connect_host, connect_port),
-        );
+    let connect_address = join_or_empty(&connect_host, connect_port);
+    reader.reachable("restapi.connect_address", (connect_host, connect_port));
+    RestApi {
+        listen: join_or_empty(&listen_host, port),
+        connect_address,
+        tls: restapi_tls(reader),
+        authentication: credentials(reader, "restapi.authentication"),
+        http_extra_headers: reader.parameters("restapi.http_extra_headers"),
+        https_extra_headers: reader.parameters("restapi.https_extra_headers"),
+        server_tokens: reader
+            .choice("restapi.server_tokens")
+            .unwrap_or_default()
+            .to_owned(),
+        allowlist: allowlist(reader),
+        allowlist_include_members: reader.flag("restapi.allowlist_include_members"),
     }
+}
+
+/// All keys are validated, even if there is no certificate.
+fn restapi_tls(reader: &mut Reader) -> Option<TlsOptions> {
     let keyfile = reader.path("restapi.keyfile");
     let certfile = reader.path("restapi.certfile");
     if keyfile.is_some() && certfile.is_none() {
@@ -149,38 +161,21 @@ fn restapi(reader: &mut Reader, own_host: &str) -> RestApi {
             "has no effect: clients are asked for certificates only with certfile and verify_client";
         reader.warn("restapi.crlfile", message);
     }
-    RestApi {
-        listen: join_or_empty(&listen_host, port),
-        connect_address: join_or_empty(&connect_host, connect_port),
-        authentication: credentials(reader, "restapi.authentication"),
-        certfile,
+    Some(TlsOptions {
         keyfile,
         keyfile_password: reader.secret("restapi.keyfile_password"),
         cafile: reader.path("restapi.cafile"),
         crlfile,
         verify_client,
         ciphers: ciphers(reader),
-        http_extra_headers: reader.parameters("restapi.http_extra_headers"),
-        https_extra_headers: reader.parameters("restapi.https_extra_headers"),
-        server_tokens: reader
-            .choice("restapi.server_tokens")
-            .unwrap_or("original")
-            .to_owned(),
-        allowlist: allowlist(reader),
-        allowlist_include_members: reader.flag("restapi.allowlist_include_members"),
-    }
+        certfile: certfile?,
+    })
 }
 
 fn ciphers(reader: &mut Reader) -> Option<Vec<u16>> {
     const KEY: &str = "restapi.ciphers";
-    let list = reader.text(KEY).filter(|list| !list.trim().is_empty())?;
-    let parsed = match super::ciphers::parse(&list) {
-        Ok(parsed) => parsed,
-        Err(message) => {
-            reader.problem(KEY, message);
-            return None;
-        }
-    };
+    let list = reader.nonblank(KEY)?;
+    let parsed = reader.valid(KEY, super::ciphers::parse(&list))?;
     if !parsed.without_effect.is_empty() {
         let message = format!(
             "{} cannot be had here and has no effect; {}",
@@ -196,19 +191,11 @@ fn ciphers(reader: &mut Reader) -> Option<Vec<u16>> {
 }
 
 fn allowlist(reader: &mut Reader) -> Vec<Allowed> {
-    let mut found = Vec::new();
-    for word in reader.words("restapi.allowlist") {
-        match Allowed::parse(&word) {
-            Ok(allowed) => found.push(allowed),
-            Err(message) => reader.problem("restapi.allowlist", message),
-        }
-    }
-    found
-}
-
-/// The message for a wildcard address where other nodes need a specific one.
-pub(crate) fn wildcard_message(host: &str, port: u16) -> String {
-    format!("{host} cannot be reached from other nodes; write this host's address, such as 10.0.0.11:{port}")
+    const KEY: &str = "restapi.allowlist";
+    let words = reader.words(KEY).into_iter();
+    words
+        .filter_map(|word| reader.valid(KEY, Allowed::parse(&word)))
+        .collect()
 }
 
 pub(crate) fn credentials(reader: &mut Reader, section: &str) -> Option<Credentials> {
@@ -265,9 +252,8 @@ fn bootstrap(reader: &mut Reader) -> Bootstrap {
         ),
         restore: methods::restore(reader),
         pg_hba: reader.lines("bootstrap.pg_hba").unwrap_or_default(),
-        post_bootstrap: postgresql::command(reader, "bootstrap.post_bootstrap")
-            .or_else(|| postgresql::command(reader, "bootstrap.post_init")),
-        allow: reader.root().entries().iter().any(|(key, _)| key == "bootstrap"),
+        post_bootstrap: postgresql::command(reader, "bootstrap.post_bootstrap"),
+        allow: reader.root().has_key("bootstrap"),
     }
 }
 
@@ -321,7 +307,6 @@ fn priority_or_flag(reader: &mut Reader, flag: &str, priority: &str, number: Opt
 
 /// The tags as shown by the API: false ones are left out, unless they override a priority.
 fn shown_tags(root: &Node) -> String {
-    const FLAGS: [&str; 5] = ["clonefrom", "nofailover", "noloadbalance", "nosync", "nostream"];
     let Some(tags) = root.get("tags") else {
         return "{}".to_owned();
     };
@@ -330,7 +315,7 @@ fn shown_tags(root: &Node) -> String {
         let overrules = (name == "nofailover" && tags.get("failover_priority").is_some())
             || (name == "nosync" && tags.get("sync_priority").is_some());
         let flag = node.text().and_then(units::boolean);
-        if FLAGS.contains(&name.as_str()) {
+        if keys::kind(&keys::join("tags", name)) == Kind::Flag {
             if flag == Some(true) || overrules {
                 shown.insert(name.clone(), flag.unwrap_or(false).into());
             }
@@ -354,7 +339,7 @@ fn watchdog(reader: &mut Reader) -> Watchdog {
     Watchdog {
         mode,
         device,
-        safety_margin_s: reader.number("watchdog.safety_margin").unwrap_or(5),
+        safety_margin_s: reader.number("watchdog.safety_margin").unwrap_or_default(),
         testing,
     }
 }
@@ -365,8 +350,7 @@ fn vip(reader: &mut Reader) -> Option<Vip> {
         Some("proxy") => VipRole::Proxy,
         _ => VipRole::Primary,
     };
-    let proxies = || reader.root().entries().iter().any(|(key, _)| key == "proxy");
-    if role == VipRole::Proxy && !proxies() {
+    if role == VipRole::Proxy && !reader.root().has_key("proxy") {
         let message = "the address is to stand where a built-in proxy lives, and there is none here; write the section \
              proxy: too (`proxy: {}` is enough), or role: primary";
         reader.problem("vip.role", message);

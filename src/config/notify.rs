@@ -1,5 +1,6 @@
 //! The section `notify:`: the HAProxy and pgBouncer instances that are notified of a change of primary.
 
+use super::keys::{self, Presence};
 use super::reader::Reader;
 use super::secret::Secret;
 use super::units;
@@ -19,8 +20,7 @@ impl fmt::Display for SocketAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Path(path) => write!(f, "{}", path.display()),
-            Self::Tcp(host, port) if host.contains(':') => write!(f, "[{host}]:{port}"),
-            Self::Tcp(host, port) => write!(f, "{host}:{port}"),
+            Self::Tcp(host, port) => f.write_str(&units::join(host, *port)),
         }
     }
 }
@@ -73,9 +73,7 @@ pub(super) fn read(reader: &mut Reader) -> Notify {
 fn haproxy(reader: &mut Reader) -> Option<Haproxy> {
     reader.has("notify.haproxy").then_some(())?;
     let sockets = socket_addresses(reader, "notify.haproxy.socket", None);
-    let backend = reader
-        .text("notify.haproxy.backend")
-        .unwrap_or_else(|| "primary".to_owned());
+    let backend = reader.text("notify.haproxy.backend").unwrap_or_default();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
     if backend.is_empty() || !backend.chars().all(is_plain) {
         let message = format!("\"{backend}\" is not the name of a backend or listen section of HAProxy");
@@ -94,9 +92,7 @@ fn pgbouncer(reader: &mut Reader) -> Option<Pgbouncer> {
     Some(Pgbouncer {
         addresses: socket_addresses(reader, "notify.pgbouncer.address", Some(PGBOUNCER_PORT)),
         port: PGBOUNCER_PORT,
-        username: reader
-            .text("notify.pgbouncer.username")
-            .unwrap_or_else(|| "pgbouncer".to_owned()),
+        username: reader.text("notify.pgbouncer.username").unwrap_or_default(),
         password: reader.secret("notify.pgbouncer.password"),
         databases,
         hosts_file: reader.path("notify.pgbouncer.hosts_file"),
@@ -106,12 +102,9 @@ fn pgbouncer(reader: &mut Reader) -> Option<Pgbouncer> {
 /// Reads a list of addresses with at least one entry.
 fn socket_addresses(reader: &mut Reader, key: &str, default_port: Option<u16>) -> Vec<SocketAddress> {
     let words = reader.words(key);
-    if words.is_empty() {
-        let example = if default_port.is_some() {
-            "127.0.0.1:6432"
-        } else {
-            "/run/haproxy/admin.sock"
-        };
+    if words.is_empty()
+        && let Some(Presence::Required(example)) = keys::find(key).map(|key| key.presence)
+    {
         let name = key.rsplit('.').next().unwrap_or(key);
         reader.problem(
             key,
@@ -122,11 +115,8 @@ fn socket_addresses(reader: &mut Reader, key: &str, default_port: Option<u16>) -
     for word in words {
         if word.starts_with('/') {
             found.push(SocketAddress::Path(word.into()));
-            continue;
-        }
-        match units::address(&word, default_port) {
-            Ok((host, port)) => found.push(SocketAddress::Tcp(host, port)),
-            Err(message) => reader.problem(key, message),
+        } else if let Some((host, port)) = reader.valid(key, units::address(&word, default_port)) {
+            found.push(SocketAddress::Tcp(host, port));
         }
     }
     found

@@ -1,6 +1,7 @@
 //! The part of a node file that the command line needs: REST addresses and credentials. The rest of the file may be missing or
 //! wrong, because a `patronictl.yaml` often contains nothing else.
 
+use super::keys::REST_PORT;
 use super::model::{Credentials, Ctl};
 use super::node_file::{credentials, ctl};
 use super::problem::Problem;
@@ -10,8 +11,6 @@ use super::sources;
 use super::units;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-
-const REST_PORT: u16 = 8008;
 
 /// The nodes that the command line calls, and the credentials for them.
 #[derive(Clone, Debug, PartialEq)]

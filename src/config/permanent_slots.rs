@@ -1,15 +1,14 @@
 //! Reads `slots`: replication slots that every primary has, and that survive a failover.
 
+use super::ignored_slots::given;
+use super::keys;
+use super::problem::Invalid;
 use super::reader::Reader;
 use super::value::{Node, Value};
 use crate::cluster::PermanentSlot;
 use std::collections::BTreeMap;
 
-const PATHS: [&str; 3] = [
-    "bootstrap.dcs.slots",
-    "bootstrap.dcs.permanent_slots",
-    "bootstrap.dcs.permanent_replication_slots",
-];
+const PATH: &str = "bootstrap.dcs.slots";
 const FIELDS: [&str; 4] = ["type", "database", "plugin", "cluster_type"];
 /// PostgreSQL's limit.
 const NAME_BYTES: usize = 63;
@@ -17,22 +16,21 @@ const NAME_BYTES: usize = 63;
 /// The permanent slots by name.
 pub(super) fn permanent_slots(reader: &mut Reader) -> BTreeMap<String, PermanentSlot> {
     let mut slots = BTreeMap::new();
-    for path in PATHS {
-        let Some(node) = reader.node(path) else { continue };
+    // Unlike other keys, the slots under the old names are added to those under the new one.
+    for path in std::iter::once(PATH.to_owned()).chain(keys::old_names(PATH)) {
+        let Some(node) = reader.node(&path).filter(|_| reader.has(&path)) else {
+            continue;
+        };
         // Templates write an empty list where they have no slots.
         if !matches!(&node.value, Value::Map(_))
             && !matches!(&node.value, Value::List(items) if items.is_empty())
         {
             let example = "must be a mapping of names, such as {archive: {type: physical}}";
-            reader.problem(path, example);
+            reader.problem(&path, example);
         }
         for (name, described) in node.entries() {
-            match slot(name, described) {
-                Ok(Some(slot)) => {
-                    slots.entry(name.clone()).or_insert(slot);
-                }
-                Ok(None) => {}
-                Err(why) => reader.problem(&format!("{path}.{name}"), why),
+            if let Some(Some(slot)) = reader.valid(&keys::join(&path, name), slot(name, described)) {
+                slots.entry(name.clone()).or_insert(slot);
             }
         }
     }
@@ -40,34 +38,30 @@ pub(super) fn permanent_slots(reader: &mut Reader) -> BTreeMap<String, Permanent
 }
 
 /// One slot; `None` if it belongs to standby clusters only.
-fn slot(name: &str, node: &Node) -> Result<Option<PermanentSlot>, String> {
+fn slot(name: &str, node: &Node) -> Result<Option<PermanentSlot>, Invalid> {
     let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
     if name.is_empty() || name.len() > NAME_BYTES || !name.bytes().all(fits) {
-        return Err(
-            "is no name of a slot: use at most 63 lower-case letters, digits and underscores".to_owned(),
-        );
+        return Err(Invalid::new(
+            "is no name of a slot: use at most 63 lower-case letters, digits and underscores",
+        ));
     }
     if let Some((field, _)) = node
         .entries()
         .iter()
         .find(|(field, _)| !FIELDS.contains(&field.as_str()))
     {
-        return Err(format!(
+        return Err(Invalid(format!(
             "\"{field}\" does not describe a slot; write type, database, plugin or cluster_type"
-        ));
+        )));
     }
-    let given = |field: &str| {
-        node.get(field)
-            .and_then(Node::text)
-            .filter(|text| !text.is_empty())
-    };
+    let given = |field: &str| given(node, field);
     match given("cluster_type") {
         None | Some("primary") => {}
         Some("standby") => return Ok(None),
         Some(other) => {
-            return Err(format!(
+            return Err(Invalid(format!(
                 "\"{other}\" is no cluster_type; write primary or standby"
-            ));
+            )));
         }
     }
     match (given("type"), given("database"), given("plugin")) {
@@ -77,13 +71,13 @@ fn slot(name: &str, node: &Node) -> Result<Option<PermanentSlot>, String> {
             database: database.to_owned(),
             plugin: plugin.to_owned(),
         })),
-        (Some("physical"), ..) => Err("a physical slot has neither database nor plugin".to_owned()),
-        (None | Some("logical"), ..) => {
-            Err("a logical slot needs both: {type: logical, database: app, plugin: pgoutput}".to_owned())
-        }
-        (Some(other), ..) => Err(format!(
-            "\"{other}\" is not a type of slots; write physical or logical"
+        (Some("physical"), ..) => Err(Invalid::new("a physical slot has neither database nor plugin")),
+        (None | Some("logical"), ..) => Err(Invalid::new(
+            "a logical slot needs both: {type: logical, database: app, plugin: pgoutput}",
         )),
+        (Some(other), ..) => Err(Invalid(format!(
+            "\"{other}\" is not a type of slots; write physical or logical"
+        ))),
     }
 }
 

@@ -1,19 +1,20 @@
 //! Reads the section `postgresql:`.
 
 use super::gucs;
+use super::keys::{self, Kind, POSTGRES_PORT};
 use super::methods::replica_methods;
-use super::model::{Authentication, CommandOption, Listen, Login, PostgresConfig};
-use super::node_file::wildcard_message;
+use super::model::{Authentication, Listen, Login, PostgresConfig};
 use super::options;
 use super::reader::Reader;
+use super::secret::Secret;
 use super::settings::warn_of_reserved;
 use super::units;
+use super::value::Node;
 use crate::cluster::{Endpoint, Shared};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 const SOCKETS: &str = "unix_socket_directories";
-const POSTGRES_PORT: u16 = 5432;
 const NOT_OF_BASEBACKUP: [&str; 11] = [
     "pgdata",
     "format",
@@ -50,8 +51,6 @@ pub(crate) fn read(
     let connect = connect(reader, &listen, own_host);
     reader.required("postgresql.data_dir");
     let data_dir = reader.path("postgresql.data_dir").unwrap_or_default();
-    let basebackup = basebackup(reader, "postgresql");
-    let callbacks = callbacks(reader, "postgresql");
     PostgresConfig {
         listen,
         connect,
@@ -60,28 +59,20 @@ pub(crate) fn read(
             .path("postgresql.config_dir")
             .unwrap_or_else(|| data_dir.clone()),
         bin_dir: reader.path("postgresql.bin_dir"),
-        bin_name: bin_name(reader),
+        bin_name: reader.section("postgresql.bin_name", Reader::text),
         pgpass: reader
             .path("postgresql.pgpass")
             .unwrap_or_else(|| default_pgpass(name, &data_dir, env)),
         database: reader.text("postgresql.database").unwrap_or_default(),
         auth: authentication(reader),
         use_unix_socket: reader.flag("postgresql.use_unix_socket"),
-        use_unix_socket_repl: reader.flag("postgresql.use_unix_socket_repl"),
         parameters: parameters(reader),
         pg_hba: reader.lines("postgresql.pg_hba"),
         pg_ident: reader.lines("postgresql.pg_ident"),
         recovery_conf: recovery_conf(reader),
-        basebackup,
-        rewind: options::read(reader, "postgresql.rewind", &NOT_OF_REWIND),
-        replica_methods: replica_methods(reader, "postgresql"),
-        pg_ctl_timeout_s: reader
-            .number("postgresql.pg_ctl_timeout")
-            .and_then(|seconds| u64::try_from(seconds).ok()),
+        own: shared(reader, "postgresql"),
+        pg_ctl_timeout_s: reader.number("postgresql.pg_ctl_timeout"),
         custom_conf: reader.path("postgresql.custom_conf"),
-        callbacks,
-        pre_promote: command(reader, "postgresql.pre_promote"),
-        before_stop: command(reader, "postgresql.before_stop"),
         dynamic_commands: reader.flag("postgresql.dynamic_commands"),
         use_pg_rewind: reader.flag_if_given("postgresql.use_pg_rewind"),
         remove_on_rewind_failure: reader.flag_if_given("postgresql.remove_data_directory_on_rewind_failure"),
@@ -93,27 +84,25 @@ pub(crate) fn read(
 
 /// Reads the settings of this section that `bootstrap.dcs.postgresql` may contain too; `at` is its path.
 pub(crate) fn shared(reader: &mut Reader, at: &str) -> Shared {
-    let long = |options: Vec<CommandOption>| options.iter().map(CommandOption::long).collect();
+    let sockets = reader.root().at(&format!("{at}.parameters.{SOCKETS}"));
     Shared {
-        callbacks: callbacks(reader, at),
+        socket_directories: sockets.and_then(Node::parameter),
+        callbacks: reader.section(&format!("{at}.callbacks"), command),
         pre_promote: command(reader, &format!("{at}.pre_promote")),
         before_stop: command(reader, &format!("{at}.before_stop")),
-        basebackup: long(basebackup(reader, at)),
-        rewind: long(options::read(reader, &format!("{at}.rewind"), &NOT_OF_REWIND)),
+        basebackup: basebackup(reader, at),
+        rewind: options::read(reader, &format!("{at}.rewind"), &NOT_OF_REWIND),
         replica_methods: replica_methods(reader, at),
-        socket_directories: reader.parameters(&format!("{at}.parameters")).remove(SOCKETS),
     }
 }
 
-fn basebackup(reader: &mut Reader, at: &str) -> Vec<CommandOption> {
+fn basebackup(reader: &mut Reader, at: &str) -> Vec<String> {
     let path = format!("{at}.basebackup");
     let options = options::read(reader, &path, &NOT_OF_BASEBACKUP);
-    if let Some(compress) = options.iter().find(|option| option.name == "compress")
-        && !compress
-            .value
-            .as_deref()
-            .is_some_and(|value| value.starts_with("server-"))
-    {
+    let compress = options
+        .iter()
+        .find(|option| option.split('=').next() == Some("--compress"));
+    if compress.is_some_and(|option| !option.starts_with("--compress=server-")) {
         reader.problem(
             &path,
             "compress must be done by the server; write `compress: server-zstd`",
@@ -135,22 +124,18 @@ fn listen(reader: &mut Reader) -> Listen {
     let (first, last) = text
         .rsplit_once(',')
         .map_or((None, text.as_str()), |(first, last)| (Some(first), last));
-    match units::address(last.trim(), Some(POSTGRES_PORT)) {
-        Ok((host, port)) => {
-            let mut addresses: Vec<String> = Vec::new();
-            for address in first.into_iter().flat_map(|first| first.split(',')) {
-                addresses.push(address.trim().trim_matches(['[', ']']).to_owned());
-            }
-            addresses.push(host);
-            Listen {
-                addresses: addresses.join(","),
-                port,
-            }
-        }
-        Err(message) => {
-            reader.problem("postgresql.listen", message);
-            nowhere
-        }
+    let address = units::address(last.trim(), Some(POSTGRES_PORT));
+    let Some((host, port)) = reader.valid("postgresql.listen", address) else {
+        return nowhere;
+    };
+    let others = first.into_iter().flat_map(|first| first.split(','));
+    let mut addresses: Vec<&str> = others
+        .map(|address| address.trim().trim_matches(['[', ']']))
+        .collect();
+    addresses.push(&host);
+    Listen {
+        addresses: addresses.join(","),
+        port,
     }
 }
 
@@ -163,18 +148,14 @@ fn connect(reader: &mut Reader, listen: &Listen, own_host: &str) -> Endpoint {
             .find(|host| !host.is_empty() && !units::is_wildcard(host));
         (first.unwrap_or(own_host).to_owned(), listen.port)
     });
-    if units::is_wildcard(&host) {
-        reader.problem("postgresql.connect_address", wildcard_message(&host, port));
-    }
+    reader.reachable("postgresql.connect_address", (host.clone(), port));
     Endpoint { host, port }
 }
 
 /// The pooler must be reachable from other nodes, as the server itself.
 fn pooler(reader: &mut Reader) -> Option<Endpoint> {
-    let (host, port) = reader.address("postgresql.proxy_address", None)?;
-    if units::is_wildcard(&host) {
-        reader.problem("postgresql.proxy_address", wildcard_message(&host, port));
-    }
+    let address = reader.address("postgresql.proxy_address", None)?;
+    let (host, port) = reader.reachable("postgresql.proxy_address", address)?;
     Some(Endpoint { host, port })
 }
 
@@ -190,64 +171,20 @@ fn default_pgpass(name: &str, data_dir: &Path, env: &BTreeMap<String, String>) -
     }
 }
 
-fn bin_name(reader: &mut Reader) -> BTreeMap<String, String> {
-    let programs = [
-        "pg_ctl",
-        "initdb",
-        "pg_controldata",
-        "pg_basebackup",
-        "postgres",
-        "pg_isready",
-        "pg_rewind",
-        "pg_waldump",
-    ];
-    programs
-        .into_iter()
-        .filter_map(|program| {
-            Some((
-                program.to_owned(),
-                reader.text(&format!("postgresql.bin_name.{program}"))?,
-            ))
-        })
-        .collect()
-}
-
 fn authentication(reader: &mut Reader) -> Authentication {
-    let superuser = login(
-        reader,
-        "superuser",
-        "add `superuser: {username: postgres, password: ...}`",
-    );
-    let replication = login(
-        reader,
-        "replication",
-        "add `replication: {username: replicator, password: ...}`",
-    );
-    let rewind = if reader.has("postgresql.authentication.rewind") {
-        login(
-            reader,
-            "rewind",
-            "add `rewind: {username: rewind, password: ...}`",
-        )
-    } else {
-        None
-    };
-    let nobody = || Login {
-        username: String::new(),
-        password: None,
-        sslmode: None,
-        sslpassword: None,
-        options: BTreeMap::new(),
-    };
-    let superuser = superuser.unwrap_or_else(nobody);
+    let superuser = login(reader, "superuser", "postgres");
     Authentication {
-        rewind: rewind.unwrap_or_else(|| superuser.clone()),
-        replication: replication.unwrap_or_else(nobody),
+        replication: login(reader, "replication", "replicator"),
+        rewind: match reader.has("postgresql.authentication.rewind") {
+            true => login(reader, "rewind", "rewind"),
+            false => superuser.clone(),
+        },
         superuser,
     }
 }
 
-fn login(reader: &mut Reader, role: &str, remedy: &str) -> Option<Login> {
+/// The login of a role; `example` is the user name suggested if it is missing.
+fn login(reader: &mut Reader, role: &str, example: &str) -> Login {
     let new = format!("postgresql.authentication.{role}");
     let old = format!("postgresql.{role}");
     // The older spelling has no `authentication` around the roles.
@@ -263,36 +200,24 @@ fn login(reader: &mut Reader, role: &str, remedy: &str) -> Option<Login> {
             .at(&at)
             .is_none_or(|node| !node.entries().is_empty())
         {
-            reader.problem(&key("username"), format!("is missing; {remedy}"));
+            let message = format!("is missing; add `{role}: {{username: {example}, password: ...}}`");
+            reader.problem(&key("username"), message);
         }
-        return None;
+        return Login::default();
     };
-    let words = ["sslnegotiation", "gssencmode", "channel_binding"];
-    let files = ["sslkey", "sslcert", "sslrootcert", "sslcrl", "sslcrldir"];
-    let mut options = BTreeMap::new();
-    let with_keywords = at.contains("authentication");
-    if with_keywords {
-        for name in words {
-            if let Some(word) = reader.choice(&key(name)) {
-                options.insert(name.to_owned(), word.to_owned());
-            }
-        }
-        for name in files {
-            if let Some(file) = reader.text(&key(name)) {
-                options.insert(name.to_owned(), file);
-            }
-        }
-    }
-    Some(Login {
+    // The old section has no rows for libpq's options, so none is read there.
+    let mut options = reader.section(&at, |reader, path| match keys::kind(path) {
+        Kind::Choice(_) => reader.choice(path).map(str::to_owned),
+        _ => reader.text(path),
+    });
+    options.remove("username");
+    Login {
         username,
-        password: reader.secret(&key("password")),
-        sslmode: reader
-            .choice(&key("sslmode"))
-            .filter(|_| with_keywords)
-            .map(str::to_owned),
-        sslpassword: reader.secret(&key("sslpassword")).filter(|_| with_keywords),
+        password: options.remove("password").map(Secret::new),
+        sslmode: options.remove("sslmode"),
+        sslpassword: options.remove("sslpassword").map(Secret::new),
         options,
-    })
+    }
 }
 
 /// The node's own parameters. Those that must agree on all nodes are taken from the dynamic configuration, as in Patroni.
@@ -321,20 +246,9 @@ fn recovery_conf(reader: &mut Reader) -> BTreeMap<String, String> {
     given
 }
 
-fn callbacks(reader: &mut Reader, at: &str) -> BTreeMap<String, String> {
-    let events = ["on_start", "on_stop", "on_restart", "on_reload", "on_role_change"];
-    let mut found = BTreeMap::new();
-    for event in events {
-        if let Some(line) = command(reader, &format!("{at}.callbacks.{event}")) {
-            found.insert(event.to_owned(), line);
-        }
-    }
-    found
-}
-
 /// Reads a command line and checks its quotes.
 pub(crate) fn command(reader: &mut Reader, path: &str) -> Option<String> {
-    let line = reader.text(path).filter(|line| !line.trim().is_empty())?;
+    let line = reader.nonblank(path)?;
     if shlex::split(&line).is_none() {
         reader.problem(
             path,

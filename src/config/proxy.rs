@@ -23,7 +23,7 @@ impl Config {
 
 /// Without the section there is no proxy; an empty section uses all defaults.
 pub(crate) fn read(reader: &mut Reader) -> Option<Proxy> {
-    reader.root().entries().iter().find(|(key, _)| key == "proxy")?;
+    reader.root().has_key("proxy").then_some(())?;
     let listen = reader.text("proxy.listen").unwrap_or_default();
     let rw = listen_address(reader, "proxy.rw", &listen);
     let ro = listen_address(reader, "proxy.ro", &listen);
@@ -38,13 +38,12 @@ pub(crate) fn read(reader: &mut Reader) -> Option<Proxy> {
             "it is the key of proxy.certfile, which is missing",
         );
     }
-    let (sslmode, sslrootcert) = (reader.text("proxy.sslmode"), reader.path("proxy.sslrootcert"));
+    let (sslmode, sslrootcert) = (reader.choice("proxy.sslmode"), reader.path("proxy.sslrootcert"));
     if sslrootcert.is_none()
-        && let Some(mode) = sslmode.as_ref().filter(|mode| mode.starts_with("verify"))
+        && let Some(mode) = sslmode.filter(|mode| mode.starts_with("verify"))
     {
         reader.problem("proxy.sslmode", format!("{mode} needs proxy.sslrootcert"));
     }
-    let count = |number: Option<i64>| number.and_then(|number| usize::try_from(number).ok());
     Some(Proxy {
         rw,
         ro,
@@ -52,19 +51,20 @@ pub(crate) fn read(reader: &mut Reader) -> Option<Proxy> {
         handshake_timeout_ms: reader.duration_ms("proxy.handshake_timeout").max(1),
         max_lag: reader.has("proxy.max_lag").then(|| reader.bytes("proxy.max_lag")),
         ro_on_primary: reader.flag("proxy.ro_on_primary"),
-        max_connections: count(reader.number("proxy.max_connections")).unwrap_or(1),
-        max_connections_per_client: count(reader.number("proxy.max_connections_per_client"))
+        max_connections: reader.number("proxy.max_connections").unwrap_or_default(),
+        max_connections_per_client: reader
+            .number("proxy.max_connections_per_client")
             .unwrap_or_default(),
         proxy_protocol: balancers(reader),
         allow_superusers: reader.flag("proxy.allow_superusers"),
         allow_replication: reader.flag("proxy.allow_replication"),
         authentication: credentials(reader, "proxy.authentication"),
         auth_file: reader.path("proxy.auth_file"),
-        tls_passthrough: reader.text("proxy.tls").as_deref() == Some("passthrough"),
+        tls_passthrough: reader.choice("proxy.tls") == Some("passthrough"),
         certfile,
         keyfile,
         keyfile_password: reader.secret("proxy.keyfile_password"),
-        sslmode,
+        sslmode: sslmode.map(str::to_owned),
         sslrootcert,
         move_sessions: match reader.choice("proxy.move_sessions") {
             Some("switchover") => MoveSessions::Switchover,
@@ -111,11 +111,6 @@ fn listen_address(reader: &mut Reader, path: &str, listen: &str) -> String {
             }
         };
     }
-    match units::address(text, None) {
-        Ok((host, port)) => units::join(&host, port),
-        Err(message) => {
-            reader.problem(path, message);
-            String::new()
-        }
-    }
+    let address = reader.address(path, None);
+    address.map_or_else(String::new, |(host, port)| units::join(&host, port))
 }

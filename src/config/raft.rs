@@ -1,12 +1,25 @@
 //! Reads the section `raft:`, the only one that must be added to a file from Patroni.
 
+use super::keys::PEER_PORT;
 use super::model::RaftConfig;
 use super::reader::Reader;
 use super::units;
-use super::value::{Node, Value};
+use super::value::Node;
 use std::path::PathBuf;
 
-pub(super) const PEER_PORT: u16 = 2222;
+impl RaftConfig {
+    /// Whether the timings are the defaults.
+    pub fn has_default_timing(&self) -> bool {
+        let timing = |raft: &Self| {
+            [
+                raft.heartbeat_interval_ms,
+                raft.election_min_ms,
+                raft.election_max_ms,
+            ]
+        };
+        timing(self) == timing(&read(&mut Reader::of_defaults(), ""))
+    }
+}
 
 pub(crate) fn read(reader: &mut Reader, name: &str) -> RaftConfig {
     if !reader.has("raft") {
@@ -73,33 +86,23 @@ fn own_address(reader: &mut Reader) -> String {
         }
         return String::new();
     }
-    match reader.address("raft.self_addr", None) {
-        Some((host, port)) if units::is_wildcard(&host) => {
-            let message = super::node_file::wildcard_message(&host, port);
-            reader.problem("raft.self_addr", message);
-            String::new()
-        }
-        Some((host, port)) => units::join(&host, port),
-        None => String::new(),
-    }
+    let address = reader.address("raft.self_addr", None);
+    let address = address.and_then(|address| reader.reachable("raft.self_addr", address));
+    address.map_or_else(String::new, |(host, port)| units::join(&host, port))
 }
 
 /// The partners without duplicates and without this node, which people list too.
 fn partners(reader: &mut Reader, self_addr: &str) -> Vec<String> {
+    const KEY: &str = "raft.partner_addrs";
     let mut found: Vec<String> = Vec::new();
-    for text in reader.words("raft.partner_addrs") {
-        match units::address(&text, None) {
-            Ok((host, port)) if units::is_wildcard(&host) => {
-                let message = super::node_file::wildcard_message(&host, port);
-                reader.problem("raft.partner_addrs", message);
+    for text in reader.words(KEY) {
+        if let Some(address) = reader.valid(KEY, units::address(&text, None))
+            && let Some((host, port)) = reader.reachable(KEY, address)
+        {
+            let address = units::join(&host, port);
+            if address != self_addr && !found.contains(&address) {
+                found.push(address);
             }
-            Ok((host, port)) => {
-                let address = units::join(&host, port);
-                if address != self_addr && !found.contains(&address) {
-                    found.push(address);
-                }
-            }
-            Err(message) => reader.problem("raft.partner_addrs", message),
         }
     }
     found
@@ -107,38 +110,23 @@ fn partners(reader: &mut Reader, self_addr: &str) -> Vec<String> {
 
 /// The message about a missing section, with an example filled in from the rest of the file.
 fn missing_section(root: &Node, name: &str) -> String {
-    let own = guess_host(root);
-    let partners = own
-        .as_deref()
-        .map(|own| store_hosts(root, own))
-        .unwrap_or_default();
-    let partners = if partners.is_empty() {
-        format!("<second node>:{PEER_PORT}, <third node>:{PEER_PORT}")
-    } else {
-        partners
-            .iter()
-            .map(|host| units::join(host, PEER_PORT))
-            .collect::<Vec<_>>()
-            .join(", ")
-    };
-    let own = own.map_or_else(|| "<this node's address>".to_owned(), |host| bracketed(&host));
+    let mut partners = store_peers(root).join(", ");
+    if partners.is_empty() {
+        partners = format!("<second node>:{PEER_PORT}, <third node>:{PEER_PORT}");
+    }
+    let own = units::join(
+        guess_host(root).as_deref().unwrap_or("<this node's address>"),
+        PEER_PORT,
+    );
     let name = if name.is_empty() { "<name>" } else { name };
     format!(
         "this section is missing: the nodes agree among themselves and need each other's addresses. Add:
     raft:
-      self_addr: {own}:{PEER_PORT}
+      self_addr: {own}
       partner_addrs: [{partners}]
       data_dir: /var/lib/matriarch/{name}
       password: <one long secret, the same on every node>"
     )
-}
-
-fn bracketed(host: &str) -> String {
-    if host.contains(':') {
-        format!("[{host}]")
-    } else {
-        host.to_owned()
-    }
 }
 
 /// This node's host, as far as other sections name it.
@@ -155,31 +143,23 @@ pub(super) fn guess_host(root: &Node) -> Option<String> {
     .find(|host| !units::is_wildcard(host))
 }
 
-/// The other hosts of the file's external store, if it ran on the nodes themselves.
-pub(super) fn store_hosts(root: &Node, own: &str) -> Vec<String> {
+/// Peer addresses for the other hosts of the file's external store, if it ran on the nodes themselves.
+pub(super) fn store_peers(root: &Node) -> Vec<String> {
+    let own = guess_host(root);
     for section in ["etcd3", "etcd", "zookeeper"] {
         let Some(hosts) = root.at(&format!("{section}.hosts")) else {
             continue;
         };
-        let texts: Vec<&str> = match &hosts.value {
-            Value::List(items) => items.iter().filter_map(Node::text).collect(),
-            Value::Scalar { text, .. } => text.split(',').collect(),
-            _ => Vec::new(),
-        };
-        let mut found: Vec<String> = texts
-            .iter()
-            .map(|text| {
-                text.trim()
-                    .trim_start_matches("http://")
-                    .trim_start_matches("https://")
-            })
+        let mut found: Vec<String> = hosts
+            .words()
+            .map(|text| text.trim_start_matches("http://").trim_start_matches("https://"))
             .filter_map(|text| units::address(text, Some(1)).ok())
             .map(|(host, _)| host)
             .collect();
         let all = found.len();
-        found.retain(|host| host != own);
+        found.retain(|host| Some(host) != own.as_ref());
         if found.len() < all {
-            return found;
+            return found.iter().map(|host| units::join(host, PEER_PORT)).collect();
         }
     }
     Vec::new()

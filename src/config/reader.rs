@@ -1,7 +1,8 @@
 //! Typed access to a configuration tree by key path, with defaults from the table of keys. All problems are collected.
 
 use super::keys::{self, Key, Kind, Presence};
-use super::problem::Problem;
+use super::model::PemFile;
+use super::problem::{Invalid, Problem};
 use super::secret::Secret;
 use super::units;
 use super::value::{Node, Place, Value};
@@ -39,11 +40,22 @@ impl Reader {
         &self.root
     }
 
-    /// The value at a path of the table.
+    /// A reader without any keys, which returns the defaults.
+    pub(crate) fn of_defaults() -> Self {
+        Self::new(Place::of("defaults").node(Value::Null), "")
+    }
+
+    /// The path under which a key is written: an old name, if only that is present.
+    fn written_as(&self, path: &str) -> String {
+        let old = keys::old_names(path).find(|old| self.has(old) && !self.has(path));
+        old.unwrap_or_else(|| path.to_owned())
+    }
+
+    /// The value at a path of the table, or at an old name of it.
     pub(crate) fn node(&mut self, path: &str) -> Option<Node> {
         #[cfg(test)]
         self.requested.insert(path.to_owned());
-        self.root.at(path).cloned()
+        self.root.at(&self.written_as(path)).cloned()
     }
 
     pub(crate) fn has(&self, path: &str) -> bool {
@@ -63,22 +75,28 @@ impl Reader {
     }
 
     fn problem_for(&self, path: &str, message: String) -> Problem {
-        let mut place = &self.root.place;
+        let path = self.written_as(path);
         let mut node = &self.root;
         for name in path.split('.') {
             match node.entries().iter().find(|(key, _)| key == name) {
-                Some((_, child)) => {
-                    node = child;
-                    place = &child.place;
-                }
+                Some((_, child)) => node = child,
                 None => break,
             }
         }
-        problem_at(
-            place,
-            path.strip_prefix(self.hidden_prefix).unwrap_or(path),
-            message,
-        )
+        let key = path.strip_prefix(self.hidden_prefix).unwrap_or(&path);
+        node.place.problem(key, message)
+    }
+
+    /// The value of a result; an error is recorded at `path`.
+    pub(crate) fn valid<T>(&mut self, path: &str, result: Result<T, Invalid>) -> Option<T> {
+        result.map_err(|why| self.problem(path, why)).ok()
+    }
+
+    /// Sorts problems and warnings in the order of the file, so that it can be corrected from top to bottom.
+    pub(crate) fn sort(&mut self) {
+        let key = |problem: &Problem| (problem.source_name.clone(), problem.line);
+        self.warnings.sort_by_key(key);
+        self.problems.sort_by_key(key);
     }
 
     /// The text at a path, or its default.
@@ -90,10 +108,25 @@ impl Reader {
         })
     }
 
+    /// The text at a path, unless it is blank, as templates may leave it.
+    pub(crate) fn nonblank(&mut self, path: &str) -> Option<String> {
+        self.text(path).filter(|text| !text.trim().is_empty())
+    }
+
+    /// The values in a section by name; `read` gets the path of each key that the table has there.
+    pub(crate) fn section(
+        &mut self,
+        path: &str,
+        read: impl Fn(&mut Self, &str) -> Option<String>,
+    ) -> BTreeMap<String, String> {
+        let entry = |name: &str| Some((name.to_owned(), read(self, &keys::join(path, name))?));
+        keys::children(path).into_iter().filter_map(entry).collect()
+    }
+
     /// A text that must be present. If it is missing, an error with its meaning and an example is recorded, and the text is
     /// empty.
     pub(crate) fn required(&mut self, path: &str) -> String {
-        if let Some(text) = self.text(path).filter(|text| !text.trim().is_empty()) {
+        if let Some(text) = self.nonblank(path) {
             return text;
         }
         // A value of another type has been reported already.
@@ -117,33 +150,41 @@ impl Reader {
 
     /// A secret, or two while it is being changed.
     pub(crate) fn secrets(&mut self, path: &str) -> Vec<Secret> {
-        let Some(node) = self.node(path) else {
-            return Vec::new();
+        let node = self.node(path);
+        let texts = node.iter().flat_map(Node::items).filter_map(Node::text);
+        texts.filter(|text| !text.is_empty()).map(Secret::new).collect()
+    }
+
+    /// Every secret that is set, with its key.
+    pub(crate) fn all_secrets(&mut self) -> Vec<(String, Vec<Secret>)> {
+        let keys = keys::all().filter(|(_, key)| key.kind.is_secret());
+        let all = keys.map(|(path, _)| (path.clone(), self.secrets(&path)));
+        all.filter(|(_, secrets)| !secrets.is_empty()).collect()
+    }
+
+    /// Every PEM file that is set. A file with several keys is reported under the first, so those of `raft` come first and those
+    /// of the proxy last.
+    pub(crate) fn pem_files(&self) -> Vec<PemFile> {
+        let file = |(key, row): (String, &Key)| {
+            let Kind::Pem(content) = row.kind else { return None };
+            let text = self
+                .root
+                .at(&key)?
+                .text()
+                .filter(|text| !text.trim().is_empty())?;
+            let path = std::path::absolute(text).ok()?.components().collect();
+            Some(PemFile { key, path, content })
         };
-        let items = match &node.value {
-            Value::List(items) => items.as_slice(),
-            _ => std::slice::from_ref(&node),
-        };
-        let texts = items
-            .iter()
-            .filter_map(Node::text)
-            .filter(|text| !text.is_empty());
-        texts.map(Secret::new).collect()
+        let mut files: Vec<PemFile> = keys::all().filter_map(file).collect();
+        files.sort_by_key(|file| file.key.starts_with("proxy."));
+        files
     }
 
     /// A file or directory; `None` for an empty text, which templates may leave.
     pub(crate) fn path(&mut self, path: &str) -> Option<PathBuf> {
-        let text = self.text(path).filter(|text| !text.trim().is_empty())?;
-        match std::path::absolute(&text) {
-            Ok(found) => Some(found.components().collect()),
-            Err(_) => {
-                self.problem(
-                    path,
-                    format!("\"{text}\" is not a path; write it like /var/lib/postgresql"),
-                );
-                None
-            }
-        }
+        let text = self.nonblank(path)?;
+        let found = std::path::absolute(&text).ok();
+        self.parsed(path, &text, found.map(|found| found.components().collect()))
     }
 
     /// A boolean; `None` if it is absent without a default, or invalid.
@@ -156,14 +197,15 @@ impl Reader {
         self.flag_if_given(path).unwrap_or(false)
     }
 
-    pub(crate) fn number(&mut self, path: &str) -> Option<i64> {
+    /// A whole number within the bounds of its row, which must fit `T`.
+    pub(crate) fn number<T: TryFrom<i64>>(&mut self, path: &str) -> Option<T> {
         let text = self.text(path)?;
-        let bounds = match keys::find(path).map(|key| key.kind) {
-            Some(Kind::Number(least, most)) => least..=most,
+        let bounds = match keys::kind(path) {
+            Kind::Number(least, most) => least..=most,
             _ => i64::MIN..=i64::MAX,
         };
         let number = text.trim().parse().ok().filter(|number| bounds.contains(number));
-        self.parsed(path, &text, number)
+        self.parsed(path, &text, number.and_then(|number| T::try_from(number).ok()))
     }
 
     pub(crate) fn bytes(&mut self, path: &str) -> u64 {
@@ -184,10 +226,7 @@ impl Reader {
     /// A duration in milliseconds.
     pub(crate) fn duration_ms(&mut self, path: &str) -> u64 {
         let Some(text) = self.text(path) else { return 0 };
-        let bare = match keys::find(path).map(|key| key.kind) {
-            Some(Kind::Seconds) => Some(1_000),
-            _ => None,
-        };
+        let bare = (keys::kind(path) == Kind::Seconds).then_some(1_000);
         self.parsed(path, &text, units::duration_ms(&text, bare))
             .unwrap_or(0)
     }
@@ -195,9 +234,8 @@ impl Reader {
     /// One of the allowed words, in the table's spelling; any spelling of a boolean matches `on` or `off`.
     pub(crate) fn choice(&mut self, path: &str) -> Option<&'static str> {
         let text = self.text(path)?;
-        let words = match keys::find(path).map(|key| key.kind) {
-            Some(Kind::Choice(words)) => words,
-            _ => &[],
+        let Kind::Choice(words) = keys::kind(path) else {
+            return None;
         };
         let switch = match units::boolean(&text) {
             Some(true) => "on",
@@ -213,8 +251,7 @@ impl Reader {
 
     fn parsed<T>(&mut self, path: &str, text: &str, value: Option<T>) -> Option<T> {
         if value.is_none() {
-            let kind = keys::find(path).map_or(Kind::Any, |key| key.kind);
-            self.problem(path, mismatch(text, kind));
+            self.problem(path, mismatch(text, keys::kind(path)));
         }
         value
     }
@@ -231,13 +268,17 @@ impl Reader {
     /// Host and port.
     pub(crate) fn address(&mut self, path: &str, default_port: Option<u16>) -> Option<(String, u16)> {
         let text = self.text(path)?;
-        match units::address(text.trim(), default_port) {
-            Ok(address) => Some(address),
-            Err(message) => {
-                self.problem(path, message);
-                None
-            }
+        self.valid(path, units::address(text.trim(), default_port))
+    }
+
+    /// An address that other nodes connect to; a wildcard is recorded as an error.
+    pub(crate) fn reachable(&mut self, path: &str, (host, port): (String, u16)) -> Option<(String, u16)> {
+        if units::is_wildcard(&host) {
+            let hint = format!("write this host's address, such as 10.0.0.11:{port}");
+            self.problem(path, format!("{host} cannot be reached from other nodes; {hint}"));
+            return None;
         }
+        Some((host, port))
     }
 
     /// The items of a list, or the lines of a text; `None` if the key is absent.
@@ -265,11 +306,9 @@ impl Reader {
 
     /// A mapping of names to values in PostgreSQL's syntax; null values are left out.
     pub(crate) fn parameters(&mut self, path: &str) -> BTreeMap<String, String> {
-        let Some(node) = self.node(path) else {
-            return BTreeMap::new();
-        };
+        let node = self.node(path);
         let mut found = BTreeMap::new();
-        for (name, value) in node.entries() {
+        for (name, value) in node.iter().flat_map(Node::entries) {
             match value.parameter() {
                 Some(text) if text.contains('\0') => self.problem(
                     &format!("{path}.{name}"),
@@ -289,16 +328,6 @@ impl Reader {
     }
 }
 
-/// A problem at a given place.
-pub(crate) fn problem_at(place: &Place, path: &str, message: String) -> Problem {
-    Problem {
-        source_name: place.source.to_string(),
-        line: place.line,
-        key: path.to_owned(),
-        message,
-    }
-}
-
 /// The message for an invalid value, with an example.
 fn mismatch(text: &str, kind: Kind) -> String {
     match kind {
@@ -310,6 +339,7 @@ fn mismatch(text: &str, kind: Kind) -> String {
             format!("\"{text}\" is not a duration; write seconds or a unit, such as 2, 2.5 or 30min")
         }
         Kind::Duration => format!("\"{text}\" is not a duration with its unit; write it like 50ms or 2s"),
+        Kind::Path | Kind::Pem(_) => format!("\"{text}\" is not a path; write it like /var/lib/postgresql"),
         Kind::Choice(words) => format!("\"{text}\" is not one of: {}", words.join(", ")),
         _ => format!("\"{text}\" is not understood here"),
     }

@@ -3,7 +3,7 @@
 use super::keys::{KEYS, Key, Presence, Support, spelled_out};
 use super::node_file;
 use super::reader::Reader;
-use super::value::{Node, Place};
+use super::value::{Place, Value};
 use super::yaml;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -38,10 +38,7 @@ fn lines() -> Vec<Line<'static>> {
         for (nth, path) in spelled_out(key.path).into_iter().enumerate() {
             let active = !matches!(key.presence, Presence::Optional(_));
             if active || nth == 0 {
-                let path = path
-                    .split('.')
-                    .map(|name| if name == "*" { "app" } else { name }.to_owned())
-                    .collect();
+                let path = path.split('.').map(str::to_owned).collect();
                 lines.push(Line { path, key, active });
             }
         }
@@ -156,9 +153,12 @@ fn tail() -> String {
     list(
         "Accepted without effect, with a warning:",
         &|key| match key.support {
-            Support::Ignored(why) => Some(format!(": {why}")),
+            Support::Ignored(why) | Support::IgnoredGroup(why) => Some(format!(": {why}")),
             _ => None,
         },
+    );
+    text.push_str(
+        "#   any key of bootstrap.dcs at the root of the file: Patroni does not read it there either\n",
     );
     text
 }
@@ -195,11 +195,7 @@ fn reference_yaml_is_a_valid_node_file() {
 /// table marks as used.
 #[test]
 fn the_code_reads_what_the_table_says() {
-    let place = Place {
-        source: "everything".into(),
-        line: None,
-    };
-    let mut root = Node::empty_map(place);
+    let mut root = Place::of("everything").node(Value::Null);
     let mut expected = BTreeSet::new();
     for key in KEYS {
         for path in spelled_out(key.path) {

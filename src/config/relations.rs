@@ -2,6 +2,7 @@
 
 use super::commands::changed_commands;
 use super::model::{Config, RaftConfig, VipRole};
+use super::problem::Invalid;
 use super::reader::Reader;
 use super::units;
 use crate::cluster::{Settings, SyncMode};
@@ -16,18 +17,18 @@ pub fn ttl_floor_ms(raft: &RaftConfig, settings: &Settings) -> u64 {
 }
 
 /// Checks the length of the lease against this node's timings.
-pub fn check_ttl(raft: &RaftConfig, settings: &Settings) -> Result<(), String> {
+pub fn check_ttl(raft: &RaftConfig, settings: &Settings) -> Result<(), Invalid> {
     let floor = ttl_floor_ms(raft, settings);
     if settings.ttl_ms > floor {
         return Ok(());
     }
-    Err(format!(
+    Err(Invalid(format!(
         "{} is too short: with election_max {} and report_interval {} it must be more than {}",
         units::show_ms(settings.ttl_ms),
         units::show_ms(raft.election_max_ms),
         units::show_ms(settings.report_interval_ms),
         units::show_ms(floor)
-    ))
+    )))
 }
 
 /// Information for the operator about a valid configuration.
@@ -63,7 +64,6 @@ fn open_api(config: &Config) -> Option<String> {
 /// A note if nothing listens on the virtual IP address.
 fn unreachable_vip(config: &Config) -> Option<String> {
     let vip = config.vip.as_ref()?;
-    let everywhere = ["*", "0.0.0.0", "::"];
     if vip.role == VipRole::Proxy {
         let (host, port) = units::address(&config.proxy.as_ref()?.rw, None).ok()?;
         let listens = units::is_wildcard(&host) || host.parse() == Ok(vip.address);
@@ -81,7 +81,7 @@ fn unreachable_vip(config: &Config) -> Option<String> {
         .addresses
         .split(',')
         .map(str::trim)
-        .any(|address| everywhere.contains(&address) || address.parse() == Ok(vip.address));
+        .any(|address| units::is_wildcard(address) || address.parse() == Ok(vip.address));
     (!listens).then(|| {
         format!(
             "vip.address: nobody answers at {}: PostgreSQL listens on {} only; write postgresql.listen: 0.0.0.0:{}",
@@ -243,12 +243,12 @@ fn missing_addresses(reader: &mut Reader, config: &Config) {
         return;
     }
     let missing = "is missing; without raft.self_addr it has to be said where others reach this";
-    if config.restapi.connect_address.starts_with(':') {
-        reader.problem("restapi.connect_address", missing.to_owned());
+    if config.restapi.connect_address.is_empty() {
+        reader.problem("restapi.connect_address", missing);
     }
     let postgresql = config.postgresql.as_ref();
     if postgresql.is_some_and(|section| section.connect.host.is_empty()) {
-        reader.problem("postgresql.connect_address", missing.to_owned());
+        reader.problem("postgresql.connect_address", missing);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Decides which changes of a node file take effect on reload, and which need a restart of the daemon.
 
-use super::model::Config;
+use super::model::{Config, PemFile};
 
 /// A reloaded configuration.
 #[derive(Clone, Debug, PartialEq)]
@@ -22,6 +22,10 @@ pub fn reread(old: &Config, mut new: Config) -> ReloadedConfig {
     let passwords = std::mem::replace(&mut new.raft.passwords, old.raft.passwords.clone());
     fixed.restore("raft", &old.raft, &mut new.raft);
     new.raft.passwords = passwords;
+    let is_raft = |file: &PemFile| file.key.starts_with("raft.");
+    new.pem_files.retain(|file| !is_raft(file));
+    new.pem_files
+        .splice(..0, old.pem_files.iter().filter(|file| is_raft(file)).cloned());
     match (&old.postgresql, &mut new.postgresql) {
         (Some(old), Some(new)) => {
             fixed.restore("postgresql.listen", &old.listen, &mut new.listen);
@@ -86,6 +90,17 @@ mod tests {
         assert_eq!(section.parameters["work_mem"], "8MB");
         assert_eq!(section.data_dir, std::path::Path::new("/d"));
         assert_eq!(reread.config.raft, old.raft);
+    }
+
+    #[test]
+    fn the_certificates_of_raft_stay_those_in_use() {
+        let with = |name: &str| {
+            let raft = format!("data_dir: /r\n  certfile: /{name}\n  keyfile: /k\n  cafile: /ca");
+            config(&(FILE.replace("data_dir: /r", &raft) + &format!("ctl: {{cacert: /{name}}}\n")))
+        };
+        let files = reread(&with("old"), with("new")).config.pem_files;
+        let paths: Vec<_> = files.iter().map(|file| file.path.to_str().unwrap()).collect();
+        assert_eq!(paths, ["/old", "/k", "/ca", "/new"]);
     }
 
     #[test]

@@ -8,11 +8,11 @@ use super::reader::Reader;
 use super::standby_cluster::standby_cluster;
 use super::survey::survey;
 use super::units;
-use super::value::{Node, Place};
+use super::value::{Node, Place, Value};
 use crate::cluster::{PostgresSettings, Settings, SyncMode, waits_for_standbys};
 use crate::decide::lease::ttl_floor_ms;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::LazyLock;
 
 /// The path of the dynamic configuration in the table of keys.
 pub(crate) const DCS: &str = "bootstrap.dcs";
@@ -44,29 +44,26 @@ pub fn mistyped(old: &str, new: &str) -> Vec<String> {
 
 /// The dynamic configuration, with its keys checked but not its values.
 fn surveyed(json_text: &str) -> Result<Reader, Vec<Problem>> {
-    let place = Place {
-        source: Arc::from("dynamic configuration"),
-        line: None,
-    };
-    let wrong = |message: String| {
-        let source_name = place.source.to_string();
-        vec![Problem {
-            source_name,
-            line: None,
-            key: String::new(),
-            message,
-        }]
-    };
+    let place = Place::of("dynamic configuration");
+    let wrong = |message: String| vec![place.problem("", message)];
     let json: serde_json::Value =
         serde_json::from_str(json_text).map_err(|error| wrong(format!("is not JSON: {error}")))?;
     if !json.is_object() {
         return Err(wrong("must be a JSON object such as {\"ttl\": 2}".to_owned()));
     }
-    let mut root = Node::empty_map(place.clone());
+    let mut root = place.node(Value::Null);
     root.set(DCS, Node::from_json(&json, &place));
     let mut reader = Reader::new(root, "bootstrap.dcs.");
     survey(&mut reader, DCS);
     Ok(reader)
+}
+
+impl Default for Settings {
+    /// The defaults in the table of keys.
+    fn default() -> Self {
+        static DEFAULTS: LazyLock<Settings> = LazyLock::new(|| read(&mut Reader::of_defaults()));
+        DEFAULTS.clone()
+    }
 }
 
 /// Reads `bootstrap.dcs`, whose keys have been checked already.
@@ -92,16 +89,8 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
         );
         reader.problem("bootstrap.dcs.ttl", message);
     }
-    let start = duration_with_old_name(
-        reader,
-        "bootstrap.dcs.primary_start_timeout",
-        "bootstrap.dcs.master_start_timeout",
-    );
-    let stop = duration_with_old_name(
-        reader,
-        "bootstrap.dcs.primary_stop_timeout",
-        "bootstrap.dcs.master_stop_timeout",
-    );
+    // Only validated: a candidate on an older timeline is always rejected.
+    reader.flag("bootstrap.dcs.check_timeline");
     let standby_cluster = standby_cluster(reader);
     let mut settings = Settings {
         ttl_ms,
@@ -110,18 +99,33 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
         retry_timeout_s: reader.duration_ms("bootstrap.dcs.retry_timeout").div_ceil(1_000),
         report_interval_ms,
         maximum_lag_on_failover: reader.bytes("bootstrap.dcs.maximum_lag_on_failover"),
-        check_timeline: reader.flag("bootstrap.dcs.check_timeline"),
-        primary_start_timeout_s: start.div_ceil(1_000),
-        primary_stop_timeout_s: stop.div_ceil(1_000),
+        primary_start_timeout_s: reader
+            .duration_ms("bootstrap.dcs.primary_start_timeout")
+            .div_ceil(1_000),
+        primary_stop_timeout_s: reader
+            .duration_ms("bootstrap.dcs.primary_stop_timeout")
+            .div_ceil(1_000),
         primary_hang_timeout_ms: reader.duration_ms("bootstrap.dcs.primary_hang_timeout"),
         member_slots_ttl_ms: reader.duration_ms("bootstrap.dcs.member_slots_ttl"),
         slots: permanent_slots(reader),
         ignored_slots: ignored_slots(reader),
         failsafe_mode: reader.flag("bootstrap.dcs.failsafe_mode"),
-        paused: reader.has("bootstrap.dcs.pause") && reader.flag("bootstrap.dcs.pause"),
+        paused: reader.flag("bootstrap.dcs.pause"),
         postgresql: postgresql(reader),
         standby_cluster,
-        ..synchronous(reader)
+        synchronous_mode: match reader.choice("bootstrap.dcs.synchronous_mode") {
+            Some("on") => SyncMode::On,
+            Some("quorum") => SyncMode::Quorum,
+            _ => SyncMode::Off,
+        },
+        synchronous_mode_strict: reader.flag("bootstrap.dcs.synchronous_mode_strict"),
+        synchronous_node_count: reader
+            .number("bootstrap.dcs.synchronous_node_count")
+            .unwrap_or_default(),
+        maximum_lag_on_syncnode: reader.bytes_if_limited("bootstrap.dcs.maximum_lag_on_syncnode"),
+        synchronous_standby_timeout_ms: reader.duration_ms("bootstrap.dcs.synchronous_standby_timeout"),
+        fence_after_ms: reader.duration_ms("bootstrap.dcs.fence_after"),
+        stale_reads_wait: reader.choice("bootstrap.dcs.stale_reads") == Some("wait"),
     };
     if let Some(standby) = &mut settings.standby_cluster {
         standby.synchronous = settings.synchronous_mode != SyncMode::Off;
@@ -130,30 +134,6 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
     }
     check_synchronous(reader, &settings);
     settings
-}
-
-/// The settings of synchronous replication; the others are defaults.
-fn synchronous(reader: &mut Reader) -> Settings {
-    let count = reader.number("bootstrap.dcs.synchronous_node_count");
-    let timeout = duration_with_old_name(
-        reader,
-        "bootstrap.dcs.synchronous_standby_timeout",
-        "bootstrap.dcs.sync_standby_timeout",
-    );
-    Settings {
-        synchronous_mode: match reader.choice("bootstrap.dcs.synchronous_mode") {
-            Some("on") => SyncMode::On,
-            Some("quorum") => SyncMode::Quorum,
-            _ => SyncMode::Off,
-        },
-        synchronous_mode_strict: reader.flag("bootstrap.dcs.synchronous_mode_strict"),
-        synchronous_node_count: count.and_then(|count| u32::try_from(count).ok()).unwrap_or(1),
-        maximum_lag_on_syncnode: reader.bytes_if_limited("bootstrap.dcs.maximum_lag_on_syncnode"),
-        synchronous_standby_timeout_ms: timeout,
-        fence_after_ms: reader.duration_ms("bootstrap.dcs.fence_after"),
-        stale_reads_wait: reader.choice("bootstrap.dcs.stale_reads") == Some("wait"),
-        ..Settings::default()
-    }
 }
 
 /// Checks that `fence_after` tolerates one lost report, and warns about settings that weaken commits in spite of the mode.
@@ -190,18 +170,6 @@ fn check_synchronous(reader: &mut Reader, settings: &Settings) {
     }
 }
 
-fn duration_with_old_name(reader: &mut Reader, new: &str, old: &str) -> u64 {
-    let old_ms = if reader.has(old) {
-        Some(reader.duration_ms(old))
-    } else {
-        None
-    };
-    match old_ms {
-        Some(ms) if !reader.has(new) => ms,
-        _ => reader.duration_ms(new),
-    }
-}
-
 fn postgresql(reader: &mut Reader) -> PostgresSettings {
     let parameters = reader.parameters("bootstrap.dcs.postgresql.parameters");
     let recovery_conf = reader.parameters("bootstrap.dcs.postgresql.recovery_conf");
@@ -220,9 +188,7 @@ fn postgresql(reader: &mut Reader) -> PostgresSettings {
         recovery_conf,
         pg_hba: reader.lines("bootstrap.dcs.postgresql.pg_hba"),
         pg_ident: reader.lines("bootstrap.dcs.postgresql.pg_ident"),
-        pg_ctl_timeout_s: timeout
-            .and_then(|seconds| u64::try_from(seconds).ok())
-            .unwrap_or(60),
+        pg_ctl_timeout_s: timeout.unwrap_or_default(),
         shared: super::postgresql::shared(reader, "bootstrap.dcs.postgresql"),
     }
 }
@@ -269,8 +235,20 @@ mod tests {
     }
 
     #[test]
-    fn nothing_means_the_defaults_of_the_noun() {
+    fn the_defaults_of_the_table_are_valid() {
         assert_eq!(settings("{}").unwrap(), Settings::default());
+    }
+
+    #[test]
+    fn an_old_name_is_read_and_reported_unless_the_new_one_is_present() {
+        let timeout = |json| settings(json).unwrap().primary_start_timeout_s;
+        assert_eq!(timeout(r#"{"master_start_timeout": 7}"#), 7);
+        assert_eq!(
+            timeout(r#"{"master_start_timeout": 7, "primary_start_timeout": 8}"#),
+            8
+        );
+        let problems = settings(r#"{"master_start_timeout": "soon"}"#).unwrap_err();
+        assert_eq!(problems[0].key, "master_start_timeout");
     }
 
     #[test]

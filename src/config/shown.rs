@@ -1,5 +1,7 @@
 //! Masks secrets, so that a configuration can be shown, and restores them when it is sent back.
 
+use super::keys;
+use super::problem::Invalid;
 use super::value::Node;
 use serde_json::Value as Json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -159,13 +161,10 @@ fn value_len(text: &str, start: usize) -> usize {
 ///
 /// # Errors
 /// The path of a value whose stars match no known secret.
-pub(super) fn reveal(change: &mut Json, current: Option<&Json>, path: &str) -> Result<(), String> {
+pub(super) fn reveal(change: &mut Json, current: Option<&Json>, path: &str) -> Result<(), Invalid> {
     match change {
         Json::Object(entries) => entries.iter_mut().try_for_each(|(name, value)| {
-            let path = match path {
-                "" => name.clone(),
-                _ => format!("{path}.{name}"),
-            };
+            let path = keys::join(path, name);
             reveal(value, current.and_then(|current| current.get(name)), &path)
         }),
         Json::Array(items) => {
@@ -213,9 +212,9 @@ pub(super) fn reveal(change: &mut Json, current: Option<&Json>, path: &str) -> R
             let stars = text.match_indices(STARS).map(|(at, _)| word(text, at));
             let is_same = stars.eq(places.iter().map(|place| word(&known, place.start)));
             if known.is_empty() || !is_same {
-                return Err(format!(
+                return Err(Invalid(format!(
                     "{path}: {STARS} stands for a secret that is not known here; write the secret itself"
-                ));
+                )));
             }
             let mut parts = text.split(STARS);
             let mut revealed = parts.next().unwrap_or_default().to_owned();
@@ -264,12 +263,7 @@ fn leaves(config: &str) -> BTreeMap<String, Json> {
         match value {
             Json::Object(entries) if !entries.is_empty() => {
                 for (name, value) in entries {
-                    let path = if path.is_empty() {
-                        name
-                    } else {
-                        format!("{path}.{name}")
-                    };
-                    collect(value, path, found);
+                    collect(value, keys::join(&path, &name), found);
                 }
             }
             value => drop(found.insert(path, value)),
@@ -308,12 +302,12 @@ mod tests {
             "pre_promote": "ask http://u:********@h/x", "before_stop": "ask http://h:1/x?to=a@b"}}"#,
         );
         assert_eq!(shown(&Node::from_json(&written, &place)), expected);
-        let mut all = Node::empty_map(place.clone());
+        let mut all = Node::from_json(&Json::Null, &place);
         let secrets = KEYS
             .iter()
             .filter(|key| matches!(key.kind, Kind::Secret | Kind::Secrets));
         for path in secrets.flat_map(|key| spelled_out(key.path)) {
-            all.set(&path, Node::plain("hunter2", place.clone()));
+            all.set(&path, place.scalar("hunter2", true));
         }
         let text = shown(&all).to_string();
         assert!(text.contains(STARS) && !text.contains("hunter2"), "{text}");
@@ -385,7 +379,7 @@ mod tests {
             r#"{"pg_hba":["host a","host d ldapbindpasswd=********"]}"#,
         ] {
             assert!(
-                back(lost).is_err_and(|why| why.contains("write the secret itself")),
+                back(lost).is_err_and(|why| why.0.contains("write the secret itself")),
                 "{lost}"
             );
         }

@@ -1,28 +1,18 @@
 //! Reads and merges the sources of the configuration: a file or a directory of files, and environment variables.
 
-use super::keys::{self, Kind};
+use super::keys::{self, Kind, Support};
 use super::problem::Problem;
 use super::survey::nearest;
 use super::value::{Node, Place, Value};
 use super::yaml::{self, Document};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// Suffix of a secret's key that names a file with the secret.
 const FILE: &str = "_file";
 const MAX_FILE_BYTES: u64 = 4 << 20;
 /// A later prefix overrides an earlier one.
 const PREFIXES: [&str; 2] = ["PATRONI_", "MATRIARCH_"];
-const STORES: [&str; 7] = [
-    "ETCD3",
-    "ETCD",
-    "CONSUL",
-    "ZOOKEEPER",
-    "EXHIBITOR",
-    "KUBERNETES",
-    "CITUS",
-];
 
 /// Patroni's old names of variables. The new name sorts after the old one and so overrides it.
 const OLD_NAMES: [(&str, &str); 3] = [
@@ -31,37 +21,19 @@ const OLD_NAMES: [(&str, &str); 3] = [
     ("LOG_DATEFMT", "LOG_DATEFORMAT"),
 ];
 
-/// All sources merged into one tree.
-pub(crate) struct MergedSources {
-    pub(crate) root: Node,
-    pub(crate) warnings: Vec<Problem>,
-}
-
 /// Reads all sources; any unreadable one is a problem.
-pub(crate) fn read(path: &Path, env: &BTreeMap<String, String>) -> Result<MergedSources, Vec<Problem>> {
-    let whole = PREFIXES
-        .iter()
-        .rev()
-        .map(|prefix| format!("{prefix}CONFIGURATION"));
-    for variable in whole {
+pub(crate) fn read(path: &Path, env: &BTreeMap<String, String>) -> Result<Document, Vec<Problem>> {
+    let whole = PREFIXES.iter().rev().find_map(|prefix| {
+        let whole = env.get_key_value(&format!("{prefix}CONFIGURATION"));
+        whole.filter(|(_, text)| !text.trim().is_empty())
+    });
+    let mut written = match whole {
         // As in Patroni, this variable replaces the file and all other variables.
-        if let Some(text) = env.get(&variable).filter(|text| !text.trim().is_empty()) {
-            let source = Arc::from(format!("environment variable {variable}").as_str());
-            let mut document = document(&source, text).map_err(|problem| vec![problem])?;
-            let problems = secrets(&mut document.root, env);
-            if !problems.is_empty() {
-                return Err(problems);
-            }
-            return Ok(MergedSources {
-                root: document.root,
-                warnings: document.warnings,
-            });
+        Some((variable, text)) => {
+            document(&variable_place(variable), text).map_err(|problem| vec![problem])?
         }
-    }
-    let mut written = files(path)?;
-    for prefix in PREFIXES {
-        variables(&mut written, prefix, env);
-    }
+        None => with_variables(files(path)?, env),
+    };
     let problems = secrets(&mut written.root, env);
     if problems.is_empty() {
         Ok(written)
@@ -70,11 +42,16 @@ pub(crate) fn read(path: &Path, env: &BTreeMap<String, String>) -> Result<Merged
     }
 }
 
+fn variable_place(variable: &str) -> Place {
+    Place::of(format_args!("environment variable {variable}"))
+}
+
 /// Reads secrets from files: `password_file` instead of `password`. A bare name is a systemd credential (`LoadCredential=`). Two
 /// lines are the old secret and the new one.
 pub(super) fn secrets(root: &mut Node, env: &BTreeMap<String, String>) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for (path, kind) in secret_keys() {
+    let is_secret = |row: &keys::Key| row.support == Support::Used && row.kind.is_secret();
+    for (path, row) in keys::all().filter(|(_, row)| is_secret(row)) {
         let key = format!("{path}{FILE}");
         let Some(node) = root.take(&key) else { continue };
         let mut file = PathBuf::from(node.text().unwrap_or_default());
@@ -94,27 +71,18 @@ pub(super) fn secrets(root: &mut Node, env: &BTreeMap<String, String>) -> Vec<Pr
                     false => "",
                 };
                 let message = format!("{}: {why}{hint}", file.display());
-                problems.push(super::reader::problem_at(&node.place, &key, message));
+                problems.push(node.place.problem(&key, message));
                 continue;
             }
         };
-        let scalar = |text: &str| Node {
-            value: Value::Scalar {
-                text: text.to_owned(),
-                plain: false,
-            },
-            place: node.place.clone(),
-        };
+        let scalar = |text: &str| node.place.scalar(text, false);
         let lines: Vec<Node> = found
             .lines()
             .filter(|line| !line.is_empty())
             .map(scalar)
             .collect();
-        let secret = match (kind, lines.as_slice()) {
-            (Kind::Secrets, [_, _, ..]) => Node {
-                value: Value::List(lines),
-                place: node.place.clone(),
-            },
+        let secret = match (row.kind, lines.as_slice()) {
+            (Kind::Secrets, [_, _, ..]) => node.place.node(Value::List(lines)),
             _ => scalar(found.trim_end_matches(['\r', '\n'])),
         };
         root.set(&path, secret);
@@ -122,45 +90,29 @@ pub(super) fn secrets(root: &mut Node, env: &BTreeMap<String, String>) -> Vec<Pr
     problems
 }
 
-/// The keys that can be read from a file.
-fn secret_keys() -> impl Iterator<Item = (String, Kind)> {
-    let secrets = keys::KEYS
-        .iter()
-        .filter(|key| key.support == keys::Support::Used && matches!(key.kind, Kind::Secret | Kind::Secrets));
-    secrets.flat_map(|key| {
-        keys::spelled_out(key.path)
-            .into_iter()
-            .map(|path| (path, key.kind))
-    })
-}
-
 /// Like [`read`], for a file whose text is given; secrets in files of their own are not read.
 pub(super) fn parsed(
     path: &Path,
     text: &str,
     env: &BTreeMap<String, String>,
-) -> Result<MergedSources, Vec<Problem>> {
-    let source = Arc::from(path.display().to_string().as_str());
-    let document = document(&source, text).map_err(|problem| vec![problem])?;
-    let mut written = MergedSources {
-        root: document.root,
-        warnings: document.warnings,
-    };
+) -> Result<Document, Vec<Problem>> {
+    let document = document(&Place::of(path.display()), text).map_err(|problem| vec![problem])?;
+    Ok(with_variables(document, env))
+}
+
+fn with_variables(mut written: Document, env: &BTreeMap<String, String>) -> Document {
     for prefix in PREFIXES {
         variables(&mut written, prefix, env);
     }
-    Ok(written)
+    written
 }
 
 /// Parses a file. An unknown section at its root from which other sections take values (`<<: *name`) has served its purpose then.
 /// As in Patroni, the node's name may stand in the section `postgresql`.
-fn document(source: &Arc<str>, text: &str) -> Result<Document, Problem> {
-    let Document {
-        mut root,
-        warnings,
-        shared,
-    } = yaml::parse(source, text)?;
-    let known = keys::children(&[]);
+fn document(place: &Place, text: &str) -> Result<Document, Problem> {
+    let mut document = yaml::parse(&place.source, text)?;
+    let Document { root, shared, .. } = &mut document;
+    let known = keys::children("");
     let serves = |name: &String| {
         let is_known = known.contains(&name.as_str()) || nearest(name, known.iter().copied()).is_some();
         shared.contains(name) && !is_known
@@ -173,26 +125,18 @@ fn document(source: &Arc<str>, text: &str) -> Result<Document, Problem> {
     {
         root.set("name", name);
     }
-    Ok(Document {
-        root,
-        warnings,
-        shared,
-    })
+    Ok(document)
 }
 
-fn files(path: &Path) -> Result<MergedSources, Vec<Problem>> {
-    let place = Place {
-        source: Arc::from(path.display().to_string().as_str()),
-        line: None,
-    };
-    let mut written = MergedSources {
-        root: Node::empty_map(place),
+fn files(path: &Path) -> Result<Document, Vec<Problem>> {
+    let mut written = Document {
+        root: Place::of(path.display()).node(Value::Map(Vec::new())),
         warnings: Vec::new(),
+        shared: Vec::new(),
     };
     let mut problems = Vec::new();
     for file in list(path).map_err(|problem| vec![problem])? {
-        let source = Arc::from(file.display().to_string().as_str());
-        match text(&file).and_then(|text| document(&source, &text)) {
+        match text(&file).and_then(|text| document(&Place::of(file.display()), &text)) {
             Ok(document) => {
                 written.root.overlay(document.root);
                 written.warnings.extend(document.warnings);
@@ -216,9 +160,7 @@ fn list(path: &Path) -> Result<Vec<PathBuf>, Problem> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let entries = path
-        .read_dir()
-        .map_err(|error| unreadable(path, &error.to_string()))?;
+    let entries = path.read_dir().map_err(|error| unreadable(path, error))?;
     let mut files: Vec<PathBuf> = entries
         .filter_map(Result::ok)
         .map(|entry| entry.path())
@@ -232,14 +174,11 @@ fn list(path: &Path) -> Result<Vec<PathBuf>, Problem> {
 }
 
 pub(super) fn text(file: &Path) -> Result<String, Problem> {
-    let size = file
-        .metadata()
-        .map_err(|error| unreadable(file, &error.to_string()))?
-        .len();
+    let size = file.metadata().map_err(|error| unreadable(file, error))?.len();
     if size > MAX_FILE_BYTES {
         return Err(unreadable(file, "it is too large for a configuration"));
     }
-    let bytes = std::fs::read(file).map_err(|error| unreadable(file, &error.to_string()))?;
+    let bytes = std::fs::read(file).map_err(|error| unreadable(file, error))?;
     String::from_utf8(bytes).map_err(|error| {
         let readable = error.as_bytes().iter().take(error.utf8_error().valid_up_to());
         let line = readable.filter(|byte| **byte == b'\n').count() + 1;
@@ -250,16 +189,11 @@ pub(super) fn text(file: &Path) -> Result<String, Problem> {
     })
 }
 
-fn unreadable(path: &Path, why: &str) -> Problem {
-    Problem {
-        source_name: path.display().to_string(),
-        line: None,
-        key: String::new(),
-        message: format!("cannot be read: {why}"),
-    }
+fn unreadable(path: &Path, why: impl std::fmt::Display) -> Problem {
+    Place::of(path.display()).problem("", format!("cannot be read: {why}"))
 }
 
-fn variables(written: &mut MergedSources, prefix: &str, env: &BTreeMap<String, String>) {
+fn variables(written: &mut Document, prefix: &str, env: &BTreeMap<String, String>) {
     let known = names();
     let mut stores_told = Vec::new();
     for (variable, text) in env {
@@ -269,10 +203,7 @@ fn variables(written: &mut MergedSources, prefix: &str, env: &BTreeMap<String, S
         else {
             continue;
         };
-        let place = Place {
-            source: Arc::from(format!("environment variable {variable}").as_str()),
-            line: None,
-        };
+        let place = variable_place(variable);
         let name = OLD_NAMES
             .iter()
             .find(|(old, _)| *old == name)
@@ -283,12 +214,12 @@ fn variables(written: &mut MergedSources, prefix: &str, env: &BTreeMap<String, S
             }
             continue;
         }
-        let store = STORES.iter().find(|store| {
-            name.strip_prefix(**store)
-                .is_some_and(|rest| rest.starts_with('_'))
-        });
+        let section = name
+            .split_once('_')
+            .map(|(section, _)| section.to_ascii_lowercase());
+        let store = section.filter(|name| keys::find(name).is_some_and(|key| key.support == Support::Store));
         let message = match store {
-            Some(store) if stores_told.contains(store) => continue,
+            Some(store) if stores_told.contains(&store) => continue,
             Some(store) => {
                 stores_told.push(store);
                 "is no longer needed: the nodes agree among themselves".to_owned()
@@ -300,12 +231,7 @@ fn variables(written: &mut MergedSources, prefix: &str, env: &BTreeMap<String, S
                 None => "is unknown and has no effect".to_owned(),
             },
         };
-        written.warnings.push(Problem {
-            source_name: place.source.to_string(),
-            line: None,
-            key: String::new(),
-            message,
-        });
+        written.warnings.push(place.problem("", message));
     }
 }
 
@@ -328,35 +254,21 @@ fn value(text: &str, kind: Kind, place: &Place) -> Node {
         if let Ok(document) = yaml::parse(&place.source, &wrapped)
             && let Some(node) = document.root.get("value")
         {
-            return Node {
-                value: node.value.clone(),
-                place: place.clone(),
-            };
+            return place.node(node.value.clone());
         }
     }
-    Node {
-        value: Value::Scalar {
-            text: text.to_owned(),
-            plain: true,
-        },
-        place: place.clone(),
-    }
+    place.scalar(text, true)
 }
 
 /// Variable names (without prefix) and the keys they set.
 pub(crate) fn names() -> BTreeMap<String, (String, Kind)> {
     let mut found = BTreeMap::new();
-    for key in keys::KEYS {
-        if !matches!(key.support, keys::Support::Used | keys::Support::Ignored(_)) {
-            continue;
-        }
-        for path in keys::spelled_out(key.path) {
-            if let Some(name) = name_of(&path) {
-                if matches!(key.kind, Kind::Secret | Kind::Secrets) {
-                    found.insert(format!("{name}_FILE"), (format!("{path}{FILE}"), Kind::Path));
-                }
-                found.insert(name, (path, key.kind));
+    for (path, key) in keys::all().filter(|(_, key)| !matches!(key.support, Support::OldName(_))) {
+        if let Some(name) = name_of(&path) {
+            if key.kind.is_secret() {
+                found.insert(format!("{name}_FILE"), (format!("{path}{FILE}"), Kind::Path));
             }
+            found.insert(name, (path, key.kind));
         }
     }
     found

@@ -1,12 +1,12 @@
 //! Reads `standby_cluster`: the primary of another cluster that this one follows as a whole.
 
+use super::keys::POSTGRES_PORT;
 use super::reader::Reader;
 use super::units;
 use crate::cluster::StandbyCluster;
 use std::collections::BTreeMap;
 
 const AT: &str = "bootstrap.dcs.standby_cluster";
-const POSTGRES_PORT: u16 = 5432;
 /// Recovery parameters of the standby leader.
 const RECOVERY: [&str; 3] = [
     "restore_command",
@@ -16,12 +16,8 @@ const RECOVERY: [&str; 3] = [
 
 /// The other cluster. As in Patroni, any of host, port and `restore_command` makes this a standby cluster.
 pub(super) fn standby_cluster(reader: &mut Reader) -> Option<StandbyCluster> {
-    let host = reader
-        .text(&format!("{AT}.host"))
-        .filter(|host| !host.trim().is_empty());
-    let port = reader
-        .text(&format!("{AT}.port"))
-        .filter(|port| !port.trim().is_empty());
+    let host = reader.nonblank(&format!("{AT}.host"));
+    let port = reader.nonblank(&format!("{AT}.port"));
     let slot = reader.text(&format!("{AT}.primary_slot_name"));
     let mut recovery = BTreeMap::new();
     for name in RECOVERY {

@@ -1,7 +1,8 @@
 //! Checks all keys of a tree: unknown keys, keys without effect, unsupported features, wrong types.
 
-use super::keys::{self, Key, Kind, RAFT_TIMINGS, Support};
+use super::keys::{self, Key, Kind, Support};
 use super::methods::is_method;
+use super::problem::Problem;
 use super::reader::Reader;
 use super::settings::DCS;
 use super::value::{Node, Value};
@@ -20,15 +21,10 @@ pub(crate) fn survey(reader: &mut Reader, path: &str) {
 
 fn section(reader: &mut Reader, node: &Node, path: &str) {
     for (name, child) in node.entries() {
-        let full = if path.is_empty() {
-            name.clone()
-        } else {
-            format!("{path}.{name}")
-        };
-        let names: Vec<&str> = full.split('.').collect();
+        let full = keys::join(path, name);
         if let Some(key) = keys::find(&full) {
             known(reader, child, &full, key);
-        } else if is_section(&names) {
+        } else if !name.is_empty() && !keys::children(&full).is_empty() {
             match &child.value {
                 Value::Map(_) => section(reader, child, &full),
                 Value::Null => {}
@@ -42,24 +38,13 @@ fn section(reader: &mut Reader, node: &Node, path: &str) {
     }
 }
 
-fn is_section(names: &[&str]) -> bool {
-    keys::KEYS
-        .iter()
-        .any(|key| matches!(keys::matches(key.path, names), keys::Match::Inside(_)))
-}
-
 fn known(reader: &mut Reader, node: &Node, path: &str, key: &Key) {
+    let is_of_row = |warning: &Problem| keys::find(&warning.key).is_some_and(|row| row.path == key.path);
     match key.support {
         Support::Used | Support::OldName(_) => shape(reader, node, path, key.kind),
-        Support::Ignored(why) => {
-            let said = why == RAFT_TIMINGS
-                && reader
-                    .warnings
-                    .iter()
-                    .any(|warning| warning.message.contains(why));
-            if !said {
-                reader.warn(path, format!("has no effect: {why}"));
-            }
+        Support::IgnoredGroup(_) if reader.warnings.iter().any(is_of_row) => {}
+        Support::Ignored(why) | Support::IgnoredGroup(why) => {
+            reader.warn(path, format!("has no effect: {why}"))
         }
         Support::Store => {
             reader.warn(
@@ -100,20 +85,16 @@ fn custom_tag(reader: &mut Reader, node: &Node, path: &str) {
 }
 
 fn unknown(reader: &mut Reader, path: &str, name: &str, node: &Node) {
-    let full = if path.is_empty() {
-        name.to_owned()
-    } else {
-        format!("{path}.{name}")
-    };
+    let full = keys::join(path, name);
     if is_method(reader.root(), path, name, node) {
         return;
     }
-    let names: Vec<&str> = if path.is_empty() {
-        Vec::new()
-    } else {
-        path.split('.').collect()
-    };
-    let known = keys::children(&names);
+    // Patroni's users often put the dynamic configuration at the root by mistake.
+    if path.is_empty() && keys::children(DCS).contains(&name) {
+        let why = "it belongs to bootstrap.dcs, and Patroni does not read it here either";
+        return reader.warn(name, format!("has no effect: {why}"));
+    }
+    let known = keys::children(path);
     let near = nearest(name, known.iter().copied());
     let home = other_section(name).filter(|_| near.is_none());
     // Other programs store their settings in the dynamic configuration, each in a mapping of its own.
@@ -166,10 +147,7 @@ fn shortened<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
 /// The section in which a key of this name is used, if there is exactly one.
 fn other_section(name: &str) -> Option<String> {
     let suffix = format!(".{name}");
-    let mut homes = keys::KEYS
-        .iter()
-        .filter(|key| key.support == Support::Used)
-        .flat_map(|key| keys::spelled_out(key.path))
-        .filter_map(|path| path.strip_suffix(&suffix).map(str::to_owned));
+    let used = keys::all().filter(|(_, key)| key.support == Support::Used);
+    let mut homes = used.filter_map(|(path, _)| path.strip_suffix(&suffix).map(str::to_owned));
     homes.next().filter(|_| homes.next().is_none())
 }

@@ -270,6 +270,38 @@ fn a_secret_may_stand_in_a_file_of_its_own() {
     );
 }
 
+/// The keys with errors and the warnings of the base file with `overlay` merged over it.
+fn findings(overlay: &str) -> (Vec<String>, Vec<String>) {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::copy(testdata().join("base.yml"), dir.path().join("1.yml")).unwrap();
+    std::fs::write(dir.path().join("2.yml"), overlay).unwrap();
+    let (loaded, problems) = load_all(dir.path(), &home());
+    let keys = problems.into_iter().map(|problem| problem.key);
+    (keys.collect(), loaded.unwrap().warnings)
+}
+
+#[test]
+fn the_tls_modes_of_the_proxy_are_validated() {
+    assert_eq!(findings("proxy: {tls: pass-through}").0, ["proxy.tls"]);
+    assert_eq!(findings("proxy: {sslmode: required}").0, ["proxy.sslmode"]);
+}
+
+#[test]
+fn a_node_without_self_addr_needs_a_rest_address() {
+    let (errors, _) = findings("raft: {self_addr: null}\nrestapi: {listen: '0.0.0.0:8008'}");
+    assert_eq!(errors, ["restapi.connect_address"]);
+    assert!(findings("raft: {self_addr: null}").0.is_empty());
+}
+
+#[test]
+fn use_unix_socket_repl_is_reported_to_have_no_effect() {
+    let (_, warnings) = findings("postgresql: {use_unix_socket_repl: true}");
+    assert!(
+        warnings.concat().contains("use_unix_socket_repl: has no effect"),
+        "{warnings:?}"
+    );
+}
+
 #[test]
 fn an_empty_path_is_none() {
     let dir = tempfile::tempdir().unwrap();
@@ -280,7 +312,7 @@ fn an_empty_path_is_none() {
     let config = load(dir.path(), &home()).unwrap().config;
     let postgresql = config.postgresql.unwrap();
     assert_eq!(
-        (postgresql.bin_dir, config.restapi.certfile, config.log.dir),
+        (postgresql.bin_dir, config.restapi.tls, config.log.dir),
         (None, None, None)
     );
     assert_eq!(postgresql.config_dir, postgresql.data_dir);

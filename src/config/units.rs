@@ -1,5 +1,8 @@
 //! Parses booleans, durations, sizes and addresses as written in Patroni's files.
 
+use super::problem::Invalid;
+use crate::cluster::Endpoint;
+
 /// on/off, true/false, yes/no, 1/0, in any case.
 pub(crate) fn boolean(text: &str) -> Option<bool> {
     match text.trim().to_ascii_lowercase().as_str() {
@@ -60,17 +63,15 @@ fn scaled(text: &str, units: &[(&str, u64)], bare: Option<u64>) -> Option<u64> {
 /// Multiplies a decimal fraction by a factor and rounds, in integer arithmetic.
 fn decimal(number: &str, factor: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.')?;
-    let whole = if whole.is_empty() {
-        0
-    } else {
-        whole.parse::<u64>().ok()?
+    let digits = |text: &str| {
+        if text.is_empty() {
+            Some(0)
+        } else {
+            text.parse::<u64>().ok()
+        }
     };
     let scale = 10_u64.checked_pow(u32::try_from(fraction.len()).ok()?)?;
-    let fraction = if fraction.is_empty() {
-        0
-    } else {
-        fraction.parse::<u64>().ok()?
-    };
+    let (whole, fraction) = (digits(whole)?, digits(fraction)?);
     let part = fraction.checked_mul(factor)?.checked_add(scale / 2)? / scale;
     whole.checked_mul(factor)?.checked_add(part)
 }
@@ -89,44 +90,41 @@ pub(crate) fn show_ms(ms: u64) -> String {
 }
 
 /// Parses `host:port` or `[v6]:port`; a host alone gets `default_port`.
-pub(crate) fn address(text: &str, default_port: Option<u16>) -> Result<(String, u16), String> {
+pub(crate) fn address(text: &str, default_port: Option<u16>) -> Result<(String, u16), Invalid> {
     let example = |host: &str| format!("write host:port, such as {host}:{}", default_port.unwrap_or(5432));
     let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((host, "")) => (host, None),
         Some((host, rest)) => (host, rest.strip_prefix(':')),
         None if text.matches(':').count() > 1 => {
-            return Err(format!(
+            return Err(Invalid(format!(
                 "\"{text}\" looks like an IPv6 address; write [address]:port"
-            ));
+            )));
         }
         None => text
             .split_once(':')
             .map_or((text, None), |(host, port)| (host, Some(port))),
     };
     if host.is_empty() || host.contains(|c: char| c.is_whitespace() || matches!(c, '/' | '@' | '\'')) {
-        return Err(format!(
+        return Err(Invalid(format!(
             "\"{text}\" has no host name or address; {}",
             example("10.0.0.1")
-        ));
+        )));
     }
     match (port.map(str::parse::<u16>), default_port) {
         (Some(Ok(port)), _) if port > 0 => Ok((host.to_owned(), port)),
         (None, Some(port)) => Ok((host.to_owned(), port)),
-        (None, None) => Err(format!("\"{text}\" has no port; {}", example(host))),
-        _ => Err(format!(
+        (None, None) => Err(Invalid(format!("\"{text}\" has no port; {}", example(host)))),
+        _ => Err(Invalid(format!(
             "\"{text}\" has no port between 1 and 65535; {}",
             example(host)
-        )),
+        ))),
     }
 }
 
 /// `host:port`, with brackets around an IPv6 address.
-pub(crate) fn join(host: &str, port: u16) -> String {
-    if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    }
+pub fn join(host: &str, port: u16) -> String {
+    let host = host.to_owned();
+    Endpoint { host, port }.to_string()
 }
 
 /// Whether the host is reachable only from this machine.

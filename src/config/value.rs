@@ -2,7 +2,8 @@
 //!
 //! Scalars keep their text: whether `0123` is a password or a number is known only to the code that reads the key.
 
-use serde_json::{Map, Number};
+use super::problem::Problem;
+use serde_json::Number;
 use std::sync::Arc;
 
 /// The place of a value in its source.
@@ -12,6 +13,40 @@ pub(crate) struct Place {
     pub(crate) source: Arc<str>,
     /// Line number, starting at 1.
     pub(crate) line: Option<usize>,
+}
+
+impl Place {
+    /// A source as a whole.
+    pub(crate) fn of(source: impl std::fmt::Display) -> Self {
+        Self {
+            source: source.to_string().into(),
+            line: None,
+        }
+    }
+
+    /// A problem with `key` at this place; the key is empty if the whole source is concerned.
+    pub(crate) fn problem(&self, key: &str, message: impl Into<String>) -> Problem {
+        Problem {
+            source_name: self.source.to_string(),
+            line: self.line,
+            key: key.to_owned(),
+            message: message.into(),
+        }
+    }
+
+    /// A value at this place.
+    pub(crate) fn node(&self, value: Value) -> Node {
+        Node {
+            value,
+            place: self.clone(),
+        }
+    }
+
+    /// A scalar at this place; `plain` if it is not quoted.
+    pub(crate) fn scalar(&self, text: impl Into<String>, plain: bool) -> Node {
+        let text = text.into();
+        self.node(Value::Scalar { text, plain })
+    }
 }
 
 /// A value and its place.
@@ -35,27 +70,6 @@ pub(crate) enum Value {
 }
 
 impl Node {
-    /// An empty mapping.
-    pub(crate) fn empty_map(place: Place) -> Self {
-        Self {
-            value: Value::Map(Vec::new()),
-            place,
-        }
-    }
-
-    /// An unquoted scalar.
-    pub(crate) fn plain(text: &str, place: Place) -> Self {
-        let value = if is_null(text) {
-            Value::Null
-        } else {
-            Value::Scalar {
-                text: text.to_owned(),
-                plain: true,
-            }
-        };
-        Self { value, place }
-    }
-
     /// The entry of a mapping; `None` if it is null.
     pub(crate) fn get(&self, key: &str) -> Option<&Self> {
         self.entries()
@@ -77,6 +91,33 @@ impl Node {
         }
     }
 
+    /// Whether a mapping has this key, even with a null value.
+    pub(crate) fn has_key(&self, key: &str) -> bool {
+        self.entries().iter().any(|(name, _)| name == key)
+    }
+
+    /// The items of a list; any other value is the only item.
+    pub(crate) fn items(&self) -> &[Self] {
+        match &self.value {
+            Value::List(items) => items,
+            _ => std::slice::from_ref(self),
+        }
+    }
+
+    /// The texts of a list or scalar, split at commas.
+    pub(crate) fn words(&self) -> impl Iterator<Item = &str> {
+        let texts = self.items().iter().filter_map(Self::text);
+        texts.flat_map(|text| text.split(',')).map(str::trim)
+    }
+
+    /// The value of an unquoted YAML boolean.
+    pub(crate) fn boolean(&self) -> Option<bool> {
+        match &self.value {
+            Value::Scalar { text, plain: true } => yaml_bool(text),
+            _ => None,
+        }
+    }
+
     /// The text of a scalar.
     pub(crate) fn text(&self) -> Option<&str> {
         match &self.value {
@@ -91,50 +132,47 @@ impl Node {
 
     /// Sets the value at a path and creates missing mappings.
     pub(crate) fn set(&mut self, path: &str, node: Self) {
-        let (name, rest) = path
-            .split_once('.')
-            .map_or((path, None), |(name, rest)| (name, Some(rest)));
-        if !matches!(self.value, Value::Map(_)) {
-            self.value = Value::Map(Vec::new());
+        let Some((name, rest)) = path.split_once('.') else {
+            return self.insert(path, node);
+        };
+        if !self.has_key(name) {
+            self.insert(name, node.place.node(Value::Null));
         }
+        if let Some(section) = self.entry(name) {
+            section.set(rest, node);
+        }
+    }
+
+    /// Sets an entry; any other value becomes a mapping first.
+    fn insert(&mut self, name: &str, node: Self) {
+        if let Some(slot) = self.entry(name) {
+            *slot = node;
+        } else if let Value::Map(entries) = &mut self.value {
+            entries.push((name.to_owned(), node));
+        } else {
+            self.value = Value::Map(vec![(name.to_owned(), node)]);
+        }
+    }
+
+    fn entry(&mut self, name: &str) -> Option<&mut Self> {
         let Value::Map(entries) = &mut self.value else {
-            return;
+            return None;
         };
-        let place = node.place.clone();
-        let at = entries.iter().position(|(key, _)| key == name);
-        let slot = match at.and_then(|at| entries.get_mut(at)) {
-            Some((_, slot)) => slot,
-            None => {
-                entries.push((name.to_owned(), Self::empty_map(place)));
-                match entries.last_mut() {
-                    Some((_, slot)) => slot,
-                    None => return,
-                }
-            }
-        };
-        match rest {
-            Some(rest) => slot.set(rest, node),
-            None => *slot = node,
-        }
+        entries
+            .iter_mut()
+            .find(|(key, _)| key == name)
+            .map(|(_, node)| node)
     }
 
     /// Removes and returns the value at a path.
     pub(crate) fn take(&mut self, path: &str) -> Option<Self> {
-        let (above, name) = path.rsplit_once('.').unwrap_or(("", path));
-        let mut node = self;
-        for part in above.split('.').filter(|part| !part.is_empty()) {
-            let Value::Map(entries) = &mut node.value else {
-                return None;
-            };
-            node = entries
-                .iter_mut()
-                .find(|(key, _)| key == part)
-                .map(|(_, child)| child)?;
+        if let Some((name, rest)) = path.split_once('.') {
+            return self.entry(name)?.take(rest);
         }
-        let Value::Map(entries) = &mut node.value else {
+        let Value::Map(entries) = &mut self.value else {
             return None;
         };
-        let at = entries.iter().position(|(key, _)| key == name)?;
+        let at = entries.iter().position(|(key, _)| key == path)?;
         Some(entries.remove(at).1)
     }
 
@@ -158,35 +196,18 @@ impl Node {
 
     /// The value in PostgreSQL's syntax: an unquoted YAML boolean becomes `on` or `off`.
     pub(crate) fn parameter(&self) -> Option<String> {
-        match &self.value {
-            Value::Scalar { text, plain: true } => Some(match yaml_bool(text) {
-                Some(true) => "on".to_owned(),
-                Some(false) => "off".to_owned(),
-                None => text.clone(),
-            }),
-            Value::Scalar { text, .. } => Some(text.clone()),
-            _ => None,
-        }
+        let switch = self.boolean().map(|on| if on { "on" } else { "off" });
+        switch.or(self.text()).map(str::to_owned)
     }
 
     /// The value as JSON, with unquoted scalars typed by the rules of YAML 1.1.
     pub(crate) fn json(&self) -> serde_json::Value {
         match &self.value {
             Value::Null => serde_json::Value::Null,
-            Value::Scalar { text, plain } => {
-                if *plain {
-                    json_scalar(text)
-                } else {
-                    serde_json::Value::String(text.clone())
-                }
-            }
+            Value::Scalar { text, plain: true } => json_scalar(text),
+            Value::Scalar { text, .. } => text.as_str().into(),
             Value::List(items) => items.iter().map(Self::json).collect(),
-            Value::Map(entries) => serde_json::Value::Object(
-                entries
-                    .iter()
-                    .map(|(key, node)| (key.clone(), node.json()))
-                    .collect::<Map<_, _>>(),
-            ),
+            Value::Map(entries) => entries.iter().map(|(key, node)| (key, node.json())).collect(),
         }
     }
 
@@ -195,18 +216,8 @@ impl Node {
         use serde_json::Value as Json;
         let value = match value {
             Json::Null => Value::Null,
-            Json::Bool(flag) => Value::Scalar {
-                text: flag.to_string(),
-                plain: true,
-            },
-            Json::Number(number) => Value::Scalar {
-                text: number.to_string(),
-                plain: true,
-            },
-            Json::String(text) => Value::Scalar {
-                text: text.clone(),
-                plain: false,
-            },
+            Json::Bool(_) | Json::Number(_) => return place.scalar(value.to_string(), true),
+            Json::String(text) => return place.scalar(text, false),
             Json::Array(items) => {
                 Value::List(items.iter().map(|item| Self::from_json(item, place)).collect())
             }
@@ -217,15 +228,12 @@ impl Node {
                     .collect(),
             ),
         };
-        Self {
-            value,
-            place: place.clone(),
-        }
+        place.node(value)
     }
 }
 
 /// Parses a boolean of YAML 1.1 as Python's library does (`y` and `n` are texts).
-pub(crate) fn yaml_bool(text: &str) -> Option<bool> {
+fn yaml_bool(text: &str) -> Option<bool> {
     let lower = text.to_ascii_lowercase();
     let regular = text == lower || text == text.to_ascii_uppercase() || text.get(1..) == lower.get(1..);
     match lower.as_str() {

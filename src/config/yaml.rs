@@ -4,7 +4,7 @@
 //! and its line.
 
 use super::problem::Problem;
-use super::value::{Node, Place, Value};
+use super::value::{Node, Place, Value, is_null};
 use super::yaml_errors::{self, explained};
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, Span};
 use std::collections::HashMap;
@@ -35,7 +35,7 @@ pub(crate) fn parse(source: &Arc<str>, text: &str) -> Result<Document, Problem> 
             warnings: builder.warnings,
         }),
         Value::Null => Ok(Document {
-            root: Node::empty_map(root.place),
+            root: root.place.node(Value::Map(Vec::new())),
             warnings: builder.warnings,
             shared: Vec::new(),
         }),
@@ -95,10 +95,7 @@ impl<'a> Builder<'a> {
                 Event::DocumentStart(..) => {
                     let (event, span) = self.event()?;
                     root = Some(if matches!(event, Event::DocumentEnd) {
-                        Node {
-                            value: Value::Null,
-                            place: self.place(None),
-                        }
+                        self.place(None).node(Value::Null)
                     } else {
                         self.node(event, &span, 0)?
                     });
@@ -106,10 +103,7 @@ impl<'a> Builder<'a> {
                 _ => return Err(self.problem(line(&span), "is not a YAML document")),
             }
         }
-        Ok(root.unwrap_or_else(|| Node {
-            value: Value::Null,
-            place: self.place(None),
-        }))
+        Ok(root.unwrap_or_else(|| self.place(None).node(Value::Null)))
     }
 
     /// The next event that is not a comment.
@@ -133,16 +127,10 @@ impl<'a> Builder<'a> {
         let (node, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let quoted_by_tag = tag.is_some_and(|tag| tag.is_yaml_core_schema_tag("str"));
-                let node = if style == ScalarStyle::Plain && !quoted_by_tag {
-                    Node::plain(&text, place)
-                } else {
-                    Node {
-                        value: Value::Scalar {
-                            text: text.into_owned(),
-                            plain: false,
-                        },
-                        place,
-                    }
+                let plain = style == ScalarStyle::Plain && !quoted_by_tag;
+                let node = match plain && is_null(&text) {
+                    true => place.node(Value::Null),
+                    false => place.scalar(text, plain),
                 };
                 (node, anchor)
             }
@@ -181,10 +169,7 @@ impl<'a> Builder<'a> {
         loop {
             let (event, span) = self.event()?;
             if matches!(event, Event::SequenceEnd) {
-                return Ok(Node {
-                    value: Value::List(items),
-                    place,
-                });
+                return Ok(place.node(Value::List(items)));
             }
             items.push(self.node(event, &span, depth + 1)?);
         }
@@ -216,10 +201,7 @@ impl<'a> Builder<'a> {
             } else if let Some((_, slot)) = entries.iter_mut().find(|(name, _)| *name == key) {
                 *slot = value;
                 let message = "is written twice in the same section; the last one counts";
-                self.warnings.push(Problem {
-                    key,
-                    ..self.problem(key_line, message)
-                });
+                self.warnings.push(self.place(key_line).problem(&key, message));
             } else {
                 entries.push((key, value));
             }
@@ -231,10 +213,7 @@ impl<'a> Builder<'a> {
                 return Err(self.problem(line, message));
             }
         }
-        Ok(Node {
-            value: Value::Map(entries),
-            place,
-        })
+        Ok(place.node(Value::Map(entries)))
     }
 
     fn place(&self, line: Option<usize>) -> Place {
@@ -245,12 +224,7 @@ impl<'a> Builder<'a> {
     }
 
     fn problem(&self, line: Option<usize>, message: &str) -> Problem {
-        Problem {
-            source_name: self.source.to_string(),
-            line,
-            key: String::new(),
-            message: message.to_owned(),
-        }
+        self.place(line).problem("", message)
     }
 }
 

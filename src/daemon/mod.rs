@@ -15,11 +15,11 @@
 mod reload;
 mod systemd;
 
-use crate::api::{self, Access, ApiControl, ApiError, ApiHandle, ApiOptions, Identity, Operator, TlsOptions};
+use crate::api::{self, Access, ApiControl, ApiError, ApiHandle, ApiOptions, Identity, Operator};
 use crate::certificates::{CertificateWatch, Changes};
 use crate::clock;
 use crate::cluster::{Facts, Report, Settings, State};
-use crate::config::{Config, PostgresConfig, RaftConfig, Renewal, VerifyClient};
+use crate::config::{Config, PostgresConfig, RaftConfig, Renewal};
 use crate::guard::{Guard, GuardError, GuardOptions};
 use crate::leader::{self, ForwardedOrders, MemberReports, Orders, PeerService};
 use crate::log::Logging;
@@ -270,19 +270,7 @@ async fn adopt(
 
 pub(crate) fn api_options(config: &Config) -> ApiOptions {
     let rest = &config.restapi;
-    let tls = rest.certfile.as_ref().map(|certfile| TlsOptions {
-        certfile: certfile.clone(),
-        keyfile: rest.keyfile.clone(),
-        keyfile_password: rest.keyfile_password.clone(),
-        cafile: rest.cafile.clone(),
-        crlfile: rest.crlfile.clone(),
-        verify_client: match rest.verify_client {
-            VerifyClient::None => api::VerifyClient::None,
-            VerifyClient::Optional => api::VerifyClient::Optional,
-            VerifyClient::Required => api::VerifyClient::Required,
-        },
-        ciphers: rest.ciphers.clone(),
-    });
+    let tls = rest.tls.clone();
     let mut headers: Vec<(String, String)> = rest.http_extra_headers.clone().into_iter().collect();
     if tls.is_some() {
         headers.extend(rest.https_extra_headers.clone());

@@ -1,7 +1,7 @@
 //! The settings of this node's PostgreSQL: those of the node file, and shared ones where the node file has none.
 
 use crate::cluster::{CopyCommand, Settings, Shared};
-use crate::config::{self, CommandOption, Config, Effective, PostgresConfig};
+use crate::config::{self, Config, Effective, PostgresConfig};
 use crate::postgres;
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ impl LocalSettings {
 
     /// The ways to copy the data, in their order, or those that `named` names; pg_basebackup needs no command.
     pub(super) fn replica_methods(&self, named: &[String]) -> Vec<(String, Option<CopyCommand>)> {
-        let mut own = self.section.replica_methods.clone();
+        let mut own = self.section.own.replica_methods.clone();
         if !named.is_empty() {
             own.order = named.to_vec();
         }
@@ -52,11 +52,8 @@ impl LocalSettings {
 }
 
 /// The node's own options, or the shared ones if it has none.
-fn options(own: &[CommandOption], shared: &[String]) -> Vec<String> {
-    if own.is_empty() {
-        return shared.to_vec();
-    }
-    own.iter().map(CommandOption::long).collect()
+fn options(own: &[String], shared: &[String]) -> Vec<String> {
+    if own.is_empty() { shared } else { own }.to_vec()
 }
 
 fn login(login: &config::Login) -> postgres::Login {
@@ -111,7 +108,7 @@ pub(super) fn setup(config: &Config, section: &PostgresConfig, shared: &Shared) 
         rewind: login(&section.auth.rewind),
         name: config.name.as_str().to_owned(),
         scope: config.scope.clone(),
-        basebackup_options: options(&section.basebackup, &shared.basebackup),
-        rewind_options: options(&section.rewind, &shared.rewind),
+        basebackup_options: options(&section.own.basebackup, &shared.basebackup),
+        rewind_options: options(&section.own.rewind, &shared.rewind),
     }
 }

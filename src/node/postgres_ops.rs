@@ -8,7 +8,7 @@ use super::settings_filter::SettingsFilter;
 use super::start_error::StartErrorCapture;
 use crate::clock;
 use crate::cluster::{Settings, Shared};
-use crate::config::{self, CommandOption, Config, Effective, PostgresConfig, SYNCHRONIZES_SLOTS};
+use crate::config::{self, Config, Effective, PostgresConfig, SYNCHRONIZES_SLOTS};
 use crate::guard::{Guard, StartSpec, WatchdogState};
 use crate::postgres::{self, Postgres, SecondData, ServerConf, Session, Streams, Trial};
 use matriarch_raft::{Awaited, Latest};
@@ -405,14 +405,7 @@ impl PostgresOps {
 
     /// Creates the database cluster.
     pub async fn initdb(&self) -> Result<(), String> {
-        let options: Vec<String> = self
-            .settings
-            .config
-            .bootstrap
-            .initdb
-            .iter()
-            .map(CommandOption::long)
-            .collect();
+        let options = self.settings.config.bootstrap.initdb.clone();
         self.postgres
             .new_data()
             .initdb(&options)

@@ -19,10 +19,10 @@ pub(super) struct Scripts<'a> {
 impl Scripts<'_> {
     /// The configured command of a callback.
     pub(super) fn callback(&self, action: &str) -> Option<String> {
-        let callbacks = if self.settings.section.callbacks.is_empty() {
+        let callbacks = if self.settings.section.own.callbacks.is_empty() {
             &self.settings.shared.callbacks
         } else {
-            &self.settings.section.callbacks
+            &self.settings.section.own.callbacks
         };
         callbacks.get(action).cloned()
     }
@@ -40,7 +40,7 @@ impl Scripts<'_> {
 
     /// Runs the operator's `pre_promote`, which may refuse the promotion of this node.
     pub(super) async fn pre_promote(&self, settings: &Settings) -> Result<(), String> {
-        let (own, shared) = (&self.settings.section, &self.settings.shared);
+        let (own, shared) = (&self.settings.section.own, &self.settings.shared);
         let Some(line) = own.pre_promote.as_ref().or(shared.pre_promote.as_ref()) else {
             return Ok(());
         };
@@ -52,7 +52,7 @@ impl Scripts<'_> {
 
     /// Runs the operator's `before_stop` before a clean stop; the stop follows in any case.
     pub(super) async fn before_stop(&self) {
-        let (own, shared) = (&self.settings.section, &self.settings.shared);
+        let (own, shared) = (&self.settings.section.own, &self.settings.shared);
         if let Some(line) = own.before_stop.as_ref().or(shared.before_stop.as_ref())
             && let Err(why) = self.postgres.run_command(line, &[], &[], BEFORE_STOP).await
         {

@@ -2,17 +2,16 @@
 //!
 //! The check starts no daemon, writes no configuration and binds ports only to see whether they are free.
 
-use super::check_binaries;
 use crate::api;
 use crate::certificates::Certificates;
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
 use crate::cli::output::yaml;
 use crate::cluster::SyncMode;
-use crate::config::{self, Config, Problem, WatchdogMode};
+use crate::config::{self, Config, PemContent, PemFile, Problem, Secret, WatchdogMode};
 use crate::daemon;
 use crate::node::PostgresOps;
-use crate::postgres::Postgres;
+use crate::postgres::{DataDir, Postgres};
 use clap::Args;
 use nix::unistd::{AccessFlags, access};
 use std::collections::BTreeMap;
@@ -20,8 +19,6 @@ use std::fmt::Write;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-
-const WORLD_READABLE: u32 = 0o004;
 
 /// Say all that is wrong with a node file, and with this machine for it.
 #[derive(Args, Debug)]
@@ -65,6 +62,7 @@ fn findings(path: &Path, env: &BTreeMap<String, String>) -> Findings {
         findings.shown = loaded.shown;
         if findings.errors.is_empty() {
             findings.notes = config::notes(&loaded.config);
+            secrets(&mut findings, path, &loaded.secrets);
             machine(&mut findings, &loaded.config);
         }
     }
@@ -110,9 +108,15 @@ impl Findings {
 }
 
 fn machine(findings: &mut Findings, config: &Config) {
-    readable_by_all(findings, config);
-    placeholders(findings, config);
-    tls_files(findings, config);
+    let postgres = config
+        .postgresql
+        .as_ref()
+        .map(|section| PostgresOps::check(config, section));
+    tls_files(
+        findings,
+        config,
+        postgres.as_ref().and_then(|found| found.as_ref().ok()),
+    );
     watchdog(findings, config);
     if !crate::sys::permits_real_time() {
         findings
@@ -128,35 +132,38 @@ fn machine(findings: &mut Findings, config: &Config) {
     listeners.extend(config.proxy.iter().flat_map(super::check_proxy::listeners));
     let limit = config.proxy.iter().filter_map(super::check_proxy::limit);
     findings.notes.extend(limit);
-    if let Some(postgresql) = &config.postgresql {
-        let before = findings.errors.len();
-        let data_major = check_binaries::data_directory(findings, postgresql);
-        check_binaries::programs(findings, config, postgresql, data_major);
-        match PostgresOps::check(config, postgresql) {
-            Ok(postgres) => {
-                findings.warnings.extend(postgres.postmaster().in_the_way());
-                findings.warnings.extend(subscribers_ahead(config, &postgres));
-            }
-            // What the daemon would refuse to start for is usually named above already.
-            Err(why) if findings.errors.len() == before => findings.errors.push(why.to_string()),
-            Err(_) => {}
+    if let Some((section, postgres)) = config.postgresql.as_ref().zip(postgres) {
+        if section.bin_dir.is_none() {
+            let note = "postgresql.bin_dir is not set: the programs are looked for in PATH";
+            findings.notes.push(note.to_owned());
         }
-        super::check_start::start(findings, config, postgresql);
-        for host in postgresql.listen.addresses.split(',') {
+        match postgres {
+            Ok(postgres) => {
+                server(findings, config, &postgres);
+                super::check_start::start(findings, config, section, &postgres);
+            }
+            Err(why) => findings.errors.push(why.to_string()),
+        }
+        for host in section.listen.addresses.split(',') {
             let host = if host == "*" { "0.0.0.0" } else { host };
-            let address = format!(
-                "{}",
-                crate::cluster::Endpoint {
-                    host: host.into(),
-                    port: postgresql.listen.port
-                }
-            );
-            listeners.push(("postgresql.listen", address));
+            listeners.push(("postgresql.listen", config::host_port(host, section.listen.port)));
         }
     }
     for (key, address) in listeners {
         ports(findings, key, &address);
     }
+}
+
+/// Checks the binaries that the daemon would choose, and the data directory as the daemon would judge it.
+fn server(findings: &mut Findings, config: &Config, postgres: &Postgres) {
+    if let Ok(DataDir::NotOurs(why)) = postgres.data().inspect() {
+        findings.errors.push(why);
+    }
+    if let Some(why) = config::start_race(&config.bootstrap.settings, postgres.version().num) {
+        findings.warnings.push(format!("postgresql.bin_dir: {why}"));
+    }
+    findings.warnings.extend(postgres.postmaster().in_the_way());
+    findings.warnings.extend(subscribers_ahead(config, postgres));
 }
 
 /// Warns if the consumer of a permanent logical slot can receive commits that no standby has. The dynamic configuration is the
@@ -204,68 +211,26 @@ fn watchdog(findings: &mut Findings, config: &Config) {
     }
 }
 
-/// Warns if every user can read a node file that holds passwords.
-fn readable_by_all(findings: &mut Findings, config: &Config) {
-    let has_secret = !config.raft.passwords.is_empty()
-        || config.restapi.authentication.is_some()
-        || config.ctl.authentication.is_some()
-        || config.restapi.keyfile_password.is_some()
-        || config.ctl.keyfile_password.is_some()
-        || config.postgresql.as_ref().is_some_and(|postgresql| {
-            let logins = [
-                &postgresql.auth.superuser,
-                &postgresql.auth.replication,
-                &postgresql.auth.rewind,
-            ];
-            logins
-                .iter()
-                .any(|login| login.password.is_some() || login.sslpassword.is_some())
-        });
-    let mode = config
-        .path
-        .metadata()
-        .map_or(0, |metadata| metadata.permissions().mode());
-    if has_secret && mode & WORLD_READABLE != 0 {
-        let path = config.path.display();
+fn is_world_readable(file: &Path) -> bool {
+    file.metadata()
+        .is_ok_and(|metadata| metadata.permissions().mode() & 0o004 != 0)
+}
+
+/// Warns if every user can read a node file with passwords, and about placeholders such as those of our examples.
+fn secrets(findings: &mut Findings, file: &Path, secrets: &[(String, Vec<Secret>)]) {
+    if !secrets.is_empty() && is_world_readable(file) {
+        let path = file.display();
         findings.warnings.push(format!(
             "{path} holds passwords and can be read by every user: chmod o-rwx {path}"
         ));
     }
-}
-
-/// Warns about passwords that are placeholders, such as those of our examples and of `migrate`.
-fn placeholders(findings: &mut Findings, config: &Config) {
-    let logins = config.postgresql.iter().flat_map(|postgresql| {
-        let auth = &postgresql.auth;
-        [
-            (
-                "postgresql.authentication.superuser.password",
-                &auth.superuser.password,
-            ),
-            (
-                "postgresql.authentication.replication.password",
-                &auth.replication.password,
-            ),
-        ]
-    });
-    let credentials = config.restapi.authentication.as_ref();
-    let secrets = [
-        ("raft.password", config.raft.passwords.first()),
-        (
-            "restapi.authentication.password",
-            credentials.map(|credentials| &credentials.password),
-        ),
-    ];
-    let all = secrets
-        .into_iter()
-        .chain(logins.map(|(key, password)| (key, password.as_ref())));
-    for (key, password) in all {
-        let says = match password.map(config::Secret::reveal) {
-            Some(config::STARS) => "is nothing but stars, as what --print shows",
-            Some(text) if config::Secret::new(text).is_example() => {
-                "still says change-me, as the example does"
-            }
-            _ => continue,
+    for (key, values) in secrets {
+        let says = if values.iter().any(|secret| secret.reveal() == config::STARS) {
+            "is nothing but stars, as what --print shows"
+        } else if values.iter().any(Secret::is_example) {
+            "still says change-me, as the example does"
+        } else {
+            continue;
         };
         findings.warnings.push(format!(
             "{key}: {says}; write a secret of your own, the same on every node"
@@ -273,53 +238,33 @@ fn placeholders(findings: &mut Findings, config: &Config) {
     }
 }
 
-fn tls_files(findings: &mut Findings, config: &Config) {
-    let files = [
-        ("raft.certfile", &config.raft.certfile),
-        ("raft.keyfile", &config.raft.keyfile),
-        ("raft.cafile", &config.raft.cafile),
-        ("raft.crlfile", &config.raft.crlfile),
-        ("restapi.certfile", &config.restapi.certfile),
-        ("restapi.keyfile", &config.restapi.keyfile),
-        ("restapi.cafile", &config.restapi.cafile),
-        ("restapi.crlfile", &config.restapi.crlfile),
-    ];
-    let server = config
-        .postgresql
-        .as_ref()
-        .and_then(|section| PostgresOps::check(config, section).ok())
-        .and_then(|postgres| postgres.conf().certificates().ok());
+/// Checks the files without which the daemon does not start, and the expiry of all certificates.
+fn tls_files(findings: &mut Findings, config: &Config, postgres: Option<&Postgres>) {
+    let server = postgres.and_then(|postgres| postgres.conf().certificates().ok());
     let known = Certificates::read(config, server.unwrap_or_default());
     let before = findings.errors.len();
-    for (key, file) in files {
-        let Some(file) = file else { continue };
-        let mode = file
-            .metadata()
-            .map_or(0, |metadata| metadata.permissions().mode());
-        if key.ends_with(".keyfile") && mode & WORLD_READABLE != 0 {
-            let path = file.display();
+    let is_needed = |file: &&PemFile| file.key.starts_with("raft.") || file.key.starts_with("restapi.");
+    for PemFile { key, path, content } in config.pem_files.iter().filter(is_needed) {
+        let file = path.display();
+        if *content == PemContent::PrivateKey && is_world_readable(path) {
             findings.warnings.push(format!(
-                "{key}: {path} is a private key and can be read by every user: chmod o-rwx {path}"
+                "{key}: {file} is a private key and can be read by every user: chmod o-rwx {file}"
             ));
         }
-        if let Err(error) = std::fs::File::open(file) {
+        if let Err(error) = std::fs::File::open(path) {
             findings
                 .errors
-                .push(format!("{key}: {} cannot be read: {error}", file.display()));
-            continue;
-        }
-        let is_certificate = !key.ends_with(".keyfile") && !key.ends_with(".crlfile");
-        if is_certificate && known.all.iter().all(|one| one.key != key) {
+                .push(format!("{key}: {file} cannot be read: {error}"));
+        } else if *content == PemContent::Certificate && known.all.iter().all(|one| one.key != *key) {
             findings
                 .errors
-                .push(format!("{key}: {} holds no certificate (PEM)", file.display()));
+                .push(format!("{key}: {file} holds no certificate (PEM)"));
         }
     }
     if findings.errors.len() == before {
         // What the listeners would refuse at the start.
         let peers = matriarch_raft::check_certificates(&daemon::raft_settings(config, false, false));
-        let rest = daemon::api_options(config).tls;
-        let rest = rest.map_or(Ok(()), |options| api::check_tls(&options));
+        let rest = config.restapi.tls.as_ref().map_or(Ok(()), api::check_tls);
         let why = [
             peers.err().map(|why| why.to_string()),
             rest.err().map(|why| why.to_string()),
@@ -391,15 +336,6 @@ mod tests {
         assert_eq!(code, 0);
     }
 
-    /// The directory of an installed PostgreSQL's programs.
-    fn installed() -> PathBuf {
-        let versions = Path::new("/usr/lib/postgresql").read_dir().unwrap();
-        versions
-            .map(|entry| entry.unwrap().path().join("bin"))
-            .find(|bin| bin.join("postgres").is_file())
-            .unwrap()
-    }
-
     /// Standard output, standard error and the exit code.
     fn printed(file: &Path, variables: &[(&str, &str)]) -> (String, String, u8) {
         let (mut output, mut notes) = (Vec::new(), Vec::new());
@@ -458,47 +394,82 @@ mod tests {
     }
 
     #[test]
-    fn the_machine_is_looked_at() {
+    fn binaries_and_data_directory_are_checked() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::create_dir(dir.path().join("data")).unwrap();
-        std::fs::write(dir.path().join("data/PG_VERSION"), "9\n").unwrap();
         let bin = dir.path().join("bin");
-        std::fs::create_dir(&bin).unwrap();
-        for program in PROGRAMS.into_iter().filter(|name| *name != "pg_rewind") {
-            std::os::unix::fs::symlink(installed().join(program), bin.join(program)).unwrap();
-        }
-        let (text, code) = checked(dir.path(), &format!("bin_dir: {}", bin.display()));
-        assert!(
-            text.contains("error: postgresql.bin_dir: DIR/bin has no pg_rewind; install"),
-            "{text}"
-        );
-        assert!(
-            text.contains("but data_dir was made by 9; use the programs of 9"),
-            "{text}"
-        );
+        let expect = |error: &str| {
+            let (text, code) = checked(dir.path(), &format!("bin_dir: {}", bin.display()));
+            assert!(text.contains(error) && code == 1, "{text}");
+        };
+        fake_binaries(&bin, "15.18");
+        fake_data(dir.path(), "9");
+        expect("error: postgresql.data_dir: DIR/data was made by PostgreSQL 9");
         if nix::unistd::geteuid().is_root() {
-            assert!(
-                text.contains("error: postgresql.data_dir: DIR/data belongs to root"),
-                "{text}"
-            );
+            std::os::unix::fs::chown(dir.path().join("data"), Some(0), None).unwrap();
+            expect("error: postgresql.data_dir: DIR/data belongs to root");
         }
-        assert_eq!(code, 1);
+        std::fs::remove_file(bin.join("pg_rewind")).unwrap();
+        expect("error: postgresql.bin_dir: there is no DIR/bin/pg_rewind");
+    }
+
+    /// Fills a directory with scripts that report this version of PostgreSQL.
+    fn fake_binaries(bin: &Path, version: &str) {
+        std::fs::create_dir_all(bin).unwrap();
+        for program in PROGRAMS {
+            let script = bin.join(program);
+            let text = format!("#!/bin/sh\necho 'postgres (PostgreSQL) {version}'\n");
+            std::fs::write(&script, text).unwrap();
+            std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
+        }
+    }
+
+    /// Creates a data directory of this major version, with an owner that PostgreSQL can run as.
+    fn fake_data(dir: &Path, major: &str) {
+        let data = dir.join("data");
+        std::fs::create_dir_all(&data).unwrap();
+        std::fs::write(data.join("PG_VERSION"), major).unwrap();
+        if nix::unistd::geteuid().is_root() {
+            std::os::unix::fs::chown(data, Some(65_534), None).unwrap();
+        }
+    }
+
+    #[test]
+    fn bin_dir_may_name_the_old_binaries_after_a_major_upgrade() {
+        let dir = tempfile::tempdir().unwrap();
+        fake_binaries(&dir.path().join("15/bin"), "15.18");
+        fake_binaries(&dir.path().join("17/bin"), "17.10");
+        fake_data(dir.path(), "17");
+        let (text, code) = checked(dir.path(), &format!("bin_dir: {}/15/bin", dir.path().display()));
+        assert_eq!(code, 0, "{text}");
+    }
+
+    #[test]
+    fn every_secret_counts_in_a_world_readable_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = file(dir.path(), "database: postgres");
+        let base = std::fs::read_to_string(&file)
+            .unwrap()
+            .replace(", password: c", "");
+        for (section, is_warned) in [
+            ("", false),
+            ("proxy: {authentication: {username: a, password: b}}", true),
+            ("proxy: {keyfile_password: b}", true),
+            (
+                "notify: {pgbouncer: {address: '127.0.0.1:6432', password: b}}",
+                true,
+            ),
+        ] {
+            std::fs::write(&file, format!("{base}{section}\n")).unwrap();
+            let (text, _) = check(&file, &BTreeMap::new());
+            assert_eq!(text.contains("holds passwords"), is_warned, "{section}: {text}");
+        }
     }
 
     #[test]
     fn an_old_release_is_warned_of_where_commits_wait() {
         let dir = tempfile::tempdir().unwrap();
         let bin = dir.path().join("bin");
-        std::fs::create_dir(&bin).unwrap();
-        for program in PROGRAMS {
-            let script = bin.join(program);
-            std::fs::write(
-                &script,
-                "#!/bin/sh\necho 'postgres (PostgreSQL) 15.12 (Debian 15.12-1)'\n",
-            )
-            .unwrap();
-            std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
-        }
+        fake_binaries(&bin, "15.12 (Debian 15.12-1)");
         let warned = |mode: &str| {
             let file = file(dir.path(), &format!("bin_dir: {}", bin.display()));
             let mut text = std::fs::read_to_string(&file).unwrap();

@@ -4,15 +4,11 @@ use super::check::Findings;
 use crate::cli::{CliError, block_on};
 use crate::config::{self, Config, PostgresConfig};
 use crate::daemon::DaemonError;
-use crate::node::PostgresOps;
 use crate::postgres::{Postgres, PostgresError, Trial};
 use std::collections::BTreeMap;
 
-/// Tries the parameters and access rules of the file. A user who cannot run the server's programs is told so elsewhere.
-pub(super) fn start(findings: &mut Findings, config: &Config, section: &PostgresConfig) {
-    let Ok(postgres) = PostgresOps::check(config, section) else {
-        return;
-    };
+/// Tries the parameters and access rules of the file.
+pub(super) fn start(findings: &mut Findings, config: &Config, section: &PostgresConfig, postgres: &Postgres) {
     let (shared, first) = (&config.bootstrap.settings.postgresql, &config.bootstrap.pg_hba);
     let files = [
         &section.pg_hba,
@@ -25,7 +21,7 @@ pub(super) fn start(findings: &mut Findings, config: &Config, section: &Postgres
         return;
     }
     let work = async {
-        let tried = tried(&postgres, config, section).await;
+        let tried = tried(postgres, config, section).await;
         tried.map_err(|why| CliError::from(DaemonError::from(why)))
     };
     match block_on(work) {

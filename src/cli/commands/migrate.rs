@@ -153,15 +153,17 @@ fn commented(report: &str) -> String {
 /// The report, section by section; empty sections are left out.
 fn report(file: &Path, done: &Migration) -> String {
     let mut text = format!("What becomes of {}\n", file.display());
-    let place = format!("{}:", file.display());
-    let plain = |lines: &[String]| -> Vec<String> {
-        // The heading already names the file.
-        let short = |line: &String| line.strip_prefix(&place).map(|rest| format!("line {rest}"));
-        lines
-            .iter()
-            .map(|line| short(line).unwrap_or_else(|| line.clone()))
-            .collect()
+    // The heading already names the file.
+    let short = |problem: &Problem| match problem.line {
+        Some(line) if Path::new(&problem.source_name) == file => Problem {
+            source_name: format!("line {line}"),
+            line: None,
+            ..problem.clone()
+        }
+        .to_string(),
+        _ => problem.to_string(),
     };
+    let plain = |problems: &[Problem]| problems.iter().map(short).collect::<Vec<_>>();
     let obeyed = format!("Obeyed as written ({} keys)", done.obeyed.len());
     section(&mut text, &obeyed, &wrapped(&done.obeyed));
     section(
@@ -175,13 +177,7 @@ fn report(file: &Path, done: &Migration) -> String {
         &plain(&done.refused),
     );
     section(&mut text, "Good to know", &done.notes);
-    let added: Vec<String> = done
-        .added
-        .iter()
-        .flat_map(|added| added.lines())
-        .map(str::to_owned)
-        .collect();
-    section(&mut text, "Added", &added);
+    section(&mut text, "Added", done.added.as_slice());
     section(&mut text, "To do", &done.to_do);
     text
 }
@@ -283,7 +279,10 @@ mod tests {
             let whole = format!("{}\n{}", commented(&report(&file, &done)), done.text);
             std::fs::write(&made, whole.replace("change-me", "secret")).unwrap();
             let left = config::load_all(&made, &env).1;
-            let refused = done.refused.iter().filter(|why| !why.contains("change-me"));
+            let refused = done
+                .refused
+                .iter()
+                .filter(|why| !why.message.contains("change-me"));
             assert_eq!(left.len(), refused.count(), "{name}: {left:?}");
         }
     }

@@ -2,7 +2,6 @@
 
 pub(super) mod bootstrap;
 pub(super) mod check;
-pub(super) mod check_binaries;
 pub(super) mod check_proxy;
 pub(super) mod check_start;
 pub(super) mod demo;

@@ -341,7 +341,7 @@ impl Observation {
             .config
             .postgresql
             .as_ref()
-            .map(|section| &section.replica_methods);
+            .map(|section| &section.own.replica_methods);
         let methods = own.map(|own| own.merged(shared)).unwrap_or_default();
         let mut commands = methods.iter().filter_map(|(_, command)| command.as_ref());
         commands.any(|command| command.no_leader)

@@ -21,7 +21,7 @@ const READS_ON_MS: u64 = 300;
 
 /// This node's entry in the list of members.
 pub fn info(config: &Config, raft_id: u64, ledger: &Facts) -> MemberInfo {
-    let scheme = if config.restapi.certfile.is_some() {
+    let scheme = if config.restapi.tls.is_some() {
         "https"
     } else {
         "http"

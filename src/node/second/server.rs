@@ -86,10 +86,10 @@ impl Place {
         section.bin_dir = Some(programs);
         section.listen.port = port;
         section.connect.port = port;
-        section.basebackup.clear();
+        section.own.basebackup.clear();
         section.recovery_conf.clear();
-        section.callbacks.clear();
-        (section.pre_promote, section.before_stop) = (None, None);
+        section.own.callbacks.clear();
+        (section.own.pre_promote, section.own.before_stop) = (None, None);
         section
             .parameters
             .retain(|name, _| !OperatorFiles::is_for_one_server(name));
