@@ -64,7 +64,7 @@ pub(super) fn tls(options: &TlsOptions) -> Result<Tls, TlsError> {
         None => ("certfile", &options.certfile),
     };
     let key = private_key(key_path, options.keyfile_password.as_ref())
-        .map_err(|reason| file_error(key_name, key_path, "private key", &reason))?;
+        .map_err(|reason| file_error(key_name, key_path, "private key", &reason.0))?;
     let builder = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&versions(&provider))
         .map_err(TlsError::Ciphers)?;

@@ -66,7 +66,7 @@ impl ClientTls {
             .map_err(|why| bad(certfile, &why.to_string()))?;
         let binding = chain.first().and_then(binding);
         let password = password.clone().map(Secret::new);
-        let key = private_key(keyfile, password.as_ref()).map_err(|why| bad(keyfile, &why))?;
+        let key = private_key(keyfile, password.as_ref()).map_err(|why| bad(keyfile, &why.to_string()))?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()

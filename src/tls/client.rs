@@ -1,13 +1,13 @@
 //! The TLS client configuration: how servers are verified, and the client certificate.
 
-use crate::config::Secret;
+use crate::config::{Invalid, Secret};
 use crate::tls::keys::private_key;
 use crate::tls::pinned::Pinned;
 use crate::tls::signatures::signatures_by_provider;
 use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, Error, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::path::{Path, PathBuf};
@@ -41,70 +41,54 @@ pub(crate) fn client_config(
     belief: Verification,
     authorities: Option<&Path>,
     identity: Option<&ClientIdentity>,
-) -> Result<ClientConfig, String> {
+) -> Result<ClientConfig, Invalid> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?;
-    let builder = if belief == Verification::Anybody {
-        builder
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AcceptAny { provider }))
+        .map_err(Invalid::new)?;
+    let trusted = if belief == Verification::Anybody {
+        None
     } else {
         let pins = authorities.map(certificates).transpose()?.unwrap_or_default();
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(pins.clone());
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone());
-        let verifier: Arc<dyn ServerCertVerifier> = verifier.build().map_err(|error| error.to_string())?;
-        let pinned: Arc<dyn ServerCertVerifier> = Arc::new(Pinned::new(pins, provider, verifier));
-        let verifier = match belief {
-            Verification::Signed => Arc::new(IgnoreName(pinned)),
-            _ => pinned,
-        };
-        builder.dangerous().with_custom_certificate_verifier(verifier)
+        let verifier: Arc<dyn ServerCertVerifier> = verifier.build().map_err(Invalid::new)?;
+        Some(Pinned::new(pins, provider.clone(), verifier))
     };
+    let verifier = Arc::new(Verifier {
+        trusted,
+        ignores_name: belief == Verification::Signed,
+        provider,
+    });
+    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let Some(identity) = identity else {
         return Ok(builder.with_no_client_auth());
     };
     let key = private_key(&identity.key, identity.password.as_ref())
-        .map_err(|why| format!("{}: {why}", identity.key.display()))?;
+        .map_err(|why| Invalid(format!("{}: {why}", identity.key.display())))?;
     builder
         .with_client_auth_cert(certificates(&identity.certificate)?, key)
-        .map_err(|error| error.to_string())
+        .map_err(Invalid::new)
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Invalid> {
     CertificateDer::pem_file_iter(path)
         .and_then(Iterator::collect)
-        .map_err(|error| format!("{}: {error}", path.display()))
+        .map_err(|error| Invalid(format!("{}: {error}", path.display())))
 }
 
-/// Accepts any certificate, as the operator configured; the signatures of the handshake are still verified.
+/// Verifies a server's certificate as far as the operator configured. The signatures of the handshake are always verified.
 #[derive(Debug)]
-struct AcceptAny {
+struct Verifier {
+    /// Verifies the chain, and then the name; `None` accepts any certificate.
+    trusted: Option<Pinned<dyn ServerCertVerifier>>,
+    /// Whether a certificate for another name is accepted.
+    ignores_name: bool,
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for AcceptAny {
-    fn verify_server_cert(
-        &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    signatures_by_provider!();
-}
-
-/// Verifies like the inner verifier but ignores a wrong name, which that one checks last.
-#[derive(Debug)]
-struct IgnoreName(Arc<dyn ServerCertVerifier>);
-
-impl ServerCertVerifier for IgnoreName {
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -113,38 +97,18 @@ impl ServerCertVerifier for IgnoreName {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verified = self
-            .0
-            .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
-        match verified {
+        let Some(trusted) = &self.trusted else {
+            return Ok(ServerCertVerified::assertion());
+        };
+        match trusted.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => Ok(ServerCertVerified::assertion()),
+            )) if self.ignores_name => Ok(ServerCertVerified::assertion()),
             verified => verified,
         }
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, cert, dss)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, cert, dss)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
-    }
+    signatures_by_provider!();
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Reads a private key from a PEM file and decrypts it if it has a password.
 
-use crate::config::Secret;
+use crate::config::{Invalid, Secret};
 use pkcs8::EncryptedPrivateKeyInfoRef;
 use pkcs8::der::Document;
 use rustls_pki_types::pem::PemObject;
@@ -14,13 +14,13 @@ const OLD_ENCRYPTION: &str = "Proc-Type: 4,ENCRYPTED";
 ///
 /// # Errors
 /// A message that reveals nothing of the key or the password.
-pub(crate) fn private_key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>, String> {
-    let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+pub(crate) fn private_key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>, Invalid> {
+    let text = std::fs::read_to_string(path).map_err(Invalid::new)?;
     if text.contains(OLD_ENCRYPTION) {
         let hint = "convert it with: openssl pkcs8 -topk8 -v2 aes256 -in OLD -out NEW";
-        return Err(format!(
+        return Err(Invalid(format!(
             "it is encrypted in the old way, which is not understood; {hint}"
-        ));
+        )));
     }
     let (begin, end) = (
         format!("-----BEGIN {ENCRYPTED}-----"),
@@ -31,17 +31,16 @@ pub(crate) fn private_key(path: &Path, password: Option<&Secret>) -> Result<Priv
         text.get(from..from + to + end.len())
     });
     let Some(section) = section else {
-        return PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| error.to_string());
+        return PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(Invalid::new);
     };
     let Some(password) = password else {
-        return Err("it is encrypted; set keyfile_password".to_owned());
+        return Err(Invalid::new("it is encrypted; set keyfile_password"));
     };
-    let (_, encrypted) = Document::from_pem(section).map_err(|error| error.to_string())?;
-    let encrypted =
-        EncryptedPrivateKeyInfoRef::try_from(encrypted.as_bytes()).map_err(|error| error.to_string())?;
-    let decrypted = encrypted
-        .decrypt(password.reveal())
-        .map_err(|_| "keyfile_password does not open it, or its encryption is not understood".to_owned())?;
+    let (_, encrypted) = Document::from_pem(section).map_err(Invalid::new)?;
+    let encrypted = EncryptedPrivateKeyInfoRef::try_from(encrypted.as_bytes()).map_err(Invalid::new)?;
+    let decrypted = encrypted.decrypt(password.reveal()).map_err(|_| {
+        Invalid::new("keyfile_password does not open it, or its encryption is not understood")
+    })?;
     Ok(PrivatePkcs8KeyDer::from(decrypted.as_bytes().to_vec()).into())
 }
 
@@ -85,7 +84,7 @@ mod tests {
             private_key(&encrypted, Some(&pink)),
             Ok(PrivateKeyDer::Pkcs8(_))
         ));
-        let told = |path, password| private_key(path, password).unwrap_err();
+        let told = |path, password| private_key(path, password).unwrap_err().0;
         assert_eq!(told(&encrypted, None), "it is encrypted; set keyfile_password");
         assert!(told(&encrypted, Some(&grey)).starts_with("keyfile_password does not open it"));
         assert!(told(&old, Some(&pink)).contains("openssl pkcs8 -topk8"));

@@ -257,7 +257,7 @@ fn tls(login: &Login, belief: Verification) -> Result<MakeRustlsConnect, String>
     client_config(belief, file("sslrootcert").as_deref(), identity.as_ref())
         .map(MakeRustlsConnect::new)
         // This setting has libpq's name for the key's password.
-        .map_err(|why| why.replace("keyfile_password", "sslpassword"))
+        .map_err(|why| why.to_string().replace("keyfile_password", "sslpassword"))
 }
 
 /// The socket directory and the TCP address of the local server, the preferred one first.
