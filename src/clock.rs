@@ -27,3 +27,16 @@ pub fn wall_ms() -> u64 {
         .map(|d| u64::try_from(d.as_millis()).unwrap_or(0))
         .unwrap_or(0)
 }
+
+/// A value of [`wall_ms`] as a time stamp; 1970 if it is out of range.
+pub fn timestamp(at_ms: u64) -> jiff::Timestamp {
+    let at = i64::try_from(at_ms)
+        .ok()
+        .and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    at.unwrap_or_default()
+}
+
+/// Wall time in the machine's time zone.
+pub fn local_time() -> jiff::Zoned {
+    timestamp(wall_ms()).to_zoned(jiff::tz::TimeZone::system())
+}

@@ -3,6 +3,7 @@
 use super::majority;
 use super::view::View;
 use super::wire::dumps;
+use crate::clock;
 use crate::cluster::{
     Facts, Lsn, Member, MemberName, Moment, PostgresReport, PostgresState, Promotion, Report, Role, SyncMode,
     WalSender,
@@ -17,48 +18,42 @@ pub const CONTRACT: &str = "4.1.4";
 /// State and role of a witness, which runs no PostgreSQL.
 const WITNESS: &str = "witness";
 
+/// Joins JSON objects into one and leaves out the keys whose value is null. Nested objects keep theirs.
+fn object<const N: usize>(parts: [Value; N]) -> Value {
+    let entries = parts.into_iter().flat_map(|part| match part {
+        Value::Object(entries) => entries,
+        _ => Map::new(),
+    });
+    entries.filter(|(_, value)| !value.is_null()).collect()
+}
+
+/// A flag that is present only if it is true.
+fn flag(is_set: bool) -> Option<bool> {
+    is_set.then_some(true)
+}
+
+/// A list that is present only if it has items.
+fn list<T>(items: impl IntoIterator<Item = T>) -> Option<Vec<T>> {
+    Some(Vec::from_iter(items)).filter(|items| !items.is_empty())
+}
+
 /// The status document: the body of `/patroni` and of every health probe. An absent key means false.
 pub fn status_document(facts: &Facts, now: Moment) -> String {
     let view = View { facts, now };
-    let mut doc = Map::new();
-    match &facts.report.postgres {
-        Some(postgres) => add_postgres(&mut doc, postgres, &facts.walsenders, view.local_sync_mode()),
-        None => {
-            doc.insert("state".into(), WITNESS.into());
-            doc.insert("role".into(), WITNESS.into());
-        }
-    }
-    if facts.state.pause.is_on() {
-        doc.insert("pause".into(), true.into());
-    }
-    if view.is_unlocked() {
-        doc.insert("cluster_unlocked".into(), true.into());
-    }
-    if facts.failsafe {
-        doc.insert("failsafe_mode_is_active".into(), true.into());
-    }
-    doc.insert("dcs_last_seen".into(), facts.last_seen_s.into());
-    if let Some(tags) = view.own_tags().and_then(|tags| shown_tags(&tags.shown)) {
-        doc.insert("tags".into(), tags);
-    }
-    if let Some(id) = facts
-        .state
-        .system_id
-        .or_else(|| facts.report.postgres.as_ref()?.system_id)
-    {
-        doc.insert("database_system_identifier".into(), id.to_string().into());
-    }
-    if let Some(postgres) = &facts.report.postgres {
-        if view.leads_standby() && postgres.role == Role::Replica {
-            doc.insert("role".into(), Role::StandbyLeader.word().into());
-        }
-        add_pending_restart(&mut doc, postgres);
-    }
-    add_identity(&mut doc, &facts.scope, facts.me.as_str());
-    add_scheduled_restart(&mut doc, &facts.report);
-    if facts.vitals.guard.is_some_and(|guard| guard.barred) {
-        doc.insert("watchdog_failed".into(), true.into());
-    }
+    let postgres = facts.report.postgres.as_ref();
+    let server = match postgres {
+        Some(postgres) => server_status(&view, postgres),
+        None => json!({"state": WITNESS, "role": WITNESS}),
+    };
+    let system_id = facts.state.system_id.or_else(|| postgres?.system_id);
+    let cluster = json!({
+        "pause": flag(facts.state.pause.is_on()),
+        "cluster_unlocked": flag(view.is_unlocked()),
+        "failsafe_mode_is_active": flag(facts.failsafe),
+        "dcs_last_seen": facts.last_seen_s,
+        "tags": view.own_tags().and_then(|tags| shown_tags(&tags.shown)),
+        "database_system_identifier": system_id.map(|id| id.to_string()),
+    });
     let mut ours = json!({
         "version": env!("CARGO_PKG_VERSION"),
         "epoch": facts.state.epoch.0,
@@ -68,42 +63,40 @@ pub fn status_document(facts: &Facts, now: Moment) -> String {
     if let (Some(why), Some(ours)) = (majority::trouble(facts, now), ours.as_object_mut()) {
         ours.insert("trouble".into(), why.into());
     }
-    doc.insert("matriarch".into(), ours);
-    dumps(&doc)
+    let daemon = json!({
+        "patroni": identity(&facts.scope, facts.me.as_str()),
+        "scheduled_restart": scheduled_restart(&facts.report),
+        "watchdog_failed": flag(facts.vitals.guard.is_some_and(|guard| guard.barred)),
+        "matriarch": ours,
+    });
+    let restart = postgres.map(pending_restart).unwrap_or_default();
+    dumps(&object([server, cluster, restart, daemon]))
 }
 
 /// The status document before the node knows anything.
 pub fn starting_document(scope: &str, name: &str) -> String {
-    let mut doc = Map::new();
-    doc.insert("state".into(), PostgresState::Starting.word().into());
-    doc.insert("role".into(), Role::Uninitialized.word().into());
-    doc.insert("cluster_unlocked".into(), true.into());
-    add_identity(&mut doc, scope, name);
-    doc.insert("matriarch".into(), json!({"version": env!("CARGO_PKG_VERSION")}));
-    dumps(&doc)
+    dumps(&json!({
+        "state": PostgresState::Starting.word(),
+        "role": Role::Uninitialized.word(),
+        "cluster_unlocked": true,
+        "patroni": identity(scope, name),
+        "matriarch": {"version": env!("CARGO_PKG_VERSION")},
+    }))
 }
 
-fn add_identity(doc: &mut Map<String, Value>, scope: &str, name: &str) {
-    let identity = json!({"version": CONTRACT, "scope": scope, "name": name});
-    doc.insert("patroni".into(), identity);
+fn identity(scope: &str, name: &str) -> Value {
+    json!({"version": CONTRACT, "scope": scope, "name": name})
 }
 
-fn add_postgres(
-    doc: &mut Map<String, Value>,
-    postgres: &PostgresReport,
-    walsenders: &[WalSender],
-    acknowledges: SyncMode,
-) {
-    doc.insert("state".into(), postgres.state.word().into());
+/// The keys of the status document that describe the local server.
+fn server_status(view: &View<'_>, postgres: &PostgresReport) -> Value {
+    let role = match postgres.role {
+        Role::Replica if view.leads_standby() => Role::StandbyLeader,
+        role => role,
+    };
     if postgres.state != PostgresState::Running {
-        doc.insert("role".into(), postgres.role.word().into());
-        return;
+        return json!({"state": postgres.state.word(), "role": role.word()});
     }
-    if let Some(start) = &postgres.postmaster_start_time {
-        doc.insert("postmaster_start_time".into(), start.as_str().into());
-    }
-    doc.insert("role".into(), postgres.role.word().into());
-    doc.insert("server_version".into(), postgres.server_version.into());
     let bytes = |lsn: Option<Lsn>| lsn.map_or(0, |lsn| lsn.0);
     let xlog = if postgres.role == Role::Replica {
         json!({
@@ -115,25 +108,19 @@ fn add_postgres(
     } else {
         json!({"location": bytes(postgres.location)})
     };
-    doc.insert("xlog".into(), xlog);
-    match acknowledges {
-        SyncMode::Off => {}
-        SyncMode::On => {
-            doc.insert("sync_standby".into(), true.into());
-        }
-        SyncMode::Quorum => {
-            doc.insert("quorum_standby".into(), true.into());
-        }
-    }
-    if let Some(timeline) = postgres.timeline {
-        doc.insert("timeline".into(), timeline.0.into());
-    }
-    if let Some(state) = &postgres.replication_state {
-        doc.insert("replication_state".into(), state.as_str().into());
-    }
-    if !walsenders.is_empty() {
-        doc.insert("replication".into(), walsenders.iter().map(walsender).collect());
-    }
+    let sync_mode = view.local_sync_mode();
+    json!({
+        "state": postgres.state.word(),
+        "postmaster_start_time": postgres.postmaster_start_time,
+        "role": role.word(),
+        "server_version": postgres.server_version,
+        "xlog": xlog,
+        "sync_standby": flag(sync_mode == SyncMode::On),
+        "quorum_standby": flag(sync_mode == SyncMode::Quorum),
+        "timeline": postgres.timeline.map(|timeline| timeline.0),
+        "replication_state": postgres.replication_state,
+        "replication": list(view.facts.walsenders.iter().map(walsender)),
+    })
 }
 
 fn walsender(sender: &WalSender) -> Value {
@@ -147,24 +134,21 @@ fn walsender(sender: &WalSender) -> Value {
     })
 }
 
-fn add_pending_restart(doc: &mut Map<String, Value>, postgres: &PostgresReport) {
+/// The keys of a pending restart; null if there is none.
+fn pending_restart(postgres: &PostgresReport) -> Value {
     if postgres.pending_restart.is_empty() {
-        return;
+        return Value::Null;
     }
-    doc.insert("pending_restart".into(), true.into());
-    let reasons: Map<String, Value> = postgres
+    let reasons: Value = postgres
         .pending_restart
         .iter()
-        .map(|(name, old, new)| (name.clone(), json!({"old_value": old, "new_value": new})))
+        .map(|(name, old, new)| (name, json!({"old_value": old, "new_value": new})))
         .collect();
-    doc.insert("pending_restart_reason".into(), reasons.into());
+    json!({"pending_restart": true, "pending_restart_reason": reasons})
 }
 
-fn add_scheduled_restart(doc: &mut Map<String, Value>, report: &Report) {
-    let scheduled = report.scheduled_restart.as_deref();
-    if let Some(scheduled) = scheduled.and_then(|text| serde_json::from_str::<Value>(text).ok()) {
-        doc.insert("scheduled_restart".into(), scheduled);
-    }
+fn scheduled_restart(report: &Report) -> Option<Value> {
+    serde_json::from_str(report.scheduled_restart.as_deref()?).ok()
 }
 
 /// A member's tags as an object; `None` if it has none.
@@ -195,33 +179,18 @@ pub fn cluster_document(facts: &Facts, now: Moment) -> String {
             cluster_member(member, view.fresh_report(name)?, role, primary, trouble)
         })
         .collect();
-    let mut doc = Map::new();
-    doc.insert("members".into(), members.into());
-    let unreachable: Vec<Value> = facts
-        .state
-        .members
-        .values()
-        .filter_map(|member| unreachable_member(&view, member))
-        .collect();
-    if !unreachable.is_empty() {
-        doc.insert("unreachable".into(), unreachable.into());
-    }
-    if let Some(why) = majority::trouble(facts, now) {
-        doc.insert("trouble".into(), why.into());
-    }
-    let (ttl_ms, configured_ms) = (facts.state.ttl_ms, facts.settings.ttl_ms);
-    if ttl_ms > configured_ms {
+    let all = facts.state.members.values();
+    let ttl_ms = facts.state.ttl_ms;
+    dumps(&object([json!({
+        "members": members,
+        "unreachable": list(all.filter_map(|member| unreachable_member(&view, member))),
+        "trouble": majority::trouble(facts, now),
         // Not in Patroni. While the lease is longer than configured, a lost node is replaced that much later.
-        doc.insert("longer_ttl_ms".into(), ttl_ms.into());
-    }
-    if facts.state.pause.is_on() {
-        doc.insert("pause".into(), true.into());
-    }
-    if let Some(scheduled) = scheduled_switchover(facts) {
-        doc.insert("scheduled_switchover".into(), scheduled);
-    }
-    doc.insert("scope".into(), facts.scope.as_str().into());
-    dumps(&doc)
+        "longer_ttl_ms": (ttl_ms > facts.settings.ttl_ms).then_some(ttl_ms),
+        "pause": flag(facts.state.pause.is_on()),
+        "scheduled_switchover": scheduled_switchover(facts),
+        "scope": facts.scope.as_str(),
+    })]))
 }
 
 /// `GET /upgrade`: the major upgrade under way, and what this node's second server does.
@@ -278,14 +247,11 @@ fn scheduled_switchover(facts: &Facts) -> Option<Value> {
         .handover
         .as_ref()
         .filter(|switchover| switchover.under_way.is_none())?;
-    let mut doc = Map::new();
-    doc.insert("at".into(), switchover.at.as_ref()?.iso.as_str().into());
-    for (key, name) in [("from", &switchover.from), ("to", &switchover.to)] {
-        if let Some(name) = name {
-            doc.insert(key.into(), name.as_str().into());
-        }
-    }
-    Some(doc.into())
+    Some(object([json!({
+        "at": switchover.at.as_ref()?.iso,
+        "from": switchover.from.as_ref().map(MemberName::as_str),
+        "to": switchover.to.as_ref().map(MemberName::as_str),
+    })]))
 }
 
 /// The role of the member that leads.
@@ -308,25 +274,16 @@ fn unreachable_member(view: &View<'_>, member: &Member) -> Option<Value> {
         None => None,
     };
     view.fresh_report(name).is_none().then_some(())?;
-    let mut doc = Map::new();
-    doc.insert("name".into(), name.as_str().into());
-    let role = if view.leads(name) {
-        leader_word(view.facts)
-    } else {
-        "replica"
-    };
-    doc.insert("role".into(), role.into());
-    doc.insert("state".into(), "unreachable".into());
-    doc.insert("api_url".into(), member.info.api_url.as_str().into());
-    doc.insert("host".into(), endpoint.host.as_str().into());
-    doc.insert("port".into(), endpoint.port.into());
-    if let Some(tags) = shown_tags(&member.info.tags.shown) {
-        doc.insert("tags".into(), tags);
-    }
-    if let Some(ms) = silent_ms {
-        doc.insert("silent_s".into(), (ms / 1_000).into());
-    }
-    Some(doc.into())
+    Some(object([json!({
+        "name": name.as_str(),
+        "role": if view.leads(name) { leader_word(view.facts) } else { "replica" },
+        "state": "unreachable",
+        "api_url": member.info.api_url,
+        "host": endpoint.host,
+        "port": endpoint.port,
+        "tags": shown_tags(&member.info.tags.shown),
+        "silent_s": silent_ms.map(|ms| ms / 1_000),
+    })]))
 }
 
 fn cluster_member(
@@ -343,58 +300,53 @@ fn cluster_member(
         .replication_state
         .as_deref()
         .filter(|_| running && role != "leader");
-    let mut doc = Map::new();
-    doc.insert("name".into(), member.info.name.as_str().into());
-    doc.insert("role".into(), role.into());
-    doc.insert(
-        "state".into(),
-        replication.unwrap_or(postgres.state.word()).into(),
-    );
-    doc.insert("api_url".into(), member.info.api_url.as_str().into());
-    doc.insert("host".into(), endpoint.host.as_str().into());
-    doc.insert("port".into(), endpoint.port.into());
-    if let Some(pooler) = &member.info.pooler {
+    let server = json!({
+        "name": member.info.name.as_str(),
+        "role": role,
+        "state": replication.unwrap_or(postgres.state.word()),
+        "api_url": member.info.api_url,
+        "host": endpoint.host,
+        "port": endpoint.port,
         // Patroni publishes `postgresql.proxy_address` under this key.
-        doc.insert("proxy_url".into(), format!("postgres://{pooler}/postgres").into());
-    }
-    if let Some(timeline) = postgres.timeline {
-        doc.insert("timeline".into(), timeline.0.into());
-    }
-    add_pending_restart(&mut doc, postgres);
-    add_scheduled_restart(&mut doc, report);
-    if let Some(tags) = shown_tags(&member.info.tags.shown) {
-        doc.insert("tags".into(), tags);
-    }
-    // Not in Patroni, and present only if something is wrong: why the member cannot be promoted, why its server does not run, or
-    // why no commit waits for it.
+        "proxy_url": member.info.pooler.as_ref().map(|pooler| format!("postgres://{pooler}/postgres")),
+        "timeline": postgres.timeline.map(|timeline| timeline.0),
+    });
     let is_down = matches!(postgres.state, PostgresState::Crashed | PostgresState::Stopped);
     let why_down = report.activity.clone().filter(|_| is_down);
-    if let Some(why) = report.unpromotable.clone().or(why_down).or(trouble) {
-        doc.insert("trouble".into(), why.into());
-    }
-    let warnings = report.all_warnings();
-    if !warnings.is_empty() {
+    let daemon = json!({
+        "scheduled_restart": scheduled_restart(report),
+        "tags": shown_tags(&member.info.tags.shown),
+        // Not in Patroni, and present only if something is wrong: why the member cannot be promoted, why its server does not
+        // run, or why no commit waits for it.
+        "trouble": report.unpromotable.clone().or(why_down).or(trouble),
         // Not in Patroni: the member works, but an operator has to do something.
-        doc.insert("warnings".into(), warnings.into());
-    }
-    if !is_leader {
-        // A former primary that does not follow the new one yet reports only `location`.
-        let received = postgres.received.max(postgres.replayed).or(postgres.location);
-        add_position(&mut doc, "receive_", received, primary);
-        add_position(&mut doc, "replay_", postgres.replayed, primary);
-        add_position(&mut doc, "", received, primary);
-    }
-    Some(doc.into())
+        "warnings": list(report.all_warnings()),
+    });
+    let positions = if is_leader {
+        Value::Null
+    } else {
+        positions(postgres, primary)
+    };
+    Some(object([server, pending_restart(postgres), daemon, positions]))
 }
 
-fn add_position(doc: &mut Map<String, Value>, prefix: &str, at: Option<Lsn>, primary: Option<Lsn>) {
-    let lag = at.zip(primary).map(|(at, primary)| at.behind(primary));
-    let unknown = || Value::from("unknown");
-    doc.insert(format!("{prefix}lag"), lag.map_or_else(unknown, Value::from));
-    doc.insert(
-        format!("{prefix}lsn"),
-        at.map_or_else(unknown, |lsn| lsn.to_string().into()),
-    );
+/// The WAL positions of a standby, and their distances from that of the primary.
+fn positions(postgres: &PostgresReport, primary: Option<Lsn>) -> Value {
+    let lag = |at: Option<Lsn>| {
+        at.zip(primary)
+            .map_or(json!("unknown"), |(at, primary)| at.behind(primary).into())
+    };
+    let lsn = |at: Option<Lsn>| at.map_or("unknown".to_owned(), |at| at.to_string());
+    // A former primary that does not follow the new one yet reports only `location`.
+    let received = postgres.received.max(postgres.replayed).or(postgres.location);
+    json!({
+        "receive_lag": lag(received),
+        "receive_lsn": lsn(received),
+        "replay_lag": lag(postgres.replayed),
+        "replay_lsn": lsn(postgres.replayed),
+        "lag": lag(received),
+        "lsn": lsn(received),
+    })
 }
 
 /// The reason that PostgreSQL writes into a timeline's history file at each of our promotions, and that scripts search for.
@@ -417,11 +369,9 @@ fn history_row(promotion: &Promotion) -> Value {
 
 /// Wall-clock time in ISO 8601, UTC.
 pub(super) fn iso_time(at_ms: u64) -> String {
-    i64::try_from(at_ms)
-        .ok()
-        .and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok())
-        .map(|time| time.strftime("%Y-%m-%dT%H:%M:%S.%6f+00:00").to_string())
-        .unwrap_or_default()
+    clock::timestamp(at_ms)
+        .strftime("%Y-%m-%dT%H:%M:%S.%6f+00:00")
+        .to_string()
 }
 
 /// `GET /config`: the dynamic configuration as entered; `None` while the cluster has none.

@@ -185,6 +185,19 @@ async fn until_set(flag: &mut watch::Receiver<bool>) {
     let _ = flag.when(|set| *set).await;
 }
 
+/// Why a connection ended early.
+#[derive(Debug, thiserror::Error)]
+enum ConnectionError {
+    #[error("TLS: {0}")]
+    Tls(io::Error),
+    #[error("no TLS handshake in time")]
+    HandshakeTimeout,
+    #[error("it lasted too long")]
+    Timeout,
+    #[error(transparent)]
+    Http(hyper::Error),
+}
+
 async fn serve_client(
     connection: Connection,
     router: Router,
@@ -206,15 +219,15 @@ async fn serve_client(
                         client.certificate = shown.map(|certificate| subject(certificate).into());
                         serve_http(stream, router, client).await
                     }
-                    Ok(Err(error)) => Err(format!("TLS: {error}")),
-                    Err(_) => Err("no TLS handshake in time".to_owned()),
+                    Ok(Err(error)) => Err(ConnectionError::Tls(error)),
+                    Err(_) => Err(ConnectionError::HandshakeTimeout),
                 }
             }
         }
     };
     let ended = tokio::select! {
         ended = served => ended,
-        () = connection_deadline(phase_seen) => Err("it lasted too long".to_owned()),
+        () = connection_deadline(phase_seen) => Err(ConnectionError::Timeout),
     };
     if let Err(reason) = ended {
         info!(%peer, "REST: connection closed: {reason}");
@@ -248,7 +261,7 @@ async fn connection_deadline(mut phase: watch::Receiver<ConnectionPhase>) {
     }
 }
 
-async fn serve_http<S>(stream: S, router: Router, client: Client) -> Result<(), String>
+async fn serve_http<S>(stream: S, router: Router, client: Client) -> Result<(), ConnectionError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -267,7 +280,7 @@ where
         .auto_date_header(false)
         .serve_connection(TokioIo::new(stream), answers)
         .await
-        .map_err(|error| error.to_string())
+        .map_err(ConnectionError::Http)
 }
 
 /// HEAD and OPTIONS are answered with the status line only, as Patroni does; every other answer gets a `Date` header.
@@ -282,7 +295,7 @@ fn with_date(mut response: Response, is_probe: bool) -> Response {
 }
 
 fn http_date(at_ms: u64) -> Option<HeaderValue> {
-    let at = jiff::Timestamp::from_millisecond(i64::try_from(at_ms).ok()?).ok()?;
+    let at = clock::timestamp(at_ms);
     HeaderValue::from_str(&at.strftime("%a, %d %b %Y %H:%M:%S GMT").to_string()).ok()
 }
 

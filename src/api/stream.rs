@@ -10,15 +10,13 @@ use super::route::Identity;
 use super::ui::{self, Ui};
 use crate::clock;
 use crate::cluster::Facts;
-use axum::body::{Body, Bytes, HttpBody};
+use axum::body::{Body, Bytes};
 use axum::http::{HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use hyper::body::Frame;
+use futures_util::{StreamExt, stream};
 use matriarch_raft::Awaited;
 use std::convert::Infallible;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -115,7 +113,7 @@ impl EventStreams {
             )
                 .into_response();
         };
-        let (events, queue) = mpsc::channel(1);
+        let (events, mut queue) = mpsc::channel(1);
         let (facts, identity) = (self.facts.clone(), self.identity.clone());
         let mut stopped = self.stopped.clone();
         phase.send_replace(ConnectionPhase::Streaming);
@@ -133,7 +131,9 @@ impl EventStreams {
             // Keeps reverse proxies from buffering the events.
             (HeaderName::from_static("x-accel-buffering"), "no"),
         ];
-        (headers, Body::new(EventBody(queue))).into_response()
+        // The body ends when its channel is closed.
+        let body = stream::poll_fn(move |context| queue.poll_recv(context)).map(Ok::<Bytes, Infallible>);
+        (headers, Body::from_stream(body)).into_response()
     }
 }
 
@@ -159,22 +159,5 @@ async fn send_events(
             }
         };
         let _ = timeout(MAX_INTERVAL.saturating_sub(MIN_INTERVAL), news).await;
-    }
-}
-
-/// A response body that ends when its channel is closed.
-struct EventBody(mpsc::Receiver<Bytes>);
-
-impl HttpBody for EventBody {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        self.0
-            .poll_recv(context)
-            .map(|event| event.map(|event| Ok(Frame::data(event))))
     }
 }

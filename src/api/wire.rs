@@ -54,44 +54,33 @@ impl OrderResponse {
 }
 
 impl Reply {
-    /// An answer without a body.
-    pub fn bare(status: StatusCode) -> Self {
+    fn new(status: StatusCode, kind: BodyKind, body: String) -> Self {
         Self {
             status,
-            kind: BodyKind::Bare,
-            body: String::new(),
+            kind,
+            body,
             header: None,
         }
+    }
+
+    /// An answer without a body.
+    pub fn bare(status: StatusCode) -> Self {
+        Self::new(status, BodyKind::Bare, String::new())
     }
 
     /// A JSON document, already serialized.
     pub fn json(status: StatusCode, body: String) -> Self {
-        Self {
-            status,
-            kind: BodyKind::Json,
-            body,
-            header: None,
-        }
+        Self::new(status, BodyKind::Json, body)
     }
 
     /// Plain text.
     pub fn text(body: String) -> Self {
-        Self {
-            status: StatusCode::OK,
-            kind: BodyKind::Text,
-            body,
-            header: None,
-        }
+        Self::new(StatusCode::OK, BodyKind::Text, body)
     }
 
     /// A sentence without a newline, as Patroni answers the methods that change something.
     pub fn message(status: StatusCode, text: &str) -> Self {
-        Self {
-            status,
-            kind: BodyKind::Message,
-            body: text.to_owned(),
-            header: None,
-        }
+        Self::new(status, BodyKind::Message, text.to_owned())
     }
 
     /// The outcome of an order.
@@ -109,12 +98,7 @@ impl Reply {
             "<!DOCTYPE html>\n<html lang=\"en\">\n<head><meta charset=\"utf-8\"><title>Error response</title></head>\n\
              <body>\n<h1>Error response</h1>\n<p>Error code: {code}</p>\n<p>Message: {message}.</p>\n</body>\n</html>\n"
         );
-        Self {
-            status,
-            kind: BodyKind::Html,
-            body,
-            header: None,
-        }
+        Self::new(status, BodyKind::Html, body)
     }
 }
 

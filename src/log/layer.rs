@@ -27,15 +27,9 @@ pub(super) struct Record {
 }
 
 pub(super) struct Layer {
-    queue: SyncSender<Command>,
+    pub(super) queue: SyncSender<Command>,
     /// Number of records dropped because the queue was full.
-    dropped: Arc<AtomicU64>,
-}
-
-impl Layer {
-    pub(super) fn new(queue: SyncSender<Command>, dropped: Arc<AtomicU64>) -> Self {
-        Self { queue, dropped }
-    }
+    pub(super) dropped: Arc<AtomicU64>,
 }
 
 impl<S: Subscriber> tracing_subscriber::Layer<S> for Layer {

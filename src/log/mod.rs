@@ -55,7 +55,10 @@ impl Logging {
         let (queue, commands) = sync_channel(log.queue.max(1));
         let dropped = writer::start(log, commands)?;
         let (filter, handle) = reload::Layer::new(EnvFilter::new(directives(log)));
-        let layer = Layer::new(queue.clone(), dropped);
+        let layer = Layer {
+            queue: queue.clone(),
+            dropped,
+        };
         let subscriber = Registry::default().with(filter).with(layer);
         // Only tests install a second subscriber in one process; the first one stays.
         let _ = tracing::subscriber::set_global_default(subscriber);

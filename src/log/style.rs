@@ -1,8 +1,8 @@
 //! Formats a record as a line in Python's `logging` format, or as a JSON object.
 
 use super::layer::Record;
-use crate::config::{Log, LogField, LogFormat, LogPiece};
-use jiff::Timestamp;
+use crate::clock;
+use crate::config::{Log, LogField, LogPiece};
 use jiff::tz::TimeZone;
 use serde_json::{Map, Value};
 use tracing::Level;
@@ -11,21 +11,17 @@ use tracing::Level;
 const DATE: &str = "%Y-%m-%d %H:%M:%S";
 
 pub(super) struct Style {
-    format: LogFormat,
+    log: Log,
     /// Keys and fields of the JSON object; `None` writes plain lines.
     json: Option<Vec<(String, LogField)>>,
-    static_fields: Vec<(String, Value)>,
-    date: Option<String>,
     zone: TimeZone,
 }
 
 impl Style {
     pub(super) fn new(log: &Log) -> Self {
         Self {
-            format: log.format.clone(),
+            log: log.clone(),
             json: log.json.then(|| keys(log)),
-            static_fields: log.static_fields.clone(),
-            date: log.dateformat.clone(),
             zone: TimeZone::system(),
         }
     }
@@ -40,7 +36,7 @@ impl Style {
 
     fn line(&self, record: &Record) -> String {
         let mut line = String::new();
-        for piece in &self.format.pieces {
+        for piece in &self.log.format.pieces {
             match piece {
                 LogPiece::Text(text) => line.push_str(text),
                 LogPiece::Field {
@@ -85,7 +81,7 @@ impl Style {
                 .entry((*name).to_owned())
                 .or_insert_with(|| Value::from(value.clone()));
         }
-        for (key, value) in &self.static_fields {
+        for (key, value) in &self.log.static_fields {
             object.insert(key.clone(), value.clone());
         }
         Value::Object(object).to_string()
@@ -111,10 +107,8 @@ impl Style {
     }
 
     fn time(&self, at_ms: u64) -> String {
-        let at = i64::try_from(at_ms).ok();
-        let at = at.and_then(|ms| Timestamp::from_millisecond(ms).ok());
-        let at = at.unwrap_or_default().to_zoned(self.zone.clone());
-        let wanted = self.date.as_deref();
+        let at = clock::timestamp(at_ms).to_zoned(self.zone.clone());
+        let wanted = self.log.dateformat.as_deref();
         match wanted.and_then(|date| jiff::fmt::strtime::format(date, &at).ok()) {
             Some(text) => text,
             None => format!("{},{:03}", at.strftime(DATE), at_ms % 1000),
@@ -160,6 +154,7 @@ fn number(level: Level) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::LogFormat;
 
     fn record() -> Record {
         Record {

@@ -24,7 +24,7 @@ pub(super) enum Command {
 pub(super) fn start(log: &Log, commands: Receiver<Command>) -> Result<Arc<AtomicU64>, LogError> {
     let dropped = Arc::new(AtomicU64::new(0));
     let mut writer = Writer {
-        output: Output::open(log)?,
+        file: open(log)?,
         style: Style::new(log),
         dropped: dropped.clone(),
     };
@@ -35,29 +35,13 @@ pub(super) fn start(log: &Log, commands: Receiver<Command>) -> Result<Arc<Atomic
     Ok(dropped)
 }
 
-enum Output {
-    Stderr,
-    File(LogFile),
-}
-
-impl Output {
-    fn open(log: &Log) -> Result<Self, LogError> {
-        match &log.dir {
-            None => Ok(Self::Stderr),
-            Some(dir) => Ok(Self::File(LogFile::open(dir, log)?)),
-        }
-    }
-
-    fn write(&mut self, line: &[u8]) -> std::io::Result<()> {
-        match self {
-            Self::Stderr => std::io::stderr().lock().write_all(line),
-            Self::File(log_file) => log_file.write(line),
-        }
-    }
+fn open(log: &Log) -> Result<Option<LogFile>, LogError> {
+    log.dir.as_ref().map(|dir| LogFile::open(dir, log)).transpose()
 }
 
 struct Writer {
-    output: Output,
+    /// `None`: standard error.
+    file: Option<LogFile>,
     style: Style,
     dropped: Arc<AtomicU64>,
 }
@@ -78,7 +62,7 @@ impl Writer {
     }
 
     fn reload(&mut self, log: &Log) -> Result<(), LogError> {
-        self.output = Output::open(log)?;
+        self.file = open(log)?;
         self.style = Style::new(log);
         Ok(())
     }
@@ -103,7 +87,11 @@ impl Writer {
     fn line(&mut self, record: &Record) {
         let mut line = self.style.render(record);
         line.push('\n');
-        if self.output.write(line.as_bytes()).is_err() {
+        let written = match &mut self.file {
+            Some(file) => file.write(line.as_bytes()),
+            None => std::io::stderr().write_all(line.as_bytes()),
+        };
+        if written.is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }

@@ -9,6 +9,11 @@ use tokio_postgres::{Client, Config, NoTls};
 /// Time limit for logging in and for commands that do not wait for clients.
 const DEADLINE: Duration = Duration::from_secs(1);
 
+/// pgBouncer's message for a statement that it refused.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Refusal(String);
+
 /// A connection to the console; dropping it closes it.
 pub(super) struct Console {
     client: Client,
@@ -49,12 +54,12 @@ impl Console {
 
     /// Executes all statements, however long they take. A refused statement is the inner error; the connection is still usable
     /// then.
-    pub(super) async fn execute(&self, statements: &[String]) -> io::Result<Result<(), String>> {
+    pub(super) async fn execute(&self, statements: &[String]) -> io::Result<Result<(), Refusal>> {
         let mut outcome = Ok(());
         for statement in statements {
             match self.client.batch_execute(statement).await {
                 Ok(()) => {}
-                Err(error) if error.as_db_error().is_some() => outcome = Err(error_message(&error)),
+                Err(error) if error.as_db_error().is_some() => outcome = Err(Refusal(error_message(&error))),
                 Err(error) => return Err(io::Error::other(error_message(&error))),
             }
         }
@@ -62,7 +67,7 @@ impl Console {
     }
 
     /// [`Self::execute`] for statements that pgBouncer executes at once, with a time limit.
-    pub(super) async fn execute_now(&self, statements: &[String]) -> io::Result<Result<(), String>> {
+    pub(super) async fn execute_now(&self, statements: &[String]) -> io::Result<Result<(), Refusal>> {
         let outcome = tokio::time::timeout(DEADLINE, self.execute(statements)).await;
         outcome.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }

@@ -66,10 +66,7 @@ impl HaproxyClient {
                 self.names_checked = true;
                 self.check_names(&status).await;
             }
-            let pending = current_status(&mut facts)
-                .map(|status| self.sent.pending(&status))
-                .unwrap_or_default();
-            for (name, up) in pending {
+            for (name, up) in self.sent.pending(&current_status(&mut facts).unwrap_or_default()) {
                 match self.set_health(&name, up).await {
                     Ok(()) => {
                         self.warnings.clear();
@@ -85,10 +82,7 @@ impl HaproxyClient {
             }
             if wait(&mut facts, &mut stopped).await {
                 // A primary that shuts down has closed its gate; that remains to be sent.
-                let pending = current_status(&mut facts)
-                    .map(|status| self.sent.pending(&status))
-                    .unwrap_or_default();
-                for (name, up) in pending {
+                for (name, up) in self.sent.pending(&current_status(&mut facts).unwrap_or_default()) {
                     let _ = self.set_health(&name, up).await;
                 }
                 return;

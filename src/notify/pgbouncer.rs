@@ -1,6 +1,6 @@
 //! pgBouncer: pauses clients during a switchover and changes the host it connects to.
 
-use super::console::Console;
+use super::console::{Console, Refusal};
 use super::topology::WriterStatus;
 use super::{FactsReceiver, RETRY_DELAY, WarnOnce, current_status, wait};
 use crate::clock;
@@ -210,7 +210,7 @@ impl PgbouncerClient {
         Ok(())
     }
 
-    async fn execute(&mut self, statements: &[String]) -> io::Result<Result<(), String>> {
+    async fn execute(&mut self, statements: &[String]) -> io::Result<Result<(), Refusal>> {
         let console = self.console().await?;
         let outcome = console.execute_now(statements).await?;
         self.console = Some(console);
