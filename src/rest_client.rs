@@ -1,6 +1,6 @@
 //! One HTTP request to one node: of the command line, and of a node to another one.
 
-use crate::config::{Credentials, Ctl, OwnDaemon, Secret};
+use crate::config::{Credentials, Ctl, Invalid, OwnDaemon, REST_PORT, Secret};
 use crate::helper::{Names, connect_unchecked};
 use crate::tls::client::{ClientIdentity, Verification, client_config};
 use axum::http::{Method, Uri, header};
@@ -27,12 +27,12 @@ use tokio_rustls::TlsConnector;
 
 /// Timeout for connecting, and default timeout of a response.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of the response to a change; longer than a change of the agreed state takes to commit.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Status of a wrong user name or password.
 const UNAUTHORIZED: u16 = 401;
 /// Largest accepted response body, bytes.
 const MAX_BODY: usize = 8 * 1024 * 1024;
-/// Port of the REST API if the address has none.
-const DEFAULT_PORT: u16 = 8008;
 
 /// Settings of the connections to nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -88,6 +88,16 @@ impl<'a> ApiRequest<'a> {
             body: None,
             request_timeout: REQUEST_TIMEOUT,
             if_match: None,
+        }
+    }
+
+    /// A request that changes something.
+    pub(crate) fn change(method: Method, path: &'a str, body: Option<&'a Value>) -> Self {
+        Self {
+            method,
+            body,
+            request_timeout: CHANGE_TIMEOUT,
+            ..Self::get(path)
         }
     }
 }
@@ -148,7 +158,7 @@ pub(crate) async fn exchange(
 async fn own_socket(url: &str, trust: &Trust) -> Option<UnixStream> {
     let own = trust.own.as_ref()?;
     let uri: Uri = url.parse().ok()?;
-    let address = format!("{}:{}", uri.host()?, uri.port_u16().unwrap_or(DEFAULT_PORT));
+    let address = format!("{}:{}", uri.host()?, uri.port_u16().unwrap_or(REST_PORT));
     if !own.addresses.contains(&address) {
         return None;
     }
@@ -183,12 +193,11 @@ pub(crate) async fn is_this_machine(address: &str) -> bool {
 }
 
 /// The TLS connector for https, or why there is none.
-fn connector(trust: &Trust) -> Result<TlsConnector, String> {
+fn connector(trust: &Trust) -> Result<TlsConnector, Invalid> {
     if trust.cacert.is_none() && !trust.insecure {
-        return Err(
-            "https needs --cacert FILE (or ctl.cacert, restapi.cafile in the node file), or --insecure"
-                .to_owned(),
-        );
+        return Err(Invalid::new(
+            "https needs --cacert FILE (or ctl.cacert, restapi.cafile in the node file), or --insecure",
+        ));
     }
     let belief = if trust.insecure {
         Verification::Anybody
@@ -210,7 +219,7 @@ async fn exchange_as(
         .parse()
         .map_err(|_| unreachable("this is no address; one looks like http://host:8008".to_owned()))?;
     let tls = match uri.scheme_str() {
-        Some("https") => Some(connector(trust).map_err(unreachable)?),
+        Some("https") => Some(connector(trust).map_err(|why| unreachable(why.into()))?),
         Some("http") => None,
         _ => return Err(unreachable("only http and https are spoken".to_owned())),
     };
@@ -218,7 +227,7 @@ async fn exchange_as(
         .host()
         .ok_or_else(|| unreachable("the address has no host".to_owned()))?;
     let bare = host.trim_start_matches('[').trim_end_matches(']');
-    let port = uri.port_u16().unwrap_or(DEFAULT_PORT);
+    let port = uri.port_u16().unwrap_or(REST_PORT);
     let timed_out = || unreachable(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()));
     let stream = timeout(REQUEST_TIMEOUT, TcpStream::connect((bare, port)))
         .await

@@ -2,10 +2,11 @@
 
 use super::commands::demo::DemoError;
 use super::output::console::local_time;
+use crate::config::Problem;
 use crate::daemon::DaemonError;
 use crate::log::LogError;
 use std::io::{self, IsTerminal, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Why a command did not do what was asked.
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +76,22 @@ pub enum CliError {
     /// The async runtime cannot start.
     #[error("cannot start: {0}")]
     Runtime(io::Error),
+}
+
+impl CliError {
+    /// The error of a file that cannot be read or written.
+    pub(super) fn file(path: &Path, why: impl ToString) -> Self {
+        Self::File {
+            path: path.to_owned(),
+            why: why.to_string(),
+        }
+    }
+}
+
+impl From<Vec<Problem>> for CliError {
+    fn from(problems: Vec<Problem>) -> Self {
+        Self::Config(problems.iter().map(Problem::to_string).collect())
+    }
 }
 
 /// Prints an error on standard error; what ends a daemon, with the level that monitoring of Patroni's log looks for.

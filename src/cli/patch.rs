@@ -10,7 +10,7 @@ const PARAMETERS: [&str; 2] = ["postgresql", "parameters"];
 
 /// Parses YAML by the same rules as `bootstrap.dcs`.
 pub(super) fn yaml(source: &str, text: &str) -> Result<Value, CliError> {
-    config::json_of_yaml(source, text).map_err(|problem| CliError::Config(vec![problem.to_string()]))
+    config::json_of_yaml(source, text).map_err(|problem| vec![problem].into())
 }
 
 /// Parses YAML that must be a mapping.

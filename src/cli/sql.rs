@@ -1,6 +1,7 @@
 //! Runs SQL on one member's PostgreSQL, with the login of libpq's environment.
 
 use super::cluster::Member;
+use super::error::CliError;
 use super::pgpass;
 use crate::config::Secret;
 use crate::tls::client::{Verification, client_config};
@@ -22,17 +23,9 @@ pub(super) struct Login {
     database: String,
     /// The password, if it was prompted for or is in the environment.
     pub(super) password: Option<String>,
-    ssl: Ssl,
-}
-
-/// The TLS requirements, reduced from `PGSSLMODE`.
-#[derive(Clone, Debug)]
-enum Ssl {
-    Disable,
-    Prefer,
-    Require,
-    /// Requires a certificate for the server's host, signed by an authority in this file; `verify-ca` too.
-    Verify(PathBuf),
+    ssl_mode: SslMode,
+    /// The CA that must have signed a certificate for the server's host, also for `verify-ca`; `None` accepts any certificate.
+    authority: Option<PathBuf>,
 }
 
 /// The result of a statement.
@@ -58,11 +51,11 @@ impl Login {
         let root = set("PGSSLROOTCERT")
             .map(PathBuf::from)
             .or_else(|| Some(PathBuf::from(set("HOME")?).join(".postgresql/root.crt")));
-        let ssl = match set("PGSSLMODE").as_deref() {
-            Some("disable" | "allow") => Ssl::Disable,
-            Some("require") => Ssl::Require,
-            Some("verify-ca" | "verify-full") => Ssl::Verify(root.unwrap_or_default()),
-            _ => Ssl::Prefer,
+        let (ssl_mode, authority) = match set("PGSSLMODE").as_deref() {
+            Some("disable" | "allow") => (SslMode::Disable, None),
+            Some("require") => (SslMode::Require, None),
+            Some("verify-ca" | "verify-full") => (SslMode::Require, Some(root.unwrap_or_default())),
+            _ => (SslMode::Prefer, None),
         };
         Self {
             database: database
@@ -70,20 +63,16 @@ impl Login {
                 .unwrap_or_else(|| user.clone()),
             user,
             password: set("PGPASSWORD"),
-            ssl,
+            ssl_mode,
+            authority,
         }
     }
 }
 
 /// Runs the statements; returns the rows of the last one that has any.
-pub(super) async fn run(member: &Member, login: &Login, statement: &str) -> Result<Rows, String> {
-    let text = |error: tokio_postgres::Error| describe(&error);
-    let client = connect(member, login).await.map_err(|reason| {
-        format!(
-            "connection to server at \"{}\", port {} failed: {reason}",
-            member.host, member.port
-        )
-    })?;
+pub(super) async fn run(member: &Member, login: &Login, statement: &str) -> Result<Rows, CliError> {
+    let text = |error: tokio_postgres::Error| CliError::Refused(describe(&error));
+    let client = connect(member, login).await?;
     // Only a single statement can be prepared; with several the types are unknown, and all values are strings.
     let types: Vec<Type> = match client.prepare(statement).await {
         Ok(prepared) => prepared
@@ -141,7 +130,13 @@ fn whole_zone(text: &str) -> String {
     }
 }
 
-async fn connect(member: &Member, login: &Login) -> Result<Client, String> {
+async fn connect(member: &Member, login: &Login) -> Result<Client, CliError> {
+    let failed = |reason: String| {
+        let Member { host, port, .. } = member;
+        CliError::Refused(format!(
+            "connection to server at \"{host}\", port {port} failed: {reason}"
+        ))
+    };
     let mut config = Config::new();
     config
         .host(&member.host)
@@ -162,20 +157,15 @@ async fn connect(member: &Member, login: &Login) -> Result<Client, String> {
     if let Some(password) = login.password.clone().map(Secret::new).or_else(kept) {
         config.password(password.reveal());
     }
-    let (mode, trust) = match &login.ssl {
-        Ssl::Disable => (SslMode::Disable, None),
-        Ssl::Prefer => (SslMode::Prefer, None),
-        Ssl::Require => (SslMode::Require, None),
-        Ssl::Verify(root) => (SslMode::Require, Some(root)),
-    };
-    config.ssl_mode(mode);
-    let belief = trust.map_or(Verification::Anybody, |_| Verification::Named);
-    let tls = client_config(belief, trust.map(PathBuf::as_path), None)?;
+    config.ssl_mode(login.ssl_mode);
+    let authority = login.authority.as_deref();
+    let belief = authority.map_or(Verification::Anybody, |_| Verification::Named);
+    let tls = client_config(belief, authority, None).map_err(|why| failed(why.into()))?;
     let reached = config.connect(MakeRustlsConnect::new(tls));
     let (client, connection) = match tokio::time::timeout(CONNECT, reached).await {
         Ok(Ok(pair)) => pair,
-        Ok(Err(error)) => return Err(describe(&error)),
-        Err(_) => return Err(format!("no answer within {} s", CONNECT.as_secs())),
+        Ok(Err(error)) => return Err(failed(describe(&error))),
+        Err(_) => return Err(failed(format!("no answer within {} s", CONNECT.as_secs()))),
     };
     // The task ends with the connection, which ends with the client.
     tokio::spawn(connection);

@@ -36,13 +36,7 @@ impl Role {
 
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Leader => "leader",
-            Self::Primary => "primary",
-            Self::StandbyLeader => "standby-leader",
-            Self::Replica => "replica",
-            Self::Standby => "standby",
-            Self::Any => "any",
-        })
+        self.to_possible_value()
+            .map_or(Ok(()), |value| f.write_str(value.get_name()))
     }
 }

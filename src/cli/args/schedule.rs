@@ -2,25 +2,20 @@
 
 use crate::cli::error::CliError;
 use crate::clock;
+use jiff::Zoned;
 use jiff::civil::Time;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
 
 /// An example for prompts: one hour from now.
 pub(crate) fn example() -> String {
-    let hour = now(TimeZone::system()).saturating_add(jiff::SignedDuration::from_hours(1));
+    let hour = clock::local_time().saturating_add(jiff::SignedDuration::from_hours(1));
     hour.strftime("%Y-%m-%dT%H:%M").to_string()
 }
 
 /// The time in ISO 8601 with its offset, or `None` for now. A time without an offset is local.
 pub(crate) fn parse(text: &str) -> Result<Option<String>, CliError> {
-    parse_in(text, &now(TimeZone::system()))
-}
-
-fn now(zone: TimeZone) -> Zoned {
-    let ms = i64::try_from(clock::wall_ms()).unwrap_or(0);
-    Timestamp::from_millisecond(ms).unwrap_or_default().to_zoned(zone)
+    parse_in(text, &clock::local_time())
 }
 
 fn parse_in(text: &str, now: &Zoned) -> Result<Option<String>, CliError> {

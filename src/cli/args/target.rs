@@ -3,7 +3,7 @@
 use crate::certificates::Certificates;
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
-use crate::config::{self, Operator};
+use crate::config::{self, Operator, REST_PORT};
 use crate::rest_client::{Trust, addresses};
 use clap::Args;
 use std::collections::BTreeMap;
@@ -11,8 +11,6 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-/// Default port of the REST API.
-const REST_PORT: u16 = 8008;
 /// Path of the node file in the systemd unit (configs/) and in docs/install.md.
 const NODE_FILE: &str = "/etc/matriarch/node.yml";
 
@@ -187,8 +185,7 @@ impl Target {
 }
 
 fn read(file: Option<&Path>, env: &BTreeMap<String, String>) -> Result<Operator, CliError> {
-    config::operator(file.unwrap_or(Path::new("")), env)
-        .map_err(|problems| CliError::Config(problems.iter().map(ToString::to_string).collect()))
+    config::operator(file.unwrap_or(Path::new("")), env).map_err(CliError::from)
 }
 
 fn from_operator(operator: Operator) -> ClusterAddress {

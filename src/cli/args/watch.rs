@@ -1,5 +1,6 @@
 //! `--watch` and `-W`: commands that repeat.
 
+use crate::config::Invalid;
 use clap::Args;
 use std::time::Duration;
 
@@ -25,9 +26,11 @@ impl Watching {
     }
 }
 
-fn seconds(text: &str) -> Result<f64, String> {
+fn seconds(text: &str) -> Result<f64, Invalid> {
     match text.parse::<f64>() {
         Ok(value) if (0.1..=86_400.0).contains(&value) => Ok(value),
-        _ => Err("a number of seconds is needed, from 0.1 to 86400 (a day)".to_owned()),
+        _ => Err(Invalid::new(
+            "a number of seconds is needed, from 0.1 to 86400 (a day)",
+        )),
     }
 }

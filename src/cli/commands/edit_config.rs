@@ -14,10 +14,8 @@ use clap::Args;
 use serde_json::{Map, Value};
 use similar::TextDiff;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use tempfile::TempPath;
 
-/// Longer than a change of the settings takes to commit.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Unchanged lines around each change of the difference.
 const CONTEXT: usize = 3;
 
@@ -78,11 +76,8 @@ impl EditConfig {
             return Ok(CommandStatus::Refused);
         }
         if let Err(error) = self.send(&cluster, tag.as_deref(), before, after).await {
-            if let Some(draft) = draft {
-                console.note(&format!(
-                    "note: what you wrote is kept in {}",
-                    draft.keep().display()
-                ));
+            if let Some(Ok(draft)) = draft.map(TempPath::keep) {
+                console.note(&format!("note: what you wrote is kept in {}", draft.display()));
             }
             return Err(error);
         }
@@ -133,11 +128,8 @@ impl EditConfig {
             (Method::PATCH, Value::Object(change))
         };
         let request = ApiRequest {
-            method,
-            path: "/config",
-            body: Some(&body),
-            request_timeout: REQUEST_TIMEOUT,
             if_match: tag,
+            ..ApiRequest::change(method, "/config", Some(&body))
         };
         match cluster.send_any(None, &request).await? {
             ApiResponse { status: 200, .. } => Ok(()),
@@ -168,16 +160,11 @@ fn is_input(file: &Path) -> bool {
 }
 
 fn read(file: &Path, console: &mut Console<'_>) -> Result<Map<String, Value>, CliError> {
-    if is_input(file) {
-        let mut text = String::new();
-        console.input.read_to_string(&mut text).map_err(CliError::Input)?;
-        return patch::yaml_mapping("standard input", &text);
-    }
-    let text = std::fs::read_to_string(file).map_err(|error| CliError::File {
-        path: file.to_owned(),
-        why: error.to_string(),
-    })?;
-    patch::yaml_mapping(&file.display().to_string(), &text)
+    let source = match is_input(file) {
+        true => "standard input".to_owned(),
+        false => file.display().to_string(),
+    };
+    patch::yaml_mapping(&source, &console.read(file)?)
 }
 
 fn show(settings: &Map<String, Value>) -> String {

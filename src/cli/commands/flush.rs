@@ -11,9 +11,6 @@ use crate::cli::output::console::Console;
 use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use clap::Args;
-use std::time::Duration;
-
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Forget a planned restart or switchover.
 #[derive(Args, Debug)]
@@ -109,11 +106,5 @@ async fn switchover(cluster: &Cluster, console: &mut Console<'_>) -> Result<Comm
 }
 
 fn delete(path: &str) -> ApiRequest<'_> {
-    ApiRequest {
-        method: Method::DELETE,
-        path,
-        body: None,
-        request_timeout: REQUEST_TIMEOUT,
-        if_match: None,
-    }
+    ApiRequest::change(Method::DELETE, path, None)
 }

@@ -27,32 +27,23 @@ impl History {
     ) -> Result<CommandStatus, CliError> {
         let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
         let answer = cluster.get("/history").await?;
-        match answer.document.as_array() {
-            Some(rows) => console.print(&history_sheet(rows).render(self.format))?,
-            None => {
-                return Err(CliError::Answer {
-                    url: answer.url,
-                    what: "a history",
-                });
-            }
-        }
+        let rows = answer.document.as_array().ok_or(CliError::Answer {
+            url: answer.url,
+            what: "a history",
+        })?;
+        console.print(&history_sheet(rows).render(self.format))?;
         Ok(CommandStatus::Success)
     }
 }
 
 /// The table of the `/history` document.
 pub(crate) fn history_sheet(rows: &[Value]) -> ResultTable {
-    let column = |name, right| Column {
-        name,
-        heading: Some(name),
-        right,
-    };
     let columns = vec![
-        column("TL", true),
-        column("LSN", true),
-        column("Reason", false),
-        column("Timestamp", false),
-        column("New Leader", false),
+        Column::right("TL"),
+        Column::right("LSN"),
+        Column::left("Reason"),
+        Column::left("Timestamp"),
+        Column::left("New Leader"),
     ];
     let whole = |row: &Value| {
         let mut cells = row.as_array().cloned().unwrap_or_default();

@@ -12,7 +12,7 @@ use crate::cli::args::program_name::CommandStatus;
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
 use crate::cli::secrets::secret;
-use crate::config::{self, Config, Login};
+use crate::config::{self, Config, Login, PEER_PORT, POSTGRES_PORT, REST_PORT, host_port};
 use clap::Args;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -64,14 +64,6 @@ struct Member {
 }
 
 impl Member {
-    /// The host with a port; IPv6 addresses in brackets.
-    fn endpoint(&self, port: u16) -> String {
-        match self.host.contains(':') {
-            true => format!("[{}]:{port}", self.host),
-            false => format!("{}:{port}", self.host),
-        }
-    }
-
     /// The `pg_hba.conf` rules that admit this node.
     fn hba_rules(&self) -> String {
         let from = self.network();
@@ -159,7 +151,7 @@ impl Init {
             }
         };
         let mut all: Vec<Member> = known.into_iter().map(|(member, _)| member).collect();
-        let wanted = members(&self.nodes, &all).map_err(CliError::Refused)?;
+        let wanted = members(&self.nodes, &all)?;
         make_dir(&dir)?;
         let issuer = authority(&dir, &self.scope)?;
         let old = all.clone();
@@ -227,7 +219,7 @@ impl Init {
         } = secrets;
         let others = all.iter().filter(|other| other.name != *name);
         let partners: Vec<String> = others
-            .map(|other| format!("'{}'", other.endpoint(2222)))
+            .map(|other| format!("'{}'", host_port(&other.host, PEER_PORT)))
             .collect();
         let nodes: String = all.iter().map(Member::hba_rules).collect();
         let data_dir = self.data_dir.clone();
@@ -310,9 +302,9 @@ postgresql:
     - local all all peer
 {nodes}    - hostssl all all {clients} scram-sha-256
 ",
-            peer = me.endpoint(2222),
-            rest = me.endpoint(8008),
-            server = me.endpoint(5432),
+            peer = host_port(&me.host, PEER_PORT),
+            rest = host_port(&me.host, REST_PORT),
+            server = host_port(&me.host, POSTGRES_PORT),
             partners = partners.join(", "),
             data_dir = data_dir.display(),
         )
@@ -321,9 +313,10 @@ postgresql:
 
 /// Parses `[NAME=]HOST` arguments. Without a name, the node keeps the one it has in this directory, or gets the next
 /// number.
-fn members(words: &[String], known: &[Member]) -> Result<Vec<Member>, String> {
+fn members(words: &[String], known: &[Member]) -> Result<Vec<Member>, CliError> {
     let mut found: Vec<Member> = Vec::new();
     for word in words {
+        let refused = |why: String| Err(CliError::Refused(format!("{word}: {why}")));
         let (name, host) = match word.split_once('=') {
             Some((name, host)) => (Some(name.to_owned()), host),
             None => (None, word.as_str()),
@@ -342,26 +335,24 @@ fn members(words: &[String], known: &[Member]) -> Result<Vec<Member>, String> {
                     .all(|c| c.is_ascii_alphanumeric() || more.contains(&c))
         };
         if !plain(&name, &['-', '_', '.']) || name.starts_with('.') {
-            return Err(format!(
-                "{word}: \"{name}\" is no name; use letters, digits, - and _"
-            ));
+            return refused(format!("\"{name}\" is no name; use letters, digits, - and _"));
         }
         if !plain(&host, &['-', '.', ':']) || host.contains(':') && host.parse::<IpAddr>().is_err() {
-            return Err(format!(
-                "{word}: \"{host}\" is no host; write an address without a port, such as node1=10.0.0.11"
+            return refused(format!(
+                "\"{host}\" is no host; write an address without a port, such as node1=10.0.0.11"
             ));
         }
         let is_same = |other: &&Member| other.name == name || other.host == host;
         if found.iter().any(|other| is_same(&other)) {
-            return Err(format!("{word}: two nodes have the same name or address"));
+            return refused("two nodes have the same name or address".to_owned());
         }
         if let Some(other) = known
             .iter()
             .find(is_same)
             .filter(|other| other.name != name || other.host != host)
         {
-            return Err(format!(
-                "{word}: there are files for {} at {} already",
+            return refused(format!(
+                "there are files for {} at {} already",
                 other.name, other.host
             ));
         }
@@ -378,8 +369,7 @@ fn known(dir: &Path, scope: &str) -> Result<Vec<(Member, Config)>, CliError> {
         if !file.is_file() {
             continue;
         }
-        let loaded = config::load(&file, &BTreeMap::new())
-            .map_err(|problems| CliError::Config(problems.iter().map(ToString::to_string).collect()))?;
+        let loaded = config::load(&file, &BTreeMap::new())?;
         let config = loaded.config;
         if config.scope != scope {
             let why = format!(
@@ -422,16 +412,16 @@ fn authority(dir: &Path, scope: &str) -> Result<Issuer<'static, KeyPair>, CliErr
         return Err(CliError::Refused(why));
     }
     let key = if file.exists() {
-        KeyPair::from_pem(&read(&file)?).map_err(|why| unusable(&file, &why))?
+        KeyPair::from_pem(&read(&file)?).map_err(|why| CliError::file(&file, why))?
     } else {
-        let key = KeyPair::generate().map_err(|why| unusable(&file, &why))?;
+        let key = KeyPair::generate().map_err(|why| CliError::file(&file, why))?;
         write(&file, &key.serialize_pem())?;
         key
     };
     if !certificate.exists() {
         let signed = params
             .self_signed(&key)
-            .map_err(|why| unusable(&certificate, &why))?;
+            .map_err(|why| CliError::file(&certificate, why))?;
         write(&certificate, &signed.pem())?;
     }
     Ok(Issuer::new(params, key))
@@ -450,12 +440,11 @@ fn issue_certificate(
         "localhost".to_owned(),
         "127.0.0.1".to_owned(),
     ];
-    let mut params = CertificateParams::new(names.clone()).map_err(|why| unusable(&file, &why))?;
+    let failed = |why: rcgen::Error| CliError::file(&file, why);
+    let mut params = CertificateParams::new(names.clone()).map_err(failed)?;
     // libpq before version 15 compares the host only with names of the type dNSName, even if it is an IP address.
     for address in names.into_iter().filter(|name| name.parse::<IpAddr>().is_ok()) {
-        let address = address
-            .try_into()
-            .map_err(|why: rcgen::Error| unusable(&file, &why))?;
+        let address = address.try_into().map_err(failed)?;
         params.subject_alt_names.push(rcgen::SanType::DnsName(address));
     }
     params
@@ -467,10 +456,8 @@ fn issue_certificate(
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
     set_validity(&mut params, YEARS);
-    let key = KeyPair::generate().map_err(|why| unusable(&file, &why))?;
-    let signed = params
-        .signed_by(&key, issuer)
-        .map_err(|why| unusable(&file, &why))?;
+    let key = KeyPair::generate().map_err(failed)?;
+    let signed = params.signed_by(&key, issuer).map_err(failed)?;
     write(&place.join("node.key"), &key.serialize_pem())?;
     write(&file, &signed.pem())
 }
@@ -483,22 +470,15 @@ fn set_validity(params: &mut CertificateParams, years: u64) {
     params.not_after = epoch + now + Duration::from_secs(years * YEAR_S);
 }
 
-fn unusable(file: &Path, why: &dyn std::fmt::Display) -> CliError {
-    CliError::File {
-        path: file.to_owned(),
-        why: why.to_string(),
-    }
-}
-
 fn make_dir(dir: &Path) -> Result<(), CliError> {
     match DirBuilder::new().mode(0o700).create(dir) {
-        Err(why) if why.kind() != ErrorKind::AlreadyExists => Err(unusable(dir, &why)),
+        Err(why) if why.kind() != ErrorKind::AlreadyExists => Err(CliError::file(dir, why)),
         _ => Ok(()),
     }
 }
 
 fn read(file: &Path) -> Result<String, CliError> {
-    fs::read_to_string(file).map_err(|why| unusable(file, &why))
+    fs::read_to_string(file).map_err(|why| CliError::file(file, why))
 }
 
 /// Writes a file that only its owner can read, whole or not at all.
@@ -516,7 +496,7 @@ fn write(file: &Path, text: &str) -> Result<(), CliError> {
         opened.sync_all()?;
         fs::rename(&new, file)
     });
-    written.map_err(|why| unusable(file, &why))
+    written.map_err(|why| CliError::file(file, why))
 }
 
 #[cfg(test)]
@@ -570,7 +550,7 @@ mod tests {
         let named = members("db-a=10.0.0.1 10.0.0.2 fd00::3").unwrap();
         let all: Vec<String> = named
             .iter()
-            .map(|one| format!("{} {} {}", one.name, one.endpoint(1), one.network()))
+            .map(|one| format!("{} {} {}", one.name, host_port(&one.host, 1), one.network()))
             .collect();
         assert_eq!(
             all,
@@ -586,7 +566,10 @@ mod tests {
             ("../a=x", "is no name"),
             ("a=x a=y", "two nodes"),
         ] {
-            assert!(members(words).is_err_and(|said| said.contains(why)), "{words}");
+            assert!(
+                members(words).is_err_and(|said| said.to_string().contains(why)),
+                "{words}"
+            );
         }
     }
 }

@@ -26,8 +26,7 @@ pub struct LastWord {
 impl LastWord {
     pub(crate) fn execute(self) -> Result<(), CliError> {
         let note: Note = serde_json::from_str(&self.note).map_err(|why| CliError::Target(why.to_string()))?;
-        let loaded = config::load(&self.file, &std::env::vars().collect())
-            .map_err(|problems| CliError::Config(problems.iter().map(ToString::to_string).collect()))?;
+        let loaded = config::load(&self.file, &std::env::vars().collect())?;
         // An address that belongs to a proxy does not move when PostgreSQL stops.
         let at_primary = |vip: &&vip::Vip| vip.role == vip::VipRole::Primary;
         if let Some(vip) = loaded.config.vip.as_ref().filter(at_primary) {

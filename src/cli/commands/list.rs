@@ -30,6 +30,9 @@ pub struct List {
     format: Format,
     #[command(flatten)]
     watching: Watching,
+    /// Whether each member is shown below the one it streams from.
+    #[arg(skip)]
+    tree: bool,
 }
 
 /// Show who follows whom.
@@ -41,59 +44,33 @@ pub struct Topology {
     watching: Watching,
 }
 
-impl List {
-    pub(crate) async fn execute(
-        self,
-        target: &Target,
-        console: &mut Console<'_>,
-    ) -> Result<CommandStatus, CliError> {
-        let view = ListView {
-            wanted: self.cluster,
-            extended: self.extended,
-            timestamp: self.timestamp,
-            format: self.format,
-            tree: false,
-        };
-        view.run(&self.watching, target, console).await
-    }
-}
-
 impl Topology {
     pub(crate) async fn execute(
         self,
         target: &Target,
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
-        let view = ListView {
-            wanted: self.cluster,
+        let list = List {
+            cluster: self.cluster,
             extended: false,
             timestamp: false,
             format: Format::Pretty,
+            watching: self.watching,
             tree: true,
         };
-        view.run(&self.watching, target, console).await
+        list.execute(target, console).await
     }
 }
 
-/// Options of both commands.
-struct ListView {
-    wanted: Vec<String>,
-    extended: bool,
-    timestamp: bool,
-    format: Format,
-    tree: bool,
-}
-
-impl ListView {
-    async fn run(
-        &self,
-        watching: &Watching,
+impl List {
+    pub(crate) async fn execute(
+        self,
         target: &Target,
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
         let address = target.resolve(console)?;
         let mut client = Client::new(&address);
-        let Some(period) = watching.period() else {
+        let Some(period) = self.watching.period() else {
             let text = self.text(&mut client, address.scope.as_deref()).await?;
             console.print(&text)?;
             return Ok(CommandStatus::Success);
@@ -122,7 +99,7 @@ impl ListView {
             .as_ref()
             .map_or(&[][..], |answer| array(&answer.document, "members"));
         let answering = text(cluster.document(), "scope");
-        let mut wanted: Vec<&str> = self.wanted.iter().map(String::as_str).collect();
+        let mut wanted: Vec<&str> = self.cluster.iter().map(String::as_str).collect();
         if wanted.is_empty() {
             wanted.push(scope.unwrap_or(answering));
         }

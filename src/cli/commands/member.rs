@@ -11,9 +11,7 @@ use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use std::time::Duration;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Silence after which the time is shown in seconds instead of milliseconds.
 const AWAY_MS: u64 = 10_000;
 
@@ -96,13 +94,7 @@ async fn ask(
     body: &Value,
 ) -> Result<CommandStatus, CliError> {
     let cluster = Cluster::find(target, None, console).await?;
-    let request = ApiRequest {
-        method,
-        path: "/members",
-        body: Some(body),
-        request_timeout: REQUEST_TIMEOUT,
-        if_match: None,
-    };
+    let request = ApiRequest::change(method, "/members", Some(body));
     let reply = cluster.send_any(None, &request).await?;
     let well = reply.status == 200;
     let word = if well { "Success" } else { "Failed" };
@@ -111,21 +103,16 @@ async fn ask(
 }
 
 fn sheet(document: &Value) -> ResultTable {
-    let column = |name, right| Column {
-        name,
-        heading: Some(name),
-        right,
-    };
     ResultTable {
         title: Some(format!("Members of {}", text(document, "scope"))),
         columns: vec![
-            column("Member", false),
-            column("Raft id", false),
-            column("Address", false),
-            column("Vote", false),
-            column("Data", false),
-            column("Last heard", true),
-            column("Level", true),
+            Column::left("Member"),
+            Column::left("Raft id"),
+            Column::left("Address"),
+            Column::left("Vote"),
+            Column::left("Data"),
+            Column::right("Last heard"),
+            Column::right("Level"),
         ],
         rows: array(document, "members").iter().map(row).collect(),
     }

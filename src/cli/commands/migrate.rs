@@ -45,8 +45,7 @@ impl Migrate {
             partners: self.partners,
             ttl: self.ttl.map(|ttl| ttl.to_string()),
         };
-        let done = config::migration(&self.file, env, &wishes)
-            .map_err(|problems| CliError::Config(problems.iter().map(Problem::to_string).collect()))?;
+        let done = config::migration(&self.file, env, &wishes)?;
         let report = report(&self.file, &done);
         match &self.output {
             None => console.print(&format!("{}\n{}", commented(&report), done.text))?,

@@ -17,8 +17,6 @@ use tokio::time::sleep;
 
 /// Interval between two checks of `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Longer than a change of the settings takes to commit.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Switch automatic failover off.
 #[derive(Args, Debug)]
@@ -81,13 +79,7 @@ impl Switch {
             ("resume", "resumed")
         };
         let body = json!({"pause": paused.then_some(true)});
-        let request = ApiRequest {
-            method: Method::PATCH,
-            path: "/config",
-            body: Some(&body),
-            request_timeout: REQUEST_TIMEOUT,
-            if_match: None,
-        };
+        let request = ApiRequest::change(Method::PATCH, "/config", Some(&body));
         let reply = cluster.send_any(None, &request).await?;
         if reply.status != 200 {
             console.say(&format!(

@@ -84,15 +84,7 @@ impl Query {
                 "You need to specify either --command or --file".to_owned(),
             )),
             (Some(statement), None) => Ok(statement.clone()),
-            (None, Some(file)) if file.as_os_str() == "-" => {
-                let mut text = String::new();
-                console.input.read_to_string(&mut text).map_err(CliError::Input)?;
-                Ok(text)
-            }
-            (None, Some(file)) => std::fs::read_to_string(file).map_err(|error| CliError::File {
-                path: file.clone(),
-                why: error.to_string(),
-            }),
+            (None, Some(file)) => console.read(file),
         }
     }
 
@@ -112,7 +104,9 @@ impl Query {
                     (None, Some(role)) => format!("role {role}"),
                     (None, None) => "role leader".to_owned(),
                 };
-                Err(format!("No connection to {wanted} is available"))
+                Err(CliError::Refused(format!(
+                    "No connection to {wanted} is available"
+                )))
             }
         };
         match answer {

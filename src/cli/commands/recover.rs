@@ -35,15 +35,16 @@ pub struct Recover {
 
 impl Recover {
     pub(crate) fn execute(self, console: &mut Console<'_>) -> Result<CommandStatus, CliError> {
-        let loaded = config::load(&self.file, &std::env::vars().collect())
-            .map_err(|problems| CliError::Config(problems.iter().map(ToString::to_string).collect()))?;
+        let loaded = config::load(&self.file, &std::env::vars().collect())?;
         let settings = raft_settings(&loaded.config, false, true);
         let me = loaded.config.name.clone();
         let (state, _state) = watch::channel(Arc::new(State::default()));
         let (rules, _rules) = watch::channel(Arc::new(Settings::default()));
         let machine = Box::new(Replica::new(state, rules, true));
-        let edit =
-            |found: &Recovered, bytes: Vec<u8>| self.edit(console, &settings.cluster, &me, found, &bytes);
+        let edit = |found: &Recovered, bytes: Vec<u8>| {
+            self.edit(console, &settings.cluster, &me, found, &bytes)
+                .map_err(|why| why.to_string())
+        };
         let recovered = match matriarch_raft::recover(&settings, machine, edit) {
             Ok(recovered) => recovered,
             Err(StartError::Declined(why)) => {
@@ -73,27 +74,28 @@ impl Recover {
         me: &MemberName,
         found: &Recovered,
         bytes: &[u8],
-    ) -> Result<Vec<u8>, String> {
-        let mut state: State =
-            envelope::open(Kind::State, bytes).map_err(|why| format!("the agreed state: {why}"))?;
+    ) -> Result<Vec<u8>, CliError> {
+        let refused = |why: &str| Err(CliError::Refused(why.to_owned()));
+        let mut state: State = envelope::open(Kind::State, bytes)
+            .map_err(|why| CliError::Refused(format!("the agreed state: {why}")))?;
         let lost = state.lost_with_others(me);
         let text = warning(cluster, me, &state, found, lost.as_deref());
-        console.print(&text).map_err(|e| e.to_string())?;
+        console.print(&text)?;
         if lost.is_some() && !self.accept_data_loss {
-            return Err("Nothing was changed: say --accept-data-loss if that is accepted.".to_owned());
+            return refused("Nothing was changed: say --accept-data-loss if that is accepted.");
         }
         if !self.force {
             let typed = console.ask(
                 &format!("Type the name of the cluster to go on ({cluster})"),
                 Some(""),
             );
-            if typed.map_err(|e| e.to_string())? != cluster {
-                return Err("Nothing was changed: that is not the name of the cluster.".to_owned());
+            if typed? != cluster {
+                return refused("Nothing was changed: that is not the name of the cluster.");
             }
         }
         let wait = lease::move_at(crate::cluster::Moment(0), None, state.wait_ttl_ms).0;
         let line = format!("Waiting {wait} ms, until every lease that the others granted is over.");
-        console.say(&line).map_err(|e| e.to_string())?;
+        console.say(&line)?;
         std::thread::sleep(Duration::from_millis(wait));
         state.survive(me, clock::wall_ms());
         Ok(envelope::seal(Kind::State, &state))

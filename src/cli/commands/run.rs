@@ -32,8 +32,7 @@ impl Run {
     pub(crate) fn execute(self) -> Result<(), CliError> {
         let env: BTreeMap<String, String> = std::env::vars().collect();
         let path = self.file.unwrap_or_default();
-        let mut loaded = config::load(&path, &env)
-            .map_err(|problems| CliError::Config(problems.iter().map(ToString::to_string).collect()))?;
+        let mut loaded = config::load(&path, &env)?;
         if self.witness {
             loaded.config.postgresql = None;
         }

@@ -5,7 +5,8 @@ use crate::cli::error::{CliError, Style};
 use crate::clock;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
-use std::io::{self, BufRead, ErrorKind, IsTerminal, Write};
+use std::io::{self, BufRead, ErrorKind, Write};
+use std::path::Path;
 use std::time::Duration;
 
 /// Refresh interval of the spinner.
@@ -96,6 +97,15 @@ impl Console<'_> {
         Ok(answer)
     }
 
+    /// Reads a file, or standard input if its name is `-`.
+    pub(crate) fn read(&mut self, file: &Path) -> Result<String, CliError> {
+        if file.as_os_str() == "-" {
+            io::read_to_string(&mut *self.input).map_err(CliError::Input)
+        } else {
+            std::fs::read_to_string(file).map_err(|error| CliError::file(file, error))
+        }
+    }
+
     fn answer(&mut self) -> Result<String, CliError> {
         let mut line = String::new();
         match self.input.read_line(&mut line) {
@@ -167,9 +177,7 @@ struct EchoOff(Option<nix::sys::termios::Termios>);
 impl EchoOff {
     fn new() -> Self {
         let stdin = io::stdin();
-        if !stdin.is_terminal() {
-            return Self(None);
-        }
+        // This fails unless standard input is a terminal.
         let Ok(usual) = tcgetattr(&stdin) else {
             return Self(None);
         };
@@ -197,17 +205,11 @@ fn unwritable(error: io::Error) -> CliError {
 
 /// The local time with `digits` fractional digits of a second.
 pub(crate) fn local_time(digits: usize) -> String {
-    let time = i64::try_from(clock::wall_ms())
-        .ok()
-        .and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    let zoned = time.map(|time| time.to_zoned(jiff::tz::TimeZone::system()));
     let pattern = match digits {
         0 => "%Y-%m-%d %H:%M:%S".to_owned(),
         digits => format!("%Y-%m-%d %H:%M:%S.%{digits}f"),
     };
-    zoned
-        .map(|zoned| zoned.strftime(&pattern).to_string())
-        .unwrap_or_default()
+    clock::local_time().strftime(&pattern).to_string()
 }
 
 #[cfg(test)]

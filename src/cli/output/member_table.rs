@@ -3,11 +3,10 @@
 use super::rows::{Column, Format, ResultTable};
 use super::yaml;
 use crate::cli::document::{array, flag, text};
+use crate::config::{POSTGRES_PORT, host_port};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// PostgreSQL's default port; see [`shows_ports`].
-const USUAL_PORT: u64 = 5432;
 /// Longest reason for a pending restart that the table shows, characters.
 const LONGEST_REASON: usize = 50;
 /// Silence after which a member has probably gone for good: from then on the footer says how to remove it.
@@ -81,18 +80,9 @@ impl Members<'_> {
         );
         let mut columns = columns();
         let first_optional = columns.len();
-        let kept: Vec<bool> = OPTIONAL
-            .iter()
-            .enumerate()
-            .map(|(at, _)| {
-                extended
-                    || rows
-                        .iter()
-                        .any(|row| row.get(first_optional + at) != Some(&"".into()))
-            })
-            .collect();
-        columns.extend(OPTIONAL.iter().map(|name| left(name)));
-        let keep = |at: usize| at < first_optional || kept.get(at - first_optional).copied().unwrap_or(false);
+        columns.extend(OPTIONAL.map(Column::left));
+        let is_used = |at: usize| rows.iter().any(|row| row.get(at) != Some(&"".into()));
+        let keep = |at: usize| at < first_optional || extended || is_used(at);
         let title = match system_id {
             Some(id) => format!("Cluster: {} ({id})", self.name),
             None if members.is_empty() => format!("Cluster: {} (uninitialized)", self.name),
@@ -101,13 +91,13 @@ impl Members<'_> {
         ResultTable {
             title: Some(title),
             columns: chosen(columns, keep),
-            rows: rows.into_iter().map(|row| chosen(row, keep)).collect(),
+            rows: rows.iter().map(|row| chosen(row.clone(), keep)).collect(),
         }
     }
 
     fn row(&self, member: &Value, with_port: bool, format: Format) -> Vec<Value> {
-        let host = match member.get("port") {
-            Some(port) if with_port => endpoint(text(member, "host"), port),
+        let host = match member.get("port").and_then(|port| port.as_u64()?.try_into().ok()) {
+            Some(port) if with_port => host_port(text(member, "host"), port),
             _ => text(member, "host").to_owned(),
         };
         let own = |key: &str| member.get(key).cloned().unwrap_or_else(|| "".into());
@@ -251,35 +241,25 @@ fn follow(source: &str, leads: bool, others: &[&Value], level: usize, found: &mu
 }
 
 fn columns() -> Vec<Column> {
-    let right = |name, heading| Column {
-        name,
-        heading: Some(heading),
-        right: true,
+    let lag = |name| Column {
+        heading: Some("Lag"),
+        ..Column::right(name)
     };
     vec![
         Column {
-            name: "Cluster",
             heading: None,
-            right: false,
+            ..Column::left("Cluster")
         },
-        left("Member"),
-        left("Host"),
-        left("Role"),
-        left("State"),
-        right("TL", "TL"),
-        right("Receive LSN", "Receive LSN"),
-        right("Receive Lag", "Lag"),
-        right("Replay LSN", "Replay LSN"),
-        right("Replay Lag", "Lag"),
+        Column::left("Member"),
+        Column::left("Host"),
+        Column::left("Role"),
+        Column::left("State"),
+        Column::right("TL"),
+        Column::right("Receive LSN"),
+        lag("Receive Lag"),
+        Column::right("Replay LSN"),
+        lag("Replay Lag"),
     ]
-}
-
-fn left(name: &'static str) -> Column {
-    Column {
-        name,
-        heading: Some(name),
-        right: false,
-    }
 }
 
 fn chosen<T>(list: Vec<T>, keep: impl Fn(usize) -> bool) -> Vec<T> {
@@ -296,17 +276,9 @@ fn shows_ports(members: &[&Value]) -> bool {
     let unusual = |m: &&Value| {
         m.get("port")
             .and_then(Value::as_u64)
-            .is_some_and(|port| port != USUAL_PORT)
+            .is_some_and(|port| port != u64::from(POSTGRES_PORT))
     };
     hosts.len() < members.len() || members.iter().any(unusual)
-}
-
-fn endpoint(host: &str, port: &Value) -> String {
-    if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    }
 }
 
 /// Formats a role for the table: `sync_standby` becomes `Sync Standby`.

@@ -33,6 +33,25 @@ pub(crate) struct Column {
     pub(crate) right: bool,
 }
 
+impl Column {
+    /// A column that is aligned to the left, with its name as its heading.
+    pub(crate) fn left(name: &'static str) -> Self {
+        Self {
+            name,
+            heading: Some(name),
+            right: false,
+        }
+    }
+
+    /// The same, aligned to the right.
+    pub(crate) fn right(name: &'static str) -> Self {
+        Self {
+            right: true,
+            ..Self::left(name)
+        }
+    }
+}
+
 /// Rows of values with their columns.
 #[derive(Clone, Debug)]
 pub(crate) struct ResultTable {

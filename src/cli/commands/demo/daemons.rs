@@ -22,12 +22,7 @@ const KILL_DEADLINE_MS: u64 = 5_000;
 
 /// One daemon of the demo.
 pub(super) struct DaemonProcess {
-    pub(crate) name: String,
-
-    dir: PathBuf,
-    data_dir: PathBuf,
-    node_file: PathBuf,
-    log: PathBuf,
+    pub(super) node: DemoNode,
     child: Option<Child>,
     died_at: Option<Moment>,
 }
@@ -78,12 +73,12 @@ impl Daemons {
                     let words = process.log_tail();
                     return Err(DemoError::Failed(format!(
                         "{} did not start ({how}):\n{words}",
-                        process.name
+                        process.node.name
                     )));
                 }
                 events.push(format!(
                     "the daemon of {} has died ({how}); restart in 3 s",
-                    process.name
+                    process.node.name
                 ));
             }
             if process
@@ -91,7 +86,7 @@ impl Daemons {
                 .is_some_and(|at| clock::now().since(at) >= RESTART_AFTER_MS)
             {
                 process.start()?;
-                events.push(format!("the daemon of {} is started again", process.name));
+                events.push(format!("the daemon of {} is started again", process.node.name));
             }
         }
         Ok(events)
@@ -101,7 +96,7 @@ impl Daemons {
     pub(super) fn log_tail(&self) -> String {
         self.processes
             .iter()
-            .map(|process| format!("{}:\n{}\n", process.name, process.log_tail()))
+            .map(|process| format!("{}:\n{}\n", process.node.name, process.log_tail()))
             .collect()
     }
 
@@ -150,12 +145,7 @@ impl Daemons {
 impl DaemonProcess {
     fn new(node: &DemoNode) -> Self {
         Self {
-            name: node.name.clone(),
-
-            dir: node.dir.clone(),
-            data_dir: node.data_dir(),
-            node_file: node.node_file(),
-            log: node.log(),
+            node: node.clone(),
             child: None,
             died_at: None,
         }
@@ -163,16 +153,19 @@ impl DaemonProcess {
 
     fn start(&mut self) -> Result<(), DemoError> {
         let refused = |error: std::io::Error| {
-            DemoError::Failed(format!("the daemon of {} cannot be started: {error}", self.name))
+            DemoError::Failed(format!(
+                "the daemon of {} cannot be started: {error}",
+                self.node.name
+            ))
         };
         let log = OpenOptions::new()
             .create(true)
             .append(true)
-            .open(&self.log)
+            .open(self.node.log())
             .map_err(refused)?;
         let child = Command::new(std::env::current_exe().map_err(refused)?)
             .arg("run")
-            .arg(&self.node_file)
+            .arg(self.node.node_file())
             .stdin(Stdio::null())
             .stdout(log.try_clone().map_err(refused)?)
             .stderr(log)
@@ -204,13 +197,13 @@ impl DaemonProcess {
         let is_guard = |pid: &i32| arguments(*pid).get(1).is_some_and(|argument| argument == "guard");
         Pids {
             daemon: self.daemon_pid(),
-            guard: processes_of(&self.dir).into_iter().find(is_guard),
-            postmaster: postmaster(&self.data_dir),
+            guard: processes_of(&self.node.dir).into_iter().find(is_guard),
+            postmaster: postmaster(&self.node.data_dir()),
         }
     }
 
     fn log_tail(&self) -> String {
-        let log = std::fs::read(&self.log).unwrap_or_default();
+        let log = std::fs::read(self.node.log()).unwrap_or_default();
         let text = String::from_utf8_lossy(&log);
         let lines: Vec<&str> = text.lines().collect();
         let end = lines.get(lines.len().saturating_sub(5)..).unwrap_or_default();

@@ -7,8 +7,6 @@ use super::writer::WriteStats;
 use crate::cli::output::member_table::{Members, titled};
 use crate::cli::output::rows::Format;
 use crate::clock;
-use jiff::Timestamp;
-use jiff::tz::TimeZone;
 use std::collections::VecDeque;
 use std::io::{IsTerminal, Write};
 
@@ -25,6 +23,7 @@ pub(super) struct Frame<'a> {
 }
 
 /// The screen and the state it showed last.
+#[derive(Default)]
 pub(super) struct Screen {
     is_terminal: bool,
     drawn: Vec<String>,
@@ -38,11 +37,7 @@ impl Screen {
     pub(crate) fn new() -> Self {
         Self {
             is_terminal: std::io::stdout().is_terminal(),
-            drawn: Vec::new(),
-            events: VecDeque::new(),
-            table: Vec::new(),
-            interruptions: 0,
-            suggested: Pids::default(),
+            ..Self::default()
         }
     }
 
@@ -91,7 +86,7 @@ Ctrl-C stops everything and removes {}.
 
     /// Records an event with the time of day.
     pub(crate) fn event(&mut self, what: String) {
-        let line = format!("{}  {what}", time_of_day());
+        let line = format!("{}  {what}", clock::local_time().strftime("%H:%M:%S"));
         if !self.is_terminal {
             say(&line);
         }
@@ -135,7 +130,7 @@ Ctrl-C stops everything and removes {}.
             .view
             .members
             .iter()
-            .filter(|member| !self.table.iter().any(|before| is_same(before, member)))
+            .filter(|member| !self.table.contains(member))
             .map(|member| {
                 // As in the table; an unreachable member has no timeline.
                 let mut change = format!("{} is {}, {}", member.name, titled(&member.role), member.state);
@@ -216,26 +211,13 @@ fn kill_targets(frame: &Frame<'_>) -> (Pids, Pids) {
             .daemons
             .processes
             .iter()
-            .find(|process| member.is_some_and(|member| member.name == process.name));
+            .find(|process| member.is_some_and(|member| member.name == process.node.name));
         process.map(DaemonProcess::pids).unwrap_or_default()
     };
     (
         of(Member::is_primary),
         of(|member| !member.is_primary() && member.state == "streaming"),
     )
-}
-
-/// For display only.
-fn time_of_day() -> String {
-    let ms = i64::try_from(clock::wall_ms()).unwrap_or(0);
-    let now = Timestamp::from_millisecond(ms).unwrap_or(Timestamp::UNIX_EPOCH);
-    now.to_zoned(TimeZone::system()).strftime("%H:%M:%S").to_string()
-}
-
-/// Compares everything but the lag, which changes all the time.
-fn is_same(before: &Member, now: &Member) -> bool {
-    (&before.name, &before.role, &before.state, &before.timeline)
-        == (&now.name, &now.role, &now.state, &now.timeline)
 }
 
 /// Commands to copy, for the present primary and one replica.

@@ -2,6 +2,7 @@
 
 use super::DemoError;
 use super::screen::print_error;
+use crate::config::{PEER_PORT, REST_PORT};
 use nix::unistd::{Uid, User, chown};
 use std::fs::Permissions;
 use std::io::Write;
@@ -12,11 +13,10 @@ use std::path::{Path, PathBuf};
 /// Short enough to be copied from the screen.
 const SECRET_BYTES: usize = 9;
 const NODES: u16 = 3;
-const FIRST_REST: u16 = 8008;
 const FIRST_POSTGRES: u16 = 5532;
-const FIRST_PEER: u16 = 2222;
 
 /// Name, addresses and directory of one node.
+#[derive(Clone)]
 pub(super) struct DemoNode {
     pub(crate) name: String,
     pub(crate) address: Ipv4Addr,
@@ -186,9 +186,9 @@ fn nodes(dir: &Path, address: Ipv4Addr) -> Vec<DemoNode> {
         name: format!("node{}", i + 1),
         address,
         dir: dir.join(format!("node{}", i + 1)),
-        rest: FIRST_REST + i,
+        rest: REST_PORT + i,
         postgres: FIRST_POSTGRES + i,
-        peer: FIRST_PEER + i,
+        peer: PEER_PORT + i,
     };
     (0..NODES).map(node).collect()
 }
