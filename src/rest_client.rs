@@ -1,7 +1,7 @@
 //! One HTTP request to one node: of the command line, and of a node to another one.
 
 use crate::cluster::{OrderStatus, Revision};
-use crate::config::{Credentials, Ctl, OwnDaemon, Secret};
+use crate::config::{Credentials, Ctl, Invalid, OwnDaemon, REST_PORT, Secret};
 use crate::helper::{Names, connect_unchecked};
 use crate::procedure::status::Procedures;
 use crate::tls::client::{ClientIdentity, Verification, client_config};
@@ -29,12 +29,12 @@ use tokio_rustls::TlsConnector;
 
 /// Timeout for connecting, and default timeout of a response.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of the response to a change; longer than a change of the agreed state takes to commit.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Status of a wrong user name or password.
 const UNAUTHORIZED: u16 = 401;
 /// Largest accepted response body, bytes.
 const MAX_BODY: usize = 8 * 1024 * 1024;
-/// Port of the REST API if the address has none.
-const DEFAULT_PORT: u16 = 8008;
 
 /// Settings of the connections to nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -93,19 +93,21 @@ impl<'a> ApiRequest<'a> {
         }
     }
 
+    /// The same request with another timeout.
+    pub(crate) fn within(self, request_timeout: Duration) -> Self {
+        Self {
+            request_timeout,
+            ..self
+        }
+    }
+
     /// A request that changes something.
-    pub(crate) fn order(
-        method: Method,
-        path: &'a str,
-        body: Option<&'a Value>,
-        request_timeout: Duration,
-    ) -> Self {
+    pub(crate) fn change(method: Method, path: &'a str, body: Option<&'a Value>) -> Self {
         Self {
             method,
-            path,
             body,
-            request_timeout,
-            if_match: None,
+            request_timeout: CHANGE_TIMEOUT,
+            ..Self::get(path)
         }
     }
 }
@@ -124,20 +126,14 @@ pub(crate) struct ApiResponse {
 }
 
 /// Why there is no response.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum RequestError {
     /// No connection: the node has not received the request, and another node may be asked.
+    #[error("{0}")]
     NotReached(String),
     /// The request was sent; whether the node acted on it is unknown.
+    #[error("{0}")]
     Unknown(String),
-}
-
-impl RequestError {
-    pub(crate) fn reason(self) -> String {
-        match self {
-            Self::NotReached(reason) | Self::Unknown(reason) => reason,
-        }
-    }
 }
 
 /// Sends a request to the node at `url` (scheme and authority). Tries the second password after a 401, because during a
@@ -170,7 +166,7 @@ pub(crate) async fn exchange(
 async fn own_socket(url: &str, trust: &Trust) -> Option<UnixStream> {
     let own = trust.own.as_ref()?;
     let uri: Uri = url.parse().ok()?;
-    let address = format!("{}:{}", uri.host()?, uri.port_u16().unwrap_or(DEFAULT_PORT));
+    let address = format!("{}:{}", uri.host()?, uri.port_u16().unwrap_or(REST_PORT));
     if !own.addresses.contains(&address) {
         return None;
     }
@@ -205,12 +201,11 @@ pub(crate) async fn is_this_machine(address: &str) -> bool {
 }
 
 /// The TLS connector for https, or why there is none.
-fn connector(trust: &Trust) -> Result<TlsConnector, String> {
+fn connector(trust: &Trust) -> Result<TlsConnector, Invalid> {
     if trust.cacert.is_none() && !trust.insecure {
-        return Err(
-            "https needs --cacert FILE (or ctl.cacert, restapi.cafile in the node file), or --insecure"
-                .to_owned(),
-        );
+        return Err(Invalid::new(
+            "https needs --cacert FILE (or ctl.cacert, restapi.cafile in the node file), or --insecure",
+        ));
     }
     let belief = if trust.insecure {
         Verification::Anybody
@@ -232,7 +227,7 @@ async fn exchange_as(
         .parse()
         .map_err(|_| unreachable("this is no address; one looks like http://host:8008".to_owned()))?;
     let tls = match uri.scheme_str() {
-        Some("https") => Some(connector(trust).map_err(unreachable)?),
+        Some("https") => Some(connector(trust).map_err(|why| unreachable(why.into()))?),
         Some("http") => None,
         _ => return Err(unreachable("only http and https are spoken".to_owned())),
     };
@@ -240,7 +235,7 @@ async fn exchange_as(
         .host()
         .ok_or_else(|| unreachable("the address has no host".to_owned()))?;
     let bare = host.trim_start_matches('[').trim_end_matches(']');
-    let port = uri.port_u16().unwrap_or(DEFAULT_PORT);
+    let port = uri.port_u16().unwrap_or(REST_PORT);
     let timed_out = || unreachable(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()));
     let stream = timeout(REQUEST_TIMEOUT, TcpStream::connect((bare, port)))
         .await

@@ -135,3 +135,40 @@ fn modules_use_only_lower_layers() {
         wrong.join("\n")
     );
 }
+
+#[test]
+fn errors_are_types() {
+    // The signature of a trait of the Raft crate, whose text goes to the peer.
+    let is_exempt = |line: &str| line.contains("fn admits(");
+    let is_text = |line: &str| {
+        let after_result = line.split("Result<").skip(1);
+        after_result
+            .map(error_type)
+            .any(|error| error == "String" || error.ends_with(" str") || error == "&str")
+    };
+    let wrong: Vec<String> = code_lines("src")
+        .into_iter()
+        .filter(|(_, _, line)| is_text(line) && !is_exempt(line))
+        .map(|(file, number, line)| format!("{file}:{number}: {}", line.trim()))
+        .collect();
+    assert!(
+        wrong.is_empty(),
+        "an error must tell its caller what to do next; use `Failure`, `Refusal` or the module's own type:\n{}",
+        wrong.join("\n")
+    );
+}
+
+/// The second argument in the text that follows `Result<`.
+fn error_type(arguments: &str) -> &str {
+    let (mut depth, mut comma) = (0, None);
+    for (at, c) in arguments.char_indices() {
+        match c {
+            '<' | '(' | '[' => depth += 1,
+            '>' if depth == 0 => return comma.map_or("", |comma| arguments[comma..at].trim()),
+            '>' | ')' | ']' => depth -= 1,
+            ',' if depth == 0 => comma = Some(at + 1),
+            _ => {}
+        }
+    }
+    ""
+}

@@ -56,31 +56,28 @@ impl Client {
                     self.urls.swap(0, at);
                     return Ok(answer);
                 }
-                Err(reason) => failures.push(format!("{url}: {reason}")),
+                Err(error) => failures.push(format!("{url}: {error}")),
             }
         }
         Err(CliError::Unreachable(failures))
     }
 
     /// Fetches a document from one node, or says why that failed.
-    pub(super) async fn get_from(&self, url: &str, path: &str) -> Result<Value, String> {
+    pub(super) async fn get_from(&self, url: &str, path: &str) -> Result<Value, RequestError> {
         self.read(url, path).await.map(|(document, _)| document)
     }
 
-    async fn read(&self, url: &str, path: &str) -> Result<(Value, Option<String>), String> {
-        let reply = self
-            .send(url, &ApiRequest::get(path))
-            .await
-            .map_err(RequestError::reason)?;
-        match reply.status {
+    async fn read(&self, url: &str, path: &str) -> Result<(Value, Option<String>), RequestError> {
+        let reply = self.send(url, &ApiRequest::get(path)).await?;
+        Err(RequestError::Unknown(match reply.status {
             200 => match serde_json::from_str(&reply.text) {
-                Ok(document) => Ok((document, reply.tag)),
-                Err(_) => Err("its answer is no JSON".to_owned()),
+                Ok(document) => return Ok((document, reply.tag)),
+                Err(_) => "its answer is no JSON".to_owned(),
             },
-            503 if path == "/procedures" => Err("it has no contact with the Raft leader".to_owned()),
-            503 => Err("it is still starting".to_owned()),
-            other => Err(format!("it answers {other}")),
-        }
+            503 if path == "/procedures" => "it has no contact with the Raft leader".to_owned(),
+            503 => "it is still starting".to_owned(),
+            other => format!("it answers {other}"),
+        }))
     }
 
     /// Sends a request to one node.

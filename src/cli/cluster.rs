@@ -139,7 +139,7 @@ impl Cluster {
     }
 
     /// Fetches a document from one member.
-    pub(super) async fn get_from(&self, member: &Member, path: &str) -> Result<Value, String> {
+    pub(super) async fn get_from(&self, member: &Member, path: &str) -> Result<Value, RequestError> {
         self.client.get_from(&member.url, path).await
     }
 

@@ -8,6 +8,7 @@ use super::output::rows::Format;
 use crate::api::fixtures::{NOW, add_witness, facts, make_synchronous, name, postgres, promotion, recorded};
 use crate::api::{cluster_document, explain_document, history_document};
 use crate::cluster::{Facts, Lsn, Moment, Primacy, Role, SyncMode};
+use crate::rest_client::RequestError;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
@@ -180,7 +181,7 @@ fn histories() {
     recorded("cli/testdata/history.tsv", &sheet(&facts).render(Format::Tsv));
 }
 
-fn explained(facts: &Facts, holder: Option<Result<Value, String>>) -> String {
+fn explained(facts: &Facts, holder: Option<Result<Value, RequestError>>) -> String {
     let here = json(&explain_document(facts, NOW));
     Explanation {
         here: &here,
@@ -217,7 +218,10 @@ fn explanations() {
         crate::cluster::Fitness::Unfit("its copy of the data has not followed the primary yet".into());
     recorded(
         "cli/testdata/explain_lost.txt",
-        &explained(&lost, Some(Err("connection refused".into()))),
+        &explained(
+            &lost,
+            Some(Err(RequestError::NotReached("connection refused".into()))),
+        ),
     );
 
     let mut empty = facts(0);

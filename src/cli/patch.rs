@@ -10,7 +10,7 @@ const PARAMETERS: [&str; 2] = ["postgresql", "parameters"];
 
 /// Parses YAML by the same rules as `bootstrap.dcs`.
 pub(super) fn yaml(source: &str, text: &str) -> Result<Value, CliError> {
-    config::json_of_yaml(source, text).map_err(|problem| CliError::Config(vec![problem.to_string()]))
+    config::json_of_yaml(source, text).map_err(|problem| vec![problem].into())
 }
 
 /// Parses YAML that must be a mapping.
@@ -72,7 +72,8 @@ pub(super) fn merged(
     change: &Map<String, Value>,
 ) -> Result<Map<String, Value>, CliError> {
     let text = |map: &Map<String, Value>| Value::Object(map.clone()).to_string();
-    let amended = config::amended(&text(settings), &text(change), false).map_err(CliError::Refused)?;
+    let amended =
+        config::amended(&text(settings), &text(change), false).map_err(|why| CliError::Refused(why.0))?;
     let Some(amended) = amended else {
         return Ok(settings.clone());
     };

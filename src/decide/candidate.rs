@@ -8,6 +8,7 @@ use super::archive::last_free_disk;
 use super::rules::healthy_epoch;
 use super::view::{ReceivedReport, View, last_lsn, streams};
 use crate::cluster::{Fitness, Lsn, MemberName, PostgresState, Role, WalEnd};
+use crate::cluster::{Refusal, refusal};
 use std::cmp::Reverse;
 
 /// A member that may be promoted.
@@ -28,7 +29,9 @@ pub fn why_not(view: &View<'_>, name: &MemberName) -> Option<String> {
 
 /// Why a member may not be the candidate of a switchover; `None` if it may.
 pub(super) fn why_unfit(view: &View<'_>, name: &MemberName) -> Option<String> {
-    check(view, name, Checks::All).err()
+    check(view, name, Checks::All)
+        .err()
+        .map(|refusal| refusal.message)
 }
 
 /// The member that would be promoted but for [`last_free_disk`], with that reason.
@@ -48,7 +51,7 @@ pub(super) fn withheld(view: &View<'_>) -> Option<String> {
 
 /// Checks a member that an operator named. It may be unfit, outside the synchronous set and far behind; the caller
 /// checks what must not be lost.
-pub fn named(view: &View<'_>, name: &MemberName) -> Result<Candidate, String> {
+pub fn named(view: &View<'_>, name: &MemberName) -> Result<Candidate, Refusal> {
     check(view, name, Checks::Essential)
 }
 
@@ -125,7 +128,7 @@ pub(super) fn with_losses(view: &View<'_>, name: &MemberName, reason: String) ->
     }
 }
 
-fn check(view: &View<'_>, name: &MemberName, checks: Checks) -> Result<Candidate, String> {
+fn check(view: &View<'_>, name: &MemberName, checks: Checks) -> Result<Candidate, Refusal> {
     let heard = check_eligibility(view, name, checks)?;
     let found = check_standby(view, heard)?;
     if checks == Checks::All {
@@ -140,17 +143,20 @@ fn check_eligibility<'a>(
     view: &'a View<'_>,
     name: &MemberName,
     checks: Checks,
-) -> Result<&'a ReceivedReport, String> {
-    let member = view.state.member(name).ok_or("it is not a member")?;
+) -> Result<&'a ReceivedReport, Refusal> {
+    let member = view
+        .state
+        .member(name)
+        .ok_or_else(|| refusal!("it is not a member"))?;
     if member.is_witness() {
-        return Err("it is a witness and holds no data".to_owned());
+        return Err(refusal!("it is a witness and holds no data"));
     }
     if view.state.is_removed(name) {
-        return Err("it is being taken out of the cluster".to_owned());
+        return Err(refusal!("it is being taken out of the cluster"));
     }
     let tags = &member.info.tags;
     if tags.nofailover || tags.failover_priority <= 0 {
-        return Err("it has the tag nofailover".to_owned());
+        return Err(refusal!("it has the tag nofailover"));
     }
     if view.state.is_confirmed()
         && view
@@ -159,42 +165,46 @@ fn check_eligibility<'a>(
             .last()
             .is_some_and(|(holder, _)| holder == name)
     {
-        return Err("it is the primary".to_owned());
+        return Err(refusal!("it is the primary"));
     }
     if let Fitness::Unfit(why) = &member.fitness
         && checks == Checks::All
     {
-        return Err(why.clone());
+        return Err(refusal!("{why}"));
     }
-    let heard = view.fresh(name).ok_or("it is silent")?;
+    let heard = view.fresh(name).ok_or_else(|| refusal!("it is silent"))?;
     if heard.report.info.incarnation != member.info.incarnation {
-        return Err("its copy of the data is new".to_owned());
+        return Err(refusal!("its copy of the data is new"));
     }
     if let Some(why) = &heard.report.unpromotable {
-        return Err(why.clone());
+        return Err(refusal!("{why}"));
     }
     let counts = !view.state.sync.is_on() || view.state.sync.counts(name, member.info.incarnation);
     if !counts && checks == Checks::All {
-        return Err("it is not in the synchronous set".to_owned());
+        return Err(refusal!("it is not in the synchronous set"));
     }
     Ok(heard)
 }
 
-fn check_standby(view: &View<'_>, heard: &ReceivedReport) -> Result<Candidate, String> {
-    let postgres = heard.report.postgres.as_ref().ok_or("it reports no PostgreSQL")?;
+fn check_standby(view: &View<'_>, heard: &ReceivedReport) -> Result<Candidate, Refusal> {
+    let postgres = heard
+        .report
+        .postgres
+        .as_ref()
+        .ok_or_else(|| refusal!("it reports no PostgreSQL"))?;
     if postgres.state != PostgresState::Running || postgres.role != Role::Replica {
-        return Err(format!(
+        return Err(refusal!(
             "its PostgreSQL is no running standby but {}",
             postgres.state.word()
         ));
     }
     if postgres.timeline != view.state.timeline() {
         return Err(match (postgres.timeline, view.state.timeline()) {
-            (Some(its), Some(ours)) => format!("it is on timeline {its}, the cluster is on {ours}"),
-            _ => "its timeline is not known yet".to_owned(),
+            (Some(its), Some(ours)) => refusal!("it is on timeline {its}, the cluster is on {ours}"),
+            _ => refusal!("its timeline is not known yet"),
         });
     }
-    let reached = last_lsn(postgres).ok_or("its position is not known yet")?;
+    let reached = last_lsn(postgres).ok_or_else(|| refusal!("its position is not known yet"))?;
     let has_streamed = postgres.streamed_in.is_some();
     Ok(Candidate {
         name: heard.report.member().clone(),
@@ -204,13 +214,13 @@ fn check_standby(view: &View<'_>, heard: &ReceivedReport) -> Result<Candidate, S
 }
 
 /// Whether it is within `maximum_lag_on_failover` of the primary's last known position.
-pub(super) fn check_lag(view: &View<'_>, candidate: &Candidate) -> Result<(), String> {
+pub(super) fn check_lag(view: &View<'_>, candidate: &Candidate) -> Result<(), Refusal> {
     let limit = view.settings.maximum_lag_on_failover;
     let behind = view
         .primary_position()
         .map_or(0, |position| candidate.last_lsn.behind(position));
     if behind > limit {
-        return Err(format!(
+        return Err(refusal!(
             "it is {behind} bytes behind, more than maximum_lag_on_failover ({limit})"
         ));
     }
@@ -218,10 +228,10 @@ pub(super) fn check_lag(view: &View<'_>, candidate: &Candidate) -> Result<(), St
 }
 
 /// Whether a candidate, which is on the cluster's timeline, has the [inherited WAL](crate::cluster::State::inherited_wal).
-pub(super) fn check_inherited(view: &View<'_>, candidate: &Candidate) -> Result<(), String> {
+pub(super) fn check_inherited(view: &View<'_>, candidate: &Candidate) -> Result<(), Refusal> {
     let (timeline, lsn) = (view.state.timeline().unwrap_or_default(), candidate.last_lsn);
     match view.state.inherited_wal {
-        Some(required) if required > (WalEnd { timeline, lsn }) => Err(format!(
+        Some(required) if required > (WalEnd { timeline, lsn }) => Err(refusal!(
             "its WAL ends at {lsn}, and the next primary must have the WAL up to {}",
             required.lsn
         )),

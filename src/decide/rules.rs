@@ -39,6 +39,11 @@ pub struct Rule {
     pub evaluate: fn(&View<'_>) -> Option<Verdict>,
 }
 
+/// The name of the rule that applies when nothing is to be done.
+pub const HEALTHY: &str = "healthy";
+/// The name of the rule that carries out a switchover.
+pub const SWITCHOVER: &str = "switchover";
+
 /// The rules, in order.
 pub const RULES: &[Rule] = &[
     Rule {
@@ -112,7 +117,7 @@ pub const RULES: &[Rule] = &[
         evaluate: bootstrap::bootstrap,
     },
     Rule {
-        name: "switchover",
+        name: SWITCHOVER,
         description: "The primary stopped for a switchover: promote the candidate that has all it wrote, or start it again.",
         evaluate: switchover::switchover,
     },
@@ -202,7 +207,7 @@ pub const RULES: &[Rule] = &[
         evaluate: pause::resuming,
     },
     Rule {
-        name: "healthy",
+        name: HEALTHY,
         description: "The primary renews its lease: nothing moves.",
         evaluate: healthy,
     },

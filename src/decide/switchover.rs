@@ -96,7 +96,7 @@ fn after_epoch_end(view: &View<'_>, asked: &Switchover, begun: &SwitchoverUnderW
     (there && (asked.to.is_some() || !any_will_do)).then_some(())?;
     let trouble = match target {
         Ok(target) => format!("it has received {} only", target.last_lsn),
-        Err(why) => why,
+        Err(refusal) => refusal.message,
     };
     let act = Act::Restart {
         member: holder.clone(),
@@ -303,6 +303,7 @@ pub fn data_loss_risk(view: &View<'_>, to: &MemberName) -> Option<String> {
         let cut_off = !view.fresh(to).is_some_and(|heard| streams(&heard.report, epoch));
         let why = candidate::check_lag(view, &target)
             .err()
+            .map(|refusal| refusal.message)
             .or_else(|| cut_off.then(|| NO_STREAM.to_owned()));
         return why.map(|why| format!("{to} cannot take over yet: {why}"));
     }

@@ -400,7 +400,8 @@ impl MemberReports {
         let patience = view.shortest_limit_ms();
         let is_late = view.required_ttl_ms() >= state.ttl_ms;
         let left = |heard: &ReceivedReport| patience.saturating_sub(now.since(heard.at));
-        let calm = rule == "healthy" && inner.heard.values().all(|heard| left(heard) > CALM_MS);
+        let calm =
+            rule == crate::decide::rules::HEALTHY && inner.heard.values().all(|heard| left(heard) > CALM_MS);
         let standing = LeaderStatus {
             rule: rule.to_owned(),
             reason,

@@ -2,6 +2,7 @@
 //! write.
 
 use super::core::{DiskCheck, Need};
+use crate::cluster::{Failure, transient};
 use crate::postgres::{self, Tablespace};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use std::fs::OpenOptions;
@@ -21,9 +22,9 @@ const RETURN_NEEDS: u64 = 48 * MIB;
 const BACKLOG: u64 = 1_024 * MIB;
 
 /// Checks each directory, or its nearest existing parent; returns the first error.
-fn judge(dirs: &[PathBuf], need: Need) -> Result<(), String> {
+fn judge(dirs: &[PathBuf], need: Need) -> Result<(), Failure> {
     dirs.iter().try_for_each(|dir| {
-        one(nearest(dir), need).map_err(|why| format!("the disk of {} {why}", dir.display()))
+        one(nearest(dir), need).map_err(|why| transient!("the disk of {} {why}", dir.display()))
     })
 }
 
@@ -36,7 +37,7 @@ pub fn check(data_dir: &Path, need: Need) -> DiskCheck {
     DiskCheck {
         fault: fault.map(|why| match backlog {
             Some(bytes) => format!("{why}, with {} MB of WAL that is not archived", bytes / MIB),
-            None => why,
+            None => why.to_string(),
         }),
         is_full_of_wal: backlog.is_some(),
         tablespaces,
@@ -60,7 +61,7 @@ fn filling_backlog(wal: &Path) -> Option<u64> {
 
 /// Checks that every tablespace exists. PostgreSQL starts without one whose disk is not mounted, and its rows are
 /// missing. Free space and write access are not checked: old partitions are often kept on full disks.
-fn has_tablespaces(found: &[Tablespace]) -> Result<(), String> {
+fn has_tablespaces(found: &[Tablespace]) -> Result<(), Failure> {
     let is_version = |entry: io::Result<std::fs::DirEntry>| {
         entry.is_ok_and(|entry| entry.file_name().to_string_lossy().starts_with("PG_"))
     };
@@ -70,7 +71,7 @@ fn has_tablespaces(found: &[Tablespace]) -> Result<(), String> {
             Err(why) => why.kind() == io::ErrorKind::NotFound,
         };
         if missing {
-            return Err(format!(
+            return Err(transient!(
                 "the tablespace {place} is not there; mount its disk, or copy this node anew (`matriarch reinit`)"
             ));
         }
@@ -82,8 +83,8 @@ fn nearest(dir: &Path) -> &Path {
     dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(dir)
 }
 
-fn one(dir: &Path, need: Need) -> Result<(), String> {
-    let stat = statvfs(dir).map_err(|why| format!("cannot be looked at: {}", io::Error::from(why)))?;
+fn one(dir: &Path, need: Need) -> Result<(), Failure> {
+    let stat = statvfs(dir).map_err(|why| transient!("cannot be looked at: {}", io::Error::from(why)))?;
     // Space for the data's owner; root could also use the reserved blocks.
     let left = match stat.blocks() {
         // The file system does not count its blocks.
@@ -96,25 +97,25 @@ fn one(dir: &Path, need: Need) -> Result<(), String> {
     }
     write(dir).map_err(|why| match why.kind() {
         io::ErrorKind::StorageFull => full(left),
-        io::ErrorKind::ReadOnlyFilesystem => READ_ONLY.to_owned(),
-        _ => format!("cannot be written: {why}"),
+        io::ErrorKind::ReadOnlyFilesystem => Failure::permanent(READ_ONLY),
+        _ => transient!("cannot be written: {why}"),
     })
 }
 
 const READ_ONLY: &str = "is read-only";
 
-fn full(left: u64) -> String {
-    format!("is full ({} MB left)", left / MIB)
+fn full(left: u64) -> Failure {
+    transient!("is full ({} MB left)", left / MIB)
 }
 
-fn room(left: u64, read_only: bool, need: Need) -> Result<(), String> {
+fn room(left: u64, read_only: bool, need: Need) -> Result<(), Failure> {
     let least = match need {
         Need::GoOn => RUNNING_NEEDS,
         Need::Start => START_NEEDS,
         Need::Return => RETURN_NEEDS,
     };
     match (read_only, left < least) {
-        (true, _) => Err(READ_ONLY.to_owned()),
+        (true, _) => Err(Failure::permanent(READ_ONLY)),
         (_, true) => Err(full(left)),
         _ => Ok(()),
     }
@@ -181,7 +182,7 @@ mod tests {
     fn a_tablespace_whose_disk_is_not_mounted_is_told() {
         let dir = tempfile::tempdir().unwrap();
         let found = [(1, dir.path().display().to_string())];
-        let why = has_tablespaces(&found).unwrap_err();
+        let why = has_tablespaces(&found).unwrap_err().to_string();
         assert!(why.contains("is not there; mount its disk"), "{why}");
         std::fs::create_dir(dir.path().join("PG_15_202209061")).unwrap();
         assert_eq!(has_tablespaces(&found), Ok(()));
@@ -195,12 +196,15 @@ mod tests {
 
     #[test]
     fn how_much_room_is_enough() {
-        let said = |mib, need| room(mib * MIB, false, need).err();
+        let said = |mib, need| room(mib * MIB, false, need).err().map(|why| why.to_string());
         assert_eq!(said(3, Need::GoOn), None);
         assert_eq!(said(1, Need::GoOn).as_deref(), Some("is full (1 MB left)"));
         assert_eq!(said(23, Need::Start).as_deref(), Some("is full (23 MB left)"));
         assert_eq!(said(30, Need::Start), None);
         assert_eq!(said(30, Need::Return).as_deref(), Some("is full (30 MB left)"));
-        assert_eq!(room(1 << 40, true, Need::GoOn).err().as_deref(), Some(READ_ONLY));
+        assert_eq!(
+            room(1 << 40, true, Need::GoOn),
+            Err(Failure::permanent(READ_ONLY))
+        );
     }
 }

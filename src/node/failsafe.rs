@@ -7,6 +7,7 @@
 use super::held_lease::HeldLease;
 use crate::clock;
 use crate::cluster::{Epoch, Facts, LeaseGrant, Moment};
+use crate::cluster::{Failure, transient};
 use crate::config::Renewal;
 use crate::rest_client::{ApiRequest, Trust, exchange};
 use axum::http::Method;
@@ -94,7 +95,7 @@ fn question(facts: &Facts, now: Moment) -> Option<Question> {
 }
 
 /// Asks all members at once; succeeds only if every one promises.
-async fn ask(question: &Question, renewal: &Renewal) -> Result<(), String> {
+async fn ask(question: &Question, renewal: &Renewal) -> Result<(), Failure> {
     let trust = Arc::new(renewal.ctl().map(Trust::from).unwrap_or_default());
     let body = json!({"name": question.me, "epoch": question.epoch.0, "ttl_ms": question.ttl_ms, "position": question.position});
     let patience = Duration::from_millis(question.ttl_ms / 4);
@@ -103,7 +104,7 @@ async fn ask(question: &Question, renewal: &Renewal) -> Result<(), String> {
         asked.spawn(ask_one(name, url, body.clone(), trust.clone(), patience));
     }
     while let Some(said) = asked.join_next().await {
-        said.map_err(|why| why.to_string())??;
+        said??;
     }
     Ok(())
 }
@@ -114,18 +115,13 @@ async fn ask_one(
     body: Value,
     trust: Arc<Trust>,
     patience: Duration,
-) -> Result<(), String> {
-    let request = ApiRequest {
-        method: Method::POST,
-        body: Some(&body),
-        request_timeout: patience,
-        ..ApiRequest::get("/failsafe")
-    };
+) -> Result<(), Failure> {
+    let request = ApiRequest::change(Method::POST, "/failsafe", Some(&body)).within(patience);
     let base = url.trim_end_matches("/patroni");
     match tokio::time::timeout(patience, exchange(base, &request, &trust)).await {
         Ok(Ok(answer)) if answer.status == 200 => Ok(()),
-        Ok(Ok(answer)) => Err(format!("{name}: {} {}", answer.status, answer.text)),
-        Ok(Err(why)) => Err(format!("{name}: {}", why.reason())),
-        Err(_) => Err(format!("{name} does not answer")),
+        Ok(Ok(answer)) => Err(transient!("{name}: {} {}", answer.status, answer.text)),
+        Ok(Err(why)) => Err(transient!("{name}: {why}")),
+        Err(_) => Err(transient!("{name} does not answer")),
     }
 }

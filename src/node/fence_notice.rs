@@ -7,6 +7,7 @@
 
 use super::postgres_ops::PostgresOps;
 use crate::clock;
+use crate::cluster::Failure;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{
     Epoch, EpochClaim, Lsn, MemberInfo, PeerMessage, PeerReply, PostgresReport, PostgresState, Report, Role,
@@ -59,8 +60,8 @@ pub struct FenceNotice {
 
 impl FenceNotice {
     /// Reads the end of the WAL and notifies every voter; returns how many have received the notice.
-    pub async fn speak(self) -> Result<usize, String> {
-        let courier = Arc::new(Courier::new(&self.raft).map_err(|why| why.to_string())?);
+    pub async fn speak(self) -> Result<usize, Failure> {
+        let courier = Arc::new(Courier::new(&self.raft).map_err(Failure::permanent)?);
         let message = Arc::new(self.message().await);
         let tasks: Vec<_> = self
             .note

@@ -10,7 +10,7 @@ use super::start_error::StartErrorCapture;
 use crate::clock;
 use crate::cluster::{Failure, transient};
 use crate::cluster::{Settings, Shared};
-use crate::config::{self, CommandOption, Config, Effective, PostgresConfig, SYNCHRONIZES_SLOTS};
+use crate::config::{self, Config, Effective, PostgresConfig, SYNCHRONIZES_SLOTS};
 use crate::guard::{Guard, StartSpec, WatchdogState};
 use crate::postgres::{self, Postgres, SecondData, ServerConf, Session, Streams, Trial};
 use matriarch_raft::{Awaited, Latest};
@@ -392,14 +392,7 @@ impl PostgresOps {
 
     /// Creates the database cluster.
     pub async fn initdb(&self) -> Result<(), Failure> {
-        let options: Vec<String> = self
-            .settings
-            .config
-            .bootstrap
-            .initdb
-            .iter()
-            .map(CommandOption::long)
-            .collect();
+        let options = self.settings.config.bootstrap.initdb.clone();
         self.postgres
             .new_data()
             .initdb(&options)

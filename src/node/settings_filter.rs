@@ -21,8 +21,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 
-/// Prefix of messages that are obsolete once the server runs.
-const DOWN: &str = "PostgreSQL does not start";
 /// File name, in the directory of the ledger.
 const FILE: &str = "last-start.json";
 
@@ -38,6 +36,8 @@ struct Vetted {
     waits: BTreeSet<String>,
     /// The settings of the newest start, until the server is seen to run.
     begun: Option<Trial>,
+    /// The complaint about a failed start, which is obsolete once the server runs.
+    start_error: Option<String>,
     last: Option<LastStart>,
     /// Directories, such as those of sockets, that only included files configure; read before the first start.
     included: Option<BTreeMap<String, String>>,
@@ -160,6 +160,7 @@ impl SettingsFilter {
             *vetted = Vetted {
                 given: Some(given),
                 begun: vetted.begun.take(),
+                start_error: vetted.start_error.take(),
                 last: vetted.last.take(),
                 ..Vetted::default()
             };
@@ -248,7 +249,12 @@ impl SettingsFilter {
                     refused.insert("hba_file".to_owned(), Some(good.display().to_string()));
                 }
             }
-            Err(why) if has_failed => told.push(format!("{DOWN}: {why}")),
+            Err(why) if has_failed => told.push(
+                vetted
+                    .start_error
+                    .insert(format!("PostgreSQL does not start: {why}"))
+                    .clone(),
+            ),
             // Without data there is nothing to try the settings on.
             Err(why) if self.postgres.data().has_control_file() => {
                 tracing::warn!("a start could not be tried: {why}")
@@ -271,6 +277,7 @@ impl SettingsFilter {
             keeps_ident,
             waits,
             begun: vetted.begun.take(),
+            start_error: vetted.start_error.take(),
             last: vetted.last.take(),
             included: None,
         };
@@ -316,7 +323,7 @@ impl SettingsFilter {
             return;
         };
         self.complaints
-            .send_modify(|all| all.retain(|line| !line.starts_with(DOWN)));
+            .send_modify(|all| all.retain(|line| Some(line) != vetted.start_error.as_ref()));
         if begun.hba.is_none()
             && !begun.parameters.contains_key("hba_file")
             && let Err(why) = self.postgres.conf().keep_good_hba()

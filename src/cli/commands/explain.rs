@@ -8,6 +8,7 @@ use crate::cli::document::{array, flag, number, text};
 use crate::cli::error::{CliError, Style};
 use crate::cli::output::console::Console;
 use crate::cli::output::table::Table;
+use crate::rest_client::RequestError;
 use clap::Args;
 use serde_json::Value;
 use std::fmt::Write;
@@ -59,7 +60,7 @@ impl Explain {
 }
 
 /// Fetches the primary's own document, because only the primary knows the remaining time of its lease.
-async fn holder_view(client: &Client, answer: &Answer) -> Option<Result<Value, String>> {
+async fn holder_view(client: &Client, answer: &Answer) -> Option<Result<Value, RequestError>> {
     let here = &answer.document;
     let name = here
         .get("primary")
@@ -79,7 +80,7 @@ pub(crate) struct Explanation<'a> {
     /// The document of the node that was asked.
     pub(crate) here: &'a Value,
     /// The primary's own document or why it is missing; `None` without a primary.
-    pub(crate) holder: Option<Result<Value, String>>,
+    pub(crate) holder: Option<Result<Value, RequestError>>,
     pub(crate) style: Style,
 }
 

@@ -116,7 +116,7 @@ impl SwitchoverCommand {
         let first = cluster.leader().or(to);
         let path = format!("/{}", self.kind.word());
         let body = Value::Object(request.body());
-        let api_request = ApiRequest::order(Method::POST, &path, Some(&body), REQUEST_TIMEOUT);
+        let api_request = ApiRequest::change(Method::POST, &path, Some(&body)).within(REQUEST_TIMEOUT);
         let _spinner = console.spinner(&format!("waiting for the {}", self.kind.word()));
         cluster.send_any(first.as_ref(), &api_request).await
     }

@@ -135,7 +135,10 @@ async fn request(
     body: Option<&Value>,
 ) -> Result<Option<(Revision, Revision)>, CliError> {
     let reply = cluster
-        .send_any(None, &ApiRequest::order(method, path, body, REQUEST_TIMEOUT))
+        .send_any(
+            None,
+            &ApiRequest::change(method, path, body).within(REQUEST_TIMEOUT),
+        )
         .await?;
     match (reply.status, reply.outcome) {
         (200 | 202, _) => Ok(reply.procedure),

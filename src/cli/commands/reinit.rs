@@ -95,7 +95,8 @@ impl Reinit {
                 body.insert("from_leader".to_owned(), true.into());
             }
             let body = Value::Object(body);
-            let request = ApiRequest::order(Method::POST, "/reinitialize", Some(&body), REQUEST_TIMEOUT * 5);
+            let request =
+                ApiRequest::change(Method::POST, "/reinitialize", Some(&body)).within(REQUEST_TIMEOUT * 5);
             let reply = match answered(
                 "reinitialize",
                 name,

@@ -51,7 +51,7 @@ impl Reload {
         let members = selection.resolve(&cluster, console)?;
         confirm_members(console, self.force, "reload", &members, "")?;
         let wait_s = loop_wait_s(&mut cluster).await;
-        let request = ApiRequest::order(Method::POST, "/reload", None, REQUEST_TIMEOUT);
+        let request = ApiRequest::change(Method::POST, "/reload", None).within(REQUEST_TIMEOUT);
         let mut result = CommandStatus::Success;
         for member in &members {
             let name = &member.name;

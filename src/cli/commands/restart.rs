@@ -169,7 +169,7 @@ impl Restart {
         body: &Value,
         console: &mut Console<'_>,
     ) -> Result<(CommandStatus, bool), CliError> {
-        let request = |method, body| ApiRequest::order(method, "/restart", body, REQUEST_TIMEOUT);
+        let request = |method, body| ApiRequest::change(method, "/restart", body).within(REQUEST_TIMEOUT);
         if self.force && body.get("schedule").is_some() && member.scheduled_restart {
             // Replaces a scheduled restart; that there is none any more is no error.
             let _ = cluster.send(member, &request(Method::DELETE, None)).await;

@@ -237,7 +237,7 @@ async fn cut_over(
 }
 
 fn request(body: &Value) -> ApiRequest<'_> {
-    ApiRequest::order(Method::POST, "/upgrade", Some(body), REQUEST_TIMEOUT)
+    ApiRequest::change(Method::POST, "/upgrade", Some(body)).within(REQUEST_TIMEOUT)
 }
 
 /// Sentences, each with the members that say it.
@@ -258,7 +258,7 @@ async fn check(
         let found: Value = match said {
             Ok(reply) if reply.status == 200 => serde_json::from_str(&reply.text).unwrap_or_default(),
             Ok(reply) => json!({"blocks": [reply.text]}),
-            Err(error) => json!({"blocks": [format!("it does not answer ({})", error.reason())]}),
+            Err(error) => json!({"blocks": [format!("it does not answer ({error})")]}),
         };
         seconds = seconds.max(found.get("seconds").and_then(Value::as_u64));
         for (list, key) in [(&mut blocks, "blocks"), (&mut notes, "notes")] {
@@ -297,7 +297,7 @@ async fn compare(cluster: &Cluster, console: &mut Console<'_>) -> Result<bool, C
         let _spinner = console.spinner("comparing all rows");
         cluster.send(&primary, &request(&body)).await
     };
-    let reply = reply.map_err(|error| CliError::Refused(error.reason()))?;
+    let reply = reply.map_err(|error| CliError::Refused(error.to_string()))?;
     let found: Value = serde_json::from_str(&reply.text).unwrap_or_default();
     if reply.status != 200 {
         console.say(&format!("Failed: {}", reply.text))?;

@@ -84,7 +84,7 @@ impl Core {
         // It steps down for a full disk only if another member can take over.
         let full = self.health.lasting_fault().filter(|_| seen.has_successor());
         if let Some(why) = full.filter(|_| self.server.is_primary()) {
-            return Some(why.clone());
+            return Some(why.to_string());
         }
         let unwatched = seen.server.unwatched.clone();
         unwatched.filter(|_| self.server.promoted_in.is_some())

@@ -13,6 +13,7 @@
 //! blocks one thread, and counts as unusable.
 
 use crate::cluster::Moment;
+use crate::cluster::{Failure, transient};
 use crate::decide::backoff::Backoff;
 use crate::postgres::Tablespace;
 use std::collections::VecDeque;
@@ -76,7 +77,7 @@ pub(super) struct Health {
     /// How the last unexpected end is described.
     last_end: String,
     /// Result of the last disk check; `None` until the disk is checked after PostgreSQL went down.
-    disk: Option<Result<(), String>>,
+    disk: Option<Result<(), Failure>>,
     /// Consecutive checks that found the disk unusable.
     bad_looks: u32,
     next: Moment,
@@ -131,7 +132,7 @@ impl Health {
         }
         if let Some(since) = self.checking {
             if now.since(since) > HUNG_MS {
-                self.disk = Some(Err(format!("the disk of {} does not answer", dir.display())));
+                self.disk = Some(Err(transient!("the disk of {} does not answer", dir.display())));
             }
             return None;
         }
@@ -147,7 +148,7 @@ impl Health {
     }
 
     /// Applies the result of a disk check; returns whether it is news.
-    pub(super) fn checked(&mut self, found: Result<(), String>, now: Moment) -> bool {
+    pub(super) fn checked(&mut self, found: Result<(), Failure>, now: Moment) -> bool {
         self.checking = None;
         let is_news = match &found {
             Err(_) => self.disk.as_ref() != Some(&found),
@@ -188,7 +189,7 @@ impl Health {
     /// Why this node may not even start PostgreSQL.
     pub(super) fn stuck(&self, now: Moment) -> Option<String> {
         if let Some(Err(why)) = &self.disk {
-            return Some(why.clone());
+            return Some(why.to_string());
         }
         let last = self.ends.back()?;
         let further = self.ends.len().checked_sub(ENDS)?;
@@ -203,7 +204,7 @@ impl Health {
     }
 
     /// Why a running primary should step down: its disk is unusable, and that is no short peak.
-    pub(super) fn lasting_fault(&self) -> Option<&String> {
+    pub(super) fn lasting_fault(&self) -> Option<&Failure> {
         let why = self.disk.as_ref()?.as_ref().err()?;
         (self.bad_looks >= LOOKS).then_some(why)
     }
@@ -304,7 +305,7 @@ mod tests {
     #[test]
     fn an_unusable_disk_is_looked_at_again_until_it_is_usable() {
         let mut health = Health::default();
-        assert!(health.checked(Err("the disk is full".into()), at(0)));
+        assert!(health.checked(Err(transient!("the disk is full")), at(0)));
         assert_eq!(health.unfit(at(0), false).as_deref(), Some("the disk is full"));
         assert_eq!(health.look(Path::new("/"), at(AGAIN_MS - 1)), None);
         health.doubt(at(100));
@@ -337,9 +338,9 @@ mod tests {
     fn a_full_disk_must_last_before_a_primary_steps_down() {
         let mut health = Health::default();
         health.saw(Some(1), false, "", at(0));
-        health.checked(Err("the disk is full".into()), at(0));
+        health.checked(Err(transient!("the disk is full")), at(0));
         assert_eq!(health.lasting_fault(), None);
-        health.checked(Err("the disk is full".into()), at(LOOK_MS));
+        health.checked(Err(transient!("the disk is full")), at(LOOK_MS));
         assert!(health.lasting_fault().is_some());
     }
 

@@ -60,7 +60,7 @@ pub use report::info;
 pub use slots::{LogicalSlots, SlotWork};
 
 use super::ledger::Facts;
-use crate::cluster::{Epoch, Incarnation, Moment, Origin, Report, SyncMode, WalEnd};
+use crate::cluster::{Epoch, Failure, Incarnation, Moment, Origin, Report, SyncMode, WalEnd};
 use crate::decide;
 use crate::decide::duty::{Duty, Process};
 use crate::guard::Exit;
@@ -274,7 +274,10 @@ impl Core {
             Event::DiskChecked(check) => {
                 self.health.tablespaces = check.tablespaces;
                 self.health.is_full_of_wal = check.is_full_of_wal;
-                let found = check.fault.clone().map_or(Ok(()), Err);
+                let found = check
+                    .fault
+                    .as_ref()
+                    .map_or(Ok(()), |why| Err(Failure::transient(why)));
                 match (self.health.checked(found, now), check.fault) {
                     (true, Some(why)) => self.actions.warn(why),
                     (true, None) => self.actions.info("the disk is usable again"),
