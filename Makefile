@@ -109,6 +109,7 @@ chaos-sim:
 	target/release/simulator --runs $(SEEDS)
 	target/release/simulator --runs $(SEEDS) --scenario upgradestep
 	target/release/simulator --runs $(SEEDS) --scenario upgrademix
+	target/release/simulator --runs $(SEEDS) --scenario proceduremix
 
 # Random faults and operator commands on a production-like cluster in its own network, then an audit of every copy. Needs root.
 # SEED=7 repeats a schedule, MODE=async|on|quorum, ONLY=kill-primary,cut-primary or EXCEPT=... (target/release/chaos --list).

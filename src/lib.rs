@@ -22,6 +22,7 @@
 //! |---|---|---|
 //! | [`cluster`] | pure data: what the nodes agree on and tell each other | a field of the agreed state (`state`), of a report (`report`), an entry of the log (`command`) |
 //! | [`decide`] | pure judgement | the table of the rules of failover (`rules`), the fence of a silent primary (`fence`), what begins and ends a second site (`standby_cluster`), what a node owes (`duty`), whether data is rewound or copied (`rejoin`), what keeps the WAL archive complete (`archive`), margins and least values of `ttl` (`lease`) |
+//! | [`procedure`] | pure state machines of rolling restarts, site switches and upgrades | the phases of one (`mod.rs` of its folder), what may overlap (`overlap`), what a node does with its target instance (`upgrade::duty`) |
 //! | [`leader`] | the loop where the Raft leader is | what follows from a verdict (`core`), leases (`reports`), operators' orders, switchovers, membership |
 //! | [`node`] | the loop on every node | when an operation on PostgreSQL is begun or given up (`core::next`), what the ledger says meanwhile (`core::begin`), its steps (`operations`, one file each), what a full disk, a hang or repeated crashes lead to (`core::health`), text scenarios of all that (`core/testdata`), the ledger's file (`ledger`) |
 //! | [`guard`] | the process between daemon and PostgreSQL | the end of PostgreSQL with its lease (`guard_loop`), the watchdog |
@@ -51,8 +52,8 @@
 //!
 //! What concerns the whole cluster has a file of the same name in several folders. A switchover: `cli` asks, `api::requests` takes the
 //! order, `leader` checks the request, `decide` judges what follows, `cluster` has its agreed state. Permanent slots: `config` reads them,
-//! `node::operations` keeps them, `postgres` makes them. A major upgrade: `decide` checks each step, `node::second` keeps the server of the
-//! other version, `node::operations::change_version` has the two change places, `postgres` runs pg_upgrade.
+//! `node::operations` keeps them, `postgres` makes them. A major upgrade: `procedure` decides every step,
+//! `node::operations::upgrade` carries it out on a `node::auxiliary` instance, `postgres` runs pg_upgrade.
 //!
 //! # Differences from what one may expect
 //!

@@ -466,3 +466,25 @@ fn completions_and_the_manual_follow_the_definition() {
     let (page, _) = test_cluster.run(Matriarch, &["man", "edit-config"], "");
     assert!(page.contains("replace"), "{page}");
 }
+
+#[test]
+fn a_node_that_has_not_applied_a_cutover_does_not_report_its_failure() {
+    let test_cluster = test_cluster();
+    let document = |revision: u64, serving: u32, in_cutover: bool| {
+        let upgrade = json!({"serving": serving, "target": 33 - serving, "in_cutover": in_cutover});
+        let status = json!({"id": 5, "kind": "upgrade", "state": "running", "phase": "", "can_undo": false, "description": "", "members": {}, "upgrade": upgrade});
+        json!({"revision": revision, "procedures": [status]})
+    };
+    reply(&test_cluster, 202, "");
+    test_cluster.responses.lock().unwrap().procedures = vec![
+        document(8, 15, false),
+        document(9, 15, true),
+        document(8, 15, false),
+        document(11, 18, false),
+    ];
+    let (shown, code) = run(&test_cluster, Matriarch, &["upgrade", "cutover", "--force"], "");
+    assert!(
+        code == 0 && shown.ends_with("Clients use PostgreSQL 18 now.\n"),
+        "{shown}"
+    );
+}

@@ -33,6 +33,8 @@ pub(super) struct ReceivedRequest {
 /// The nodes' responses: documents for GET, and a list of responses for requests that change something.
 #[derive(Debug, Default)]
 pub(super) struct Responses {
+    /// The next documents of `GET /procedures`.
+    pub(super) procedures: Vec<Value>,
     /// `/cluster`; `{node0}` in an address is replaced by that of the node.
     pub(super) cluster: Value,
     pub(super) config: Value,
@@ -159,7 +161,16 @@ fn serve(mut stream: TcpStream, node: usize, responses: &Mutex<Responses>, urls:
     } else {
         String::new()
     };
+    let received_path = received.what.clone();
     let (status, text) = responses.lock().unwrap().answer(received);
+    // Matriarch marks the refusal that asks for this key.
+    let tag = if status == 412 && text.contains("accept_data_loss") {
+        "Matriarch-Status: data-loss\r\n".to_owned()
+    } else if status == 202 && received_path == "POST /upgrade" {
+        "Location: /procedures/5\r\nMatriarch-Revision: 9\r\n".to_owned()
+    } else {
+        tag
+    };
     let text = urls.iter().enumerate().fold(text, |text, (node, url)| {
         text.replace(&format!("{{node{node}}}"), url)
     });
@@ -196,6 +207,7 @@ impl Responses {
         match received.what.as_str() {
             "GET /cluster" => (200, self.cluster.to_string()),
             "GET /config" => (200, self.config.to_string()),
+            "GET /procedures" if !self.procedures.is_empty() => (200, self.procedures.remove(0).to_string()),
             "GET /history" => (200, self.history.to_string()),
             "GET /patroni" => (200, self.status(received.node).to_string()),
             what if what.starts_with("GET ") => (503, "{}".to_owned()),

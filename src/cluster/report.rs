@@ -484,6 +484,7 @@ pub struct LeaderStatus {
     /// Each member and why it may not be promoted; `None` if it may.
     pub candidates: Vec<(MemberName, Option<String>)>,
     /// What each running procedure waits for, by the revision at which its phase began.
+    #[serde(default)]
     pub procedures: BTreeMap<Revision, String>,
 }
 

@@ -81,6 +81,12 @@ enum Step {
 /// What a phase is waiting for.
 struct Waiting(String);
 
+impl From<Refusal> for Waiting {
+    fn from(refusal: Refusal) -> Self {
+        Self(refusal.message)
+    }
+}
+
 /// The evidence on which a procedure advances.
 struct Evidence<'a> {
     view: &'a View<'a>,

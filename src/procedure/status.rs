@@ -148,12 +148,7 @@ fn status(procedure: &Procedure, facts: &Facts, now: Moment) -> ProcedureStatus 
             .filter(|_| runs)
             .map(|name| (name.clone(), progress(name)))
             .collect(),
-        token: match &procedure.work {
-            Work::SiteSwitch(SiteSwitch::VerifyStandby(token)) if is_latest_switch(procedure, facts) => {
-                token.clone()
-            }
-            _ => None,
-        },
+        token: token(procedure, facts),
         upgrade: match &procedure.work {
             Work::Upgrade(upgrade) => Some(UpgradeStatus {
                 serving: upgrade.serving,
@@ -167,10 +162,25 @@ fn status(procedure: &Procedure, facts: &Facts, now: Moment) -> ProcedureStatus 
     }
 }
 
-/// A token proves nothing once this cluster has been promoted again, so it is no longer shown.
-fn is_latest_switch(procedure: &Procedure, facts: &Facts) -> bool {
+/// The token of a demotion. It proves nothing once this cluster has been promoted again, so then it is no longer shown.
+fn token(procedure: &Procedure, facts: &Facts) -> Option<String> {
+    let state = &facts.state;
     let is_later = |other: &Procedure| matches!(other.work, Work::SiteSwitch(_)) && other.id > procedure.id;
-    facts.state.primacy.is_standby() && !facts.state.procedures.iter().any(is_later)
+    match &procedure.work {
+        _ if !state.primacy.is_standby() || state.procedures.iter().any(is_later) => None,
+        Work::SiteSwitch(SiteSwitch::VerifyStandby(Some(token))) => Some(token.clone()),
+        // It was canceled or has expired before it recorded one, and the demotion has completed since.
+        Work::SiteSwitch(SiteSwitch::Demote | SiteSwitch::VerifyStandby(None))
+            if procedure.outcome.is_some() =>
+        {
+            let mut reports = facts.members.iter().map(|aged| &aged.report);
+            let leader = reports.find(|report| {
+                Some(report.member()) == state.primacy.holder() && report.revision >= state.revision
+            })?;
+            super::site_switch::token(state, leader).map(|token| token.to_string())
+        }
+        _ => None,
+    }
 }
 
 /// A switchover is listed while it is pending; its outcome is in the history.

@@ -105,7 +105,10 @@ impl Bench {
                 (Some(proposal), _) => Ok(proposal),
                 (None, waits) => return format!("waits: {:?}", waits.into_values().collect::<Vec<_>>()),
             },
-            ["restart"] => rolling_restart::start(&view, &[], &Request::default()),
+            ["restart", ref names @ ..] => {
+                let names: Vec<String> = names.iter().map(ToString::to_string).collect();
+                rolling_restart::start(&view, &names, &Request::default())
+            }
             ["cancel"] => cancel(&view, state.procedures.last().unwrap().id),
             [word @ ("upgrade" | "upgrade-in-place")] => request(UpgradeOrder::Start {
                 to: 18,

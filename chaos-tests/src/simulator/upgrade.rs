@@ -139,6 +139,19 @@ pub fn work(world: &mut World, n: usize, id: u64, work: &TargetWork) {
             build(world, n, upgrade);
             TargetOutcome::Done
         }
+        (TargetDuty::RecordExchange, Some(upgrade)) => {
+            let copy = Incarnation(1_000 + world.fresh());
+            if let Some(Target { record, .. }) = &mut world.nodes[n].target {
+                *record = TargetRecord {
+                    generation: upgrade.generation,
+                    stage: Stage::Exchanged,
+                    copy,
+                    of: None,
+                    ..*record
+                };
+            }
+            TargetOutcome::Done
+        }
         (TargetDuty::Replicate(_), _) if !has_slots(world, n) => TargetOutcome::Stranded,
         (TargetDuty::Replicate(_), Some(upgrade)) => {
             apply_rows(world, n);

@@ -156,7 +156,7 @@ impl Core {
             let founding = seen.state.system_id.is_none();
             return Some(Operation::Inspect { founding });
         }
-        let unread = matches!(data.data, Data::Present { end: None, .. }) && self.duty != Duty::Exchange;
+        let unread = matches!(data.data, Data::Present { end: None, .. }) && !self.may_exchange(seen);
         let reads =
             unread && self.process(seen) == Process::Down && self.retries.may(Kind::ReadEnd, seen.now);
         let of_stopped = reads.then_some(Operation::ReadEnd {

@@ -134,6 +134,19 @@ impl Core {
         }
     }
 
+    /// Whether the member's own data is superseded, and the target instance may have the agreed data.
+    pub(super) fn may_exchange(&self, seen: &Observation) -> bool {
+        let is_superseded = self
+            .data
+            .system_id()
+            .is_some_and(|found| seen.state.is_superseded(found));
+        let has_agreed = seen
+            .state
+            .system_id
+            .and_then(|agreed| self.target.has_data_of(agreed));
+        is_superseded && seen.state.upgrade().is_some() && has_agreed != Some(false)
+    }
+
     /// Aborts the running operation on the target instance, unless that is a cleanup. Returns whether none runs now.
     pub(super) fn release_target(&mut self) -> bool {
         let running = self
@@ -186,7 +199,9 @@ impl Core {
             }
         };
         if duty.replaces_data() {
-            (status.found, status.stranded_at, status.progress.is_done) = (None, None, false);
+            (status.found, status.stranded_at, status.progress) = Default::default();
+        } else if duty == TargetDuty::Stop {
+            status.stranded_at = None;
         } else if matches!(duty, TargetDuty::Follow(..)) {
             status.stranded_at.get_or_insert(seen.now.plus(NO_STREAM_MS));
         }

@@ -81,7 +81,7 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
         let Some(postgres) = report.and_then(|report| report.postgres.as_ref()) else {
             return Err(refusal!(
                 NotYet,
-                "{name} is unreachable or not streaming. Hint: repair it first, or name the other members"
+                "{name} is unreachable or not streaming. Hint: repair or remove it first"
             ));
         };
         remaining.extend(request.fits(postgres).then(|| name.clone()));
@@ -89,6 +89,7 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
     if remaining.is_empty() {
         return Err(refusal!("no member meets the restart conditions"));
     }
+    check_spare(view)?;
     let others = || standbys(state).filter_map(|name| state.member(name));
     if remaining.contains(primary) && others().next().is_some() && !others().any(is_promotable) {
         return Err(refusal!(
@@ -170,6 +171,7 @@ fn interruption(restart: &RollingRestart, state: &State) -> Option<String> {
 fn begin_next(restart: RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
     let (view, state) = (evidence.view, evidence.view.state);
     all_healthy(&restart, evidence)?;
+    check_spare(view)?;
     let Some(member) = restart.remaining.first().cloned() else {
         return Ok(enter(restart, RestartPhase::Verify, None));
     };
@@ -201,6 +203,22 @@ fn begin_next(restart: RollingRestart, evidence: &Evidence<'_>) -> Result<Step, 
         RestartPhase::Switchover(to),
         Some(Act::Ask(switchover)),
     ))
+}
+
+/// Checks that a restart does not stop the only standby that is left working.
+fn check_spare(view: &View<'_>) -> Result<(), Refusal> {
+    let works = |name: &&MemberName| {
+        view.fresh(name)
+            .is_some_and(|heard| is_healthy(view, &heard.report))
+    };
+    match standbys(view.state).partition::<Vec<_>, _>(works) {
+        (working, broken) if working.len() < 2 && !broken.is_empty() => Err(refusal!(
+            NotYet,
+            "no standby would be left, because these are unreachable or not streaming: {}. Hint: repair or remove them first",
+            list(broken)
+        )),
+        _ => Ok(()),
+    }
 }
 
 fn verify(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Waiting> {

@@ -14,8 +14,11 @@
 
 use super::overlap::{Activity, admit};
 use super::{Evidence, Limit, Phase, Proposal, Step, Waiting, list, standbys, start};
-use crate::cluster::{Act, ProcedureOutcome, Refusal, SiteSwitch, SiteToken, State, WalEnd, Work, refusal};
-use crate::decide::view::{View, restores, streams};
+use crate::cluster::{
+    Act, PostgresState, ProcedureOutcome, Refusal, Report, SiteSwitch, SiteToken, State, WalEnd, Work,
+    refusal,
+};
+use crate::decide::view::{View, last_lsn, restores, streams};
 
 /// Time for a server to stop and start again, or to replay its WAL and be promoted, seconds.
 const CHANGE_S: u64 = 600;
@@ -101,8 +104,9 @@ pub(super) fn advance(switch: &SiteSwitch, evidence: &Evidence<'_>) -> Result<St
         SiteSwitch::Demote if state.primacy.is_standby() => SiteSwitch::VerifyStandby(None),
         SiteSwitch::Demote => return Err(Waiting("the primary has not stopped".to_owned())),
         SiteSwitch::VerifyStandby(None) => {
-            let token =
-                token(evidence).ok_or_else(|| Waiting("the standby leader is not running".to_owned()))?;
+            let token = standby_leader(evidence)
+                .and_then(|leader| token(state, leader))
+                .ok_or_else(|| Waiting("the standby leader is not running".to_owned()))?;
             SiteSwitch::VerifyStandby(Some(token.to_string()))
         }
         SiteSwitch::VerifyStandby(Some(_)) => return succeed(evidence, "this cluster is a standby cluster"),
@@ -121,22 +125,27 @@ pub(super) fn advance(switch: &SiteSwitch, evidence: &Evidence<'_>) -> Result<St
 }
 
 /// Where the WAL of the running standby leader ends. Nothing is added to it before the other cluster is promoted.
-fn token(evidence: &Evidence<'_>) -> Option<SiteToken> {
-    let view = evidence.view;
-    let (holder, epoch) = view.state.primacy.held()?;
-    let report = evidence
-        .report(holder)
-        .ok()
-        .filter(|report| view.leads(report, epoch))?;
-    let postgres = report.postgres.as_ref()?;
+pub(super) fn token(state: &State, leader: &Report) -> Option<SiteToken> {
+    let postgres = leader
+        .postgres
+        .as_ref()
+        .filter(|postgres| postgres.state == PostgresState::Running)?;
     let end = WalEnd {
         timeline: postgres.timeline?,
-        lsn: postgres.replayed?,
+        lsn: last_lsn(postgres)?,
     };
     Some(SiteToken {
-        system_id: view.state.system_id?,
+        system_id: state.system_id?,
         end,
     })
+}
+
+fn standby_leader<'a>(evidence: &'a Evidence<'_>) -> Option<&'a Report> {
+    let (holder, epoch) = evidence.view.state.primacy.held()?;
+    evidence
+        .report(holder)
+        .ok()
+        .filter(|report| evidence.view.leads(report, epoch))
 }
 
 fn succeed(evidence: &Evidence<'_>, result: &str) -> Result<Step, Waiting> {

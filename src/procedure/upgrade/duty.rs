@@ -201,7 +201,8 @@ pub fn duty(state: &State, local: &Local<'_>) -> Result<Option<TargetDuty>, Fail
         return Ok((!waits).then_some(TargetDuty::CleanUp { disposal, unfreeze }));
     };
     let data = data(state, local)?;
-    if is_needed(state, local, data) {
+    if local.system_id.is_some_and(|own| state.is_superseded(own)) || is_needed(state, local, data) {
+        // The member's own data comes first: it is exchanged, or cloned.
         return Ok(None);
     }
     let record = target.record.clone()?;

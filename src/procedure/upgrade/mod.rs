@@ -27,7 +27,7 @@ use super::{Evidence, Limit, Phase, Proposal, Step, Waiting, data_members, refus
 use crate::cluster::ProcedureOutcome::{Canceled, Failed, Succeeded, Unverified};
 use crate::cluster::UpgradePhase::{Analyze, CleanUp, Cutover, Exchange, Prepare, Ready};
 use crate::cluster::{
-    Act, Failure, MAJORS, MemberName, Procedure, Quorum, Refusal, Settings, State, SyncMode, Upgrade,
+    Act, Failure, MAJORS, MemberName, Procedure, Quorum, Refusal, Report, Settings, State, SyncMode, Upgrade,
     UpgradeOrder, UpgradePhase, Work, refusal,
 };
 use crate::decide::view::{View, streams};
@@ -88,7 +88,7 @@ pub fn request(view: &View<'_>, order: &UpgradeOrder) -> Result<Proposal, Refusa
     };
     let mut next = upgrade.clone();
     let step = match order {
-        UpgradeOrder::Cutover { rollback } => cutover(procedure, upgrade, *rollback, state)?,
+        UpgradeOrder::Cutover { rollback } => cutover(procedure, upgrade, *rollback, view)?,
         UpgradeOrder::Finish => finish(upgrade, view)?,
         UpgradeOrder::PrimaryReady(target, generation)
             if takes_targets
@@ -205,13 +205,19 @@ fn start(view: &View<'_>, to: u32, port: Option<u16>, in_place: bool) -> Result<
 pub(super) fn advance(upgrade: &Upgrade, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
     let state = evidence.view.state;
     let on_primary = || Ok::<_, Waiting>(evidence.progress(evidence.primary()?.member()));
-    let is_behind = |name: &&MemberName| evidence.progress(name).is_some_and(|progress| !progress.is_done);
+    let is_behind = |name: &&MemberName| {
+        evidence.view.fresh(name).is_none()
+            || evidence.progress(name).is_some_and(|progress| !progress.is_done)
+    };
     let behind = data_members(state)
         .find(is_behind)
-        .map(|name| format!("the target instance of {name} is not replicating"));
+        .map(|name| format!("the target instance of {name} is not known to replicate"));
     match (&upgrade.phase, why_not_ready(upgrade, state).or(behind)) {
         (Prepare, Some(why)) => match on_primary()?.and_then(|progress| progress.error.as_ref()) {
-            Some(Failure::Permanent(error)) if !upgrade.is_cut_over() => Ok(fail(upgrade, error)),
+            Some(Failure::Permanent(error)) if !upgrade.is_cut_over() => {
+                all_exchanged(upgrade, evidence.view)?;
+                Ok(fail(upgrade, error))
+            }
             _ => Err(Waiting(why)),
         },
         (Prepare, None) => {
@@ -230,7 +236,7 @@ pub(super) fn advance(upgrade: &Upgrade, evidence: &Evidence<'_>) -> Result<Step
             .primary()
             .map(|_| enter(upgrade, after_exchange(upgrade))),
         (Analyze, _) if on_primary()?.is_some_and(|progress| progress.is_done) => {
-            finish(upgrade, evidence.view).map_err(|refusal| Waiting(refusal.message))
+            Ok(finish(upgrade, evidence.view)?)
         }
         (Analyze, _) => Err(Waiting(String::new())),
         (CleanUp(outcome), _) => {
@@ -299,7 +305,13 @@ pub(super) fn cancel(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal
     }
 }
 
-fn cutover(procedure: &Procedure, upgrade: &Upgrade, rollback: bool, state: &State) -> Result<Step, Refusal> {
+fn cutover(
+    procedure: &Procedure,
+    upgrade: &Upgrade,
+    rollback: bool,
+    view: &View<'_>,
+) -> Result<Step, Refusal> {
+    let state = view.state;
     if upgrade.is_in_place() {
         return Err(refusal!(
             "an upgrade in place has no separate cutover, and no rollback"
@@ -321,6 +333,21 @@ fn cutover(procedure: &Procedure, upgrade: &Upgrade, rollback: bool, state: &Sta
     if let Some(why) = why_not_ready(upgrade, state) {
         return Err(refusal!(
             "{why}. Hint: `matriarch upgrade status` shows the progress"
+        ));
+    }
+    // A recorded target may be being rebuilt. An unreachable member does not prevent a rollback.
+    let replicates = |report: &Report| {
+        report
+            .procedures
+            .get(&procedure.id)
+            .is_some_and(|progress| progress.is_done)
+    };
+    if let Some(name) =
+        data_members(state).find(|name| view.fresh(name).is_some_and(|heard| !replicates(&heard.report)))
+    {
+        return Err(refusal!(
+            NotYet,
+            "the target instance of {name} is not replicating. Hint: see `matriarch upgrade status`"
         ));
     }
     let mut next = Upgrade {
@@ -398,9 +425,9 @@ fn fail(upgrade: &Upgrade, why: &str) -> Step {
     )
 }
 
-/// Begins the cleanup. From then on no node exchanges its directories, so none may have the current data only in its target instance.
+/// Begins the cleanup.
 fn finish(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal> {
-    let (state, serving) = (view.state, upgrade.serving);
+    let serving = upgrade.serving;
     let is_cutover = matches!(upgrade.phase, Cutover(_));
     if matches!(upgrade.phase, Exchange | CleanUp(_)) || is_cutover && !upgrade.is_in_place() {
         return Err(refusal!(
@@ -410,20 +437,8 @@ fn finish(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal> {
             describe(upgrade)
         ));
     }
-    if !state.superseded.is_empty() && !is_cutover {
-        if view.holding().is_none_or(|heard| !heard.report.serves) {
-            return Err(refusal!(NotYet, "the cluster has no primary that accepts writes"));
-        }
-        let system_id = |name| view.fresh(name)?.report.postgres.as_ref()?.system_id;
-        if let Some(late) =
-            standbys(state).find(|name| system_id(name).is_some_and(|found| state.is_superseded(found)))
-        {
-            return Err(refusal!(
-                NotYet,
-                "{late} still has the data of PostgreSQL {}",
-                upgrade.target
-            ));
-        }
+    if !is_cutover {
+        all_exchanged(upgrade, view)?;
     }
     let outcome = match upgrade.is_cut_over() {
         true => Succeeded(format!(
@@ -432,6 +447,23 @@ fn finish(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal> {
         false => Canceled(format!("the cluster stays on PostgreSQL {serving}")),
     };
     Ok(enter(upgrade, CleanUp(outcome)))
+}
+
+/// From the cleanup on no node exchanges its directories, so none may have the current data only in its target instance.
+fn all_exchanged(upgrade: &Upgrade, view: &View<'_>) -> Result<(), Refusal> {
+    let state = view.state;
+    if !state.superseded.is_empty() && view.holding().is_none_or(|heard| !heard.report.serves) {
+        return Err(refusal!(NotYet, "the cluster has no primary that accepts writes"));
+    }
+    let system_id = |name| view.fresh(name)?.report.postgres.as_ref()?.system_id;
+    match standbys(state).find(|name| system_id(name).is_some_and(|found| state.is_superseded(found))) {
+        Some(late) => Err(refusal!(
+            NotYet,
+            "{late} still has the data of PostgreSQL {}",
+            upgrade.target
+        )),
+        None => Ok(()),
+    }
 }
 
 fn enter(upgrade: &Upgrade, phase: UpgradePhase) -> Step {
