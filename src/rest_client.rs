@@ -1,6 +1,6 @@
 //! One HTTP request to one node: of the command line, and of a node to another one.
 
-use crate::cluster::{OrderStatus, Revision};
+use crate::cluster::{ResultCode, Revision};
 use crate::config::{Credentials, Ctl, Invalid, OwnDaemon, REST_PORT, Secret};
 use crate::helper::{Names, connect_unchecked};
 use crate::procedure::status::Procedures;
@@ -120,7 +120,7 @@ pub(crate) struct ApiResponse {
     pub(crate) text: String,
     pub(crate) tag: Option<String>,
     /// How an order has ended; several outcomes share one of Patroni's status codes.
-    pub(crate) outcome: Option<OrderStatus>,
+    pub(crate) outcome: Option<ResultCode>,
     /// The procedure that an order has started or changed, and the revision from which on that shows.
     pub(crate) procedure: Option<(Revision, Revision)>,
 }
@@ -303,7 +303,7 @@ where
         let value = |name: &str| answer.headers().get(name)?.to_str().ok();
         let number = |name| Some(Revision(value(name)?.rsplit('/').next()?.parse().ok()?));
         let tag = value("etag").map(str::to_owned);
-        let outcome = value(OrderStatus::HEADER).and_then(|word| serde_json::from_value(word.into()).ok());
+        let outcome = value(ResultCode::HEADER).and_then(|word| serde_json::from_value(word.into()).ok());
         let procedure = number("location").zip(number(Procedures::REVISION_HEADER));
         let body = Limited::new(answer.into_body(), MAX_BODY)
             .collect()

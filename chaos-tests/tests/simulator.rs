@@ -9,7 +9,7 @@ const SEEDS: u64 = 300;
 fn three_hundred_stories_keep_every_promise() {
     let mut commits = 0;
     let mut gates = 0;
-    let (mut handovers, mut handed_over, mut pauses, mut given_up) = (0, 0, 0, 0);
+    let (mut switchovers, mut handed_over, mut pauses, mut given_up) = (0, 0, 0, 0);
     let (mut scheduled, mut taken_out) = (0, 0);
     for seed in 1..=SEEDS {
         let simulation = simulator::run(seed, Mutation::No, false);
@@ -20,7 +20,7 @@ fn three_hundred_stories_keep_every_promise() {
         );
         commits += simulation.acknowledged;
         gates += simulation.gates;
-        handovers += simulation.handovers;
+        switchovers += simulation.switchovers;
         handed_over += simulation.handed_over;
         scheduled += simulation.scheduled;
         taken_out += simulation.taken_out;
@@ -28,7 +28,7 @@ fn three_hundred_stories_keep_every_promise() {
         given_up += u64::from(simulation.given_up);
     }
     println!(
-        "{commits} commits, {gates} gates, {handed_over} of {handovers} handovers, {pauses} runs with a pause, \
+        "{commits} commits, {gates} gates, {handed_over} of {switchovers} switchovers, {pauses} runs with a pause, \
          {given_up} with a primary given up at any cost"
     );
     // Faults that hit nothing and clients that write nothing would keep every promise too.
@@ -36,7 +36,7 @@ fn three_hundred_stories_keep_every_promise() {
     assert!(gates > 2 * SEEDS, "{gates} gates opened in {SEEDS} runs");
     assert!(
         handed_over > SEEDS / 10,
-        "{handed_over} of {handovers} handovers came about"
+        "{handed_over} of {switchovers} switchovers came about"
     );
     assert!(pauses > SEEDS / 10, "{pauses} runs had a pause");
     assert!(given_up > 0, "no operator has given a primary up");

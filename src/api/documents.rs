@@ -212,7 +212,7 @@ pub fn failsafe_document(facts: &Facts) -> Option<String> {
 fn scheduled_switchover(facts: &Facts) -> Option<Value> {
     let switchover = facts
         .state
-        .handover
+        .switchover
         .as_ref()
         .filter(|switchover| switchover.under_way.is_none())?;
     Some(object([json!({

@@ -2,7 +2,7 @@
 //! unchanged.
 //!
 //! ```text
-//! socket -> listener (limits, TLS) -> serve (access) -> requests (body) -> leader::Orders, leader::NodeOrders
+//! socket -> listener (limits, TLS) -> serve (access) -> requests (body) -> leader::ClusterRequests, leader::NodeRequests
 //!                                                    -> route (one table) -> health     200 or 503
 //!                                                                         -> documents  JSON, formatted as Patroni does
 //!                                                                         -> metrics    Prometheus text

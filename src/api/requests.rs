@@ -1,8 +1,8 @@
 //! The methods that change something: rules for their bodies, and dispatch of the order.
 //!
 //! ```text
-//! request, authorized -> body (411, 413, 400) -> read(body) -> cluster: leader::Orders, the node that leads Raft
-//!                                                           -> node:    leader::NodeOrders, this node's own loop
+//! request, authorized -> body (411, 413, 400) -> read(body) -> cluster: leader::ClusterRequests, the node that leads Raft
+//!                                                           -> node:    leader::NodeRequests, this node's own loop
 //! ```
 //!
 //! An order is a pure function of the body; whether the cluster allows it is checked where it is executed.
@@ -13,12 +13,12 @@
 use super::query::decoded;
 use super::wire::Reply;
 use crate::cluster::{
-    Epoch, Lsn, NodeOrder, Order, OrderResponse, OrderStatus, Refusal, Revision, SwitchoverOrder,
-    UpgradeOrder, refusal,
+    ClusterRequest, Epoch, Lsn, NodeRequest, Refusal, RequestResult, ResultCode, Revision, SwitchoverRequest,
+    UpgradeRequest, refusal,
 };
 use crate::config;
-use crate::leader::NodeOrders;
-use crate::leader::Orders;
+use crate::leader::ClusterRequests;
+use crate::leader::NodeRequests;
 use crate::procedure::status::Procedures;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
@@ -36,11 +36,11 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where orders are executed. It is empty until the node has started; the API is available before.
 #[derive(Clone, Default)]
-pub struct Operator(Arc<OnceLock<(Orders, NodeOrders)>>);
+pub struct Operator(Arc<OnceLock<(ClusterRequests, NodeRequests)>>);
 
 impl Operator {
     /// Enables the execution of orders.
-    pub fn open(&self, cluster: Orders, node: NodeOrders) {
+    pub fn open(&self, cluster: ClusterRequests, node: NodeRequests) {
         let _ = self.0.set((cluster, node));
     }
 
@@ -71,8 +71,8 @@ enum BodyRule {
 /// An order and where it is executed.
 #[derive(Debug, PartialEq)]
 enum Command {
-    Cluster(Order),
-    Node(NodeOrder),
+    Cluster(ClusterRequest),
+    Node(NodeRequest),
 }
 
 type Object = Map<String, Value>;
@@ -115,7 +115,7 @@ const VERBS: &[Verb] = &[
         method: "DELETE",
         segment: "switchover",
         body_rule: BodyRule::Nothing,
-        read: |_| Ok(Command::Cluster(Order::CancelHandover)),
+        read: |_| Ok(Command::Cluster(ClusterRequest::CancelSwitchover)),
     },
     Verb {
         method: "POST",
@@ -123,7 +123,7 @@ const VERBS: &[Verb] = &[
         body_rule: BodyRule::Optional,
         read: |body| {
             let without = strings(body, "without")?;
-            Ok(Command::Cluster(Order::Bootstrap { without }))
+            Ok(Command::Cluster(ClusterRequest::Bootstrap { without }))
         },
     },
     Verb {
@@ -135,7 +135,7 @@ const VERBS: &[Verb] = &[
             if token.is_some() == without {
                 return Err(refusal!(Invalid, "either token or without_token is needed"));
             }
-            Ok(Command::Cluster(Order::PromoteCluster { token }))
+            Ok(Command::Cluster(ClusterRequest::PromoteCluster { token }))
         },
     },
     Verb {
@@ -144,7 +144,7 @@ const VERBS: &[Verb] = &[
         body_rule: BodyRule::Object,
         read: |body| {
             let member = member_name(body)?;
-            Ok(Command::Cluster(Order::Add { member }))
+            Ok(Command::Cluster(ClusterRequest::Add { member }))
         },
     },
     Verb {
@@ -153,7 +153,7 @@ const VERBS: &[Verb] = &[
         body_rule: BodyRule::Object,
         read: |body| {
             let (member, force) = (member_name(body)?, is_true(body, "force"));
-            Ok(Command::Cluster(Order::Remove { member, force }))
+            Ok(Command::Cluster(ClusterRequest::Remove { member, force }))
         },
     },
     Verb {
@@ -163,7 +163,7 @@ const VERBS: &[Verb] = &[
         read: |body| {
             let primary = string(body, "name")?.unwrap_or_default();
             let (epoch, ttl_ms) = (number(body, "epoch")?, number(body, "ttl_ms")?);
-            Ok(Command::Node(NodeOrder::KeepPrimary {
+            Ok(Command::Node(NodeRequest::KeepPrimary {
                 primary,
                 epoch: Epoch(epoch),
                 ttl_ms,
@@ -185,7 +185,10 @@ const VERBS: &[Verb] = &[
             let (members, mut request) = (strings(body, "members")?, body.clone());
             request.remove("members");
             let request = Value::Object(request).to_string();
-            Ok(Command::Cluster(Order::RollingRestart { members, request }))
+            Ok(Command::Cluster(ClusterRequest::RollingRestart {
+                members,
+                request,
+            }))
         },
     },
     Verb {
@@ -193,16 +196,16 @@ const VERBS: &[Verb] = &[
         segment: "procedures",
         body_rule: BodyRule::Id,
         read: |body| {
-            Ok(Command::Cluster(Order::CancelProcedure(Revision(number(
-                body, "id",
-            )?))))
+            Ok(Command::Cluster(ClusterRequest::CancelProcedure(Revision(
+                number(body, "id")?,
+            ))))
         },
     },
     Verb {
         method: "POST",
         segment: "reload",
         body_rule: BodyRule::Nothing,
-        read: |_| Ok(Command::Node(NodeOrder::Reload)),
+        read: |_| Ok(Command::Node(NodeRequest::Reload)),
     },
     Verb {
         method: "POST",
@@ -210,21 +213,21 @@ const VERBS: &[Verb] = &[
         body_rule: BodyRule::Optional,
         read: |body| {
             let request = Value::Object(body.clone()).to_string();
-            Ok(Command::Node(NodeOrder::Restart { request }))
+            Ok(Command::Node(NodeRequest::Restart { request }))
         },
     },
     Verb {
         method: "DELETE",
         segment: "restart",
         body_rule: BodyRule::Nothing,
-        read: |_| Ok(Command::Node(NodeOrder::CancelRestart)),
+        read: |_| Ok(Command::Node(NodeRequest::CancelRestart)),
     },
     Verb {
         method: "POST",
         segment: "reinitialize",
         body_rule: BodyRule::Optional,
         read: |body| {
-            Ok(Command::Node(NodeOrder::Reinitialize {
+            Ok(Command::Node(NodeRequest::Reinitialize {
                 force: is_true(body, "force"),
                 from_leader: is_true(body, "from_leader"),
             }))
@@ -237,8 +240,8 @@ fn upgrade(body: &Object) -> Result<Command, Refusal> {
     let to = || number(body, "to").map(|to| u32::try_from(to).unwrap_or(u32::MAX));
     let in_place = is_true(body, "in_place");
     let step = match string(body, "action")?.as_deref() {
-        Some("check") => return Ok(Command::Node(NodeOrder::CheckUpgrade { to: to()?, in_place })),
-        Some("compare") => return Ok(Command::Node(NodeOrder::CompareVersions)),
+        Some("check") => return Ok(Command::Node(NodeRequest::CheckUpgrade { to: to()?, in_place })),
+        Some("compare") => return Ok(Command::Node(NodeRequest::CompareVersions)),
         Some("start") => {
             let port = body
                 .get("port")
@@ -246,15 +249,15 @@ fn upgrade(body: &Object) -> Result<Command, Refusal> {
                 .map(u16::deserialize)
                 .transpose();
             let port = port.map_err(|_| refusal!(Invalid, "port must be a whole number, at most 65535"))?;
-            UpgradeOrder::Start {
+            UpgradeRequest::Start {
                 to: to()?,
                 port,
                 in_place,
             }
         }
-        Some("cutover" | "switch") => UpgradeOrder::Cutover { rollback: false },
-        Some("rollback" | "back") => UpgradeOrder::Cutover { rollback: true },
-        Some("finish") => UpgradeOrder::Finish,
+        Some("cutover" | "switch") => UpgradeRequest::Cutover { rollback: false },
+        Some("rollback" | "back") => UpgradeRequest::Cutover { rollback: true },
+        Some("finish") => UpgradeRequest::Finish,
         _ => {
             return Err(refusal!(
                 Invalid,
@@ -262,12 +265,12 @@ fn upgrade(body: &Object) -> Result<Command, Refusal> {
             ));
         }
     };
-    Ok(Command::Cluster(Order::Upgrade(step)))
+    Ok(Command::Cluster(ClusterRequest::Upgrade(step)))
 }
 
 fn configure(body: &Object, whole: bool) -> Command {
     let config = Value::Object(body.clone()).to_string();
-    Command::Cluster(Order::Configure {
+    Command::Cluster(ClusterRequest::Configure {
         config,
         whole,
         if_match: None,
@@ -275,7 +278,7 @@ fn configure(body: &Object, whole: bool) -> Command {
 }
 
 fn switchover(body: &Object, failover: bool) -> Result<Command, Refusal> {
-    Ok(Command::Cluster(Order::Handover(SwitchoverOrder {
+    Ok(Command::Cluster(ClusterRequest::Switchover(SwitchoverRequest {
         failover,
         leader: string(body, "leader")?,
         candidate: match string(body, "candidate")? {
@@ -389,14 +392,14 @@ impl Verb {
         me: &str,
         head: &Parts,
         body: &Object,
-    ) -> (OrderResponse, Option<String>) {
+    ) -> (RequestResult, Option<String>) {
         let command = match (self.read)(body).and_then(|command| with_if_match(command, &head.headers)) {
             Ok(command) => command,
             Err(refusal) => return (refusal.into(), None),
         };
         let Some((cluster, node)) = operator.0.get() else {
             return (
-                OrderResponse::text(OrderStatus::Unavailable, "The node is still starting"),
+                RequestResult::text(ResultCode::Unavailable, "The node is still starting"),
                 None,
             );
         };
@@ -406,7 +409,7 @@ impl Verb {
                     return (refusal, None);
                 }
                 let before = cluster.config();
-                let configures = matches!(order, Order::Configure { .. });
+                let configures = matches!(order, ClusterRequest::Configure { .. });
                 let mut done = cluster.ask(order).await;
                 if !(configures && done.json) {
                     return (done, None);
@@ -456,8 +459,8 @@ impl Verb {
 }
 
 /// The outcome of an order for programs: its status, and the procedure that it concerns with the revision that shows the change.
-fn outcome_headers(done: &OrderResponse) -> HeaderMap {
-    let mut headers = vec![(OrderStatus::HEADER, done.status.to_string())];
+fn outcome_headers(done: &RequestResult) -> HeaderMap {
+    let mut headers = vec![(ResultCode::HEADER, done.status.to_string())];
     if let Some(id) = done.procedure {
         headers.extend([
             ("location", format!("/procedures/{id}")),
@@ -475,11 +478,11 @@ fn with_if_match(command: Command, headers: &HeaderMap) -> Result<Command, Refus
         return Ok(command);
     };
     match command {
-        Command::Cluster(Order::Configure { config, whole, .. }) => {
+        Command::Cluster(ClusterRequest::Configure { config, whole, .. }) => {
             let tag = tag
                 .to_str()
                 .map_err(|_| refusal!(Invalid, "If-Match must be an ETag of GET /config"))?;
-            Ok(Command::Cluster(Order::Configure {
+            Ok(Command::Cluster(ClusterRequest::Configure {
                 config,
                 whole,
                 if_match: Some(tag.to_owned()),
@@ -493,15 +496,15 @@ fn with_if_match(command: Command, headers: &HeaderMap) -> Result<Command, Refus
 }
 
 /// Why this node rejects a new configuration; `None` if it accepts it.
-async fn validate(order: &Order, node: &NodeOrders) -> Option<OrderResponse> {
-    let Order::Configure { config, whole, .. } = order else {
+async fn validate(order: &ClusterRequest, node: &NodeRequests) -> Option<RequestResult> {
+    let ClusterRequest::Configure { config, whole, .. } = order else {
         return None;
     };
-    let order = NodeOrder::Vet {
+    let order = NodeRequest::ValidateConfig {
         config: config.clone(),
         whole: *whole,
     };
-    Some(node.ask(order).await).filter(|done| done.status != OrderStatus::Done)
+    Some(node.ask(order).await).filter(|done| done.status != ResultCode::Done)
 }
 
 fn object(bytes: &[u8], optional: bool) -> Option<Object> {
@@ -530,27 +533,27 @@ mod tests {
 
     #[test]
     fn what_a_body_means() {
-        let switchover = |order| Ok(Command::Cluster(Order::Handover(order)));
+        let switchover = |order| Ok(Command::Cluster(ClusterRequest::Switchover(order)));
         let body = r#"{"leader": "a", "member": "b", "scheduled_at": "", "x": 1}"#;
-        let order = SwitchoverOrder {
+        let order = SwitchoverRequest {
             leader: Some("a".into()),
             candidate: Some("b".into()),
-            ..SwitchoverOrder::default()
+            ..SwitchoverRequest::default()
         };
         assert_eq!(command("POST", "/switchover", body), switchover(order));
         let body = r#"{"candidate": "b", "leader": null, "accept_data_loss": true}"#;
-        let order = SwitchoverOrder {
+        let order = SwitchoverRequest {
             failover: true,
             candidate: Some("b".into()),
             accept_data_loss: true,
-            ..SwitchoverOrder::default()
+            ..SwitchoverRequest::default()
         };
         assert_eq!(command("POST", "/failover/x", body), switchover(order));
         assert_eq!(
             command("POST", "/failover", r#"{"candidate": 1}"#),
             Err(refusal!(Invalid, "candidate must be a text, not 1"))
         );
-        let order = Order::Configure {
+        let order = ClusterRequest::Configure {
             config: r#"{"ttl":21}"#.into(),
             whole: true,
             if_match: None,
@@ -561,7 +564,7 @@ mod tests {
         );
         assert_eq!(
             command("POST", "/reload", ""),
-            Ok(Command::Node(NodeOrder::Reload))
+            Ok(Command::Node(NodeRequest::Reload))
         );
     }
 

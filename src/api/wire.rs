@@ -1,6 +1,6 @@
 //! Formatting of answers: status, body, JSON in Patroni's style, and the HTML error page.
 
-use crate::cluster::{OrderResponse, OrderStatus};
+use crate::cluster::{RequestResult, ResultCode};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use serde::Serialize;
 use serde_json::ser::{Formatter, Serializer};
@@ -34,24 +34,23 @@ pub struct Reply {
     pub header: Option<(HeaderName, HeaderValue)>,
 }
 
-impl OrderResponse {
+impl RequestResult {
     /// The status code with which Patroni answers in the same case.
     pub(crate) fn http_status(&self) -> StatusCode {
         match self.status {
-            OrderStatus::Done => StatusCode::OK,
-            OrderStatus::Accepted | OrderStatus::NotReloaded => StatusCode::ACCEPTED,
-            OrderStatus::Invalid => StatusCode::BAD_REQUEST,
-            OrderStatus::Unsuitable => StatusCode::UNPROCESSABLE_ENTITY,
-            OrderStatus::NotFound => StatusCode::NOT_FOUND,
-            OrderStatus::Conflict => StatusCode::CONFLICT,
-            OrderStatus::NotPossible
-            | OrderStatus::NotYet
-            | OrderStatus::DataLoss
-            | OrderStatus::NotCaughtUp => StatusCode::PRECONDITION_FAILED,
-            OrderStatus::WrongNode => StatusCode::MISDIRECTED_REQUEST,
-            OrderStatus::Failed => StatusCode::INTERNAL_SERVER_ERROR,
-            OrderStatus::PeerFailed => StatusCode::BAD_GATEWAY,
-            OrderStatus::Unavailable | OrderStatus::RestartFailed | OrderStatus::Unknown => {
+            ResultCode::Done => StatusCode::OK,
+            ResultCode::Accepted | ResultCode::NotReloaded => StatusCode::ACCEPTED,
+            ResultCode::Invalid => StatusCode::BAD_REQUEST,
+            ResultCode::Unsuitable => StatusCode::UNPROCESSABLE_ENTITY,
+            ResultCode::NotFound => StatusCode::NOT_FOUND,
+            ResultCode::Conflict => StatusCode::CONFLICT,
+            ResultCode::NotPossible | ResultCode::NotYet | ResultCode::DataLoss | ResultCode::NotCaughtUp => {
+                StatusCode::PRECONDITION_FAILED
+            }
+            ResultCode::WrongNode => StatusCode::MISDIRECTED_REQUEST,
+            ResultCode::Failed => StatusCode::INTERNAL_SERVER_ERROR,
+            ResultCode::PeerFailed => StatusCode::BAD_GATEWAY,
+            ResultCode::Unavailable | ResultCode::RestartFailed | ResultCode::Unknown => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
         }
@@ -89,7 +88,7 @@ impl Reply {
     }
 
     /// The outcome of an order.
-    pub fn done(done: OrderResponse) -> Self {
+    pub fn done(done: RequestResult) -> Self {
         match done.json {
             true => Self::json(done.http_status(), spaced(done.text)),
             false => Self::message(done.http_status(), &done.text),

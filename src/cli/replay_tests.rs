@@ -164,7 +164,7 @@ fn everything_that_was_recorded_is_printed_again() {
     looks(&mut playback);
     settings_and_restarts(&mut playback);
     maintenance(&mut playback);
-    handovers(&mut playback);
+    switchovers(&mut playback);
     plans(&mut playback);
     assert_eq!(playback.script.next(), None);
 }
@@ -245,7 +245,7 @@ fn maintenance(playback: &mut Playback) {
     playback.shows("resume");
 }
 
-fn handovers(playback: &mut Playback) {
+fn switchovers(playback: &mut Playback) {
     playback.shows("switchover --leader node9 --force");
     let mut later = cluster();
     at(&mut later, "0/50001F8", 1);

@@ -137,7 +137,7 @@ fn change(state: &mut State, act: &Act) -> Result<(), Refusal> {
         }
         Act::Resync { quorum } => resync(state, quorum.as_ref()),
         Act::Settle { epoch, serial } => settle(state, *epoch, *serial),
-        Act::Ask(handover) => switchover::ask(state, handover),
+        Act::Ask(switchover) => switchover::ask(state, switchover),
         Act::Begin { epoch, to } => switchover::begin(state, *epoch, to),
         Act::CallOff { asked } => switchover::call_off(state, *asked),
         Act::Resumed { since } => resumed(state, *since),

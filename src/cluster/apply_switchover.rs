@@ -12,7 +12,7 @@ use super::switchover::{Switchover, SwitchoverUnderWay};
 
 pub(super) fn ask(state: &mut State, asked: &Switchover) -> Result<(), Refusal> {
     if let Some(present) = state
-        .handover
+        .switchover
         .as_ref()
         .filter(|present| !asked.failover && present.under_way.is_some())
     {
@@ -30,13 +30,16 @@ pub(super) fn ask(state: &mut State, asked: &Switchover) -> Result<(), Refusal> 
         asked: state.revision.next(),
         ..asked.clone()
     };
-    state.handover = Some(asked);
+    state.switchover = Some(asked);
     Ok(())
 }
 
 pub(super) fn begin(state: &mut State, epoch: Epoch, to: &MemberName) -> Result<(), Refusal> {
     may_begin(state, epoch, to)?;
-    let asked = state.handover.as_mut().filter(|asked| asked.under_way.is_none());
+    let asked = state
+        .switchover
+        .as_mut()
+        .filter(|asked| asked.under_way.is_none());
     let asked = asked.ok_or_else(|| refusal!("no switchover is scheduled"))?;
     asked.under_way = Some(SwitchoverUnderWay {
         epoch,
@@ -65,9 +68,9 @@ fn may_begin(state: &State, epoch: Epoch, to: &MemberName) -> Result<(), Refusal
 }
 
 pub(super) fn call_off(state: &mut State, asked: Revision) -> Result<(), Refusal> {
-    match &state.handover {
+    match &state.switchover {
         Some(present) if present.asked == asked => {
-            state.handover = None;
+            state.switchover = None;
             Ok(())
         }
         _ => Err(refusal!("it is over already")),
@@ -77,14 +80,14 @@ pub(super) fn call_off(state: &mut State, asked: Revision) -> Result<(), Refusal
 /// Whether the switchover that ends the last holder's epoch is under way for this member.
 pub(super) fn is_for(state: &State, member: &MemberName) -> bool {
     let last = state.primacy.last().map(|(_, epoch)| epoch);
-    let begun = state.handover.as_ref().and_then(|asked| asked.of(last?));
+    let begun = state.switchover.as_ref().and_then(|asked| asked.of(last?));
     begun.is_some_and(|begun| begun.to == *member)
 }
 
 /// Ends a switchover under way when the promotion that follows it is confirmed, when a second promotion is decided
 /// before that, or when the primary starts again.
 pub(super) fn follow_up(old: &State, new: &mut State, act: &Act) {
-    let Some(begun) = new.handover.as_ref().and_then(|asked| asked.under_way.clone()) else {
+    let Some(begun) = new.switchover.as_ref().and_then(|asked| asked.under_way.clone()) else {
         return;
     };
     let was_its_epoch = old.primacy.last().is_some_and(|(_, epoch)| epoch == begun.epoch);
@@ -95,6 +98,6 @@ pub(super) fn follow_up(old: &State, new: &mut State, act: &Act) {
     };
     // Its candidate may have been removed.
     if over || !new.members.contains_key(&begun.to) || matches!(new.primacy, Primacy::Vacant) {
-        new.handover = None;
+        new.switchover = None;
     }
 }

@@ -1,6 +1,6 @@
 //! The two general error types. Each tells its caller what to do next, so that no decision depends on a message.
 
-use super::order::{OrderResponse, OrderStatus};
+use super::request::{RequestResult, ResultCode};
 use serde::{Deserialize, Serialize};
 
 /// Why an operation failed.
@@ -36,12 +36,12 @@ impl Failure {
 #[error("{message}")]
 pub struct Refusal {
     /// What its sender does next.
-    pub status: OrderStatus,
+    pub status: ResultCode,
     /// The reason, for people.
     pub message: String,
 }
 
-impl From<Refusal> for OrderResponse {
+impl From<Refusal> for RequestResult {
     fn from(refusal: Refusal) -> Self {
         Self::text(refusal.status, refusal.message)
     }
@@ -57,10 +57,10 @@ macro_rules! permanent {
     ($($message:tt)+) => { $crate::cluster::Failure::Permanent(format!($($message)+)) };
 }
 
-/// Formats a [`Refusal`]. Its status is `NotPossible` unless the first argument names another [`OrderStatus`].
+/// Formats a [`Refusal`]. Its status is `NotPossible` unless the first argument names another [`ResultCode`].
 macro_rules! refusal {
     ($status:ident, $($message:tt)+) => {
-        $crate::cluster::Refusal { status: $crate::cluster::OrderStatus::$status, message: format!($($message)+) }
+        $crate::cluster::Refusal { status: $crate::cluster::ResultCode::$status, message: format!($($message)+) }
     };
     ($($message:tt)+) => { $crate::cluster::refusal!(NotPossible, $($message)+) };
 }

@@ -15,11 +15,11 @@ pub mod facts;
 pub mod history;
 pub mod ids;
 pub mod member;
-pub mod order;
 pub mod pause;
 pub mod primacy;
 pub mod procedure;
 pub mod report;
+pub mod request;
 pub mod schedule;
 pub mod settings;
 pub mod site_token;
@@ -39,9 +39,6 @@ pub use facts::{Facts, Gate, LeaseStatus, RaftStatus, WalSender};
 pub use history::{Event, Promotion};
 pub use ids::{Epoch, Incarnation, MemberName, Moment, Revision};
 pub use member::{Endpoint, Fitness, Member, MemberInfo, Tags};
-pub use order::{
-    ForwardedOrder, NodeOrder, Order, OrderResponse, OrderStatus, SwitchoverOrder, UpgradeOrder,
-};
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};
 pub use procedure::{
@@ -52,6 +49,10 @@ pub use report::{
     AgedReport, BootstrapOffer, EpochClaim, Fork, LeaderStatus, LeaseGrant, PeerMessage, PeerReply,
     PostgresReport, PostgresState, Promise, Reachability, Rebuild, Report, ReportResponse, Role, Sender,
     SyncProof, VipStatus,
+};
+pub use request::{
+    ClusterRequest, ForwardedRequest, NodeRequest, RequestResult, ResultCode, SwitchoverRequest,
+    UpgradeRequest,
 };
 pub use settings::{
     CopyCommand, PermanentSlot, PostgresSettings, ReplicaMethods, Settings, Shared, SlotPattern,

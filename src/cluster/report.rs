@@ -3,8 +3,8 @@
 use super::archive::ArchiveReport;
 use super::ids::{Epoch, MemberName, Moment, Revision};
 use super::member::{Endpoint, MemberInfo};
-use super::order::{ForwardedOrder, Order, OrderResponse};
 use super::procedure::MemberProgress;
+use super::request::{ClusterRequest, ForwardedRequest, RequestResult};
 use super::wal::{Lsn, Timeline, WalEnd};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -532,13 +532,13 @@ pub enum PeerMessage {
     Poke,
     /// An operator's order, from the node that received it. The Raft leader answers with `PeerReply::Done`; other
     /// nodes do nothing and answer `PeerReply::NotLeader`.
-    Order(Box<Order>),
+    Request(Box<ClusterRequest>),
     /// The leader does not hear this member and asks for the age of its newest report; answered by
     /// `PeerReply::HeardOf`.
     HeardOf(MemberName),
     /// An order for the receiving node, forwarded by another. Answered by `PeerReply::Done`, or by
     /// `PeerReply::UnderWay`, after which it is sent again.
-    Errand(Box<ForwardedOrder>),
+    Errand(Box<ForwardedRequest>),
 }
 
 /// The reply to a [`PeerMessage`].
@@ -551,7 +551,7 @@ pub enum PeerReply {
     /// The request for a report was received.
     Heard,
     /// The result of an order.
-    Done(OrderResponse),
+    Done(RequestResult),
     /// Age of the member's newest report, milliseconds; `None` without one.
     HeardOf(Option<u64>),
     /// The forwarded order is still in progress.

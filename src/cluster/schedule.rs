@@ -51,7 +51,7 @@ pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, Refusal> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::OrderStatus;
+    use crate::cluster::ResultCode;
 
     #[test]
     fn what_people_type() {
@@ -69,17 +69,17 @@ mod tests {
         for (text, status, why) in [
             (
                 "2020-01-01T00:00+00",
-                OrderStatus::Unsuitable,
+                ResultCode::Unsuitable,
                 "Cannot schedule switchover in the past",
             ),
             (
                 "2099-01-01T00:00",
-                OrderStatus::Invalid,
+                ResultCode::Invalid,
                 "Timezone information is mandatory for the scheduled switchover",
             ),
             (
                 "tomorrow",
-                OrderStatus::Unsuitable,
+                ResultCode::Unsuitable,
                 "Unable to parse scheduled timestamp. It should be in an unambiguous format, e.g. ISO 8601",
             ),
         ] {

@@ -54,7 +54,7 @@ pub struct State {
     /// Which standbys acknowledge commits, and which copies an election must hear.
     pub sync: Sync,
     /// The scheduled switchover, or the switchover or failover under way.
-    pub handover: Option<Switchover>,
+    pub switchover: Option<Switchover>,
     /// Maintenance mode.
     pub pause: Pause,
     /// Members that an operator removed, with their Raft ids at that time. Only an operator can admit them again.

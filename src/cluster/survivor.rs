@@ -50,7 +50,7 @@ impl State {
         self.revision = self.revision.next();
         self.sync.quorums.clear();
         self.sync.serial += 1;
-        self.handover = None;
+        self.switchover = None;
         (self.min_wal, self.inherited_wal) = (None, None);
         self.wal_checks.remove(me);
         self.pause = Pause::Off;

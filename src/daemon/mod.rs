@@ -21,12 +21,12 @@ use crate::clock;
 use crate::cluster::{Facts, Report, Settings, State};
 use crate::config::{Config, PostgresConfig, RaftConfig, Renewal};
 use crate::guard::{Guard, GuardError, GuardOptions};
-use crate::leader::{self, ForwardedOrders, MemberReports, Orders, PeerService};
+use crate::leader::{self, ClusterRequests, ForwardedRequests, MemberReports, PeerService};
 use crate::log::Logging;
 use crate::node::core::{LeaderAnswer, Unfit};
 use crate::node::failsafe;
 use crate::node::group_conflict::log_conflicts;
-use crate::node::guard_orders::GuardOrders;
+use crate::node::guard_settings::GuardSettings;
 use crate::node::held_lease::HeldLease;
 use crate::node::lateness::Lateness;
 use crate::node::ledger::{self, Ledger, LedgerError};
@@ -375,22 +375,22 @@ async fn live(
     } else {
         tracing::warn!("{}", sys::NO_REAL_TIME);
     }
-    let orders = Orders::new(
+    let orders = ClusterRequests::new(
         group.clone(),
         member_reports.clone(),
         state_seen.clone(),
         settings_seen.clone(),
     );
-    let (node_orders, asked) = crate::leader::node_orders::channel();
+    let (node_requests, asked) = crate::leader::node_requests::channel();
     peer_service.open(
         group.clone(),
         orders.clone(),
-        ForwardedOrders::new(node_orders.clone()),
+        ForwardedRequests::new(node_requests.clone()),
     );
     if let Some(ops) = &ops {
         ops.target.open(orders.clone());
     }
-    controls.operator.open(orders, node_orders);
+    controls.operator.open(orders, node_requests);
     let held_lease = Arc::new(HeldLease::new(guard, clock::now()));
     let renewal = controls.renewal;
     let doors = Reload {
@@ -453,7 +453,7 @@ async fn live(
     let conflicts = log_conflicts(group.status(), config.clone(), state_seen.clone());
     let me = config.name.clone();
     let charge = match ops.as_ref().zip(std::env::current_exe().ok()) {
-        Some((ops, exe)) => Some(GuardOrders {
+        Some((ops, exe)) => Some(GuardSettings {
             guard: ops.guard.clone(),
             config: renewal.watch(),
             exe,

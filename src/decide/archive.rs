@@ -612,7 +612,7 @@ pub(super) fn collision(view: &View<'_>) -> Option<Verdict> {
             .last()
             .is_some_and(|event| event.rule == super::rules::SWITCHOVER);
     let is_due = !was_cancelled || view.now.since(view.held_since) >= COLLISION_RETRY_MS;
-    (is_due && report.serves && state.handover.is_none() && !state.pause.is_on()).then_some(())?;
+    (is_due && report.serves && state.switchover.is_none() && !state.pause.is_on()).then_some(())?;
     let to = choose_candidate(view, None).ok()?;
     let reason =
         format!("the WAL archive holds timeline {timeline} of another server; switching over to {to}");

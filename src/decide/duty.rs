@@ -99,7 +99,7 @@ pub enum Duty {
     StepDown(Epoch),
     /// Stop cleanly as primary of this epoch, to follow the primary of another cluster.
     Demote(Epoch),
-    /// Stop as primary of this epoch once the second server has everything, which then goes on (major upgrade).
+    /// Stop as primary of this epoch once the target instance has everything, which then goes on (major upgrade).
     ChangeVersion(Epoch),
     /// Exchange the data of the two servers: the second one has the agreed data.
     Exchange,
@@ -276,7 +276,7 @@ fn duty_in_standby_cluster(
 
 /// Whether an operator's switchover ends this epoch in favour of another member.
 fn is_switching_over(state: &State, me: &MemberName, epoch: Epoch) -> bool {
-    let begun = state.handover.as_ref().and_then(|asked| asked.of(epoch));
+    let begun = state.switchover.as_ref().and_then(|asked| asked.of(epoch));
     begun.is_some_and(|begun| begun.to != *me)
 }
 

@@ -85,7 +85,7 @@ pub(crate) fn act_text(act: &Act) -> String {
         },
         Act::Settle { epoch, serial } => format!("change {serial} of epoch {epoch} is settled"),
         Act::Ask(asked) => format!("record a {}", asked.word()),
-        Act::Begin { epoch, to } => format!("begin the handover of epoch {epoch} to {to}"),
+        Act::Begin { epoch, to } => format!("begin the switchover of epoch {epoch} to {to}"),
         Act::Resumed { since } => format!("the pause that ended at revision {since} is over"),
         Act::CallOff { asked } => format!("forget what was asked at revision {asked}"),
     }

@@ -44,7 +44,7 @@ pub(super) fn resuming(view: &View<'_>) -> Option<Verdict> {
 pub(super) fn paused(view: &View<'_>) -> Option<Verdict> {
     let ordered = view
         .state
-        .handover
+        .switchover
         .as_ref()
         .is_some_and(|asked| asked.under_way.is_some());
     (view.state.pause.is_on() && !ordered).then_some(())?;

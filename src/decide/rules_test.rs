@@ -42,7 +42,7 @@ fn leases_are_over(scenario: &Scenario) -> bool {
     // A pause removes the deadline; then only an operator's `accept_loss` stands for its end.
     let consent = scenario
         .state
-        .handover
+        .switchover
         .as_ref()
         .is_some_and(|asked| asked.accept_loss);
     if scenario.state.pause != Pause::Off && !consent {
@@ -64,7 +64,7 @@ fn may_be_promoted(scenario: &Scenario, name: &MemberName) -> Result<(), TestCas
     // A candidate that an operator named need be neither fit nor close, if it has all WAL of the last primary.
     let asked = scenario
         .state
-        .handover
+        .switchover
         .as_ref()
         .and_then(|asked| asked.under_way.as_ref());
     // A switchover of another epoch is over.
@@ -96,7 +96,7 @@ fn may_be_promoted(scenario: &Scenario, name: &MemberName) -> Result<(), TestCas
         {
             let consent = scenario
                 .state
-                .handover
+                .switchover
                 .as_ref()
                 .is_some_and(|asked| asked.failover);
             prop_assert!(named && consent || near(end.lsn.0));
@@ -178,7 +178,7 @@ fn is_allowed(scenario: &Scenario, act: &Act) -> Result<(), TestCaseError> {
             may_be_promoted(scenario, to)?;
         }
         Act::Resumed { since } => prop_assert_eq!(scenario.state.pause, Pause::Ending { since: *since }),
-        Act::CallOff { .. } => prop_assert!(scenario.state.handover.is_some()),
+        Act::CallOff { .. } => prop_assert!(scenario.state.switchover.is_some()),
         Act::CheckWal { .. }
         | Act::Judge { .. }
         | Act::Register(_)

@@ -225,7 +225,7 @@ impl Scenario {
             "cluster" => words.iter().for_each(|(key, value)| self.cluster(key, value)),
             "settings" => words.iter().for_each(|(key, value)| self.setting(key, value)),
             "primacy" => self.primacy(words),
-            "handover" => self.handover(words),
+            "switchover" => self.switchover(words),
             "sync" => words
                 .iter()
                 .for_each(|(key, value)| script_sync::apply_statement(self, key, value)),
@@ -342,11 +342,11 @@ impl Scenario {
         self.held_since = self.now;
     }
 
-    /// `handover: failover from=a to=b begun=1/b loss in=1000`: without `begun` it is scheduled `in` milliseconds.
-    /// `handover: none` calls it off.
-    fn handover(&mut self, words: &[(String, String)]) {
+    /// `switchover: failover from=a to=b begun=1/b loss in=1000`: without `begun` it is scheduled `in` milliseconds.
+    /// `switchover: none` calls it off.
+    fn switchover(&mut self, words: &[(String, String)]) {
         if words.iter().any(|(key, _)| key == "none") {
-            self.state.handover = None;
+            self.state.switchover = None;
             return;
         }
         let mut asked = Switchover {
@@ -376,10 +376,10 @@ impl Scenario {
                     let iso = format!("{ms} ms");
                     asked.at = Some(When { ms, iso });
                 }
-                _ => panic!("handover: {key}"),
+                _ => panic!("switchover: {key}"),
             }
         }
-        self.state.handover = Some(asked);
+        self.state.switchover = Some(asked);
         self.switchover_since = self.now;
     }
 

@@ -64,7 +64,7 @@ fn begin(view: &View<'_>, holder: &MemberName, origin: Origin) -> Option<Verdict
 fn go_on(view: &View<'_>) -> Option<Verdict> {
     let heard = view.holding()?;
     let (holder, epoch) = view.state.primacy.held()?;
-    let begun = view.state.handover.as_ref().and_then(|asked| asked.of(epoch));
+    let begun = view.state.switchover.as_ref().and_then(|asked| asked.of(epoch));
     if let Some(begun) = begun {
         let target = candidate::named(view, &begun.to).ok()?;
         return lead(

@@ -55,7 +55,7 @@ pub(super) fn failover(view: &View<'_>) -> Option<Verdict> {
 
 fn under_way<'a>(view: &'a View<'_>) -> Option<(&'a Switchover, &'a SwitchoverUnderWay)> {
     let (_, epoch) = view.state.primacy.last()?;
-    let asked = view.state.handover.as_ref()?;
+    let asked = view.state.switchover.as_ref()?;
     Some((asked, asked.of(epoch)?))
 }
 
@@ -174,7 +174,7 @@ pub(super) fn accepts_loss_with(view: &View<'_>, name: &MemberName) -> bool {
 pub(super) fn due(view: &View<'_>) -> Option<Verdict> {
     let asked = view
         .state
-        .handover
+        .switchover
         .as_ref()
         .filter(|asked| asked.under_way.is_none())?;
     let at = asked.at.as_ref()?;
@@ -282,7 +282,7 @@ fn cancel(asked: &Switchover, why: String) -> Option<Verdict> {
 pub(super) fn stale(view: &View<'_>) -> Option<Verdict> {
     let asked = view
         .state
-        .handover
+        .switchover
         .as_ref()
         .filter(|asked| asked.under_way.is_some())?;
     (view.now.since(view.switchover_since) > TIMEOUT_MS).then_some(())?;

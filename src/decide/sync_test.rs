@@ -86,18 +86,18 @@ fn settled(old: &Quorum) -> State {
 
 /// The order of steps; the wrong ones must fail.
 #[derive(Clone, Copy, PartialEq)]
-enum Order {
+enum ClusterRequest {
     Right,
     NamesBeforeTheRecord,
     SettledWithoutProof,
 }
 
 /// Walks through one change and returns whether every interrupted prefix of it is sound.
-fn walk(old: &Quorum, new: &Quorum, order: Order) -> bool {
+fn walk(old: &Quorum, new: &Quorum, order: ClusterRequest) -> bool {
     let mut state = settled(old);
     let before = acknowledging(old);
     let either: Vec<Copies> = before.iter().copied().chain(acknowledging(new)).collect();
-    if order == Order::NamesBeforeTheRecord && !sound(&state, &either) {
+    if order == ClusterRequest::NamesBeforeTheRecord && !sound(&state, &either) {
         return false;
     }
     let nothing_yet = sound(&state, &before);
@@ -115,7 +115,7 @@ fn walk(old: &Quorum, new: &Quorum, order: Order) -> bool {
         .iter()
         .flat_map(|had| acknowledging(new).into_iter().map(move |has| had | has))
         .collect();
-    let proved = if order == Order::SettledWithoutProof {
+    let proved = if order == ClusterRequest::SettledWithoutProof {
         either
     } else {
         proved
@@ -138,14 +138,17 @@ fn walk(old: &Quorum, new: &Quorum, order: Order) -> bool {
 fn every_interrupted_prefix_of_every_change_is_sound() {
     for old in all_quorums() {
         for new in all_quorums() {
-            assert!(walk(&old, &new, Order::Right), "{old:?} -> {new:?}");
+            assert!(walk(&old, &new, ClusterRequest::Right), "{old:?} -> {new:?}");
         }
     }
 }
 
 #[test]
 fn the_order_of_steps_matters() {
-    for order in [Order::NamesBeforeTheRecord, Order::SettledWithoutProof] {
+    for order in [
+        ClusterRequest::NamesBeforeTheRecord,
+        ClusterRequest::SettledWithoutProof,
+    ] {
         let wrong = all_quorums()
             .iter()
             .flat_map(|old| all_quorums().into_iter().map(move |new| (old.clone(), new)))

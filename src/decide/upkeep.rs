@@ -25,7 +25,7 @@ pub(super) fn register(view: &View<'_>) -> Option<Verdict> {
     propose(Act::Register(info), reason)
 }
 
-/// Whether a member has yet to exchange its data for that of its second server, after a major upgrade: the agreed copy is that one.
+/// Whether a member has yet to exchange its data for that of its target instance, after a major upgrade: the agreed copy is that one.
 fn exchanges_data(view: &View<'_>, heard: &ReceivedReport) -> bool {
     let found = heard.report.postgres.as_ref().map(|postgres| postgres.system_id);
     let is_other = match found {

@@ -1,7 +1,7 @@
 //! Changes the dynamic configuration for an operator: merges, checks and proposes the change on the Raft leader.
 
-use super::orders::Decision;
-use crate::cluster::{Act, OrderResponse, OrderStatus, Refusal, Settings, State, refusal};
+use super::requests::Decision;
+use crate::cluster::{Act, Refusal, RequestResult, ResultCode, Settings, State, refusal};
 use crate::config;
 use crate::decide::view::View;
 use crate::procedure::overlap::{Activity, admit};
@@ -31,8 +31,8 @@ pub(super) fn configure(
         return Err(refusal!(Conflict, "{CONFIG_CHANGED}"));
     }
     let Some((text, settings)) = amend(change, whole, state)? else {
-        return Ok(Decision::Answer(OrderResponse::json(
-            OrderStatus::Done,
+        return Ok(Decision::Answer(RequestResult::json(
+            ResultCode::Done,
             state.config.clone(),
         )));
     };
@@ -46,7 +46,7 @@ pub(super) fn configure(
         "an operator {verb} the dynamic configuration: {}",
         config::difference(&state.config, &text)
     );
-    let response = OrderResponse::json(OrderStatus::Done, text);
+    let response = RequestResult::json(ResultCode::Done, text);
     let was_standby = config::settings(&state.config).is_ok_and(|old| old.standby_cluster.is_some());
     match (was_standby, settings.standby_cluster.is_some()) {
         (true, false) if state.primacy.is_standby() => return Err(refusal!("{ENDS_STANDBY_CLUSTER}")),
@@ -91,7 +91,7 @@ fn amend(change: &str, whole: bool, state: &State) -> Result<Option<(String, Set
 mod tests {
     use super::*;
 
-    fn answered(change: &str, whole: bool) -> (Option<Act>, OrderResponse) {
+    fn answered(change: &str, whole: bool) -> (Option<Act>, RequestResult) {
         let state = State {
             config: r#"{"ttl":20,"loop_wait":2}"#.to_owned(),
             ..State::default()
@@ -109,7 +109,7 @@ mod tests {
         let config = r#"{"ttl":"2.5","loop_wait":2,"foo":{"bar":1}}"#.to_owned();
         assert_eq!(
             done,
-            OrderResponse::json(crate::cluster::OrderStatus::Done, config.clone())
+            RequestResult::json(crate::cluster::ResultCode::Done, config.clone())
         );
         assert_eq!(
             act,
@@ -123,7 +123,7 @@ mod tests {
         let config = r#"{"ttl":3}"#.to_owned();
         assert_eq!(
             done,
-            OrderResponse::json(crate::cluster::OrderStatus::Done, config.clone())
+            RequestResult::json(crate::cluster::ResultCode::Done, config.clone())
         );
         assert_eq!(
             act,
@@ -137,14 +137,14 @@ mod tests {
 
     #[test]
     fn what_changes_nothing_or_cannot_be_is_not_proposed() {
-        let kept = OrderResponse::json(crate::cluster::OrderStatus::Done, r#"{"ttl":20,"loop_wait":2}"#);
+        let kept = RequestResult::json(crate::cluster::ResultCode::Done, r#"{"ttl":20,"loop_wait":2}"#);
         assert_eq!(answered(r#"{"ttl":"20","foo":null}"#, false), (None, kept));
         let why = "dynamic configuration: ttl: 400 s is more than 300 s";
         assert_eq!(
             answered(r#"{"ttl":400}"#, false),
             (
                 None,
-                OrderResponse::text(crate::cluster::OrderStatus::Unsuitable, why)
+                RequestResult::text(crate::cluster::ResultCode::Unsuitable, why)
             )
         );
         let why = "dynamic configuration: tttl: is an unknown key and has no effect; the nearest known key is \"ttl\"";
@@ -152,11 +152,11 @@ mod tests {
             answered(r#"{"tttl":5}"#, false),
             (
                 None,
-                OrderResponse::text(crate::cluster::OrderStatus::Unsuitable, why)
+                RequestResult::text(crate::cluster::ResultCode::Unsuitable, why)
             )
         );
         let empty = configure("{}", false, None, &State::default(), 0);
-        assert!(matches!(empty, Err(refusal) if refusal.status == OrderStatus::Unavailable));
+        assert!(matches!(empty, Err(refusal) if refusal.status == ResultCode::Unavailable));
     }
 
     #[test]
@@ -179,7 +179,7 @@ mod tests {
                 allowed,
                 "{if_match} {now}"
             );
-            assert!(allowed || matches!(decision, Err(refusal) if refusal.status == OrderStatus::Conflict));
+            assert!(allowed || matches!(decision, Err(refusal) if refusal.status == ResultCode::Conflict));
         }
     }
 }

@@ -1,19 +1,19 @@
 //! Orders that one node carries out on behalf of another: sent through the peer port and polled until they are done.
 //!
 //! ```text
-//!  API of node1 -> pass_on -> PeerMessage::Errand -> receive (node2) -> NodeOrders
+//!  API of node1 -> pass_on -> PeerMessage::Errand -> receive (node2) -> NodeRequests
 //!                        \---- the same ticket, repeated <-- PeerReply::UnderWay, then Done
 //! ```
 //!
 //! A member carries out each ticket at most once. It refuses an unknown ticket that it may have received before: then
 //! it was restarted meanwhile, and the outcome is unknown.
 
-use super::NodeOrders;
-use super::orders::Orders;
+use super::NodeRequests;
+use super::requests::ClusterRequests;
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{
-    ForwardedOrder, MemberName, NodeOrder, OrderResponse, OrderStatus, PeerMessage, PeerReply,
+    ForwardedRequest, MemberName, NodeRequest, PeerMessage, PeerReply, RequestResult, ResultCode,
 };
 use matriarch_raft::{AskError, Awaited, Latest};
 use std::collections::HashMap;
@@ -33,17 +33,17 @@ const RETRY_EVERY: Duration = Duration::from_millis(200);
 const OUTCOME_KEPT: Duration = Duration::from_secs(120);
 
 /// Outcome of each order, by ticket.
-type Outcomes = Arc<Mutex<HashMap<u64, watch::Receiver<Option<OrderResponse>>>>>;
+type Outcomes = Arc<Mutex<HashMap<u64, watch::Receiver<Option<RequestResult>>>>>;
 
 /// Orders that this node received from others.
-pub struct ForwardedOrders {
-    node: NodeOrders,
+pub struct ForwardedRequests {
+    node: NodeRequests,
     open: Outcomes,
 }
 
-impl ForwardedOrders {
+impl ForwardedRequests {
     /// Creates an empty list; `node` carries the orders out.
-    pub fn new(node: NodeOrders) -> Self {
+    pub fn new(node: NodeRequests) -> Self {
         Self {
             node,
             open: Outcomes::default(),
@@ -51,10 +51,10 @@ impl ForwardedOrders {
     }
 
     /// Starts the order unless it was started before, and returns its outcome or `UnderWay`.
-    pub(super) async fn receive(&self, errand: ForwardedOrder) -> PeerReply {
+    pub(super) async fn receive(&self, errand: ForwardedRequest) -> PeerReply {
         let Some(mut done) = self.begun(errand) else {
             let why = "the daemon was restarted meanwhile, it is unknown whether anything was done";
-            return PeerReply::Done(OrderResponse::text(OrderStatus::Unknown, why));
+            return PeerReply::Done(RequestResult::text(ResultCode::Unknown, why));
         };
         match tokio::time::timeout(ANSWER_WITHIN, done.when(Option::is_some)).await {
             Ok(Ok(Some(done))) => PeerReply::Done(done),
@@ -62,7 +62,7 @@ impl ForwardedOrders {
         }
     }
 
-    fn begun(&self, errand: ForwardedOrder) -> Option<watch::Receiver<Option<OrderResponse>>> {
+    fn begun(&self, errand: ForwardedRequest) -> Option<watch::Receiver<Option<RequestResult>>> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = open.get(&errand.ticket) {
             return Some(known.clone());
@@ -75,7 +75,7 @@ impl ForwardedOrders {
         let (node, all) = (self.node.clone(), self.open.clone());
         tokio::spawn(async move {
             // Pieces of files would fill the memory, and can be asked for again.
-            let is_kept = !matches!(errand.order, NodeOrder::ReadDifference { .. });
+            let is_kept = !matches!(errand.order, NodeRequest::ReadDifference { .. });
             sender.send_replace(Some(node.ask(errand.order).await));
             if is_kept {
                 tokio::time::sleep(OUTCOME_KEPT).await;
@@ -88,26 +88,26 @@ impl ForwardedOrders {
     }
 }
 
-impl Orders {
+impl ClusterRequests {
     /// Forwards an order to another member and returns its outcome.
-    pub async fn pass_on(&self, member: &str, order: NodeOrder) -> OrderResponse {
+    pub async fn pass_on(&self, member: &str, order: NodeRequest) -> RequestResult {
         let state = self.state.latest();
         let Some(found) = state.member(&MemberName::from(member)) else {
-            return OrderResponse::text(OrderStatus::NotFound, format!("no member is named {member}"));
+            return RequestResult::text(ResultCode::NotFound, format!("no member is named {member}"));
         };
         if found.info.raft_addr.is_empty() {
             let url = &found.info.api_url;
             let why = format!("{member} listens for no peers (raft.self_addr): ask it itself, at {url}");
-            return OrderResponse::text(OrderStatus::WrongNode, why);
+            return RequestResult::text(ResultCode::WrongNode, why);
         }
         let Ok(ticket) = getrandom::u64() else {
-            return OrderResponse::text(OrderStatus::Unavailable, "this system has no random numbers yet");
+            return RequestResult::text(ResultCode::Unavailable, "this system has no random numbers yet");
         };
         let id = found.info.raft_id;
         let mut begins = true;
         let mut heard = clock::now();
         loop {
-            let errand = ForwardedOrder {
+            let errand = ForwardedRequest {
                 ticket,
                 begins,
                 order: order.clone(),
@@ -122,14 +122,14 @@ impl Orders {
                         continue;
                     }
                     _ if begins => {
-                        return OrderResponse::text(
-                            OrderStatus::Unavailable,
+                        return RequestResult::text(
+                            ResultCode::Unavailable,
                             format!("{member} is still starting; nothing was done"),
                         );
                     }
                     _ => {
                         let why = format!("{member} was restarted, it is unknown whether anything was done");
-                        return OrderResponse::text(OrderStatus::Unknown, why);
+                        return RequestResult::text(ResultCode::Unknown, why);
                     }
                 },
                 Err(why) => {
@@ -139,10 +139,10 @@ impl Orders {
             };
             if clock::now().since(heard) > SILENCE_MS {
                 let (status, known) = match begins {
-                    true => (OrderStatus::Unavailable, "nothing was done"),
-                    false => (OrderStatus::Unknown, "it is unknown whether anything was done"),
+                    true => (ResultCode::Unavailable, "nothing was done"),
+                    false => (ResultCode::Unknown, "it is unknown whether anything was done"),
                 };
-                return OrderResponse::text(status, format!("{member} does not answer, {known}: {why}"));
+                return RequestResult::text(status, format!("{member} does not answer, {known}: {why}"));
             }
             tokio::time::sleep(RETRY_EVERY).await;
         }

@@ -8,8 +8,8 @@
 //!       -> its messages are refused (PeerService) and its daemon exits; `Readmit` lets it join under a new Raft id
 //! ```
 
-use super::orders::Decision;
-use crate::cluster::{Act, Member, MemberName, OrderResponse, OrderStatus, Refusal, State, refusal};
+use super::requests::Decision;
+use crate::cluster::{Act, Member, MemberName, Refusal, RequestResult, ResultCode, State, refusal};
 use matriarch_raft::{Awaited, Group, Latest, Peer, Status};
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,7 +119,7 @@ pub(super) fn remove(state: &State, votes: &Votes, member: &str, force: bool) ->
 }
 
 fn unchanged(text: String) -> Decision {
-    Decision::Answer(OrderResponse::text(OrderStatus::Done, text))
+    Decision::Answer(RequestResult::text(ResultCode::Done, text))
 }
 
 /// Whether no other replica could take over.

@@ -18,20 +18,20 @@ pub mod core;
 mod driver;
 mod forwarded;
 mod membership;
-pub mod node_orders;
-mod orders;
+pub mod node_requests;
 pub mod peer_service;
 #[cfg(test)]
 mod peers_test;
 pub mod reports;
+mod requests;
 mod switchover;
 mod switchover_outcome;
 
 pub use driver::{run, watch_lead, watch_state};
-pub use forwarded::ForwardedOrders;
+pub use forwarded::ForwardedRequests;
 pub use membership::see_off;
-pub use node_orders::NodeOrders;
-pub use orders::Orders;
+pub use node_requests::NodeRequests;
 pub use peer_service::PeerService;
 pub use reports::MemberReports;
-pub use switchover::check_request as asked_handover;
+pub use requests::ClusterRequests;
+pub use switchover::check_request as requested_switchover;

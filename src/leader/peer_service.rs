@@ -1,14 +1,14 @@
 //! Handles messages from other daemons: stores reports, and answers them if this node leads.
 
-use super::forwarded::ForwardedOrders;
+use super::forwarded::ForwardedRequests;
 use super::membership;
-use super::orders::Orders;
 use super::reports::MemberReports;
+use super::requests::ClusterRequests;
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{
-    Epoch, EpochClaim, Gate, MemberName, Moment, Order, PeerMessage, PeerReply, Report, ReportResponse,
-    Settings, State, VipStatus,
+    ClusterRequest, Epoch, EpochClaim, Gate, MemberName, Moment, PeerMessage, PeerReply, Report,
+    ReportResponse, Settings, State, VipStatus,
 };
 use crate::config;
 use matriarch_raft::{Group, Inbox, Latest, Peer};
@@ -22,7 +22,7 @@ pub struct PeerService {
     reports: Arc<MemberReports>,
     state: watch::Receiver<Arc<State>>,
     settings: watch::Receiver<Arc<Settings>>,
-    group: OnceLock<(Group, Orders, ForwardedOrders)>,
+    group: OnceLock<(Group, ClusterRequests, ForwardedRequests)>,
     poke: watch::Sender<u64>,
     gate: watch::Sender<Option<Gate>>,
 }
@@ -74,11 +74,11 @@ impl PeerService {
     }
 
     /// Connects the service to the Raft group, which can only be created after it. Until then nothing is answered.
-    pub fn open(&self, group: Group, orders: Orders, errands: ForwardedOrders) {
+    pub fn open(&self, group: Group, orders: ClusterRequests, errands: ForwardedRequests) {
         let _ = self.group.set((group, orders, errands));
     }
 
-    async fn execute(&self, order: &Order) -> PeerReply {
+    async fn execute(&self, order: &ClusterRequest) -> PeerReply {
         let done = match self.group.get() {
             Some((_, orders, _)) => orders.execute(order).await,
             None => None,
@@ -142,9 +142,9 @@ impl PeerService {
 }
 
 /// Describes an order for the log, without secrets.
-fn describe(order: &Order) -> String {
+fn describe(order: &ClusterRequest) -> String {
     match order {
-        Order::Configure { config, whole, .. } => {
+        ClusterRequest::Configure { config, whole, .. } => {
             let verb = if *whole { "replace" } else { "change" };
             format!(
                 "{verb} the dynamic configuration: {}",
@@ -187,9 +187,9 @@ impl Inbox for PeerService {
                     self.poke.send_modify(|count| *count = count.wrapping_add(1));
                     PeerReply::Heard
                 }
-                Ok(PeerMessage::Order(order)) => {
+                Ok(PeerMessage::Request(order)) => {
                     let reply = self.execute(&order).await;
-                    if let (PeerReply::Done(done), false) = (&reply, *order == Order::Look) {
+                    if let (PeerReply::Done(done), false) = (&reply, *order == ClusterRequest::Look) {
                         tracing::info!(
                             "order passed on by {}: {}: {}",
                             from.name,

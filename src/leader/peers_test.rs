@@ -1,7 +1,7 @@
 //! Raft groups for this module's tests: real sockets and stores, no PostgreSQL.
 
 use crate::cluster::{Settings, State};
-use crate::leader::{MemberReports, Orders};
+use crate::leader::{ClusterRequests, MemberReports};
 use crate::node::machine::Replica;
 use matriarch_raft::{Awaited, Group, Inbox, Latest, Status};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub(super) struct Node {
     pub(super) addr: String,
     pub(super) group: Group,
     pub(super) states: watch::Receiver<Arc<State>>,
-    pub(super) orders: Orders,
+    pub(super) orders: ClusterRequests,
     _dir: TempDir,
 }
 
@@ -95,7 +95,7 @@ async fn start<I: Inbox>(addr: &str, all: &[String], inbox: Arc<I>) -> Node {
     let reports = Arc::new(MemberReports::default());
     Node {
         addr: addr.to_owned(),
-        orders: Orders::new(group.clone(), reports, states.clone(), settings_seen),
+        orders: ClusterRequests::new(group.clone(), reports, states.clone(), settings_seen),
         group,
         states,
         _dir: dir,

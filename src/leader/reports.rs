@@ -66,7 +66,7 @@ impl Inner {
         if self.sync.0 != state.sync.serial {
             self.sync = (state.sync.serial, now);
         }
-        let asked = state.handover.as_ref().map_or(Revision(0), |asked| asked.asked);
+        let asked = state.switchover.as_ref().map_or(Revision(0), |asked| asked.asked);
         if self.asked.0 != asked {
             self.asked = (asked, now);
         }

@@ -4,11 +4,11 @@
 //! messages are not Patroni's: a failover that could lose acknowledged commits requires `accept_data_loss`, a
 //! switchover never loses a logical replication slot, and only one switchover can be under way.
 
-use super::orders::Decision;
+use super::requests::Decision;
 use crate::cluster::schedule::schedule;
 use crate::cluster::{
-    Act, MemberName, Moment, OrderResponse, OrderStatus, Refusal, Revision, State, Switchover,
-    SwitchoverOrder, SwitchoverUnderWay, SyncMode, refusal,
+    Act, MemberName, Moment, Refusal, RequestResult, ResultCode, Revision, State, Switchover,
+    SwitchoverRequest, SwitchoverUnderWay, SyncMode, refusal,
 };
 use crate::decide::candidate;
 use crate::decide::switchover::{choose_candidate, data_loss_risk, knows_slots};
@@ -16,7 +16,7 @@ use crate::decide::view::View;
 use crate::procedure::overlap::{Activity, admit};
 
 /// Checks a request that arrived at `received`, and decides what to propose.
-pub(super) fn ask(view: &View<'_>, order: &SwitchoverOrder, received: Moment) -> Result<Decision, Refusal> {
+pub(super) fn ask(view: &View<'_>, order: &SwitchoverRequest, received: Moment) -> Result<Decision, Refusal> {
     let asked = check_request(view, order)?;
     if let Some(SwitchoverUnderWay { to, .. }) = &asked.under_way
         && !asked.failover
@@ -32,23 +32,26 @@ pub(super) fn ask(view: &View<'_>, order: &SwitchoverOrder, received: Moment) ->
         .at
         .as_ref()
         .map(|_| format!("{} scheduled", title(asked.word())));
-    let done = OrderResponse::text(OrderStatus::Accepted, text.unwrap_or_default());
+    let done = RequestResult::text(ResultCode::Accepted, text.unwrap_or_default());
     let (word, reason) = (asked.word(), describe(&asked));
     Ok(Decision::Propose(Box::new(Act::Ask(asked)), word, reason, done))
 }
 
 fn not_possible(message: String, is_temporary: bool) -> Refusal {
     let status = if is_temporary {
-        OrderStatus::NotYet
+        ResultCode::NotYet
     } else {
-        OrderStatus::NotPossible
+        ResultCode::NotPossible
     };
     Refusal { status, message }
 }
 
 /// Cancels the scheduled switchover.
 pub(super) fn cancel(state: &State) -> Result<Decision, Refusal> {
-    let scheduled = state.handover.as_ref().filter(|asked| asked.under_way.is_none());
+    let scheduled = state
+        .switchover
+        .as_ref()
+        .filter(|asked| asked.under_way.is_none());
     let asked = scheduled
         .ok_or_else(|| refusal!(NotFound, "no switchover is scheduled"))?
         .asked;
@@ -93,7 +96,7 @@ pub(super) fn title(word: &str) -> String {
 ///
 /// # Errors
 /// Patroni's status code and message if the request is refused.
-pub fn check_request(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switchover, Refusal> {
+pub fn check_request(view: &View<'_>, order: &SwitchoverRequest) -> Result<Switchover, Refusal> {
     let candidate = order.candidate.as_deref();
     if order.failover && candidate.is_none() {
         return Err(refusal!(
@@ -129,7 +132,7 @@ pub fn check_request(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switcho
     }
     if let Some(present) = view
         .state
-        .handover
+        .switchover
         .as_ref()
         .filter(|asked| asked.under_way.is_some())
         && !(failover && view.holding().is_none())
@@ -166,7 +169,7 @@ pub fn check_request(view: &View<'_>, order: &SwitchoverOrder) -> Result<Switcho
 /// Checks whether it can begin at once, and chooses the candidate.
 fn begin_now(
     view: &View<'_>,
-    order: &SwitchoverOrder,
+    order: &SwitchoverRequest,
     failover: bool,
     action: &str,
 ) -> Result<SwitchoverUnderWay, Refusal> {
@@ -235,7 +238,7 @@ fn begin_now(
             if let Some(why) = data_loss_risk(view, to).filter(|_| !order.accept_data_loss) {
                 let is_temporary = view.holding().is_some() && is_nearly_ready;
                 return Err(Refusal {
-                    status: if is_temporary { OrderStatus::NotCaughtUp } else { OrderStatus::DataLoss },
+                    status: if is_temporary { ResultCode::NotCaughtUp } else { ResultCode::DataLoss },
                     message: format!(
                         "failover is not possible without the risk to lose what was acknowledged: {why}; \
                          if that may be lost, repeat the request with \"accept_data_loss\": true"

@@ -1,22 +1,22 @@
 //! The outcome of a switchover, as the node that received the request finds it in the agreed state.
 
-use super::orders::Orders;
+use super::requests::ClusterRequests;
 use super::switchover::title;
-use crate::cluster::{MemberName, OrderResponse, OrderStatus, Primacy, Revision, State, SwitchoverOrder};
+use crate::cluster::{MemberName, Primacy, RequestResult, ResultCode, Revision, State, SwitchoverRequest};
 use matriarch_raft::{Awaited, Latest};
 use std::time::Duration;
 
 /// Patroni waits for twice `loop_wait`, and for at least twice this many seconds.
 const LEAST_S: u64 = 10;
 
-impl Orders {
+impl ClusterRequests {
     /// Waits until the switchover recorded at revision `asked` is over; `before` was the primary then.
     pub(super) async fn outcome(
         &self,
-        order: &SwitchoverOrder,
+        order: &SwitchoverRequest,
         before: Option<MemberName>,
         asked: Revision,
-    ) -> OrderResponse {
+    ) -> RequestResult {
         let patience = 2 * self.settings.latest().loop_wait_s.max(LEAST_S);
         let mut state = self.state.clone();
         let over = state.when(|state| state.revision >= asked && is_over(state, asked));
@@ -32,33 +32,32 @@ impl Orders {
 /// The switchover is no longer recorded, and a primary is confirmed.
 fn is_over(state: &State, asked: Revision) -> bool {
     let left = state
-        .handover
+        .switchover
         .as_ref()
         .is_some_and(|present| present.asked == asked);
     !left && matches!(state.primacy, Primacy::Held { .. }) && state.is_confirmed()
 }
 
 /// Patroni's status code and message.
-fn answer(order: &SwitchoverOrder, before: Option<&MemberName>, settled: Option<&State>) -> OrderResponse {
+fn answer(order: &SwitchoverRequest, before: Option<&MemberName>, settled: Option<&State>) -> RequestResult {
     let (verb, word) = if order.failover && order.leader.is_none() {
         ("failed", "failover")
     } else {
         ("switched", "switchover")
     };
     let Some(state) = settled else {
-        return OrderResponse::text(OrderStatus::Unknown, format!("{} status unknown", title(word)));
+        return RequestResult::text(ResultCode::Unknown, format!("{} status unknown", title(word)));
     };
     let now = state.primacy.holder().filter(|now| before != Some(*now));
     match (now, order.candidate.as_deref()) {
-        (None, _) => OrderResponse::text(OrderStatus::Unavailable, format!("{} failed", title(word))),
-        (Some(now), Some(wanted)) if wanted != now.as_str() => OrderResponse::text(
-            OrderStatus::Done,
+        (None, _) => RequestResult::text(ResultCode::Unavailable, format!("{} failed", title(word))),
+        (Some(now), Some(wanted)) if wanted != now.as_str() => RequestResult::text(
+            ResultCode::Done,
             format!("{} over to \"{now}\" instead of \"{wanted}\"", title(verb)),
         ),
-        (Some(now), _) => OrderResponse::text(
-            OrderStatus::Done,
-            format!("Successfully {verb} over to \"{now}\""),
-        ),
+        (Some(now), _) => {
+            RequestResult::text(ResultCode::Done, format!("Successfully {verb} over to \"{now}\""))
+        }
     }
 }
 
@@ -70,11 +69,11 @@ mod tests {
     #[test]
     fn patronis_words() {
         let scenario = Scenario::healthy_cluster(&["b", "a", "c"]);
-        let order = |failover, candidate: Option<&str>| SwitchoverOrder {
+        let order = |failover, candidate: Option<&str>| SwitchoverRequest {
             failover,
             leader: (!failover).then(|| "a".to_owned()),
             candidate: candidate.map(str::to_owned),
-            ..SwitchoverOrder::default()
+            ..SwitchoverRequest::default()
         };
         let (a, b) = (MemberName::from("a"), MemberName::from("b"));
         let now = Some(&scenario.state);

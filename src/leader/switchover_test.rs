@@ -5,9 +5,9 @@ use crate::decide::script::Scenario;
 
 const FUTURE: &str = "2099-01-01T00:00+00";
 
-fn order(failover: bool, leader: &str, candidate: &str, at: &str, loss: bool) -> SwitchoverOrder {
+fn order(failover: bool, leader: &str, candidate: &str, at: &str, loss: bool) -> SwitchoverRequest {
     let some = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    SwitchoverOrder {
+    SwitchoverRequest {
         failover,
         leader: some(leader),
         candidate: some(candidate),
@@ -16,7 +16,7 @@ fn order(failover: bool, leader: &str, candidate: &str, at: &str, loss: bool) ->
     }
 }
 
-fn answer(scenario: &Scenario, order: &SwitchoverOrder) -> String {
+fn answer(scenario: &Scenario, order: &SwitchoverRequest) -> String {
     let decision = ask(&scenario.view(), order, crate::cluster::Moment(0));
     match decision.unwrap_or_else(|refusal| Decision::Answer(refusal.into())) {
         Decision::Answer(done) if done.status.is_temporary() => format!(
@@ -199,17 +199,17 @@ fn one_at_a_time() {
         panic!("it asks for something else")
     };
     assert!(
-        matches!(cancel(&scenario.state), Err(refusal) if refusal.status == crate::cluster::OrderStatus::NotFound)
+        matches!(cancel(&scenario.state), Err(refusal) if refusal.status == crate::cluster::ResultCode::NotFound)
     );
-    scenario.state.handover = Some(asked.clone());
+    scenario.state.switchover = Some(asked.clone());
     assert_eq!(
         switchover(&scenario, "a", "c", ""),
         "409 a switchover is under way already"
     );
     assert!(
-        matches!(cancel(&scenario.state), Err(refusal) if refusal.status == crate::cluster::OrderStatus::NotFound)
+        matches!(cancel(&scenario.state), Err(refusal) if refusal.status == crate::cluster::ResultCode::NotFound)
     );
-    scenario.state.handover = Some(Switchover {
+    scenario.state.switchover = Some(Switchover {
         under_way: None,
         ..asked
     });

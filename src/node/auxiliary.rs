@@ -9,7 +9,7 @@ use super::postgres_ops::PostgresOps;
 use crate::cluster::{Failure, Settings, Shared, SyncMode, transient};
 use crate::config::{self, Config, PostgresConfig};
 use crate::guard::{Guard, GuardOptions};
-use crate::postgres::{OperatorFiles, Postgres, SecondData, Session, Upstream};
+use crate::postgres::{OperatorFiles, Postgres, Session, UpgradeData, Upstream};
 use matriarch_raft::Latest;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -112,7 +112,7 @@ impl Place {
 
     /// Removes its data directory, and ends a server that still runs in it.
     pub(super) async fn remove_data(&self) -> Result<(), Failure> {
-        let data = SecondData::of(&self.postgres()?);
+        let data = UpgradeData::of(&self.postgres()?);
         blocking(move || data.remove_data()).await
     }
 

@@ -14,21 +14,21 @@ use super::gap::Gap;
 use super::held_lease::HeldLease;
 use super::ledger::{self, Ledger, LedgerError};
 use super::operations::{self, Successors};
-use super::orders;
 use super::postgres_ops::PostgresOps;
 use super::remote::RemotePoller;
+use super::requests;
 use super::vip_lease::VipLease;
 use super::{disk, probe, reachability};
 use crate::certificates::Certificates;
 use crate::clock;
 use crate::cluster::{
-    self, Facts, Moment, NodeOrder, PostgresState, ProxyStatus, Report, Settings, State, VipStatus,
+    self, Facts, Moment, NodeRequest, PostgresState, ProxyStatus, Report, Settings, State, VipStatus,
 };
 use crate::config::{Config, Effective, Renewal, VipRole};
 use crate::decide::remote::RemoteServer;
 use crate::guard::{GuardState, Signal};
 use crate::leader::MemberReports;
-use crate::leader::node_orders::PendingOrder;
+use crate::leader::node_requests::PendingRequest;
 use crate::postgres::Postgres;
 use crate::vip::Hold;
 use matriarch_raft::{Awaited, Group, Latest};
@@ -92,7 +92,7 @@ pub struct NodeParts {
     /// Incremented when the report must be sent at once.
     pub urgent: watch::Sender<u64>,
     /// Requests of operators to this node.
-    pub orders: mpsc::Receiver<PendingOrder>,
+    pub orders: mpsc::Receiver<PendingRequest>,
     /// Status of the built-in proxy, if there is one.
     pub proxy: watch::Receiver<Option<ProxyStatus>>,
     /// Whether the proxy runs and listens.
@@ -161,7 +161,7 @@ pub struct Driver {
     callbacks: Callbacks,
     archive: ArchiveTask,
     /// Requests that are not answered yet.
-    tickets: BTreeMap<u64, oneshot::Sender<cluster::OrderResponse>>,
+    tickets: BTreeMap<u64, oneshot::Sender<cluster::RequestResult>>,
     /// PostgreSQL's settings on this node, and the dynamic configuration from which they follow.
     effective: (Arc<Settings>, Arc<Effective>),
     gap: Gap,
@@ -317,25 +317,25 @@ impl Driver {
         Event::Reread
     }
 
-    fn take_order(&mut self, PendingOrder { order, answer }: PendingOrder) -> Event {
+    fn take_order(&mut self, PendingRequest { order, answer }: PendingRequest) -> Event {
         let (seen, ops) = (self.see(), self.parts.ops.clone());
         let renewal = self.parts.renewal.clone();
         match order {
-            NodeOrder::Vet { config, whole } => {
+            NodeRequest::ValidateConfig { config, whole } => {
                 // The client may have disconnected, here and below.
-                let work = async move { answer.send(orders::vet(seen, ops, config, whole).await) };
+                let work = async move { answer.send(requests::validate(seen, ops, config, whole).await) };
                 self.workers.spawn(work);
                 Event::Look
             }
-            NodeOrder::CheckUpgrade { .. }
-            | NodeOrder::CompareVersions
-            | NodeOrder::ReadDifference { .. } => {
+            NodeRequest::CheckUpgrade { .. }
+            | NodeRequest::CompareVersions
+            | NodeRequest::ReadDifference { .. } => {
                 let work = async move { answer.send(operations::upgrade::answer(ops, order).await) };
                 self.workers.spawn(work);
                 Event::Look
             }
-            NodeOrder::Reload => {
-                let work = async move { answer.send(orders::reload(seen, ops, renewal).await) };
+            NodeRequest::Reload => {
+                let work = async move { answer.send(requests::reload(seen, ops, renewal).await) };
                 self.workers.spawn(work);
                 Event::Look
             }
@@ -542,7 +542,7 @@ impl Driver {
     }
 
     /// Answers a request; with `runs` only when every node can know that the server runs.
-    fn answer(&mut self, ticket: u64, done: cluster::OrderResponse, runs: bool) {
+    fn answer(&mut self, ticket: u64, done: cluster::RequestResult, runs: bool) {
         let Some(answer) = self.tickets.remove(&ticket) else {
             return;
         };

@@ -12,7 +12,7 @@ use crate::cluster::{Failure, transient};
 use crate::cluster::{Settings, Shared};
 use crate::config::{self, Config, Effective, PostgresConfig, SYNCHRONIZES_SLOTS};
 use crate::guard::{Guard, StartSpec, WatchdogState};
-use crate::postgres::{self, Postgres, SecondData, ServerConf, Session, Streams, Trial};
+use crate::postgres::{self, Postgres, ServerConf, Session, Streams, Trial, UpgradeData};
 use matriarch_raft::{Awaited, Latest};
 use nix::unistd::{AccessFlags, access};
 use std::collections::BTreeMap;
@@ -95,7 +95,8 @@ impl PostgresOps {
     pub fn renewed(&self, config: Arc<Config>) -> Self {
         let mut renewed = self.clone();
         renewed.apply(self.settings.reread(config));
-        if SecondData::of(&renewed.postgres).programs_dir() != SecondData::of(&self.postgres).programs_dir() {
+        if UpgradeData::of(&renewed.postgres).programs_dir() != UpgradeData::of(&self.postgres).programs_dir()
+        {
             renewed.warn_of_programs();
         }
         renewed
@@ -105,7 +106,7 @@ impl PostgresOps {
     pub fn warn_of_programs(&self) {
         let (configured, used) = (
             &self.settings.section.bin_dir,
-            SecondData::of(&self.postgres).programs_dir(),
+            UpgradeData::of(&self.postgres).programs_dir(),
         );
         if let Some(configured) = configured.as_ref().filter(|configured| **configured != used) {
             tracing::warn!(

@@ -61,7 +61,10 @@ impl WriterStatus {
                 None => {}
             }
         }
-        let begun = state.handover.as_ref().filter(|asked| asked.under_way.is_some());
+        let begun = state
+            .switchover
+            .as_ref()
+            .filter(|asked| asked.under_way.is_some());
         status.switchover = begun.filter(|_| is_fresh).map(|asked| asked.asked);
         status
     }
@@ -124,7 +127,7 @@ mod tests {
     fn a_switchover_counts_once_it_has_begun() {
         let mut facts = facts(0);
         let state = Arc::make_mut(&mut facts.state);
-        state.handover = Some(Switchover {
+        state.switchover = Some(Switchover {
             failover: false,
             from: None,
             to: None,
@@ -135,7 +138,7 @@ mod tests {
         });
         assert_eq!(shown(&facts, NOW), "node0 serves; shut: node1 node2");
         let state = Arc::make_mut(&mut facts.state);
-        state.handover.as_mut().unwrap().under_way = Some(SwitchoverUnderWay {
+        state.switchover.as_mut().unwrap().under_way = Some(SwitchoverUnderWay {
             epoch: Epoch(1),
             to: name(1),
         });

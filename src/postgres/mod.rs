@@ -85,7 +85,7 @@ pub use sql::proof::Proof;
 pub(crate) use sql::routes::connect_as;
 pub use sql::session::Session;
 pub use upgrade::{
-    Assembly, Begin, Database, Difference, NAME as UPGRADE_NAME, Obstacles, OperatorFiles, SecondData,
+    Assembly, Begin, Database, Difference, NAME as UPGRADE_NAME, Obstacles, OperatorFiles, UpgradeData,
 };
 pub use wal::archive_remaining::Remaining;
 pub use wal::archiver::{Archiver, Retention};

@@ -58,7 +58,7 @@ pub fn admit(state: &State, new: Activity, own: Option<Revision>) -> Result<(), 
         ));
     }
     match state
-        .handover
+        .switchover
         .as_ref()
         .filter(|_| !new.may_overlap(Activity::Switchover))
     {

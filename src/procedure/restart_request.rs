@@ -97,7 +97,7 @@ fn version(text: &str) -> Result<u32, Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{OrderStatus, Role};
+    use crate::cluster::{ResultCode, Role};
 
     const NOW: u64 = 1_795_228_892_000;
 
@@ -111,37 +111,37 @@ mod tests {
         for (body, status, text) in [
             (
                 r#"{"role":"master"}"#,
-                OrderStatus::Invalid,
+                ResultCode::Invalid,
                 "PostgreSQL role should be either primary, standby_leader, or replica",
             ),
             (
                 r#"{"timeout":"-1"}"#,
-                OrderStatus::Invalid,
+                ResultCode::Invalid,
                 "Timeout should be a positive number of seconds",
             ),
             (
                 r#"{"postgres_version":"9"}"#,
-                OrderStatus::Invalid,
+                ResultCode::Invalid,
                 "Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: 9",
             ),
             (
                 r#"{"postgres_version":"new"}"#,
-                OrderStatus::Invalid,
+                ResultCode::Invalid,
                 "Invalid PostgreSQL version: new",
             ),
             (
                 r#"{"x":1}"#,
-                OrderStatus::Invalid,
+                ResultCode::Invalid,
                 "Unknown filter for the scheduled restart: x",
             ),
             (
                 r#"{"schedule":"2099-01-01T00:00"}"#,
-                OrderStatus::Invalid,
+                ResultCode::Invalid,
                 "Timezone information is mandatory for the scheduled restart",
             ),
             (
                 r#"{"schedule":"2020-01-01T00:00+00"}"#,
-                OrderStatus::Unsuitable,
+                ResultCode::Unsuitable,
                 "Cannot schedule restart in the past",
             ),
         ] {

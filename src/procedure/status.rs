@@ -91,7 +91,7 @@ impl Procedures {
             .procedures
             .iter()
             .map(|procedure| status(procedure, facts, now));
-        let mut procedures: Vec<_> = recorded.chain(state.handover.iter().map(switchover)).collect();
+        let mut procedures: Vec<_> = recorded.chain(state.switchover.iter().map(switchover)).collect();
         procedures.sort_by_key(|status| status.id);
         Self {
             revision: state.revision,

@@ -9,7 +9,7 @@ use super::upgrade::duty::{Local, Stage, TargetObservation, TargetRecord, duty};
 use super::{Proposal, cancel, phase, plan, rolling_restart};
 use crate::cluster::{
     Failure, Incarnation, MemberName, MemberProgress, Moment, Procedure, Refusal, Revision, TargetPrimary,
-    Timeline, Upgrade, UpgradeOrder, UpgradePhase, Work,
+    Timeline, Upgrade, UpgradePhase, UpgradeRequest, Work,
 };
 use crate::decide::golden::recorded;
 use crate::decide::random::apply_act;
@@ -110,24 +110,24 @@ impl Bench {
                 rolling_restart::start(&view, &names, &Request::default())
             }
             ["cancel"] => cancel(&view, state.procedures.last().unwrap().id),
-            [word @ ("upgrade" | "upgrade-in-place")] => request(UpgradeOrder::Start {
+            [word @ ("upgrade" | "upgrade-in-place")] => request(UpgradeRequest::Start {
                 to: 18,
                 port: None,
                 in_place: word != "upgrade",
             }),
-            [word @ ("cutover" | "rollback")] => request(UpgradeOrder::Cutover {
+            [word @ ("cutover" | "rollback")] => request(UpgradeRequest::Cutover {
                 rollback: word == "rollback",
             }),
-            ["finish"] => request(UpgradeOrder::Finish),
-            ["complete"] => request(UpgradeOrder::Complete {
+            ["finish"] => request(UpgradeRequest::Finish),
+            ["complete"] => request(UpgradeRequest::Complete {
                 epoch: state.epoch,
                 standbys: 1,
             }),
-            ["built", "a"] => request(UpgradeOrder::PrimaryReady(
+            ["built", "a"] => request(UpgradeRequest::PrimaryReady(
                 target_primary(),
                 state.upgrade().unwrap().generation,
             )),
-            ["built", name] => request(UpgradeOrder::StandbyReady {
+            ["built", name] => request(UpgradeRequest::StandbyReady {
                 member: name.into(),
                 copy: Incarnation(11),
                 of: target_primary().copy,

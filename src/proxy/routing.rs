@@ -174,7 +174,7 @@ pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) 
 /// The target of a switchover in progress, or the server that is being promoted.
 fn next(state: &State) -> Option<&MemberName> {
     let (holder, epoch) = state.primacy.held().filter(|(_, epoch)| *epoch == state.epoch)?;
-    let asked = state.handover.as_ref();
+    let asked = state.switchover.as_ref();
     let awaited = asked.and_then(|asked| asked.of(epoch)).map(|begun| &begun.to);
     let rises = state
         .primacy
@@ -295,7 +295,7 @@ mod tests {
     fn who_is_about_to_be_primary_is_told_while_nobody_is() {
         let mut facts = seen_by_node1();
         let server = facts.members[1].report.info.postgres.clone();
-        let handover = Switchover {
+        let switchover = Switchover {
             failover: false,
             from: None,
             to: None,
@@ -307,7 +307,7 @@ mod tests {
             }),
             asked: Revision(1),
         };
-        Arc::make_mut(&mut facts.state).handover = Some(handover);
+        Arc::make_mut(&mut facts.state).switchover = Some(switchover);
         assert_eq!(routes(&facts, None, None).next, None, "the primary still serves");
         Arc::make_mut(&mut facts.members)[0].report.serves = false;
         assert_eq!(routes(&facts, None, None).next, server);
@@ -323,7 +323,7 @@ mod tests {
             "a pooler keeps its own time"
         );
         info(&mut facts, None);
-        Arc::make_mut(&mut facts.state).handover = None;
+        Arc::make_mut(&mut facts.state).switchover = None;
         assert_eq!(
             routes(&facts, None, None).next,
             None,

@@ -25,7 +25,7 @@ fn read(key: i64, seen: &[i64]) -> Step {
     Step::Read(key, seen.to_vec())
 }
 
-fn orders(lists: &[(i64, &[i64])]) -> Orders {
+fn orders(lists: &[(i64, &[i64])]) -> ClusterRequests {
     lists.iter().map(|(key, list)| (*key, list.to_vec())).collect()
 }
 
@@ -103,7 +103,7 @@ fn what_nobody_wrote_what_failed_and_what_is_there_twice_is_found() {
 }
 
 /// Whether some order of the transactions explains everything, by trying all.
-fn explained(txns: &[&ListTxn], orders: &Orders) -> bool {
+fn explained(txns: &[&ListTxn], orders: &ClusterRequests) -> bool {
     let known: HashSet<i64> = orders.values().flatten().copied().collect();
     let part: Vec<&ListTxn> = txns
         .iter()
@@ -113,7 +113,12 @@ fn explained(txns: &[&ListTxn], orders: &Orders) -> bool {
     extend(&part, &mut vec![false; part.len()], &mut BTreeMap::new(), orders)
 }
 
-fn extend(part: &[&ListTxn], used: &mut [bool], lists: &mut Orders, orders: &Orders) -> bool {
+fn extend(
+    part: &[&ListTxn],
+    used: &mut [bool],
+    lists: &mut ClusterRequests,
+    orders: &ClusterRequests,
+) -> bool {
     if used.iter().all(|used| *used) {
         return orders
             .iter()
@@ -145,8 +150,8 @@ fn extend(part: &[&ListTxn], used: &mut [bool], lists: &mut Orders, orders: &Ord
 }
 
 /// A random history: transactions run one after the other, then reads and times are disturbed.
-fn random(rng: &mut Rng) -> (Vec<ListTxn>, Orders) {
-    let mut lists: Orders = [(1, Vec::new()), (2, Vec::new())].into();
+fn random(rng: &mut Rng) -> (Vec<ListTxn>, ClusterRequests) {
+    let mut lists: ClusterRequests = [(1, Vec::new()), (2, Vec::new())].into();
     let mut value = 0;
     let mut txns = Vec::new();
     for i in 0..rng.between(2, 6) {

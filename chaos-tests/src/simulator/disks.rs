@@ -10,7 +10,7 @@ use super::postgres::{Pg, Proc};
 use super::random::Dice;
 use super::world::World;
 use super::{machine, operator};
-use matriarch::cluster::{NodeOrder, Report, WalStatus};
+use matriarch::cluster::{NodeRequest, Report, WalStatus};
 use matriarch::node::ledger::Facts;
 
 /// What happens to a disk.
@@ -92,7 +92,7 @@ pub fn reinitialize_diverged(world: &mut World, n: usize) {
         operator::order_node(
             world,
             Who::Node(n),
-            NodeOrder::Reinitialize { force, from_leader },
+            NodeRequest::Reinitialize { force, from_leader },
         );
     }
 }

@@ -5,7 +5,7 @@ use super::raft;
 use super::world::World;
 use super::{clients, daemon, faults, guard, leader, machine, operations, reports, server, streams};
 use matriarch::cluster::{
-    Command, MemberName, Moment, NodeOrder, Reachability, Report, ReportResponse, Revision, UpgradeOrder,
+    Command, MemberName, Moment, NodeRequest, Reachability, Report, ReportResponse, Revision, UpgradeRequest,
 };
 use matriarch::node::core::{self, Primary};
 use std::rc::Rc;
@@ -20,7 +20,7 @@ pub enum Message {
     Report(Box<Report>, u64),
     Reply(Option<Box<ReportResponse>>, u64),
     Poke,
-    Upgrade(UpgradeOrder),
+    Upgrade(UpgradeRequest),
     Forward(Rc<Command>),
     /// The leader asks, at this time, how old the newest report of this member is.
     HeardOf(MemberName, Moment),
@@ -39,7 +39,7 @@ pub enum Event {
     Propose(usize, u64, Rc<Command>),
     Job(usize, u64, u64, u8),
     Reached(usize, u64, Primary, Reachability),
-    Ordered(usize, u64, NodeOrder),
+    Ordered(usize, u64, NodeRequest),
     /// New `synchronous_standby_names` come into force late.
     Names(usize, String),
     GuardLooks(usize, u64),

@@ -6,7 +6,7 @@ use super::node::{Delays, place};
 use super::postgres::Proc;
 use super::world::World;
 use super::{guard, machine, membership, operator, oracle, server, site, upgrade};
-use matriarch::cluster::NodeOrder;
+use matriarch::cluster::NodeRequest;
 
 /// Whom a fault hits; a role is looked up when it happens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -256,11 +256,11 @@ fn ordered(world: &mut World, fault: Fault) {
         Fault::FailoverLossy(to) => operator::failover(world, to, true),
         Fault::Restart(who) => {
             let request = "{}".to_owned();
-            operator::order_node(world, who, NodeOrder::Restart { request });
+            operator::order_node(world, who, NodeRequest::Restart { request });
         }
         Fault::Reinitialize(who) => {
             let (force, from_leader) = (world.dice.chance(50), world.dice.chance(50));
-            operator::order_node(world, who, NodeOrder::Reinitialize { force, from_leader });
+            operator::order_node(world, who, NodeRequest::Reinitialize { force, from_leader });
         }
         Fault::Procedure(case) => super::procedure::begin(world, case),
         Fault::Cancel(id) => operator::request(world, |view| matriarch::procedure::cancel(view, id)),

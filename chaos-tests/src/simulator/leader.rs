@@ -97,8 +97,8 @@ fn state_as_bent(world: &World, n: usize) -> Arc<State> {
     if world.mutation == Mutation::InheritedWalIgnored {
         Arc::make_mut(&mut state).inherited_wal = None;
     }
-    if let (Mutation::LossUnasked, Some(_)) = (world.mutation, &state.handover) {
-        let asked = Arc::make_mut(&mut state).handover.as_mut();
+    if let (Mutation::LossUnasked, Some(_)) = (world.mutation, &state.switchover) {
+        let asked = Arc::make_mut(&mut state).switchover.as_mut();
         asked.into_iter().for_each(|asked| asked.accept_loss = true);
     }
     state

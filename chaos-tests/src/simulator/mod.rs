@@ -99,8 +99,8 @@ pub struct Simulation {
     pub acknowledged: u64,
     /// How often a gate opened.
     pub gates: u64,
-    /// Handovers that were asked for and begun, and epochs that came about by one.
-    pub handovers: u64,
+    /// Switchovers that were asked for and begun, and epochs that came about by one.
+    pub switchovers: u64,
     /// See there.
     pub handed_over: u64,
     /// Scheduled switchovers that began.
@@ -224,7 +224,7 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
         events: world.events,
         acknowledged: world.oracle.acknowledged,
         gates: world.oracle.gates,
-        handovers: world.oracle.handovers,
+        switchovers: world.oracle.switchovers,
         handed_over: world.oracle.handed_over(),
         scheduled: world.oracle.scheduled,
         taken_out: world.oracle.taken_out,

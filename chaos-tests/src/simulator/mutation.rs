@@ -195,7 +195,7 @@ pub fn hear_one(world: &World, n: usize, state: &State, judgement: &mut Evaluati
 
 /// The holder has ended its epoch for a candidate: nothing else is asked.
 pub fn promote_anyway(state: &State, ended: bool, judgement: &mut Evaluation) {
-    let begun = state.handover.as_ref().and_then(|asked| asked.of(state.epoch));
+    let begun = state.switchover.as_ref().and_then(|asked| asked.of(state.epoch));
     if let Some(begun) = begun.filter(|_| ended) {
         let act = Act::Promote {
             member: begun.to.clone(),

@@ -6,7 +6,9 @@ use super::leader;
 use super::node::place;
 use super::postgres::Proc;
 use super::world::World;
-use matriarch::cluster::{Act, Command, NodeOrder, Refusal, State, SwitchoverOrder, UpgradeOrder, Vote};
+use matriarch::cluster::{
+    Act, Command, NodeRequest, Refusal, State, SwitchoverRequest, UpgradeRequest, Vote,
+};
 use matriarch::decide::view::View;
 use matriarch::leader::reports::Agreed;
 use matriarch::procedure::{self, Proposal};
@@ -71,7 +73,7 @@ pub fn switchover(world: &mut World, to: Option<Who>, in_ms: Option<u64>) {
     let holder = world.agreed().primacy.last().map(|(holder, _)| holder.0.clone());
     ask(
         world,
-        SwitchoverOrder {
+        SwitchoverRequest {
             failover: false,
             leader: holder,
             candidate,
@@ -102,7 +104,7 @@ pub fn failover(world: &mut World, to: Who, accept_data_loss: bool) {
     let candidate = Some(world.nodes[to.node(world)].name.0.clone());
     ask(
         world,
-        SwitchoverOrder {
+        SwitchoverRequest {
             failover: true,
             leader: None,
             candidate,
@@ -113,7 +115,7 @@ pub fn failover(world: &mut World, to: Who, accept_data_loss: bool) {
 }
 
 /// Asks one node for something, as soon as its daemon runs.
-pub fn order_node(world: &mut World, who: Who, order: NodeOrder) {
+pub fn order_node(world: &mut World, who: Who, order: NodeRequest) {
     let n = who.node(world);
     if let Some(run) = world.daemon(n).map(|daemon| daemon.run) {
         world.after(1_000, Event::Ordered(n, run, order));
@@ -122,7 +124,7 @@ pub fn order_node(world: &mut World, who: Who, order: NodeOrder) {
 
 pub fn unschedule(world: &mut World) {
     order(world, |_, _, state| {
-        let asked = state.handover.as_ref()?;
+        let asked = state.switchover.as_ref()?;
         asked
             .under_way
             .is_none()
@@ -145,7 +147,7 @@ pub fn judge<T>(world: &World, leader: usize, judge: impl FnOnce(&View<'_>) -> T
 }
 
 /// A step of a major upgrade reaches the leader.
-pub fn upgrade(world: &mut World, step: &UpgradeOrder) {
+pub fn upgrade(world: &mut World, step: &UpgradeRequest) {
     request(world, |view| procedure::upgrade::request(view, step));
 }
 
@@ -163,14 +165,14 @@ pub fn request(world: &mut World, decide: impl FnOnce(&View<'_>) -> Result<Propo
     });
 }
 
-fn ask(world: &mut World, wanted: SwitchoverOrder) {
+fn ask(world: &mut World, wanted: SwitchoverRequest) {
     order(world, |world, leader, _| {
         let judged = judge(world, leader, |view| {
-            matriarch::leader::asked_handover(view, &wanted)
+            matriarch::leader::requested_switchover(view, &wanted)
         })?;
         match judged {
             Ok(asked) => {
-                world.oracle.handovers += 1;
+                world.oracle.switchovers += 1;
                 Some(Act::Ask(asked))
             }
             Err(refused) => {
@@ -221,7 +223,7 @@ pub fn is_under_way(world: &World, act: impl Fn(&Act) -> bool) -> bool {
 
 /// P5: what an operator asked for has an end, and the cluster serves.
 pub fn check_settled(world: &mut World) {
-    if let Some(asked) = &world.agreed().handover {
+    if let Some(asked) = &world.agreed().switchover {
         let what = format!("P5: a {} asked for in calm is not over: {asked:?}", asked.word());
         return world.break_promise(what);
     }
@@ -245,7 +247,7 @@ pub fn check_unmoved(world: &mut World, n: usize, before: &State, command: &Comm
         Act::Promote { .. } | Act::Restart { .. } | Act::Fence { .. } | Act::Elect { .. }
     );
     let ordered = before
-        .handover
+        .switchover
         .as_ref()
         .is_some_and(|asked| asked.under_way.is_some());
     let under_way = before.primacy.fencing().is_some()
@@ -263,7 +265,7 @@ pub fn check_ordered(world: &mut World, n: usize, before: &State, command: &Comm
     match &command.act {
         Act::Begin { .. } => check_begun(world, n, before),
         Act::Promote { member, epoch, .. } | Act::Elect { member, epoch, .. } => {
-            let lossy = before.handover.as_ref().is_some_and(|asked| asked.accept_loss);
+            let lossy = before.switchover.as_ref().is_some_and(|asked| asked.accept_loss);
             if lossy && command.rule == "manual failover" {
                 world.oracle.may_lose(*epoch);
             }
@@ -285,7 +287,7 @@ pub fn check_ordered(world: &mut World, n: usize, before: &State, command: &Comm
 /// P5: what is scheduled begins at its time, P7: and not in a pause.
 fn check_begun(world: &mut World, n: usize, before: &State) {
     world.oracle.scheduled += 1;
-    let at = before.handover.as_ref().and_then(|asked| asked.at.as_ref());
+    let at = before.switchover.as_ref().and_then(|asked| asked.at.as_ref());
     let (at_ms, now_ms) = (at.map_or(0, |at| at.ms), world.now / 1_000);
     if now_ms < at_ms || now_ms > at_ms + LATE_MS {
         world.break_promise(format!(

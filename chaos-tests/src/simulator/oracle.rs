@@ -32,7 +32,7 @@ pub struct Oracle {
     pub acknowledged: u64,
     pub gate_answer_at: u64,
     pub gates: u64,
-    pub handovers: u64,
+    pub switchovers: u64,
     /// A pause was agreed in this run.
     pub paused: bool,
     /// Since when every primary has had a deadline; `None` while a pause lasts.
@@ -59,7 +59,7 @@ impl Oracle {
             acknowledged: 0,
             gate_answer_at: 0,
             gates: 0,
-            handovers: 0,
+            switchovers: 0,
             paused: false,
             bounded_since: Some(0),
         }

@@ -10,8 +10,8 @@ use super::random::Dice;
 use super::site::SETTING;
 use super::world::World;
 use matriarch::cluster::{
-    Act, Procedure, ProcedureOutcome, RestartPhase, Revision, SiteSwitch, State, UpgradeOrder, UpgradePhase,
-    Work,
+    Act, Procedure, ProcedureOutcome, RestartPhase, Revision, SiteSwitch, State, UpgradePhase,
+    UpgradeRequest, Work,
 };
 use matriarch::procedure::restart_request::Request;
 use matriarch::procedure::{self, rolling_restart, site_switch};
@@ -145,12 +145,12 @@ pub fn operate(world: &mut World, script: Script, since: Revision) {
             Some(upgrade) if world.procedures.cutovers < cutovers && !has_no_rollback(world) => {
                 operator::upgrade(
                     world,
-                    &UpgradeOrder::Cutover {
+                    &UpgradeRequest::Cutover {
                         rollback: upgrade.is_cut_over(),
                     },
                 )
             }
-            Some(_) => operator::upgrade(world, &UpgradeOrder::Finish),
+            Some(_) => operator::upgrade(world, &UpgradeRequest::Finish),
             None => {}
         },
         (_, Some(_)) => {}
@@ -171,7 +171,7 @@ pub fn operate(world: &mut World, script: Script, since: Revision) {
         }),
         (_, None) => operator::upgrade(
             world,
-            &UpgradeOrder::Start {
+            &UpgradeRequest::Start {
                 to,
                 port: None,
                 in_place: script == Script::InPlace,
@@ -256,7 +256,7 @@ pub fn check_agreed(world: &mut World, before: &State, state: &State) {
 /// What must not overlap, stated without the product's table: at most one thing stops or moves the primary.
 fn overlap(state: &State) -> Option<String> {
     let mut moving = Vec::new();
-    let mut has_switchover = state.handover.as_ref().is_some_and(|asked| !asked.failover);
+    let mut has_switchover = state.switchover.as_ref().is_some_and(|asked| !asked.failover);
     for procedure in state.running() {
         match &procedure.work {
             Work::Upgrade(upgrade)

@@ -12,7 +12,7 @@ use super::postgres::{Pg, Proc};
 use super::random::Dice;
 use super::world::World;
 use super::{daemon, operator};
-use matriarch::cluster::{Failure, Incarnation, Revision, TargetPrimary, Upgrade, UpgradeOrder};
+use matriarch::cluster::{Failure, Incarnation, Revision, TargetPrimary, Upgrade, UpgradeRequest};
 use matriarch::node::core::{OperationResult, Slot, TargetWork, VersionChange};
 use matriarch::procedure::upgrade::duty::{
     Disposal, Stage, TargetDuty, TargetObservation, TargetOutcome, TargetRecord,
@@ -89,11 +89,11 @@ fn reach(world: &mut World, n: usize, step: Step) {
 pub fn operate(world: &mut World, in_place: u64) {
     let to = world.nodes[Who::Primary.node(world)].pg.system.1 + 1;
     let step = match world.agreed().upgrade().cloned() {
-        Some(_) if world.dice.chance(8) => UpgradeOrder::Finish,
-        Some(upgrade) => UpgradeOrder::Cutover {
+        Some(_) if world.dice.chance(8) => UpgradeRequest::Finish,
+        Some(upgrade) => UpgradeRequest::Cutover {
             rollback: upgrade.is_cut_over(),
         },
-        None => UpgradeOrder::Start {
+        None => UpgradeRequest::Start {
             to,
             port: None,
             in_place: world.dice.chance(in_place),
@@ -103,7 +103,7 @@ pub fn operate(world: &mut World, in_place: u64) {
     world.soon(50, 900, Event::Fault(Fault::Upgrade(in_place)));
 }
 
-fn ask(world: &mut World, n: usize, step: UpgradeOrder) {
+fn ask(world: &mut World, n: usize, step: UpgradeRequest) {
     world.send(n, Who::Leader.node(world), Message::Upgrade(step));
 }
 
@@ -243,8 +243,8 @@ fn announce(world: &mut World, n: usize, upgrade: &Upgrade) {
         return;
     }
     let step = match record.of {
-        Some(of) => UpgradeOrder::StandbyReady { member, copy, of },
-        None => UpgradeOrder::PrimaryReady(
+        Some(of) => UpgradeRequest::StandbyReady { member, copy, of },
+        None => UpgradeRequest::PrimaryReady(
             TargetPrimary {
                 member,
                 system_id: pg.system.0,
@@ -390,7 +390,7 @@ pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChan
             ask(
                 world,
                 n,
-                UpgradeOrder::Complete {
+                UpgradeRequest::Complete {
                     epoch: change.epoch,
                     standbys: change.standbys,
                 },
@@ -405,7 +405,7 @@ pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChan
         return again(world, n, id, us, stage);
     }
     let why = format!("it has failed at stage {stage}");
-    ask(world, n, UpgradeOrder::Abandon(change.epoch, why.clone()));
+    ask(world, n, UpgradeRequest::Abandon(change.epoch, why.clone()));
     daemon::finish(
         world,
         n,

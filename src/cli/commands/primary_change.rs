@@ -6,7 +6,7 @@ use crate::cli::cluster::{Cluster, Member};
 use crate::cli::error::CliError;
 use crate::cli::output::console::{Console, local_time};
 use crate::cli::output::rows::Format;
-use crate::cluster::OrderStatus;
+use crate::cluster::ResultCode;
 use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use serde_json::{Map, Value};
@@ -78,7 +78,7 @@ impl SwitchoverCommand {
             request.accept_loss = true;
             reply = self.send(&cluster, &request, console).await?;
         }
-        if reply.outcome == Some(OrderStatus::Unknown) {
+        if reply.outcome == Some(ResultCode::Unknown) {
             return Err(CliError::Unknown(format!(
                 "{}. Hint: `matriarch list` shows the primary",
                 reply.text
@@ -264,7 +264,7 @@ impl SwitchoverRequest {
 fn risks_loss(reply: &ApiResponse) -> bool {
     matches!(
         reply.outcome,
-        Some(OrderStatus::DataLoss | OrderStatus::NotCaughtUp)
+        Some(ResultCode::DataLoss | ResultCode::NotCaughtUp)
     )
 }
 

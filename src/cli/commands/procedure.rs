@@ -8,7 +8,7 @@ use crate::cli::cluster::Cluster;
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
 use crate::clock;
-use crate::cluster::{MemberProgress, OrderStatus, Revision};
+use crate::cluster::{MemberProgress, ResultCode, Revision};
 use crate::procedure::status::{ProcedureStatus, Procedures, RunState};
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
@@ -142,7 +142,7 @@ async fn request(
         .await?;
     match (reply.status, reply.outcome) {
         (200 | 202, _) => Ok(reply.procedure),
-        (_, Some(OrderStatus::Unknown)) => Err(CliError::Unknown(format!(
+        (_, Some(ResultCode::Unknown)) => Err(CliError::Unknown(format!(
             "{}. Hint: see `matriarch procedure list`",
             reply.text
         ))),

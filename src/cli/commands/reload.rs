@@ -9,7 +9,7 @@ use crate::cli::cluster::Cluster;
 use crate::cli::document::number;
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
-use crate::cluster::OrderStatus;
+use crate::cluster::ResultCode;
 use crate::rest_client::{ApiRequest, REQUEST_TIMEOUT};
 use axum::http::Method;
 use clap::Args;
@@ -62,7 +62,7 @@ impl Reload {
                     continue;
                 }
             };
-            let (text, is_invalid) = (&reply.text, reply.outcome == Some(OrderStatus::NotReloaded));
+            let (text, is_invalid) = (&reply.text, reply.outcome == Some(ResultCode::NotReloaded));
             console.say(&match reply.status {
                 _ if is_invalid => format!("Failed: reload for member {name}, {text}"),
                 200 => format!("No changes to apply on member {name}"),

@@ -9,7 +9,7 @@ use crate::cli::args::target::Target;
 use crate::cli::cluster::{Cluster, Member};
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
-use crate::cluster::OrderStatus;
+use crate::cluster::ResultCode;
 use crate::procedure::status::RunState;
 use crate::rest_client::{ApiRequest, ApiResponse, RequestError};
 use axum::http::Method;
@@ -194,7 +194,7 @@ impl Restart {
         })?;
         Ok((
             CommandStatus::from_success(reply.status < 300),
-            reply.outcome == Some(OrderStatus::RestartFailed),
+            reply.outcome == Some(ResultCode::RestartFailed),
         ))
     }
 }
@@ -207,7 +207,7 @@ pub(super) fn answered(
     console: &mut Console<'_>,
 ) -> Result<Result<ApiResponse, CommandStatus>, CliError> {
     let (word, status, why) = match reply {
-        Ok(reply) if reply.outcome != Some(OrderStatus::Unknown) => return Ok(Ok(reply)),
+        Ok(reply) if reply.outcome != Some(ResultCode::Unknown) => return Ok(Ok(reply)),
         Ok(ApiResponse { text: why, .. }) | Err(RequestError::Unknown(why)) => {
             ("Outcome unknown", CommandStatus::Unknown, why)
         }

@@ -324,7 +324,7 @@ fn is_stuck(rule: &str) -> bool {
 /// accepts data loss waits until every lease has expired, and each new leader starts that wait again, so there it
 /// takes longer.
 fn patience_ms(state: &State) -> u64 {
-    match &state.handover {
+    match &state.switchover {
         Some(_) => TRANSFER_EVERY_MS + lease::move_at(Moment(0), None, state.wait_ttl_ms).0,
         None => TRANSFER_EVERY_MS,
     }

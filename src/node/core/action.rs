@@ -3,7 +3,7 @@
 use super::health::{DiskCheck, Need};
 use super::operation::{Operation, OperationResult, Slot};
 use super::primary::Primary;
-use crate::cluster::{self, Epoch, NodeOrder, Reachability, Report, Role};
+use crate::cluster::{self, Epoch, NodeRequest, Reachability, Report, Role};
 use crate::node::ledger::Facts;
 use tracing::Level;
 
@@ -27,7 +27,7 @@ pub enum Event {
     /// The node file was read again.
     Reread,
     /// An operator's request, and the number under which it is answered.
-    Asked(NodeOrder, u64),
+    Asked(NodeRequest, u64),
     /// The daemon was told to stop.
     Stop,
 }
@@ -71,7 +71,7 @@ pub enum Action {
         /// Its number.
         ticket: u64,
         /// The answer.
-        done: cluster::OrderResponse,
+        done: cluster::RequestResult,
         /// Whether every node must be able to see first that PostgreSQL runs.
         runs: bool,
     },

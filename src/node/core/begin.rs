@@ -120,7 +120,7 @@ impl Core {
                 self.replication.configured = None;
             }
             Operation::Prepare { before, .. } => {
-                if let Before::Handover(word, to) = before {
+                if let Before::Switchover(word, to) = before {
                     self.actions
                         .info(format!("a {word} to {to} begins: writing a checkpoint"));
                 }

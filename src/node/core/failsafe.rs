@@ -3,7 +3,7 @@
 
 use super::Core;
 use super::observation::Observation;
-use crate::cluster::{Epoch, Lsn, MemberName, Moment, OrderResponse, OrderStatus};
+use crate::cluster::{Epoch, Lsn, MemberName, Moment, RequestResult, ResultCode};
 use crate::decide::lease;
 
 /// A voter that has answered within this time is there, and leases come from it alone, ms.
@@ -50,29 +50,29 @@ impl Core {
         (epoch, position): (Epoch, Lsn),
         ttl_ms: u64,
         seen: &Observation,
-    ) -> OrderResponse {
+    ) -> RequestResult {
         let now = seen.now;
         let held = seen.state.primacy.held();
         if !seen.settings.failsafe_mode {
-            return OrderResponse::text(OrderStatus::PeerFailed, "failsafe_mode is off");
+            return RequestResult::text(ResultCode::PeerFailed, "failsafe_mode is off");
         }
         if self.server.running.is_some() {
-            return OrderResponse::text(OrderStatus::Failed, "Running as a leader");
+            return RequestResult::text(ResultCode::Failed, "Running as a leader");
         }
         if held != Some((&MemberName::from(primary), epoch)) {
-            return OrderResponse::text(
-                OrderStatus::Conflict,
+            return RequestResult::text(
+                ResultCode::Conflict,
                 format!("{primary} does not hold epoch {epoch}"),
             );
         }
         if now.since(seen.answer.at) < HEARD_MS {
-            return OrderResponse::text(
-                OrderStatus::Conflict,
+            return RequestResult::text(
+                ResultCode::Conflict,
                 "the voters answer here, and leases come from them",
             );
         }
         if ttl_ms > seen.state.wait_ttl_ms {
-            return OrderResponse::text(OrderStatus::Conflict, format!("no lease lasts {ttl_ms} ms"));
+            return RequestResult::text(ResultCode::Conflict, format!("no lease lasts {ttl_ms} ms"));
         }
         let known = self.ledger.kept.filter(|(of, _)| *of == epoch).map(|(_, at)| at);
         let limit = seen.settings.maximum_lag_on_failover;
@@ -90,7 +90,7 @@ impl Core {
         }
         let until = lease::move_at(now, None, ttl_ms).max(self.replication.pledge.until);
         self.replication.pledge = Pledge { epoch, until };
-        OrderResponse::text(OrderStatus::Done, "Accepted")
+        RequestResult::text(ResultCode::Done, "Accepted")
     }
 
     /// Why this node must not be promoted: it lacks what the last primary wrote while no voter heard it.

@@ -29,7 +29,7 @@ pub mod lease;
 mod next;
 mod observation;
 mod operation;
-mod orders;
+mod operator;
 mod pause;
 mod primary;
 mod read_back;
@@ -70,7 +70,7 @@ use data::DataDirStatus;
 use failsafe::Pledge;
 use guard_pulse::GuardPulse;
 use health::Health;
-use operation::{Kind, UnderWay};
+use operation::{Kind, RunningOperations};
 use primary::PrimaryWatch;
 use read_back::{Finding, ReadBack};
 use replication::Replication;
@@ -107,14 +107,14 @@ pub struct Core {
     target: target::TargetStatus,
     callbacks: Callbacks,
     pulse: GuardPulse,
-    under_way: UnderWay,
+    under_way: RunningOperations,
     retries: Retries,
     duty: Duty,
     /// Whether this node has applied everything that the leader had applied when it first answered.
     caught_up: bool,
     /// Set once the daemon was told to stop: since when PostgreSQL is down.
     leaving: Option<Option<Moment>>,
-    told: Told,
+    told: LastPublished,
     /// The actions of the present step.
     actions: Actions,
 }
@@ -183,7 +183,7 @@ impl Retries {
 
 /// What was last told to others.
 #[derive(Debug)]
-struct Told {
+struct LastPublished {
     report: Report,
     /// When the leader requested a report; only a newer one answers it.
     poked_at: Option<Moment>,
@@ -216,12 +216,12 @@ impl Core {
             target: target::TargetStatus::default(),
             callbacks: Callbacks::default(),
             pulse: GuardPulse::new(seen),
-            under_way: UnderWay::default(),
+            under_way: RunningOperations::default(),
             retries: Retries::default(),
             duty: Duty::Wait("starting".to_owned()),
             caught_up: false,
             leaving: None,
-            told: Told {
+            told: LastPublished {
                 report,
                 poked_at: None,
                 lines: Lines::default(),

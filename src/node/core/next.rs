@@ -353,14 +353,14 @@ impl Core {
 
     /// Serves until the checkpoint is written, then stops PostgreSQL for the next primary.
     fn switch_over(&self, seen: &Observation, epoch: Epoch) -> Vec<Step> {
-        let asked = seen.state.handover.as_ref();
+        let asked = seen.state.switchover.as_ref();
         let Some((asked, begun)) = asked.and_then(|asked| Some((asked, asked.of(epoch)?))) else {
             return Vec::new();
         };
         // A primary that has not completed its start has nothing to write.
         if self.server.prepared != Some(epoch) && self.server.promoted_in == Some(epoch) {
             let checkpoint =
-                self.checkpoint_before(seen, epoch, Before::Handover(asked.word(), begun.to.clone()));
+                self.checkpoint_before(seen, epoch, Before::Switchover(asked.word(), begun.to.clone()));
             let mut steps: Vec<Step> = checkpoint.into_iter().map(Step::Begin).collect();
             steps.extend(self.serve(seen, epoch));
             return steps;

@@ -93,7 +93,7 @@ pub enum Before {
     /// A restart.
     Restart,
     /// `switchover` or `failover`, and the next primary.
-    Handover(&'static str, MemberName),
+    Switchover(&'static str, MemberName),
     /// Its target instance takes over.
     ChangeVersion(VersionChange),
 }
@@ -492,14 +492,14 @@ pub(super) struct Running {
 
 /// The running operations.
 #[derive(Debug, Default)]
-pub(super) struct UnderWay {
+pub(super) struct RunningOperations {
     pub(super) main: Option<Running>,
     pub(super) proof: Option<Running>,
     pub(super) checkpoint: Option<Running>,
     pub(super) auxiliary: Option<Running>,
 }
 
-impl UnderWay {
+impl RunningOperations {
     pub(super) fn at(&mut self, slot: Slot) -> &mut Option<Running> {
         match slot {
             Slot::Main => &mut self.main,

@@ -10,7 +10,7 @@
 //! Its lease continues while it stops, as in a switchover. If it does not come back, the usual rules choose another
 //! primary.
 
-use crate::cluster::{Epoch, MemberProgress, Moment, OrderResponse, OrderStatus, Revision};
+use crate::cluster::{Epoch, MemberProgress, Moment, RequestResult, ResultCode, Revision};
 use crate::node::ledger::Facts;
 use crate::procedure::restart_request::Request;
 
@@ -21,7 +21,7 @@ const BEFORE_START_MS: u64 = 290_000;
 /// Pending requests of operators.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    pub(super) again: Option<Again>,
+    pub(super) again: Option<PendingRestart>,
     scheduled: Option<Scheduled>,
     /// The last rolling restart that has restarted this member, and how far that is.
     pub(super) rolling: Option<(Revision, MemberProgress)>,
@@ -37,7 +37,7 @@ pub(super) struct Requests {
 
 /// A restart in progress.
 #[derive(Debug)]
-pub(super) struct Again {
+pub(super) struct PendingRestart {
     /// The number under which the request is answered; a scheduled one is not.
     pub(super) ticket: Option<u64>,
     pub(super) timeout_s: Option<u64>,
@@ -50,7 +50,7 @@ pub(super) struct Again {
     pub(super) only_start: bool,
 }
 
-impl Again {
+impl PendingRestart {
     /// A restart that begins now; `start_s`: time allowed for the start.
     pub(super) fn new(ticket: Option<u64>, timeout_s: Option<u64>, start_s: u64, now: Moment) -> Self {
         let patience_ms = start_s.saturating_mul(1_000).saturating_add(BEFORE_START_MS);
@@ -98,22 +98,22 @@ impl Requests {
         request: Request,
         started: Option<String>,
         paused: bool,
-    ) -> OrderResponse {
+    ) -> RequestResult {
         if paused {
-            return OrderResponse::text(OrderStatus::Failed, "Can't schedule restart in the paused state");
+            return RequestResult::text(ResultCode::Failed, "Can't schedule restart in the paused state");
         }
         if self.scheduled.is_some() {
-            return OrderResponse::text(OrderStatus::Conflict, "Another restart is already scheduled");
+            return RequestResult::text(ResultCode::Conflict, "Another restart is already scheduled");
         }
         self.scheduled = Some(Scheduled { request, started });
-        OrderResponse::text(OrderStatus::Accepted, "Restart scheduled")
+        RequestResult::text(ResultCode::Accepted, "Restart scheduled")
     }
 
     /// Cancels the scheduled restart.
-    pub(super) fn cancel(&mut self) -> OrderResponse {
+    pub(super) fn cancel(&mut self) -> RequestResult {
         match self.scheduled.take() {
-            Some(_) => OrderResponse::text(OrderStatus::Done, "scheduled restart deleted"),
-            None => OrderResponse::text(OrderStatus::NotFound, "no restarts are scheduled"),
+            Some(_) => RequestResult::text(ResultCode::Done, "scheduled restart deleted"),
+            None => RequestResult::text(ResultCode::NotFound, "no restarts are scheduled"),
         }
     }
 

@@ -1,6 +1,6 @@
 //! What this node remembers of its postmaster: the epochs in which it was primary, and how the last one ended.
 
-use super::operation::UnderWay;
+use super::operation::RunningOperations;
 use crate::cluster::{Epoch, Moment, PostgresState};
 
 /// Time after which processes left by a stopped PostgreSQL are killed, ms.
@@ -80,7 +80,7 @@ pub(super) enum Ending {
 
 impl Ending {
     /// How the postmaster would end now.
-    pub(super) fn now(under_way: &UnderWay) -> Self {
+    pub(super) fn now(under_way: &RunningOperations) -> Self {
         if under_way.stops() {
             Self::Asked
         } else {

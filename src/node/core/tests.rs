@@ -6,7 +6,7 @@
 
 use super::*;
 use crate::cluster::{
-    AgedReport, Failure, Lsn, NodeOrder, Promise, TargetPrimary, Timeline, UpgradePhase, VipStatus, Work,
+    AgedReport, Failure, Lsn, NodeRequest, Promise, TargetPrimary, Timeline, UpgradePhase, VipStatus, Work,
 };
 use crate::config::{self, Config};
 use crate::decide::golden::recorded;
@@ -491,18 +491,18 @@ fn difference(before: &Facts, after: &Facts) -> String {
     changes.join(", ")
 }
 
-fn order(words: &[(String, String)]) -> NodeOrder {
+fn order(words: &[(String, String)]) -> NodeRequest {
     match words.first().map(|(key, _)| key.as_str()) {
-        Some("restart") => NodeOrder::Restart {
+        Some("restart") => NodeRequest::Restart {
             request: "{}".to_owned(),
         },
-        Some("reinit") => NodeOrder::Reinitialize {
+        Some("reinit") => NodeRequest::Reinitialize {
             force: false,
             from_leader: false,
         },
         Some("keep") => {
             let value = |name| &words.iter().find(|(key, _)| key == name).unwrap().1;
-            NodeOrder::KeepPrimary {
+            NodeRequest::KeepPrimary {
                 primary: value("keep").clone(),
                 epoch: Epoch(number(value("epoch"))),
                 ttl_ms: number(value("ttl")),

@@ -137,12 +137,12 @@ pub(super) async fn run(
         Operation::RestartStandby { wanted, timeout_s } => restart::again(&ops, &wanted, timeout_s).await,
         Operation::RestartForParameters(wanted) => restart::raise(&ops, &wanted).await,
         Operation::MaintainPrimary { checkpoint, work } => {
-            let maintained = upkeep::chores(&ops, checkpoint, *work.unwrap_or_default()).await;
+            let maintained = upkeep::maintain_primary(&ops, checkpoint, *work.unwrap_or_default()).await;
             maintained
                 .map(Box::new)
                 .map_or_else(OperationResult::Failed, OperationResult::SlotsMaintained)
         }
-        Operation::SyncStandbySlots(work) => upkeep::tidy(&ops, *work)
+        Operation::SyncStandbySlots(work) => upkeep::sync_standby_slots(&ops, *work)
             .await
             .map(Box::new)
             .map_or_else(OperationResult::Failed, OperationResult::SlotsMaintained),

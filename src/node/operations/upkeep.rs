@@ -139,7 +139,7 @@ pub(super) async fn read_end(
 }
 
 /// Maintains the slots of a serving primary and writes its first checkpoint.
-pub(super) async fn chores(
+pub(super) async fn maintain_primary(
     ops: &PostgresOps,
     checkpoint: bool,
     work: SlotWork,
@@ -177,7 +177,7 @@ async fn take_slots(ops: &PostgresOps, gone: &[MemberName]) -> Result<(), Failur
 
 /// Keeps slots for the members that would need them if this standby were promoted. Drops the others: slots left from its
 /// time as primary would retain WAL for ever.
-pub(super) async fn tidy(ops: &PostgresOps, work: SlotWork) -> Result<LogicalSlots, Failure> {
+pub(super) async fn sync_standby_slots(ops: &PostgresOps, work: SlotWork) -> Result<LogicalSlots, Failure> {
     let members = async {
         let own = ops.session.slots();
         own.remove(&work.slots.drop, &work.slots.keep).await?;
@@ -194,7 +194,7 @@ pub(super) async fn prepare(ops: &PostgresOps, before: Before) -> Result<(), Fai
     ops.session.checkpoint().await?;
     match before {
         Before::Restart => {}
-        Before::Handover(_, to) => {
+        Before::Switchover(_, to) => {
             if let Err(why) = ops.session.await_stream(&to).await {
                 // Whether it has received all WAL is checked after this server has stopped, as always.
                 tracing::warn!("{to} does not stream now: {why}");

@@ -6,7 +6,7 @@ use super::old_data::is_ours;
 use crate::cluster::Endpoint;
 use crate::postgres::run::Program;
 use crate::postgres::sql::conninfo::Remote;
-use crate::postgres::{NewData, PostgresError, SecondData, Tablespace, files};
+use crate::postgres::{NewData, PostgresError, Tablespace, UpgradeData, files};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -57,7 +57,7 @@ impl NewData {
         let mut finished = programs.watch(program(), |_| (), show).await?;
         // After a major upgrade this node may still have the programs of the former version.
         if let Some(major) = incompatible(&finished.last_lines) {
-            let dir = SecondData::of(&self.postgres).programs_of(major)?;
+            let dir = UpgradeData::of(&self.postgres).programs_of(major)?;
             let programs = crate::postgres::run::Programs {
                 dir,
                 ..programs.clone()

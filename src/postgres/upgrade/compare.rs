@@ -1,7 +1,7 @@
-//! Compares the rows of the primary with those of its second server, while clients write.
+//! Compares the rows of the primary with those of its target instance, while clients write.
 //!
 //! A table is first summed up on both servers as it is. Where the sums differ, rows may only have been on their way: writers of that one
-//! table wait until the second server has caught up and both have taken a snapshot, and go on while the snapshots are read.
+//! table wait until the target instance has caught up and both have taken a snapshot, and go on while the snapshots are read.
 
 use super::{Contents, LONG};
 use crate::postgres::PostgresError;
@@ -15,15 +15,15 @@ const TABLES: &str = "SELECT c.oid::regclass::text FROM pg_class c WHERE relkind
 /// Both servers write values the same way.
 const SETTINGS: &str = "SET TimeZone = UTC; SET DateStyle = ISO; SET IntervalStyle = postgres; SET extra_float_digits = 3; \
      SET bytea_output = hex; SET idle_in_transaction_session_timeout = 0";
-/// Longest time for which the writers of a table wait for the second server.
+/// Longest time for which the writers of a table wait for the target instance.
 const HELD: Duration = Duration::from_secs(1);
-/// Time that the second server gets to catch up before that.
+/// Time that the target instance gets to catch up before that.
 const CATCH_UP: Duration = Duration::from_secs(60);
 /// How often it is tried to find a table at rest.
 const ATTEMPTS: usize = 10;
 
 impl Contents {
-    /// Compares every table of this primary with the second server's. Returns their number, and a line for each that differs or could
+    /// Compares every table of this primary with the target instance's. Returns their number, and a line for each that differs or could
     /// not be compared.
     pub async fn compare(&self, second: &Self) -> Result<(usize, Vec<String>), PostgresError> {
         let (mut count, mut differ) = (0, Vec::new());

@@ -10,7 +10,7 @@
 //! as it was, whenever that is interrupted. A standby that has written out the primary's last checkpoint has the same tables, and needs
 //! only the rest; PostgreSQL's manual describes the same with `rsync --hard-links`. Files are touched as their owner, and that blocks.
 
-use super::{Contents, SecondData};
+use super::{Contents, UpgradeData};
 use crate::cluster::{Lsn, Timeline};
 use crate::postgres::wal::end::segment_name;
 use crate::postgres::{Postgres, PostgresError, files};
@@ -45,7 +45,7 @@ impl Contents {
     }
 }
 
-impl SecondData {
+impl UpgradeData {
     /// Makes this data directory a twin of a server that was shut down: `tables` are linked, the rest is copied.
     pub fn link_from(&self, first: &Postgres, tables: &HashSet<PathBuf>) -> Result<(), PostgresError> {
         let (control, from, to) = (

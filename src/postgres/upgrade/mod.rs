@@ -3,22 +3,22 @@
 //!
 //! Everything of ours in a database has the name [`NAME`]: a schema, a publication, a subscription, two event triggers. Its slots end with
 //! the number of their database. Rows follow by `replication`, roles are carried over by `globals`, `obstacles` says what neither can,
-//! `compare` proves that both versions hold the same. `second_data` makes and exchanges the directories, `operator_files` carries the
+//! `compare` proves that both versions hold the same. `data` makes and exchanges the directories, `operator_files` carries the
 //! configuration along, and `links` lets two directories share their tables, for an upgrade in place.
 
 mod compare;
+mod data;
 mod globals;
 mod links;
 mod obstacles;
 mod operator_files;
 mod replication;
-mod second_data;
 
+pub use data::UpgradeData;
 pub use links::{Assembly, Difference};
 pub use obstacles::Obstacles;
 pub use operator_files::OperatorFiles;
 pub use replication::Begin;
-pub use second_data::SecondData;
 
 use super::sql::session::{refused, with_timeout};
 use super::{PostgresError, Session};

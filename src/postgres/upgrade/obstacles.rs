@@ -1,6 +1,6 @@
 //! What stands in the way of an upgrade, or of the change of places: a table of queries, each with its sentence.
 
-use super::{Contents, Database, OperatorFiles, SHORT, SecondData};
+use super::{Contents, Database, OperatorFiles, SHORT, UpgradeData};
 use crate::config::is_unknown_to;
 use crate::postgres::run::{Program, Programs};
 use crate::postgres::{PostgresError, files, tablespaces};
@@ -82,7 +82,7 @@ const OF_SERVER: [Check; 11] = [
         weight: Weight::Block,
         in_place: false,
         query: "SELECT count(*) - 1 FROM pg_database WHERE datallowconn HAVING count(*) > 61",
-        sentence: "a second server follows at most 60 databases, and there are {}: use --in-place",
+        sentence: "a target instance follows at most 60 databases, and there are {}: use --in-place",
     },
     Check {
         weight: Weight::Block,
@@ -277,7 +277,7 @@ impl Contents {
     }
 }
 
-impl SecondData {
+impl UpgradeData {
     /// Adds what stands in the way among this node's files and programs. Blocking.
     pub fn add_obstacles(&self, to: u32, found: &mut Obstacles) -> Result<(), PostgresError> {
         let dir = self.postgres.setup().real_data_dir();

@@ -1,6 +1,6 @@
 //! The operator's configuration files and certificates on their way to another version. Everything here blocks.
 //!
-//! A second server reads a digest of the settings: one file, without the lines that name the first server's directories and ports. The
+//! A target instance reads a digest of the settings: one file, without the lines that name the first server's directories and ports. The
 //! files themselves go along when the two change places.
 
 use crate::config::is_unknown_to;
@@ -29,7 +29,7 @@ const PRODUCED: &str = "PG_VERSION backup_label backup_label.old backup_manifest
      pg_multixact pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_tblspc pg_twophase \
      pg_upgrade_output.d pg_wal pg_xact postgresql.auto.conf postgresql.base.conf postgresql.conf postmaster.opts postmaster.pid \
      recovery.conf recovery.signal standby.signal tablespace_map tablespace_map.old";
-/// Size of the largest file that a second server gets, bytes: nobody has a larger certificate.
+/// Size of the largest file that a target instance gets, bytes: nobody has a larger certificate.
 const LARGEST: u64 = 1 << 20;
 
 /// Whether a file or directory goes along.
@@ -39,7 +39,7 @@ type Choice = fn(&Path, &Metadata) -> bool;
 pub struct OperatorFiles(pub Postgres);
 
 impl OperatorFiles {
-    /// The file in a second server's data directory that has the operator's settings.
+    /// The file in a target instance's data directory that has the operator's settings.
     pub const DIGEST: &str = "matriarch.second.conf";
 
     /// Whether a parameter names a file or an address of one server, so that a second one must not have it.
@@ -47,7 +47,7 @@ impl OperatorFiles {
         FOR_ONE_SERVER.contains(&name)
     }
 
-    /// Gives a second server the settings that it can have, and the files that they name.
+    /// Gives a target instance the settings that it can have, and the files that they name.
     pub fn lend(&self, second: &Postgres) -> Result<(), PostgresError> {
         self.carry_others(second.data_dir(), |path, meta| {
             !is_log(path) && meta.len() < LARGEST
@@ -67,12 +67,12 @@ impl OperatorFiles {
         Ok(())
     }
 
-    /// Gives a second server that is about to get the clients all files as they are, without the settings that its version lacks.
+    /// Gives a target instance that is about to get the clients all files as they are, without the settings that its version lacks.
     /// `with_logs`: this server never runs again, so its log files go along, too.
     pub fn hand_over(&self, next: &Postgres, with_logs: bool) -> Result<(), PostgresError> {
         let (config, to) = (&self.0.setup().config_dir, next.data_dir());
         for name in ["pg_hba.conf", "pg_ident.conf", "pg_hba.conf.good"] {
-            // Where the operator has none, the second server's own must not come into force.
+            // Where the operator has none, the target instance's own must not come into force.
             files::remove_file(&to.join(name))?;
             files::remove_file(&to.join(format!("{name}.backup")))?;
             self.carry(&config.join(name), &to.join(name), |_, _| true)?;

@@ -145,7 +145,7 @@ impl Replication {
         }
     }
 
-    /// Drops the slots that a second server has from its time as a first one, or for it: nobody streams from them, and they would keep
+    /// Drops the slots that a target instance has from its time as a first one, or for it: nobody streams from them, and they would keep
     /// its log for ever.
     pub async fn drop_idle_slots(&self) -> Result<(), PostgresError> {
         let sql = format!(
@@ -330,7 +330,7 @@ impl Replication {
             }
             Ok(())
         };
-        with_timeout("the standbys of the second server", timeout, work).await
+        with_timeout("the standbys of the target instance", timeout, work).await
     }
 
     /// Where the sequences of these databases stand.

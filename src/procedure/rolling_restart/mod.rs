@@ -121,7 +121,7 @@ pub(super) fn advance(restart: &RollingRestart, evidence: &Evidence<'_>) -> Resu
     match &restart.phase {
         RestartPhase::Wait => return begin_next(next, evidence),
         RestartPhase::Verify => return verify(restart, evidence),
-        RestartPhase::Switchover(_) if state.handover.is_some() => {
+        RestartPhase::Switchover(_) if state.switchover.is_some() => {
             return Err(Waiting("the switchover is in progress".to_owned()));
         }
         RestartPhase::Switchover(to) if state.primacy.holder() == Some(to) => next.primary = to.clone(),
@@ -175,7 +175,7 @@ fn begin_next(restart: RollingRestart, evidence: &Evidence<'_>) -> Result<Step, 
     let Some(member) = restart.remaining.first().cloned() else {
         return Ok(enter(restart, RestartPhase::Verify, None));
     };
-    if state.handover.is_some() || !state.sync.is_settled() {
+    if state.switchover.is_some() || !state.sync.is_settled() {
         return Err(Waiting(
             "the primary or its synchronous standbys are being changed".to_owned(),
         ));

@@ -28,7 +28,7 @@ use crate::cluster::ProcedureOutcome::{Canceled, Failed, Succeeded, Unverified};
 use crate::cluster::UpgradePhase::{Analyze, CleanUp, Cutover, Exchange, Prepare, Ready};
 use crate::cluster::{
     Act, Failure, MAJORS, MemberName, Procedure, Quorum, Refusal, Report, Settings, State, SyncMode, Upgrade,
-    UpgradeOrder, UpgradePhase, Work, refusal,
+    UpgradePhase, UpgradeRequest, Work, refusal,
 };
 use crate::decide::view::{View, streams};
 use std::collections::BTreeMap;
@@ -75,9 +75,9 @@ pub(super) fn describe(upgrade: &Upgrade) -> String {
 ///
 /// # Errors
 /// The phase or the state of the cluster does not allow it.
-pub fn request(view: &View<'_>, order: &UpgradeOrder) -> Result<Proposal, Refusal> {
+pub fn request(view: &View<'_>, order: &UpgradeRequest) -> Result<Proposal, Refusal> {
     let state = view.state;
-    if let UpgradeOrder::Start { to, port, in_place } = order {
+    if let UpgradeRequest::Start { to, port, in_place } = order {
         return start(view, *to, *port, *in_place);
     }
     let (procedure, upgrade) = running(state).ok_or_else(|| refusal!("no upgrade is in progress"))?;
@@ -88,9 +88,9 @@ pub fn request(view: &View<'_>, order: &UpgradeOrder) -> Result<Proposal, Refusa
     };
     let mut next = upgrade.clone();
     let step = match order {
-        UpgradeOrder::Cutover { rollback } => cutover(procedure, upgrade, *rollback, view)?,
-        UpgradeOrder::Finish => finish(upgrade, view)?,
-        UpgradeOrder::PrimaryReady(target, generation)
+        UpgradeRequest::Cutover { rollback } => cutover(procedure, upgrade, *rollback, view)?,
+        UpgradeRequest::Finish => finish(upgrade, view)?,
+        UpgradeRequest::PrimaryReady(target, generation)
             if takes_targets
                 && *generation == upgrade.generation
                 && state.primacy.holder() == Some(&target.member) =>
@@ -100,7 +100,7 @@ pub fn request(view: &View<'_>, order: &UpgradeOrder) -> Result<Proposal, Refusa
             }
             Step::Continue(Work::Upgrade(next), None)
         }
-        UpgradeOrder::StandbyReady { member, copy, of }
+        UpgradeRequest::StandbyReady { member, copy, of }
             if takes_targets
                 && upgrade
                     .primary
@@ -110,10 +110,12 @@ pub fn request(view: &View<'_>, order: &UpgradeOrder) -> Result<Proposal, Refusa
             next.standbys.insert(member.clone(), *copy);
             Step::Continue(Work::Upgrade(next), None)
         }
-        UpgradeOrder::Complete { epoch, standbys } if state.cutover().is_some() && *epoch == state.epoch => {
+        UpgradeRequest::Complete { epoch, standbys }
+            if state.cutover().is_some() && *epoch == state.epoch =>
+        {
             complete(upgrade, *standbys, view)?
         }
-        UpgradeOrder::Abandon(epoch, why) if upgrade.phase == Cutover(*epoch) => abandon(upgrade, why),
+        UpgradeRequest::Abandon(epoch, why) if upgrade.phase == Cutover(*epoch) => abandon(upgrade, why),
         _ => {
             return Err(refusal!(
                 "the upgrade has moved on to phase {}",
@@ -367,7 +369,7 @@ fn complete(upgrade: &Upgrade, confirmed: u32, view: &View<'_>) -> Result<Step, 
         .primary
         .as_ref()
         .ok_or_else(|| refusal!("the primary has no target instance"))?;
-    if let Some(asked) = &state.handover {
+    if let Some(asked) = &state.switchover {
         return Err(refusal!("a {} was requested during the cutover", asked.word()));
     }
     let (members, count) = (upgrade.standbys.clone(), standbys_needed(state, view.settings));

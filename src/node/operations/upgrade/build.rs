@@ -6,7 +6,7 @@ use super::target::{Target, control};
 use crate::cluster::{Failure, Lsn};
 use crate::node::auxiliary::{Auxiliary, Place};
 use crate::postgres::{
-    Begin, Database, Postgres, PostgresError, SecondData, ServerConf, recovery_parameters,
+    Begin, Database, Postgres, PostgresError, ServerConf, UpgradeData, recovery_parameters,
 };
 use crate::procedure::upgrade::duty::{Resume, Stage, TargetOutcome};
 
@@ -76,7 +76,7 @@ impl Target {
             instance.ops.session.replication(),
         );
         contents.update_extensions(databases).await?;
-        let conninfo = SecondData::of(&self.main.postgres).local_conninfo();
+        let conninfo = UpgradeData::of(&self.main.postgres).local_conninfo();
         replication
             .subscribe(databases, &conninfo, Begin::At(from))
             .await?;
@@ -158,7 +158,7 @@ impl Target {
                 self.handle.detail(part.to_lowercase());
             }
         };
-        match SecondData::of(&new).upgrade_from(&old, &options, show).await {
+        match UpgradeData::of(&new).upgrade_from(&old, &options, show).await {
             // What pg_upgrade objects to is in the schema or the installation, and every attempt takes a full copy.
             Err(why @ PostgresError::Program { .. }) => Err(Failure::permanent(why)),
             Err(why) => Err(why.into()),

@@ -2,13 +2,13 @@
 
 use super::record::folder;
 use super::target::{COPY, TARGET, Target};
-use crate::cluster::{Failure, OrderResponse, OrderStatus, permanent, transient};
+use crate::cluster::{Failure, RequestResult, ResultCode, permanent, transient};
 use crate::config::{Config, PostgresConfig, effective};
 use crate::node::auxiliary::Place;
 use crate::node::disk;
 use crate::node::operations::blocking;
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{Obstacles, OperatorFiles, Postgres, SecondData, Session, Trial};
+use crate::postgres::{Obstacles, OperatorFiles, Postgres, Session, Trial, UpgradeData};
 use crate::procedure::upgrade::check_versions;
 use serde_json::json;
 use std::path::Path;
@@ -21,11 +21,11 @@ const BYTES_PER_MS: u64 = 32 << 10;
 const IN_PLACE_MS: u64 = 4_000;
 
 /// Says what stands in the way, as a JSON document with the lists `blocks` and `notes`, and in place the `seconds` without a primary.
-pub(super) async fn check(ops: &PostgresOps, to: u32, in_place: bool) -> Result<OrderResponse, Failure> {
+pub(super) async fn check(ops: &PostgresOps, to: u32, in_place: bool) -> Result<RequestResult, Failure> {
     let found = obstacles(ops, to, in_place).await?;
     let seconds = in_place.then(|| (IN_PLACE_MS + found.upgrade_ms).div_ceil(1_000));
-    Ok(OrderResponse::json(
-        OrderStatus::Done,
+    Ok(RequestResult::json(
+        ResultCode::Done,
         json!({"blocks": found.blocks, "notes": found.notes, "seconds": seconds}).to_string(),
     ))
 }
@@ -43,7 +43,7 @@ pub(super) async fn obstacles(ops: &PostgresOps, to: u32, in_place: bool) -> Res
     }
     let main = main.clone();
     blocking(move || {
-        SecondData::of(&main).add_obstacles(to, &mut found)?;
+        UpgradeData::of(&main).add_obstacles(to, &mut found)?;
         let dir = &main.setup().data_dir;
         let size = |name| disk::size_of(&dir.join(name)).unwrap_or(0);
         let copied = if in_place {
@@ -127,7 +127,7 @@ fn cannot_log_in(section: &PostgresConfig, main: &Postgres) -> Option<String> {
     let auth = &section.auth;
     let lacks = match (&auth.replication.password, &auth.superuser.password) {
         (None, _) => "replication",
-        (_, None) if !SecondData::of(main).is_owned_by(&auth.superuser.username) => "superuser",
+        (_, None) if !UpgradeData::of(main).is_owned_by(&auth.superuser.username) => "superuser",
         _ => return None,
     };
     Some(format!(
@@ -136,7 +136,7 @@ fn cannot_log_in(section: &PostgresConfig, main: &Postgres) -> Option<String> {
 }
 
 /// Compares all tables of the primary with those of its target instance.
-pub(super) async fn compare(ops: &PostgresOps) -> Result<OrderResponse, Failure> {
+pub(super) async fn compare(ops: &PostgresOps) -> Result<RequestResult, Failure> {
     let instance = ops
         .target
         .lock()
@@ -145,8 +145,8 @@ pub(super) async fn compare(ops: &PostgresOps) -> Result<OrderResponse, Failure>
         .map(|instance| instance.ops.session.contents());
     let instance = instance.ok_or_else(|| transient!("the target instance of this node is not running"))?;
     let (tables, differ) = ops.session.contents().compare(&instance).await?;
-    Ok(OrderResponse::json(
-        OrderStatus::Done,
+    Ok(RequestResult::json(
+        ResultCode::Done,
         json!({"tables": tables, "differ": differ}).to_string(),
     ))
 }

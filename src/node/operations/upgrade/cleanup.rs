@@ -7,13 +7,13 @@ use crate::cluster::{Failure, transient};
 use crate::node::auxiliary::{Auxiliary, Place};
 use crate::node::operations::blocking;
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{SecondData, Session};
+use crate::postgres::{Session, UpgradeData};
 use crate::procedure::upgrade::duty::{Disposal, TargetObservation, TargetOutcome};
 
 /// The place of whatever data is in the directory with this suffix; no server is started there.
 pub(super) fn existing(ops: &PostgresOps, suffix: &str) -> Place {
     let (config, section) = (&ops.settings.config, &ops.settings.section);
-    let programs = SecondData::of(&ops.postgres).programs_dir();
+    let programs = UpgradeData::of(&ops.postgres).programs_dir();
     Place::beside(
         config,
         section,
@@ -72,7 +72,7 @@ pub(super) async fn clean_up(
         tracing::info!("the upgrade has ended: the schema may be changed again");
     }
     disposed?;
-    let main = SecondData::of(&ops.postgres);
+    let main = UpgradeData::of(&ops.postgres);
     let retains = blocking(move || main.remove_retired(clock::wall_ms())).await?;
     Ok(if retains {
         TargetOutcome::Retains
@@ -84,7 +84,7 @@ pub(super) async fn clean_up(
 async fn dispose(ops: &PostgresOps, slot: &mut Option<Auxiliary>, disposal: Disposal) -> Result<(), Failure> {
     ops.target.say("cleaning up");
     detach(ops, slot).await?;
-    let (main, target) = (SecondData::of(&ops.postgres), existing(ops, TARGET));
+    let (main, target) = (UpgradeData::of(&ops.postgres), existing(ops, TARGET));
     match disposal {
         Disposal::Keep(why) => return Err(why),
         Disposal::Retire => {

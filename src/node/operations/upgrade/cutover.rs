@@ -7,12 +7,12 @@
 use super::target::{TARGET, Target};
 use super::{check, cleanup, record};
 use crate::clock;
-use crate::cluster::{Failure, Lsn, Revision, UpgradeOrder, permanent, transient};
+use crate::cluster::{Failure, Lsn, Revision, UpgradeRequest, permanent, transient};
 use crate::node::auxiliary::Auxiliary;
 use crate::node::core::{DesiredConfig, VersionChange};
 use crate::node::operations::{blocking, demote};
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{Database, OperatorFiles, PostgresError, SecondData, Session};
+use crate::postgres::{Database, OperatorFiles, PostgresError, Session, UpgradeData};
 use crate::procedure::upgrade::duty::Stage;
 use matriarch_raft::Latest;
 use std::time::Duration;
@@ -138,7 +138,7 @@ async fn carry_globals(
 async fn give_up(ops: &PostgresOps, change: &VersionChange, why: &Failure) {
     if let Err(why) = ops
         .target
-        .agree(UpgradeOrder::Abandon(change.epoch, why.to_string()))
+        .agree(UpgradeRequest::Abandon(change.epoch, why.to_string()))
         .await
     {
         tracing::debug!("could not record the failure of the cutover: {why}");
@@ -152,7 +152,7 @@ pub(in crate::node) async fn change_version(
     change: &VersionChange,
 ) -> Result<(), Failure> {
     let target = Target::new(ops, (*change.upgrade).clone(), change.settings.clone());
-    let complete = UpgradeOrder::Complete {
+    let complete = UpgradeRequest::Complete {
         epoch: change.epoch,
         standbys: change.standbys,
     };
@@ -166,7 +166,7 @@ pub(in crate::node) async fn change_version(
         }
         let instance = agreed(&target, &mut server).await?;
         let end = hand_over(ops, wanted, instance, change).await?;
-        let late = SecondData::of(&ops.postgres).commits_after(end).await?;
+        let late = UpgradeData::of(&ops.postgres).commits_after(end).await?;
         if let Some(commit) = late.first() {
             return Err(transient!(
                 "a client has written at the last moment ({commit}): try again"
@@ -262,7 +262,7 @@ pub(in crate::node) async fn exchange(ops: &PostgresOps, generation: Revision) -
     };
     let (config, main, other) = (
         ops.settings.config.clone(),
-        SecondData::of(&ops.postgres),
+        UpgradeData::of(&ops.postgres),
         next.setup().data_dir.clone(),
     );
     let is_linked = matches!(record::read(&config), Ok(Some(record)) if record.stage == Stage::Linked);

@@ -7,11 +7,11 @@ use super::TargetHandle;
 use super::target::{Target, control};
 use crate::clock;
 use crate::cluster::{
-    Failure, Incarnation, Moment, NodeOrder, OrderResponse, OrderStatus, State, TargetPrimary, transient,
+    Failure, Incarnation, Moment, NodeRequest, RequestResult, ResultCode, State, TargetPrimary, transient,
 };
 use crate::node::auxiliary::Auxiliary;
 use crate::node::operations::blocking;
-use crate::postgres::{Assembly, Difference, Postgres, SecondData};
+use crate::postgres::{Assembly, Difference, Postgres, UpgradeData};
 use crate::procedure::upgrade::duty::Stage;
 use crate::procedure::upgrade::why_not_ready;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -69,14 +69,14 @@ impl Target {
 
     async fn convert(&self, tables: HashSet<PathBuf>) -> Result<(), Failure> {
         let (twin, main) = (
-            SecondData::of(&self.place_of_copy()?.postgres()?),
+            UpgradeData::of(&self.place_of_copy()?.postgres()?),
             self.main.postgres.clone(),
         );
         blocking(move || twin.link_from(&main, &tables)).await?;
         self.upgrade_copy("step 2 of 4: pg_upgrade").await?;
 
         let (new, main) = (
-            SecondData::of(&self.place()?.postgres()?),
+            UpgradeData::of(&self.place()?.postgres()?),
             self.main.postgres.clone(),
         );
         let offer = Offer {
@@ -138,12 +138,12 @@ impl Target {
     }
 
     async fn piece(&self, source: &TargetPrimary, offset: u64) -> Result<Vec<u8>, Failure> {
-        let order = NodeOrder::ReadDifference {
+        let order = NodeRequest::ReadDifference {
             copy: source.copy,
             offset,
         };
         let done = self.handle.orders()?.pass_on(source.member.as_str(), order).await;
-        if done.status != OrderStatus::Done || done.text.is_empty() {
+        if done.status != ResultCode::Done || done.text.is_empty() {
             return Err(transient!(
                 "{} does not send the new catalogs: {}",
                 source.member,
@@ -193,7 +193,7 @@ pub(super) async fn send(
     handle: &TargetHandle,
     copy: Incarnation,
     offset: u64,
-) -> Result<OrderResponse, Failure> {
+) -> Result<RequestResult, Failure> {
     let offer = handle
         .0
         .offer
@@ -205,8 +205,8 @@ pub(super) async fn send(
         .offer
         .send_modify(|offer| offer.iter_mut().for_each(|offer| offer.asked_at = clock::now()));
     blocking(move || {
-        Ok(OrderResponse::text(
-            OrderStatus::Done,
+        Ok(RequestResult::text(
+            ResultCode::Done,
             BASE64_STANDARD.encode(offer.difference.read(offset)?),
         ))
     })

@@ -22,8 +22,10 @@ mod rollback;
 mod target;
 
 use crate::clock;
-use crate::cluster::{Failure, NodeOrder, Order, OrderResponse, OrderStatus, UpgradeOrder, transient};
-use crate::leader::Orders;
+use crate::cluster::{
+    ClusterRequest, Failure, NodeRequest, RequestResult, ResultCode, UpgradeRequest, transient,
+};
+use crate::leader::ClusterRequests;
 use crate::node::auxiliary::Auxiliary;
 use crate::node::core::TargetWork;
 use crate::node::postgres_ops::PostgresOps;
@@ -71,17 +73,17 @@ pub(super) async fn run(ops: &PostgresOps, work: TargetWork) -> Result<TargetOut
 }
 
 /// Answers a request that concerns a major upgrade and changes nothing.
-pub(in crate::node) async fn answer(ops: Option<PostgresOps>, order: NodeOrder) -> OrderResponse {
+pub(in crate::node) async fn answer(ops: Option<PostgresOps>, order: NodeRequest) -> RequestResult {
     let done = match (order, ops) {
-        (NodeOrder::CheckUpgrade { to, in_place }, Some(ops)) => check::check(&ops, to, in_place).await,
-        (NodeOrder::CheckUpgrade { .. }, None) => Ok(OrderResponse::json(OrderStatus::Done, "{}")),
-        (NodeOrder::CompareVersions, Some(ops)) => check::compare(&ops).await,
-        (NodeOrder::ReadDifference { copy, offset }, Some(ops)) => {
+        (NodeRequest::CheckUpgrade { to, in_place }, Some(ops)) => check::check(&ops, to, in_place).await,
+        (NodeRequest::CheckUpgrade { .. }, None) => Ok(RequestResult::json(ResultCode::Done, "{}")),
+        (NodeRequest::CompareVersions, Some(ops)) => check::compare(&ops).await,
+        (NodeRequest::ReadDifference { copy, offset }, Some(ops)) => {
             in_place::send(&ops.target, copy, offset).await
         }
         _ => Err(Failure::permanent("a witness holds no data")),
     };
-    done.unwrap_or_else(|why| OrderResponse::text(OrderStatus::NotPossible, why.to_string()))
+    done.unwrap_or_else(|why| RequestResult::text(ResultCode::NotPossible, why.to_string()))
 }
 
 /// What the operations on the target instance share.
@@ -94,14 +96,14 @@ struct Shared {
     instance: Mutex<Option<Auxiliary>>,
     /// The current step, and how far it is.
     activity: watch::Sender<(String, Option<String>)>,
-    orders: OnceLock<Orders>,
+    orders: OnceLock<ClusterRequests>,
     /// In place: what the standbys fetch from this node.
     offer: watch::Sender<Option<in_place::Offer>>,
 }
 
 impl TargetHandle {
     /// Enables requests to the Raft leader and to other members.
-    pub fn open(&self, orders: Orders) {
+    pub fn open(&self, orders: ClusterRequests) {
         let _ = self.0.orders.set(orders);
     }
 
@@ -116,15 +118,15 @@ impl TargetHandle {
     }
 
     /// Has the Raft leader record a step.
-    async fn agree(&self, step: UpgradeOrder) -> Result<(), Failure> {
-        let done = self.orders()?.ask(Order::Upgrade(step)).await;
+    async fn agree(&self, step: UpgradeRequest) -> Result<(), Failure> {
+        let done = self.orders()?.ask(ClusterRequest::Upgrade(step)).await;
         match done.status {
-            OrderStatus::Accepted => Ok(()),
+            ResultCode::Accepted => Ok(()),
             _ => Err(Failure::Transient(done.text)),
         }
     }
 
-    fn orders(&self) -> Result<&Orders, Failure> {
+    fn orders(&self) -> Result<&ClusterRequests, Failure> {
         self.0
             .orders
             .get()

@@ -7,7 +7,7 @@
 use super::target::{Target, control};
 use crate::cluster::Failure;
 use crate::node::auxiliary::Auxiliary;
-use crate::postgres::{Begin, Database, SecondData};
+use crate::postgres::{Begin, Database, UpgradeData};
 use crate::procedure::upgrade::duty::{Stage, TargetOutcome};
 
 impl Target {
@@ -76,7 +76,7 @@ impl Target {
     ) -> Result<(), Failure> {
         let (replication, conninfo) = (
             instance.ops.session.replication(),
-            SecondData::of(&self.main.postgres).local_conninfo(),
+            UpgradeData::of(&self.main.postgres).local_conninfo(),
         );
         replication.drop_upgrade_slots().await?;
         Ok(replication.subscribe(databases, &conninfo, from).await?)

@@ -1,12 +1,12 @@
 //! The target instance during one operation, and the steps that several operations share.
 
 use super::{TargetHandle, check, cleanup, record};
-use crate::cluster::{Failure, Incarnation, Settings, TargetPrimary, Upgrade, UpgradeOrder, transient};
+use crate::cluster::{Failure, Incarnation, Settings, TargetPrimary, Upgrade, UpgradeRequest, transient};
 use crate::config::{Config, PostgresConfig};
 use crate::node::auxiliary::{Auxiliary, Place, make_folder};
 use crate::node::operations::blocking;
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{Control, OperatorFiles, Postgres, SecondData, Session, Upstream};
+use crate::postgres::{Control, OperatorFiles, Postgres, Session, UpgradeData, Upstream};
 use crate::procedure::upgrade::duty::{Stage, TargetRecord};
 use std::sync::Arc;
 
@@ -73,7 +73,7 @@ impl Target {
     }
 
     fn beside(&self, suffix: &str, major: u32) -> Result<Place, Failure> {
-        let programs = SecondData::of(&self.main.postgres).programs_of(major)?;
+        let programs = UpgradeData::of(&self.main.postgres).programs_of(major)?;
         // In place, only pg_upgrade starts servers. They listen nowhere, but need a number.
         let port = self.upgrade.port.unwrap_or(self.section.listen.port);
         Ok(Place::beside(
@@ -117,12 +117,12 @@ impl Target {
             return Ok(());
         }
         let step = match of {
-            Some(of) => UpgradeOrder::StandbyReady { member, copy, of },
+            Some(of) => UpgradeRequest::StandbyReady { member, copy, of },
             None => {
                 let Control {
                     system_id, timeline, ..
                 } = control(&self.place()?.postgres()?).await?;
-                UpgradeOrder::PrimaryReady(
+                UpgradeRequest::PrimaryReady(
                     TargetPrimary {
                         member,
                         system_id,

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 /// Receives forwarded orders: carries them out as a node does, or never answers.
 struct TestInbox {
-    orders: OnceLock<Orders>,
+    orders: OnceLock<ClusterRequests>,
     answers: bool,
     taken: Arc<AtomicUsize>,
 }
@@ -20,7 +20,7 @@ impl Inbox for TestInbox {
     fn handle(&self, _: Peer, message: Vec<u8>) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send + '_>> {
         Box::pin(async move {
             self.taken.fetch_add(1, Ordering::SeqCst);
-            let Ok(PeerMessage::Order(order)) = envelope::open(Kind::Message, &message) else {
+            let Ok(PeerMessage::Request(order)) = envelope::open(Kind::Message, &message) else {
                 panic!("only orders are sent here");
             };
             if !self.answers {
@@ -50,9 +50,9 @@ async fn trio(answers: bool) -> (Vec<Node>, Arc<AtomicUsize>) {
     (opened.collect(), taken)
 }
 
-fn order() -> Order {
+fn order() -> ClusterRequest {
     let member = "d".to_owned();
-    Order::Add { member }
+    ClusterRequest::Add { member }
 }
 
 async fn awaits(what: &str, mut ready: impl AsyncFnMut() -> bool) {

@@ -1,4 +1,4 @@
-//! The files of a second server: made by pg_upgrade, exchanged with the first one's, removed.
+//! The files of a target instance: made by pg_upgrade, exchanged with the first one's, removed.
 
 use super::{Contents, SHORT};
 use crate::clock;
@@ -56,11 +56,11 @@ impl Contents {
 }
 
 /// The files of a server that has a second one beside it, or is one.
-pub struct SecondData {
+pub struct UpgradeData {
     pub(super) postgres: Postgres,
 }
 
-impl SecondData {
+impl UpgradeData {
     /// The files of this server.
     pub fn of(postgres: &Postgres) -> Self {
         Self {
@@ -224,7 +224,7 @@ impl SecondData {
         files::sync_parent(&dir)
     }
 
-    /// Removes the data directory of a second server, and ends a server that an interrupted pg_upgrade has left there. Blocking.
+    /// Removes the data directory of a target instance, and ends a server that an interrupted pg_upgrade has left there. Blocking.
     pub fn remove_data(&self) -> Result<(), PostgresError> {
         let (dir, postmaster) = (self.postgres.setup().real_data_dir(), self.postgres.postmaster());
         let until = clock::now().plus(10_000);

@@ -2,18 +2,18 @@
 
 use super::core::Observation;
 use super::postgres_ops::PostgresOps;
-use crate::cluster::{OrderResponse, OrderStatus, Refusal, Settings, refusal};
+use crate::cluster::{Refusal, RequestResult, ResultCode, Settings, refusal};
 use crate::config::{self, Config, NewParameters, Renewal};
 use std::sync::Arc;
 
 /// Checks a change of the dynamic configuration against this node's timings and its PostgreSQL, so that an unusable change
 /// is refused before it is agreed on.
-pub(super) async fn vet(
+pub(super) async fn validate(
     seen: Observation,
     ops: Option<PostgresOps>,
     change: String,
     whole: bool,
-) -> OrderResponse {
+) -> RequestResult {
     let old = &seen.settings;
     let found = match suitable(&seen.config, &seen.state.config, old, &change, whole) {
         Ok(found) => found,
@@ -23,7 +23,7 @@ pub(super) async fn vet(
         tracing::warn!("{line}");
     }
     let (Some(ops), Some(new)) = (ops, &found.new) else {
-        return OrderResponse::text(OrderStatus::Done, "");
+        return RequestResult::text(ResultCode::Done, "");
     };
     let (before, mut after) = (ops.effective(old), ops.effective(new));
     // Also checked if this node's file overrides it: that of another node may not.
@@ -36,8 +36,8 @@ pub(super) async fn vet(
     }
     let refused = ops.filter.refuses(&found.parameters.fresh, &before, &after).await;
     match refused.is_empty() {
-        true => OrderResponse::text(OrderStatus::Done, ""),
-        false => OrderResponse::text(OrderStatus::Unsuitable, refused.join("; ")),
+        true => RequestResult::text(ResultCode::Done, ""),
+        false => RequestResult::text(ResultCode::Unsuitable, refused.join("; ")),
     }
 }
 
@@ -47,7 +47,7 @@ pub(super) async fn reload(
     seen: Observation,
     ops: Option<PostgresOps>,
     renewal: Arc<Renewal>,
-) -> OrderResponse {
+) -> RequestResult {
     let reader = renewal.clone();
     let read = tokio::task::spawn_blocking(move || reader.read()).await;
     let outcome = match read {
@@ -64,14 +64,14 @@ pub(super) async fn reload(
     match outcome {
         Ok(loaded) => {
             renewal.take(loaded);
-            OrderResponse::text(OrderStatus::Accepted, "reload scheduled")
+            RequestResult::text(ResultCode::Accepted, "reload scheduled")
         }
         Err(problems) => {
             for problem in &problems {
                 tracing::error!("not reloaded: {problem}");
             }
-            OrderResponse::text(
-                OrderStatus::NotReloaded,
+            RequestResult::text(
+                ResultCode::NotReloaded,
                 format!("not reloaded: {}", problems.join("; ")),
             )
         }

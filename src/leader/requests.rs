@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  API -> ask --- this node leads -----------------> execute -> confirm -> check(state) -> propose(expected revision)
-//!            \--- another leads: PeerMessage::Order -> execute           /\------ again: something else was changed
+//!            \--- another leads: PeerMessage::Request -> execute           /\------ again: something else was changed
 //! ```
 //!
 //! Invariants: an order is forwarded at most once, and repeated only if it certainly changed nothing. It is checked
@@ -19,8 +19,8 @@ use super::switchover;
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{
-    Act, Command, Moment, Order, OrderResponse, OrderStatus, Outcome, PeerMessage, PeerReply, Refusal,
-    Revision, Settings, State, Switchover, UpgradeOrder, Vote, refusal,
+    Act, ClusterRequest, Command, Moment, Outcome, PeerMessage, PeerReply, Refusal, RequestResult,
+    ResultCode, Revision, Settings, State, Switchover, UpgradeRequest, Vote, refusal,
 };
 use crate::decide::bootstrap;
 use crate::decide::rules::{self, Verdict};
@@ -48,7 +48,7 @@ const ATTEMPTS: usize = 5;
 
 /// Carries out operators' orders; clones share the same state.
 #[derive(Clone)]
-pub struct Orders {
+pub struct ClusterRequests {
     pub(super) group: Group,
     pub(super) reports: Arc<MemberReports>,
     pub(super) state: watch::Receiver<Arc<State>>,
@@ -58,9 +58,9 @@ pub struct Orders {
 /// An order that was not refused.
 pub(super) enum Decision {
     /// Answer without a change.
-    Answer(OrderResponse),
+    Answer(RequestResult),
     /// The change to propose, the rule's name, the reason, and the answer once it is applied.
-    Propose(Box<Act>, &'static str, String, OrderResponse),
+    Propose(Box<Act>, &'static str, String, RequestResult),
 }
 
 impl Decision {
@@ -70,13 +70,13 @@ impl Decision {
             Box::new(act),
             rule,
             reason,
-            OrderResponse::text(OrderStatus::Done, text),
+            RequestResult::text(ResultCode::Done, text),
         )
     }
 
     /// Proposes a step of a procedure, and names the procedure in `response`.
-    pub(super) fn step(step: Proposal, response: OrderResponse) -> Self {
-        let response = OrderResponse {
+    pub(super) fn step(step: Proposal, response: RequestResult) -> Self {
+        let response = RequestResult {
             procedure: Some(step.id),
             ..response
         };
@@ -86,12 +86,12 @@ impl Decision {
 
 impl From<Proposal> for Decision {
     fn from(step: Proposal) -> Self {
-        let response = OrderResponse::text(OrderStatus::Accepted, step.reason.clone());
+        let response = RequestResult::text(ResultCode::Accepted, step.reason.clone());
         Self::step(step, response)
     }
 }
 
-impl Orders {
+impl ClusterRequests {
     /// `reports` holds this node's newest member reports.
     pub fn new(
         group: Group,
@@ -108,7 +108,7 @@ impl Orders {
     }
 
     /// Carries out an order that this node's API received.
-    pub async fn ask(&self, order: Order) -> OrderResponse {
+    pub async fn ask(&self, order: ClusterRequest) -> RequestResult {
         let before = self
             .state
             .latest()
@@ -116,7 +116,7 @@ impl Orders {
             .last()
             .map(|(holder, _)| holder.clone());
         let done = match &order {
-            Order::Bootstrap { without } if !self.group.status().latest().joined => {
+            ClusterRequest::Bootstrap { without } if !self.group.status().latest().joined => {
                 self.create_group(&order, without).await
             }
             _ => self.send_to_leader(&order).await,
@@ -124,8 +124,8 @@ impl Orders {
         self.wait_until_applied(done.revision).await;
         match &order {
             // The switchover is recorded and under way. Its outcome is replicated, whoever leads by then.
-            Order::Handover(asked)
-                if done.status == OrderStatus::Accepted && asked.scheduled_at.is_none() =>
+            ClusterRequest::Switchover(asked)
+                if done.status == ResultCode::Accepted && asked.scheduled_at.is_none() =>
             {
                 self.outcome(asked, before, done.revision).await
             }
@@ -135,18 +135,18 @@ impl Orders {
 
     /// Creates a new Raft group if none is left. The others join and report what data they have; then the order is
     /// processed like any other.
-    async fn create_group(&self, order: &Order, without: &[String]) -> OrderResponse {
+    async fn create_group(&self, order: &ClusterRequest, without: &[String]) -> RequestResult {
         let founds = match self.group.found_anew(without).await {
             Ok(founds) => founds,
-            Err(why) => return OrderResponse::text(OrderStatus::NotPossible, why),
+            Err(why) => return RequestResult::text(ResultCode::NotPossible, why),
         };
         let until = clock::now().plus(CREATE_GROUP_MS);
         loop {
             let done = self.send_to_leader(order).await;
             let begun = self.state.latest().primacy.held().is_some();
-            if done.status == OrderStatus::Done || begun {
-                return OrderResponse {
-                    status: OrderStatus::Done,
+            if done.status == ResultCode::Done || begun {
+                return RequestResult {
+                    status: ResultCode::Done,
                     ..done
                 };
             }
@@ -154,8 +154,8 @@ impl Orders {
                 return done;
             }
             if clock::now() >= until {
-                return OrderResponse::text(
-                    OrderStatus::Accepted,
+                return RequestResult::text(
+                    ResultCode::Accepted,
                     format!("a new group is founded; {}", done.text),
                 );
             }
@@ -181,19 +181,19 @@ impl Orders {
     /// A revision that includes every order answered before this call: reads from there on are linearizable (Raft
     /// dissertation, section 6.4). `None` if no leader answers.
     pub async fn look(&self) -> Option<Revision> {
-        let done = self.try_once(&Order::Look).await?;
-        (done.status == OrderStatus::Done).then_some(done.revision)
+        let done = self.try_once(&ClusterRequest::Look).await?;
+        (done.status == ResultCode::Done).then_some(done.revision)
     }
 
-    async fn send_to_leader(&self, order: &Order) -> OrderResponse {
+    async fn send_to_leader(&self, order: &ClusterRequest) -> RequestResult {
         let until = clock::now().plus(FIND_LEADER_MS);
         loop {
             if let Some(done) = self.try_once(order).await {
                 return done;
             }
             if clock::now() >= until {
-                return OrderResponse::text(
-                    OrderStatus::Unavailable,
+                return RequestResult::text(
+                    ResultCode::Unavailable,
                     "no node leads the cluster, nothing was changed",
                 );
             }
@@ -202,14 +202,14 @@ impl Orders {
     }
 
     /// Sends the order to the leader once; `None` if it certainly changed nothing.
-    async fn try_once(&self, order: &Order) -> Option<OrderResponse> {
+    async fn try_once(&self, order: &ClusterRequest) -> Option<RequestResult> {
         if let Some(done) = self.execute(order).await {
             return Some(done);
         }
         let me = self.group.id();
         let leader = self.group.status().latest().leader.as_ref().map(|peer| peer.id);
         let leader = leader.filter(|id| *id != me)?;
-        let message = envelope::seal(Kind::Message, &PeerMessage::Order(Box::new(order.clone())));
+        let message = envelope::seal(Kind::Message, &PeerMessage::Request(Box::new(order.clone())));
         match self
             .group
             .ask(
@@ -231,7 +231,7 @@ impl Orders {
     }
 
     /// Carries out an order if this node leads. `None` if it does not; then nothing was changed.
-    pub(super) async fn execute(&self, order: &Order) -> Option<OrderResponse> {
+    pub(super) async fn execute(&self, order: &ClusterRequest) -> Option<RequestResult> {
         let mut scope: Option<Scope> = None;
         let received = clock::now();
         let until = received.plus(CANDIDATE_WAIT_MS + self.fresh_report_ms());
@@ -243,8 +243,8 @@ impl Orders {
             let settings = self.settings.latest();
             let found = Scope::of(order, &state);
             if scope.get_or_insert_with(|| found.clone()) != &found {
-                return Some(OrderResponse::text(
-                    OrderStatus::Conflict,
+                return Some(RequestResult::text(
+                    ResultCode::Conflict,
                     "something else was changed at the same time",
                 ));
             }
@@ -258,7 +258,7 @@ impl Orders {
                 Ok(Decision::Propose(act, rule, reason, done)) => (act, rule, reason, done),
             };
             if let Some(why) = rules::needs_upgrade(&state, &act) {
-                return Some(OrderResponse::text(OrderStatus::Unavailable, why));
+                return Some(RequestResult::text(ResultCode::Unavailable, why));
             }
             let command = Command {
                 expected: Some(state.revision),
@@ -277,13 +277,13 @@ impl Orders {
                     self.reports.wake();
                     return Some(done.at(revision));
                 }
-                Ok(Outcome::Refused(why)) => return Some(OrderResponse::text(OrderStatus::NotPossible, why)),
+                Ok(Outcome::Refused(why)) => return Some(RequestResult::text(ResultCode::NotPossible, why)),
                 Ok(Outcome::Stale(_)) => attempts += 1,
                 Err(done) => return Some(done),
             }
         }
-        Some(OrderResponse::text(
-            OrderStatus::Conflict,
+        Some(RequestResult::text(
+            ResultCode::Conflict,
             "something else was changed at the same time",
         ))
     }
@@ -293,7 +293,7 @@ impl Orders {
         3 * self.settings.latest().report_interval_ms
     }
 
-    async fn propose(&self, command: &Command) -> Result<Outcome, OrderResponse> {
+    async fn propose(&self, command: &Command) -> Result<Outcome, RequestResult> {
         let bytes = self
             .group
             .propose(envelope::seal(Kind::Command, command))
@@ -305,7 +305,7 @@ impl Orders {
     /// Checks an order, in Patroni's order of checks, and decides what to propose.
     fn check(
         &self,
-        order: &Order,
+        order: &ClusterRequest,
         received: Moment,
         state: &State,
         settings: &Settings,
@@ -327,30 +327,36 @@ impl Orders {
             })
         };
         match order {
-            Order::Configure {
+            ClusterRequest::Configure {
                 config,
                 whole,
                 if_match,
             } => configure(config, *whole, if_match.as_deref(), state, wall_ms),
-            Order::Handover(asked) => with_reports(&|view| switchover::ask(view, asked, received)),
-            Order::Remove { member, force } => {
+            ClusterRequest::Switchover(asked) => with_reports(&|view| switchover::ask(view, asked, received)),
+            ClusterRequest::Remove { member, force } => {
                 membership::remove(state, &Votes::of(&self.group.status().latest()), member, *force)
             }
-            Order::Add { member } => Ok(membership::add(state, member)),
-            Order::CancelHandover => switchover::cancel(state),
-            Order::CancelProcedure(id) if state.handover.as_ref().is_some_and(|asked| asked.asked == *id) => {
+            ClusterRequest::Add { member } => Ok(membership::add(state, member)),
+            ClusterRequest::CancelSwitchover => switchover::cancel(state),
+            ClusterRequest::CancelProcedure(id)
+                if state.switchover.as_ref().is_some_and(|asked| asked.asked == *id) =>
+            {
                 switchover::cancel(state)
             }
-            Order::CancelProcedure(id) => with_reports(&|view| Ok(procedure::cancel(view, *id)?.into())),
-            Order::Bootstrap { without } => with_reports(&|view| bootstrap(view, without)),
-            Order::PromoteCluster { token } => with_reports(&|view| promote_cluster(token.as_deref(), view)),
-            Order::Upgrade(step) => with_reports(&|view| Ok(upgrade::request(view, step)?.into())),
-            Order::RollingRestart { members, request } => {
+            ClusterRequest::CancelProcedure(id) => {
+                with_reports(&|view| Ok(procedure::cancel(view, *id)?.into()))
+            }
+            ClusterRequest::Bootstrap { without } => with_reports(&|view| bootstrap(view, without)),
+            ClusterRequest::PromoteCluster { token } => {
+                with_reports(&|view| promote_cluster(token.as_deref(), view))
+            }
+            ClusterRequest::Upgrade(step) => with_reports(&|view| Ok(upgrade::request(view, step)?.into())),
+            ClusterRequest::RollingRestart { members, request } => {
                 let request = Request::read(request, wall_ms)?;
                 with_reports(&|view| Ok(rolling_restart::start(view, members, &request)?.into()))
             }
-            Order::Look => Ok(Decision::Answer(
-                OrderResponse::text(OrderStatus::Done, "").at(state.revision),
+            ClusterRequest::Look => Ok(Decision::Answer(
+                RequestResult::text(ResultCode::Done, "").at(state.revision),
             )),
         }
     }
@@ -377,9 +383,9 @@ fn bootstrap(view: &View<'_>, without: &[String]) -> Result<Decision, Refusal> {
     }
 }
 
-fn unknown(why: &dyn std::fmt::Display) -> OrderResponse {
-    OrderResponse::text(
-        OrderStatus::Unknown,
+fn unknown(why: &dyn std::fmt::Display) -> RequestResult {
+    RequestResult::text(
+        ResultCode::Unknown,
         format!("it is unknown whether anything was changed: {why}"),
     )
 }
@@ -388,22 +394,26 @@ fn unknown(why: &dyn std::fmt::Display) -> OrderResponse {
 #[derive(Clone, PartialEq)]
 enum Scope {
     Config(String),
-    Handover(Option<Switchover>),
+    Switchover(Option<Switchover>),
     Members(Vec<String>),
     Upgrade(Option<Revision>),
     Nothing,
 }
 
 impl Scope {
-    fn of(order: &Order, state: &State) -> Self {
+    fn of(order: &ClusterRequest, state: &State) -> Self {
         match order {
-            Order::Configure { .. } | Order::PromoteCluster { .. } => Self::Config(state.config.clone()),
-            Order::Handover(_) | Order::CancelHandover => Self::Handover(state.handover.clone()),
-            Order::Remove { .. } | Order::Add { .. } => {
+            ClusterRequest::Configure { .. } | ClusterRequest::PromoteCluster { .. } => {
+                Self::Config(state.config.clone())
+            }
+            ClusterRequest::Switchover(_) | ClusterRequest::CancelSwitchover => {
+                Self::Switchover(state.switchover.clone())
+            }
+            ClusterRequest::Remove { .. } | ClusterRequest::Add { .. } => {
                 let names = state.removed.keys().chain(&state.invited);
                 Self::Members(names.map(ToString::to_string).collect())
             }
-            Order::Upgrade(UpgradeOrder::Cutover { .. } | UpgradeOrder::Finish) => {
+            ClusterRequest::Upgrade(UpgradeRequest::Cutover { .. } | UpgradeRequest::Finish) => {
                 Self::Upgrade(state.upgrade().map(|upgrade| upgrade.generation))
             }
             // The others are checked again in the new state.
@@ -413,5 +423,5 @@ impl Scope {
 }
 
 #[cfg(test)]
-#[path = "orders_test.rs"]
+#[path = "requests_test.rs"]
 mod tests;

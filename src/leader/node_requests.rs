@@ -1,6 +1,6 @@
 //! Requests of operators to this node: a bounded queue into the node loop, with a response to each.
 
-use crate::cluster::{NodeOrder, OrderResponse, OrderStatus};
+use crate::cluster::{NodeRequest, RequestResult, ResultCode};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
@@ -10,31 +10,31 @@ const WAITING: usize = 16;
 const ANSWERED: Duration = Duration::from_secs(600);
 
 /// A request with the channel for its response.
-pub struct PendingOrder {
+pub struct PendingRequest {
     /// The request.
-    pub order: NodeOrder,
+    pub order: NodeRequest,
     /// The channel for the response.
-    pub answer: oneshot::Sender<OrderResponse>,
+    pub answer: oneshot::Sender<RequestResult>,
 }
 
 /// The sending end of the queue, for the REST API; clones share it.
 #[derive(Clone)]
-pub struct NodeOrders(mpsc::Sender<PendingOrder>);
+pub struct NodeRequests(mpsc::Sender<PendingRequest>);
 
 /// Creates the queue.
-pub fn channel() -> (NodeOrders, mpsc::Receiver<PendingOrder>) {
+pub fn channel() -> (NodeRequests, mpsc::Receiver<PendingRequest>) {
     let (sender, receiver) = mpsc::channel(WAITING);
-    (NodeOrders(sender), receiver)
+    (NodeRequests(sender), receiver)
 }
 
-impl NodeOrders {
+impl NodeRequests {
     /// Sends a request to the node loop and waits for its response.
-    pub async fn ask(&self, order: NodeOrder) -> OrderResponse {
+    pub async fn ask(&self, order: NodeRequest) -> RequestResult {
         let (answer, mut answered) = oneshot::channel();
-        let is_long = matches!(order, NodeOrder::Restart { .. } | NodeOrder::CompareVersions);
-        if self.0.try_send(PendingOrder { order, answer }).is_err() {
-            return OrderResponse::text(
-                OrderStatus::Unavailable,
+        let is_long = matches!(order, NodeRequest::Restart { .. } | NodeRequest::CompareVersions);
+        if self.0.try_send(PendingRequest { order, answer }).is_err() {
+            return RequestResult::text(
+                ResultCode::Unavailable,
                 "this node is busy or stopping, try again",
             );
         }
@@ -46,6 +46,6 @@ impl NodeOrders {
                 .and_then(Result::ok),
         };
         let silent = "this node did not answer, it is unknown whether anything was done";
-        said.unwrap_or_else(|| OrderResponse::text(OrderStatus::Unknown, silent))
+        said.unwrap_or_else(|| RequestResult::text(ResultCode::Unknown, silent))
     }
 }

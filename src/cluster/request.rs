@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// An order to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Order {
+pub enum ClusterRequest {
     /// Changes the dynamic configuration.
     Configure {
         /// A JSON object as text.
@@ -21,9 +21,9 @@ pub enum Order {
         if_match: Option<String>,
     },
     /// Moves primacy to another member, now or at a scheduled time.
-    Handover(SwitchoverOrder),
+    Switchover(SwitchoverRequest),
     /// Cancels the scheduled switchover.
-    CancelHandover,
+    CancelSwitchover,
     /// Removes a member from the cluster.
     Remove {
         /// Its name.
@@ -50,12 +50,12 @@ pub enum Order {
         token: Option<String>,
     },
     /// Begins, continues or ends a major upgrade.
-    Upgrade(UpgradeOrder),
+    Upgrade(UpgradeRequest),
     /// Starts a rolling restart.
     RollingRestart {
         /// The members to restart; empty for all that hold data.
         members: Vec<String>,
-        /// The conditions and the timeout, as in [`NodeOrder::Restart`].
+        /// The conditions and the timeout, as in [`NodeRequest::Restart`].
         request: String,
     },
     /// Cancels the procedure with this id.
@@ -64,7 +64,7 @@ pub enum Order {
 
 /// A request of an operator or a node that concerns a major upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum UpgradeOrder {
+pub enum UpgradeRequest {
     /// Starts an upgrade.
     Start {
         /// The new major version.
@@ -105,9 +105,9 @@ pub enum UpgradeOrder {
 
 /// An order to one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum NodeOrder {
+pub enum NodeRequest {
     /// Reports whether this node could work with a changed dynamic configuration.
-    Vet {
+    ValidateConfig {
         /// A JSON object as text.
         config: String,
         /// Replaces the configuration instead of merging into it.
@@ -160,19 +160,19 @@ pub enum NodeOrder {
 
 /// An order forwarded to the member that it is for. It may take longer than a message, so its outcome is polled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ForwardedOrder {
+pub struct ForwardedRequest {
     /// Random number that identifies this order.
     pub ticket: u64,
     /// The member has certainly not received this order before.
     pub begins: bool,
     /// The order.
-    pub order: NodeOrder,
+    pub order: NodeRequest,
 }
 
 /// A request for a switchover or failover, not checked yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct SwitchoverOrder {
+pub struct SwitchoverRequest {
     /// Requested by `POST /failover`, not `POST /switchover`.
     pub failover: bool,
     /// The current primary.
@@ -188,7 +188,7 @@ pub struct SwitchoverOrder {
 /// How an order has ended, by what its sender does next. The REST API translates it to Patroni's status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum OrderStatus {
+pub enum ResultCode {
     /// It was carried out.
     Done,
     /// It is scheduled or under way.
@@ -226,13 +226,13 @@ pub enum OrderStatus {
     Unknown,
 }
 
-impl std::fmt::Display for OrderStatus {
+impl std::fmt::Display for ResultCode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.serialize(f)
     }
 }
 
-impl OrderStatus {
+impl ResultCode {
     /// The HTTP header that carries it, because several share one of Patroni's status codes.
     pub const HEADER: &str = "matriarch-status";
 
@@ -255,9 +255,9 @@ impl OrderStatus {
 
 /// The result of an order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OrderResponse {
+pub struct RequestResult {
     /// How it has ended.
-    pub status: OrderStatus,
+    pub status: ResultCode,
     /// One sentence for people, or a JSON document.
     pub text: String,
     /// `text` is JSON.
@@ -268,9 +268,9 @@ pub struct OrderResponse {
     pub procedure: Option<Revision>,
 }
 
-impl OrderResponse {
+impl RequestResult {
     /// A result with a sentence.
-    pub fn text(status: OrderStatus, text: impl Into<String>) -> Self {
+    pub fn text(status: ResultCode, text: impl Into<String>) -> Self {
         Self {
             status,
             text: text.into(),
@@ -281,7 +281,7 @@ impl OrderResponse {
     }
 
     /// A result with a JSON document.
-    pub fn json(status: OrderStatus, text: impl Into<String>) -> Self {
+    pub fn json(status: ResultCode, text: impl Into<String>) -> Self {
         Self {
             json: true,
             ..Self::text(status, text)

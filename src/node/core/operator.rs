@@ -5,35 +5,35 @@ use super::action::Action;
 use super::data::DataDirStatus;
 use super::observation::Observation;
 use super::operation::{Operation, Slot};
-use super::requests::Again;
-use crate::cluster::{Epoch, EpochClaim, Failure, MemberProgress, NodeOrder, OrderResponse, OrderStatus};
+use super::requests::PendingRestart;
+use crate::cluster::{Epoch, EpochClaim, Failure, MemberProgress, NodeRequest, RequestResult, ResultCode};
 use crate::decide::duty::{Data, Process};
 use crate::procedure::restart_request::Request;
 use crate::procedure::rolling_restart;
 
 impl Core {
     /// Starts what is requested, or answers at once why not.
-    pub(super) fn take_request(&mut self, order: &NodeOrder, ticket: u64, seen: &Observation) {
+    pub(super) fn take_request(&mut self, order: &NodeRequest, ticket: u64, seen: &Observation) {
         let done = match order {
-            NodeOrder::Restart { request } => match self.ask_restart(request, ticket, seen) {
+            NodeRequest::Restart { request } => match self.ask_restart(request, ticket, seen) {
                 Some(done) => done,
                 None => return,
             },
-            NodeOrder::CancelRestart => self.requests.cancel(),
-            NodeOrder::Reinitialize { force, from_leader } => self.reinitialize(*force, *from_leader, seen),
-            NodeOrder::KeepPrimary {
+            NodeRequest::CancelRestart => self.requests.cancel(),
+            NodeRequest::Reinitialize { force, from_leader } => self.reinitialize(*force, *from_leader, seen),
+            NodeRequest::KeepPrimary {
                 primary,
                 epoch,
                 ttl_ms,
                 position,
             } => self.pledge(primary, (*epoch, *position), *ttl_ms, seen),
             // These concern the node file and the configuration only.
-            NodeOrder::Vet { .. }
-            | NodeOrder::Reload
-            | NodeOrder::CheckUpgrade { .. }
-            | NodeOrder::ReadDifference { .. }
-            | NodeOrder::CompareVersions => {
-                OrderResponse::text(OrderStatus::Failed, "not a request to the node's core")
+            NodeRequest::ValidateConfig { .. }
+            | NodeRequest::Reload
+            | NodeRequest::CheckUpgrade { .. }
+            | NodeRequest::ReadDifference { .. }
+            | NodeRequest::CompareVersions => {
+                RequestResult::text(ResultCode::Failed, "not a request to the node's core")
             }
         };
         self.actions.push(Action::Answer {
@@ -44,7 +44,7 @@ impl Core {
     }
 
     /// Restarts PostgreSQL at once, which is answered later, or schedules it, or answers why not.
-    fn ask_restart(&mut self, request: &str, ticket: u64, seen: &Observation) -> Option<OrderResponse> {
+    fn ask_restart(&mut self, request: &str, ticket: u64, seen: &Observation) -> Option<RequestResult> {
         let request = match Request::read(request, seen.wall_ms) {
             Ok(request) => request,
             Err(refusal) => return Some(refusal.into()),
@@ -53,14 +53,14 @@ impl Core {
             let shown = request.shown.clone();
             let started = started(seen).cloned();
             let done = self.requests.schedule(request, started, seen.settings.paused);
-            if done.status == OrderStatus::Accepted {
+            if done.status == ResultCode::Accepted {
                 self.actions
                     .info(format!("a restart of PostgreSQL is scheduled: {shown}"));
             }
             return Some(done);
         }
         if let Some(why) = self.why_no_restart(&request, seen) {
-            return Some(OrderResponse::text(OrderStatus::Unavailable, why));
+            return Some(RequestResult::text(ResultCode::Unavailable, why));
         }
         self.begin_restart(request.timeout_s, Some(ticket), seen);
         None
@@ -116,7 +116,7 @@ impl Core {
         // A primary that a pause has left down starts in its next epoch, as after any other stop.
         let down = self.process(seen) == Process::Down;
         let start_s = timeout_s.unwrap_or(seen.settings.primary_start_timeout_s);
-        let mut again = Again::new(ticket, timeout_s, start_s, seen.now);
+        let mut again = PendingRestart::new(ticket, timeout_s, start_s, seen.now);
         again.ending = self.epoch_over(seen).filter(|_| down);
         again.only_start = down && again.ending.is_none();
         if again.only_start {
@@ -186,9 +186,9 @@ impl Core {
         };
         let runs = error.is_none();
         let done = match error {
-            None => OrderResponse::text(OrderStatus::Done, "restarted successfully"),
-            Some(why) if why.is_empty() => OrderResponse::text(OrderStatus::RestartFailed, "restart failed"),
-            Some(why) => OrderResponse::text(OrderStatus::RestartFailed, format!("restart failed: {why}")),
+            None => RequestResult::text(ResultCode::Done, "restarted successfully"),
+            Some(why) if why.is_empty() => RequestResult::text(ResultCode::RestartFailed, "restart failed"),
+            Some(why) => RequestResult::text(ResultCode::RestartFailed, format!("restart failed: {why}")),
         };
         if let Some((_, progress)) = self
             .requests
@@ -205,7 +205,7 @@ impl Core {
     }
 
     /// Replaces the data of a replica by a new copy.
-    fn reinitialize(&mut self, force: bool, from_leader: bool, seen: &Observation) -> OrderResponse {
+    fn reinitialize(&mut self, force: bool, from_leader: bool, seen: &Observation) -> RequestResult {
         let why = if !has_source(seen) {
             Some("Cluster has no leader, can not reinitialize".to_owned())
         } else if seen.is_holder() && seen.elsewhere().is_none() {
@@ -219,7 +219,7 @@ impl Core {
             action.map(|action| format!("{action} already in progress"))
         };
         if let Some(why) = why {
-            return OrderResponse::text(OrderStatus::Unavailable, why);
+            return RequestResult::text(ResultCode::Unavailable, why);
         }
         self.actions.info("an operator asks for a new copy of the data");
         if self.under_way.main().is_some_and(Operation::may_abort) {
@@ -231,7 +231,7 @@ impl Core {
         self.requests.rebuilds = seen.elsewhere().is_some();
         self.requests.from_leader = from_leader;
         self.mark_for_reinit();
-        OrderResponse::text(OrderStatus::Done, "reinitialize started")
+        RequestResult::text(ResultCode::Done, "reinitialize started")
     }
 
     /// Gives the data up for the copy that an operator has asked for.

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 const LOOK_EVERY_MS: u64 = 500;
 
 /// Inputs from which the guard's orders are computed.
-pub struct GuardOrders {
+pub struct GuardSettings {
     /// The guard that receives the orders.
     pub guard: Guard,
     /// The node file.
@@ -29,7 +29,7 @@ pub struct GuardOrders {
     pub settings: watch::Receiver<Arc<Settings>>,
 }
 
-impl GuardOrders {
+impl GuardSettings {
     /// Runs until aborted.
     pub async fn run(self) {
         let (mut watch, mut report) = (self.guard.watch(), self.report.clone());
