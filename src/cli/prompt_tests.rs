@@ -484,7 +484,7 @@ fn a_node_that_has_not_applied_a_cutover_does_not_report_its_failure() {
     ];
     let (shown, code) = run(&test_cluster, Matriarch, &["upgrade", "cutover", "--force"], "");
     assert!(
-        code == 0 && shown.ends_with("Clients use PostgreSQL 18 now.\n"),
+        code == 0 && shown.contains("Clients use PostgreSQL 18 now."),
         "{shown}"
     );
 }

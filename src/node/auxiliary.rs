@@ -271,7 +271,12 @@ impl Auxiliary {
         self.stop().await?;
         let guard = self.ops.guard.clone();
         drop(self);
-        guard.quit().await.map_err(Failure::from)
+        if guard.quit().await.is_err() {
+            // A server that the guard has not started, such as that of an interrupted pg_upgrade.
+            guard.kill_all().await?;
+            guard.quit().await?;
+        }
+        Ok(())
     }
 
     /// Its parameters under this configuration, for programs that start it themselves.

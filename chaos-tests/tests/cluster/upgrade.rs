@@ -406,7 +406,7 @@ async fn in_place_the_standbys_keep_their_tables() {
     std::fs::remove_dir(&foreign).unwrap();
     let said = operator.say(&start).await;
     println!("{said}");
-    assert!(said.contains("The cost: no primary for about") && said.contains("only your backup"));
+    assert!(said.contains("Estimated write downtime") && said.contains("only your backup"));
     assert_eq!(version(&cluster).await, new);
     assert_eq!(std::fs::read(keytab).unwrap(), [5, 2, 0xff]);
     for (before, after) in before.iter().zip(files(&cluster).await) {

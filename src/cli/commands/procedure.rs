@@ -96,7 +96,7 @@ impl ProcedureCommand {
                 let warning = if status.can_undo {
                     ""
                 } else {
-                    " What it has done is not undone."
+                    " Completed steps are not undone, and a restart, switchover, demotion or promotion that has begun continues."
                 };
                 if !force
                     && !status.has_ended()
@@ -186,7 +186,7 @@ async fn watch(
                 let status = all.procedures.into_iter().find(|status| status.id == id);
                 let status = status.ok_or_else(|| {
                     CliError::Unknown(format!(
-                        "procedure {id} is no longer listed. Hint: see `matriarch history`"
+                        "procedure {id} is no longer listed; a switchover is listed only until it ends. Hint: `matriarch history` shows its outcome"
                     ))
                 })?;
                 if status.state != RunState::Running || is_enough(&status) {
@@ -294,13 +294,21 @@ pub(super) fn conclude(
 ) -> Result<CommandStatus, CliError> {
     let (word, result) = match status.state {
         RunState::Running => ("In progress", CommandStatus::Success),
-        RunState::Waiting => ("Waiting for an operator", CommandStatus::Success),
+        RunState::Waiting => ("Waiting", CommandStatus::Success),
         RunState::Succeeded => ("Success", CommandStatus::from_success(wanted == status.state)),
         RunState::Canceled => ("Canceled", CommandStatus::from_success(wanted == status.state)),
         RunState::Failed => ("Failed", CommandStatus::Refused),
         RunState::Unverified => ("Not verified", CommandStatus::Unknown),
     };
     console.say(&format!("{word}: {}", status.description))?;
+    if let Some(why) = status
+        .upgrade
+        .as_ref()
+        .and_then(|upgrade| upgrade.error.as_ref())
+        .filter(|_| !status.has_ended())
+    {
+        console.say(&format!("The last cutover or rollback did not complete: {why}"))?;
+    }
     if let Some(token) = &status.token {
         console.say(&format!(
             "At the other site: matriarch promote-cluster --token {token}"

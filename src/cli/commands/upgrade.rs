@@ -17,7 +17,7 @@ use std::time::Duration;
 /// Timeout of a request: comparing all rows takes long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
-/// Upgrade PostgreSQL to another major version, in about a second, with a way back.
+/// Upgrade PostgreSQL to another major version, with a cutover of about a second and an optional rollback.
 #[derive(Args, Debug)]
 pub struct UpgradeCommand {
     #[command(subcommand)]
@@ -114,7 +114,7 @@ impl UpgradeCommand {
                 }
                 confirm(
                     force || !in_place,
-                    "Stop the primary and upgrade it now?",
+                    "Stop the primary and upgrade it in place now? There is no rollback; make sure that you have a backup.",
                     console,
                 )?;
                 let body = json!({"action": "start", "to": to, "port": port, "in_place": in_place});
@@ -149,7 +149,7 @@ impl UpgradeCommand {
                 confirm(
                     force,
                     &format!(
-                        "Move the clients to the {} version?",
+                        "Cut over to the {} version? Sessions that do not use the built-in proxy are terminated.",
                         if rollback { "old" } else { "new" }
                     ),
                     console,
@@ -222,10 +222,10 @@ async fn cut_over(
     };
     let (serving, has_moved) = (upgrade.serving, rollback != (upgrade.serving > upgrade.target));
     match (has_moved, &upgrade.error) {
-        (true, None) => console.say(&format!("Clients use PostgreSQL {serving} now."))?,
+        (true, None) => console.say(&format!("Clients use PostgreSQL {serving} now.\nHint: update WAL archiving (pgBackRest: stanza-upgrade) and take a full backup now."))?,
         (true, Some(why)) => {
             return Err(CliError::Unknown(format!(
-                "PostgreSQL {serving} has taken over, but does not accept writes yet: {why}"
+                "the change to PostgreSQL {serving} is committed, but no primary accepts writes: {why}. Hint: see `matriarch explain`"
             )));
         }
         (false, why) => console.say(&format!(
@@ -258,7 +258,7 @@ async fn check(
         let found: Value = match said {
             Ok(reply) if reply.status == 200 => serde_json::from_str(&reply.text).unwrap_or_default(),
             Ok(reply) => json!({"blocks": [reply.text]}),
-            Err(error) => json!({"blocks": [format!("it does not answer ({error})")]}),
+            Err(error) => json!({"blocks": [format!("member is unreachable: {error}")]}),
         };
         seconds = seconds.max(found.get("seconds").and_then(Value::as_u64));
         for (list, key) in [(&mut blocks, "blocks"), (&mut notes, "notes")] {
@@ -270,18 +270,20 @@ async fn check(
             }
         }
     }
-    for (word, list) in [("note", &notes), ("in the way", &blocks)] {
+    for (word, list) in [("note", &notes), ("error", &blocks)] {
         for (line, members) in list {
             console.say(&format!("{word}: {}: {line}", members.join(", ")))?;
         }
     }
     if blocks.is_empty() {
-        console.say(&format!("Nothing stands in the way of PostgreSQL {to}."))?;
+        console.say(&format!(
+            "No obstacle to an upgrade to PostgreSQL {to} was found."
+        ))?;
     }
     if let Some(seconds) = seconds.filter(|_| blocks.is_empty()) {
         console.say(&format!(
-            "The cost: no primary for about {seconds} s, by the number of databases and tables; the standbys can be read until the last second.\n\
-             The way back: until PostgreSQL {to} starts, any failure leaves the old version as it was. After that there is only your backup."
+            "Estimated write downtime: {seconds} s, based on the number of databases and tables; the standbys can be read until the last second.\n\
+             A failure before phase exchange leaves the old version intact. From then on, only your backup restores it."
         ))?;
     }
     Ok(CommandStatus::from_success(blocks.is_empty()))
@@ -312,7 +314,7 @@ async fn compare(cluster: &Cluster, console: &mut Console<'_>) -> Result<bool, C
         return Ok(true);
     }
     console.say(&format!(
-        "The two versions are not known to be the same:\n {}",
+        "Tables that differ or could not be compared:\n {}",
         differ.join("\n ")
     ))?;
     Ok(false)

@@ -230,8 +230,8 @@ fn verify(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Wai
             .and_then(|report| report.postgres.as_ref());
         if let Some((parameter, ..)) = postgres.and_then(|postgres| postgres.pending_restart.first()) {
             return Ok(Step::End(ProcedureOutcome::Failed(format!(
-                "restarted {}, but {parameter} still requires a restart of {name}. Hint: a standby cannot use a lower value than \
-                 its primary; to lower it, restart the primary first, without --rolling",
+                "restarted {}, but {parameter} still requires a restart of {name}. Hint: if you lowered max_connections or a similar \
+                 limit, restart the primary first, without --rolling",
                 list(&restart.restarted)
             ))));
         }
@@ -241,7 +241,10 @@ fn verify(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Wai
 
 /// Ends the procedure before all members were restarted.
 pub(super) fn expire(restart: &RollingRestart, why: &str) -> Step {
-    Step::End(ProcedureOutcome::Failed(format!("{why}; {}", summary(restart))))
+    Step::End(ProcedureOutcome::Failed(format!(
+        "{why}; {}. Hint: check `matriarch list`; `matriarch restart --rolling CLUSTER MEMBER...` restarts the others",
+        summary(restart)
+    )))
 }
 
 /// A restart or switchover that has begun completes by itself.

@@ -169,7 +169,7 @@ fn succeed(evidence: &Evidence<'_>, result: &str) -> Result<Step, Waiting> {
 
 pub(super) fn expire(why: &str) -> Step {
     let text = format!(
-        "{why}. The change of configuration remains in effect. Hint: `matriarch explain` shows what the cluster waits for"
+        "{why}. The demotion or promotion was not undone, and continues in the background. Hint: `matriarch explain` shows what the cluster waits for"
     );
     Step::End(ProcedureOutcome::Unverified(text))
 }

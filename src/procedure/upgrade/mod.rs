@@ -301,7 +301,7 @@ pub(super) fn cancel(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal
         CleanUp(_) => Ok(expire(upgrade, "canceled by an operator")),
         _ if phase(upgrade).can_undo => finish(upgrade, view),
         _ => Err(refusal!(
-            "the upgrade cannot be canceled after a cutover to PostgreSQL {}. Hint: see `matriarch upgrade status`",
+            "the upgrade cannot be canceled after a cutover to PostgreSQL {}. Hint: `matriarch upgrade finish` keeps it; unless it was in place, `matriarch upgrade rollback` returns to the old version",
             upgrade.serving
         )),
     }
@@ -334,7 +334,7 @@ fn cutover(
     refuse_in_pause(state)?;
     if let Some(why) = why_not_ready(upgrade, state) {
         return Err(refusal!(
-            "{why}. Hint: `matriarch upgrade status` shows the progress"
+            "{why}. Hint: `matriarch upgrade status` shows the progress; if a member is permanently lost, run `matriarch member remove`"
         ));
     }
     // A recorded target may be being rebuilt. An unreachable member does not prevent a rollback.
@@ -461,7 +461,7 @@ fn all_exchanged(upgrade: &Upgrade, view: &View<'_>) -> Result<(), Refusal> {
     match standbys(state).find(|name| system_id(name).is_some_and(|found| state.is_superseded(found))) {
         Some(late) => Err(refusal!(
             NotYet,
-            "{late} still has the data of PostgreSQL {}",
+            "{late} still uses its data directory of PostgreSQL {}. Hint: wait until it has exchanged or reinitialized it, or check its log",
             upgrade.target
         )),
         None => Ok(()),

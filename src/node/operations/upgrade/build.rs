@@ -40,11 +40,11 @@ impl Target {
         let (version, lag) = (self.upgrade.target, first.upgrade_lag().await?);
         if lag.is_none() {
             self.handle.say(format!(
-                "PostgreSQL {version} receives no rows; if that lasts, its log says why"
+                "PostgreSQL {version} is not replicating. Hint: if this persists, check its server log"
             ));
             return Ok(TargetOutcome::Waits);
         }
-        self.handle.say(format!("PostgreSQL {version} follows"));
+        self.handle.say(format!("PostgreSQL {version} is replicating"));
         Ok(TargetOutcome::Follows(lag))
     }
 
@@ -92,10 +92,11 @@ impl Target {
         copy.new_data()
             .base_backup(&self.section.connect, &[], progress)
             .await?;
-        self.handle.say("step 3 of 6: waiting for transactions under way");
+        self.handle
+            .say("step 3 of 6: waiting for running transactions to end");
         let from = first.create_upgrade_slots(databases).await?;
         first.finish_segment().await?;
-        let progress = self.handle.show("step 4 of 6: replaying the log");
+        let progress = self.handle.show("step 4 of 6: replaying WAL");
         let wal = self.section.data_dir.join("pg_wal").display().to_string();
         let restore = format!(
             "cp {}/%f \"%p\"",

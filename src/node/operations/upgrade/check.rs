@@ -131,7 +131,7 @@ fn cannot_log_in(section: &PostgresConfig, main: &Postgres) -> Option<String> {
         _ => return None,
     };
     Some(format!(
-        "postgresql.authentication.{lacks}.password: the target instances need one"
+        "postgresql.authentication.{lacks}.password is not set. Hint: target instances require password authentication; set it in the node file"
     ))
 }
 

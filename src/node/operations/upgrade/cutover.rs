@@ -121,7 +121,7 @@ async fn carry_globals(
     }
     if old.replication().upgrade_slots().await? < databases.len() {
         return Err(transient!(
-            "a replication slot of the target instance is lost; it is made anew"
+            "a replication slot of the target instance is lost; the target instance will be rebuilt"
         ));
     }
     if let Some(why) = old.contents().left_behind(&databases).await? {
@@ -169,7 +169,7 @@ pub(in crate::node) async fn change_version(
         let late = UpgradeData::of(&ops.postgres).commits_after(end).await?;
         if let Some(commit) = late.first() {
             return Err(transient!(
-                "a client has written at the last moment ({commit}): try again"
+                "a transaction committed after the final synchronization ({commit}); no data was lost. Hint: repeat the command"
             ));
         }
         ops.target.agree(complete).await
@@ -178,7 +178,9 @@ pub(in crate::node) async fn change_version(
         return Ok(());
     };
     if let Err(worse) = reopen(ops, wanted).await {
-        tracing::warn!("the primary stays closed until its settings are written again: {worse}");
+        tracing::warn!(
+            "could not restore the primary's configuration after the abandoned cutover; clients may be unable to write: {worse}"
+        );
     }
     give_up(ops, change, &why).await;
     Err(why)

@@ -37,7 +37,7 @@ impl Target {
             check::try_rules(self).await?;
         }
         self.announce().await?;
-        self.handle.say(format!("PostgreSQL {version} follows"));
+        self.handle.say(format!("PostgreSQL {version} is replicating"));
         Ok(TargetOutcome::Follows(None))
     }
 

@@ -61,7 +61,7 @@ impl Target {
         };
         let done = tokio::select! {
             done = work => done,
-            _ = state.when(|state| !goes_on(state)) => Err(transient!("the upgrade was given up")),
+            _ = state.when(|state| !goes_on(state)) => Err(transient!("the upgrade was abandoned")),
         };
         self.handle.0.offer.send_replace(None);
         done
@@ -122,7 +122,7 @@ impl Target {
         let ((), assembly) = tokio::try_join!(self.check(), self.fetch(source, place.postgres()?))?;
         tokio::select! {
             linked = self.link_tables(assembly) => linked?,
-            () = self.hold_on(source) => return Err(transient!("linking the tables takes too long")),
+            () = self.hold_on(source) => return Err(transient!("linking the tables timed out after {LINKS_S} s")),
         }
         self.record_copy(Stage::Linked, Some(source.copy))?;
         self.handle.say("its tables are linked");
@@ -199,7 +199,7 @@ pub(super) async fn send(
         .offer
         .latest()
         .filter(|offer| offer.copy == copy)
-        .ok_or_else(|| transient!("that attempt is over"))?;
+        .ok_or_else(|| transient!("this upgrade attempt has ended"))?;
     handle
         .0
         .offer
