@@ -17,13 +17,17 @@ pub const CONTRACT: &str = "4.1.4";
 /// State and role of a witness, which runs no PostgreSQL.
 const WITNESS: &str = "witness";
 
-/// Joins JSON objects into one and leaves out the keys whose value is null. Nested objects keep theirs.
-fn object<const N: usize>(parts: [Value; N]) -> Value {
-    let entries = parts.into_iter().flat_map(|part| match part {
+/// The entries of several JSON objects, in order.
+pub(super) fn entries<const N: usize>(parts: [Value; N]) -> impl Iterator<Item = (String, Value)> {
+    parts.into_iter().flat_map(|part| match part {
         Value::Object(entries) => entries,
         _ => Map::new(),
-    });
-    entries.filter(|(_, value)| !value.is_null()).collect()
+    })
+}
+
+/// Joins JSON objects into one and leaves out the keys whose value is null. Nested objects keep theirs.
+pub(crate) fn object<const N: usize>(parts: [Value; N]) -> Value {
+    entries(parts).filter(|(_, value)| !value.is_null()).collect()
 }
 
 /// A flag that is present only if it is true.
@@ -32,7 +36,7 @@ fn flag(is_set: bool) -> Option<bool> {
 }
 
 /// A list that is present only if it has items.
-fn list<T>(items: impl IntoIterator<Item = T>) -> Option<Vec<T>> {
+pub(super) fn list<T>(items: impl IntoIterator<Item = T>) -> Option<Vec<T>> {
     Some(Vec::from_iter(items)).filter(|items| !items.is_empty())
 }
 

@@ -21,7 +21,7 @@
 //! events[]                          newest last: {revision, epoch, member, rule, reason, at}
 //! ```
 
-use super::documents::iso_time;
+use super::documents::{entries, iso_time, list, object};
 use super::view::View;
 use super::wire::dumps;
 use super::{explain_sync, majority};
@@ -29,7 +29,7 @@ use crate::cluster::{
     EpochClaim, Event, Facts, Fitness, Member, MemberName, Moment, Origin, Primacy, Procedure, Report,
 };
 use crate::procedure;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 /// Number of events shown, the newest ones.
 const EVENTS: usize = 20;
@@ -44,7 +44,7 @@ pub fn explain_document(facts: &Facts, now: Moment) -> String {
         .map(|(name, member)| member_document(&view, name, member))
         .collect();
     let skipped = state.events.len().saturating_sub(EVENTS);
-    let mut document = json!({
+    let document = json!({
         "scope": facts.scope,
         "name": facts.me.as_str(),
         "system_id": state.system_id.map(|id| id.to_string()),
@@ -74,24 +74,15 @@ pub fn explain_document(facts: &Facts, now: Moment) -> String {
         "members": members,
         "events": state.events.iter().skip(skipped).map(event).collect::<Vec<_>>(),
     });
-    if let Some(document) = document
-        .as_object_mut()
-        .filter(|_| state.running().next().is_some())
-    {
-        let line = |running: &Procedure| {
-            format!(
-                "{} {}: {}",
-                procedure::kind(&running.work),
-                running.id,
-                procedure::describe(running)
-            )
-        };
-        document.insert("procedures".into(), state.running().map(line).collect());
-    }
-    if let (Some(why), Some(document)) = (majority::trouble(facts, now), document.as_object_mut()) {
-        document.insert("trouble".into(), why.into());
-    }
-    dumps(&document)
+    let line = |running: &Procedure| {
+        let (kind, description) = (procedure::kind(&running.work), procedure::describe(running));
+        format!("{kind} {}: {description}", running.id)
+    };
+    let optional = object([json!({
+        "procedures": list(state.running().map(line)),
+        "trouble": majority::trouble(facts, now),
+    })]);
+    dumps(&entries([document, optional]).collect::<Value>())
 }
 
 fn primary(primacy: &Primacy) -> Option<Value> {
@@ -125,19 +116,17 @@ fn event(event: &Event) -> Value {
 }
 
 fn member_document(view: &View<'_>, name: &MemberName, member: &Member) -> Value {
-    let mut doc = Map::new();
-    doc.insert("name".into(), name.as_str().into());
-    doc.insert("witness".into(), member.is_witness().into());
-    doc.insert("api_url".into(), member.info.api_url.as_str().into());
-    doc.insert("raft_addr".into(), member.info.raft_addr.as_str().into());
-    if let Some(endpoint) = &member.info.postgres {
-        doc.insert("host".into(), endpoint.host.as_str().into());
-        doc.insert("port".into(), endpoint.port.into());
-    }
-    doc.insert("fit".into(), (member.fitness == Fitness::Fit).into());
-    if let Fitness::Unfit(reason) = &member.fitness {
-        doc.insert("unfit_reason".into(), reason.as_str().into());
-    }
+    let endpoint = member.info.postgres.as_ref();
+    let agreed = object([json!({
+        "name": name.as_str(),
+        "witness": member.is_witness(),
+        "api_url": member.info.api_url,
+        "raft_addr": member.info.raft_addr,
+        "host": endpoint.map(|endpoint| &endpoint.host),
+        "port": endpoint.map(|endpoint| endpoint.port),
+        "fit": member.fitness == Fitness::Fit,
+        "unfit_reason": if let Fitness::Unfit(reason) = &member.fitness { Some(reason) } else { None },
+    })]);
     // The leader's verdict on who may be promoted holds only while there is a leader that could promote.
     let standing = view
         .facts
@@ -145,46 +134,30 @@ fn member_document(view: &View<'_>, name: &MemberName, member: &Member) -> Value
         .as_ref()
         .filter(|_| view.facts.is_fresh(view.now));
     let verdict = standing.and_then(|s| s.candidates.iter().find(|(candidate, _)| candidate == name));
-    doc.insert(
-        "may_promote".into(),
-        verdict.map(|(_, why_not)| why_not.is_none()).into(),
-    );
-    if let Some((_, Some(why_not))) = verdict {
-        doc.insert("why_not".into(), why_not.as_str().into());
-    }
-    doc.insert("present".into(), view.fresh_report(name).is_some().into());
-    if let Some((report, age_ms)) = view.report(name) {
-        doc.insert("seen_ms".into(), age_ms.into());
-        add_report(&mut doc, report);
-    }
-    doc.into()
+    let may_promote = json!({"may_promote": verdict.map(|(_, why_not)| why_not.is_none())});
+    let seen = json!({
+        "why_not": verdict.map(|(_, why_not)| why_not),
+        "present": view.fresh_report(name).is_some(),
+    });
+    let report = view.report(name).map(report_document).unwrap_or_default();
+    entries([agreed, may_promote, object([seen, report])]).collect()
 }
 
-fn add_report(doc: &mut Map<String, Value>, report: &Report) {
-    if let Some(postgres) = &report.postgres {
-        doc.insert("state".into(), postgres.state.word().into());
-        doc.insert("role".into(), postgres.role.word().into());
-        if let Some(timeline) = postgres.timeline {
-            doc.insert("timeline".into(), timeline.0.into());
-        }
-        if let Some(lsn) = postgres.location.or(postgres.received.max(postgres.replayed)) {
-            doc.insert("lsn".into(), lsn.to_string().into());
-        }
-    }
-    if let Some(activity) = &report.activity {
-        doc.insert("activity".into(), activity.as_str().into());
-    }
-    let warnings = report.all_warnings();
-    if !warnings.is_empty() {
-        doc.insert("warnings".into(), warnings.into());
-    }
-    match &report.epoch_claim {
-        EpochClaim::None => {}
-        EpochClaim::Holding { epoch } => {
-            doc.insert("tenure".into(), format!("holds epoch {epoch}").into());
-        }
-        EpochClaim::Ended { epoch, why, .. } => {
-            doc.insert("tenure".into(), format!("ended epoch {epoch}: {why}").into());
-        }
-    }
+fn report_document((report, age_ms): (&Report, u64)) -> Value {
+    let postgres = report.postgres.as_ref();
+    let lsn = postgres.and_then(|postgres| postgres.location.or(postgres.received.max(postgres.replayed)));
+    json!({
+        "seen_ms": age_ms,
+        "state": postgres.map(|postgres| postgres.state.word()),
+        "role": postgres.map(|postgres| postgres.role.word()),
+        "timeline": postgres.and_then(|postgres| postgres.timeline),
+        "lsn": lsn.map(|lsn| lsn.to_string()),
+        "activity": report.activity,
+        "warnings": list(report.all_warnings()),
+        "tenure": match &report.epoch_claim {
+            EpochClaim::None => None,
+            EpochClaim::Holding { epoch } => Some(format!("holds epoch {epoch}")),
+            EpochClaim::Ended { epoch, why, .. } => Some(format!("ended epoch {epoch}: {why}")),
+        },
+    })
 }

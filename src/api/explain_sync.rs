@@ -10,9 +10,10 @@
 //!   missing?                        if not met: one more of these is needed
 //! ```
 
+use super::documents::object;
 use super::view::View;
 use crate::cluster::{Incarnation, MemberName, PostgresState, Quorum, SyncMode};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 /// The document's `sync`; `None` if commits do not wait for standbys and never did.
 pub(super) fn sync(view: &View<'_>) -> Option<Value> {
@@ -35,30 +36,19 @@ fn quorum_document(view: &View<'_>, quorum: &Quorum) -> Value {
     let answers = |name: &MemberName, copy: Option<Incarnation>| would_answer(view, name, copy);
     let members: Vec<&str> = quorum.members.keys().map(MemberName::as_str).collect();
     let met = quorum.met_by(answers);
-    let mut doc = Map::new();
-    doc.insert("primary".into(), quorum.primary.as_str().into());
-    doc.insert("count".into(), quorum.count.into());
-    doc.insert(
-        "need".into(),
-        (members.len() + 1).saturating_sub(quorum.count as usize).into(),
-    );
-    doc.insert("members".into(), members.into());
-    doc.insert("met".into(), met.into());
-    if !met {
-        let missing: Vec<String> = quorum.lacks(answers).into_iter().map(|name| name.0).collect();
-        doc.insert("missing".into(), missing.into());
-    }
-    doc.into()
+    object([json!({
+        "primary": quorum.primary,
+        "count": quorum.count,
+        "need": (members.len() + 1).saturating_sub(quorum.count as usize),
+        "members": members,
+        "met": met,
+        "missing": (!met).then(|| quorum.lacks(answers)),
+    })])
 }
 
 /// Whether an election could reach this copy if the current primary were lost now.
 fn would_answer(view: &View<'_>, name: &MemberName, copy: Option<Incarnation>) -> bool {
-    let holds = view
-        .facts
-        .state
-        .primacy
-        .held()
-        .is_some_and(|(holder, _)| holder == name);
+    let holds = view.facts.state.primacy.holder() == Some(name);
     let report = view.fresh_report(name).filter(|report| {
         let running = report
             .postgres

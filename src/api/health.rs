@@ -11,12 +11,7 @@ use serde_json::Value;
 /// Keywords are matched anywhere in the path and in this order, so `/healthz` and `/primary/` work; only the synchronous probes
 /// (`/sync`, `/quorum`, ...) are compared as a whole.
 pub fn health(path: &str, query: &Query, facts: &Facts, now: Moment) -> StatusCode {
-    let probe = Probe {
-        query,
-        facts,
-        view: View { facts, now },
-        now,
-    };
+    let probe = Probe { query, facts, now };
     let has = |word: &str| path.contains(word);
     let ok = if has("standby_leader") || has("standby-leader") {
         probe.is_standby_leader()
@@ -54,12 +49,7 @@ pub fn readiness(query: &Query, facts: &Facts, now: Moment) -> StatusCode {
     if facts.has_lease(now) {
         return StatusCode::OK;
     }
-    let probe = Probe {
-        query,
-        facts,
-        view: View { facts, now },
-        now,
-    };
+    let probe = Probe { query, facts, now };
     let Some(postgres) = facts.report.postgres.as_ref() else {
         return status(false);
     };
@@ -88,11 +78,15 @@ fn status(ok: bool) -> StatusCode {
 struct Probe<'a> {
     query: &'a Query,
     facts: &'a Facts,
-    view: View<'a>,
     now: Moment,
 }
 
 impl Probe<'_> {
+    fn view(&self) -> View<'_> {
+        let Self { facts, now, .. } = *self;
+        View { facts, now }
+    }
+
     /// The lease alone is not enough: a load balancer must not be sent to a server that refuses connections.
     fn is_primary(&self) -> bool {
         self.facts.has_lease(self.now) && self.facts.gate_open
@@ -114,7 +108,7 @@ impl Probe<'_> {
         let Some(postgres) = self.facts.report.postgres.as_ref() else {
             return false;
         };
-        let tags = self.view.own_tags();
+        let tags = self.view().own_tags();
         self.is_running()
             && postgres.role == Role::Replica
             && !postgres.diverged
@@ -138,7 +132,7 @@ impl Probe<'_> {
     /// Whether position `at` is more than `limit` bytes behind the primary; false if the primary's position is unknown.
     fn is_behind(&self, at: Option<u64>, limit: i64) -> bool {
         let primary = self
-            .view
+            .view()
             .primary_location()
             .max(self.facts.latest_end)
             .map_or(0, |lsn| lsn.0);
@@ -146,7 +140,7 @@ impl Probe<'_> {
     }
 
     fn is_in_family(&self, path: &str) -> bool {
-        let acknowledges = |mode: SyncMode| self.is_replica() && self.view.local_sync_mode() == mode;
+        let acknowledges = |mode: SyncMode| self.is_replica() && self.view().local_sync_mode() == mode;
         match path {
             "/sync" | "/synchronous" => acknowledges(SyncMode::On),
             "/quorum" => acknowledges(SyncMode::Quorum),
@@ -163,7 +157,7 @@ impl Probe<'_> {
             return true;
         }
         let mine = self
-            .view
+            .view()
             .own_tags()
             .and_then(|t| serde_json::from_str::<Value>(&t.shown).ok());
         asked.all(|(tag, value)| match mine.as_ref().and_then(|all| all.get(tag)) {

@@ -243,12 +243,16 @@ impl MetricsWriter {
         help: &str,
         kind: &str,
         label: &str,
-        values: impl IntoIterator<Item = (String, V)>,
+        values: impl IntoIterator<Item = (impl AsRef<str>, V)>,
     ) {
         let labels = self.labels.trim_end_matches('}').to_owned();
         let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
         for (of, value) in values {
-            let _ = writeln!(self.text, "{name}{labels},{label}=\"{}\"}} {value}", quoted(&of));
+            let _ = writeln!(
+                self.text,
+                "{name}{labels},{label}=\"{}\"}} {value}",
+                quoted(of.as_ref())
+            );
         }
     }
 

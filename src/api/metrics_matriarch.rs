@@ -3,8 +3,7 @@
 use super::metrics::{MetricsWriter, Seconds};
 use super::metrics_proxy::proxy_metrics;
 use super::view::View;
-use crate::cluster::UpgradePhase;
-use crate::cluster::{Facts, GuardStatus, Moment, WatchdogStatus};
+use crate::cluster::{Facts, GuardStatus, Moment, UpgradePhase, WatchdogStatus};
 use std::collections::BTreeMap;
 
 /// The rules that promote another member. Each is exported from the start, because Prometheus sees no increase in a counter that
@@ -24,7 +23,7 @@ pub(super) fn our_metrics(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
         "The program that answers; the value is always 1.",
         "gauge",
         "version",
-        [(env!("CARGO_PKG_VERSION").to_owned(), 1)],
+        [(env!("CARGO_PKG_VERSION"), 1)],
     );
     primacy(out, facts, now);
     raft(out, facts, now);
@@ -98,9 +97,9 @@ fn primacy(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
         "Value is 1 if clients may write on this node, 0 otherwise.",
         held && facts.gate_open,
     );
-    let mut failovers: BTreeMap<String, u64> = PROMOTING.iter().map(|rule| ((*rule).to_owned(), 0)).collect();
+    let mut failovers: BTreeMap<&str, u64> = PROMOTING.map(|rule| (rule, 0)).into();
     for promotion in &facts.state.timelines {
-        *failovers.entry(promotion.rule.clone()).or_default() += 1;
+        *failovers.entry(&promotion.rule).or_default() += 1;
     }
     out.family(
         "matriarch_failovers_total",
@@ -209,7 +208,7 @@ fn certificates(out: &mut MetricsWriter, facts: &Facts) {
         "When a certificate file that this node reads expires, in epoch seconds, by the key that names the file.",
         "gauge",
         "key",
-        facts.certificates.iter().map(|one| (one.key.clone(), one.ends_s)),
+        facts.certificates.iter().map(|one| (&one.key, one.ends_s)),
     );
 }
 

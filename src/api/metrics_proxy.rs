@@ -9,7 +9,7 @@ pub(super) fn proxy_metrics(out: &mut MetricsWriter, proxy: &ProxyStatus) {
         "Sessions that are led to a server now, by the port they came to.",
         "gauge",
         "port",
-        [("rw".to_owned(), proxy.rw), ("ro".to_owned(), proxy.ro)],
+        [("rw", proxy.rw), ("ro", proxy.ro)],
     );
     out.gauge(
         "matriarch_proxy_waiting",
@@ -37,9 +37,9 @@ pub(super) fn proxy_metrics(out: &mut MetricsWriter, proxy: &ProxyStatus) {
         "counter",
         "reason",
         [
-            ("garbage".to_owned(), proxy.garbage),
-            ("limit".to_owned(), proxy.crowded),
-            ("no_server".to_owned(), proxy.unserved),
+            ("garbage", proxy.garbage),
+            ("limit", proxy.crowded),
+            ("no_server", proxy.unserved),
         ],
     );
     out.counter(
@@ -57,10 +57,7 @@ pub(super) fn proxy_metrics(out: &mut MetricsWriter, proxy: &ProxyStatus) {
         "Sessions that ended with their primary, by why they could not be taken to the next one.",
         "counter",
         "reason",
-        UNMOVED
-            .iter()
-            .map(|reason| (*reason).to_owned())
-            .zip(proxy.unmoved),
+        UNMOVED.iter().zip(proxy.unmoved),
     );
     out.counter(
         "matriarch_proxy_cancel_requests_total",
@@ -72,9 +69,6 @@ pub(super) fn proxy_metrics(out: &mut MetricsWriter, proxy: &ProxyStatus) {
         "Bytes from clients and to them.",
         "counter",
         "direction",
-        [
-            ("in".to_owned(), proxy.bytes_in),
-            ("out".to_owned(), proxy.bytes_out),
-        ],
+        [("in", proxy.bytes_in), ("out", proxy.bytes_out)],
     );
 }

@@ -57,12 +57,10 @@ mod ui;
 mod view;
 mod wire;
 
-pub use access::{Access, Caller, Resolved};
-pub use documents::{
-    CONTRACT, cluster_document, config_document, history_document, starting_document, status_document,
-};
+pub use access::Access;
+pub(crate) use documents::object;
+pub use documents::{CONTRACT, cluster_document, history_document};
 pub use explain::explain_document;
-pub use health::{health, liveness, readiness};
 pub use metrics::{Refused, metrics_text};
 pub use query::Query;
 pub use requests::Operator;

@@ -17,8 +17,7 @@ use crate::cluster::{
     UpgradeRequest, refusal,
 };
 use crate::config;
-use crate::leader::ClusterRequests;
-use crate::leader::NodeRequests;
+use crate::leader::{ClusterRequests, NodeRequests};
 use crate::procedure::status::Procedures;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
@@ -56,7 +55,6 @@ impl Operator {
 }
 
 /// The kind of body that a method accepts.
-#[derive(Clone, Copy, PartialEq, Eq)]
 enum BodyRule {
     /// The body is ignored.
     Nothing,
@@ -65,7 +63,7 @@ enum BodyRule {
     /// An object, or no body.
     Optional,
     /// An object that is not empty.
-    Object,
+    Required,
 }
 
 /// An order and where it is executed.
@@ -77,163 +75,88 @@ enum Command {
 
 type Object = Map<String, Value>;
 
+/// Reads the order from the body.
+type Reader = fn(&Object) -> Result<Command, Refusal>;
+
 /// One method of one endpoint.
 pub(super) struct Verb {
-    method: &'static str,
     /// The endpoint.
-    pub(super) segment: &'static str,
+    pub(super) segment: String,
     body_rule: BodyRule,
-    read: fn(&Object) -> Result<Command, Refusal>,
+    read: Reader,
 }
 
-const VERBS: &[Verb] = &[
-    Verb {
-        method: "PATCH",
-        segment: "config",
-        body_rule: BodyRule::Object,
-        read: |body| Ok(configure(body, false)),
-    },
-    Verb {
-        method: "PUT",
-        segment: "config",
-        body_rule: BodyRule::Object,
-        read: |body| Ok(configure(body, true)),
-    },
-    Verb {
-        method: "POST",
-        segment: "switchover",
-        body_rule: BodyRule::Object,
-        read: |body| switchover(body, false),
-    },
-    Verb {
-        method: "POST",
-        segment: "failover",
-        body_rule: BodyRule::Object,
-        read: |body| switchover(body, true),
-    },
-    Verb {
-        method: "DELETE",
-        segment: "switchover",
-        body_rule: BodyRule::Nothing,
-        read: |_| Ok(Command::Cluster(ClusterRequest::CancelSwitchover)),
-    },
-    Verb {
-        method: "POST",
-        segment: "bootstrap",
-        body_rule: BodyRule::Optional,
-        read: |body| {
+/// The method that changes something, if this is one. Such a request has to be authorized.
+pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
+    use BodyRule::{Id, Nothing, Optional, Required};
+    use Command::{Cluster, Node};
+    let target_member = target_member(path);
+    let segment = target_member.map_or_else(|| super::route::segment(path), |(_, verb)| verb);
+    let (body_rule, read): (BodyRule, Reader) = match (method.as_str(), segment) {
+        ("PATCH", "config") => (Required, |body| Ok(configure(body, false))),
+        ("PUT", "config") => (Required, |body| Ok(configure(body, true))),
+        ("POST", "switchover") => (Required, |body| switchover(body, false)),
+        ("POST", "failover") => (Required, |body| switchover(body, true)),
+        ("DELETE", "switchover") => (Nothing, |_| Ok(Cluster(ClusterRequest::CancelSwitchover))),
+        ("POST", "bootstrap") => (Optional, |body| {
             let without = strings(body, "without")?;
-            Ok(Command::Cluster(ClusterRequest::Bootstrap { without }))
-        },
-    },
-    Verb {
-        method: "POST",
-        segment: "promote-cluster",
-        body_rule: BodyRule::Object,
-        read: |body| {
+            Ok(Cluster(ClusterRequest::Bootstrap { without }))
+        }),
+        ("POST", "promote-cluster") => (Required, |body| {
             let (token, without) = (string(body, "token")?, is_true(body, "without_token"));
             if token.is_some() == without {
                 return Err(refusal!(Invalid, "either token or without_token is needed"));
             }
-            Ok(Command::Cluster(ClusterRequest::PromoteCluster { token }))
-        },
-    },
-    Verb {
-        method: "POST",
-        segment: "members",
-        body_rule: BodyRule::Object,
-        read: |body| {
+            Ok(Cluster(ClusterRequest::PromoteCluster { token }))
+        }),
+        ("POST", "members") => (Required, |body| {
             let member = member_name(body)?;
-            Ok(Command::Cluster(ClusterRequest::Add { member }))
-        },
-    },
-    Verb {
-        method: "DELETE",
-        segment: "members",
-        body_rule: BodyRule::Object,
-        read: |body| {
+            Ok(Cluster(ClusterRequest::Add { member }))
+        }),
+        ("DELETE", "members") => (Required, |body| {
             let (member, force) = (member_name(body)?, is_true(body, "force"));
-            Ok(Command::Cluster(ClusterRequest::Remove { member, force }))
-        },
-    },
-    Verb {
-        method: "POST",
-        segment: "failsafe",
-        body_rule: BodyRule::Object,
-        read: |body| {
-            let primary = string(body, "name")?.unwrap_or_default();
-            let (epoch, ttl_ms) = (number(body, "epoch")?, number(body, "ttl_ms")?);
-            Ok(Command::Node(NodeRequest::KeepPrimary {
-                primary,
-                epoch: Epoch(epoch),
-                ttl_ms,
+            Ok(Cluster(ClusterRequest::Remove { member, force }))
+        }),
+        ("POST", "failsafe") => (Required, |body| {
+            Ok(Node(NodeRequest::KeepPrimary {
+                primary: string(body, "name")?.unwrap_or_default(),
+                epoch: Epoch(number(body, "epoch")?),
+                ttl_ms: number(body, "ttl_ms")?,
                 position: Lsn(number(body, "position")?),
             }))
-        },
-    },
-    Verb {
-        method: "POST",
-        segment: "upgrade",
-        body_rule: BodyRule::Object,
-        read: upgrade,
-    },
-    Verb {
-        method: "POST",
-        segment: "rolling-restart",
-        body_rule: BodyRule::Optional,
-        read: |body| {
+        }),
+        ("POST", "upgrade") => (Required, upgrade),
+        ("POST", "rolling-restart") => (Optional, |body| {
             let (members, mut request) = (strings(body, "members")?, body.clone());
             request.remove("members");
             let request = Value::Object(request).to_string();
-            Ok(Command::Cluster(ClusterRequest::RollingRestart {
-                members,
-                request,
-            }))
-        },
-    },
-    Verb {
-        method: "DELETE",
-        segment: "procedures",
-        body_rule: BodyRule::Id,
-        read: |body| {
-            Ok(Command::Cluster(ClusterRequest::CancelProcedure(Revision(
-                number(body, "id")?,
-            ))))
-        },
-    },
-    Verb {
-        method: "POST",
-        segment: "reload",
-        body_rule: BodyRule::Nothing,
-        read: |_| Ok(Command::Node(NodeRequest::Reload)),
-    },
-    Verb {
-        method: "POST",
-        segment: "restart",
-        body_rule: BodyRule::Optional,
-        read: |body| {
+            Ok(Cluster(ClusterRequest::RollingRestart { members, request }))
+        }),
+        ("DELETE", "procedures") => (Id, |body| {
+            let id = Revision(number(body, "id")?);
+            Ok(Cluster(ClusterRequest::CancelProcedure(id)))
+        }),
+        ("POST", "reload") => (Nothing, |_| Ok(Node(NodeRequest::Reload))),
+        ("POST", "restart") => (Optional, |body| {
             let request = Value::Object(body.clone()).to_string();
-            Ok(Command::Node(NodeRequest::Restart { request }))
-        },
-    },
-    Verb {
-        method: "DELETE",
-        segment: "restart",
-        body_rule: BodyRule::Nothing,
-        read: |_| Ok(Command::Node(NodeRequest::CancelRestart)),
-    },
-    Verb {
-        method: "POST",
-        segment: "reinitialize",
-        body_rule: BodyRule::Optional,
-        read: |body| {
-            Ok(Command::Node(NodeRequest::Reinitialize {
+            Ok(Node(NodeRequest::Restart { request }))
+        }),
+        ("DELETE", "restart") => (Nothing, |_| Ok(Node(NodeRequest::CancelRestart))),
+        ("POST", "reinitialize") => (Optional, |body| {
+            Ok(Node(NodeRequest::Reinitialize {
                 force: is_true(body, "force"),
                 from_leader: is_true(body, "from_leader"),
             }))
-        },
-    },
-];
+        }),
+        _ => return None,
+    };
+    let verb = Verb {
+        segment: segment.to_owned(),
+        body_rule,
+        read,
+    };
+    (target_member.is_none() || verb.is_node_command()).then_some(verb)
+}
 
 /// `POST /upgrade`: `action` says which step.
 fn upgrade(body: &Object) -> Result<Command, Refusal> {
@@ -327,16 +250,6 @@ fn is_true(body: &Object, key: &str) -> bool {
     body.get(key) == Some(&Value::Bool(true))
 }
 
-/// The table row of a method that changes something.
-pub(super) fn find(method: &Method, path: &str) -> Option<&'static Verb> {
-    let target_member = target_member(path);
-    let segment = target_member.map_or_else(|| super::route::segment(path), |(_, verb)| verb);
-    VERBS
-        .iter()
-        .find(|verb| verb.method == method.as_str() && verb.segment == segment)
-        .filter(|verb| target_member.is_none() || verb.is_node_command())
-}
-
 /// Splits a path such as `/members/node2/restart` into member and endpoint.
 fn target_member(path: &str) -> Option<(&str, &str)> {
     let mut parts = path.trim_start_matches('/').split('/');
@@ -348,7 +261,7 @@ fn target_member(path: &str) -> Option<(&str, &str)> {
 impl Verb {
     /// Whether the order is for a single node, not for the cluster.
     pub(super) fn is_node_command(&self) -> bool {
-        matches!(self.segment, "restart" | "reload" | "reinitialize")
+        matches!(self.segment.as_str(), "restart" | "reload" | "reinitialize")
     }
 
     /// Executes the request of `client`, or returns the refusal. Either is logged.
@@ -360,7 +273,7 @@ impl Verb {
         request: Request,
     ) -> (HeaderMap, Reply) {
         let (head, body) = request.into_parts();
-        let command = format!("{} {}", self.method, head.uri.path());
+        let command = format!("{} {}", head.method, head.uri.path());
         let body = match self.body(&head, body).await {
             Ok(body) => body,
             Err(refusal) => {
@@ -369,7 +282,8 @@ impl Verb {
             }
         };
         let body_json = Value::Object(body.clone()).to_string();
-        let (done, changed) = self.execute(operator, me, &head, &body).await;
+        let executed = self.execute(operator, me, &head, &body).await;
+        let (done, changed) = executed.unwrap_or_else(|refusal| (refusal.into(), None));
         let what = changed.unwrap_or_else(|| config::shown_config(&body_json));
         let answer = if done.json { "" } else { done.text.as_str() };
         let line = format!(
@@ -392,31 +306,28 @@ impl Verb {
         me: &str,
         head: &Parts,
         body: &Object,
-    ) -> (RequestResult, Option<String>) {
-        let command = match (self.read)(body).and_then(|command| with_if_match(command, &head.headers)) {
-            Ok(command) => command,
-            Err(refusal) => return (refusal.into(), None),
-        };
+    ) -> Result<(RequestResult, Option<String>), Refusal> {
+        let command = with_if_match((self.read)(body)?, &head.headers)?;
         let Some((cluster, node)) = operator.0.get() else {
-            return (
-                RequestResult::text(ResultCode::Unavailable, "The node is still starting"),
-                None,
-            );
+            return Err(refusal!(Unavailable, "The node is still starting"));
         };
         match command {
             Command::Cluster(order) => {
-                if let Some(refusal) = validate(&order, node).await {
-                    return (refusal, None);
+                if let ClusterRequest::Configure { config, whole, .. } = order.clone() {
+                    let validated = node.ask(NodeRequest::ValidateConfig { config, whole }).await;
+                    if validated.status != ResultCode::Done {
+                        return Ok((validated, None));
+                    }
                 }
                 let before = cluster.config();
                 let configures = matches!(order, ClusterRequest::Configure { .. });
                 let mut done = cluster.ask(order).await;
                 if !(configures && done.json) {
-                    return (done, None);
+                    return Ok((done, None));
                 }
                 let changed = config::difference(&before, &done.text);
                 done.text = config::shown_config(&done.text);
-                (done, Some(changed))
+                Ok((done, Some(changed)))
             }
             Command::Node(order) => {
                 let member = target_member(head.uri.path()).map(|(name, _)| decoded(name));
@@ -424,23 +335,21 @@ impl Verb {
                     Some(name) => cluster.pass_on(&name, order).await,
                     None => node.ask(order).await,
                 };
-                (done, None)
+                Ok((done, None))
             }
         }
     }
 
     async fn body(&self, head: &Parts, body: Body) -> Result<Object, Reply> {
-        match self.body_rule {
+        let optional = match self.body_rule {
             BodyRule::Nothing => return Ok(Object::new()),
             BodyRule::Id => {
-                return Ok(Object::from_iter([(
-                    "id".to_owned(),
-                    super::route::id(head.uri.path()).into(),
-                )]));
+                let id = super::route::id(head.uri.path());
+                return Ok(Object::from_iter([("id".to_owned(), id.into())]));
             }
-            BodyRule::Optional | BodyRule::Object => {}
-        }
-        let optional = self.body_rule == BodyRule::Optional;
+            BodyRule::Optional => true,
+            BodyRule::Required => false,
+        };
         let Some(length) = head.headers.get(header::CONTENT_LENGTH) else {
             return if optional {
                 Ok(Object::new())
@@ -473,38 +382,20 @@ fn outcome_headers(done: &RequestResult) -> HeaderMap {
 }
 
 /// Adds the condition of the `If-Match` header to the order.
-fn with_if_match(command: Command, headers: &HeaderMap) -> Result<Command, Refusal> {
-    let Some(tag) = headers.get(header::IF_MATCH) else {
-        return Ok(command);
-    };
-    match command {
-        Command::Cluster(ClusterRequest::Configure { config, whole, .. }) => {
-            let tag = tag
-                .to_str()
-                .map_err(|_| refusal!(Invalid, "If-Match must be an ETag of GET /config"))?;
-            Ok(Command::Cluster(ClusterRequest::Configure {
-                config,
-                whole,
-                if_match: Some(tag.to_owned()),
-            }))
-        }
-        _ => Err(refusal!(
-            Invalid,
-            "If-Match is for /config only; nothing else has an ETag"
-        )),
+fn with_if_match(mut command: Command, headers: &HeaderMap) -> Result<Command, Refusal> {
+    if let Some(tag) = headers.get(header::IF_MATCH) {
+        let Command::Cluster(ClusterRequest::Configure { if_match, .. }) = &mut command else {
+            return Err(refusal!(
+                Invalid,
+                "If-Match is for /config only; nothing else has an ETag"
+            ));
+        };
+        let tag = tag
+            .to_str()
+            .map_err(|_| refusal!(Invalid, "If-Match must be an ETag of GET /config"))?;
+        *if_match = Some(tag.to_owned());
     }
-}
-
-/// Why this node rejects a new configuration; `None` if it accepts it.
-async fn validate(order: &ClusterRequest, node: &NodeRequests) -> Option<RequestResult> {
-    let ClusterRequest::Configure { config, whole, .. } = order else {
-        return None;
-    };
-    let order = NodeRequest::ValidateConfig {
-        config: config.clone(),
-        whole: *whole,
-    };
-    Some(node.ask(order).await).filter(|done| done.status != ResultCode::Done)
+    Ok(command)
 }
 
 fn object(bytes: &[u8], optional: bool) -> Option<Object> {
@@ -586,8 +477,14 @@ mod tests {
     #[test]
     fn safe_verbs_change_nothing() {
         for method in [Method::GET, Method::HEAD, Method::OPTIONS] {
-            for verb in VERBS {
-                assert!(find(&method, verb.segment).is_none());
+            for path in [
+                "/config",
+                "/switchover",
+                "/members",
+                "/procedures/1",
+                "/members/a/restart",
+            ] {
+                assert!(find(&method, path).is_none());
             }
         }
         assert!(find(&Method::DELETE, "/failover").is_none());

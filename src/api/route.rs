@@ -1,4 +1,4 @@
-//! Maps a request to its answer: the table of endpoints, and the answer to everything else.
+//! Maps a request to its answer: the endpoints, and the answer to everything else.
 
 use super::documents::{
     cluster_document, config_document, failsafe_document, history_document, starting_document,
@@ -9,7 +9,6 @@ use super::health::{health, liveness, readiness};
 use super::members::members_document;
 use super::metrics::{Refused, metrics_text};
 use super::query::Query;
-use super::requests;
 use super::wire::{Reply, dumps};
 use crate::cluster::{Facts, Moment};
 use crate::config;
@@ -39,58 +38,32 @@ pub struct Identity {
     pub name: String,
 }
 
-type Handler = fn(&ApiRequest<'_>, &Facts) -> Reply;
-
-/// The endpoints: method, first segment of the path, function. Only the first segment counts; anything else is a health probe or
-/// an unsupported method.
-const ROUTES: &[(&str, &str, Handler)] = &[
-    ("GET", "patroni", |request, facts| {
-        Reply::json(StatusCode::OK, status_document(facts, request.now))
-    }),
-    ("GET", "cluster", |request, facts| {
-        Reply::json(StatusCode::OK, cluster_document(facts, request.now))
-    }),
-    ("GET", "history", |_, facts| {
-        Reply::json(StatusCode::OK, history_document(facts))
-    }),
-    ("GET", "config", |_, facts| match config_document(facts) {
-        Some(body) => Reply {
-            header: config_tag(facts),
-            ..Reply::json(StatusCode::OK, body)
+/// The answer of the endpoint that the first segment of the path selects; `None` for a health probe.
+fn endpoint(request: &ApiRequest<'_>, facts: &Facts) -> Option<Reply> {
+    let (now, ok) = (request.now, |body| Reply::json(StatusCode::OK, body));
+    Some(match segment(request.path) {
+        "patroni" => ok(status_document(facts, now)),
+        "cluster" => ok(cluster_document(facts, now)),
+        "history" => ok(history_document(facts)),
+        "config" => match config_document(facts) {
+            Some(body) => Reply {
+                header: config_tag(facts),
+                ..ok(body)
+            },
+            None => Reply::error(StatusCode::BAD_GATEWAY, "The cluster has no configuration yet"),
         },
-        None => Reply::error(StatusCode::BAD_GATEWAY, "The cluster has no configuration yet"),
-    }),
-    ("GET", "failsafe", |_, facts| match failsafe_document(facts) {
-        Some(body) => Reply::json(StatusCode::OK, body),
-        None => Reply::error(StatusCode::BAD_GATEWAY, "failsafe_mode is off"),
-    }),
-    ("GET", "procedures", procedures),
-    ("GET", "metrics", |request, facts| {
-        Reply::text(metrics_text(facts, request.now, request.refused))
-    }),
-    ("GET", "explain", |request, facts| {
-        Reply::json(StatusCode::OK, explain_document(facts, request.now))
-    }),
-    ("GET", "liveness", |request, facts| {
-        Reply::bare(liveness(facts, request.now))
-    }),
-    ("GET", "readiness", |request, facts| {
-        Reply::bare(readiness(&request.query, facts, request.now))
-    }),
-    ("GET", "members", |request, facts| {
-        Reply::json(StatusCode::OK, members_document(facts, request.now))
-    }),
-];
-
-/// The endpoint, if the request would change something and has to be authorized.
-pub(super) fn guarded_endpoint(method: &Method, path: &str) -> Option<&'static str> {
-    if method.is_safe() {
-        return None;
-    }
-    match requests::find(method, path) {
-        Some(verb) => Some(verb.segment),
-        None => row(method, path).map(|(_, segment, _)| *segment),
-    }
+        "failsafe" => match failsafe_document(facts) {
+            Some(body) => ok(body),
+            None => Reply::error(StatusCode::BAD_GATEWAY, "failsafe_mode is off"),
+        },
+        "procedures" => procedures(request, facts),
+        "metrics" => Reply::text(metrics_text(facts, now, request.refused)),
+        "explain" => ok(explain_document(facts, now)),
+        "liveness" => Reply::bare(liveness(facts, now)),
+        "readiness" => Reply::bare(readiness(&request.query, facts, now)),
+        "members" => ok(members_document(facts, now)),
+        _ => return None,
+    })
 }
 
 /// Whether the request is a load balancer's probe for the primary.
@@ -133,30 +106,24 @@ fn procedures(request: &ApiRequest<'_>, facts: &Facts) -> Reply {
     }
 }
 
-fn row(method: &Method, path: &str) -> Option<&'static (&'static str, &'static str, Handler)> {
-    let segment = segment(path);
-    ROUTES
-        .iter()
-        .find(|(verb, name, _)| *verb == method.as_str() && *name == segment)
-}
-
 /// The answer to any request. Pure: facts and time are arguments.
 pub fn answer(request: &ApiRequest<'_>, identity: &Identity, facts: Option<&Facts>) -> Reply {
-    let row = row(request.method, request.path);
-    let is_probe = matches!(*request.method, Method::GET | Method::HEAD | Method::OPTIONS);
-    match (facts, row) {
-        (None, _) if is_probe => {
-            let body = starting_document(&identity.scope, &identity.name);
-            probe_reply(request, StatusCode::SERVICE_UNAVAILABLE, || body)
-        }
-        (Some(facts), Some((_, _, handler))) => handler(request, facts),
-        (Some(facts), None) if is_probe => {
-            let status = health(request.path, &request.query, facts, request.now);
-            probe_reply(request, status, || status_document(facts, request.now))
-        }
-        (None, Some(_)) => Reply::error(StatusCode::SERVICE_UNAVAILABLE, "The node is still starting"),
-        (_, None) => unsupported_method(request.method),
+    let method = request.method;
+    if !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS) {
+        let message = format!("Unsupported method ('{method}')");
+        return Reply::error(StatusCode::NOT_IMPLEMENTED, &message);
     }
+    let Some(facts) = facts else {
+        let body = starting_document(&identity.scope, &identity.name);
+        return probe_reply(request, StatusCode::SERVICE_UNAVAILABLE, || body);
+    };
+    if method == Method::GET
+        && let Some(reply) = endpoint(request, facts)
+    {
+        return reply;
+    }
+    let status = health(request.path, &request.query, facts, request.now);
+    probe_reply(request, status, || status_document(facts, request.now))
 }
 
 /// The `ETag` of the configuration, which `PATCH` and `PUT` can require with `If-Match`.
@@ -172,11 +139,4 @@ fn probe_reply(request: &ApiRequest<'_>, status: StatusCode, body: impl FnOnce()
     } else {
         Reply::bare(status)
     }
-}
-
-fn unsupported_method(method: &Method) -> Reply {
-    Reply::error(
-        StatusCode::NOT_IMPLEMENTED,
-        &format!("Unsupported method ('{method}')"),
-    )
 }

@@ -10,14 +10,14 @@ use super::origin;
 use super::query::Query;
 use super::requests::{self, Operator, Verb};
 use super::resolve;
-use super::route::{ApiRequest, Identity, answer, guarded_endpoint, is_role_probe, segment};
+use super::route::{ApiRequest, Identity, answer, is_role_probe, segment};
 use super::stream::{ConnectionPhase, EventStreams};
 use super::tls::{Tls, TlsError, TlsOptions, tls};
 use super::wire::{BodyKind, Reply};
 use crate::clock;
 use crate::cluster::{Facts, Moment, Revision};
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use matriarch_raft::{Awaited, Latest, Throttle};
@@ -391,14 +391,10 @@ impl ApiState {
     async fn authorize(
         &self,
         client: &Client,
-        method: &Method,
-        path: &str,
+        verb: &Verb,
         headers: &HeaderMap,
         facts: Option<&Facts>,
     ) -> Result<(), Reply> {
-        let Some(segment) = guarded_endpoint(method, path) else {
-            return Ok(());
-        };
         let hosts = member_hosts(facts);
         let is_ours = |name: &str| {
             let mut known = hosts.iter().chain([&self.identity.name]);
@@ -427,7 +423,7 @@ impl ApiState {
             certificate: client.certificate.is_some(),
             authorization,
         };
-        let checked = access.check(segment, &caller, &hosts, &self.resolved.latest());
+        let checked = access.check(&verb.segment, &caller, &hosts, &self.resolved.latest());
         match &checked {
             Err(refusal) if checks_password && refusal.status == StatusCode::UNAUTHORIZED => {
                 self.password_throttle.rejected(client.address);
@@ -530,40 +526,34 @@ async fn respond(
         api.wait_for_role().await;
     }
     let facts = api.facts.latest();
-    let verb = requests::find(request.method(), request.uri().path());
-    let (method, path, headers) = (request.method(), request.uri().path(), request.headers());
-    let admitted = api
-        .authorize(&client, method, path, headers, facts.as_deref())
-        .await;
-    let reply = match (admitted, verb) {
-        (Err(refusal), _) => {
+    if let Some(verb) = requests::find(request.method(), request.uri().path()) {
+        let admitted = api
+            .authorize(&client, &verb, request.headers(), facts.as_deref())
+            .await;
+        if let Err(refusal) = admitted {
             api.note_refusal(&client, &request, &refusal);
-            refusal
+            return build_response(refusal, &api.settings.latest().headers);
         }
-        (Ok(()), Some(verb)) => {
-            waiting.send_replace(ConnectionPhase::Executing);
-            let who = client.log_name(request.headers());
-            let (outcome, reply) = verb.run(&api.operator, &api.identity.name, &who, request).await;
-            if reply.status.is_success() {
-                api.wait_until_visible(verb).await;
-            }
-            waiting.send_replace(ConnectionPhase::Responding);
-            return (outcome, build_response(reply, &api.settings.latest().headers)).into_response();
+        waiting.send_replace(ConnectionPhase::Executing);
+        let who = client.log_name(request.headers());
+        let (outcome, reply) = verb.run(&api.operator, &api.identity.name, &who, request).await;
+        if reply.status.is_success() {
+            api.wait_until_visible(&verb).await;
         }
-        (Ok(()), None) => {
-            let api_request = ApiRequest {
-                method: request.method(),
-                path: request.uri().path(),
-                query: Query::parse(request.uri().query().unwrap_or_default()),
-                now: clock::now(),
-                refused: Refused {
-                    passwords: api.wrong_passwords.load(Ordering::Relaxed),
-                    orders: api.refused_orders.load(Ordering::Relaxed),
-                },
-            };
-            answer(&api_request, &api.identity, facts.as_deref())
-        }
+        waiting.send_replace(ConnectionPhase::Responding);
+        return (outcome, build_response(reply, &api.settings.latest().headers)).into_response();
+    }
+    let api_request = ApiRequest {
+        method: request.method(),
+        path: request.uri().path(),
+        query: Query::parse(request.uri().query().unwrap_or_default()),
+        now: clock::now(),
+        refused: Refused {
+            passwords: api.wrong_passwords.load(Ordering::Relaxed),
+            orders: api.refused_orders.load(Ordering::Relaxed),
+        },
     };
+    let reply = answer(&api_request, &api.identity, facts.as_deref());
     build_response(reply, &api.settings.latest().headers)
 }
 

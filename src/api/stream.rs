@@ -153,11 +153,9 @@ async fn send_events(
         }
         sleep(MIN_INTERVAL).await;
         // Without a change, or after the last sender has gone, the same facts are sent again with their new age.
-        let news = async {
-            if facts.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        };
-        let _ = timeout(MAX_INTERVAL.saturating_sub(MIN_INTERVAL), news).await;
+        tokio::select! {
+            Ok(()) = facts.changed() => {}
+            () = sleep(MAX_INTERVAL.saturating_sub(MIN_INTERVAL)) => {}
+        }
     }
 }

@@ -40,7 +40,7 @@ impl<'a> View<'a> {
     /// Whether this member is the primary, as far as this node can tell now; during a pause nobody replaces it.
     pub(super) fn leads(&self, name: &MemberName) -> bool {
         let state = &self.facts.state;
-        let holds = state.primacy.held().is_some_and(|(holder, _)| holder == name);
+        let holds = state.primacy.holder() == Some(name);
         let is_there = || self.facts.is_fresh(self.now) && self.fresh_report(name).is_some();
         holds && (state.pause.is_on() || is_there())
     }
@@ -60,7 +60,7 @@ impl<'a> View<'a> {
     pub(super) fn acknowledges(&self, name: &MemberName) -> SyncMode {
         let state = &self.facts.state;
         let copy = state.member(name).and_then(|member| member.info.incarnation);
-        let is_holder = state.primacy.held().is_some_and(|(holder, _)| holder == name);
+        let is_holder = state.primacy.holder() == Some(name);
         if !is_holder && state.sync.acknowledges(name, copy) {
             self.facts.settings.synchronous_mode
         } else {
