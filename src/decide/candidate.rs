@@ -7,8 +7,7 @@
 use super::archive::last_free_disk;
 use super::rules::healthy_epoch;
 use super::view::{ReceivedReport, View, last_lsn, streams};
-use crate::cluster::{Fitness, Lsn, MemberName, PostgresState, Role, WalEnd};
-use crate::cluster::{Refusal, refusal};
+use crate::cluster::{Fitness, Lsn, MemberName, PostgresState, Refusal, Role, WalEnd, refusal};
 use std::cmp::Reverse;
 
 /// A member that may be promoted.

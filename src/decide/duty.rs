@@ -11,9 +11,10 @@ use crate::cluster::{Epoch, Fork, Lsn, MemberName, Moment, Origin, Primacy, Role
 const PROMOTION_TIMEOUT_MS: u64 = 5_000;
 
 /// State of the data directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Data {
     /// Not examined yet.
+    #[default]
     Unknown,
     /// There is no data.
     Absent,

@@ -186,7 +186,7 @@ async fn round(
     };
     let reports = input.digest.iter().filter_map(|seen| seen.report.archive);
     keeper.hear(probe.system_id.unwrap_or_default(), reports);
-    let is_holder = state.primacy.held().is_some_and(|(holder, _)| holder == me);
+    let is_holder = state.primacy.holder() == Some(me);
     let leads = is_holder && state.is_confirmed() && state.timeline() == probe.timeline;
     if probe.in_recovery {
         keeper.follow(state.primacy.is_standby());

@@ -6,8 +6,7 @@
 
 use super::held_lease::HeldLease;
 use crate::clock;
-use crate::cluster::{Epoch, Facts, LeaseGrant, Moment};
-use crate::cluster::{Failure, transient};
+use crate::cluster::{Epoch, Facts, Failure, LeaseGrant, Moment, transient};
 use crate::config::Renewal;
 use crate::rest_client::{ApiRequest, Trust, exchange};
 use axum::http::Method;

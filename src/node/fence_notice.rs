@@ -7,11 +7,10 @@
 
 use super::postgres_ops::PostgresOps;
 use crate::clock;
-use crate::cluster::Failure;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{
-    Epoch, EpochClaim, Lsn, MemberInfo, PeerMessage, PeerReply, PostgresReport, PostgresState, Report, Role,
-    WalEnd,
+    Epoch, EpochClaim, Failure, Lsn, MemberInfo, PeerMessage, PeerReply, PostgresReport, PostgresState,
+    Report, Role, WalEnd,
 };
 use crate::config::Config;
 use matriarch_raft::{Courier, Settings};
@@ -35,13 +34,6 @@ pub struct Note {
     pub info: MemberInfo,
     /// Peer addresses of the other voters.
     pub peers: Vec<String>,
-}
-
-impl Note {
-    /// Serializes the data as a command-line argument.
-    pub fn to_text(&self) -> Option<String> {
-        serde_json::to_string(self).ok()
-    }
 }
 
 /// The notice for one fenced epoch.

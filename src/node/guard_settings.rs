@@ -77,10 +77,11 @@ impl GuardSettings {
         if note.info.raft_id == 0 {
             return None;
         }
+        let note = serde_json::to_string(&note).ok()?;
         Some(Messenger {
             program: self.exe.clone(),
             command: "last-word".to_owned(),
-            args: vec![note.to_text()?, config.path.to_str()?.to_owned()],
+            args: vec![note, config.path.to_str()?.to_owned()],
             env: crate::guard::hidden_variables(),
             dir: std::env::current_dir().unwrap_or_default(),
         })

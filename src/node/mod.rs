@@ -50,10 +50,5 @@ pub use postgres_ops::PostgresOps;
 
 /// A random number that identifies a run of the daemon.
 pub fn random_run() -> u64 {
-    let mut bytes = [0_u8; 8];
-    // Without random numbers, the clock still differs from its value at every earlier run.
-    if getrandom::fill(&mut bytes).is_err() {
-        bytes = crate::clock::boot_ns().to_le_bytes();
-    }
-    u64::from_le_bytes(bytes)
+    getrandom::u64().unwrap_or_else(|_| crate::clock::boot_ns())
 }

@@ -8,8 +8,7 @@ use super::scripts::Scripts;
 use super::settings_filter::SettingsFilter;
 use super::start_error::StartErrorCapture;
 use crate::clock;
-use crate::cluster::{Failure, transient};
-use crate::cluster::{Settings, Shared};
+use crate::cluster::{Failure, Settings, Shared, transient};
 use crate::config::{self, Config, Effective, PostgresConfig, SYNCHRONIZES_SLOTS};
 use crate::guard::{Guard, StartSpec, WatchdogState};
 use crate::postgres::{self, Postgres, ServerConf, Session, Streams, Trial, UpgradeData};
@@ -209,12 +208,8 @@ impl PostgresOps {
         let upstream = conf.upstream.as_ref();
         let conninfo = upstream.map(|upstream| self.postgres.setup().standby_conninfo(upstream));
         self.conninfo.send_replace(conninfo.unwrap_or_default());
-        self.postgres
-            .conf()
-            .write(&conf)
-            .await
-            .map(|_| ())
-            .map_err(Failure::from)
+        self.postgres.conf().write(&conf).await?;
+        Ok(())
     }
 
     /// Like [`configure`](Self::configure), for a new database cluster: `bootstrap.pg_hba` is appended to initdb's file, as
@@ -394,12 +389,8 @@ impl PostgresOps {
     /// Creates the database cluster.
     pub async fn initdb(&self) -> Result<(), Failure> {
         let options = self.settings.config.bootstrap.initdb.clone();
-        self.postgres
-            .new_data()
-            .initdb(&options)
-            .await
-            .map(|_| ())
-            .map_err(Failure::from)
+        self.postgres.new_data().initdb(&options).await?;
+        Ok(())
     }
 
     /// Why this PostgreSQL would refuse, or not start with, a node file that was read again; one sentence each.

@@ -58,10 +58,7 @@ impl RemotePoller {
     /// The configured servers of the other cluster; none unless this node is the standby leader.
     fn endpoints(&self) -> Vec<Endpoint> {
         let (state, settings, report) = (self.state.latest(), self.settings.latest(), self.report.latest());
-        let is_holder = state
-            .primacy
-            .held()
-            .is_some_and(|(holder, _)| holder == report.member());
+        let is_holder = state.primacy.holder() == Some(report.member());
         let section = settings.standby_cluster.as_ref();
         let section = section.filter(|_| is_holder && state.primacy.is_standby());
         section.map(|section| section.endpoints()).unwrap_or_default()

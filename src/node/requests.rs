@@ -70,10 +70,7 @@ pub(super) async fn reload(
             for problem in &problems {
                 tracing::error!("not reloaded: {problem}");
             }
-            RequestResult::text(
-                ResultCode::NotReloaded,
-                format!("not reloaded: {}", problems.join("; ")),
-            )
+            refusal!(NotReloaded, "not reloaded: {}", problems.join("; ")).into()
         }
     }
 }

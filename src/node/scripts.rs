@@ -1,8 +1,7 @@
 //! Runs the operator's scripts: callbacks, `pre_promote`, `before_stop`, `post_bootstrap`.
 
 use super::local_settings::LocalSettings;
-use crate::cluster::Settings;
-use crate::cluster::{Failure, transient};
+use crate::cluster::{Failure, Settings, transient};
 use crate::postgres::Postgres;
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
 //! Captures PostgreSQL's error message at a start that follows a failed one.
 
-use crate::guard::Exit;
-use crate::guard::{Guard, GuardState};
+use crate::guard::{Exit, Guard, GuardState};
 use crate::postgres::{Postmaster, StartLog, StartSpec};
 use matriarch_raft::{Awaited, Latest};
 use std::sync::{Arc, Mutex, PoisonError};

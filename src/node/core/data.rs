@@ -6,7 +6,7 @@ use crate::node::ledger::{Doing, Facts};
 use crate::postgres::DataDir;
 
 /// The data directory as last read.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct DataDirStatus {
     /// The part from which a duty is decided.
     pub(super) data: Data,
@@ -32,25 +32,6 @@ pub(super) struct DataDirStatus {
     pub(super) foreign: Option<String>,
     /// Why the last inspection left the data unknown.
     pub(super) unavailable: Option<String>,
-}
-
-impl Default for DataDirStatus {
-    fn default() -> Self {
-        Self {
-            data: Data::Unknown,
-            timeline: None,
-            fork: None,
-            end_at: Moment(0),
-            end: None,
-            last_read: None,
-            is_damaged: false,
-            redo: None,
-            standby: false,
-            founding: None,
-            foreign: None,
-            unavailable: None,
-        }
-    }
 }
 
 impl DataDirStatus {

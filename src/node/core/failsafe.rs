@@ -3,7 +3,7 @@
 
 use super::Core;
 use super::observation::Observation;
-use crate::cluster::{Epoch, Lsn, MemberName, Moment, RequestResult, ResultCode};
+use crate::cluster::{Epoch, Lsn, MemberName, Moment, Refusal, RequestResult, ResultCode, refusal};
 use crate::decide::lease;
 
 /// A voter that has answered within this time is there, and leases come from it alone, ms.
@@ -50,29 +50,26 @@ impl Core {
         (epoch, position): (Epoch, Lsn),
         ttl_ms: u64,
         seen: &Observation,
-    ) -> RequestResult {
+    ) -> Result<RequestResult, Refusal> {
         let now = seen.now;
         let held = seen.state.primacy.held();
         if !seen.settings.failsafe_mode {
-            return RequestResult::text(ResultCode::PeerFailed, "failsafe_mode is off");
+            return Err(refusal!(PeerFailed, "failsafe_mode is off"));
         }
         if self.server.running.is_some() {
-            return RequestResult::text(ResultCode::Failed, "Running as a leader");
+            return Err(refusal!(Failed, "Running as a leader"));
         }
         if held != Some((&MemberName::from(primary), epoch)) {
-            return RequestResult::text(
-                ResultCode::Conflict,
-                format!("{primary} does not hold epoch {epoch}"),
-            );
+            return Err(refusal!(Conflict, "{primary} does not hold epoch {epoch}"));
         }
         if now.since(seen.answer.at) < HEARD_MS {
-            return RequestResult::text(
-                ResultCode::Conflict,
-                "the voters answer here, and leases come from them",
-            );
+            return Err(refusal!(
+                Conflict,
+                "the voters answer here, and leases come from them"
+            ));
         }
         if ttl_ms > seen.state.wait_ttl_ms {
-            return RequestResult::text(ResultCode::Conflict, format!("no lease lasts {ttl_ms} ms"));
+            return Err(refusal!(Conflict, "no lease lasts {ttl_ms} ms"));
         }
         let known = self.ledger.kept.filter(|(of, _)| *of == epoch).map(|(_, at)| at);
         let limit = seen.settings.maximum_lag_on_failover;
@@ -90,7 +87,7 @@ impl Core {
         }
         let until = lease::move_at(now, None, ttl_ms).max(self.replication.pledge.until);
         self.replication.pledge = Pledge { epoch, until };
-        RequestResult::text(ResultCode::Done, "Accepted")
+        Ok(RequestResult::text(ResultCode::Done, "Accepted"))
     }
 
     /// Why this node must not be promoted: it lacks what the last primary wrote while no voter heard it.

@@ -12,8 +12,7 @@
 //! reason and recovers by itself. The disk is checked beside the loop, one check at a time: a disk that does not answer
 //! blocks one thread, and counts as unusable.
 
-use crate::cluster::Moment;
-use crate::cluster::{Failure, transient};
+use crate::cluster::{Failure, Moment, transient};
 use crate::decide::backoff::Backoff;
 use crate::postgres::Tablespace;
 use std::collections::VecDeque;

@@ -3,8 +3,7 @@
 use super::Core;
 use super::data::DataDirStatus;
 use super::observation::Observation;
-use super::operation::Kind;
-use super::operation::{Before, DesiredConfig, Operation, Slot, Source, Stop, VersionChange};
+use super::operation::{Before, DesiredConfig, Kind, Operation, Slot, Source, Stop, VersionChange};
 use super::replication::{owed, wanted};
 use crate::cluster::{AgedReport, Endpoint, Epoch, Incarnation, Origin, Role, Timeline};
 use crate::decide::duty::{Data, Duty, Process};

@@ -373,8 +373,7 @@ impl Observation {
 
     /// Whether this node holds primacy.
     pub(super) fn is_holder(&self) -> bool {
-        let held = self.state.primacy.held();
-        held.is_some_and(|(holder, _)| *holder == self.config.name)
+        self.state.primacy.holder() == Some(&self.config.name)
     }
 }
 

@@ -26,7 +26,9 @@ impl Core {
                 epoch,
                 ttl_ms,
                 position,
-            } => self.pledge(primary, (*epoch, *position), *ttl_ms, seen),
+            } => self
+                .pledge(primary, (*epoch, *position), *ttl_ms, seen)
+                .unwrap_or_else(RequestResult::from),
             // These concern the node file and the configuration only.
             NodeRequest::ValidateConfig { .. }
             | NodeRequest::Reload

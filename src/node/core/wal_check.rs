@@ -3,8 +3,7 @@
 
 use super::Core;
 use super::observation::Observation;
-use super::operation::Kind;
-use super::operation::{Operation, Stop};
+use super::operation::{Kind, Operation, Stop};
 use crate::cluster::{Fork, Lsn, Moment, WalEnd, WalStatus};
 use crate::decide::duty::{Data, Duty, Process};
 use crate::decide::view;

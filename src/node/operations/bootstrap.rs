@@ -6,8 +6,7 @@
 use super::restart::serve_from_disk;
 use super::start_deadline::StartDeadline;
 use super::{Successors, blocking, in_epoch};
-use crate::cluster::{Epoch, Timeline};
-use crate::cluster::{Failure, transient};
+use crate::cluster::{Epoch, Failure, Timeline, transient};
 use crate::config::Restore;
 use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
@@ -40,8 +39,7 @@ pub(super) async fn bootstrap(
             successors.exist()
         });
         serve_from_disk(&ops, settings, epoch, patience).await?;
-        let roles = ops.postgres.create_roles(&ops.session, create).await;
-        roles?;
+        ops.postgres.create_roles(&ops.session, create).await?;
         if create {
             ops.scripts().post_bootstrap().await?;
         }
@@ -90,8 +88,7 @@ pub(super) async fn adopt(ops: PostgresOps, wanted: DesiredConfig, epoch: Epoch)
         ops.configure(&wanted).await?;
         ops.postgres.data().set_standby_signal(true)?;
         ops.session.reload().await?;
-        let roles = ops.postgres.create_roles(&ops.session, false).await;
-        roles?;
+        ops.postgres.create_roles(&ops.session, false).await?;
         Ok(None)
     };
     in_epoch(&ops, epoch, work).await

@@ -5,8 +5,7 @@
 //! again. A method whose copies never came to stream is passed over.
 
 use super::blocking;
-use crate::cluster::{CopyCommand, Endpoint};
-use crate::cluster::{Failure, permanent, transient};
+use crate::cluster::{CopyCommand, Endpoint, Failure, permanent, transient};
 use crate::node::core::Source;
 use crate::node::postgres_ops::PostgresOps;
 use tokio::sync::watch;
@@ -31,10 +30,7 @@ pub(super) async fn copy(
             (None, None) => continue,
         };
         match copied {
-            Ok(()) => {
-                finish(ops)?;
-                return Ok(());
-            }
+            Ok(()) => return finish(ops),
             Err(why) => {
                 tracing::warn!("the replica method {name} made no copy: {why}");
                 failures.push((name, why));
@@ -96,7 +92,7 @@ async fn base_backup(
     let (new_data, old_data) = (ops.postgres.new_data(), ops.postgres.old_data());
     let aside = blocking(move || old_data.move_aside()).await?;
     let copied = new_data.base_backup(at, &from.spaces, progress.clone()).await;
-    let result = match (copied, aside) {
+    match (copied, aside) {
         (Err(why), Some(aside)) if why.lacks_room() => {
             let aside = aside.display();
             if !from.may_remove {
@@ -107,12 +103,10 @@ async fn base_backup(
             tracing::warn!("there is no room for a second copy: the old data in {aside} is removed first");
             let old_data = ops.postgres.old_data();
             blocking(move || old_data.hollow()).await?;
-            let copied = new_data.base_backup(at, &from.spaces, progress.clone());
-            copied.await.map_err(Failure::from)
+            new_data.base_backup(at, &from.spaces, progress.clone()).await?;
         }
-        (copied, _) => copied.map_err(Failure::from),
-    };
-    result?;
+        (copied, _) => copied?,
+    }
     is_ours(ops.postgres.data().control()?.system_id, from.system_id)
 }
 

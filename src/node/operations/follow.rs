@@ -7,23 +7,17 @@ use super::promote::STREAM_END_MS;
 use super::start_deadline::StartDeadline;
 use super::{ASK_EVERY, until};
 use crate::clock;
-use crate::cluster::{Epoch, Lsn, Moment, Promise};
-use crate::cluster::{Failure, transient};
+use crate::cluster::{Epoch, Failure, Lsn, Moment, Promise, transient};
 use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::Probe;
 
 /// Starts a standby.
-pub(super) async fn start(ops: &PostgresOps, wanted: &DesiredConfig) -> OperationResult {
-    let work = async {
-        ops.configure(wanted).await?;
-        ops.postgres.data().set_standby_signal(true)?;
-        ops.start(&wanted.settings, None).await
-    };
-    match work.await {
-        Ok(raised) => OperationResult::Started { raised },
-        Err(why) => OperationResult::Failed(why),
-    }
+pub(super) async fn start(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<OperationResult, Failure> {
+    ops.configure(wanted).await?;
+    ops.postgres.data().set_standby_signal(true)?;
+    let raised = ops.start(&wanted.settings, None).await?;
+    Ok(OperationResult::Started { raised })
 }
 
 /// Writes the configuration of a running server and reloads it; `answers`: it accepts connections.
@@ -34,10 +28,9 @@ pub(super) async fn configure(
 ) -> Result<(), Failure> {
     ops.configure(wanted).await?;
     if answers {
-        return ops.session.reload().await.map_err(Failure::from);
+        return Ok(ops.session.reload().await?);
     }
-    let told = ops.guard.signal(nix::sys::signal::Signal::SIGHUP).await;
-    told.map_err(Failure::from)
+    Ok(ops.guard.signal(nix::sys::signal::Signal::SIGHUP).await?)
 }
 
 /// Fulfils a fencing promise: ends the standby's stream for good, and reads the end of its WAL. The promise itself is in
@@ -48,53 +41,47 @@ pub(super) async fn promise(
     wanted: &DesiredConfig,
     epoch: Epoch,
     (running, near): (bool, Option<Lsn>),
-) -> OperationResult {
-    let work = async {
-        ops.configure(wanted).await?;
-        let (mut hint, mut received) = (near, None);
-        if running {
-            ops.session.reload().await?;
-            let bound = clock::now().plus(STREAM_END_MS);
-            let ended = |probe: &Probe| probe.in_recovery && probe.wal_receiver.is_none();
-            let probe = until(
-                ops,
-                &mut StartDeadline::until(bound),
-                "the end of the stream",
-                ended,
-            )
-            .await?;
-            received_nothing(ops, bound).await?;
-            (hint, received) = (probe.replayed, probe.received);
-        }
-        let end = ops.postgres.wal().end(hint).await?;
-        if running {
-            // A receiver that was just connecting would have received more WAL since.
-            let after = ops.session.probe().await?;
-            let still = ops.session.receives_nothing().await?;
-            if !still || after.received > received {
-                return Err(transient!("its stream went on after it was ended"));
-            }
-        }
-        let end = end.ok_or_else(|| transient!("the end of its log could not be read"))?;
-        let flushed = received.unwrap_or_default();
-        let is_damaged = ops.postgres.wal().is_damaged(end, flushed).await?;
-        if is_damaged {
-            tracing::error!(
-                "the WAL of this standby is damaged at {}; it was received up to {flushed}",
-                end.lsn
-            );
-        }
-        Ok(Promise {
-            epoch,
-            end,
-            fork: super::fork_of(ops, Some(end.timeline)).await,
-            damaged_until: is_damaged.then_some(flushed),
-        })
-    };
-    match work.await {
-        Ok(promise) => OperationResult::Promised(promise),
-        Err(why) => OperationResult::Failed(why),
+) -> Result<OperationResult, Failure> {
+    ops.configure(wanted).await?;
+    let (mut hint, mut received) = (near, None);
+    if running {
+        ops.session.reload().await?;
+        let bound = clock::now().plus(STREAM_END_MS);
+        let ended = |probe: &Probe| probe.in_recovery && probe.wal_receiver.is_none();
+        let probe = until(
+            ops,
+            &mut StartDeadline::until(bound),
+            "the end of the stream",
+            ended,
+        )
+        .await?;
+        received_nothing(ops, bound).await?;
+        (hint, received) = (probe.replayed, probe.received);
     }
+    let end = ops.postgres.wal().end(hint).await?;
+    if running {
+        // A receiver that was just connecting would have received more WAL since.
+        let after = ops.session.probe().await?;
+        let still = ops.session.receives_nothing().await?;
+        if !still || after.received > received {
+            return Err(transient!("its stream went on after it was ended"));
+        }
+    }
+    let end = end.ok_or_else(|| transient!("the end of its log could not be read"))?;
+    let flushed = received.unwrap_or_default();
+    let is_damaged = ops.postgres.wal().is_damaged(end, flushed).await?;
+    if is_damaged {
+        tracing::error!(
+            "the WAL of this standby is damaged at {}; it was received up to {flushed}",
+            end.lsn
+        );
+    }
+    Ok(OperationResult::Promised(Promise {
+        epoch,
+        end,
+        fork: super::fork_of(ops, Some(end.timeline)).await,
+        damaged_until: is_damaged.then_some(flushed),
+    }))
 }
 
 /// Waits until the server has no WAL receiver in two consecutive checks: one that was requested but has not started yet

@@ -33,8 +33,7 @@ mod upkeep;
 use super::core::{LeaderAnswer, Operation, OperationResult, Stop};
 use super::postgres_ops::PostgresOps;
 use crate::clock;
-use crate::cluster::{Epoch, Fork, MemberName, Timeline};
-use crate::cluster::{Failure, transient};
+use crate::cluster::{Epoch, Failure, Fork, MemberName, Timeline, transient};
 use crate::guard::GuardError;
 use crate::postgres::{PostgresError, Probe, Progress, ServerStatus};
 use matriarch_raft::{Awaited, Latest};
@@ -73,16 +72,24 @@ pub(super) async fn run(
     successors: Successors,
     progress: watch::Sender<Option<String>>,
 ) -> OperationResult {
-    if let Err(why) = upkeep::prepare_data_dir(&ops, &operation).await {
-        return OperationResult::Failed(why);
-    }
-    match operation {
-        Operation::Inspect { founding } => upkeep::inspect(ops, founding).await,
+    let result = perform(operation, ops, successors, progress).await;
+    result.unwrap_or_else(OperationResult::Failed)
+}
+
+async fn perform(
+    operation: Operation,
+    ops: PostgresOps,
+    successors: Successors,
+    progress: watch::Sender<Option<String>>,
+) -> Result<OperationResult, Failure> {
+    upkeep::prepare_data_dir(&ops, &operation).await?;
+    Ok(match operation {
+        Operation::Inspect { founding } => upkeep::inspect(ops, founding).await?,
         Operation::ReadEnd {
             near,
             received,
             timeline,
-        } => upkeep::read_end(&ops, near, received, timeline).await,
+        } => upkeep::read_end(&ops, near, received, timeline).await?,
         Operation::Bootstrap {
             epoch,
             wanted,
@@ -117,12 +124,12 @@ pub(super) async fn run(
             );
             Unblocker::new(&ops, true).during(work).await
         }
-        Operation::Resume { epoch, timeline } => promote::resume(&ops, epoch, timeline).await,
+        Operation::Resume { epoch, timeline } => promote::resume(&ops, epoch, timeline).await?,
         Operation::ArchiveRemaining(only) => {
             ops.postgres.wal().archive_remaining(Some(only)).await;
             OperationResult::Succeeded
         }
-        Operation::StartStandby(wanted) => follow::start(&ops, &wanted).await,
+        Operation::StartStandby(wanted) => follow::start(&ops, &wanted).await?,
         Operation::Configure { wanted, answers } => good(follow::configure(&ops, &wanted, answers).await),
         Operation::Promise {
             epoch,
@@ -131,27 +138,24 @@ pub(super) async fn run(
             near,
         } => {
             let work = follow::promise(&ops, &wanted, epoch, (running, near));
-            Unblocker::new(&ops, false).during(work).await
+            Unblocker::new(&ops, false).during(work).await?
         }
-        Operation::Unblock { readers } => good(unblock::unblock(&ops, readers).await.map_err(Failure::from)),
-        Operation::RestartStandby { wanted, timeout_s } => restart::again(&ops, &wanted, timeout_s).await,
-        Operation::RestartForParameters(wanted) => restart::raise(&ops, &wanted).await,
+        Operation::Unblock { readers } => good(unblock::unblock(&ops, readers).await),
+        Operation::RestartStandby { wanted, timeout_s } => restart::again(&ops, &wanted, timeout_s).await?,
+        Operation::RestartForParameters(wanted) => restart::raise(&ops, &wanted).await?,
         Operation::MaintainPrimary { checkpoint, work } => {
-            let maintained = upkeep::maintain_primary(&ops, checkpoint, *work.unwrap_or_default()).await;
-            maintained
-                .map(Box::new)
-                .map_or_else(OperationResult::Failed, OperationResult::SlotsMaintained)
+            let maintained = upkeep::maintain_primary(&ops, checkpoint, *work.unwrap_or_default()).await?;
+            OperationResult::SlotsMaintained(Box::new(maintained))
         }
-        Operation::SyncStandbySlots(work) => upkeep::sync_standby_slots(&ops, *work)
-            .await
-            .map(Box::new)
-            .map_or_else(OperationResult::Failed, OperationResult::SlotsMaintained),
+        Operation::SyncStandbySlots(work) => {
+            OperationResult::SlotsMaintained(Box::new(upkeep::sync_standby_slots(&ops, *work).await?))
+        }
         Operation::CopySlots {
             wanted,
             missing,
             stranded,
-        } => permanent_slots::copy(&ops, &wanted, missing, stranded).await,
-        Operation::Prove { proof, .. } => good(ops.session.prove(&proof).await.map_err(Failure::from)),
+        } => permanent_slots::copy(&ops, &wanted, missing, stranded).await?,
+        Operation::Prove { proof, .. } => good(ops.session.prove(&proof).await),
         Operation::Prepare { before, .. } => good(upkeep::prepare(&ops, before).await),
         Operation::Fence(_) => good(demote::fence(&ops).await),
         Operation::Stop(stop) => good(match stop {
@@ -169,9 +173,7 @@ pub(super) async fn run(
             good(upgrade::cutover::change_version(&ops, &wanted, &change).await)
         }
         Operation::Exchange(generation) => good(upgrade::cutover::exchange(&ops, generation).await),
-        Operation::Target(work) => upgrade::run(&ops, *work)
-            .await
-            .map_or_else(OperationResult::Failed, OperationResult::Target),
+        Operation::Target(work) => OperationResult::Target(upgrade::run(&ops, *work).await?),
         Operation::Clone { from, history, .. } => {
             rewind::keep_discarded_wal(&ops, &history).await;
             good(copy::copy(&ops, &from, progress).await)
@@ -180,14 +182,14 @@ pub(super) async fn run(
             rewind::keep_discarded_wal(&ops, &history).await;
             good(rewind::rewind(&ops, &from).await)
         }
-    }
+    })
 }
 
-fn good(result: Result<(), Failure>) -> OperationResult {
-    match result {
-        Ok(()) => OperationResult::Succeeded,
-        Err(why) => OperationResult::Failed(why),
-    }
+fn good(result: Result<(), impl Into<Failure>>) -> OperationResult {
+    result.map_or_else(
+        |why| OperationResult::Failed(why.into()),
+        |()| OperationResult::Succeeded,
+    )
 }
 
 impl From<GuardError> for Failure {

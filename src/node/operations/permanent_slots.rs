@@ -2,8 +2,7 @@
 //! itself: a failure is reported, and the others go on. Interrupted, it is done again.
 
 use super::{blocking, demote, follow};
-use crate::cluster::{Endpoint, Lsn, PermanentSlot};
-use crate::cluster::{Failure, transient};
+use crate::cluster::{Endpoint, Failure, Lsn, PermanentSlot, transient};
 use crate::config::SYNCHRONIZES_SLOTS;
 use crate::node::core::{DesiredConfig, LogicalSlots, OperationResult, SlotWork};
 use crate::node::postgres_ops::PostgresOps;
@@ -324,21 +323,15 @@ pub(super) async fn copy(
     wanted: &DesiredConfig,
     missing: Option<(Vec<String>, Endpoint)>,
     stranded: Vec<String>,
-) -> OperationResult {
+) -> Result<OperationResult, Failure> {
     let states = match missing {
-        Some((names, primary)) => ops.postgres.slot_files_of(&primary, &names).await,
-        None => Ok(BTreeMap::new()),
+        Some((names, primary)) => ops.postgres.slot_files_of(&primary, &names).await?,
+        None => BTreeMap::new(),
     };
-    let states = match states {
-        Ok(states) if states.is_empty() && stranded.is_empty() => {
-            return OperationResult::Failed(transient!("the primary has no such slot yet"));
-        }
-        Ok(states) => states,
-        Err(why) => return OperationResult::Failed(why.into()),
-    };
-    if let Err(why) = demote::stop(ops, STOP).await {
-        return OperationResult::Failed(why);
+    if states.is_empty() && stranded.is_empty() {
+        return Err(transient!("the primary has no such slot yet"));
     }
+    demote::stop(ops, STOP).await?;
     let files = SlotFiles(ops.postgres.clone());
     let write = move || {
         stranded.iter().try_for_each(|name| files.remove(name))?;
@@ -348,10 +341,8 @@ pub(super) async fn copy(
     };
     let written = blocking(write).await;
     // The standby goes on without the slots if they could not be written.
-    match (written, follow::start(ops, wanted).await) {
-        (Err(why), OperationResult::Started { .. }) => OperationResult::Failed(why),
-        (_, started) => started,
-    }
+    let started = follow::start(ops, wanted).await?;
+    written.map(|()| started)
 }
 
 #[cfg(test)]

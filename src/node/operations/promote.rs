@@ -8,8 +8,7 @@ use super::follow::received_nothing;
 use super::start_deadline::StartDeadline;
 use super::{ASK_EVERY, Successors, fork_of, in_epoch, until};
 use crate::clock;
-use crate::cluster::{Epoch, Lsn, MemberName, Timeline};
-use crate::cluster::{Failure, transient};
+use crate::cluster::{Epoch, Failure, Lsn, MemberName, Timeline, transient};
 use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::{Archiver, MissingWal, SlotFiles};
@@ -99,11 +98,13 @@ async fn set_standby_signal(ops: &PostgresOps) -> Result<(), Failure> {
 }
 
 /// Continues with a primary that ran on while the daemon was restarted.
-pub(super) async fn resume(ops: &PostgresOps, epoch: Epoch, timeline: Option<Timeline>) -> OperationResult {
-    match set_standby_signal(ops).await {
-        Ok(()) => OperationResult::Promoted(epoch, fork_of(ops, timeline).await),
-        Err(why) => OperationResult::Failed(why),
-    }
+pub(super) async fn resume(
+    ops: &PostgresOps,
+    epoch: Epoch,
+    timeline: Option<Timeline>,
+) -> Result<OperationResult, Failure> {
+    set_standby_signal(ops).await?;
+    Ok(OperationResult::Promoted(epoch, fork_of(ops, timeline).await))
 }
 
 async fn end_recovery(

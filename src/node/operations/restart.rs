@@ -7,10 +7,10 @@
 use super::start_deadline::StartDeadline;
 use super::{Successors, demote, follow, in_epoch, until};
 use crate::clock;
-use crate::cluster::{Epoch, Settings, WalEnd};
-use crate::cluster::{Failure, transient};
+use crate::cluster::{Epoch, Failure, Settings, WalEnd, transient};
 use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
+use crate::postgres::Probe;
 use std::time::Duration;
 
 /// Time that a standby gets to stop cleanly before its restart.
@@ -71,68 +71,62 @@ pub(super) async fn serve_from_disk(
     mut patience: StartDeadline,
 ) -> Result<(), Failure> {
     ops.postgres.data().set_standby_signal(false)?;
-    let started = ops.start(settings, Some(epoch)).await;
-    let up = match started {
-        Ok(_) => until(ops, &mut patience, "PostgreSQL to accept writes", |probe| {
-            !probe.in_recovery
-        })
-        .await
-        .map(|_| ()),
-        Err(why) => Err(why),
+    let start = async {
+        ops.start(settings, Some(epoch)).await?;
+        let is_primary = |probe: &Probe| !probe.in_recovery;
+        until(ops, &mut patience, "PostgreSQL to accept writes", is_primary).await
     };
+    let up = start.await.map(drop);
     ops.postgres.data().set_standby_signal(true)?;
     up
 }
 
 /// Restarts a standby and waits until it accepts connections. If its settings prevent that, it is started without them,
 /// and the operation has failed all the same.
-pub(super) async fn again(ops: &PostgresOps, wanted: &DesiredConfig, timeout_s: u64) -> OperationResult {
+pub(super) async fn again(
+    ops: &PostgresOps,
+    wanted: &DesiredConfig,
+    timeout_s: u64,
+) -> Result<OperationResult, Failure> {
     ops.filter.forget_refused().await;
     // What a stop leaves is ended before the start.
     let _ = demote::stop(ops, STOP).await;
     let started = standby_answers(ops, wanted, timeout_s).await;
-    let OperationResult::Failed(why) = started else {
-        return started;
-    };
-    let Some(refused) = ops.filter.find_refused(ops.effective(&wanted.settings)).await else {
-        return OperationResult::Failed(why);
-    };
-    match standby_answers(ops, wanted, timeout_s).await {
-        OperationResult::Failed(why) => OperationResult::Failed(transient!("{refused}; without that, {why}")),
-        _ => OperationResult::Failed(Failure::Permanent(refused)),
-    }
-}
-
-async fn standby_answers(ops: &PostgresOps, wanted: &DesiredConfig, timeout_s: u64) -> OperationResult {
-    let mut patience = StartDeadline::until(clock::now().plus(timeout_s.saturating_mul(1_000)));
-    let started = follow::start(ops, wanted).await;
-    if matches!(started, OperationResult::Started { .. })
-        && let Err(why) = until(ops, &mut patience, "the standby", |probe| probe.in_recovery).await
+    if started.is_err()
+        && let Some(refused) = ops.filter.find_refused(ops.effective(&wanted.settings)).await
     {
-        return OperationResult::Failed(why);
+        return Err(match standby_answers(ops, wanted, timeout_s).await {
+            Err(why) => transient!("{refused}; without that, {why}"),
+            Ok(_) => Failure::Permanent(refused),
+        });
     }
     started
 }
 
+async fn standby_answers(
+    ops: &PostgresOps,
+    wanted: &DesiredConfig,
+    timeout_s: u64,
+) -> Result<OperationResult, Failure> {
+    let mut patience = StartDeadline::until(clock::now().plus(timeout_s.saturating_mul(1_000)));
+    let started = follow::start(ops, wanted).await?;
+    until(ops, &mut patience, "the standby", |probe| probe.in_recovery).await?;
+    Ok(started)
+}
+
 /// Restarts a standby that has paused its replay because a setting is lower than the primary's: only a restart can raise
 /// it.
-pub(super) async fn raise(ops: &PostgresOps, wanted: &DesiredConfig) -> OperationResult {
-    let work = async {
-        let at_least = ops.at_least().await?;
-        let names: Vec<&str> = at_least.keys().copied().collect();
-        let running = ops.session.numbers(&names).await?;
-        let low = at_least
-            .iter()
-            .find(|(name, bound)| running.get(**name).is_some_and(|value| value < *bound));
-        Ok(low.map(|(name, bound)| format!("its {name} is lower than the primary's {bound}")))
+pub(super) async fn raise(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<OperationResult, Failure> {
+    let at_least = ops.at_least().await?;
+    let names: Vec<&str> = at_least.keys().copied().collect();
+    let running = ops.session.numbers(&names).await?;
+    let low = at_least
+        .iter()
+        .find(|(name, bound)| running.get(**name).is_some_and(|value| value < *bound));
+    let Some((name, bound)) = low else {
+        return Ok(OperationResult::Succeeded);
     };
-    match work.await {
-        Ok(None) => OperationResult::Succeeded,
-        Ok(Some(why)) => {
-            tracing::warn!("starting the standby again: {why}");
-            let _ = demote::stop(ops, STOP).await;
-            follow::start(ops, wanted).await
-        }
-        Err(why) => OperationResult::Failed(why),
-    }
+    tracing::warn!("starting the standby again: its {name} is lower than the primary's {bound}");
+    let _ = demote::stop(ops, STOP).await;
+    follow::start(ops, wanted).await
 }

@@ -3,8 +3,7 @@
 //! Begins where a former primary has WAL that the cluster gave up. The ledger says so meanwhile: interrupted data is of no
 //! use, and a copy replaces it.
 
-use crate::cluster::Endpoint;
-use crate::cluster::Failure;
+use crate::cluster::{Endpoint, Failure};
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::ClusterHistory;
 

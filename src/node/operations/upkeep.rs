@@ -1,8 +1,7 @@
 //! What a server needs while it serves, and what is read of one that does not run. Interrupted, it is done again.
 
 use super::{fork_of, permanent_slots, upgrade};
-use crate::cluster::{Failure, transient};
-use crate::cluster::{Lsn, MemberName, Timeline};
+use crate::cluster::{Failure, Lsn, MemberName, Timeline, transient};
 use crate::config;
 use crate::node::core::{Before, LogicalSlots, Operation, OperationResult, SlotWork};
 use crate::node::postgres_ops::PostgresOps;
@@ -16,8 +15,8 @@ const SLOT_ATTEMPTS: u32 = 20;
 const SLOT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Inspects the data directory; with `founding` also the configuration for a cluster bootstrapped from it.
-pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> OperationResult {
-    let look = move || {
+pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<OperationResult, Failure> {
+    let look = move || -> Result<_, Failure> {
         let (found, volumes) = (ops.postgres.data().inspect(), Volumes::of(&ops));
         if !matches!(found, Ok(DataDir::Present(_))) {
             volumes.require_mounted().map_err(Failure::transient)?;
@@ -40,11 +39,8 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> OperationResult
             Err(why) => Ok((DataDir::NotOurs(why.to_string()), None)),
         }
     };
-    let looked = tokio::task::spawn_blocking(look).await;
-    match looked.unwrap_or_else(|why| Err(Failure::from(why))) {
-        Ok((found, founding)) => OperationResult::Inspected(found, founding),
-        Err(why) => OperationResult::Failed(why),
-    }
+    let (found, founding) = tokio::task::spawn_blocking(look).await??;
+    Ok(OperationResult::Inspected(found, founding))
 }
 
 /// Precedes an operation that fills or rewrites the data directory: no clone goes to the place of an unmounted volume, and no
@@ -117,25 +113,17 @@ pub(super) async fn read_end(
     near: Option<Lsn>,
     received: Option<Lsn>,
     timeline: Option<Timeline>,
-) -> OperationResult {
-    let read = async {
-        let wal = ops.postgres.wal();
-        let Some(mut left) = wal.left_log(near).await? else {
-            return Ok(None);
-        };
-        if let Some(received) = received {
-            left.is_damaged = wal.is_damaged(left.end, received).await?;
-        }
-        Ok::<_, crate::postgres::PostgresError>(Some(left))
-    };
-    match read.await {
-        Ok(None) if !ops.postgres.data().has_control_file() => OperationResult::DataGone,
-        Ok(left) => {
-            let timeline = left.map(|left| left.end.timeline).or(timeline);
-            OperationResult::End(left, fork_of(ops, timeline).await)
-        }
-        Err(why) => OperationResult::Failed(why.into()),
+) -> Result<OperationResult, Failure> {
+    let wal = ops.postgres.wal();
+    let mut left = wal.left_log(near).await?;
+    if let Some((left, received)) = left.as_mut().zip(received) {
+        left.is_damaged = wal.is_damaged(left.end, received).await?;
     }
+    if left.is_none() && !ops.postgres.data().has_control_file() {
+        return Ok(OperationResult::DataGone);
+    }
+    let timeline = left.map(|left| left.end.timeline).or(timeline);
+    Ok(OperationResult::End(left, fork_of(ops, timeline).await))
 }
 
 /// Maintains the slots of a serving primary and writes its first checkpoint.
@@ -145,8 +133,7 @@ pub(super) async fn maintain_primary(
     work: SlotWork,
 ) -> Result<LogicalSlots, Failure> {
     let slots = &work.slots;
-    let dropped = ops.session.slots().remove(&slots.drop, &slots.keep).await;
-    dropped?;
+    ops.session.slots().remove(&slots.drop, &slots.keep).await?;
     ops.session.slots().ensure(&slots.keep).await?;
     take_slots(ops, &work.taken_out).await?;
     // Members that stream from another standby use no slot here, which must not keep WAL for ever.
@@ -178,13 +165,10 @@ async fn take_slots(ops: &PostgresOps, gone: &[MemberName]) -> Result<(), Failur
 /// Keeps slots for the members that would need them if this standby were promoted. Drops the others: slots left from its
 /// time as primary would retain WAL for ever.
 pub(super) async fn sync_standby_slots(ops: &PostgresOps, work: SlotWork) -> Result<LogicalSlots, Failure> {
-    let members = async {
-        let own = ops.session.slots();
-        own.remove(&work.slots.drop, &work.slots.keep).await?;
-        own.ensure_on_standby(&work.slots.keep).await?;
-        own.advance(&work.reached).await
-    };
-    members.await?;
+    let own = ops.session.slots();
+    own.remove(&work.slots.drop, &work.slots.keep).await?;
+    own.ensure_on_standby(&work.slots.keep).await?;
+    own.advance(&work.reached).await?;
     permanent_slots::keep_in_step(ops, &work).await
 }
 
