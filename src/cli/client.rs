@@ -2,12 +2,18 @@
 
 use super::args::target::ClusterAddress;
 use super::error::CliError;
-use crate::rest_client::Trust;
-use crate::rest_client::{self as http, ApiRequest, ApiResponse, RequestError};
+use crate::rest_client::{self as http, ApiRequest, ApiResponse, RequestError, Trust};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 /// Status of a node that refuses changes from this address; nothing was done.
 const REFUSED: u16 = 403;
+/// The bytes that are escaped in a segment of a path.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 
 /// REST addresses of a cluster's nodes, the one that answered last first.
 #[derive(Clone, Debug)]
@@ -100,7 +106,8 @@ impl Client {
         if reply.status != REFUSED || request.method.is_safe() {
             return Ok(reply);
         }
-        let path = format!("/members/{}{}", encoded(name), request.path);
+        let name = utf8_percent_encode(name, ESCAPED);
+        let path = format!("/members/{name}{}", request.path);
         let passed_on = ApiRequest {
             path: &path,
             ..request.clone()
@@ -145,15 +152,6 @@ impl Client {
         }
         refusal.ok_or(CliError::Unreachable(failures))
     }
-}
-
-/// Percent-encodes a name as a path segment (RFC 3986, section 2.3).
-fn encoded(name: &str) -> String {
-    let part = |byte: u8| match byte {
-        b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
-        other => format!("%{other:02X}"),
-    };
-    name.bytes().map(part).collect()
 }
 
 /// Scheme and authority of a URL, without its path.

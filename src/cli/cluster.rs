@@ -3,7 +3,7 @@
 use super::args::target::Target;
 use super::client::{Answer, Client};
 use super::document::{array, flag, text};
-use super::error::CliError;
+use super::error::{CliError, refused};
 use super::output::console::Console;
 use super::output::member_table::Members;
 use super::output::rows::Format;
@@ -57,10 +57,10 @@ impl Cluster {
         let address = target.resolve(console)?;
         let found = Self::of_client(Client::new(&address)).await?;
         match wanted.or(address.scope.as_deref()) {
-            Some(wanted) if wanted != found.name() => Err(CliError::Target(format!(
+            Some(wanted) if wanted != found.name() => Err(refused!(
                 "the nodes that answer belong to cluster {}, not {wanted}",
                 found.name()
-            ))),
+            )),
             _ => Ok(found),
         }
     }

@@ -2,6 +2,7 @@
 
 use super::error::CliError;
 use super::patch;
+use crate::cli::error::refused;
 use serde_json::{Map, Value};
 use std::io::Write;
 use std::path::Path;
@@ -39,8 +40,8 @@ fn run(path: &Path) -> Result<(), CliError> {
         .filter(|editor| !editor.trim().is_empty());
     let Some(editor) = wanted.or_else(|| EDITORS.into_iter().find(|name| is_there(name)).map(str::to_owned))
     else {
-        return Err(CliError::Refused(
-            "EDITOR is not set, and neither editor nor vi is there: set it, or use --set, --apply or --replace".to_owned(),
+        return Err(refused!(
+            "EDITOR is not set, and neither editor nor vi is there: set it, or use --set, --apply or --replace"
         ));
     };
     let status = Command::new("/bin/sh")
@@ -49,13 +50,13 @@ fn run(path: &Path) -> Result<(), CliError> {
         .arg("edit-config")
         .arg(path)
         .status()
-        .map_err(|error| CliError::Refused(format!("the editor {editor} cannot be started: {error}")))?;
+        .map_err(|error| refused!("the editor {editor} cannot be started: {error}"))?;
     if status.success() {
         Ok(())
     } else {
-        Err(CliError::Refused(format!(
+        Err(refused!(
             "the editor {editor} failed ({status}); nothing is changed"
-        )))
+        ))
     }
 }
 

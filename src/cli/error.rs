@@ -1,12 +1,11 @@
 //! Errors of commands, and colours of the output.
 
-use super::commands::demo::DemoError;
 use super::output::console::local_time;
 use crate::config::Problem;
 use crate::daemon::DaemonError;
 use crate::log::LogError;
 use std::io::{self, IsTerminal, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// Why a command did not do what was asked.
 #[derive(Debug, thiserror::Error)]
@@ -20,9 +19,6 @@ pub enum CliError {
     /// No node of the cluster answered.
     #[error("no node answers: {}", .0.join("; "))]
     Unreachable(Vec<String>),
-    /// The cluster cannot be determined from the arguments and the file.
-    #[error("{0}")]
-    Target(String),
     /// The configuration file cannot be used.
     #[error("{}", .0.join("\n  "))]
     Config(Vec<String>),
@@ -34,9 +30,6 @@ pub enum CliError {
         /// The expected document.
         what: &'static str,
     },
-    /// The demo failed.
-    #[error(transparent)]
-    Demo(#[from] DemoError),
     /// The daemon did not start, or ended by itself.
     #[error(transparent)]
     Daemon(#[from] DaemonError),
@@ -46,17 +39,9 @@ pub enum CliError {
     /// The arguments contradict each other.
     #[error("{0}")]
     Usage(String),
-    /// The cluster refused, or the user did.
+    /// The command cannot be carried out, or the cluster or the user refused; the text says why.
     #[error("{0}")]
     Refused(String),
-    /// A file that the user named cannot be read or written.
-    #[error("{}: {why}", path.display())]
-    File {
-        /// The path.
-        path: PathBuf,
-        /// The cause.
-        why: String,
-    },
     /// The user's input cannot be read.
     #[error("cannot read the answer: {0}")]
     Input(io::Error),
@@ -71,13 +56,17 @@ pub enum CliError {
     Runtime(io::Error),
 }
 
+/// Formats a [`CliError::Refused`].
+macro_rules! refused {
+    ($($message:tt)+) => { $crate::cli::CliError::Refused(format!($($message)+)) };
+}
+
+pub(super) use refused;
+
 impl CliError {
     /// The error of a file that cannot be read or written.
     pub(super) fn file(path: &Path, why: impl ToString) -> Self {
-        Self::File {
-            path: path.to_owned(),
-            why: why.to_string(),
-        }
+        refused!("{}: {}", path.display(), why.to_string())
     }
 }
 

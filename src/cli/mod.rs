@@ -98,7 +98,7 @@ pub enum Command {
     /// Switch automatic failover off
     Pause(At<commands::pause::Pause>),
     /// Switch automatic failover on again
-    Resume(At<commands::pause::Resume>),
+    Resume(At<commands::pause::Pause>),
     /// Have a whole cluster follow the primary of another one
     DemoteCluster(At<commands::demote_cluster::DemoteCluster>),
     /// Have a cluster follow no other one any more
@@ -167,6 +167,12 @@ pub(crate) struct Group {
 
 impl Command {
     fn execute(self, outer: &Target, console: &mut Console<'_>) -> Result<u8, CliError> {
+        /// Runs a command that needs a cluster.
+        macro_rules! asked {
+            ($at:expr $(, $argument:expr)?) => {
+                block_on($at.command.execute($($argument,)? &$at.target.or(outer), console))?
+            };
+        }
         let done = match self {
             Self::Run(command) => command.execute().map(|()| CommandStatus::Success)?,
             Self::Check(command) => return command.execute(&std::env::vars().collect(), console),
@@ -177,19 +183,6 @@ impl Command {
             Self::LastWord(command) => command.execute().map(|()| CommandStatus::Success)?,
             Self::Completions(command) => command.execute(definition(console.program), console)?,
             Self::Man(command) => command.execute(definition(console.program), console)?,
-            asks => block_on(asks.ask(outer, console))?,
-        };
-        Ok(console.program.code(done))
-    }
-
-    /// Runs the commands that need a cluster.
-    async fn ask(self, outer: &Target, console: &mut Console<'_>) -> Result<CommandStatus, CliError> {
-        macro_rules! asked {
-            ($at:expr) => {
-                $at.command.execute(&$at.target.or(outer), console).await
-            };
-        }
-        match self {
             Self::List(at) => asked!(at),
             Self::Topology(at) => asked!(at),
             Self::Switchover(at) => asked!(at),
@@ -197,8 +190,8 @@ impl Command {
             Self::Restart(at) => asked!(at),
             Self::Reload(at) => asked!(at),
             Self::Reinit(at) => asked!(at),
-            Self::Pause(at) => asked!(at),
-            Self::Resume(at) => asked!(at),
+            Self::Pause(at) => asked!(at, true),
+            Self::Resume(at) => asked!(at, false),
             Self::DemoteCluster(at) => asked!(at),
             Self::PromoteCluster(at) => asked!(at),
             Self::Upgrade(at) => asked!(at),
@@ -208,22 +201,14 @@ impl Command {
             Self::History(at) => asked!(at),
             Self::Flush(at) => asked!(at),
             Self::Dsn(at) => asked!(at),
-            Self::Query(command) => command.execute(outer, console).await,
+            Self::Query(command) => block_on(command.execute(outer, console))?,
             Self::Version(at) => asked!(at),
             Self::Remove(at) => asked!(at),
             Self::Explain(at) => asked!(at),
             Self::Member(at) => asked!(at),
             Self::Bootstrap(at) => asked!(at),
-            Self::Init(_)
-            | Self::Run(_)
-            | Self::Check(_)
-            | Self::Migrate(_)
-            | Self::Demo(_)
-            | Self::LastWord(_)
-            | Self::Recover(_)
-            | Self::Completions(_)
-            | Self::Man(_) => Ok(CommandStatus::Success),
-        }
+        };
+        Ok(console.program.code(done))
     }
 }
 

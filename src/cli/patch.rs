@@ -2,6 +2,7 @@
 //! Pure.
 
 use super::error::CliError;
+use crate::cli::error::refused;
 use crate::config;
 use serde_json::{Map, Value};
 
@@ -17,18 +18,16 @@ pub(super) fn yaml(source: &str, text: &str) -> Result<Value, CliError> {
 pub(super) fn yaml_mapping(source: &str, text: &str) -> Result<Map<String, Value>, CliError> {
     match yaml(source, text)? {
         Value::Object(map) => Ok(map),
-        _ => Err(CliError::Refused(format!(
-            "{source} is no mapping of keys such as `ttl: 30`"
-        ))),
+        _ => Err(refused!("{source} is no mapping of keys such as `ttl: 30`")),
     }
 }
 
 /// Applies one `--set key.path=YAML`; null removes the key, with the mappings that become empty.
 pub(super) fn set(settings: &mut Map<String, Value>, assignment: &str) -> Result<(), CliError> {
     let Some((path, text)) = assignment.split_once('=').filter(|(path, _)| !path.is_empty()) else {
-        return Err(CliError::Refused(format!(
+        return Err(refused!(
             "Invalid parameter setting {assignment}: write it as ttl=30 or postgresql.use_slots=true"
-        )));
+        ));
     };
     let value = yaml(&format!("the value of {path}"), text)?;
     let mut names: Vec<&str> = path.split('.').collect();
@@ -36,9 +35,9 @@ pub(super) fn set(settings: &mut Map<String, Value>, assignment: &str) -> Result
         names = path.splitn(PARAMETERS.len() + 1, '.').collect();
     }
     if names.iter().any(|name| name.is_empty()) {
-        return Err(CliError::Refused(format!(
+        return Err(refused!(
             "Invalid parameter setting {assignment}: {path} has an empty name"
-        )));
+        ));
     }
     put(settings, &names, value);
     Ok(())

@@ -3,6 +3,7 @@
 use super::cluster::Member;
 use super::error::CliError;
 use super::pgpass;
+use crate::cli::error::refused;
 use crate::config::Secret;
 use crate::tls::client::{Verification, client_config};
 use serde_json::{Number, Value};
@@ -133,9 +134,7 @@ fn whole_zone(text: &str) -> String {
 async fn connect(member: &Member, login: &Login) -> Result<Client, CliError> {
     let failed = |reason: String| {
         let Member { host, port, .. } = member;
-        CliError::Refused(format!(
-            "connection to server at \"{host}\", port {port} failed: {reason}"
-        ))
+        refused!("connection to server at \"{host}\", port {port} failed: {reason}")
     };
     let mut config = Config::new();
     config

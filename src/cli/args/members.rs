@@ -2,7 +2,7 @@
 
 use super::role::Role;
 use crate::cli::cluster::{Cluster, Member};
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::Console;
 use crate::cli::output::rows::Format;
 
@@ -12,14 +12,11 @@ pub(crate) struct MemberSelection<'a> {
     pub(crate) names: &'a [String],
     /// `--role`.
     pub(crate) role: Option<Role>,
-    /// The role that applies without `--role`.
-    pub(crate) default_role: Role,
-    /// Whether a standby leader that is named fits whatever the role.
-    pub(crate) takes_standby_leader: bool,
+    /// Whether the default is not all members, but the replicas and a standby leader that is named; then an empty list of names
+    /// prompts for one.
+    pub(crate) replicas_by_name: bool,
     /// The verb for prompts and messages.
     pub(crate) action: &'static str,
-    /// Whether an empty list of names selects every member; otherwise the user is prompted.
-    pub(crate) empty_selects_all: bool,
     /// `--force`: no prompts.
     pub(crate) force: bool,
 }
@@ -32,35 +29,33 @@ impl MemberSelection<'_> {
         console: &mut Console<'_>,
     ) -> Result<Vec<Member>, CliError> {
         console.print(&cluster.table(Format::Pretty))?;
-        let role = self.role.unwrap_or(self.default_role);
+        let role = self.role.or(self.replicas_by_name.then_some(Role::Replica));
+        let role = role.unwrap_or(Role::Any);
         let mut members = cluster.members();
         let is_named_leader = |member: &Member| {
-            self.takes_standby_leader && Role::StandbyLeader.fits(member) && self.names.contains(&member.name)
+            self.replicas_by_name && Role::StandbyLeader.fits(member) && self.names.contains(&member.name)
         };
         members.retain(|member| role.fits(member) || is_named_leader(member));
         if members.is_empty() && self.names.is_empty() {
-            return Err(CliError::Refused(format!(
+            return Err(refused!(
                 "cluster {} has no member to {}",
                 cluster.name(),
                 self.action
-            )));
+            ));
         }
         let mut names = self.names.to_vec();
         if !names.is_empty() {
             let is_member = |name: &String| members.iter().any(|member| member.name == *name);
             let unknown: Vec<String> = names.extract_if(.., |name| !is_member(name)).collect();
             if names.is_empty() {
-                return Err(CliError::Refused(format!(
-                    "No {} among provided members",
-                    self.shown(role)
-                )));
+                return Err(refused!("No {} among provided members", self.shown(role)));
             }
             for unknown_name in unknown {
                 console.note(&format!(
                     "note: {unknown_name} is passed over, no member of this name fits"
                 ));
             }
-        } else if self.empty_selects_all {
+        } else if !self.replicas_by_name {
             return Ok(members);
         } else if !self.force {
             let all: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
@@ -71,7 +66,7 @@ impl MemberSelection<'_> {
             );
             let name = console.ask(&question, Some(""))?;
             if !all.contains(&name.as_str()) {
-                return Err(CliError::Refused(format!("{name} is not a member of cluster")));
+                return Err(refused!("{name} is not a member of cluster"));
             }
             names.push(name);
         }
@@ -112,6 +107,6 @@ pub(crate) fn confirm_members(
     if console.confirm(&question)? {
         Ok(())
     } else {
-        Err(CliError::Refused(format!("Aborted {action}")))
+        Err(refused!("Aborted {action}"))
     }
 }

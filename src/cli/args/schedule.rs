@@ -1,21 +1,31 @@
 //! Parses the time of `--scheduled`.
 
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, refused};
+use crate::cli::output::console::Console;
 use crate::clock;
 use jiff::Zoned;
 use jiff::civil::Time;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
 
-/// An example for prompts: one hour from now.
-pub(crate) fn example() -> String {
-    let hour = clock::local_time().saturating_add(jiff::SignedDuration::from_hours(1));
-    hour.strftime("%Y-%m-%dT%H:%M").to_string()
-}
-
-/// The time in ISO 8601 with its offset, or `None` for now. A time without an offset is local.
-pub(crate) fn parse(text: &str) -> Result<Option<String>, CliError> {
-    parse_in(text, &clock::local_time())
+/// The time of `action` as ISO 8601 with a zone: `--scheduled`, or else the answer to a prompt. `None` means at once.
+pub(crate) fn given_or_asked(
+    given: Option<&str>,
+    action: &str,
+    prompts: bool,
+    console: &mut Console<'_>,
+) -> Result<Option<String>, CliError> {
+    let text = match given {
+        Some(text) => text.to_owned(),
+        None if !prompts => return Ok(None),
+        None => {
+            let hour = clock::local_time().saturating_add(jiff::SignedDuration::from_hours(1));
+            let example = hour.strftime("%Y-%m-%dT%H:%M");
+            let question = format!("When should the {action} take place (e.g. {example})");
+            console.ask(&question, Some("now"))?
+        }
+    };
+    parse_in(&text, &clock::local_time())
 }
 
 fn parse_in(text: &str, now: &Zoned) -> Result<Option<String>, CliError> {
@@ -24,9 +34,9 @@ fn parse_in(text: &str, now: &Zoned) -> Result<Option<String>, CliError> {
         return Ok(None);
     }
     let moment = read(text, now).ok_or_else(|| {
-        CliError::Refused(format!(
+        refused!(
             "Unable to parse scheduled timestamp ({text}): write one such as 2030-01-31T22:15 or 2030-01-31T22:15+01:00"
-        ))
+        )
     })?;
     Ok(Some(iso(&moment)))
 }

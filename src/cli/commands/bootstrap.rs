@@ -7,7 +7,7 @@ use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::target::Target;
 use crate::cli::cluster::Cluster;
 use crate::cli::document::text;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::Console;
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
@@ -40,9 +40,9 @@ impl Bootstrap {
         let name = cluster.name().to_owned();
         let explained = cluster.get("/explain").await?.document;
         if let Some(id) = explained.get("system_id").and_then(Value::as_str) {
-            return Err(CliError::Refused(format!(
+            return Err(refused!(
                 "Cluster {name} has a database, its system identifier is {id}; there is nothing to begin"
-            )));
+            ));
         }
         let standing = explained.get("standing").unwrap_or(&Value::Null);
         let reason = match text(standing, "reason") {
@@ -72,19 +72,13 @@ impl Bootstrap {
                 Some(""),
             )?;
             if typed != name {
-                return Err(CliError::Refused(
-                    "Nothing was changed: that is not the name of the cluster.".to_owned(),
+                return Err(refused!(
+                    "Nothing was changed: that is not the name of the cluster."
                 ));
             }
         }
         let body = json!({"without": self.without});
-        let request = ApiRequest {
-            method: Method::POST,
-            path: "/bootstrap",
-            body: Some(&body),
-            request_timeout: REQUEST_TIMEOUT,
-            if_match: None,
-        };
+        let request = ApiRequest::change(Method::POST, "/bootstrap", Some(&body)).within(REQUEST_TIMEOUT);
         let reply = cluster.send_any(None, &request).await?;
         let well = matches!(reply.status, 200 | 202);
         let word = if well { "Success" } else { "Failed" };

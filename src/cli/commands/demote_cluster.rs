@@ -2,14 +2,15 @@
 //! that there are never two primaries.
 
 use super::site_switch::Change;
+use crate::api::object;
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::target::Target;
 use crate::cli::cluster::Cluster;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::Console;
 use axum::http::Method;
 use clap::Args;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 /// Have a whole cluster follow the primary of another one.
 #[derive(Args, Debug)]
@@ -39,24 +40,18 @@ impl DemoteCluster {
         target: &Target,
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
-        let section: Map<String, Value> = [
-            ("host", self.host.map(Value::from)),
-            ("port", self.port.map(Value::from)),
-            ("restore_command", self.restore_command.map(Value::from)),
-            ("primary_slot_name", self.primary_slot_name.map(Value::from)),
-        ]
-        .into_iter()
-        .filter_map(|(key, value)| Some((key.to_owned(), value?)))
-        .collect();
-        if !["host", "port", "restore_command"]
-            .iter()
-            .any(|key| section.contains_key(*key))
-        {
-            return Err(CliError::Refused(
-                "At least --host, --port or --restore-command should be specified".to_owned(),
+        if self.host.is_none() && self.port.is_none() && self.restore_command.is_none() {
+            return Err(refused!(
+                "At least --host, --port or --restore-command should be specified"
             ));
         }
         let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
+        let section = object([json!({
+            "host": self.host,
+            "port": self.port,
+            "restore_command": self.restore_command,
+            "primary_slot_name": self.primary_slot_name,
+        })]);
         let body = json!({"standby_cluster": section});
         let change = Change {
             verb: "demot",

@@ -4,7 +4,7 @@ use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::role::Role;
 use crate::cli::args::target::Target;
 use crate::cli::cluster::{Cluster, Member};
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::Console;
 use clap::Args;
 
@@ -37,7 +37,7 @@ impl Dsn {
         self.which.check()?;
         let cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
         let Some(member) = self.which.find(&cluster) else {
-            return Err(CliError::Refused("Can not find a suitable member".to_owned()));
+            return Err(refused!("Can not find a suitable member"));
         };
         console.say(&format!("host={} port={}", member.host, member.port))?;
         Ok(CommandStatus::Success)
@@ -48,9 +48,7 @@ impl Which {
     /// `--role` and `--member` exclude each other.
     pub(crate) fn check(&self) -> Result<(), CliError> {
         match (self.role, &self.member) {
-            (Some(_), Some(_)) => Err(CliError::Refused(
-                "--role and --member are mutually exclusive options".to_owned(),
-            )),
+            (Some(_), Some(_)) => Err(refused!("--role and --member are mutually exclusive options")),
             _ => Ok(()),
         }
     }

@@ -3,11 +3,10 @@
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::target::Target;
 use crate::cli::cluster::Cluster;
-use crate::cli::editor;
-use crate::cli::error::{CliError, Style};
+use crate::cli::error::{CliError, Style, refused};
 use crate::cli::output::console::Console;
 use crate::cli::output::yaml;
-use crate::cli::patch;
+use crate::cli::{editor, patch};
 use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use clap::Args;
@@ -133,12 +132,12 @@ impl EditConfig {
         };
         match cluster.send_any(None, &request).await? {
             ApiResponse { status: 200, .. } => Ok(()),
-            ApiResponse { status: 409, .. } => Err(CliError::Refused(
-                "Config modification aborted due to concurrent changes".to_owned(),
-            )),
-            ApiResponse { status, text, .. } => Err(CliError::Refused(format!(
+            ApiResponse { status: 409, .. } => {
+                Err(refused!("Config modification aborted due to concurrent changes"))
+            }
+            ApiResponse { status, text, .. } => Err(refused!(
                 "the settings were not changed, status code={status}, ({text})"
-            ))),
+            )),
         }
     }
 }

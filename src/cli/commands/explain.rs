@@ -294,7 +294,7 @@ impl Explanation<'_> {
 
 /// Whether a member may be promoted, and why not or what it is doing.
 fn verdict(member: &Value, is_primary: bool) -> (&'static str, String) {
-    let (may, mut why) = if is_primary {
+    let (may, why) = if is_primary {
         ("primary", String::new())
     } else if flag(member, "witness") {
         ("no", "a witness holds no data".to_owned())
@@ -322,20 +322,14 @@ fn verdict(member: &Value, is_primary: bool) -> (&'static str, String) {
         (Some(state), None) => state.to_owned(),
         (None, _) => String::new(),
     };
-    for more in [
-        position.as_str(),
+    let parts = [
+        why.as_str(),
+        &position,
         text(member, "activity"),
         text(member, "tenure"),
-    ] {
-        if !more.is_empty() {
-            why = if why.is_empty() {
-                more.to_owned()
-            } else {
-                format!("{why}; {more}")
-            };
-        }
-    }
-    (may, why)
+    ];
+    let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
+    (may, parts.join("; "))
 }
 
 fn change(event: &Value) -> String {

@@ -1,9 +1,8 @@
 //! `failover`: promotes a chosen replica, even if there is no working primary.
 
-use super::primary_change::{Kind, SwitchoverCommand};
+use super::switchover::{Kind, Switchover};
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::target::Target;
-use crate::cli::cluster::Cluster;
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
 use clap::Args;
@@ -30,8 +29,8 @@ impl Failover {
         target: &Target,
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
-        let cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
-        let command = SwitchoverCommand {
+        let command = Switchover {
+            cluster: self.cluster,
             kind: Kind::Failover,
             leader: None,
             candidate: self.candidate,
@@ -39,6 +38,6 @@ impl Failover {
             accept_loss: self.accept_data_loss,
             force: self.force,
         };
-        command.execute(cluster, console).await
+        command.execute(target, console).await
     }
 }

@@ -54,10 +54,8 @@ impl Flush {
         let selection = MemberSelection {
             names: &members,
             role: self.role,
-            default_role: Role::Any,
-            takes_standby_leader: false,
+            replicas_by_name: false,
             action: "flush",
-            empty_selects_all: true,
             force: self.force,
         };
         let members = selection.resolve(&cluster, console)?;

@@ -9,7 +9,7 @@
 //! secrets.
 
 use crate::cli::args::program_name::CommandStatus;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::Console;
 use crate::cli::secrets::secret;
 use crate::config::{self, Config, Login, PEER_PORT, POSTGRES_PORT, REST_PORT, host_port};
@@ -143,11 +143,10 @@ impl Init {
             Some(secrets) => secrets,
             None if known.is_empty() => Secrets::new(),
             None => {
-                let why = format!(
+                return Err(refused!(
                     "no node file in {} has all passwords; the new one would have others",
                     dir.display()
-                );
-                return Err(CliError::Refused(why));
+                ));
             }
         };
         let mut all: Vec<Member> = known.into_iter().map(|(member, _)| member).collect();
@@ -316,7 +315,7 @@ postgresql:
 fn members(words: &[String], known: &[Member]) -> Result<Vec<Member>, CliError> {
     let mut found: Vec<Member> = Vec::new();
     for word in words {
-        let refused = |why: String| Err(CliError::Refused(format!("{word}: {why}")));
+        let refused = |why: String| Err(refused!("{word}: {why}"));
         let (name, host) = match word.split_once('=') {
             Some((name, host)) => (Some(name.to_owned()), host),
             None => (None, word.as_str()),
@@ -372,12 +371,11 @@ fn known(dir: &Path, scope: &str) -> Result<Vec<(Member, Config)>, CliError> {
         let loaded = config::load(&file, &BTreeMap::new())?;
         let config = loaded.config;
         if config.scope != scope {
-            let why = format!(
+            return Err(refused!(
                 "{} belongs to the cluster {}, not to {scope}",
                 file.display(),
                 config.scope
-            );
-            return Err(CliError::Refused(why));
+            ));
         }
         let host = config
             .raft
@@ -405,11 +403,10 @@ fn authority(dir: &Path, scope: &str) -> Result<Issuer<'static, KeyPair>, CliErr
     set_validity(&mut params, 2 * YEARS);
     let (file, certificate) = (dir.join("ca.key"), dir.join("ca.crt"));
     if certificate.exists() && !file.exists() {
-        let why = format!(
+        return Err(refused!(
             "{} is missing: put it back, it signs this cluster's certificates",
             file.display()
-        );
-        return Err(CliError::Refused(why));
+        ));
     }
     let key = if file.exists() {
         KeyPair::from_pem(&read(&file)?).map_err(|why| CliError::file(&file, why))?

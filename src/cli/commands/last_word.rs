@@ -1,7 +1,7 @@
 //! `matriarch last-word`: started by the guard if its daemon does not take the notice of a fence.
 
 use crate::cli::block_on;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, refused};
 use crate::cluster::{Epoch, Lsn};
 use crate::config;
 use crate::daemon;
@@ -25,7 +25,8 @@ pub struct LastWord {
 
 impl LastWord {
     pub(crate) fn execute(self) -> Result<(), CliError> {
-        let note: Note = serde_json::from_str(&self.note).map_err(|why| CliError::Target(why.to_string()))?;
+        let note: Note =
+            serde_json::from_str(&self.note).map_err(|why| CliError::Refused(why.to_string()))?;
         let loaded = config::load(&self.file, &std::env::vars().collect())?;
         // An address that belongs to a proxy does not move when PostgreSQL stops.
         let at_primary = |vip: &&vip::Vip| vip.role == vip::VipRole::Primary;
@@ -44,12 +45,7 @@ impl LastWord {
             near: Some(self.near).filter(|near| near.0 > 0),
         };
         let voters = notice.note.peers.len();
-        let heard = block_on(async {
-            notice
-                .speak()
-                .await
-                .map_err(|why| CliError::Target(why.to_string()))
-        })?;
+        let heard = block_on(async { notice.speak().await.map_err(|why| refused!("{why}")) })?;
         eprintln!(
             "matriarch last-word: epoch {} is over, {heard} of {voters} voters heard it",
             self.epoch

@@ -105,7 +105,7 @@ impl Reader {
 /// Writes the file, never over an existing one, and creates its directory. Returns the command to run next.
 fn write(output: &Path, text: &str, reader: &Reader) -> Result<String, CliError> {
     let refuse = |path: &Path, error: std::io::Error| {
-        CliError::Target(format!("--output: {}: {error}", path.display()))
+        CliError::Refused(format!("--output: {}: {error}", path.display()))
     };
     if let Some(dir) = output.parent() {
         make(dir).map_err(|error| refuse(dir, error))?;

@@ -21,7 +21,6 @@ pub(super) mod member;
 pub(super) mod migrate;
 pub(super) mod patroni;
 pub(super) mod pause;
-pub(super) mod primary_change;
 pub(super) mod procedure;
 pub(super) mod promote_cluster;
 pub(super) mod query;

@@ -5,7 +5,7 @@ use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::target::Target;
 use crate::cli::cluster::Cluster;
 use crate::cli::document::flag;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::Console;
 use crate::clock;
 use crate::rest_client::ApiRequest;
@@ -18,22 +18,9 @@ use tokio::time::sleep;
 /// Interval between two checks of `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Switch automatic failover off.
+/// Switch automatic failover off or on again.
 #[derive(Args, Debug)]
 pub struct Pause {
-    #[command(flatten)]
-    switch: Switch,
-}
-
-/// Switch automatic failover on again.
-#[derive(Args, Debug)]
-pub struct Resume {
-    #[command(flatten)]
-    switch: Switch,
-}
-
-#[derive(Args, Debug)]
-struct Switch {
     /// Name of the cluster
     cluster: Option<String>,
     /// Wait until every member has heard of it
@@ -44,26 +31,6 @@ struct Switch {
 impl Pause {
     pub(crate) async fn execute(
         self,
-        target: &Target,
-        console: &mut Console<'_>,
-    ) -> Result<CommandStatus, CliError> {
-        self.switch.turn(true, target, console).await
-    }
-}
-
-impl Resume {
-    pub(crate) async fn execute(
-        self,
-        target: &Target,
-        console: &mut Console<'_>,
-    ) -> Result<CommandStatus, CliError> {
-        self.switch.turn(false, target, console).await
-    }
-}
-
-impl Switch {
-    async fn turn(
-        self,
         paused: bool,
         target: &Target,
         console: &mut Console<'_>,
@@ -71,7 +38,7 @@ impl Switch {
         let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
         if cluster.is_paused() == paused {
             let state = if paused { "already" } else { "not" };
-            return Err(CliError::Refused(format!("Cluster is {state} paused")));
+            return Err(refused!("Cluster is {state} paused"));
         }
         let (verb, state) = if paused {
             ("pause", "paused")

@@ -4,7 +4,7 @@ use super::site_switch::Change;
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::target::Target;
 use crate::cli::cluster::Cluster;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::Console;
 use axum::http::Method;
 use clap::Args;
@@ -44,9 +44,8 @@ impl PromoteCluster {
             Some(token) => json!({"token": token}),
             None if self.without_token && self.force => json!({"without_token": true}),
             None if self.force => {
-                return Err(CliError::Refused(
+                return Err(refused!(
                     "--token is missing: `demote-cluster` prints it at the other site; if that site is lost, say --without-token"
-                        .to_owned(),
                 ));
             }
             None => consent(&cluster, self.without_token, console)?,
@@ -67,7 +66,7 @@ fn consent(cluster: &Cluster, is_lost: bool, console: &mut Console<'_>) -> Resul
     let question = "If the other site has a primary, clients write to both, and one site's data will be lost. Type the name of \
         this cluster if you are sure that it has none";
     if console.ask(question, None)? != cluster.name() {
-        return Err(CliError::Refused("Aborted cluster promotion".to_owned()));
+        return Err(refused!("Aborted cluster promotion"));
     }
     Ok(json!({"without_token": true}))
 }

@@ -7,7 +7,7 @@ use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::target::Target;
 use crate::cli::args::watch::Watching;
 use crate::cli::cluster::Cluster;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::{Console, local_time};
 use crate::cli::output::rows::{Format, cell};
 use crate::cli::output::table::Table;
@@ -77,12 +77,8 @@ impl Query {
 
     fn statement(&self, console: &mut Console<'_>) -> Result<String, CliError> {
         match (&self.command, &self.file) {
-            (Some(_), Some(_)) => Err(CliError::Refused(
-                "--file and --command are mutually exclusive options".to_owned(),
-            )),
-            (None, None) => Err(CliError::Refused(
-                "You need to specify either --command or --file".to_owned(),
-            )),
+            (Some(_), Some(_)) => Err(refused!("--file and --command are mutually exclusive options")),
+            (None, None) => Err(refused!("You need to specify either --command or --file")),
             (Some(statement), None) => Ok(statement.clone()),
             (None, Some(file)) => console.read(file),
         }
@@ -104,9 +100,7 @@ impl Query {
                     (None, Some(role)) => format!("role {role}"),
                     (None, None) => "role leader".to_owned(),
                 };
-                Err(CliError::Refused(format!(
-                    "No connection to {wanted} is available"
-                )))
+                Err(refused!("No connection to {wanted} is available"))
             }
         };
         match answer {

@@ -4,7 +4,7 @@
 //! can be lost by it, so it says so and asks for the cluster's name.
 
 use crate::cli::args::program_name::CommandStatus;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::Console;
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
@@ -75,14 +75,15 @@ impl Recover {
         found: &Recovered,
         bytes: &[u8],
     ) -> Result<Vec<u8>, CliError> {
-        let refused = |why: &str| Err(CliError::Refused(why.to_owned()));
-        let mut state: State = envelope::open(Kind::State, bytes)
-            .map_err(|why| CliError::Refused(format!("the agreed state: {why}")))?;
+        let mut state: State =
+            envelope::open(Kind::State, bytes).map_err(|why| refused!("the agreed state: {why}"))?;
         let lost = state.lost_with_others(me);
         let text = warning(cluster, me, &state, found, lost.as_deref());
         console.print(&text)?;
         if lost.is_some() && !self.accept_data_loss {
-            return refused("Nothing was changed: say --accept-data-loss if that is accepted.");
+            return Err(refused!(
+                "Nothing was changed: say --accept-data-loss if that is accepted."
+            ));
         }
         if !self.force {
             let typed = console.ask(
@@ -90,7 +91,9 @@ impl Recover {
                 Some(""),
             );
             if typed? != cluster {
-                return refused("Nothing was changed: that is not the name of the cluster.");
+                return Err(refused!(
+                    "Nothing was changed: that is not the name of the cluster."
+                ));
             }
         }
         let wait = lease::move_at(crate::cluster::Moment(0), None, state.wait_ttl_ms).0;

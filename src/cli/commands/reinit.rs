@@ -1,9 +1,9 @@
 //! `reinit`: replicas delete their data and copy it again.
 
 use super::restart::answered;
+use crate::api::object;
 use crate::cli::args::members::{MemberSelection, confirm_members};
 use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::role::Role;
 use crate::cli::args::target::Target;
 use crate::cli::cluster::{Cluster, Member};
 use crate::cli::document::{array, text};
@@ -12,7 +12,7 @@ use crate::cli::output::console::Console;
 use crate::rest_client::{ApiRequest, REQUEST_TIMEOUT};
 use axum::http::Method;
 use clap::Args;
-use serde_json::{Map, Value};
+use serde_json::json;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -52,10 +52,8 @@ impl Reinit {
         let selection = MemberSelection {
             names: &self.member,
             role: None,
-            default_role: Role::Replica,
-            takes_standby_leader: true,
+            replicas_by_name: true,
             action: "reinitialize",
-            empty_selects_all: false,
             force: self.force,
         };
         let members = selection.resolve(&cluster, console)?;
@@ -90,11 +88,7 @@ impl Reinit {
         let name = &member.name;
         let mut force = self.force;
         loop {
-            let mut body = Map::from_iter([("force".to_owned(), force.into())]);
-            if self.from_leader {
-                body.insert("from_leader".to_owned(), true.into());
-            }
-            let body = Value::Object(body);
+            let body = object([json!({"force": force, "from_leader": self.from_leader.then_some(true)})]);
             let request =
                 ApiRequest::change(Method::POST, "/reinitialize", Some(&body)).within(REQUEST_TIMEOUT * 5);
             let reply = match answered(

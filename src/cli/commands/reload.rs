@@ -42,10 +42,8 @@ impl Reload {
         let selection = MemberSelection {
             names: &self.member,
             role: self.role,
-            default_role: Role::Any,
-            takes_standby_leader: false,
+            replicas_by_name: false,
             action: "reload",
-            empty_selects_all: true,
             force: self.force,
         };
         let members = selection.resolve(&cluster, console)?;

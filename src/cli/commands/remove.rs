@@ -4,7 +4,7 @@
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::target::Target;
 use crate::cli::cluster::Cluster;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::Console;
 use crate::cli::output::rows::Format;
 use clap::Args;
@@ -32,24 +32,23 @@ impl Remove {
             found => found?,
         };
         console.print(&cluster.table(self.format))?;
-        let refused = |why: String| Err(CliError::Refused(why));
         if console.ask("Please confirm the cluster name to remove", None)? != self.cluster {
-            return refused("Cluster names specified do not match".to_owned());
+            return Err(refused!("Cluster names specified do not match"));
         }
         let question = format!(
             "Everything the nodes agree on for {} would be lost; type \"{PHRASE}\"",
             self.cluster
         );
         if console.ask(&question, None)? != PHRASE {
-            return refused(format!("You did not exactly type \"{PHRASE}\""));
+            return Err(refused!("You did not exactly type \"{PHRASE}\""));
         }
         if let Some(leader) = cluster.leader() {
             let question = "The cluster has a leader; type its name to go on";
             if console.ask(question, None)? != leader.name {
-                return refused("You did not specify the current leader of the cluster".to_owned());
+                return Err(refused!("You did not specify the current leader of the cluster"));
             }
         }
-        refused(format!(
+        Err(refused!(
             "Cluster {} runs and is left as it is: its state is kept by its nodes and nowhere else. To remove it, stop \
              matriarch on every node, then remove each node's raft.data_dir, and its data_dir once the data is no \
              longer needed",
@@ -59,9 +58,9 @@ impl Remove {
 }
 
 fn nobody(failures: &[String]) -> CliError {
-    CliError::Refused(format!(
+    refused!(
         "no node answers ({}), and nothing is stored outside of the nodes: a cluster that is stopped on every node is \
          removed by removing each node's raft.data_dir, and its data_dir once the data is no longer needed",
         failures.join("; ")
-    ))
+    )
 }

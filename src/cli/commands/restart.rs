@@ -1,20 +1,21 @@
 //! `restart`: restarts PostgreSQL on members, now or at a scheduled time.
 
 use super::procedure;
+use crate::api::object;
 use crate::cli::args::members::{MemberSelection, confirm_members};
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::role::Role;
 use crate::cli::args::schedule;
 use crate::cli::args::target::Target;
 use crate::cli::cluster::{Cluster, Member};
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::Console;
 use crate::cluster::ResultCode;
 use crate::procedure::status::RunState;
 use crate::rest_client::{ApiRequest, ApiResponse, RequestError};
 use axum::http::Method;
 use clap::Args;
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 use std::time::Duration;
 
 /// Timeout for one member: a restart includes crash recovery, which may take long.
@@ -64,10 +65,8 @@ impl Restart {
         let selection = MemberSelection {
             names: &self.member,
             role: self.role,
-            default_role: Role::Any,
-            takes_standby_leader: false,
+            replicas_by_name: false,
             action: "restart",
-            empty_selects_all: true,
             force: self.force,
         };
         let mut members = selection.resolve(&cluster, console)?;
@@ -78,7 +77,8 @@ impl Restart {
                 return Ok(CommandStatus::Success);
             }
         }
-        let at = self.scheduled_at(console)?;
+        let prompts = !self.force && !self.rolling;
+        let at = schedule::given_or_asked(self.scheduled.as_deref(), "restart", prompts, console)?;
         let when = at.as_ref().map_or_else(String::new, |at| format!(" at {at}"));
         confirm_members(console, self.force, "restart", &members, &when)?;
         if self.any {
@@ -86,26 +86,27 @@ impl Restart {
         }
         let version = match &self.pg_version {
             Some(version) => version.clone(),
-            None if self.force || self.rolling => String::new(),
+            None if !prompts => String::new(),
             None => console.ask(
                 "Restart only where PostgreSQL is older than (e.g. 15.4)",
                 Some(""),
             )?,
         };
         if at.is_some() && cluster.is_paused() {
-            return Err(CliError::Refused(
-                "Can't schedule restart in the paused state".to_owned(),
-            ));
+            return Err(refused!("Can't schedule restart in the paused state"));
         }
-        let mut body = self.body(at, &version);
+        let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+        let body = object([json!({
+            "restart_pending": self.pending.then_some(true),
+            "postgres_version": (!version.is_empty()).then_some(version),
+            "schedule": at,
+            "timeout": self.timeout,
+            "members": self.rolling.then_some(names),
+        })]);
         if self.rolling {
-            body.insert(
-                "members".to_owned(),
-                members.iter().map(|member| member.name.as_str()).collect(),
-            );
             let status = procedure::run(
                 &mut cluster,
-                (Method::POST, "/rolling-restart", &body.into()),
+                (Method::POST, "/rolling-restart", &body),
                 |_| false,
                 console,
             )
@@ -114,7 +115,7 @@ impl Restart {
         }
         // Replicas first: if one does not come back with the new settings, the primary is not restarted.
         members.sort_by_key(Member::leads);
-        let (body, mut result, mut left) = (Value::Object(body), CommandStatus::Success, members.iter());
+        let (mut result, mut left) = (CommandStatus::Success, members.iter());
         while let Some(member) = left.next() {
             let (status, may_be_down) = self.restart(&cluster, member, &body, console).await?;
             result = result.max(status);
@@ -128,37 +129,6 @@ impl Restart {
             }
         }
         Ok(result)
-    }
-
-    fn scheduled_at(&self, console: &mut Console<'_>) -> Result<Option<String>, CliError> {
-        match &self.scheduled {
-            Some(text) => schedule::parse(text),
-            None if self.force || self.rolling => Ok(None),
-            None => {
-                let question = format!(
-                    "When should the restart take place (e.g. {})",
-                    schedule::example()
-                );
-                schedule::parse(&console.ask(&question, Some("now"))?)
-            }
-        }
-    }
-
-    fn body(&self, at: Option<String>, version: &str) -> Map<String, Value> {
-        let mut body = Map::new();
-        if self.pending {
-            body.insert("restart_pending".to_owned(), true.into());
-        }
-        if !version.is_empty() {
-            body.insert("postgres_version".to_owned(), version.into());
-        }
-        if let Some(at) = at {
-            body.insert("schedule".to_owned(), at.into());
-        }
-        if let Some(timeout) = &self.timeout {
-            body.insert("timeout".to_owned(), timeout.as_str().into());
-        }
-        body
     }
 
     /// Restarts one member and prints the result. Also returns whether its PostgreSQL may not have come back.

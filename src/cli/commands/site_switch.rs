@@ -3,7 +3,7 @@
 use super::procedure;
 use crate::cli::args::program_name::CommandStatus;
 use crate::cli::cluster::Cluster;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::{Console, local_time};
 use crate::cli::output::rows::Format;
 use crate::procedure::status::RunState;
@@ -30,17 +30,15 @@ impl Change {
         let (verb, name) = (self.verb, cluster.name());
         let leader = cluster
             .leader()
-            .ok_or_else(|| CliError::Refused(format!("Cluster has no leader, {verb}ion is not possible")))?;
+            .ok_or_else(|| refused!("Cluster has no leader, {verb}ion is not possible"))?;
         if leader.role == self.role {
-            return Err(CliError::Refused(
-                "Cluster is already in the required state".to_owned(),
-            ));
+            return Err(refused!("Cluster is already in the required state"));
         }
         console.say("Current cluster topology")?;
         console.print(&cluster.table(Format::default()))?;
         let question = format!("Are you sure you want to {verb}e {name} cluster?");
         if !force && !console.confirm(&question)? {
-            return Err(CliError::Refused(format!("Aborted cluster {verb}ion")));
+            return Err(refused!("Aborted cluster {verb}ion"));
         }
         Ok(())
     }

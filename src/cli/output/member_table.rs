@@ -4,6 +4,7 @@ use super::rows::{Column, Format, ResultTable};
 use super::yaml;
 use crate::cli::document::{array, flag, text};
 use crate::config::{POSTGRES_PORT, host_port};
+use crate::leader::title;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -283,14 +284,7 @@ fn shows_ports(members: &[&Value]) -> bool {
 
 /// Formats a role for the table: `sync_standby` becomes `Sync Standby`.
 pub(crate) fn titled(role: &str) -> String {
-    let word = |word: &str| {
-        let mut chars = word.chars();
-        chars
-            .next()
-            .map(|c| c.to_ascii_uppercase().to_string() + chars.as_str())
-            .unwrap_or_default()
-    };
-    role.split('_').map(word).collect::<Vec<_>>().join(" ")
+    role.split('_').map(title).collect::<Vec<_>>().join(" ")
 }
 
 fn mebibytes(lag: Option<&Value>) -> Value {

@@ -1,8 +1,9 @@
 //! The demo's daemons as child processes, with every process that they start.
 
-use super::DemoError;
 use super::screen::print_error;
 use super::setup::{DemoNode, Workspace};
+use crate::cli::CliError;
+use crate::cli::error::refused;
 use crate::clock;
 use crate::cluster::Moment;
 use nix::sys::signal::{Signal, kill};
@@ -50,7 +51,7 @@ pub(super) struct Daemons {
 
 impl Daemons {
     /// Starts one daemon per node.
-    pub(crate) fn start(workspace: &Workspace) -> Result<Self, DemoError> {
+    pub(crate) fn start(workspace: &Workspace) -> Result<Self, CliError> {
         let mut daemons = Self {
             processes: workspace.nodes.iter().map(DaemonProcess::new).collect(),
             dir: workspace.dir.clone(),
@@ -65,16 +66,13 @@ impl Daemons {
 
     /// Restarts dead daemons after their delay and returns what happened. Before the cluster has formed, a dead daemon is an
     /// error: it would die again.
-    pub(super) fn restart_dead(&mut self, has_formed: bool) -> Result<Vec<String>, DemoError> {
+    pub(super) fn restart_dead(&mut self, has_formed: bool) -> Result<Vec<String>, CliError> {
         let mut events = Vec::new();
         for process in &mut self.processes {
             if let Some(how) = process.reap() {
                 if !has_formed {
                     let words = process.log_tail();
-                    return Err(DemoError::Failed(format!(
-                        "{} did not start ({how}):\n{words}",
-                        process.node.name
-                    )));
+                    return Err(refused!("{} did not start ({how}):\n{words}", process.node.name));
                 }
                 events.push(format!(
                     "the daemon of {} has died ({how}); restart in 3 s",
@@ -151,13 +149,9 @@ impl DaemonProcess {
         }
     }
 
-    fn start(&mut self) -> Result<(), DemoError> {
-        let refused = |error: std::io::Error| {
-            DemoError::Failed(format!(
-                "the daemon of {} cannot be started: {error}",
-                self.node.name
-            ))
-        };
+    fn start(&mut self) -> Result<(), CliError> {
+        let refused =
+            |error: std::io::Error| refused!("the daemon of {} cannot be started: {error}", self.node.name);
         let log = OpenOptions::new()
             .create(true)
             .append(true)

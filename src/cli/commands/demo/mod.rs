@@ -18,6 +18,7 @@ mod setup;
 mod status;
 mod writer;
 
+use crate::cli::error::refused;
 use crate::cli::{CliError, block_on};
 use crate::clock;
 use crate::cluster::Moment;
@@ -27,7 +28,6 @@ use screen::{Frame, Screen, say};
 use setup::Workspace;
 use std::net::Ipv4Addr;
 use std::time::Duration;
-use thiserror::Error;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use writer::TestWriter;
 
@@ -46,23 +46,12 @@ pub struct Demo {
 
 impl Demo {
     pub(crate) fn execute(self) -> Result<(), CliError> {
-        block_on(async { Ok(run(self.address).await?) })
+        block_on(run(self.address))
     }
 }
 
-/// Why the demo ended; each text is a sentence for the user.
-#[derive(Debug, Error)]
-pub enum DemoError {
-    /// Nothing was started: something on this machine must change first.
-    #[error("{0}")]
-    Refused(String),
-    /// The demo started and failed; everything has been stopped and removed.
-    #[error("{0}")]
-    Failed(String),
-}
-
 /// Runs the demo until the user ends it.
-async fn run(address: Ipv4Addr) -> Result<(), DemoError> {
+async fn run(address: Ipv4Addr) -> Result<(), CliError> {
     let mut signals = StopSignals::listen()?;
     let workspace = Workspace::create(address)?;
     let outcome = match Daemons::start(&workspace) {
@@ -89,7 +78,7 @@ async fn show(
     workspace: &Workspace,
     daemons: &mut Daemons,
     signals: &mut StopSignals,
-) -> Result<(), DemoError> {
+) -> Result<(), CliError> {
     let mut screen = Screen::new();
     say(&format!(
         "Starting three nodes in {} ...",
@@ -127,15 +116,15 @@ async fn show(
     }
 }
 
-fn check_progress(begun: Moment, daemons: &Daemons) -> Result<(), DemoError> {
+fn check_progress(begun: Moment, daemons: &Daemons) -> Result<(), CliError> {
     if clock::now().since(begun) < FORMING_DEADLINE_MS {
         return Ok(());
     }
-    Err(DemoError::Failed(format!(
+    Err(refused!(
         "the three nodes have not become a cluster within {} s; their last words:\n{}",
         FORMING_DEADLINE_MS / 1000,
         daemons.log_tail()
-    )))
+    ))
 }
 
 /// Signals that end the demo. They are handled from the start, so that an early Ctrl-C leaves nothing behind.
@@ -146,10 +135,8 @@ struct StopSignals {
 }
 
 impl StopSignals {
-    fn listen() -> Result<Self, DemoError> {
-        let listen = |kind| {
-            signal(kind).map_err(|error| DemoError::Refused(format!("signals cannot be received: {error}")))
-        };
+    fn listen() -> Result<Self, CliError> {
+        let listen = |kind| signal(kind).map_err(|error| refused!("signals cannot be received: {error}"));
         Ok(Self {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,

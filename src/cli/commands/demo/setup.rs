@@ -1,7 +1,8 @@
 //! The demo's directory, ports and three node files.
 
-use super::DemoError;
 use super::screen::print_error;
+use crate::cli::CliError;
+use crate::cli::error::refused;
 use crate::config::{PEER_PORT, REST_PORT};
 use nix::unistd::{Uid, User, chown};
 use std::fs::Permissions;
@@ -54,11 +55,11 @@ pub(super) struct Workspace {
 
 impl Workspace {
     /// Checks the ports, creates the directory and writes the node files.
-    pub(crate) fn create(address: Ipv4Addr) -> Result<Self, DemoError> {
+    pub(crate) fn create(address: Ipv4Addr) -> Result<Self, CliError> {
         if !address.is_loopback() {
-            return Err(DemoError::Refused(format!(
+            return Err(refused!(
                 "the demo listens on loopback only: {address} is not 127.x.x.x"
-            )));
+            ));
         }
         let dir = std::env::temp_dir().join(format!("matriarch-demo-{}", std::process::id()));
         let nodes = nodes(&dir, address);
@@ -79,7 +80,7 @@ impl Workspace {
         }
     }
 
-    fn check_ports(&self) -> Result<(), DemoError> {
+    fn check_ports(&self) -> Result<(), CliError> {
         let taken: Vec<String> = self
             .nodes
             .iter()
@@ -90,14 +91,14 @@ impl Workspace {
         if taken.is_empty() {
             return Ok(());
         }
-        Err(DemoError::Refused(format!(
+        Err(refused!(
             "the demo needs the ports 8008-8010, 5532-5534 and 2222-2224; in use: {} \
              (is another demo running?)",
             taken.join(", ")
-        )))
+        ))
     }
 
-    fn write(&self, owner: Option<&User>) -> Result<(), DemoError> {
+    fn write(&self, owner: Option<&User>) -> Result<(), CliError> {
         make_dir(&self.dir, owner)?;
         for node in &self.nodes {
             make_dir(&node.dir, owner)?;
@@ -194,20 +195,19 @@ fn nodes(dir: &Path, address: Ipv4Addr) -> Vec<DemoNode> {
 }
 
 /// The user that owns the data: `postgres` if the demo runs as root, because PostgreSQL refuses to run as root.
-fn owner_of_data() -> Result<Option<User>, DemoError> {
+fn owner_of_data() -> Result<Option<User>, CliError> {
     if !Uid::effective().is_root() {
         return Ok(None);
     }
     match User::from_name("postgres") {
         Ok(Some(user)) => Ok(Some(user)),
-        Ok(None) | Err(_) => Err(DemoError::Refused(
+        Ok(None) | Err(_) => Err(refused!(
             "there is no user postgres: install PostgreSQL first (on Debian and Ubuntu: apt-get install postgresql)"
-                .to_owned(),
         )),
     }
 }
 
-fn make_dir(dir: &Path, owner: Option<&User>) -> Result<(), DemoError> {
+fn make_dir(dir: &Path, owner: Option<&User>) -> Result<(), CliError> {
     std::fs::DirBuilder::new()
         .mode(0o755)
         .create(dir)
@@ -222,8 +222,8 @@ fn make_dir(dir: &Path, owner: Option<&User>) -> Result<(), DemoError> {
     Ok(())
 }
 
-fn cannot(what: &str, path: &Path, error: &std::io::Error) -> DemoError {
-    DemoError::Refused(format!("cannot {what} {}: {error}", path.display()))
+fn cannot(what: &str, path: &Path, error: &std::io::Error) -> CliError {
+    refused!("cannot {what} {}: {error}", path.display())
 }
 
 #[cfg(test)]
