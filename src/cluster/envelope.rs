@@ -15,7 +15,7 @@ const MAGIC: [u8; 2] = *b"Mt";
 const HEAD: usize = 2 + 1 + 1 + 4;
 /// Largest accepted payload, bytes; none of our values comes near it.
 const LIMIT: usize = 8 << 20;
-/// The format of the payload. Versions 1 to 3 were positional and are not read.
+/// The format of the payload. No release wrote a lower one.
 const VERSION: u8 = 4;
 
 /// Type of the payload. The numbers never change.
@@ -40,12 +40,6 @@ pub enum BadBytes {
     /// The header or the checksum is wrong.
     #[error("the data is damaged or was not written by Matriarch")]
     Damaged,
-    /// Written in the given format, which no released version uses.
-    #[error(
-        "the data has format {0}, which this version of Matriarch no longer reads. Hint: stop Matriarch on all nodes, move \
-         raft.data_dir away, start it again, and run `matriarch bootstrap`; PostgreSQL's data is kept"
-    )]
-    Obsolete(u8),
     /// Intact, but in a newer format or with a variant that this version lacks; carries the detail.
     #[error("the data was written by a newer version of Matriarch ({0}). Hint: upgrade this node")]
     Newer(String),
@@ -72,8 +66,7 @@ pub fn open<T: DeserializeOwned>(kind: Kind, bytes: &[u8]) -> Result<T, BadBytes
         return Err(BadBytes::Damaged);
     }
     match version {
-        0 => return Err(BadBytes::Damaged),
-        1..VERSION => return Err(BadBytes::Obsolete(version)),
+        0..VERSION => return Err(BadBytes::Damaged),
         VERSION => {}
         _ => return Err(BadBytes::Newer(format!("format {version}"))),
     }

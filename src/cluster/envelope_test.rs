@@ -105,6 +105,6 @@ fn another_format_is_named() {
         bytes[3] = version;
         open::<State>(Kind::State, &bytes).unwrap_err()
     };
-    assert_eq!(with_version(3), BadBytes::Obsolete(3));
+    assert_eq!(with_version(3), BadBytes::Damaged);
     assert_eq!(with_version(5), BadBytes::Newer("format 5".to_owned()));
 }

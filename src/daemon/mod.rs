@@ -15,7 +15,7 @@
 mod reload;
 mod systemd;
 
-use crate::api::{self, Access, ApiControl, ApiError, ApiHandle, ApiOptions, Identity, Operator};
+use crate::api::{self, Access, ApiControl, ApiError, ApiOptions, Identity, Operator};
 use crate::certificates::{CertificateWatch, Changes};
 use crate::clock;
 use crate::cluster::{Facts, Report, Settings, State};
@@ -24,7 +24,6 @@ use crate::guard::{Guard, GuardError, GuardOptions};
 use crate::leader::{self, ClusterRequests, ForwardedRequests, MemberReports, PeerService};
 use crate::log::Logging;
 use crate::node::core::{LeaderAnswer, Unfit};
-use crate::node::failsafe;
 use crate::node::group_conflict::log_conflicts;
 use crate::node::guard_settings::GuardSettings;
 use crate::node::held_lease::HeldLease;
@@ -33,7 +32,7 @@ use crate::node::ledger::{self, Ledger, LedgerError};
 use crate::node::machine::Replica;
 use crate::node::reporter::Reporter;
 use crate::node::vip_lease::VipLease;
-use crate::node::{Driver, NodeError, NodeParts, PostgresOps};
+use crate::node::{Driver, NodeError, NodeParts, PostgresOps, failsafe};
 use crate::notify;
 use crate::postgres::{PostgresError, only_root_can_change};
 use crate::proxy::ProxySupervisor;
@@ -165,7 +164,7 @@ pub async fn run(config: Config, journal: Logging, threads: Threads) -> Result<(
         tracing::info!("the guard stays: {why}");
     }
     let _ = close.send(());
-    finish(door).await;
+    let _ = tokio::time::timeout(CLOSE_DEADLINE, door.closed()).await;
     outcome
 }
 
@@ -375,12 +374,12 @@ async fn live(
     } else {
         tracing::warn!("{}", sys::NO_REAL_TIME);
     }
-    let orders = ClusterRequests::new(
-        group.clone(),
-        member_reports.clone(),
-        state_seen.clone(),
-        settings_seen.clone(),
-    );
+    let orders = ClusterRequests {
+        group: group.clone(),
+        reports: member_reports.clone(),
+        state: state_seen.clone(),
+        settings: settings_seen.clone(),
+    };
     let (node_requests, asked) = crate::leader::node_requests::channel();
     peer_service.open(
         group.clone(),
@@ -437,7 +436,8 @@ async fn live(
     };
     let failsafe = failsafe::run(facts.subscribe(), held_lease.clone(), renewal.clone());
     let (end_proxy, proxy_ends) = watch::channel(false);
-    let keeper = std::env::current_exe().ok().map(|exe| ProxySupervisor {
+    let exe = std::env::current_exe().ok();
+    let keeper = exe.clone().map(|exe| ProxySupervisor {
         dir: config.raft.data_dir.clone(),
         exe,
         config: renewal.watch(),
@@ -452,17 +452,14 @@ async fn live(
     let keeper = keeper.map(|keeper| tokio::spawn(keeper.run()));
     let conflicts = log_conflicts(group.status(), config.clone(), state_seen.clone());
     let me = config.name.clone();
-    let charge = match ops.as_ref().zip(std::env::current_exe().ok()) {
-        Some((ops, exe)) => Some(GuardSettings {
-            guard: ops.guard.clone(),
-            config: renewal.watch(),
-            exe,
-            group: group.clone(),
-            report: reporter.report.clone(),
-            settings: settings_seen.clone(),
-        }),
-        None => None,
-    };
+    let charge = ops.as_ref().zip(exe).map(|(ops, exe)| GuardSettings {
+        guard: ops.guard.clone(),
+        config: renewal.watch(),
+        exe,
+        group: group.clone(),
+        report: reporter.report.clone(),
+        settings: settings_seen.clone(),
+    });
     let parts = NodeParts {
         config,
         renewal: renewal.clone(),
@@ -590,8 +587,4 @@ fn await_signals(
         }
         let _ = stop.send(());
     })
-}
-
-async fn finish(door: ApiHandle) {
-    let _ = tokio::time::timeout(CLOSE_DEADLINE, door.closed()).await;
 }

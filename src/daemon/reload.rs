@@ -19,8 +19,7 @@ impl Reload {
     /// may have changed.
     pub(crate) async fn follow(self, mut config: watch::Receiver<Arc<Config>>) {
         while config.changed().await.is_ok() {
-            let now = config.latest_and_update();
-            self.change(&now).await;
+            self.change(&config.latest_and_update()).await;
         }
     }
 

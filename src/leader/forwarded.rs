@@ -13,7 +13,7 @@ use super::requests::ClusterRequests;
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{
-    ForwardedRequest, MemberName, NodeRequest, PeerMessage, PeerReply, RequestResult, ResultCode,
+    ForwardedRequest, MemberName, NodeRequest, PeerMessage, PeerReply, RequestResult, ResultCode, refusal,
 };
 use matriarch_raft::{AskError, Awaited, Latest};
 use std::collections::HashMap;
@@ -93,7 +93,7 @@ impl ClusterRequests {
     pub async fn pass_on(&self, member: &str, order: NodeRequest) -> RequestResult {
         let state = self.state.latest();
         let Some(found) = state.member(&MemberName::from(member)) else {
-            return RequestResult::text(ResultCode::NotFound, format!("no member is named {member}"));
+            return refusal!(NotFound, "no member is named {member}").into();
         };
         if found.info.raft_addr.is_empty() {
             let url = &found.info.api_url;
@@ -101,7 +101,7 @@ impl ClusterRequests {
             return RequestResult::text(ResultCode::WrongNode, why);
         }
         let Ok(ticket) = getrandom::u64() else {
-            return RequestResult::text(ResultCode::Unavailable, "this system has no random numbers yet");
+            return refusal!(Unavailable, "this system has no random numbers yet").into();
         };
         let id = found.info.raft_id;
         let mut begins = true;
@@ -122,10 +122,7 @@ impl ClusterRequests {
                         continue;
                     }
                     _ if begins => {
-                        return RequestResult::text(
-                            ResultCode::Unavailable,
-                            format!("{member} is still starting; nothing was done"),
-                        );
+                        return refusal!(Unavailable, "{member} is still starting; nothing was done").into();
                     }
                     _ => {
                         let why = format!("{member} was restarted, it is unknown whether anything was done");

@@ -35,3 +35,4 @@ pub use peer_service::PeerService;
 pub use reports::MemberReports;
 pub use requests::ClusterRequests;
 pub use switchover::check_request as requested_switchover;
+pub(crate) use switchover::title;

@@ -1,6 +1,6 @@
 //! Requests of operators to this node: a bounded queue into the node loop, with a response to each.
 
-use crate::cluster::{NodeRequest, RequestResult, ResultCode};
+use crate::cluster::{NodeRequest, RequestResult, ResultCode, refusal};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
@@ -30,21 +30,16 @@ pub fn channel() -> (NodeRequests, mpsc::Receiver<PendingRequest>) {
 impl NodeRequests {
     /// Sends a request to the node loop and waits for its response.
     pub async fn ask(&self, order: NodeRequest) -> RequestResult {
-        let (answer, mut answered) = oneshot::channel();
+        let (answer, answered) = oneshot::channel();
         let is_long = matches!(order, NodeRequest::Restart { .. } | NodeRequest::CompareVersions);
         if self.0.try_send(PendingRequest { order, answer }).is_err() {
-            return RequestResult::text(
-                ResultCode::Unavailable,
-                "this node is busy or stopping, try again",
-            );
+            return refusal!(Unavailable, "this node is busy or stopping, try again").into();
         }
         let said = match is_long {
-            true => (&mut answered).await.ok(),
-            false => tokio::time::timeout(ANSWERED, &mut answered)
-                .await
-                .ok()
-                .and_then(Result::ok),
+            true => Ok(answered.await),
+            false => tokio::time::timeout(ANSWERED, answered).await,
         };
+        let said = said.ok().and_then(Result::ok);
         let silent = "this node did not answer, it is unknown whether anything was done";
         said.unwrap_or_else(|| RequestResult::text(ResultCode::Unknown, silent))
     }

@@ -95,7 +95,12 @@ async fn start<I: Inbox>(addr: &str, all: &[String], inbox: Arc<I>) -> Node {
     let reports = Arc::new(MemberReports::default());
     Node {
         addr: addr.to_owned(),
-        orders: ClusterRequests::new(group.clone(), reports, states.clone(), settings_seen),
+        orders: ClusterRequests {
+            group: group.clone(),
+            reports,
+            state: states.clone(),
+            settings: settings_seen,
+        },
         group,
         states,
         _dir: dir,

@@ -4,11 +4,10 @@ use crate::cluster::{
     Act, AgedReport, Epoch, EpochClaim, LeaderStatus, LeaseGrant, MemberInfo, MemberName, Moment, Report,
     Revision, Settings, State, Vote,
 };
-use crate::decide::candidate;
-use crate::decide::lease;
 use crate::decide::rules::{self, Verdict};
 use crate::decide::view::{ReceivedReport, SilentHolder, View, follows, streams};
 use crate::decide::vip::{self, VipGrant};
+use crate::decide::{candidate, lease};
 use crate::procedure;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -49,10 +49,11 @@ const ATTEMPTS: usize = 5;
 /// Carries out operators' orders; clones share the same state.
 #[derive(Clone)]
 pub struct ClusterRequests {
-    pub(super) group: Group,
-    pub(super) reports: Arc<MemberReports>,
-    pub(super) state: watch::Receiver<Arc<State>>,
-    pub(super) settings: watch::Receiver<Arc<Settings>>,
+    pub(crate) group: Group,
+    /// This node's newest member reports.
+    pub(crate) reports: Arc<MemberReports>,
+    pub(crate) state: watch::Receiver<Arc<State>>,
+    pub(crate) settings: watch::Receiver<Arc<Settings>>,
 }
 
 /// An order that was not refused.
@@ -92,29 +93,10 @@ impl From<Proposal> for Decision {
 }
 
 impl ClusterRequests {
-    /// `reports` holds this node's newest member reports.
-    pub fn new(
-        group: Group,
-        reports: Arc<MemberReports>,
-        state: watch::Receiver<Arc<State>>,
-        settings: watch::Receiver<Arc<Settings>>,
-    ) -> Self {
-        Self {
-            group,
-            reports,
-            state,
-            settings,
-        }
-    }
-
     /// Carries out an order that this node's API received.
     pub async fn ask(&self, order: ClusterRequest) -> RequestResult {
-        let before = self
-            .state
-            .latest()
-            .primacy
-            .last()
-            .map(|(holder, _)| holder.clone());
+        let state = self.state.latest();
+        let before = state.primacy.last().map(|(holder, _)| holder.clone());
         let done = match &order {
             ClusterRequest::Bootstrap { without } if !self.group.status().latest().joined => {
                 self.create_group(&order, without).await
@@ -192,10 +174,7 @@ impl ClusterRequests {
                 return done;
             }
             if clock::now() >= until {
-                return RequestResult::text(
-                    ResultCode::Unavailable,
-                    "no node leads the cluster, nothing was changed",
-                );
+                return refusal!(Unavailable, "no node leads the cluster, nothing was changed").into();
             }
             tokio::time::sleep(POLL_EVERY).await;
         }
@@ -243,10 +222,7 @@ impl ClusterRequests {
             let settings = self.settings.latest();
             let found = Scope::of(order, &state);
             if scope.get_or_insert_with(|| found.clone()) != &found {
-                return Some(RequestResult::text(
-                    ResultCode::Conflict,
-                    "something else was changed at the same time",
-                ));
+                break;
             }
             let (act, rule, reason, done) = match self.check(order, received, &state, &settings) {
                 Err(refusal) if refusal.status.is_temporary() && clock::now() < until => {
@@ -282,10 +258,7 @@ impl ClusterRequests {
                 Err(done) => return Some(done),
             }
         }
-        Some(RequestResult::text(
-            ResultCode::Conflict,
-            "something else was changed at the same time",
-        ))
+        Some(refusal!(Conflict, "something else was changed at the same time").into())
     }
 
     /// How long it may take until a member reports a probe that is newer than an order, ms.
@@ -384,10 +357,7 @@ fn bootstrap(view: &View<'_>, without: &[String]) -> Result<Decision, Refusal> {
 }
 
 fn unknown(why: &dyn std::fmt::Display) -> RequestResult {
-    RequestResult::text(
-        ResultCode::Unknown,
-        format!("it is unknown whether anything was changed: {why}"),
-    )
+    refusal!(Unknown, "it is unknown whether anything was changed: {why}").into()
 }
 
 /// What an order changes: a concurrent change of the same scope is a conflict.

@@ -86,7 +86,7 @@ fn describe(asked: &Switchover) -> String {
     )
 }
 
-pub(super) fn title(word: &str) -> String {
+pub(crate) fn title(word: &str) -> String {
     let mut letters = word.chars();
     let first = letters.next().map(|first| first.to_ascii_uppercase());
     first.into_iter().chain(letters).collect()

@@ -102,6 +102,23 @@ impl Logging {
     }
 }
 
+/// Logs a warning unless it repeats the previous one.
+#[derive(Default)]
+pub(crate) struct WarnOnce(String);
+
+impl WarnOnce {
+    pub(crate) fn warn(&mut self, warning: String) {
+        if warning != self.0 {
+            tracing::warn!("{warning}");
+            self.0 = warning;
+        }
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.0.clear();
+    }
+}
+
 /// Our own modules log at the configured level. openraft logs much at INFO that only its developers need, and without a leader it
 /// repeats that a hundred times a second.
 fn directives(log: &Log) -> String {

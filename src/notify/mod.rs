@@ -26,6 +26,7 @@ mod topology;
 use crate::clock;
 use crate::cluster::Facts;
 use crate::config::Notify;
+use crate::log::WarnOnce;
 use haproxy::HaproxyClient;
 use matriarch_raft::{Awaited, Latest};
 use pgbouncer::PgbouncerClient;
@@ -69,32 +70,11 @@ fn current_status(facts: &mut FactsReceiver) -> Option<WriterStatus> {
 
 /// Waits for new facts, for [`POLL_INTERVAL`] at most. Returns whether the daemon is stopping.
 async fn wait(facts: &mut FactsReceiver, stopped: &mut watch::Receiver<bool>) -> bool {
-    let change = async {
-        if facts.changed().await.is_err() {
-            // The daemon is about to end; its last facts are valid until the lease ends.
-            std::future::pending::<()>().await;
-        }
-    };
+    // If the channel is closed, the daemon is about to end; its last facts are valid until the lease ends.
     tokio::select! {
         // Timing out is the normal case.
-        _ = tokio::time::timeout(POLL_INTERVAL, change) => false,
+        Ok(()) = facts.changed() => false,
+        () = tokio::time::sleep(POLL_INTERVAL) => false,
         gone = stopped.changed() => gone.is_err() || stopped.latest(),
-    }
-}
-
-/// Logs a warning unless it repeats the previous one.
-#[derive(Default)]
-struct WarnOnce(String);
-
-impl WarnOnce {
-    fn warn(&mut self, warning: String) {
-        if warning != self.0 {
-            tracing::warn!("{warning}");
-            self.0 = warning;
-        }
-    }
-
-    fn clear(&mut self) {
-        self.0.clear();
     }
 }

@@ -3,8 +3,7 @@
 use super::error::PostgresError;
 use super::files::{self, Owner};
 use crate::clock;
-use crate::cluster::MAJORS;
-use crate::cluster::Moment;
+use crate::cluster::{MAJORS, Moment};
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;

@@ -40,6 +40,7 @@ mod link;
 use crate::clock;
 use crate::cluster::{Facts, Moment, PostgresState, Role};
 use crate::decide::lease::STOP_MARGIN_MS;
+use crate::log::WarnOnce;
 use matriarch_raft::Awaited;
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,11 +98,7 @@ fn validity_ms(role: VipRole, facts: &Facts, until: Moment, now: Moment) -> Opti
 /// Whether a primary whose gate is shut may keep the address for its open connections: no other node has been elected, and
 /// its last lease has not run out. That lease may be of the epoch before a restart.
 fn may_linger(facts: &Facts, until: Moment, now: Moment) -> bool {
-    let is_holder = facts
-        .state
-        .primacy
-        .held()
-        .is_some_and(|(name, _)| *name == facts.me);
+    let is_holder = facts.state.primacy.holder() == Some(&facts.me);
     is_holder && now.plus(STOP_MARGIN_MS) < until
 }
 
@@ -178,15 +175,11 @@ pub async fn keep(
         if stop && !lingers {
             return;
         }
-        let news = async {
-            if facts.changed().await.is_err() {
-                // The daemon is about to end; its last facts are valid until the lease ends.
-                std::future::pending::<()>().await;
-            }
-        };
+        // If the channel is closed, the daemon is about to end; its last facts are valid until the lease ends.
         // Timing out is the normal case.
         tokio::select! {
-            _ = tokio::time::timeout(POLL_INTERVAL, news) => {}
+            Ok(()) = facts.changed() => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             gone = stopped.changed() => if gone.is_err() { return },
         }
     }
@@ -247,7 +240,7 @@ struct VipManager {
     listed_at: Moment,
     taken_at: Moment,
     announced: usize,
-    last_warning: String,
+    last_warning: WarnOnce,
 }
 
 impl VipManager {
@@ -259,7 +252,7 @@ impl VipManager {
             listed_at: Moment(0),
             taken_at: Moment(0),
             announced: 0,
-            last_warning: String::new(),
+            last_warning: WarnOnce::default(),
         }
     }
 
@@ -300,7 +293,7 @@ impl VipManager {
         if self.held != Some(validity_ms.is_some()) || now.since(self.listed_at) >= every_ms {
             match self.update_address(validity_ms, now).await {
                 Ok(()) => self.last_warning.clear(),
-                Err(error) => self.warn_once(error.to_string()),
+                Err(error) => self.last_warning.warn(error.to_string()),
             }
         }
         if self.held == Some(true) {
@@ -357,18 +350,10 @@ impl VipManager {
         if let Some(link) = &self.link
             && let Err(error) = announce::announce(&self.vip, link).await
         {
-            self.warn_once(format!(
+            self.last_warning.warn(format!(
                 "vip: {} could not be announced: {error}",
                 self.vip.address
             ));
-        }
-    }
-
-    /// Logs a warning, unless it repeats the previous one.
-    fn warn_once(&mut self, warning: String) {
-        if warning != self.last_warning {
-            tracing::warn!("{warning}");
-            self.last_warning = warning;
         }
     }
 }
