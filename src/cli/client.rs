@@ -170,6 +170,9 @@ mod tests {
     fn paths_are_cut() {
         assert_eq!(base("http://h:1/patroni"), "http://h:1");
         assert_eq!(base("https://[::1]:1"), "https://[::1]:1");
-        assert_eq!(encoded("node-1/ä"), "node-1%2F%C3%A4");
+        assert_eq!(
+            utf8_percent_encode("node-1/ä", ESCAPED).to_string(),
+            "node-1%2F%C3%A4"
+        );
     }
 }
