@@ -39,6 +39,8 @@ pub use output::rows::Format;
 
 use args::program_name::{CommandStatus, ProgramName};
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use cluster::Cluster;
+use error::refused;
 use output::console::Console;
 use std::ffi::OsString;
 use std::future::Future;

@@ -2,9 +2,7 @@
 
 use super::role::Role;
 use crate::cli::cluster::{Cluster, Member};
-use crate::cli::error::{CliError, refused};
-use crate::cli::output::console::Console;
-use crate::cli::output::rows::Format;
+use crate::cli::{CliError, Console, Format, refused};
 
 /// The selection on the command line.
 pub(crate) struct MemberSelection<'a> {

@@ -1,7 +1,6 @@
 //! Parses the time of `--scheduled`.
 
-use crate::cli::error::{CliError, refused};
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, Console, refused};
 use crate::clock;
 use jiff::Zoned;
 use jiff::civil::Time;

@@ -1,8 +1,7 @@
 //! Options that select a cluster, and the addresses of its nodes.
 
 use crate::certificates::Certificates;
-use crate::cli::error::CliError;
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, Console};
 use crate::config::{self, Operator, REST_PORT};
 use crate::rest_client::{Trust, addresses};
 use clap::Args;

@@ -3,12 +3,8 @@
 //! Nodes normally wait for every node that their files name: a missing one may hold the data, or may still belong to the
 //! group. Only a person can rule that out, so the command asks for the cluster's name as confirmation.
 
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
-use crate::cli::cluster::Cluster;
 use crate::cli::document::text;
-use crate::cli::error::{CliError, refused};
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::Args;

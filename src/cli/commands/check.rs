@@ -4,9 +4,8 @@
 
 use crate::api;
 use crate::certificates::Certificates;
-use crate::cli::error::CliError;
-use crate::cli::output::console::Console;
 use crate::cli::output::yaml;
+use crate::cli::{CliError, Console};
 use crate::cluster::SyncMode;
 use crate::config::{self, Config, PemContent, PemFile, Problem, Secret, WatchdogMode};
 use crate::daemon;

@@ -3,11 +3,7 @@
 
 use super::site_switch::Change;
 use crate::api::object;
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
-use crate::cli::cluster::Cluster;
-use crate::cli::error::{CliError, refused};
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
 use axum::http::Method;
 use clap::Args;
 use serde_json::json;

@@ -1,11 +1,8 @@
 //! `dsn`: prints host and port of a member's PostgreSQL.
 
-use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::role::Role;
-use crate::cli::args::target::Target;
 use crate::cli::cluster::{Cluster, Member};
-use crate::cli::error::{CliError, refused};
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, CommandStatus, Console, Target, refused};
 use clap::Args;
 
 /// Say where a member's PostgreSQL is; the leader's when nothing else is asked for.

@@ -1,12 +1,8 @@
 //! `edit-config`: changes the settings that all members share, after showing the difference.
 
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
-use crate::cli::cluster::Cluster;
 use crate::cli::error::{CliError, Style, refused};
-use crate::cli::output::console::Console;
 use crate::cli::output::yaml;
-use crate::cli::{editor, patch};
+use crate::cli::{Cluster, CommandStatus, Console, Target, editor, patch};
 use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use clap::Args;

@@ -1,13 +1,11 @@
 //! `explain`: the rule in force and since when, who may be promoted, and why each other member may not.
 
 use super::explain_sync;
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
 use crate::cli::client::{Answer, Client};
 use crate::cli::document::{array, flag, number, text};
 use crate::cli::error::{CliError, Style};
-use crate::cli::output::console::Console;
 use crate::cli::output::table::Table;
+use crate::cli::{CommandStatus, Console, Target};
 use crate::rest_client::RequestError;
 use clap::Args;
 use serde_json::Value;

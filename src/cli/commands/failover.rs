@@ -1,10 +1,7 @@
 //! `failover`: promotes a chosen replica, even if there is no working primary.
 
 use super::switchover::{Kind, Switchover};
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
-use crate::cli::error::CliError;
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, CommandStatus, Console, Target};
 use clap::Args;
 
 /// Fail over to a replica, also without a healthy primary.

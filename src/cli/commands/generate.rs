@@ -1,8 +1,6 @@
 //! `completions` and `man`: generated from the definition of the command line, so that they always match it.
 
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::error::CliError;
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, CommandStatus, Console};
 use clap::{Args, Command};
 use clap_complete::Shell;
 

@@ -1,11 +1,7 @@
 //! `history`: the timelines that ended, where, by which rule, and the next primary.
 
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
-use crate::cli::cluster::Cluster;
-use crate::cli::error::CliError;
-use crate::cli::output::console::Console;
 use crate::cli::output::rows::{Column, Format, ResultTable};
+use crate::cli::{CliError, Cluster, CommandStatus, Console, Target};
 use clap::Args;
 use serde_json::Value;
 

@@ -8,10 +8,8 @@
 //! Run again in the same directory, it issues new certificates from the same authority, and adds nodes with the same
 //! secrets.
 
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::error::{CliError, refused};
-use crate::cli::output::console::Console;
 use crate::cli::secrets::secret;
+use crate::cli::{CliError, CommandStatus, Console, refused};
 use crate::config::{self, Config, Login, PEER_PORT, POSTGRES_PORT, REST_PORT, host_port};
 use clap::Args;
 use rcgen::{

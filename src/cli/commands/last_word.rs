@@ -1,7 +1,6 @@
 //! `matriarch last-word`: started by the guard if its daemon does not take the notice of a fence.
 
-use crate::cli::block_on;
-use crate::cli::error::{CliError, refused};
+use crate::cli::{CliError, block_on, refused};
 use crate::cluster::{Epoch, Lsn};
 use crate::config;
 use crate::daemon;

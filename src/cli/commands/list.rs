@@ -1,15 +1,12 @@
 //! `list` and `topology`: the members of a cluster, in Patroni's table.
 
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
 use crate::cli::args::watch::Watching;
 use crate::cli::client::Client;
-use crate::cli::cluster::Cluster;
 use crate::cli::document::{array, text};
 use crate::cli::error::{self, CliError};
 use crate::cli::output::console::{Console, local_time};
 use crate::cli::output::member_table::Members;
-use crate::cli::output::rows::Format;
+use crate::cli::{Cluster, CommandStatus, Format, Target};
 use clap::Args;
 use serde_json::Value;
 use tokio::time::sleep;

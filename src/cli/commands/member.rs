@@ -1,12 +1,8 @@
 //! `member list|add|remove`: the members of the Raft group and their votes.
 
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
-use crate::cli::cluster::Cluster;
 use crate::cli::document::{array, flag, text};
-use crate::cli::error::CliError;
-use crate::cli::output::console::Console;
 use crate::cli::output::rows::{Column, Format, ResultTable};
+use crate::cli::{CliError, Cluster, CommandStatus, Console, Target};
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::{Args, Subcommand};

@@ -3,8 +3,7 @@
 //! Without `--output` everything goes to standard output, the report as comments above the file: `matriarch migrate
 //! patroni.yml > node.yml` gives a valid node file, once the lines under "to do" are done.
 
-use crate::cli::CliError;
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, Console};
 use crate::config::{self, Migration, MigrationOptions, Problem};
 use clap::Args;
 use nix::unistd::{Uid, User, geteuid};

@@ -1,12 +1,8 @@
 //! `pause` and `resume`: maintenance mode, in which PostgreSQL is left alone.
 
 use super::reload::loop_wait_s;
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
-use crate::cli::cluster::Cluster;
 use crate::cli::document::flag;
-use crate::cli::error::{CliError, refused};
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
 use crate::clock;
 use crate::rest_client::ApiRequest;
 use axum::http::Method;

@@ -1,11 +1,7 @@
 //! `promote-cluster`: a cluster follows no other one any more. It asks for the proof that the other site has no primary.
 
 use super::site_switch::Change;
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
-use crate::cli::cluster::Cluster;
-use crate::cli::error::{CliError, refused};
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
 use axum::http::Method;
 use clap::Args;
 use serde_json::{Value, json};

@@ -2,17 +2,13 @@
 
 use super::dsn::Which;
 use crate::api::dumps;
-use crate::cli::Group;
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
 use crate::cli::args::watch::Watching;
-use crate::cli::cluster::Cluster;
-use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::{Console, local_time};
 use crate::cli::output::rows::{Format, cell};
 use crate::cli::output::table::Table;
 use crate::cli::output::yaml;
 use crate::cli::sql::{self, Rows};
+use crate::cli::{CliError, Cluster, CommandStatus, Group, Target, refused};
 use clap::Args;
 use serde_json::{Map, Value, json};
 use std::path::PathBuf;

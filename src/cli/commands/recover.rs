@@ -3,9 +3,7 @@
 //! The command edits the Raft directory, which the daemon must not have open, and contacts no other node. Acknowledged decisions and writes
 //! can be lost by it, so it says so and asks for the cluster's name.
 
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::error::{CliError, refused};
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, CommandStatus, Console, refused};
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
 use crate::cluster::{MemberName, Pause, Settings, State};

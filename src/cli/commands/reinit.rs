@@ -3,12 +3,9 @@
 use super::restart::answered;
 use crate::api::object;
 use crate::cli::args::members::{MemberSelection, confirm_members};
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
 use crate::cli::cluster::{Cluster, Member};
 use crate::cli::document::{array, text};
-use crate::cli::error::CliError;
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, CommandStatus, Console, Target};
 use crate::rest_client::{ApiRequest, REQUEST_TIMEOUT};
 use axum::http::Method;
 use clap::Args;

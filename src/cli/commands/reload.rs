@@ -2,13 +2,9 @@
 
 use super::restart::answered;
 use crate::cli::args::members::{MemberSelection, confirm_members};
-use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::role::Role;
-use crate::cli::args::target::Target;
-use crate::cli::cluster::Cluster;
 use crate::cli::document::number;
-use crate::cli::error::CliError;
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, Cluster, CommandStatus, Console, Target};
 use crate::cluster::ResultCode;
 use crate::rest_client::{ApiRequest, REQUEST_TIMEOUT};
 use axum::http::Method;

@@ -1,12 +1,7 @@
 //! `remove`: Patroni's command to delete a cluster from its store. Matriarch has no such store: the state lives in the
 //! nodes. After the three confirmations a running cluster is left as it is, and the user learns how to remove it.
 
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
-use crate::cli::cluster::Cluster;
-use crate::cli::error::{CliError, refused};
-use crate::cli::output::console::Console;
-use crate::cli::output::rows::Format;
+use crate::cli::{CliError, Cluster, CommandStatus, Console, Format, Target, refused};
 use clap::Args;
 
 const PHRASE: &str = "Yes I am aware";

@@ -3,13 +3,10 @@
 use super::procedure;
 use crate::api::object;
 use crate::cli::args::members::{MemberSelection, confirm_members};
-use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::role::Role;
 use crate::cli::args::schedule;
-use crate::cli::args::target::Target;
 use crate::cli::cluster::{Cluster, Member};
-use crate::cli::error::{CliError, refused};
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, CommandStatus, Console, Target, refused};
 use crate::cluster::ResultCode;
 use crate::procedure::status::RunState;
 use crate::rest_client::{ApiRequest, ApiResponse, RequestError};

@@ -1,11 +1,7 @@
 //! `show-config`: prints the settings that all members share.
 
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
-use crate::cli::cluster::Cluster;
-use crate::cli::error::CliError;
-use crate::cli::output::console::Console;
 use crate::cli::output::yaml;
+use crate::cli::{CliError, Cluster, CommandStatus, Console, Target};
 use clap::Args;
 
 /// Show the settings that all members share.

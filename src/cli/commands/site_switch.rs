@@ -1,11 +1,8 @@
 //! What `demote-cluster` and `promote-cluster` have in common: a question, a change of the whole cluster, and the wait for its leader.
 
 use super::procedure;
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::cluster::Cluster;
-use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::{Console, local_time};
-use crate::cli::output::rows::Format;
+use crate::cli::{CliError, Cluster, CommandStatus, Format, refused};
 use crate::procedure::status::RunState;
 use axum::http::Method;
 use serde_json::Value;

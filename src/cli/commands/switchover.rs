@@ -1,14 +1,11 @@
 //! `switchover`, and what `failover` shares with it; prompts for what the arguments do not say.
 
 use crate::api::object;
-use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::schedule;
-use crate::cli::args::target::Target;
 use crate::cli::cluster::{Cluster, Member};
-use crate::cli::error::{CliError, refused};
 use crate::cli::output::console::{Console, local_time};
 use crate::cli::output::member_table::titled;
-use crate::cli::output::rows::Format;
+use crate::cli::{CliError, CommandStatus, Format, Target, refused};
 use crate::cluster::{ResultCode, SwitchoverRequest};
 use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;

@@ -2,11 +2,8 @@
 
 use crate::api::CONTRACT;
 use crate::cli::args::program_name::{CommandStatus, ProgramName};
-use crate::cli::args::target::Target;
-use crate::cli::cluster::Cluster;
 use crate::cli::document::{number, text};
-use crate::cli::error::CliError;
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, Cluster, Console, Target};
 use clap::Args;
 use serde_json::Value;
 

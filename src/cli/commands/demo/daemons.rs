@@ -2,8 +2,7 @@
 
 use super::screen::print_error;
 use super::setup::{DemoNode, Workspace};
-use crate::cli::CliError;
-use crate::cli::error::refused;
+use crate::cli::{CliError, refused};
 use crate::clock;
 use crate::cluster::Moment;
 use nix::sys::signal::{Signal, kill};

@@ -18,8 +18,7 @@ mod setup;
 mod status;
 mod writer;
 
-use crate::cli::error::refused;
-use crate::cli::{CliError, block_on};
+use crate::cli::{CliError, block_on, refused};
 use crate::clock;
 use crate::cluster::Moment;
 use clap::Args;

@@ -1,8 +1,7 @@
 //! The demo's directory, ports and three node files.
 
 use super::screen::print_error;
-use crate::cli::CliError;
-use crate::cli::error::refused;
+use crate::cli::{CliError, refused};
 use crate::config::{PEER_PORT, REST_PORT};
 use nix::unistd::{Uid, User, chown};
 use std::fs::Permissions;
