@@ -48,7 +48,7 @@ pub fn metrics_text(facts: &Facts, now: Moment, refused: Refused) -> String {
     our_metrics(&mut out, facts, now);
     out.counter(
         "matriarch_api_refused_orders_total",
-        "ClusterRequests that the REST API of this node refused.",
+        "Orders that the REST API of this node refused.",
         refused.orders,
     );
     out.counter(
