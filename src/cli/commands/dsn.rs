@@ -1,11 +1,8 @@
 //! `dsn`: prints host and port of a member's PostgreSQL.
 
-use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::role::Role;
-use crate::cli::args::target::Target;
 use crate::cli::cluster::{Cluster, Member};
-use crate::cli::error::CliError;
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, CommandStatus, Console, Target, refused};
 use clap::Args;
 
 /// Say where a member's PostgreSQL is; the leader's when nothing else is asked for.
@@ -37,7 +34,7 @@ impl Dsn {
         self.which.check()?;
         let cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
         let Some(member) = self.which.find(&cluster) else {
-            return Err(CliError::Refused("Can not find a suitable member".to_owned()));
+            return Err(refused!("Can not find a suitable member"));
         };
         console.say(&format!("host={} port={}", member.host, member.port))?;
         Ok(CommandStatus::Success)
@@ -48,9 +45,7 @@ impl Which {
     /// `--role` and `--member` exclude each other.
     pub(crate) fn check(&self) -> Result<(), CliError> {
         match (self.role, &self.member) {
-            (Some(_), Some(_)) => Err(CliError::Refused(
-                "--role and --member are mutually exclusive options".to_owned(),
-            )),
+            (Some(_), Some(_)) => Err(refused!("--role and --member are mutually exclusive options")),
             _ => Ok(()),
         }
     }

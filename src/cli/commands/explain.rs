@@ -1,13 +1,11 @@
 //! `explain`: the rule in force and since when, who may be promoted, and why each other member may not.
 
 use super::explain_sync;
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
 use crate::cli::client::{Answer, Client};
 use crate::cli::document::{array, flag, number, text};
 use crate::cli::error::{CliError, Style};
-use crate::cli::output::console::Console;
 use crate::cli::output::table::Table;
+use crate::cli::{CommandStatus, Console, Target};
 use crate::rest_client::RequestError;
 use clap::Args;
 use serde_json::Value;
@@ -294,7 +292,7 @@ impl Explanation<'_> {
 
 /// Whether a member may be promoted, and why not or what it is doing.
 fn verdict(member: &Value, is_primary: bool) -> (&'static str, String) {
-    let (may, mut why) = if is_primary {
+    let (may, why) = if is_primary {
         ("primary", String::new())
     } else if flag(member, "witness") {
         ("no", "a witness holds no data".to_owned())
@@ -322,20 +320,14 @@ fn verdict(member: &Value, is_primary: bool) -> (&'static str, String) {
         (Some(state), None) => state.to_owned(),
         (None, _) => String::new(),
     };
-    for more in [
-        position.as_str(),
+    let parts = [
+        why.as_str(),
+        &position,
         text(member, "activity"),
         text(member, "tenure"),
-    ] {
-        if !more.is_empty() {
-            why = if why.is_empty() {
-                more.to_owned()
-            } else {
-                format!("{why}; {more}")
-            };
-        }
-    }
-    (may, why)
+    ];
+    let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
+    (may, parts.join("; "))
 }
 
 fn change(event: &Value) -> String {

@@ -2,12 +2,8 @@
 
 use super::restart::answered;
 use crate::cli::args::members::{MemberSelection, confirm_members};
-use crate::cli::args::program_name::CommandStatus;
 use crate::cli::args::role::Role;
-use crate::cli::args::target::Target;
-use crate::cli::cluster::Cluster;
-use crate::cli::error::CliError;
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, Cluster, CommandStatus, Console, Target};
 use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use clap::Args;
@@ -54,10 +50,8 @@ impl Flush {
         let selection = MemberSelection {
             names: &members,
             role: self.role,
-            default_role: Role::Any,
-            takes_standby_leader: false,
+            replicas_by_name: false,
             action: "flush",
-            empty_selects_all: true,
             force: self.force,
         };
         let members = selection.resolve(&cluster, console)?;

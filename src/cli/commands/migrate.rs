@@ -3,8 +3,7 @@
 //! Without `--output` everything goes to standard output, the report as comments above the file: `matriarch migrate
 //! patroni.yml > node.yml` gives a valid node file, once the lines under "to do" are done.
 
-use crate::cli::CliError;
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, Console};
 use crate::config::{self, Migration, MigrationOptions, Problem};
 use clap::Args;
 use nix::unistd::{Uid, User, geteuid};
@@ -105,7 +104,7 @@ impl Reader {
 /// Writes the file, never over an existing one, and creates its directory. Returns the command to run next.
 fn write(output: &Path, text: &str, reader: &Reader) -> Result<String, CliError> {
     let refuse = |path: &Path, error: std::io::Error| {
-        CliError::Target(format!("--output: {}: {error}", path.display()))
+        CliError::Refused(format!("--output: {}: {error}", path.display()))
     };
     if let Some(dir) = output.parent() {
         make(dir).map_err(|error| refuse(dir, error))?;

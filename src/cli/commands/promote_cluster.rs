@@ -1,11 +1,7 @@
 //! `promote-cluster`: a cluster follows no other one any more. It asks for the proof that the other site has no primary.
 
 use super::site_switch::Change;
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::args::target::Target;
-use crate::cli::cluster::Cluster;
-use crate::cli::error::CliError;
-use crate::cli::output::console::Console;
+use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
 use axum::http::Method;
 use clap::Args;
 use serde_json::{Value, json};
@@ -44,9 +40,8 @@ impl PromoteCluster {
             Some(token) => json!({"token": token}),
             None if self.without_token && self.force => json!({"without_token": true}),
             None if self.force => {
-                return Err(CliError::Refused(
+                return Err(refused!(
                     "--token is missing: `demote-cluster` prints it at the other site; if that site is lost, say --without-token"
-                        .to_owned(),
                 ));
             }
             None => consent(&cluster, self.without_token, console)?,
@@ -67,7 +62,7 @@ fn consent(cluster: &Cluster, is_lost: bool, console: &mut Console<'_>) -> Resul
     let question = "If the other site has a primary, clients write to both, and one site's data will be lost. Type the name of \
         this cluster if you are sure that it has none";
     if console.ask(question, None)? != cluster.name() {
-        return Err(CliError::Refused("Aborted cluster promotion".to_owned()));
+        return Err(refused!("Aborted cluster promotion"));
     }
     Ok(json!({"without_token": true}))
 }

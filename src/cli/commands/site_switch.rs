@@ -1,11 +1,8 @@
 //! What `demote-cluster` and `promote-cluster` have in common: a question, a change of the whole cluster, and the wait for its leader.
 
 use super::procedure;
-use crate::cli::args::program_name::CommandStatus;
-use crate::cli::cluster::Cluster;
-use crate::cli::error::CliError;
 use crate::cli::output::console::{Console, local_time};
-use crate::cli::output::rows::Format;
+use crate::cli::{CliError, Cluster, CommandStatus, Format, refused};
 use crate::procedure::status::RunState;
 use axum::http::Method;
 use serde_json::Value;
@@ -30,17 +27,15 @@ impl Change {
         let (verb, name) = (self.verb, cluster.name());
         let leader = cluster
             .leader()
-            .ok_or_else(|| CliError::Refused(format!("Cluster has no leader, {verb}ion is not possible")))?;
+            .ok_or_else(|| refused!("Cluster has no leader, {verb}ion is not possible"))?;
         if leader.role == self.role {
-            return Err(CliError::Refused(
-                "Cluster is already in the required state".to_owned(),
-            ));
+            return Err(refused!("Cluster is already in the required state"));
         }
         console.say("Current cluster topology")?;
         console.print(&cluster.table(Format::default()))?;
         let question = format!("Are you sure you want to {verb}e {name} cluster?");
         if !force && !console.confirm(&question)? {
-            return Err(CliError::Refused(format!("Aborted cluster {verb}ion")));
+            return Err(refused!("Aborted cluster {verb}ion"));
         }
         Ok(())
     }
