@@ -20,7 +20,7 @@ const POLL: Duration = Duration::from_millis(20);
 const FOR_EVER_MS: u64 = 24 * 3_600_000;
 
 /// What a proxy is told of itself and of its only server.
-pub struct ClusterRequests {
+pub struct ProxySetup {
     /// Where it listens.
     pub at: Ipv4Addr,
     /// The port of writers; readers have the next one.
@@ -37,7 +37,7 @@ pub struct ClusterRequests {
     pub options: Value,
 }
 
-impl ClusterRequests {
+impl ProxySetup {
     /// Clients have a minute for their first words, and sessions stay where they are.
     pub fn new(at: Ipv4Addr, port: u16, server: (Ipv4Addr, u16)) -> Self {
         Self {
@@ -62,7 +62,7 @@ pub struct LoneProxy {
 
 impl LoneProxy {
     /// Starts one that is found in `dir` and waits until it listens.
-    pub fn start(dir: &Path, orders: &ClusterRequests) -> Self {
+    pub fn start(dir: &Path, orders: &ProxySetup) -> Self {
         let started = Command::new(matriarch_binary())
             .args(["proxy", "--dir"])
             .arg(dir)
@@ -102,8 +102,8 @@ impl LoneProxy {
         proxy
     }
 
-    fn instruct(&mut self, orders: &ClusterRequests) {
-        let ClusterRequests { at, port, .. } = orders;
+    fn instruct(&mut self, orders: &ProxySetup) {
+        let ProxySetup { at, port, .. } = orders;
         let asker =
             json!({"username": "postgres", "superuser": "", "database": "postgres", "sslmode": "disable"});
         let certificate = orders.certificate.as_ref();

@@ -14,7 +14,7 @@
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::cluster::give_to_postgres;
-use matriarch_chaos::lone_proxy::{ClusterRequests, LoneProxy};
+use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
 use matriarch_chaos::{plain, processes};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -577,9 +577,9 @@ fn a_session_that_is_moved_answers_as_one_that_stays() {
                     assert_eq!(code(&made), None, "{}", told(&made));
                 }
                 let port = PROXY_PORT + 10 * u16::try_from(worker).unwrap();
-                let orders = ClusterRequests {
+                let orders = ProxySetup {
                     is_movable: true,
-                    ..ClusterRequests::new(at[0], port, (at[1], POSTGRES_PORT))
+                    ..ProxySetup::new(at[0], port, (at[1], POSTGRES_PORT))
                 };
                 let mut worker = Worker {
                     user,

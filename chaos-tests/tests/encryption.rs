@@ -9,7 +9,7 @@
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::cluster::give_to_postgres;
-use matriarch_chaos::lone_proxy::{ClusterRequests, LoneProxy};
+use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
 use matriarch_chaos::{certificate, plain, processes};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpStream};
@@ -77,10 +77,10 @@ impl Site {
         plain::start(&data, &options);
         let place = dir.path().join("proxy");
         std::fs::create_dir(&place).unwrap();
-        let orders = ClusterRequests {
+        let orders = ProxySetup {
             is_movable: true,
             certificate: Some((file.clone(), key)),
-            ..ClusterRequests::new(at, PORT, (at, POSTGRES_PORT))
+            ..ProxySetup::new(at, PORT, (at, POSTGRES_PORT))
         };
         let site = Self {
             at,

@@ -8,7 +8,7 @@
 )]
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
-use matriarch_chaos::lone_proxy::{ClusterRequests, LoneProxy};
+use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
 use matriarch_chaos::sink::{self, Sink};
 use matriarch_chaos::{crowd, processes};
 use std::net::Ipv4Addr;
@@ -37,9 +37,9 @@ impl Site {
         let addresses = Addresses::take(1);
         let at = addresses.ip(0);
         let dir = tempfile::tempdir().unwrap();
-        let orders = ClusterRequests {
+        let orders = ProxySetup {
             handshake_ms,
-            ..ClusterRequests::new(at, PORT, (at, POSTGRES_PORT))
+            ..ProxySetup::new(at, PORT, (at, POSTGRES_PORT))
         };
         Self {
             _sink: Sink::open(at, POSTGRES_PORT).await,

@@ -1,7 +1,7 @@
 //! What the cluster holds when everything is over, as the primary tells it.
 
 use crate::chaos::Error;
-use crate::chaos::serial::ClusterRequests;
+use crate::chaos::serial::Orders;
 use crate::node::Node;
 use std::collections::{BTreeMap, HashMap};
 
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 #[derive(Debug, Default)]
 pub struct FinalState {
     /// The lists.
-    pub lists: ClusterRequests,
+    pub lists: Orders,
     /// Value and version of each register.
     pub registers: BTreeMap<i64, (i64, i64)>,
     /// How often each number stands in the ledger.

@@ -13,7 +13,7 @@ use crate::chaos::history::{Fate, ListTxn, Step};
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 /// The order of each list's values.
-pub type ClusterRequests = BTreeMap<i64, Vec<i64>>;
+pub type Orders = BTreeMap<i64, Vec<i64>>;
 
 /// Why one transaction must come before another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ enum Why {
 
 /// What is wrong with these transactions, given the order of the lists; nothing when it is empty. Where the orders are
 /// not `complete`, a value that they lack says nothing.
-pub fn check(txns: &[&ListTxn], orders: &ClusterRequests, complete: bool) -> Vec<String> {
+pub fn check(txns: &[&ListTxn], orders: &Orders, complete: bool) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut writer: HashMap<i64, usize> = HashMap::new();
     for (i, txn) in txns.iter().enumerate() {
@@ -93,7 +93,7 @@ fn takes_part(txn: &ListTxn, known: &HashSet<i64>) -> bool {
 }
 
 /// A transaction's own values stand in the order in which it appended them.
-fn own_order(txn: &ListTxn, orders: &ClusterRequests, wrong: &mut Vec<String>) {
+fn own_order(txn: &ListTxn, orders: &Orders, wrong: &mut Vec<String>) {
     let mut last: BTreeMap<i64, usize> = BTreeMap::new();
     for step in &txn.steps {
         let Step::Append(key, value) = step else { continue };
@@ -113,7 +113,7 @@ fn own_order(txn: &ListTxn, orders: &ClusterRequests, wrong: &mut Vec<String>) {
 fn reads(
     i: usize,
     txn: &ListTxn,
-    orders: &ClusterRequests,
+    orders: &Orders,
     complete: bool,
     writer: &HashMap<i64, usize>,
     graph: &mut Graph,

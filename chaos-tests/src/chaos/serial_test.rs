@@ -25,7 +25,7 @@ fn read(key: i64, seen: &[i64]) -> Step {
     Step::Read(key, seen.to_vec())
 }
 
-fn orders(lists: &[(i64, &[i64])]) -> ClusterRequests {
+fn orders(lists: &[(i64, &[i64])]) -> Orders {
     lists.iter().map(|(key, list)| (*key, list.to_vec())).collect()
 }
 
@@ -103,7 +103,7 @@ fn what_nobody_wrote_what_failed_and_what_is_there_twice_is_found() {
 }
 
 /// Whether some order of the transactions explains everything, by trying all.
-fn explained(txns: &[&ListTxn], orders: &ClusterRequests) -> bool {
+fn explained(txns: &[&ListTxn], orders: &Orders) -> bool {
     let known: HashSet<i64> = orders.values().flatten().copied().collect();
     let part: Vec<&ListTxn> = txns
         .iter()
@@ -113,12 +113,7 @@ fn explained(txns: &[&ListTxn], orders: &ClusterRequests) -> bool {
     extend(&part, &mut vec![false; part.len()], &mut BTreeMap::new(), orders)
 }
 
-fn extend(
-    part: &[&ListTxn],
-    used: &mut [bool],
-    lists: &mut ClusterRequests,
-    orders: &ClusterRequests,
-) -> bool {
+fn extend(part: &[&ListTxn], used: &mut [bool], lists: &mut Orders, orders: &Orders) -> bool {
     if used.iter().all(|used| *used) {
         return orders
             .iter()
@@ -150,8 +145,8 @@ fn extend(
 }
 
 /// A random history: transactions run one after the other, then reads and times are disturbed.
-fn random(rng: &mut Rng) -> (Vec<ListTxn>, ClusterRequests) {
-    let mut lists: ClusterRequests = [(1, Vec::new()), (2, Vec::new())].into();
+fn random(rng: &mut Rng) -> (Vec<ListTxn>, Orders) {
+    let mut lists: Orders = [(1, Vec::new()), (2, Vec::new())].into();
     let mut value = 0;
     let mut txns = Vec::new();
     for i in 0..rng.between(2, 6) {

@@ -10,7 +10,7 @@ use crate::chaos::fault::{Fault, InjectedFault};
 use crate::chaos::final_state::FinalState;
 use crate::chaos::history::{Call, Fate, History, ListTxn, RegisterOp, Step};
 use crate::chaos::load_bank::MONEY;
-use crate::chaos::serial::{self, ClusterRequests};
+use crate::chaos::serial::{self, Orders};
 use crate::chaos::testbed::seconds;
 use crate::chaos::{losses, registers};
 use crate::writer::Outcome;
@@ -346,8 +346,8 @@ fn is_visible(txn: &ListTxn, known: &HashSet<i64>) -> bool {
 }
 
 /// The lists as each timeline knew them: the longest reading, and the end's where that goes on from it.
-fn worlds(history: &History, final_state: &FinalState) -> BTreeMap<i32, ClusterRequests> {
-    let mut worlds: BTreeMap<i32, ClusterRequests> = BTreeMap::new();
+fn worlds(history: &History, final_state: &FinalState) -> BTreeMap<i32, Orders> {
+    let mut worlds: BTreeMap<i32, Orders> = BTreeMap::new();
     for txn in history.lists.iter().filter(|txn| txn.call.fate == Fate::Ok) {
         let world = worlds.entry(txn.call.timeline).or_default();
         for step in &txn.steps {

@@ -2,7 +2,7 @@
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::cluster::give_to_postgres;
-use matriarch_chaos::lone_proxy::{ClusterRequests, LoneProxy};
+use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
 use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::{FORM_S, Options, TestCluster, certificate, plain, processes};
 use serde_json::{Value, json};
@@ -165,10 +165,10 @@ impl Server {
     ) -> Vec<(&'static str, bool)> {
         let [old, new] = self.at.map(|at| (at, POSTGRES_PORT));
         let dir = tempfile::tempdir().unwrap();
-        let orders = ClusterRequests {
+        let orders = ProxySetup {
             is_movable: true,
             options,
-            ..ClusterRequests::new(self.at[0], PORT, old)
+            ..ProxySetup::new(self.at[0], PORT, old)
         };
         let mut proxy = LoneProxy::start(dir.path(), &orders);
         let admin = self.connect(POSTGRES_PORT, "user=postgres").await;
@@ -308,10 +308,10 @@ async fn a_server_that_refuses_tls_gets_no_password_of_a_tls_client() {
     let dir = tempfile::tempdir().unwrap();
     let (file, key) = certificate::write(dir.path(), [at.to_string(), "proxy".to_owned()]);
     let verified = format!("sslmode=verify-full sslrootcert={}", file.display());
-    let orders = ClusterRequests {
+    let orders = ProxySetup {
         certificate: Some((file, key)),
         options: json!({"hold_ms": 300}),
-        ..ClusterRequests::new(at, PORT, (at, POSTGRES_PORT))
+        ..ProxySetup::new(at, PORT, (at, POSTGRES_PORT))
     };
     let _proxy = LoneProxy::start(dir.path(), &orders);
     tokio::select! {

@@ -5,7 +5,7 @@ use matriarch::clock::boot_ns;
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::chaos::Error;
 use matriarch_chaos::crowd;
-use matriarch_chaos::lone_proxy::{ClusterRequests, LoneProxy};
+use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
 use matriarch_chaos::processes;
 use matriarch_chaos::sink::{self, Sink};
 use std::io;
@@ -31,7 +31,7 @@ pub(super) async fn measure(visits: usize) -> Result<String, Error> {
     drop(targets);
     let place = dir.path().join("proxy");
     std::fs::create_dir(&place).map_err(|error| error.to_string())?;
-    let orders = ClusterRequests::new(at, PORT, (at, POSTGRES_PORT));
+    let orders = ProxySetup::new(at, PORT, (at, POSTGRES_PORT));
     let proxy = LoneProxy::start(&place, &orders);
     text.push_str(
         &churn(&proxy, at, visits)

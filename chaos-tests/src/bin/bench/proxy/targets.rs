@@ -4,7 +4,7 @@ use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::chaos::Error;
 use matriarch_chaos::cluster::{give_to_postgres, postgres_ids};
 use matriarch_chaos::companions::{Running, program};
-use matriarch_chaos::lone_proxy::{ClusterRequests, LoneProxy};
+use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
 use matriarch_chaos::{certificate, crowd, plain, processes};
 use std::ffi::OsStr;
 use std::net::Ipv4Addr;
@@ -171,10 +171,10 @@ pub(super) fn in_between(
     {
         let place = dir.join(format!("proxy-{port}"));
         std::fs::create_dir(&place).map_err(|error| error.to_string())?;
-        let orders = ClusterRequests {
+        let orders = ProxySetup {
             is_movable,
             certificate,
-            ..ClusterRequests::new(at, port, server)
+            ..ProxySetup::new(at, port, server)
         };
         targets.push(Target::new(name, at, port).through_proxy(LoneProxy::start(&place, &orders)));
     }
