@@ -271,7 +271,7 @@ impl Auxiliary {
         self.stop().await?;
         let guard = self.ops.guard.clone();
         drop(self);
-        if guard.quit().await.is_err() {
+        if guard.clone().quit().await.is_err() {
             // A server that the guard has not started, such as that of an interrupted pg_upgrade.
             guard.kill_all().await?;
             guard.quit().await?;
