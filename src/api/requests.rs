@@ -128,7 +128,12 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
         ("POST", "upgrade") => (Required, upgrade),
         ("POST", "rolling-restart") => (Optional, |body| {
             let (members, mut request) = (strings(body, "members")?, body.clone());
-            request.remove("members");
+            if request.remove("members").is_some() && members.is_empty() {
+                return Err(refusal!(
+                    Invalid,
+                    "members is empty; leave it out to restart all members"
+                ));
+            }
             let request = Value::Object(request).to_string();
             Ok(Cluster(ClusterRequest::RollingRestart { members, request }))
         }),

@@ -13,7 +13,7 @@ use super::primacy::{Origin, Primacy};
 use super::procedure::Procedure;
 use super::state::State;
 use super::sync::{Quorum, Sync};
-use super::wal::Timeline;
+use super::wal::{Timeline, WalEnd};
 
 /// Applies `command` from a log entry written under `vote`. A command that is stale or refused changes nothing.
 pub fn apply(state: &mut State, command: &Command, vote: Vote) -> Outcome {
@@ -141,7 +141,7 @@ fn change(state: &mut State, act: &Act) -> Result<(), Refusal> {
         Act::Begin { epoch, to } => switchover::begin(state, *epoch, to),
         Act::CallOff { asked } => switchover::call_off(state, *asked),
         Act::Resumed { since } => resumed(state, *since),
-        Act::Lead { member, epoch } => lead(state, member, *epoch),
+        Act::Lead { member, epoch, end } => lead(state, member, *epoch, *end),
         Act::PromoteCluster { config, end } => {
             state.config.clone_from(config);
             state.inherited_wal = *end;
@@ -399,10 +399,10 @@ fn restart(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), R
 }
 
 /// Nobody writes in a standby cluster, so no commit waits for anybody either.
-fn lead(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), Refusal> {
+fn lead(state: &mut State, member: &MemberName, epoch: Epoch, end: Option<WalEnd>) -> Result<(), Refusal> {
     may_hold(state, member)?;
     new_epoch(state, epoch)?;
-    (state.min_wal, state.inherited_wal) = (None, None);
+    state.inherited_wal = state.inherited_wal.max(state.min_wal.take()).max(end);
     if state.sync.is_on() {
         resync(state, None)?;
     }
@@ -474,6 +474,8 @@ fn rebuilt(state: &mut State, timeline: Timeline) -> Result<(), Refusal> {
 }
 
 fn follow_timeline(state: &mut State, timeline: Timeline) -> Result<(), Refusal> {
+    // The other cluster has been promoted, and its history counts from now on.
+    state.inherited_wal = None;
     let Primacy::Held {
         origin: Origin::Standby,
         timeline: on,

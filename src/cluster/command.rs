@@ -204,6 +204,9 @@ pub enum Act {
         member: MemberName,
         /// The new epoch.
         epoch: Epoch,
+        /// At a demotion: the end of the WAL that this cluster has written. No later standby leader may have less.
+        #[serde(default)]
+        end: Option<WalEnd>,
     },
     /// Like `Configure`, with a configuration that ends the standby cluster.
     PromoteCluster {

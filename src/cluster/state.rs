@@ -37,7 +37,8 @@ pub struct State {
     /// The members whose WAL is not known to be part of the cluster's history.
     pub wal_checks: BTreeMap<MemberName, WalCheck>,
     /// WAL that no quorum vouches for and that every later primary must have all the same: up to where the other site's primary
-    /// stopped, or what the first member elected with a quorum had. Only an operator's consent elects a member with less.
+    /// stopped, where this cluster's own primary stopped for a demotion, or what the first member elected with a quorum had.
+    /// Only an operator's consent elects a member with less.
     pub inherited_wal: Option<WalEnd>,
     /// The timelines that this cluster's promotions began, oldest first.
     pub timelines: Vec<Promotion>,

@@ -62,7 +62,13 @@ pub(crate) fn act_text(act: &Act) -> String {
         Act::Dismiss { member } => format!("take {member} out"),
         Act::Readmit { member } => format!("let {member} in again"),
         Act::Invite { member } => format!("let {member} in"),
-        Act::Lead { member, epoch } => format!("{member} leads the standby cluster in epoch {epoch}"),
+        Act::Lead { member, epoch, end } => {
+            let required = end.map(|end| format!(", with the WAL up to {}", end.lsn));
+            format!(
+                "{member} leads the standby cluster in epoch {epoch}{}",
+                required.unwrap_or_default()
+            )
+        }
         Act::Rebuilt { timeline } => format!("rebuilt on timeline {timeline}"),
         Act::PromoteCluster { end, .. } => format!("promote the standby cluster after {end:?}"),
         Act::Followed(p) => format!("timeline {} forked from {} at {}", p.timeline, p.parent, p.switch),

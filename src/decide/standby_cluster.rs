@@ -1,5 +1,5 @@
 //! Standby clusters (`standby_cluster`): one member, the standby leader, follows the primary of another cluster, and the others
-//! follow it. Nobody writes here, so nothing can be lost by a change of leader.
+//! follow it. No client writes here, so a change of leader loses nothing, provided that it has the WAL from before a demotion.
 //!
 //! ```text
 //!  section added:    the primary stops cleanly -> it leads in the next epoch (`Origin::Standby`), as a standby
@@ -12,6 +12,7 @@ use super::candidate;
 use super::rules::{PROMOTION_WAIT_MS, Verdict, promote, propose, stand};
 use super::slots::is_promotable;
 use super::view::{View, last_lsn};
+use super::wal_check;
 use crate::cluster::{Act, Fitness, MemberName, Origin, PostgresState, Promotion, Rebuild, Role};
 
 /// The rule: what has to change for the cluster to follow another, or to follow it no longer.
@@ -29,14 +30,34 @@ pub(super) fn standby(view: &View<'_>) -> Option<Verdict> {
 
 /// Has this member lead the standby cluster.
 pub(super) fn lead(view: &View<'_>, member: &MemberName, reason: String) -> Option<Verdict> {
+    let is_demotion = view.state.system_id.is_some() && !view.state.primacy.is_standby();
+    let stopped = view
+        .ended()
+        .filter(|(heard, ..)| heard.report.member() == member)
+        .and_then(|(_, end, _)| end);
+    let on_disk = view
+        .fresh(member)
+        .and_then(|heard| heard.report.postgres.as_ref()?.wal_end);
     let act = Act::Lead {
         member: member.clone(),
         epoch: view.state.epoch.next(),
+        end: stopped
+            .or(on_disk)
+            .or_else(|| wal_check::min_wal(view, member))
+            .filter(|_| is_demotion),
     };
     propose(act, reason)
 }
 
 fn begin(view: &View<'_>, holder: &MemberName, origin: Origin) -> Option<Verdict> {
+    let postgres = view
+        .fresh(holder)
+        .and_then(|heard| heard.report.postgres.as_ref());
+    if postgres.is_some_and(|postgres| postgres.reading_wal)
+        && view.ended().is_none_or(|(_, end, _)| end.is_none())
+    {
+        return stand(format!("{holder} is reading the end of its WAL"));
+    }
     if let Some((_, end, _)) = view.ended() {
         let at = end.map_or("an unknown position".to_owned(), |end| end.lsn.to_string());
         return lead(

@@ -5,7 +5,7 @@ use crate::cluster::{Act, Refusal, RequestResult, ResultCode, Settings, State, r
 use crate::config;
 use crate::decide::view::View;
 use crate::procedure::overlap::{Activity, admit};
-use crate::procedure::site_switch;
+use crate::procedure::{site_switch, upgrade};
 
 /// Patroni answers 409 when the configuration has changed meanwhile, where HTTP would also allow 412.
 const CONFIG_CHANGED: &str =
@@ -47,7 +47,12 @@ pub(super) fn configure(
         config::difference(&state.config, &text)
     );
     let response = RequestResult::json(ResultCode::Done, text);
-    let was_standby = config::settings(&state.config).is_ok_and(|old| old.standby_cluster.is_some());
+    let old = config::settings(&state.config).unwrap_or_default();
+    if settings.paused && !old.paused {
+        admit(state, Activity::Pause, None)?;
+    }
+    upgrade::check_settings(state, &old, &settings)?;
+    let was_standby = old.standby_cluster.is_some();
     match (was_standby, settings.standby_cluster.is_some()) {
         (true, false) if state.primacy.is_standby() => return Err(refusal!("{ENDS_STANDBY_CLUSTER}")),
         (true, false) => admit(state, Activity::SiteSwitch, None)?,
@@ -157,6 +162,31 @@ mod tests {
         );
         let empty = configure("{}", false, None, &State::default(), 0);
         assert!(matches!(empty, Err(refusal) if refusal.status == ResultCode::Unavailable));
+    }
+
+    #[test]
+    fn a_running_upgrade_refuses_what_would_break_it() {
+        let mut state = State {
+            config: r#"{"postgresql":{"parameters":{"wal_level":"logical"}}}"#.to_owned(),
+            ..State::default()
+        };
+        state
+            .procedures
+            .push(crate::procedure::tests::upgrade(state.revision));
+        let refusal = |change, state: &State| {
+            configure(change, false, None, state, 0)
+                .err()
+                .map(|refusal| refusal.status)
+        };
+        assert_eq!(
+            refusal(r#"{"postgresql":null}"#, &state),
+            Some(ResultCode::Conflict)
+        );
+        assert_eq!(refusal(r#"{"pause":true}"#, &state), None);
+        if let crate::cluster::Work::Upgrade(upgrade) = &mut state.procedures[0].work {
+            upgrade.phase = crate::cluster::UpgradePhase::Exchange;
+        }
+        assert_eq!(refusal(r#"{"pause":true}"#, &state), Some(ResultCode::Conflict));
     }
 
     #[test]

@@ -201,7 +201,9 @@ impl Inbox for PeerService {
                 }
                 Ok(PeerMessage::Errand(errand)) => match self.group.get() {
                     Some((_, _, errands)) => {
-                        if errand.begins {
+                        if errand.begins
+                            && !matches!(errand.order, crate::cluster::NodeRequest::ReadDifference { .. })
+                        {
                             tracing::info!("order passed on by {}: {:?}", from.name, errand.order);
                         }
                         errands.receive(*errand).await

@@ -16,6 +16,8 @@ pub enum Activity {
     Upgrade,
     /// An upgrade from the request for a cutover or rollback until the other version serves.
     Cutover,
+    /// The request for a pause.
+    Pause,
 }
 
 impl Activity {
@@ -33,12 +35,17 @@ impl Activity {
 
     /// Whether the two may run at the same time. Pairs that are not listed exclude each other.
     pub fn may_overlap(self, other: Self) -> bool {
-        const ALLOWED: [(Activity, Activity); 3] = [
+        const ALLOWED: [(Activity, Activity); 7] = [
             // Patroni's rules apply: a new request replaces a scheduled one.
             (Activity::Switchover, Activity::Switchover),
             // An upgrade may last for days. Its target instances are rebuilt when the primary moves.
             (Activity::Upgrade, Activity::Switchover),
             (Activity::Upgrade, Activity::RollingRestart),
+            // A cutover stops every server, and a pause would leave them stopped.
+            (Activity::Pause, Activity::Switchover),
+            (Activity::Pause, Activity::RollingRestart),
+            (Activity::Pause, Activity::SiteSwitch),
+            (Activity::Pause, Activity::Upgrade),
         ];
         ALLOWED.contains(&(self, other)) || ALLOWED.contains(&(other, self))
     }

@@ -87,11 +87,19 @@ impl Procedures {
     /// The procedures as this node knows them.
     pub fn of(facts: &Facts, now: Moment) -> Self {
         let state = &facts.state;
+        // The switchover of a rolling restart is a phase of that procedure.
+        let is_restarting = state
+            .running()
+            .any(|procedure| matches!(procedure.work, Work::RollingRestart(_)));
+        let pending = state
+            .switchover
+            .iter()
+            .filter(|asked| asked.failover || !is_restarting);
         let recorded = state
             .procedures
             .iter()
             .map(|procedure| status(procedure, facts, now));
-        let mut procedures: Vec<_> = recorded.chain(state.switchover.iter().map(switchover)).collect();
+        let mut procedures: Vec<_> = recorded.chain(pending.map(switchover)).collect();
         procedures.sort_by_key(|status| status.id);
         Self {
             revision: state.revision,

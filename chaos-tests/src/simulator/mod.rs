@@ -265,7 +265,11 @@ fn agreed_long_ago(world: &World, config: &str) -> State {
     }
     if config.contains(site::SETTING) {
         let (member, epoch) = (MemberName::from("a"), Epoch(2));
-        acts.push(Act::Lead { member, epoch });
+        acts.push(Act::Lead {
+            member,
+            epoch,
+            end: None,
+        });
     }
     for act in acts {
         let command = Command {

@@ -129,6 +129,10 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
          OWNER TO app; ALTER TABLE forced ENABLE ROW LEVEL SECURITY; ALTER TABLE forced FORCE ROW LEVEL SECURITY")
         .await
         .unwrap();
+    let rest_port = matriarch_chaos::addresses::REST_PORT;
+    operator
+        .is_refused(&format!("start --to {new} --port {rest_port}"), "is in use on")
+        .await;
     // Only pg_upgrade objects to this table. The upgrade ends after one copy, and the schema is not left frozen.
     sql("CREATE TABLE odd (procedures regproc[])").await.unwrap();
     operator

@@ -72,7 +72,7 @@ impl ProcedureCommand {
                 )
             };
             matching
-                .max_by_key(|status| (!status.has_ended(), status.id))
+                .max_by_key(|status| (status.state == RunState::Running, !status.has_ended(), status.id))
                 .ok_or_else(missing)
         };
         match self.action {

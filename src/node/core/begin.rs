@@ -157,6 +157,7 @@ impl Core {
                     .member(&seen.config.name)
                     .and_then(|member| member.info.incarnation);
                 self.record(|facts| facts.exchanging = seen.state.system_id.zip(copy));
+                self.finish_in_pause();
                 self.actions
                     .info("exchanging the data directory with that of the target instance");
                 self.callbacks.expect_stop(false);

@@ -6,7 +6,7 @@
 use super::Core;
 use super::observation::Observation;
 use super::operation::{Before, Operation, OperationResult, Slot, TargetWork};
-use crate::cluster::{Failure, MemberProgress, Moment, Revision, transient};
+use crate::cluster::{Failure, MemberProgress, Moment, Revision, permanent, transient};
 use crate::decide::duty::Data;
 use crate::procedure::upgrade::duty::{Local, Purpose, TargetDuty, TargetObservation, TargetOutcome, duty};
 use crate::procedure::upgrade::running;
@@ -21,6 +21,8 @@ const REST_MS: u64 = 1_500;
 const RETRY_MS: u64 = 2_000;
 /// The same if the failure is permanent, or the next attempt copies the data.
 const SLOW_RETRY_MS: u64 = 20_000;
+/// After so many failed copies of the primary, an error counts as permanent.
+const BUILDS: u32 = 3;
 /// How long a standby's target may be without a stream until it is cloned again, ms: the WAL that it needs may be gone.
 const NO_STREAM_MS: u64 = 120_000;
 /// Interval of the checks whether retired data has been kept for long enough, ms.
@@ -38,9 +40,14 @@ pub(super) struct TargetStatus {
     due: Moment,
     /// Failures since it last replicated.
     failures: u32,
+    /// Consecutive failures to build it.
+    failed_builds: u32,
     /// From when on it counts as unable to continue from its position.
     stranded_at: Option<Moment>,
     progress: MemberProgress,
+    /// Whether the member's own server has not run since the exchange. Until it does, its guard counts every process in the former data
+    /// directory as its own.
+    awaits_start: bool,
 }
 
 impl TargetStatus {
@@ -54,6 +61,7 @@ impl TargetStatus {
     /// Forgets the inspection after the data directories were exchanged, or may have been.
     pub(super) fn exchanged(&mut self, now: Moment) {
         (self.found, self.is_current, self.due) = (None, false, now.plus(REST_MS));
+        self.awaits_start = true;
     }
 
     fn fail(&mut self, why: Failure, is_expensive: bool, now: Moment) {
@@ -124,11 +132,13 @@ impl TargetStatus {
 impl Core {
     /// Starts afresh when the purpose of the target instance has changed. A cleanup is completed first.
     pub(super) fn watch_target(&mut self, seen: &Observation) {
+        self.target.awaits_start &= seen.guard.postmaster.is_none();
         let purpose = Purpose::of(&seen.state, &seen.config.name);
         if purpose != self.target.purpose && self.release_target() {
             self.target = TargetStatus {
                 purpose,
                 found: self.target.found.take(),
+                awaits_start: self.target.awaits_start,
                 ..TargetStatus::default()
             };
         }
@@ -192,6 +202,7 @@ impl Core {
             }
         };
         let duty = match decided {
+            Ok(Some(TargetDuty::Follow(..))) if status.awaits_start => return None,
             Ok(duty) => duty?,
             Err(why) => {
                 self.target_failed(why, false, seen);
@@ -217,8 +228,20 @@ impl Core {
     pub(super) fn settle_target(&mut self, duty: &TargetDuty, done: OperationResult, seen: &Observation) {
         match done {
             OperationResult::Target(outcome) => self.target.succeed(duty, outcome, seen.now),
+            OperationResult::Failed(Failure::Transient(why))
+                if *duty == TargetDuty::Build && self.target.failed_builds + 1 >= BUILDS =>
+            {
+                self.target_failed(permanent!("{why} ({BUILDS} attempts)"), true, seen);
+            }
             OperationResult::Failed(why) => self.target_failed(why, duty.replaces_data(), seen),
             _ => {}
+        }
+        if *duty == TargetDuty::Build {
+            self.target.failed_builds = if self.target.progress.error.is_some() {
+                self.target.failed_builds + 1
+            } else {
+                0
+            };
         }
     }
 

@@ -124,7 +124,8 @@ pub(super) fn advance(switch: &SiteSwitch, evidence: &Evidence<'_>) -> Result<St
     Ok(Step::Continue(Work::SiteSwitch(next), None))
 }
 
-/// Where the WAL of the running standby leader ends. Nothing is added to it before the other cluster is promoted.
+/// Where the WAL ends: that of the running standby leader, and at least where the primary stopped. Nothing
+/// is added to it before the other cluster is promoted.
 pub(super) fn token(state: &State, leader: &Report) -> Option<SiteToken> {
     let postgres = leader
         .postgres
@@ -136,7 +137,7 @@ pub(super) fn token(state: &State, leader: &Report) -> Option<SiteToken> {
     };
     Some(SiteToken {
         system_id: state.system_id?,
-        end,
+        end: state.inherited_wal.unwrap_or(end).max(end),
     })
 }
 

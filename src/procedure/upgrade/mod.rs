@@ -514,3 +514,19 @@ pub fn check_versions(from: u32, to: u32) -> Result<(), Refusal> {
     }
     Ok(())
 }
+
+/// Checks a change of the dynamic configuration against a running upgrade.
+///
+/// # Errors
+/// It changes `wal_level`: a server with logical slots does not start with a lower one.
+pub fn check_settings(state: &State, old: &Settings, new: &Settings) -> Result<(), Refusal> {
+    let [old, new] = [old, new].map(|settings| settings.postgresql.parameters.get("wal_level"));
+    match running(state).filter(|(_, upgrade)| !upgrade.is_in_place()) {
+        Some((procedure, _)) if old != new && new.is_none_or(|level| level != "logical") => Err(refusal!(
+            Conflict,
+            "wal_level must remain logical while procedure {} (upgrade) is in progress",
+            procedure.id
+        )),
+        _ => Ok(()),
+    }
+}

@@ -1,14 +1,18 @@
 //! The target instance during one operation, and the steps that several operations share.
 
 use super::{TargetHandle, check, cleanup, record};
-use crate::cluster::{Failure, Incarnation, Settings, TargetPrimary, Upgrade, UpgradeRequest, transient};
+use crate::cluster::{
+    Failure, Incarnation, Settings, TargetPrimary, Upgrade, UpgradeRequest, permanent, transient,
+};
 use crate::config::{Config, PostgresConfig};
 use crate::node::auxiliary::{Auxiliary, Place, make_folder};
 use crate::node::operations::blocking;
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::{Control, OperatorFiles, Postgres, Session, UpgradeData, Upstream};
 use crate::procedure::upgrade::duty::{Stage, TargetRecord};
+use std::io::ErrorKind;
 use std::sync::Arc;
+use tokio::net::TcpListener;
 
 /// Suffix of the target instance's data directory.
 pub(super) const TARGET: &str = ".second";
@@ -54,6 +58,15 @@ impl Target {
 
     /// Fails with the first obstacle on this node: `upgrade check` may not have been run, or the obstacle is newer.
     pub(super) async fn check(&self) -> Result<(), Failure> {
+        if let Some(port) = self.upgrade.port
+            && let Err(why) = TcpListener::bind((self.section.connect.host.as_str(), port)).await
+            && why.kind() == ErrorKind::AddrInUse
+        {
+            return Err(permanent!(
+                "port {port} is in use on {}. Hint: choose a free one with --port",
+                self.config.name
+            ));
+        }
         let found = check::obstacles(&self.main, self.upgrade.target, self.upgrade.is_in_place()).await?;
         found
             .blocks
