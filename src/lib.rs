@@ -60,6 +60,9 @@
 //! The cipher list of the REST API is parsed in `config`, because it is a key of the node file. Secrets for new clusters are drawn in
 //! `cli`, because only commands draw them.
 
+// An unoptimized build copies a future into every frame that awaits it, which can overflow the stack of a worker.
+#![deny(clippy::large_futures)]
+
 pub mod api;
 mod certificates;
 pub mod cli;

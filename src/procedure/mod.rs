@@ -72,6 +72,7 @@ pub struct Proposal {
 }
 
 /// What a procedure does next.
+#[allow(clippy::large_enum_variant, reason = "one short-lived value per pass")]
 enum Step {
     /// It continues in this state; the other change takes effect at the same time.
     Continue(Work, Option<Act>),

@@ -57,7 +57,7 @@ pub(super) async fn promote(
         set_standby_signal(&ops).await?;
         Ok(Some(target))
     };
-    in_epoch(&ops, epoch, work).await
+    in_epoch(&ops, epoch, Box::pin(work)).await
 }
 
 /// Verifies that recovery will not end before `min` or at a damaged record: replay has passed both, or the WAL in between is

@@ -132,7 +132,7 @@ impl Connections {
         let mut failed: Option<(u8, PostgresError)> = None;
         let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner).clone();
         for route in &routes {
-            let (at, failure) = match route.connect(&self.data_dir).await {
+            let (at, failure) = match Box::pin(route.connect(&self.data_dir)).await {
                 Ok(connection) => return Ok(OpenConnection::new(Arc::new(connection), false)),
                 Err(failure) => (route.at.clone(), failure),
             };

@@ -88,7 +88,7 @@ impl Route {
             }
             connection
         } else {
-            self.connect_tcp().await?
+            Box::pin(self.connect_tcp()).await?
         };
         let proof = identity::verify_server(&connection, postmaster, data_dir).await;
         proof.map_err(|other_server| refusal(&other_server))?;
@@ -142,7 +142,7 @@ pub(crate) async fn connect_to_member(setup: &Setup, at: &Endpoint) -> Result<Co
             tls: (mode != SslMode::Disable).then(|| tls(login, verification(login))),
             at: at.to_string(),
         };
-        match route.connect_tcp().await {
+        match Box::pin(route.connect_tcp()).await {
             Ok(connection) => return Ok(connection),
             Err(failure) => last = failure.why,
         }
