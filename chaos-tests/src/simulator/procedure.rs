@@ -281,11 +281,9 @@ fn overlap(state: &State) -> Option<String> {
 /// Whether an outcome is what has happened.
 fn is_true(world: &World, state: &State, procedure: &Procedure, outcome: &ProcedureOutcome) -> bool {
     let has_succeeded = matches!(outcome, ProcedureOutcome::Succeeded(_));
-    let mut members = world
-        .nodes
-        .iter()
-        .enumerate()
-        .filter(|(_, node)| !node.witness && !state.is_removed(&node.name));
+    let mut members = world.nodes.iter().enumerate().filter(|(_, node)| {
+        !node.witness && state.member(&node.name).is_some() && !state.is_removed(&node.name)
+    });
     match &procedure.work {
         _ if matches!(outcome, ProcedureOutcome::Unverified(_)) => true,
         Work::RollingRestart(_) => {

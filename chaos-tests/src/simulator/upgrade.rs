@@ -363,6 +363,8 @@ pub fn change_version(world: &mut World, n: usize, id: u64, change: &VersionChan
         (0 | 1, Proc::Primary) => {
             if stage == 0 {
                 reach(world, n, Step::Closing);
+                // A shutdown ends even if the daemon that began it dies.
+                world.after(4_000_000, Event::Kill(n, world.nodes[n].pg.pm));
             }
             return stop_cleanly(world, n, id);
         }
