@@ -7,7 +7,7 @@
 //!
 //! The entry that starts the procedure also adds or removes `standby_cluster`. The nodes' duties and the reaction to a failover follow
 //! from that section, by `decide::duty` and the rule `standby-cluster`, so the change completes even after the procedure has ended.
-//! No phase can be undone: the way back is the opposite switch.
+//! No phase can be undone: only the opposite switch reverses it.
 //!
 //! Two sites must never both have a primary. So a demotion yields a token that says where its WAL ends, and a promotion requires it.
 //! Where the other site is lost, an operator's confirmation takes its place and is recorded.

@@ -122,7 +122,7 @@ fn lacks_memory() -> Option<String> {
     (free_mib < MEMORY_MIB).then(|| format!("the target instance needs {MEMORY_MIB} MiB of memory, {free_mib} MiB are available; --in-place needs none"))
 }
 
-/// Why the daemon could not log in to target instances, which trust nobody.
+/// Why the daemon could not log in to target instances, which do not use `trust` authentication.
 fn cannot_log_in(section: &PostgresConfig, main: &Postgres) -> Option<String> {
     let auth = &section.auth;
     let lacks = match (&auth.replication.password, &auth.superuser.password) {
