@@ -12,9 +12,9 @@
 # Every password may stand in a file of its own: `password_file: /etc/matriarch/peers` in place of `password`, or the variable
 # PATRONI_RAFT_PASSWORD_FILE. A bare name is one of systemd's credentials (LoadCredential=). Two lines are two valid passwords.
 
-# The cluster's name, the same on every node; also PostgreSQL's cluster_name.
+# The cluster's name, the same on every node; also PostgreSQL's cluster_name. A change requires a restart of the daemon.
 scope: cluster1
-# This node's name, unique in the cluster; also its application_name as a standby.
+# This node's name, unique in the cluster; also its application_name as a standby. A change requires a restart of the daemon.
 name: node1
 # Kept for Patroni's sake: nothing is stored under it.
 namespace: /service
@@ -67,55 +67,55 @@ proxy:
     #password: a-secret
 
 vip:
-  # The virtual address, with the length of its network's prefix. Without this section there is none.
+  # The virtual address, with the length of its network's prefix. Without this section there is none. A change requires a restart of the daemon.
   address: 10.0.0.100/24
-  # The network interface that carries it.
+  # The network interface that carries it. A change requires a restart of the daemon.
   interface: eth0
-  # Who holds it: the primary, from the moment it serves until it is fenced; or one node whose built-in proxy lives, whoever is primary. The same on every node.
+  # Who holds it: the primary, from the moment it serves until it is fenced; or one node whose built-in proxy lives, whoever is primary. The same on every node. A change requires a restart of the daemon.
   role: primary
 
 notify:
   haproxy:
-    # HAProxy's runtime socket (`stats socket ... level admin`), a path or host:port, or a list of them: servers are marked up and down there as the primary changes. Without this section HAProxy finds out by its checks.
+    # HAProxy's runtime socket (`stats socket ... level admin`), a path or host:port, or a list of them: servers are marked up and down there as the primary changes. Without this section HAProxy finds out by its checks. A change requires a restart of the daemon.
     socket: /run/haproxy/admin.sock
-    # The backend or listen section whose servers carry the members' names.
+    # The backend or listen section whose servers carry the members' names. A change requires a restart of the daemon.
     backend: primary
   pgbouncer:
-    # Where pgBouncer listens, or the directory of its unix socket, or a list of them: it is paused during a switchover and resumed after it. Without this section pgBouncer is not notified.
+    # Where pgBouncer listens, or the directory of its unix socket, or a list of them: it is paused during a switchover and resumed after it. Without this section pgBouncer is not notified. A change requires a restart of the daemon.
     address: 127.0.0.1:6432
-    # One of its admin_users.
+    # One of its admin_users. A change requires a restart of the daemon.
     username: pgbouncer
-    # The password of that user.
+    # The password of that user. A change requires a restart of the daemon.
     #password: console-secret
-    # The databases that are paused. Default: all.
+    # The databases that are paused. Default: all. A change requires a restart of the daemon.
     #databases: [app]
-    # A file for `%include` in pgbouncer.ini: written with the primary's host for these databases, and reloaded. Absent, pgBouncer's hosts are left alone.
+    # A file for `%include` in pgbouncer.ini: written with the primary's host for these databases, and reloaded. Absent, pgBouncer's hosts are left alone. A change requires a restart of the daemon.
     #hosts_file: /etc/pgbouncer/primary.ini
 
 raft:
-  # This node's peer address, as its partners reach it. Without it the node takes part without a vote, and listens for no peers.
+  # This node's peer address, as its partners reach it. Without it the node takes part without a vote, and listens for no peers. A change requires a restart of the daemon.
   self_addr: 10.0.0.11:2222
-  # Where the peer port listens when that is not self_addr.
+  # Where the peer port listens when that is not self_addr. A change requires a restart of the daemon.
   #bind_addr: 0.0.0.0:2222
-  # The peer addresses of the other nodes; the node's own may be among them.
+  # The peer addresses of the other nodes; the node's own may be among them. A change requires a restart of the daemon.
   #partner_addrs: [10.0.0.12:2222, 10.0.0.13:2222]
-  # Where the Raft log lives, outside of PostgreSQL's directories. Default: /var/lib/matriarch/<name>.
+  # Where the Raft log lives, outside of PostgreSQL's directories. Default: /var/lib/matriarch/<name>. A change requires a restart of the daemon.
   #data_dir: /var/lib/matriarch/node1
   # The secret shared by all nodes. Needed, or the three certificate files, unless every address is loopback. While it is changed, a list of the old one and the new one: both are valid.
   #password: a-long-secret
-  # This node's certificate (PEM) for mutual TLS; the name in it is the node's name.
+  # This node's certificate (PEM) for mutual TLS; the name in it is the node's name. A change requires a restart of the daemon.
   #certfile: /etc/matriarch/node1.crt
-  # Its private key (PEM).
+  # Its private key (PEM). A change requires a restart of the daemon.
   #keyfile: /etc/matriarch/node1.key
-  # The authority that signed every node's certificate (PEM).
+  # The authority that signed every node's certificate (PEM). A change requires a restart of the daemon.
   #cafile: /etc/matriarch/ca.crt
-  # Certificates that the authority has revoked (PEM); whoever shows one is refused.
+  # Certificates that the authority has revoked (PEM); whoever shows one is refused. A change requires a restart of the daemon.
   #crlfile: /etc/matriarch/ca.crl
-  # How often the Raft leader beats; less than a third of election_min.
+  # How often the Raft leader beats; less than a third of election_min. A change requires a restart of the daemon.
   heartbeat_interval: 50ms
-  # Shortest silence after which another leader is elected.
+  # Shortest silence after which another leader is elected. A change requires a restart of the daemon.
   election_min: 200ms
-  # Longest such silence; three of them, report_interval and 500 ms must fit into ttl.
+  # Longest such silence; three of them, report_interval and 500 ms must fit into ttl. A change requires a restart of the daemon.
   election_max: 400ms
 
 restapi:
@@ -171,20 +171,20 @@ ctl:
   #keyfile_password: key-secret
 
 postgresql:
-  # Where PostgreSQL listens: address[,address]:port.
+  # Where PostgreSQL listens: address[,address]:port. A change requires a restart of the daemon.
   listen: 0.0.0.0:5432
   # Where clients reach a connection pooler (pgBouncer) beside this node's PostgreSQL: the built-in proxy leads sessions there. Shown as proxy_url.
   #proxy_address: 10.0.0.11:6432
   # Where others reach it. Default: listen, or the host of raft.self_addr when listen is 0.0.0.0.
   #connect_address: 10.0.0.11:5432
-  # The data directory; empty or absent, it is made.
+  # The data directory; empty or absent, it is made. A change requires a restart of the daemon.
   data_dir: /var/lib/postgresql/17/cluster1
-  # Where the configuration files are. Default: data_dir.
+  # Where the configuration files are. Default: data_dir. A change requires a restart of the daemon.
   #config_dir: /etc/postgresql/17/cluster1
-  # Where PostgreSQL's programs are. Default: PATH, else the newest installation found.
+  # Where PostgreSQL's programs are. Default: PATH, else the newest installation found. A change requires a restart of the daemon.
   #bin_dir: /usr/lib/postgresql/17/bin
   #bin_name:
-    # A program of another name. Likewise: initdb, pg_controldata, pg_basebackup, postgres, pg_isready, pg_rewind, pg_waldump.
+    # A program of another name. Likewise: initdb, pg_controldata, pg_basebackup, postgres, pg_isready, pg_rewind, pg_waldump. A change requires a restart of the daemon.
     #pg_ctl: pg_ctl
   # Our own password file, rewritten by us. Default: ~/pgpass-<name>; as root beside data_dir.
   #pgpass: /var/lib/postgresql/pgpass-node1

@@ -1,6 +1,6 @@
 //! The table of all keys of a node file: type, default, meaning, and whether each is supported.
 //!
-//! The check for unknown keys, the defaults, old names, the environment variables, the lists of secrets and of PEM files, and
+//! The check for unknown keys, the defaults, old names, the environment variables, the keys that need a restart, the lists of secrets and of PEM files, and
 //! `configs/reference.yaml` are all derived from it. In a path, `a|b` stands for either name.
 
 use super::model::PemContent;
@@ -92,6 +92,26 @@ pub(crate) struct Key {
     pub(crate) presence: Presence,
     pub(crate) doc: &'static str,
     pub(crate) support: Support,
+    /// Whether a change takes effect only when the daemon is restarted.
+    pub(crate) needs_restart: bool,
+    /// Whether Patroni has an environment variable for it, in a section where only some keys have one.
+    pub(crate) has_variable: bool,
+}
+
+impl Key {
+    const fn fixed(self) -> Self {
+        Self {
+            needs_restart: true,
+            ..self
+        }
+    }
+
+    const fn variable(self) -> Self {
+        Self {
+            has_variable: true,
+            ..self
+        }
+    }
 }
 
 const fn used(path: &'static str, kind: Kind, presence: Presence, doc: &'static str) -> Key {
@@ -101,6 +121,8 @@ const fn used(path: &'static str, kind: Kind, presence: Presence, doc: &'static 
         presence,
         doc,
         support: Support::Used,
+        needs_restart: false,
+        has_variable: false,
     }
 }
 
@@ -134,9 +156,9 @@ const SSLMODES: &[&str] = &[
 /// The table, in the order of `configs/reference.yaml`.
 #[rustfmt::skip] // a row is a line
 pub(crate) const KEYS: &[Key] = &[
-    used("scope", Text, Required("cluster1"), "The cluster's name, the same on every node; also PostgreSQL's cluster_name."),
-    used("name", Text, Required("node1"), "This node's name, unique in the cluster; also its application_name as a standby."),
-    used("namespace", Text, Default("/service"), "Kept for Patroni's sake: nothing is stored under it."),
+    used("scope", Text, Required("cluster1"), "The cluster's name, the same on every node; also PostgreSQL's cluster_name.").fixed().variable(),
+    used("name", Text, Required("node1"), "This node's name, unique in the cluster; also its application_name as a standby.").fixed().variable(),
+    used("namespace", Text, Default("/service"), "Kept for Patroni's sake: nothing is stored under it.").variable(),
     other("thread_pool_size", Any, Ignored(OWN_SERVER)),
     other("thread_stack_size", Any, Ignored(OWN_SERVER)),
     other("etcd|etcd3|consul|zookeeper|exhibitor|kubernetes|citus", Any, Store),
@@ -164,30 +186,30 @@ pub(crate) const KEYS: &[Key] = &[
     used("proxy.authentication.username", Text, Optional("proxy"), "As whom the proxy asks servers. Default: the superuser. A role with pg_monitor can ask what standbys have; it cannot read how users log in: then clients that encrypt and log in by SCRAM need `tls: passthrough`, and only sessions of users in auth_file are moved."),
     used("proxy.authentication.password", Secret, Optional("a-secret"), "Its password."),
     // ---- vip
-    used("vip.address", Text, Required("10.0.0.100/24"), "The virtual address, with the length of its network's prefix. Without this section there is none."),
-    used("vip.interface", Text, Required("eth0"), "The network interface that carries it."),
-    used("vip.role", Choice(&["primary", "proxy"]), Default("primary"), "Who holds it: the primary, from the moment it serves until it is fenced; or one node whose built-in proxy lives, whoever is primary. The same on every node."),
+    used("vip.address", Text, Required("10.0.0.100/24"), "The virtual address, with the length of its network's prefix. Without this section there is none.").fixed(),
+    used("vip.interface", Text, Required("eth0"), "The network interface that carries it.").fixed(),
+    used("vip.role", Choice(&["primary", "proxy"]), Default("primary"), "Who holds it: the primary, from the moment it serves until it is fenced; or one node whose built-in proxy lives, whoever is primary. The same on every node.").fixed(),
     // ---- notify
-    used("notify.haproxy.socket", List, Required("/run/haproxy/admin.sock"), "HAProxy's runtime socket (`stats socket ... level admin`), a path or host:port, or a list of them: servers are marked up and down there as the primary changes. Without this section HAProxy finds out by its checks."),
-    used("notify.haproxy.backend", Text, Default("primary"), "The backend or listen section whose servers carry the members' names."),
-    used("notify.pgbouncer.address", List, Required("127.0.0.1:6432"), "Where pgBouncer listens, or the directory of its unix socket, or a list of them: it is paused during a switchover and resumed after it. Without this section pgBouncer is not notified."),
-    used("notify.pgbouncer.username", Text, Default("pgbouncer"), "One of its admin_users."),
-    used("notify.pgbouncer.password", Secret, Optional("console-secret"), "The password of that user."),
-    used("notify.pgbouncer.databases", List, Optional("[app]"), "The databases that are paused. Default: all."),
-    used("notify.pgbouncer.hosts_file", Path, Optional("/etc/pgbouncer/primary.ini"), "A file for `%include` in pgbouncer.ini: written with the primary's host for these databases, and reloaded. Absent, pgBouncer's hosts are left alone."),
+    used("notify.haproxy.socket", List, Required("/run/haproxy/admin.sock"), "HAProxy's runtime socket (`stats socket ... level admin`), a path or host:port, or a list of them: servers are marked up and down there as the primary changes. Without this section HAProxy finds out by its checks.").fixed(),
+    used("notify.haproxy.backend", Text, Default("primary"), "The backend or listen section whose servers carry the members' names.").fixed(),
+    used("notify.pgbouncer.address", List, Required("127.0.0.1:6432"), "Where pgBouncer listens, or the directory of its unix socket, or a list of them: it is paused during a switchover and resumed after it. Without this section pgBouncer is not notified.").fixed(),
+    used("notify.pgbouncer.username", Text, Default("pgbouncer"), "One of its admin_users.").fixed(),
+    used("notify.pgbouncer.password", Secret, Optional("console-secret"), "The password of that user.").fixed(),
+    used("notify.pgbouncer.databases", List, Optional("[app]"), "The databases that are paused. Default: all.").fixed(),
+    used("notify.pgbouncer.hosts_file", Path, Optional("/etc/pgbouncer/primary.ini"), "A file for `%include` in pgbouncer.ini: written with the primary's host for these databases, and reloaded. Absent, pgBouncer's hosts are left alone.").fixed(),
     // ---- raft
-    used("raft.self_addr", Address, Required("10.0.0.11:2222"), "This node's peer address, as its partners reach it. Without it the node takes part without a vote, and listens for no peers."),
-    used("raft.bind_addr", Address, Optional("0.0.0.0:2222"), "Where the peer port listens when that is not self_addr."),
-    used("raft.partner_addrs", List, Optional("[10.0.0.12:2222, 10.0.0.13:2222]"), "The peer addresses of the other nodes; the node's own may be among them."),
-    used("raft.data_dir", Path, Optional("/var/lib/matriarch/node1"), "Where the Raft log lives, outside of PostgreSQL's directories. Default: /var/lib/matriarch/<name>."),
+    used("raft.self_addr", Address, Required("10.0.0.11:2222"), "This node's peer address, as its partners reach it. Without it the node takes part without a vote, and listens for no peers.").fixed(),
+    used("raft.bind_addr", Address, Optional("0.0.0.0:2222"), "Where the peer port listens when that is not self_addr.").fixed(),
+    used("raft.partner_addrs", List, Optional("[10.0.0.12:2222, 10.0.0.13:2222]"), "The peer addresses of the other nodes; the node's own may be among them.").fixed(),
+    used("raft.data_dir", Path, Optional("/var/lib/matriarch/node1"), "Where the Raft log lives, outside of PostgreSQL's directories. Default: /var/lib/matriarch/<name>.").fixed(),
     used("raft.password", Secrets, Optional("a-long-secret"), "The secret shared by all nodes. Needed, or the three certificate files, unless every address is loopback. While it is changed, a list of the old one and the new one: both are valid."),
-    used("raft.certfile", Pem(Certificate), Optional("/etc/matriarch/node1.crt"), "This node's certificate (PEM) for mutual TLS; the name in it is the node's name."),
-    used("raft.keyfile", Pem(PrivateKey), Optional("/etc/matriarch/node1.key"), "Its private key (PEM)."),
-    used("raft.cafile", Pem(Certificate), Optional("/etc/matriarch/ca.crt"), "The authority that signed every node's certificate (PEM)."),
-    used("raft.crlfile", Pem(Revocations), Optional("/etc/matriarch/ca.crl"), "Certificates that the authority has revoked (PEM); whoever shows one is refused."),
-    used("raft.heartbeat_interval", Duration, Default("50ms"), "How often the Raft leader beats; less than a third of election_min."),
-    used("raft.election_min", Duration, Default("200ms"), "Shortest silence after which another leader is elected."),
-    used("raft.election_max", Duration, Default("400ms"), "Longest such silence; three of them, report_interval and 500 ms must fit into ttl."),
+    used("raft.certfile", Pem(Certificate), Optional("/etc/matriarch/node1.crt"), "This node's certificate (PEM) for mutual TLS; the name in it is the node's name.").fixed(),
+    used("raft.keyfile", Pem(PrivateKey), Optional("/etc/matriarch/node1.key"), "Its private key (PEM).").fixed(),
+    used("raft.cafile", Pem(Certificate), Optional("/etc/matriarch/ca.crt"), "The authority that signed every node's certificate (PEM).").fixed(),
+    used("raft.crlfile", Pem(Revocations), Optional("/etc/matriarch/ca.crl"), "Certificates that the authority has revoked (PEM); whoever shows one is refused.").fixed(),
+    used("raft.heartbeat_interval", Duration, Default("50ms"), "How often the Raft leader beats; less than a third of election_min.").fixed(),
+    used("raft.election_min", Duration, Default("200ms"), "Shortest silence after which another leader is elected.").fixed(),
+    used("raft.election_max", Duration, Default("400ms"), "Longest such silence; three of them, report_interval and 500 ms must fit into ttl.").fixed(),
     other("raft.min_timeout|max_timeout|connection_timeout|append_entries_period|connection_retry_time|leader_fallback_timeout", Any, IgnoredGroup("our Raft timings are heartbeat_interval, election_min and election_max")),
     // ---- restapi
     used("restapi.listen", Address, Optional("0.0.0.0:8008"), "Where the REST API listens. Default: the host of raft.self_addr, port 8008."),
@@ -218,14 +240,14 @@ pub(crate) const KEYS: &[Key] = &[
     used("ctl.keyfile_password", Secret, Optional("key-secret"), "The key's password."),
     // ---- postgresql
     other("postgresql.name", Text, OldName("name")),
-    used("postgresql.listen", Text, Required("0.0.0.0:5432"), "Where PostgreSQL listens: address[,address]:port."),
-    used("postgresql.proxy_address", Address, Optional("10.0.0.11:6432"), "Where clients reach a connection pooler (pgBouncer) beside this node's PostgreSQL: the built-in proxy leads sessions there. Shown as proxy_url."),
-    used("postgresql.connect_address", Address, Optional("10.0.0.11:5432"), "Where others reach it. Default: listen, or the host of raft.self_addr when listen is 0.0.0.0."),
-    used("postgresql.data_dir", Path, Required("/var/lib/postgresql/17/cluster1"), "The data directory; empty or absent, it is made."),
-    used("postgresql.config_dir", Path, Optional("/etc/postgresql/17/cluster1"), "Where the configuration files are. Default: data_dir."),
-    used("postgresql.bin_dir", Path, Optional("/usr/lib/postgresql/17/bin"), "Where PostgreSQL's programs are. Default: PATH, else the newest installation found."),
-    used("postgresql.bin_name.pg_ctl|initdb|pg_controldata|pg_basebackup|postgres|pg_isready|pg_rewind|pg_waldump", Text, Optional("pg_ctl"), "A program of another name."),
-    used("postgresql.pgpass", Path, Optional("/var/lib/postgresql/pgpass-node1"), "Our own password file, rewritten by us. Default: ~/pgpass-<name>; as root beside data_dir."),
+    used("postgresql.listen", Text, Required("0.0.0.0:5432"), "Where PostgreSQL listens: address[,address]:port.").fixed().variable(),
+    used("postgresql.proxy_address", Address, Optional("10.0.0.11:6432"), "Where clients reach a connection pooler (pgBouncer) beside this node's PostgreSQL: the built-in proxy leads sessions there. Shown as proxy_url.").variable(),
+    used("postgresql.connect_address", Address, Optional("10.0.0.11:5432"), "Where others reach it. Default: listen, or the host of raft.self_addr when listen is 0.0.0.0.").variable(),
+    used("postgresql.data_dir", Path, Required("/var/lib/postgresql/17/cluster1"), "The data directory; empty or absent, it is made.").fixed().variable(),
+    used("postgresql.config_dir", Path, Optional("/etc/postgresql/17/cluster1"), "Where the configuration files are. Default: data_dir.").fixed().variable(),
+    used("postgresql.bin_dir", Path, Optional("/usr/lib/postgresql/17/bin"), "Where PostgreSQL's programs are. Default: PATH, else the newest installation found.").fixed().variable(),
+    used("postgresql.bin_name.pg_ctl|initdb|pg_controldata|pg_basebackup|postgres|pg_isready|pg_rewind|pg_waldump", Text, Optional("pg_ctl"), "A program of another name.").fixed(),
+    used("postgresql.pgpass", Path, Optional("/var/lib/postgresql/pgpass-node1"), "Our own password file, rewritten by us. Default: ~/pgpass-<name>; as root beside data_dir.").variable(),
     used("postgresql.database", Text, Default("postgres"), "The database that we connect to."),
     used("postgresql.use_unix_socket", Flag, Default("false"), "Administer through the unix socket instead of TCP."),
     other("postgresql.use_unix_socket_repl", Any, Ignored("postgresql.use_unix_socket applies to all local connections")),

@@ -102,7 +102,16 @@ fn render() -> String {
         open = section.to_vec();
         let indent = "  ".repeat(section.len());
         if explained.insert(line.key.path) {
-            text.push_str(&format!("{indent}# {}{}\n", line.key.doc, likewise(line.key)));
+            let restart = if line.key.needs_restart {
+                " A change requires a restart of the daemon."
+            } else {
+                ""
+            };
+            text.push_str(&format!(
+                "{indent}# {}{}{restart}\n",
+                line.key.doc,
+                likewise(line.key)
+            ));
         }
         text.push_str(&format!(
             "{indent}{}{}: {}\n",

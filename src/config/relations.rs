@@ -126,6 +126,7 @@ pub(crate) fn check(reader: &mut Reader, config: &Config) {
         reader.problem(key, format!("{prefix}{message}"));
     }
     directories(reader, config);
+    ports(reader, config);
     voters(reader, &config.raft);
     enough_standbys(reader, config);
     missing_addresses(reader, config);
@@ -206,6 +207,49 @@ fn directories(reader: &mut Reader, config: &Config) {
             );
             reader.problem("raft.data_dir", message);
         }
+    }
+}
+
+/// Rejects two listeners on one address and port.
+fn ports(reader: &mut Reader, config: &Config) {
+    let raft = &config.raft;
+    let peers = raft
+        .bind_addr
+        .as_ref()
+        .map_or(("raft.self_addr", &raft.self_addr), |bind| {
+            ("raft.bind_addr", bind)
+        });
+    let proxy = config
+        .proxy
+        .iter()
+        .flat_map(|proxy| [("proxy.rw", &proxy.rw), ("proxy.ro", &proxy.ro)]);
+    let mut listeners: Vec<(&str, (String, u16))> = Vec::new();
+    if let Some(listen) = config.postgresql.as_ref().map(|section| &section.listen) {
+        listeners.extend(
+            listen
+                .addresses
+                .split(',')
+                .map(|host| ("postgresql.listen", (host.trim().to_owned(), listen.port))),
+        );
+    }
+    for (key, address) in [peers, ("restapi.listen", &config.restapi.listen)]
+        .into_iter()
+        .chain(proxy)
+    {
+        let Ok((host, port)) = units::address(address, None) else {
+            continue;
+        };
+        let overlaps = |other: &str| *other == host || units::is_wildcard(other) || units::is_wildcard(&host);
+        if let Some((other, _)) = listeners
+            .iter()
+            .find(|(_, (other, used))| *used == port && overlaps(other))
+        {
+            reader.problem(
+                key,
+                format!("port {port} is also used by {other}; choose another port"),
+            );
+        }
+        listeners.push((key, (host, port)));
     }
 }
 

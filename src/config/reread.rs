@@ -92,6 +92,47 @@ mod tests {
         assert_eq!(reread.config.raft, old.raft);
     }
 
+    /// Changes the keys of the table one at a time.
+    #[test]
+    fn the_table_says_which_keys_need_a_restart() {
+        use super::super::keys::{self, Presence, Support};
+        use super::super::reader::Reader;
+        use super::super::value::{Place, Value};
+        let rows: Vec<_> = keys::all()
+            .filter(|(_, key)| key.support == Support::Used)
+            .collect();
+        let read = |changed: &str| {
+            let mut root = Place::of("everything").node(Value::Null);
+            for (path, key) in &rows {
+                let (Presence::Default(text) | Presence::Required(text) | Presence::Optional(text)) =
+                    key.presence;
+                let text = match key.kind {
+                    _ if path != changed => text.to_owned(),
+                    keys::Kind::Choice(words) => {
+                        words.iter().find(|word| **word != text).unwrap().to_string()
+                    }
+                    keys::Kind::Flag => (text == "false").to_string(),
+                    _ if text.contains(['0', '2', '5']) => text.replacen(['0', '2', '5'], "1", 1),
+                    _ => text.replacen(['a', 'e', 'g'], "x", 1),
+                };
+                let document =
+                    super::super::yaml::parse(&"everything".into(), &format!("value: {text}\n")).unwrap();
+                root.set(path, document.root.at("value").unwrap().clone());
+            }
+            super::super::node_file::read(
+                &mut Reader::new(root, ""),
+                std::path::Path::new("everything"),
+                &BTreeMap::new(),
+            )
+        };
+        let old = read("");
+        let differs = |(path, key): &&(String, &keys::Key)| {
+            reread(&old, read(path)).needs_restart.is_empty() == key.needs_restart
+        };
+        let wrong: Vec<_> = rows.iter().filter(differs).map(|(path, _)| path).collect();
+        assert!(wrong.is_empty(), "the table and `reread` disagree: {wrong:?}");
+    }
+
     #[test]
     fn the_certificates_of_raft_stay_those_in_use() {
         let with = |name: &str| {

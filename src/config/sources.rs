@@ -264,7 +264,7 @@ fn value(text: &str, kind: Kind, place: &Place) -> Node {
 pub(crate) fn names() -> BTreeMap<String, (String, Kind)> {
     let mut found = BTreeMap::new();
     for (path, key) in keys::all().filter(|(_, key)| !matches!(key.support, Support::OldName(_))) {
-        if let Some(name) = name_of(&path) {
+        if let Some(name) = name_of(&path, key) {
             if key.kind.is_secret() {
                 found.insert(format!("{name}_FILE"), (format!("{path}{FILE}"), Kind::Path));
             }
@@ -275,37 +275,20 @@ pub(crate) fn names() -> BTreeMap<String, (String, Kind)> {
 }
 
 /// The variable for a key, if Patroni has one.
-fn name_of(path: &str) -> Option<String> {
-    const OF_POSTGRESQL: [&str; 7] = [
-        "listen",
-        "connect_address",
-        "proxy_address",
-        "config_dir",
-        "data_dir",
-        "pgpass",
-        "bin_dir",
-    ];
+fn name_of(path: &str, key: &keys::Key) -> Option<String> {
     let name = match path.split_once('.') {
-        None if matches!(path, "name" | "scope" | "namespace") => path.to_owned(),
-        None => return None,
+        _ if key.has_variable => path.to_owned(),
         Some((section @ ("restapi" | "ctl" | "log" | "raft"), rest)) => {
             format!(
                 "{section}_{}",
                 rest.strip_prefix("authentication.").unwrap_or(rest)
             )
         }
-        Some(("postgresql", rest)) => {
-            if let Some(role) = rest.strip_prefix("authentication.") {
-                role.to_owned()
-            } else if let Some(program) = rest.strip_prefix("bin_name.") {
-                format!("postgresql_bin_{program}")
-            } else if OF_POSTGRESQL.contains(&rest) {
-                format!("postgresql_{rest}")
-            } else {
-                return None;
-            }
-        }
-        Some(_) => return None,
+        Some(("postgresql", rest)) => match rest.strip_prefix("authentication.") {
+            Some(role) => role.to_owned(),
+            None => format!("postgresql_bin_{}", rest.strip_prefix("bin_name.")?),
+        },
+        _ => return None,
     };
     Some(name.replace('.', "_").to_ascii_uppercase())
 }

@@ -94,6 +94,11 @@ fn after_epoch_end(view: &View<'_>, asked: &Switchover, begun: &SwitchoverUnderW
         .keys()
         .all(|name| check_slots(view, name).is_ok());
     (there && (asked.to.is_some() || !any_will_do)).then_some(())?;
+    // A restart would have to wait for the same result, so this wait costs nothing.
+    let postgres = heard.report.postgres.as_ref();
+    if end.is_none() && target.is_ok() && postgres.is_some_and(|postgres| postgres.reading_wal) {
+        return stand(format!("{holder} is reading the end of its WAL"));
+    }
     let trouble = match target {
         Ok(target) => format!("it has received {} only", target.last_lsn),
         Err(refusal) => refusal.message,

@@ -18,6 +18,8 @@ pub enum Activity {
     Cutover,
     /// The request for a pause.
     Pause,
+    /// The restart of one member outside a rolling restart.
+    Restart,
 }
 
 impl Activity {
@@ -35,7 +37,7 @@ impl Activity {
 
     /// Whether the two may run at the same time. Pairs that are not listed exclude each other.
     pub fn may_overlap(self, other: Self) -> bool {
-        const ALLOWED: [(Activity, Activity); 7] = [
+        const ALLOWED: [(Activity, Activity); 10] = [
             // Patroni's rules apply: a new request replaces a scheduled one.
             (Activity::Switchover, Activity::Switchover),
             // An upgrade may last for days. Its target instances are rebuilt when the primary moves.
@@ -46,6 +48,10 @@ impl Activity {
             (Activity::Pause, Activity::RollingRestart),
             (Activity::Pause, Activity::SiteSwitch),
             (Activity::Pause, Activity::Upgrade),
+            // A rolling restart and a cutover rely on the members that they do not stop themselves.
+            (Activity::Restart, Activity::Switchover),
+            (Activity::Restart, Activity::SiteSwitch),
+            (Activity::Restart, Activity::Upgrade),
         ];
         ALLOWED.contains(&(self, other)) || ALLOWED.contains(&(other, self))
     }

@@ -210,13 +210,19 @@ fn data_is_removed_only_on_positive_evidence() {
     let (data, unreadable) = (|id| Ok(Some((id, Timeline(1)))), Failure::transient("unreadable"));
     let cases = [
         ("it has exchanged", 8, data(7), record(5)),
-        ("it has exchanged, and not recorded that", 8, data(7), record(1)),
-        ("it has not exchanged", 7, data(8), record(1)),
+        ("it has exchanged, and not recorded that", 8, data(7), record(3)),
+        (
+            "it has missed the cleanup of an earlier upgrade",
+            8,
+            data(7),
+            record(1),
+        ),
+        ("it has not exchanged", 7, data(8), record(3)),
         (
             "it has not exchanged, and the control file is unreadable",
             7,
             Err(unreadable.clone()),
-            record(1),
+            record(3),
         ),
         (
             "the old version's control file is unreadable",
@@ -244,9 +250,9 @@ fn data_is_removed_only_on_positive_evidence() {
             is_stranded: false,
         };
         let after = duty(&state, &local);
-        let mut procedure = upgrade(Revision(5));
+        let mut procedure = upgrade(Revision(3));
         if let Work::Upgrade(upgrade) = &mut procedure.work {
-            (upgrade.serving, upgrade.target) = (18, 15);
+            (upgrade.serving, upgrade.target, upgrade.generation) = (18, 15, Revision(5));
         }
         state.procedures.push(procedure);
         text += &format!(

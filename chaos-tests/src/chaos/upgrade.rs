@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 
 /// A client's stamp is the timeline plus so many times the major version.
 const TIMELINES: i32 = 1_000;
-/// After so long the operator tries another node.
+/// After so long the operator asks another node for the status. Other commands get six times as long.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long the operator may take to finish once the faults have ended.
 const COMPLETION: Duration = Duration::from_secs(240);
@@ -165,7 +165,8 @@ async fn say(file: &Path, words: &str) -> String {
         .arg("upgrade")
         .args(words.split(' '))
         .kill_on_drop(true);
-    match tokio::time::timeout(PATIENCE, command.output()).await {
+    let patience = if words == "status" { PATIENCE } else { 6 * PATIENCE };
+    match tokio::time::timeout(patience, command.output()).await {
         Ok(Ok(output)) => String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
         _ => String::new(),
     }

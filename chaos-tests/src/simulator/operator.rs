@@ -11,6 +11,7 @@ use matriarch::cluster::{
 };
 use matriarch::decide::view::View;
 use matriarch::leader::reports::Agreed;
+use matriarch::procedure::overlap::{Activity, admit};
 use matriarch::procedure::{self, Proposal};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -185,6 +186,9 @@ fn ask(world: &mut World, wanted: SwitchoverRequest) {
 
 fn configure(world: &mut World, paused: bool, ttl_ms: Option<u64>) {
     order(world, |_, _, state| {
+        if paused && !state.pause.is_on() {
+            admit(state, Activity::Pause, None).ok()?;
+        }
         let ttl_ms = ttl_ms.unwrap_or(state.ttl_ms);
         Some(Act::Configure {
             paused,

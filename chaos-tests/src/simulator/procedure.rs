@@ -41,6 +41,10 @@ pub enum Disturbance {
     Isolate(usize),
     /// The procedure is canceled.
     Cancel,
+    /// The cluster is paused for a while.
+    Pause,
+    /// This node's PostgreSQL is restarted by an operator.
+    Restart(usize),
     /// A switchover is requested, at once or in so many milliseconds.
     Switchover(Option<u64>),
     /// Another operator begins.
@@ -70,9 +74,17 @@ impl Script {
 impl Disturbance {
     /// Every failure of every node, and every other request.
     pub fn all() -> Vec<Self> {
-        let failures = (0..3).flat_map(|n| [Self::Crash(n), Self::KillDaemon(n), Self::Isolate(n)]);
+        let failures = (0..3).flat_map(|n| {
+            [
+                Self::Crash(n),
+                Self::KillDaemon(n),
+                Self::Isolate(n),
+                Self::Restart(n),
+            ]
+        });
         let requests = [
             Self::Cancel,
+            Self::Pause,
             Self::Switchover(None),
             Self::Switchover(Some(3_000)),
         ];
@@ -246,6 +258,8 @@ pub fn check_agreed(world: &mut World, before: &State, state: &State) {
         Disturbance::KillDaemon(n) => Fault::CrashDaemon(Who::Node(n), ms),
         Disturbance::Isolate(n) => Fault::Isolate(Who::Node(n), ms),
         Disturbance::Cancel => Fault::Cancel(changed.id),
+        Disturbance::Pause => Fault::Pause(ms),
+        Disturbance::Restart(n) => Fault::Restart(Who::Node(n)),
         Disturbance::Switchover(None) => Fault::Switchover(None),
         Disturbance::Switchover(Some(in_ms)) => Fault::Schedule(None, in_ms),
         Disturbance::Run(script) => return run(world, script),
@@ -270,6 +284,9 @@ fn overlap(state: &State) -> Option<String> {
             _ => {}
         }
         moving.push(procedure::kind(&procedure.work));
+    }
+    if state.pause.is_on() && moving.contains(&"upgrade") {
+        moving.push("pause");
     }
     moving.extend(has_switchover.then_some("switchover"));
     if state.upgrade().is_some() && state.config.contains(SETTING) {

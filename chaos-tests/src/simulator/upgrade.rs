@@ -131,7 +131,7 @@ pub fn work(world: &mut World, n: usize, id: u64, work: &TargetWork) {
             },
             _,
         ) => return daemon::finish(world, n, Slot::Auxiliary, OperationResult::Failed(why.clone())),
-        (TargetDuty::CleanUp { .. } | TargetDuty::Discard, _) => {
+        (TargetDuty::CleanUp { .. } | TargetDuty::Discard | TargetDuty::Retire, _) => {
             discard(world, n);
             TargetOutcome::Done
         }

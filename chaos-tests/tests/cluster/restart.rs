@@ -223,8 +223,21 @@ async fn a_rolling_restart_is_one_switchover() {
         .await;
     command.kill().unwrap();
     command.wait().unwrap();
+    let is_known = async || {
+        cluster
+            .latest(primary, "/procedures")
+            .await
+            .contains("rolling-restart")
+    };
+    cluster
+        .until("the primary knows the procedure", RETURN_S, is_known)
+        .await;
     let switchover = format!(r#"{{"leader": "{}"}}"#, cluster.nodes[primary].name);
-    for (path, body) in [("/switchover", switchover.as_str()), ("/rolling-restart", "{}")] {
+    for (path, body) in [
+        ("/switchover", switchover.as_str()),
+        ("/rolling-restart", "{}"),
+        ("/restart", "{}"),
+    ] {
         let (status, text) = cluster.nodes[primary].rest.order("POST", path, body).await;
         assert!(
             status == 409 && text.contains("(rolling-restart) is in progress"),

@@ -239,3 +239,54 @@ async fn a_second_site_follows_the_current_primary_and_is_rebuilt_by_one_command
     let is_whole = async || standby_leader(&second).await;
     second.find("all members stream", RETURN_S, is_whole).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_demotion_a_member_that_lacks_acknowledged_commits_never_leads() {
+    let options = Options::synchronous("quorum").with("synchronous_mode_strict: true");
+    let mut cluster = TestCluster::grown(3, options).await;
+    let primary = cluster.await_whole(FORM_S).await;
+    let (complete, lagging) = (cluster.others(primary)[0], cluster.others(primary)[1]);
+    let sql = async |node: &Node, text: &str| node.postgres.sql(text).await.unwrap();
+    sql(&cluster.nodes[primary], "CREATE TABLE rows AS SELECT 1 AS id").await;
+    let has = async |node: &Node, count: &str| rows(node).await == count;
+    cluster
+        .until("the first row", RETURN_S, async || {
+            has(&cluster.nodes[lagging], "1").await
+        })
+        .await;
+    cluster.nodes[lagging].kill_whole();
+    sql(&cluster.nodes[primary], "INSERT INTO rows VALUES (2)").await;
+
+    // No other site exists, so only two members have the second row.
+    configured(
+        &cluster,
+        primary,
+        r#"{"standby_cluster": {"host": "127.0.0.1", "port": 1}}"#,
+    )
+    .await;
+    let leads = async |node: &Node| status(node, "/standby_leader").await == 200;
+    let is_demoted = async || cluster.told(primary, "/role").await == "standby_leader";
+    cluster.until("the demotion", RETURN_S, is_demoted).await;
+    let frozen = cluster.nodes[complete].postgres.freeze();
+    cluster.nodes[primary].kill_whole();
+    cluster.nodes[lagging].start();
+    let node = &cluster.nodes[lagging];
+    let is_decided = async || {
+        leads(node).await
+            || cluster
+                .latest(lagging, "/explain")
+                .await
+                .contains("must have the WAL up to")
+    };
+    cluster
+        .until("the lagging member is considered", RETURN_S, is_decided)
+        .await;
+    assert!(!leads(node).await, "it leads without the second row");
+
+    frozen.into_iter().for_each(matriarch_chaos::processes::thaw);
+    cluster
+        .until("the second row on the lagging member", RETURN_S, async || {
+            has(node, "2").await
+        })
+        .await;
+}

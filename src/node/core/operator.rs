@@ -8,6 +8,7 @@ use super::operation::{Operation, Slot};
 use super::requests::PendingRestart;
 use crate::cluster::{Epoch, EpochClaim, Failure, MemberProgress, NodeRequest, RequestResult, ResultCode};
 use crate::decide::duty::{Data, Process};
+use crate::procedure::overlap::{Activity, admit};
 use crate::procedure::restart_request::Request;
 use crate::procedure::rolling_restart;
 
@@ -60,6 +61,9 @@ impl Core {
                     .info(format!("a restart of PostgreSQL is scheduled: {shown}"));
             }
             return Some(done);
+        }
+        if let Err(conflict) = admit(&seen.state, Activity::Restart, None) {
+            return Some(conflict.into());
         }
         if let Some(why) = self.why_no_restart(&request, seen) {
             return Some(RequestResult::text(ResultCode::Unavailable, why));
@@ -171,11 +175,16 @@ impl Core {
             return;
         };
         let paused = seen.settings.paused.then_some("the cluster is paused");
-        let why_not = why_not.or(paused).map(str::to_owned);
+        let conflict = || {
+            admit(&seen.state, Activity::Restart, None)
+                .err()
+                .map(|conflict| conflict.message)
+        };
+        let why_not = why_not.or(paused).map(str::to_owned).or_else(conflict);
         match why_not.or_else(|| self.why_no_restart(&request, seen)) {
             Some(why) => self
                 .actions
-                .warn(format!("the scheduled restart is forgotten: {why}")),
+                .warn(format!("the scheduled restart is canceled: {why}")),
             None => self.begin_restart(request.timeout_s, None, seen),
         }
     }

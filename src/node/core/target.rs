@@ -246,7 +246,9 @@ impl Core {
     }
 
     fn target_failed(&mut self, why: Failure, is_expensive: bool, seen: &Observation) {
-        self.actions.warn(format!("target instance: {why}"));
+        if self.target.progress.error.as_ref() != Some(&why) {
+            self.actions.warn(format!("target instance: {why}"));
+        }
         self.target.fail(why, is_expensive, seen.now);
     }
 

@@ -238,7 +238,7 @@ impl UpgradeData {
         }
         shared_memory::free(&dir);
         files::remove_tree(&self.postgres.new_data().staging_dir())?;
-        // What is left of an interrupted removal is taken for nobody's data.
+        // The remains of an interrupted removal must not look like a data directory.
         files::remove_file(&dir.join("global/pg_control"))?;
         files::remove_tree(&dir)
     }

@@ -172,7 +172,7 @@ impl OperatorFiles {
         } else if meta.is_file() {
             files::remove(to)?;
             let _held = files::as_owner();
-            // A copy belongs to PostgreSQL's user, whose keys nobody else may read.
+            // A copy belongs to PostgreSQL's user, whose keys no other user may read.
             let copied = |_| {
                 fs::copy(from, to)?;
                 fs::set_permissions(to, fs::Permissions::from_mode(meta.permissions().mode() & 0o700))?;

@@ -145,14 +145,13 @@ impl Replication {
         }
     }
 
-    /// Drops the slots that a target instance has from its time as a first one, or for it: nobody streams from them, and they would keep
-    /// its log for ever.
+    /// Drops the inactive slots that a target instance has kept from its time as the serving instance. They would retain WAL forever.
     pub async fn drop_idle_slots(&self) -> Result<(), PostgresError> {
         let sql = format!(
             "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots s WHERE NOT active AND NOT temporary AND NOT {SLOTS} \
              AND coalesce(to_jsonb(s)->>'synced', 'false') = 'false'"
         );
-        self.rows(None, "drop slots that nobody uses", &sql)
+        self.rows(None, "drop inactive replication slots", &sql)
             .await
             .map(drop)
     }

@@ -71,6 +71,8 @@ pub enum TargetDuty {
     Inspect,
     /// Write the record of an exchange that the daemon did not survive.
     RecordExchange,
+    /// Keep its data for a day: clients used it before an earlier upgrade, whose cleanup this node has missed.
+    Retire,
     /// Replace it by an upgraded copy of the local primary.
     Build,
     /// After a cutover: empty it, and copy all rows from the local primary.
@@ -207,6 +209,11 @@ pub fn duty(state: &State, local: &Local<'_>) -> Result<Option<TargetDuty>, Fail
     }
     let record = target.record.clone()?;
     let has_served = data.is_some_and(|(system_id, _)| state.is_superseded(system_id));
+    let is_earlier =
+        |record: TargetRecord| running(state).is_some_and(|(procedure, _)| record.generation < procedure.id);
+    if record.is_some_and(is_earlier) && disposal(state, local)? == Disposal::Retire {
+        return Ok(Some(TargetDuty::Retire));
+    }
     if has_served
         && upgrade.is_cut_over()
         && record.is_some_and(|record| record.generation < upgrade.generation)

@@ -81,7 +81,12 @@ pub(super) async fn clean_up(
     })
 }
 
-async fn dispose(ops: &PostgresOps, slot: &mut Option<Auxiliary>, disposal: Disposal) -> Result<(), Failure> {
+/// Stops the target instance, and retires or removes its data.
+pub(super) async fn dispose(
+    ops: &PostgresOps,
+    slot: &mut Option<Auxiliary>,
+    disposal: Disposal,
+) -> Result<(), Failure> {
     ops.target.say("cleaning up");
     detach(ops, slot).await?;
     let (main, target) = (UpgradeData::of(&ops.postgres), existing(ops, TARGET));

@@ -229,7 +229,7 @@ async fn hand_over(
     )?;
     let prepare = async {
         let replication = new.replication();
-        // They begin where nobody but this daemon has written yet.
+        // They begin at a position up to which only this daemon has written.
         let slots = async {
             replication.enable_subscriptions(&databases, false).await?;
             replication.create_upgrade_slots(&databases).await

@@ -29,7 +29,7 @@ use crate::leader::ClusterRequests;
 use crate::node::auxiliary::Auxiliary;
 use crate::node::core::TargetWork;
 use crate::node::postgres_ops::PostgresOps;
-use crate::procedure::upgrade::duty::{TargetDuty, TargetOutcome};
+use crate::procedure::upgrade::duty::{Disposal, TargetDuty, TargetOutcome};
 use matriarch_raft::Latest;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -58,6 +58,7 @@ pub(super) async fn run(ops: &PostgresOps, work: TargetWork) -> Result<TargetOut
             return target.follow(target.attach(slot).await?, &source, at).await;
         }
         TargetDuty::RecordExchange => record::exchanged(&target.config, target.upgrade.generation)?,
+        TargetDuty::Retire => cleanup::dispose(ops, slot, Disposal::Retire).await?,
         TargetDuty::Build => target.build(slot).await?,
         TargetDuty::Refill => target.refill(target.attach(slot).await?).await?,
         TargetDuty::Clone(source, at) => target.clone_from(slot, &source, &at).await?,
