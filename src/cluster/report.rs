@@ -203,7 +203,7 @@ pub struct PostgresReport {
     pub tablespaces: Vec<(u32, String)>,
     /// Age of these values when they were reported, milliseconds; grows while the server does not answer.
     pub said_ms: u64,
-    /// Stopped: where crash recovery would begin.
+    /// Stopped: where crash recovery would begin; 0/0 while a slow read has not found that out.
     pub redo: Option<Lsn>,
     /// End of the last whole record on disk, if it was read and nothing was received or written since.
     pub wal_end: Option<WalEnd>,

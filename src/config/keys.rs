@@ -93,6 +93,10 @@ pub(crate) struct Key {
     pub(crate) doc: &'static str,
     pub(crate) support: Support,
     /// Whether a change takes effect only when the daemon is restarted.
+    #[cfg_attr(
+        not(test),
+        expect(dead_code, reason = "read for reference.yaml, and to test `reread`")
+    )]
     pub(crate) needs_restart: bool,
     /// Whether Patroni has an environment variable for it, in a section where only some keys have one.
     pub(crate) has_variable: bool,

@@ -21,23 +21,34 @@ pub struct RemoteServer {
     pub history: Vec<(Timeline, Lsn)>,
 }
 
-/// The server to stream from; `None` if no server of this database cluster answered. `current`: the previous choice, as it
+/// The server to stream from. One of another database cluster is returned only if no other answered, so that it can be reported. `current`: the previous choice, as it
 /// reported then. A standby that is already followed is kept while its WAL advances, because every change interrupts the stream.
 pub fn choose<'a>(
     answers: &'a [RemoteServer],
     system_id: Option<u64>,
     current: Option<&RemoteServer>,
 ) -> Option<&'a RemoteServer> {
-    let ours = |server: &&RemoteServer| system_id.is_none_or(|id| id == server.system_id);
-    answers.iter().filter(ours).max_by_key(|server| {
+    answers.iter().max_by_key(|server| {
         let before = current.filter(|current| current.endpoint == server.endpoint);
         let advances = before.is_some_and(|before| before.end < server.end);
         let WalEnd { timeline, lsn } = server.end;
-        (timeline, server.is_primary, advances, lsn, before.is_some())
+        (
+            server.belongs_to(system_id),
+            timeline,
+            server.is_primary,
+            advances,
+            lsn,
+            before.is_some(),
+        )
     })
 }
 
 impl RemoteServer {
+    /// Whether it has this system identifier; any will do before one is agreed.
+    pub fn belongs_to(&self, system_id: Option<u64>) -> bool {
+        system_id.is_none_or(|id| id == self.system_id)
+    }
+
     /// Why a standby that has replayed up to `local` can never follow this server; `None` if that is not proven. Only a primary
     /// proves it: a standby may simply be behind.
     pub fn divergence(&self, local: WalEnd) -> Option<String> {
@@ -93,7 +104,11 @@ mod tests {
         assert_eq!(chosen(&[s1(50), server("s2", 1, 60)], Some(s1(40))), "s1");
         assert_eq!(chosen(&[s1(50), server("s2", 1, 60)], Some(s1(50))), "s2");
         assert_eq!(chosen(&[s1(50), server("s2", 1, 50)], Some(s1(50))), "s1");
-        assert_eq!(choose(&[server("p", 1, 1)], Some(8), None), None);
+        let foreign = RemoteServer {
+            system_id: 8,
+            ..server("p", 9, 900)
+        };
+        assert_eq!(chosen(&[s1(50), foreign], None), "s1");
     }
 
     #[test]

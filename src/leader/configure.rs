@@ -8,8 +8,7 @@ use crate::procedure::overlap::{Activity, admit};
 use crate::procedure::{site_switch, upgrade};
 
 /// Patroni answers 409 when the configuration has changed meanwhile, where HTTP would also allow 412.
-const CONFIG_CHANGED: &str =
-    "the configuration is not the one that If-Match names any more: read it again, nothing was changed";
+const CONFIG_CHANGED: &str = "Config modification aborted due to concurrent changes";
 
 /// Where a change would give a second site a primary.
 const ENDS_STANDBY_CLUSTER: &str = "without standby_cluster this cluster gets a primary, and the one that it follows may still have \

@@ -432,6 +432,7 @@ impl Driver {
             Action::Say(_, line) => tracing::info!("{line}"),
             Action::Answer { ticket, done, runs } => self.answer(ticket, done, runs),
             Action::Release => self.release().await,
+            Action::StopTarget => operations::upgrade::stop(self.parts.ops.as_ref()).await,
             Action::Exit(outcome) => return outcome.map(|()| Outcome::Exit).map_err(NodeError::from),
             Action::Kill { pid, hard } => {
                 let signal = if hard { Signal::SIGKILL } else { Signal::SIGQUIT };

@@ -82,7 +82,7 @@ impl RemotePoller {
         };
         let identity = |server: &RemoteServer| (server.endpoint.clone(), server.is_primary);
         let has_changed = current.as_deref().map(identity) != Some(identity(next));
-        if has_changed {
+        if has_changed && next.belongs_to(self.state.latest().system_id) {
             let role = if next.is_primary {
                 "the primary"
             } else {

@@ -194,6 +194,7 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
         | Action::Answer { .. }
         | Action::NamePortUser
         | Action::FindPrograms
+        | Action::StopTarget
         | Action::Release => {}
     }
     None

@@ -264,8 +264,8 @@ async fn after_a_demotion_a_member_that_lacks_acknowledged_commits_never_leads()
         r#"{"standby_cluster": {"host": "127.0.0.1", "port": 1}}"#,
     )
     .await;
-    let leads = async |node: &Node| status(node, "/standby_leader").await == 200;
-    let is_demoted = async || cluster.told(primary, "/role").await == "standby_leader";
+    let leads = async |node: &Node| node.rest.patroni("/role").await.as_deref() == Some("standby_leader");
+    let is_demoted = async || leads(&cluster.nodes[primary]).await;
     cluster.until("the demotion", RETURN_S, is_demoted).await;
     let frozen = cluster.nodes[complete].postgres.freeze();
     cluster.nodes[primary].kill_whole();
@@ -289,4 +289,32 @@ async fn after_a_demotion_a_member_that_lacks_acknowledged_commits_never_leads()
             has(node, "2").await
         })
         .await;
+
+    // An upstream server with another system identifier, as after its major upgrade, is reported and not cloned.
+    let other = TestCluster::grown(1, Options::calm()).await;
+    configured(
+        &cluster,
+        complete,
+        &format!(r#"{{"standby_cluster": {}}}"#, following(&other.nodes[0])),
+    )
+    .await;
+    let warns = async || {
+        cluster
+            .latest(complete, "/cluster")
+            .await
+            .contains("has system identifier")
+    };
+    cluster
+        .until("a warning about the upstream server", RETURN_S, warns)
+        .await;
+    let leader = if leads(node).await {
+        node
+    } else {
+        &cluster.nodes[complete]
+    };
+    let (code, why) = leader.rest.order("POST", "/reinitialize", "{}").await;
+    assert!(
+        code == 503 && why.contains("has system identifier"),
+        "{code} {why}"
+    );
 }

@@ -3,7 +3,7 @@
 
 use crate::{Crowd, FAILOVER_S, RETURN_S, matriarch};
 use matriarch_chaos::cluster::give_to_postgres;
-use matriarch_chaos::{FORM_S, Options, TestCluster, plain};
+use matriarch_chaos::{FORM_S, Options, TestCluster, plain, processes};
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
@@ -101,7 +101,7 @@ fn include_settings(dir: &std::path::Path, more: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_next_version_takes_over_and_the_old_one_again() {
-    let Some((cluster, operator, new)) = upgradable(logical()).await else {
+    let Some((mut cluster, operator, new)) = upgradable(logical()).await else {
         return;
     };
     let old = version(&cluster).await;
@@ -129,6 +129,12 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
          OWNER TO app; ALTER TABLE forced ENABLE ROW LEVEL SECURITY; ALTER TABLE forced FORCE ROW LEVEL SECURITY")
         .await
         .unwrap();
+    let has_parameter_privileges = old >= 15;
+    if has_parameter_privileges {
+        sql("GRANT ALTER SYSTEM ON PARAMETER archive_command TO app")
+            .await
+            .unwrap();
+    }
     let rest_port = matriarch_chaos::addresses::REST_PORT;
     operator
         .is_refused(&format!("start --to {new} --port {rest_port}"), "is in use on")
@@ -161,6 +167,44 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
     sql("REVOKE TEMP ON DATABASE postgres FROM PUBLIC; GRANT CREATE ON DATABASE postgres TO app")
         .await
         .unwrap();
+    sql("COMMENT ON ROLE app IS 'it''s late'").await.unwrap();
+    if has_parameter_privileges {
+        let change = "REVOKE ALTER SYSTEM ON PARAMETER archive_command FROM app; GRANT SET ON PARAMETER log_statement, my.own TO app";
+        sql(change).await.unwrap();
+    }
+    let lower = [
+        "-c",
+        &operator.0,
+        "edit-config",
+        "-p",
+        "wal_level=replica",
+        "--force",
+    ];
+    let (code, text) = matriarch(&lower).await;
+    assert!(
+        code != 0 && text.contains("wal_level must remain logical"),
+        "{text}"
+    );
+    // A daemon that is stopped leaves no server behind.
+    let standby = cluster.others(primary)[0];
+    let target = cluster.nodes[standby]
+        .data_dir()
+        .with_extension("second")
+        .join("postmaster.pid");
+    assert!(target.exists());
+    cluster.nodes[standby].terminate();
+    let daemon = cluster.nodes[standby].daemon_pid();
+    cluster
+        .until("the daemon has ended", RETURN_S, async || {
+            !processes::is_alive(daemon)
+        })
+        .await;
+    assert!(!target.exists(), "the target instance is still running");
+    cluster.nodes[standby].reap();
+    cluster.nodes[standby].start();
+    cluster.await_whole(RETURN_S).await;
+    operator.await_ready(&cluster).await;
+    let sql = async |text: &str| cluster.nodes[primary].postgres.sql(text).await;
     let refused = sql("CREATE TABLE late (id int)").await.unwrap_err();
     let disguised = sql(
         "SET SESSION AUTHORIZATION app; SET application_name = matriarch; ALTER TABLE forced ADD more int",
@@ -212,6 +256,15 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
         let carried = "SELECT concat_ws(' ', current_setting('work_mem'), (SELECT count(*) FROM cache), \
                        has_database_privilege('app', 'postgres', 'CREATE'), has_database_privilege('app', 'postgres', 'TEMP'))";
         assert_eq!(ask(&cluster, carried).await, "7MB 0 t f");
+        assert_eq!(
+            ask(&cluster, "SELECT shobj_description('app'::regrole, 'pg_authid')").await,
+            "it's late"
+        );
+        if has_parameter_privileges {
+            let granted = "SELECT concat_ws(' ', has_parameter_privilege('app', 'archive_command', 'alter system'), \
+                           has_parameter_privilege('app', 'log_statement', 'set'), has_parameter_privilege('app', 'my.own', 'set'))";
+            assert_eq!(ask(&cluster, granted).await, "f t t");
+        }
         let role = "SELECT rolpassword LIKE 'SCRAM%' AND pg_has_role('late', 'pg_monitor', 'member') AND \
                     (SELECT setconfig = '{\"search_path=a, b\"}' FROM pg_db_role_setting WHERE setrole = r.oid) \
                     FROM pg_authid r WHERE rolname = 'late'";

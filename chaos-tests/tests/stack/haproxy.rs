@@ -1,6 +1,6 @@
 //! HAProxy itself, with the file in configs/ and with the lines that people already have, in front of three nodes.
 
-use crate::{FAILOVER_S, RETURN_S, arrive, front, through};
+use crate::{FAILOVER_S, RETURN_S, arrive, arrives_at, front, through};
 use matriarch_chaos::TestCluster;
 use matriarch_chaos::companions::{self, Running, program};
 use std::path::Path;
@@ -43,6 +43,22 @@ listen habit-replicas
 pub(crate) fn start(program: &Path, cluster: &TestCluster) -> Running {
     let text = format!("{}\n{HABITS}", include_str!("../../../configs/haproxy.cfg"));
     companions::start_haproxy(program, cluster.dir(), &companions::addresses(cluster), &text)
+}
+
+/// Waits until port 5000 leads only to this node. Before its first checks, HAProxy sends sessions to every server in turn.
+pub(crate) async fn await_checks(cluster: &TestCluster, primary: usize) {
+    let config = through(cluster, front(cluster), 5000);
+    let is_checked = async || {
+        for _ in &cluster.nodes {
+            if !arrives_at(cluster, &config, primary).await {
+                return false;
+            }
+        }
+        true
+    };
+    cluster
+        .until("HAProxy's first checks", SLOW_CHECKS_S, is_checked)
+        .await;
 }
 
 async fn leads_to(cluster: &TestCluster, port: u16, standby: bool) -> bool {

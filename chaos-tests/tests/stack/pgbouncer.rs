@@ -128,6 +128,8 @@ async fn pgbouncer_behind_haproxy_follows_a_failover_in_both_modes() {
     let cluster = TestCluster::three().await;
     let old = cluster.await_primary(FAILOVER_S, |_| true).await;
     let _balancer = haproxy::start(&balancer, &cluster);
+    // A pool keeps a connection that has reached a standby.
+    haproxy::await_checks(&cluster, old).await;
     follows_a_failover(cluster, old, &pgbouncer, &Servers::Haproxy).await;
 }
 

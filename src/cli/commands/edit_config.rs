@@ -128,9 +128,12 @@ impl EditConfig {
         };
         match cluster.send_any(None, &request).await? {
             ApiResponse { status: 200, .. } => Ok(()),
-            ApiResponse { status: 409, .. } => {
-                Err(refused!("Config modification aborted due to concurrent changes"))
-            }
+            ApiResponse {
+                status: 409, text, ..
+            } if text.is_empty() => Err(refused!("Config modification aborted due to concurrent changes")),
+            ApiResponse {
+                status: 409, text, ..
+            } => Err(refused!("{text}")),
             ApiResponse { status, text, .. } => Err(refused!(
                 "the settings were not changed, status code={status}, ({text})"
             )),

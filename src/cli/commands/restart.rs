@@ -153,7 +153,9 @@ impl Restart {
         console.say(&match reply.status {
             200 => format!("Success: restart on member {name}"),
             202 => format!("Success: restart scheduled on member {name}"),
-            409 => format!("Failed: another restart is already scheduled on member {name}"),
+            409 if body.get("schedule").is_some() => {
+                format!("Failed: another restart is already scheduled on member {name}")
+            }
             status => format!(
                 "Failed: restart for member {name}, status code={status}, ({})",
                 reply.text

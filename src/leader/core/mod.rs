@@ -12,7 +12,7 @@ mod reachability;
 pub use reachability::{ANSWER_MS, VoterAnswer};
 
 use super::reports::Evaluation;
-use crate::cluster::{Command, MemberName, Moment, Settings, State};
+use crate::cluster::{Act, Command, MemberName, Moment, Settings, State};
 use crate::decide::rules::Verdict;
 use crate::decide::view::SilentHolder;
 use crate::decide::{fence, lease};
@@ -230,7 +230,7 @@ impl Core {
         line.map(|line| Action::Say {
             rule: proposes.then_some(rule),
             line,
-            warns: false,
+            warns: matches!(judgement.verdict, Verdict::Propose(Act::CallOff { .. }, _)),
         })
     }
 

@@ -92,6 +92,8 @@ pub enum Action {
     },
     /// End the guard's supervision: PostgreSQL is left to its operators.
     Release,
+    /// Stops the target instance of an upgrade and its guard, and waits for that.
+    StopTarget,
     /// End the node loop.
     Exit(Result<(), Unfit>),
 }

@@ -346,6 +346,9 @@ impl Core {
         self.save_configuration(seen);
         self.publish(seen, renews);
         if self.may_exit(seen) {
+            if seen.state.upgrade().is_some() && self.release_target() {
+                self.actions.push(Action::StopTarget);
+            }
             self.actions.push(Action::Exit(Ok(())));
         }
         Ok(())

@@ -235,9 +235,28 @@ impl Observation {
         self.settings.standby_cluster.as_ref().filter(|_| leads)
     }
 
+    /// The server of the other cluster that was chosen, unless it cannot be followed.
+    pub(super) fn remote(&self) -> Option<&RemoteServer> {
+        self.remote
+            .as_deref()
+            .filter(|server| server.belongs_to(self.state.system_id))
+    }
+
+    /// Why a standby leader can neither follow nor clone the only servers that answer.
+    pub(super) fn foreign_upstream(&self) -> Option<String> {
+        let (server, ours) = (self.elsewhere().and(self.remote.as_ref())?, self.state.system_id?);
+        (server.system_id != ours).then(|| {
+            format!(
+                "upstream server {} has system identifier {}, but this standby cluster has {ours}, and receives no WAL. Hint: correct \
+                 standby_cluster.host; after a major upgrade of the upstream cluster, create this cluster again (docs/upgrade.md)",
+                server.endpoint, server.system_id
+            )
+        })
+    }
+
     /// The server of the other cluster that was chosen, or all of them until one has answered.
     fn remote_endpoint(&self, cluster: &StandbyCluster) -> Option<Endpoint> {
-        let chosen = self.remote.as_ref().map(|server| server.endpoint.clone());
+        let chosen = self.remote().map(|server| server.endpoint.clone());
         chosen
             .filter(|chosen| cluster.endpoints().contains(chosen))
             .or_else(|| cluster.endpoint())

@@ -137,8 +137,7 @@ impl Core {
         let is_agreed = !self.requests.fresh_copy && timeline.is_some() && timeline == seen.state.timeline();
         let is_rebuilt = is_agreed
             && seen
-                .remote
-                .as_ref()
+                .remote()
                 .is_none_or(|remote| Some(remote.end.timeline) == timeline);
         if self.caught_up && (seen.elsewhere().is_none() || is_rebuilt) {
             self.requests.rebuilds = false;
@@ -223,8 +222,8 @@ impl Core {
             Some("I am the leader, can not reinitialize".to_owned())
         } else if !seen.has_postgres() {
             Some("a witness holds no data".to_owned())
-        } else if self.data.foreign.is_some() {
-            self.data.foreign.clone()
+        } else if let Some(foreign) = self.data.foreign.clone().or_else(|| seen.foreign_upstream()) {
+            Some(foreign)
         } else {
             let action = self.blocking_operation().filter(|_| !force);
             action.map(|action| format!("{action} already in progress"))

@@ -4,8 +4,8 @@ use super::Core;
 use super::observation::Observation;
 use super::operation::{Operation, Stop};
 use crate::cluster::{
-    BootstrapOffer, EpochClaim, MemberInfo, PostgresReport, PostgresState, Rebuild, Report, Revision, Role,
-    Sender, WalEnd, WalSender, command,
+    BootstrapOffer, EpochClaim, Lsn, MemberInfo, PostgresReport, PostgresState, Rebuild, Report, Revision,
+    Role, Sender, WalEnd, WalSender, command,
 };
 use crate::config::{self, Config};
 use crate::decide::duty::{Data, Duty, Process};
@@ -114,7 +114,9 @@ impl Core {
 
     /// The warning of a standby leader that can never follow the other cluster's primary.
     fn divergence_warning(&self, seen: &Observation) -> Option<String> {
-        let remote = seen.elsewhere().and(seen.remote.as_ref())?;
+        let Some(remote) = seen.elsewhere().and(seen.remote()) else {
+            return seen.foreign_upstream();
+        };
         let probe = seen.probe().filter(|_| !self.requests.fresh_copy)?;
         let timeline = probe.timeline.max(self.standby.timeline(seen.guard.postmaster))?;
         let lsn = probe.replayed?;
@@ -129,7 +131,7 @@ impl Core {
     /// How far the rebuild of a standby cluster has come, on its leader.
     fn rebuild_phase(&self, seen: &Observation) -> Option<Rebuild> {
         let local = seen.probe().and_then(|probe| probe.timeline);
-        let remote = seen.remote.as_ref().filter(|remote| remote.is_primary);
+        let remote = seen.remote().filter(|remote| remote.is_primary);
         // A cluster that follows through the archive alone has no server to compare with.
         let is_current = seen.has_no_upstream() || remote.map(|remote| remote.end.timeline) == local;
         let follows = !self.requests.fresh_copy && local.is_some() && is_current;
@@ -227,13 +229,16 @@ impl Core {
     fn end_is_known(&self, seen: &Observation) -> bool {
         let nothing_there = matches!(self.data.data, Data::Absent | Data::Broken(_));
         let given_up = self.retries.unreadable >= UNREADABLE_AFTER;
-        // With synchronous replication the standbys know what was acknowledged, so the report does not wait for a long WAL.
-        let reads_on = self.under_way.main.as_ref().is_some_and(|running| {
+        let known = self.data.end.is_some() || nothing_there || given_up || self.is_read_slow(seen);
+        known && self.health.is_known(seen.now)
+    }
+
+    /// With synchronous replication the standbys know what was acknowledged, so the report does not wait for a long WAL.
+    fn is_read_slow(&self, seen: &Observation) -> bool {
+        self.under_way.main.as_ref().is_some_and(|running| {
             let reads = matches!(running.operation, Operation::ReadEnd { .. });
             reads && seen.now.since(running.begun) > READS_ON_MS && seen.state.sync.is_on()
-        });
-        let known = self.data.end.is_some() || nothing_there || given_up || reads_on;
-        known && self.health.is_known(seen.now)
+        })
     }
 
     fn offer(&self, seen: &Observation) -> Option<BootstrapOffer> {
@@ -320,13 +325,15 @@ impl Core {
 
     fn postgres_report(&self, seen: &Observation) -> PostgresReport {
         let pid = seen.guard.postmaster;
+        // The redo position is read together with the end of the WAL. If even that is slow, a restart must not count as fast.
+        let redo = self.data.redo.or(self.is_read_slow(seen).then(Lsn::default));
         let mut report = PostgresReport {
             state: self.postgres_state(seen),
             role: self.role(seen),
             system_id: self.data.system_id(),
             timeline: self.data.timeline,
             fork: self.data.fork,
-            redo: self.data.redo.filter(|_| pid.is_none()),
+            redo: redo.filter(|_| pid.is_none()),
             wal_end: self.wal_end(seen),
             reading_wal: self.is_reading_wal(seen),
             found_stopped: pid.is_none() && !self.wal.saw_primary,

@@ -6,7 +6,8 @@
 
 use super::*;
 use crate::cluster::{
-    AgedReport, Failure, Lsn, NodeRequest, Promise, TargetPrimary, Timeline, UpgradePhase, VipStatus, Work,
+    AgedReport, EpochClaim, Failure, Lsn, NodeRequest, Promise, TargetPrimary, Timeline, UpgradePhase,
+    VipStatus, Work,
 };
 use crate::config::{self, Config};
 use crate::decide::golden::recorded;
@@ -172,6 +173,12 @@ impl Bench {
         let claim = &self.core.told.report.epoch_claim;
         if *claim != before.epoch_claim {
             writeln!(text, "says {claim:?}").unwrap();
+            let postgres = self.core.told.report.postgres.as_ref();
+            if let (EpochClaim::Ended { end: None, .. }, Some(redo)) =
+                (claim, postgres.and_then(|postgres| postgres.redo))
+            {
+                writeln!(text, "reports redo from {redo}").unwrap();
+            }
         }
         if self.core.told.report.serves != before.serves {
             writeln!(

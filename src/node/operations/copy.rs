@@ -89,6 +89,10 @@ async fn base_backup(
     from: &Source,
     progress: &watch::Sender<Option<String>>,
 ) -> Result<(), Failure> {
+    // If the server does not answer, pg_basebackup reports why.
+    if let Ok(source) = ops.postgres.identify_remote(at.clone(), None).await {
+        is_ours(source.system_id, from.system_id)?;
+    }
     let (new_data, old_data) = (ops.postgres.new_data(), ops.postgres.old_data());
     let aside = blocking(move || old_data.move_aside()).await?;
     let copied = new_data.base_backup(at, &from.spaces, progress.clone()).await;
@@ -113,7 +117,9 @@ async fn base_backup(
 /// The old data is removed only for a copy of the same database cluster.
 fn is_ours(made: u64, ours: Option<u64>) -> Result<(), Failure> {
     match ours {
-        Some(ours) if ours != made => Err(permanent!("it holds database cluster {made}, this is {ours}")),
+        Some(ours) if ours != made => Err(permanent!(
+            "the source has system identifier {made}, but this cluster has {ours}"
+        )),
         _ => Ok(()),
     }
 }

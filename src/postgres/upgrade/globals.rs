@@ -5,7 +5,7 @@ use crate::postgres::PostgresError;
 use crate::postgres::sql::session::with_timeout;
 use std::collections::BTreeMap;
 
-/// Every role, membership and setting: a name, and the statements that create it, give it its present form, and remove it. Whatever a
+/// Every role, membership, setting and comment: a name, and the statements that create it, give it its present form, and remove it. Whatever a
 /// client could have chosen is quoted. `OPTIONS` is what a membership has from version 16 on.
 const GLOBALS: &str = r"
 SELECT 'role ' || rolname, format('CREATE ROLE %I', rolname),
@@ -46,6 +46,22 @@ SELECT format('with %s %s', place, name), '',
         WHEN setdatabase = 0 THEN format('ROLE %I', rolname) ELSE format('ROLE %I IN DATABASE %I', rolname, datname) END AS place
     FROM pg_db_role_setting CROSS JOIN unnest(setconfig) AS item
       LEFT JOIN pg_database d ON d.oid = setdatabase LEFT JOIN pg_roles r ON r.oid = setrole) AS settings
+UNION ALL
+SELECT 'with comment on ' || object, '', format('COMMENT ON %s IS %L', object, description), format('COMMENT ON %s IS NULL', object)
+  FROM pg_shdescription JOIN (SELECT tableoid, oid, format('ROLE %I', rolname) FROM pg_authid WHERE rolname !~ '^pg_'
+      UNION ALL SELECT tableoid, oid, format('DATABASE %I', datname) FROM pg_database WHERE datallowconn) AS shared (class, id, object)
+    ON (class, id) = (classoid, objoid)
+";
+/// Privileges on parameters, which exist from version 15 on.
+const PARAMETER_PRIVILEGES: &str = r"
+UNION ALL
+SELECT format('to %s ON PARAMETER %s %s', privilege_type, name, who), '',
+  format('GRANT %s ON PARAMETER %s TO %s%s', privilege_type, name, who, CASE WHEN bool_or(is_grantable) THEN ' WITH GRANT OPTION' END),
+  format('REVOKE %s ON PARAMETER %s FROM %s CASCADE', privilege_type, name, who)
+  FROM pg_parameter_acl, aclexplode(paracl),
+    LATERAL (SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS who,
+      (SELECT string_agg(quote_ident(part), '.') FROM unnest(string_to_array(parname, '.')) AS part) AS name) AS named
+  WHERE grantee <> 10 GROUP BY name, privilege_type, who
 ";
 const ADMIN: &str = "CASE WHEN bool_or(a.admin_option) THEN ' WITH ADMIN OPTION' ELSE '' END";
 const ALL_OPTIONS: &str = "format(' WITH ADMIN %s, INHERIT %s, SET %s', bool_or(a.admin_option)::text, \
@@ -87,8 +103,9 @@ impl Globals {
 }
 
 impl Contents {
-    async fn globals(&self, options: &str) -> Result<Globals, PostgresError> {
-        let sql = GLOBALS.replace("OPTIONS", options);
+    async fn globals(&self, older: u32) -> Result<Globals, PostgresError> {
+        let options = if older >= 16 { ALL_OPTIONS } else { ADMIN };
+        let sql = GLOBALS.replace("OPTIONS", options) + if older >= 15 { PARAMETER_PRIVILEGES } else { "" };
         let rows = self.session.run_sql(None, "list its roles", &sql, SHORT).await?;
         let global = |row: Vec<String>| {
             let [name, create, set, remove] = <[String; 4]>::try_from(row).ok()?;
@@ -99,8 +116,7 @@ impl Contents {
 
     /// Gives the server the roles of another one; `older` is the lower of their major versions.
     pub async fn adopt_globals(&self, other: &Self, older: u32) -> Result<(), PostgresError> {
-        let options = if older >= 16 { ALL_OPTIONS } else { ADMIN };
-        let (present, wanted) = tokio::try_join!(self.globals(options), other.globals(options))?;
+        let (present, wanted) = tokio::try_join!(self.globals(older), other.globals(older))?;
         let steps = wanted.differences(&present);
         if steps.is_empty() {
             return Ok(());

@@ -43,7 +43,14 @@ struct Check {
 }
 
 /// Asked once.
-const OF_SERVER: [Check; 11] = [
+const OF_SERVER: [Check; 12] = [
+    Check {
+        weight: Weight::Note,
+        in_place: true,
+        query: "SELECT left(application_name, -6) FROM pg_stat_replication WHERE application_name LIKE '% (far)'",
+        sentence: "a standby cluster streams from this server (its leader is {}), and receives nothing after the cutover: it must then be \
+            created again",
+    },
     // pgBackRest keeps the archives of two database clusters apart by itself.
     Check {
         weight: Weight::Block,

@@ -76,6 +76,11 @@ pub fn promote(view: &View<'_>, token: Option<SiteToken>, config: String) -> Res
     if token.is_some_and(|token| state.system_id != Some(token.system_id)) {
         return Err(refusal!("the token belongs to another database cluster"));
     }
+    if let Some(WalEnd { timeline, .. }) = end.filter(|end| Some(end.timeline) < state.timeline()) {
+        return Err(refusal!(
+            "the token is for timeline {timeline}, but this cluster has followed a later one. Hint: use the token of the latest demotion"
+        ));
+    }
     if let Some(WalEnd { timeline, lsn }) = end.filter(|end| !view.has_received(*end)) {
         let has = view
             .primary_position()

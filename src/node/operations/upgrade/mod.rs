@@ -73,6 +73,17 @@ pub(super) async fn run(ops: &PostgresOps, work: TargetWork) -> Result<TargetOut
     Ok(TargetOutcome::Done)
 }
 
+/// Stops the target instance, if this node has one, before the daemon exits.
+pub(in crate::node) async fn stop(ops: Option<&PostgresOps>) {
+    let Some(ops) = ops.filter(|ops| record::folder(&ops.settings.config).exists()) else {
+        return;
+    };
+    let stopped = async { cleanup::detach(ops, &mut *ops.target.lock().await?).await };
+    if let Err(why) = stopped.await {
+        tracing::warn!("could not stop the target instance: {why}");
+    }
+}
+
 /// Answers a request that concerns a major upgrade and changes nothing.
 pub(in crate::node) async fn answer(ops: Option<PostgresOps>, order: NodeRequest) -> RequestResult {
     let done = match (order, ops) {

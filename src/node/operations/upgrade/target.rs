@@ -63,7 +63,7 @@ impl Target {
             && why.kind() == ErrorKind::AddrInUse
         {
             return Err(permanent!(
-                "port {port} is in use on {}. Hint: choose a free one with --port",
+                "port {port} is in use on {}. Hint: free it, or start a new upgrade with another --port after `matriarch upgrade finish`",
                 self.config.name
             ));
         }
