@@ -255,7 +255,7 @@ async fn check(
         .is_some_and(|leader| leader.role == "standby_leader")
     {
         return Err(CliError::Refused(
-            "a standby cluster cannot be upgraded. Hint: upgrade its upstream cluster, then create it again"
+            "a standby cluster cannot be upgraded. Hint: upgrade the upstream cluster, then re-create this standby cluster (docs/upgrade.md)"
                 .to_owned(),
         ));
     }

@@ -247,8 +247,8 @@ impl Observation {
         let (server, ours) = (self.elsewhere().and(self.remote.as_ref())?, self.state.system_id?);
         (server.system_id != ours).then(|| {
             format!(
-                "upstream server {} has system identifier {}, but this standby cluster has {ours}, and receives no WAL. Hint: correct \
-                 standby_cluster.host; after a major upgrade of the upstream cluster, create this cluster again (docs/upgrade.md)",
+                "this standby cluster receives no WAL: upstream server {} has system identifier {}, expected {ours}. Hint: if the upstream \
+                 cluster was upgraded, re-create this standby cluster (docs/upgrade.md); otherwise correct standby_cluster.host",
                 server.endpoint, server.system_id
             )
         })

@@ -405,7 +405,7 @@ fn found(words: &[(String, String)]) -> DataDir {
             state: String::new(),
             standby: false,
             checkpoint: Lsn(0),
-            redo: Lsn(0),
+            redo: Lsn(0x28),
             segment: 0,
             page: 0,
             wal_log_hints: true,

@@ -48,8 +48,8 @@ const OF_SERVER: [Check; 12] = [
         weight: Weight::Note,
         in_place: true,
         query: "SELECT left(application_name, -6) FROM pg_stat_replication WHERE application_name LIKE '% (far)'",
-        sentence: "a standby cluster streams from this server (its leader is {}), and receives nothing after the cutover: it must then be \
-            created again",
+        sentence: "a standby cluster (leader {}) streams from this server, and receives no WAL after the cutover. Hint: re-create the \
+            standby cluster afterwards (docs/upgrade.md)",
     },
     // pgBackRest keeps the archives of two database clusters apart by itself.
     Check {

@@ -63,7 +63,8 @@ impl Target {
             && why.kind() == ErrorKind::AddrInUse
         {
             return Err(permanent!(
-                "port {port} is in use on {}. Hint: free it, or start a new upgrade with another --port after `matriarch upgrade finish`",
+                "port {port} is in use on {}. Hint: free the port. If the upgrade has failed, start it again. To use another --port, first end a running \
+                 upgrade with `matriarch upgrade finish`",
                 self.config.name
             ));
         }
