@@ -143,18 +143,21 @@ fn undisturbed_procedures_succeed() {
 /// Every node fails, and every other procedure is requested, in every phase of every procedure.
 #[test]
 fn every_phase_survives_every_disturbance() {
-    let mut seeds = 1..;
+    let mut cases = Vec::new();
     for script in Script::ALL {
         for phase in 0..phases(1, Case { script, at: None }).len() - 1 {
-            for (disturbance, seed) in Disturbance::all().into_iter().zip(&mut seeds) {
-                phases(
-                    seed,
-                    Case {
-                        script,
-                        at: Some((phase, disturbance)),
-                    },
-                );
-            }
+            let disturbed = |disturbance| Case {
+                script,
+                at: Some((phase, disturbance)),
+            };
+            cases.extend(Disturbance::all().into_iter().map(disturbed));
         }
     }
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| {
+        for first in 0..threads {
+            let share = (1..).zip(&cases).skip(first).step_by(threads);
+            scope.spawn(|| share.for_each(|(seed, case)| drop(phases(seed, *case))));
+        }
+    });
 }
