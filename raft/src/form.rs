@@ -13,7 +13,7 @@
 //! *foundation*, which every handshake compares. Each empty node proposes one. A founder takes that of a partner that
 //! has formed already, otherwise the proposal of the lowest address that is present. Founders that see different
 //! partners may choose differently; each store has only one foundation, so at most one of them gains a majority, and
-//! the others leave their vacant group for that one (`rivals`).
+//! the others leave their vacant group for that one (`group_conflict`).
 //!
 //! # What an empty node does
 //!
@@ -49,7 +49,7 @@
 //! while the other one is down. Then no node that remembers the group can be asked. `Settings::may_form` = false closes
 //! this gap where something other than the store remembers the group (the marker in the data directory): such a node
 //! answers `Joiner`, never forms a group, and prevents the nodes it answers from forming one. Blank machines in place of
-//! a majority do form a second group. It has another foundation, so the two never mix (`rivals`).
+//! a majority do form a second group. It has another foundation, so the two never mix (`group_conflict`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -62,12 +62,12 @@ use openraft::{Config, SnapshotPolicy};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::anew;
+use crate::discovery::{Outcome, Seeker};
+use crate::group_conflict::{self, Answers, Finding};
 use crate::machine::Machine;
 use crate::net::raft::Network;
 use crate::node::Node;
-use crate::rivals::{self, Answers, Finding};
-use crate::seek::{Outcome, Seeker};
+use crate::rebootstrap;
 use crate::store::log::LogStore;
 use crate::store::machine::{StateMachine, blocking};
 use crate::types::{Foundation, Identity, Member, Raft, node_id};
@@ -126,7 +126,7 @@ async fn may_start(node: &Arc<Node>) -> bool {
     let mut found_at: Option<Instant> = None;
     while node.place.fatal.get().is_none() {
         let answers = ask_partners(node).await;
-        match rivals::judge_start(&node.settings.self_addr, &node.group_state(), &answers) {
+        match group_conflict::judge_start(&node.settings.self_addr, &node.group_state(), &answers) {
             Some(Finding::Excluded(exclusion)) => node.place.exclude(&node.settings, &exclusion),
             Some(Finding::Conflict(conflict)) => {
                 found_at = Some(Instant::now());
@@ -169,7 +169,7 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
     let begun = Instant::now();
     loop {
         let answers = ask_partners(node).await;
-        if node.search.is_anew() && rivals::groups(&answers).next().is_none() {
+        if node.search.is_anew() && group_conflict::groups(&answers).next().is_none() {
             // This node is the only founder; the others join it.
             let formation = FormationBytes {
                 founders: vec![node.settings.self_addr.clone()],
@@ -177,7 +177,7 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
             };
             return form(node, machine, record, formation, Foundation::new(node.origin)).await;
         }
-        let conflict = rivals::groups(&answers).find_map(|(_, group)| group.conflict.clone());
+        let conflict = group_conflict::groups(&answers).find_map(|(_, group)| group.conflict.clone());
         node.place.set_conflict(conflict);
         let patient = majority_since.is_none_or(|since| since.elapsed() < PATIENCE);
         let outcome = seeker.decide(&answers, patient);
@@ -186,7 +186,7 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
             _ => None,
         };
         if begun.elapsed() > SHOW_AFTER && matches!(outcome, Outcome::Wait | Outcome::Object(_)) {
-            anew::publish_waiting(node, Some(&answers));
+            rebootstrap::publish_waiting(node, Some(&answers));
         }
         match outcome {
             Outcome::Form(formation, foundation) => {
@@ -197,7 +197,7 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
                 {
                     node.place.expelled.set(None);
                     node.place.set_conflict(None);
-                    anew::publish_waiting(node, None);
+                    rebootstrap::publish_waiting(node, None);
                     (record.generation, record.admitted) = (generation, true);
                     record.foundation = foundation;
                     node.in_group.store(true, Ordering::SeqCst);
@@ -225,7 +225,7 @@ async fn form(
     formation: FormationBytes,
     foundation: Foundation,
 ) -> std::io::Result<()> {
-    anew::publish_waiting(node, None);
+    rebootstrap::publish_waiting(node, None);
     node.place.set_conflict(None);
     node.in_group.store(true, Ordering::SeqCst);
     record.foundation = foundation;

@@ -17,7 +17,7 @@ use crate::settings::Settings;
 use crate::status::Status;
 use crate::types::{Raft, metrics};
 use crate::wire::message::{Lane, Request, Response};
-use crate::{Latest, anew, form, join, observe, propose, start};
+use crate::{Latest, form, join, observe, propose, rebootstrap, start};
 
 /// Time limit for a leadership transfer. A caught-up voter needs two round trips and one sync.
 const HAND_OVER: Duration = Duration::from_secs(2);
@@ -201,7 +201,7 @@ impl Group {
             return Ok(false);
         }
         let answers = form::ask_partners(&self.node).await;
-        anew::found(&self.node, &answers, without)
+        rebootstrap::found(&self.node, &answers, without)
     }
 
     /// Returns the peer addresses of all members in the settings and in the group's membership, including this node's.

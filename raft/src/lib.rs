@@ -20,7 +20,7 @@
 //! - An id belongs to one store forever (`form`). A wiped node returns under a new id, and connections to its old id
 //!   are refused. So does a node whose store was restored from an older copy (`sequence`).
 //! - A group has a unique identity, its *foundation*. Members of different groups never exchange Raft messages, even
-//!   if names, addresses and ids are equal (`rivals`).
+//!   if names, addresses and ids are equal (`group_conflict`).
 //! - The formats on disk and on the wire are defined by this crate (`wire`), not by openraft.
 //!
 //! Caveats:
@@ -32,13 +32,14 @@
 //! - openraft logs one line per missed heartbeat, and about 100 per second without a leader. Filter them with
 //!   [`LOG_FILTER`]; this crate logs what an operator needs to know.
 
-mod anew;
 mod courier;
+mod discovery;
 mod errors;
-mod farewell;
+mod exclusion;
 mod fork;
 mod form;
 mod group;
+mod group_conflict;
 mod join;
 mod latest;
 mod machine;
@@ -50,9 +51,8 @@ mod node;
 mod observe;
 mod portless;
 mod propose;
+mod rebootstrap;
 mod recover;
-mod rivals;
-mod seek;
 mod sequence;
 mod serve;
 mod settings;
@@ -65,7 +65,7 @@ mod wire;
 
 pub use courier::Courier;
 pub use errors::{AskError, NotLeading, ProposeError, StartError};
-pub use farewell::is_rejoining;
+pub use exclusion::is_rejoining;
 pub use group::Group;
 pub use latest::{Awaited, Latest};
 pub use machine::{Halt, Inbox, Machine, Peer};

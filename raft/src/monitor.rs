@@ -1,5 +1,5 @@
 //! Once a second: exchanges sequence numbers with the other members (`sequence`), and finds out what runs at the
-//! addresses of those that do not answer (`rivals`).
+//! addresses of those that do not answer (`group_conflict`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::form;
+use crate::group_conflict::{self, Finding};
 use crate::net::pool::Exclusion;
 use crate::node::Node;
 use crate::recover;
-use crate::rivals::{self, Finding};
 use crate::status::Conflict;
 use crate::store::machine::blocking;
 use crate::types::{Raft, metrics};
@@ -80,7 +80,7 @@ async fn survey(node: &Arc<Node>, raft: &Raft, addrs: BTreeSet<String>) {
     let voters = membership.voter_ids().filter_map(|id| membership.get_node(&id));
     let voters = voters.map(|member| member.addr.clone()).collect();
     let (settings, place) = (&node.settings, &node.place);
-    let conflict = match rivals::judge(&settings.self_addr, &node.group_state(), &voters, &answers) {
+    let conflict = match group_conflict::judge(&settings.self_addr, &node.group_state(), &voters, &answers) {
         Some(Finding::Excluded(exclusion)) => return place.exclude(settings, &exclusion),
         Some(Finding::Conflict(conflict)) => Some(conflict),
         None => None,

@@ -11,12 +11,12 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
 use crate::Latest;
-use crate::anew::Search;
-use crate::farewell::{self, Expelled};
+use crate::exclusion::{self, Expelled};
 use crate::machine::{Inbox, Peer};
 use crate::net::auth::Credentials;
 use crate::net::pool::{Exclusion, Pools};
 use crate::net::throttle::Throttle;
+use crate::rebootstrap::Search;
 use crate::sequence::Sequence;
 use crate::settings::Settings;
 use crate::start::{host, normalized};
@@ -80,7 +80,7 @@ impl Place {
 
     /// Records that the group excludes this node.
     pub(crate) fn exclude(&self, settings: &Settings, exclusion: &Exclusion) {
-        farewell::exclude(settings, self, exclusion);
+        exclusion::exclude(settings, self, exclusion);
         self.changed.notify_one();
     }
 

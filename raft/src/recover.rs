@@ -6,7 +6,7 @@
 //! nodes had are lost. The result is a snapshot with this node as the only member, in a later term and with a later
 //! *foundation*. Both sides of a handshake send their foundation and refuse each other if these differ. So the old
 //! members cannot count this node's vote or give it theirs if they return; those that connect to it learn that their
-//! group was given up, and stop (`farewell`). Two old members that reach each other but not this node can still elect
+//! group was given up, and stop (`exclusion`). Two old members that reach each other but not this node can still elect
 //! a leader. The operator therefore has to make sure that the old members are down, and stay down until their Raft
 //! directories are removed.
 //!
@@ -71,7 +71,7 @@ pub fn recover(
             "a node without self_addr has no vote and keeps nothing to recover from".to_owned(),
         ));
     }
-    if crate::farewell::is_rejoining(&settings.data_dir).map_err(failed)? {
+    if crate::exclusion::is_rejoining(&settings.data_dir).map_err(failed)? {
         return Err(unusable(
             "it is known to be out of date; recover on another node".to_owned(),
         ));
@@ -148,7 +148,7 @@ pub fn recover(
         committed: false,
     };
     put(Meta::Vote, seal(&vote).map_err(|e| unusable(e.to_string()))?)?;
-    if let Err(e) = std::fs::remove_file(settings.data_dir.join(crate::farewell::FORKED))
+    if let Err(e) = std::fs::remove_file(settings.data_dir.join(crate::exclusion::FORKED))
         && e.kind() != std::io::ErrorKind::NotFound
     {
         return Err(failed(e));

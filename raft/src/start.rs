@@ -22,7 +22,7 @@ use crate::settings::Settings;
 use crate::types::{Foundation, random};
 use crate::wire::envelope::{Sealed, open, seal};
 use crate::wire::stored::{FormationBytes, NodeBytes};
-use crate::{farewell, join, monitor, observe, portless, recover, ticks};
+use crate::{exclusion, join, monitor, observe, portless, recover, ticks};
 
 /// Upper limit of the TCP connection timeout, which is otherwise half of `election_min`.
 const CONNECT: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ pub(crate) async fn start(
 ) -> Result<Arc<Node>, StartError> {
     check(&settings)?;
     recover::await_end(&settings.data_dir).await?;
-    farewell::put_aside(&settings.data_dir)?;
+    exclusion::put_aside(&settings.data_dir)?;
     let store = open_store(&settings)?;
     let unusable = |why: String| StartError::Store {
         dir: settings.data_dir.clone(),

@@ -2,7 +2,7 @@
 
 use super::gucs::{self, Rule};
 use super::problem::Invalid;
-use super::shown;
+use super::redaction;
 use crate::cluster::Settings;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
@@ -20,7 +20,7 @@ type Object = Map<String, Value>;
 pub fn amended(current: &str, change: &str, whole: bool) -> Result<Option<String>, Invalid> {
     let mut config = object(current)?;
     let mut change = Value::Object(object(change)?);
-    shown::reveal(&mut change, Some(&Value::Object(config.clone())), "")?;
+    redaction::reveal(&mut change, Some(&Value::Object(config.clone())), "")?;
     let Value::Object(change) = change else {
         return Ok(None);
     };
@@ -37,7 +37,7 @@ pub fn amended(current: &str, change: &str, whole: bool) -> Result<Option<String
 /// The entity tag of a configuration (`ETag`, `If-Match`): it changes with the text as shown, with secrets masked. A hash of the
 /// secrets would let anybody check guesses.
 pub fn entity_tag(config: &str) -> String {
-    let hash = Sha256::digest(shown::shown_config(config).as_bytes());
+    let hash = Sha256::digest(redaction::shown_config(config).as_bytes());
     let digits: String = hash
         .iter()
         .take(TAG_BYTES)

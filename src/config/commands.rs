@@ -3,7 +3,7 @@
 //!
 //! These are allow lists: a parameter or key that is not known to be harmless can only be set in the node file.
 
-use super::shown;
+use super::redaction;
 use crate::cluster::{PermanentSlot, Settings, Shared};
 use std::collections::BTreeMap;
 
@@ -69,7 +69,7 @@ pub fn changed_commands(before: &str, after: &str) -> Vec<String> {
         Some(("standby_cluster", key)) => STANDBY_CLUSTER_KEYS.contains(&key) || is_allowed_parameter(key),
         _ => true,
     };
-    let mut changed = shown::changed(before, after);
+    let mut changed = redaction::changed(before, after);
     changed.retain(|path| !is_allowed(path));
     let slots = |config| super::settings(config).map(|all| all.slots).unwrap_or_default();
     let old = slots(before);

@@ -28,7 +28,7 @@
 //! Caveats: in a directory of files, a later file replaces lists of an earlier one as a whole; relative paths are relative to the
 //! working directory of the program.
 
-mod allowed;
+mod allowlist;
 mod amend;
 mod bootstrap;
 mod ciphers;
@@ -36,6 +36,7 @@ mod commands;
 mod effective;
 mod gucs;
 mod ignored_slots;
+mod key_check;
 mod keys;
 mod log;
 mod log_format;
@@ -52,6 +53,7 @@ mod problem;
 mod proxy;
 mod raft;
 mod reader;
+mod redaction;
 #[cfg(test)]
 mod reference;
 mod relations;
@@ -60,10 +62,8 @@ mod renewal;
 mod reread;
 mod secret;
 mod settings;
-mod shown;
 mod sources;
 mod standby_cluster;
-mod survey;
 #[cfg(test)]
 mod tests;
 mod units;
@@ -71,7 +71,7 @@ mod value;
 mod yaml;
 mod yaml_errors;
 
-pub use allowed::Allowed;
+pub use allowlist::Allowed;
 pub use amend::{NewParameters, amended, entity_tag, is_meant, new_parameters};
 pub use bootstrap::{InitialConfig, KEPT_BY_PATRONI, founding, inherited_parameters};
 pub use commands::{changed_commands, without_commands};
@@ -88,13 +88,13 @@ pub use model::{
 pub use notify::{Haproxy, Notify, Pgbouncer, SocketAddress};
 pub use operator::{Operator, OwnDaemon, operator};
 pub use problem::{Invalid, Problem};
+pub use redaction::{STARS, difference, masked, shown_config};
 pub use relations::{check_ttl, notes, ttl_floor_ms};
 pub use releases::start_race;
 pub use renewal::Renewal;
 pub use reread::{ReloadedConfig, reread};
 pub use secret::Secret;
 pub use settings::{mistyped, settings};
-pub use shown::{STARS, difference, masked, shown_config};
 pub use units::join as host_port;
 
 use std::collections::BTreeMap;
@@ -152,7 +152,7 @@ pub(crate) fn load_all(path: &Path, env: &BTreeMap<String, String>) -> (Option<L
     let loaded = Loaded {
         config,
         warnings,
-        shown: shown::shown(reader.root()),
+        shown: redaction::shown(reader.root()),
         secrets: reader.all_secrets(),
     };
     (Some(loaded), reader.problems)

@@ -1,6 +1,6 @@
 //! The checked configuration of a node: immutable, with all defaults filled in.
 
-use super::allowed::Allowed;
+use super::allowlist::Allowed;
 use super::log_format::{LogField, LogFormat};
 use super::notify::Notify;
 use super::secret::Secret;

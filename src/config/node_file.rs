@@ -1,6 +1,7 @@
 //! Reads the sections that every node has into a [`Config`].
 
-use super::allowed::Allowed;
+use super::allowlist::Allowed;
+use super::key_check::{nearest, survey};
 use super::keys::{self, Kind, REST_PORT};
 use super::methods;
 use super::model::{
@@ -13,7 +14,6 @@ use super::raft::{self, join_or_empty};
 use super::reader::Reader;
 use super::relations;
 use super::settings;
-use super::survey::{nearest, survey};
 use super::units;
 use super::value::Node;
 use crate::cluster::{MemberName, Tags};

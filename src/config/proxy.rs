@@ -1,6 +1,6 @@
 //! Reads the section `proxy:`: the built-in proxy, with a port for writers and one for readers.
 
-use super::allowed::Allowed;
+use super::allowlist::Allowed;
 use super::model::{Config, MoveSessions, Proxy};
 use super::node_file::credentials;
 use super::reader::Reader;

@@ -2,11 +2,11 @@
 
 use super::gucs::{self, Rule};
 use super::ignored_slots::ignored_slots;
+use super::key_check::survey;
 use super::permanent_slots::permanent_slots;
 use super::problem::Problem;
 use super::reader::Reader;
 use super::standby_cluster::standby_cluster;
-use super::survey::survey;
 use super::units;
 use super::value::{Node, Place, Value};
 use crate::cluster::{PostgresSettings, Settings, SyncMode, waits_for_standbys};

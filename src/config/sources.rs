@@ -1,8 +1,8 @@
 //! Reads and merges the sources of the configuration: a file or a directory of files, and environment variables.
 
+use super::key_check::nearest;
 use super::keys::{self, Kind, Support};
 use super::problem::Problem;
-use super::survey::nearest;
 use super::value::{Node, Place, Value};
 use super::yaml::{self, Document};
 use std::collections::BTreeMap;

@@ -12,7 +12,7 @@ use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use crate::entries::Entries;
-use crate::facts::Facts;
+use crate::metadata::Facts;
 use crate::progress::{self, Progress};
 use crate::store::Options;
 use crate::{Reserve, StorageError, files};

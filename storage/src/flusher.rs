@@ -8,8 +8,8 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use crate::log::Done;
-use crate::nudge::Nudge;
 use crate::progress::Progress;
+use crate::sled_wakeup::Nudge;
 use crate::{Reserve, StorageError};
 
 /// Capacity of the request queue. Further callers block, so a slow disk slows down its writers.

@@ -33,7 +33,7 @@
 //! - Opening reads the whole log and needs disk space for a second copy; keep the log short by purging.
 //! - A full disk is fatal, unless the directory has a [`Reserve`] and that is not used up.
 //! - Callbacks run on the flush thread: they must be quick and must not call the store.
-//! - A failing disk is reported within about 2 s (`nudge`). A hanging disk is reported after 60 s, and only to callers
+//! - A failing disk is reported within about 2 s (`sled_wakeup`). A hanging disk is reported after 60 s, and only to callers
 //!   of a durable operation; hanging appends are never acknowledged.
 //! - Two handles of one process may overlap for a moment while sled closes the first. The file `lock` excludes other
 //!   processes.
@@ -42,14 +42,14 @@ mod engine;
 mod entries;
 mod envelope;
 mod error;
-mod facts;
 mod files;
 mod flusher;
 mod identity;
 mod log;
-mod nudge;
+mod metadata;
 mod progress;
 mod reserve;
+mod sled_wakeup;
 mod snapshots;
 mod store;
 

@@ -9,11 +9,11 @@ use std::time::Duration;
 use nix::fcntl::{Flock, FlockArg};
 
 use crate::entries::Entries;
-use crate::facts::Facts;
 use crate::flusher::{Disk, Flusher};
 use crate::log::{Done, Entry, Log, Meta};
-use crate::nudge::Nudge;
+use crate::metadata::Facts;
 use crate::progress::Progress;
+use crate::sled_wakeup::Nudge;
 use crate::{Reserve, Snapshot, Snapshots, StorageError, engine, files, identity};
 
 /// Time limit for a sync; after it the store is closed with an error.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use matriarch_storage::{Done, Entry, Log, Meta, Snapshot, StorageError};
 
-use crate::model::dice::Dice;
+use crate::model::rng::Dice;
 use crate::model::world::{Mutation, World};
 use crate::wire::envelope::open;
 use crate::wire::stored::{EntryBytes, LogIdBytes, PayloadBytes, VoteBytes};

@@ -12,7 +12,7 @@
 //! reproduces a run exactly, without unstable features of tokio. A crash loses the writes that were not synced, except
 //! for a random prefix of them. One disk may be lost per run, while the group is complete.
 //!
-//! The *judge* (`judge`) checks at every event:
+//! The *judge* (`checker`) checks at every event:
 //!
 //! - A log position has one entry and one predecessor.
 //! - A leadership begins once, with all commands applied under earlier ones.
@@ -26,10 +26,10 @@
 //!
 //! `MODEL_SEEDS=1000` sets the number of runs; `MODEL_SEED=7` prints the events of one.
 
-mod dice;
+mod checker;
 pub(crate) mod disk;
-mod judge;
 pub(crate) mod net;
+mod rng;
 mod run;
 pub(crate) mod runtime;
 mod seeds;

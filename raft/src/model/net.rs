@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::machine::Peer;
-use crate::model::dice::Dice;
+use crate::model::rng::Dice;
 use crate::model::world::World;
 use crate::net::pool::CallError;
 use crate::serve::Session;

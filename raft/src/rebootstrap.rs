@@ -2,7 +2,7 @@
 //!
 //! Nodes that remember a group only join one (`Settings::may_form`), so without any member of it they would wait
 //! forever. The chosen node founds a group of its own; the others find a member and join it. A member of the old group
-//! that returns later finds the new one in service and does not start (`rivals`).
+//! that returns later finds the new one in service and does not start (`group_conflict`).
 //!
 //! A node that still has a store could continue the old group. So every partner has to answer that it has none, except
 //! those that the operator declares lost.

@@ -4,7 +4,7 @@
 //! aside and begins as an empty node: it asks to join under a new id, and is refused until the members admit it again.
 //! Its old id is never used again, because it is unknown what the node has forgotten.
 //!
-//! A node whose store was reverted (`sequence`), or whose vacant group gives way (`rivals`), does the same with another
+//! A node whose store was reverted (`sequence`), or whose vacant group gives way (`group_conflict`), does the same with another
 //! note, and asks to be started again at once.
 //!
 //! A node of a group that was given up (`recover`), or whose log contradicts the leader's (`fork`), stops too, but keeps

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::rivals::groups;
+use crate::group_conflict::groups;
 use crate::types::Foundation;
 use crate::wire::message::{FormationState, GroupState};
 use crate::wire::stored::FormationBytes;
