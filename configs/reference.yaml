@@ -71,7 +71,7 @@ vip:
   address: 10.0.0.100/24
   # The network interface that carries it. A change requires a restart of the daemon.
   interface: eth0
-  # Who holds it: the primary, from the moment it serves until it is fenced; or one node whose built-in proxy lives, whoever is primary. The same on every node. A change requires a restart of the daemon.
+  # Which node holds the virtual IP: the primary, while it accepts writes; or one node with a running built-in proxy, regardless of its role. The same on every node. A change requires a restart of the daemon.
   role: primary
 
 notify:
@@ -109,7 +109,7 @@ raft:
   #keyfile: /etc/matriarch/node1.key
   # The authority that signed every node's certificate (PEM). A change requires a restart of the daemon.
   #cafile: /etc/matriarch/ca.crt
-  # Certificates that the authority has revoked (PEM); whoever shows one is refused. A change requires a restart of the daemon.
+  # Certificate revocation list of the CA (PEM); a peer with a revoked certificate is rejected. A change requires a restart of the daemon.
   #crlfile: /etc/matriarch/ca.crl
   # How often the Raft leader beats; less than a third of election_min. A change requires a restart of the daemon.
   heartbeat_interval: 50ms

@@ -192,7 +192,7 @@ pub(crate) const KEYS: &[Key] = &[
     // ---- vip
     used("vip.address", Text, Required("10.0.0.100/24"), "The virtual address, with the length of its network's prefix. Without this section there is none.").fixed(),
     used("vip.interface", Text, Required("eth0"), "The network interface that carries it.").fixed(),
-    used("vip.role", Choice(&["primary", "proxy"]), Default("primary"), "Who holds it: the primary, from the moment it serves until it is fenced; or one node whose built-in proxy lives, whoever is primary. The same on every node.").fixed(),
+    used("vip.role", Choice(&["primary", "proxy"]), Default("primary"), "Which node holds the virtual IP: the primary, while it accepts writes; or one node with a running built-in proxy, regardless of its role. The same on every node.").fixed(),
     // ---- notify
     used("notify.haproxy.socket", List, Required("/run/haproxy/admin.sock"), "HAProxy's runtime socket (`stats socket ... level admin`), a path or host:port, or a list of them: servers are marked up and down there as the primary changes. Without this section HAProxy finds out by its checks.").fixed(),
     used("notify.haproxy.backend", Text, Default("primary"), "The backend or listen section whose servers carry the members' names.").fixed(),
@@ -210,7 +210,7 @@ pub(crate) const KEYS: &[Key] = &[
     used("raft.certfile", Pem(Certificate), Optional("/etc/matriarch/node1.crt"), "This node's certificate (PEM) for mutual TLS; the name in it is the node's name.").fixed(),
     used("raft.keyfile", Pem(PrivateKey), Optional("/etc/matriarch/node1.key"), "Its private key (PEM).").fixed(),
     used("raft.cafile", Pem(Certificate), Optional("/etc/matriarch/ca.crt"), "The authority that signed every node's certificate (PEM).").fixed(),
-    used("raft.crlfile", Pem(Revocations), Optional("/etc/matriarch/ca.crl"), "Certificates that the authority has revoked (PEM); whoever shows one is refused.").fixed(),
+    used("raft.crlfile", Pem(Revocations), Optional("/etc/matriarch/ca.crl"), "Certificate revocation list of the CA (PEM); a peer with a revoked certificate is rejected.").fixed(),
     used("raft.heartbeat_interval", Duration, Default("50ms"), "How often the Raft leader beats; less than a third of election_min.").fixed(),
     used("raft.election_min", Duration, Default("200ms"), "Shortest silence after which another leader is elected.").fixed(),
     used("raft.election_max", Duration, Default("400ms"), "Longest such silence; three of them, report_interval and 500 ms must fit into ttl.").fixed(),
