@@ -129,6 +129,10 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
          OWNER TO app; ALTER TABLE forced ENABLE ROW LEVEL SECURITY; ALTER TABLE forced FORCE ROW LEVEL SECURITY")
         .await
         .unwrap();
+    sql("CREATE ROLE admin; CREATE ROLE revoked; CREATE ROLE kept; GRANT CREATE ON DATABASE postgres TO admin WITH GRANT OPTION; \
+         SET ROLE admin; GRANT CREATE ON DATABASE postgres TO revoked, kept; RESET ROLE")
+        .await
+        .unwrap();
     let has_parameter_privileges = old >= 15;
     if has_parameter_privileges {
         sql("GRANT ALTER SYSTEM ON PARAMETER archive_command TO app")
@@ -165,6 +169,9 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
         .is_refused(&format!("start --to {new}"), "(upgrade) is in progress")
         .await;
     sql("REVOKE TEMP ON DATABASE postgres FROM PUBLIC; GRANT CREATE ON DATABASE postgres TO app")
+        .await
+        .unwrap();
+    sql("SET ROLE admin; REVOKE CREATE ON DATABASE postgres FROM revoked; RESET ROLE")
         .await
         .unwrap();
     sql("COMMENT ON ROLE app IS 'it''s late'").await.unwrap();
@@ -256,6 +263,9 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
         let carried = "SELECT concat_ws(' ', current_setting('work_mem'), (SELECT count(*) FROM cache), \
                        has_database_privilege('app', 'postgres', 'CREATE'), has_database_privilege('app', 'postgres', 'TEMP'))";
         assert_eq!(ask(&cluster, carried).await, "7MB 0 t f");
+        let delegated = "SELECT string_agg(grantee::regrole::text, ' ') FROM pg_database, aclexplode(datacl) \
+                         WHERE datname = 'postgres' AND grantor = 'admin'::regrole";
+        assert_eq!(ask(&cluster, delegated).await, "kept");
         assert_eq!(
             ask(&cluster, "SELECT shobj_description('app'::regrole, 'pg_authid')").await,
             "it's late"

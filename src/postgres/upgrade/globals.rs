@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 
 /// Every role, membership, setting and comment: a name, and the statements that create it, give it its present form, and remove it. Whatever a
 /// client could have chosen is quoted. `OPTIONS` is what a membership has from version 16 on.
+///
+/// The privileges on an object are replaced as a whole: `REVOKE` removes only what the current role has granted, and what depends on that.
+/// They are granted by their original grantors, in the order of the ACL, so a grant option precedes its use.
 const GLOBALS: &str = r"
 SELECT 'role ' || rolname, format('CREATE ROLE %I', rolname),
   format('ALTER ROLE %I %s %s %s %s %s %s %s CONNECTION LIMIT %s PASSWORD %L VALID UNTIL %L', rolname,
@@ -28,12 +31,16 @@ SELECT format('the database %I', datname), '',
   format('ALTER DATABASE %1$I OWNER TO %2$s; ALTER DATABASE %1$I CONNECTION LIMIT %3$s', datname, datdba::regrole, datconnlimit), ''
   FROM pg_database WHERE datallowconn
 UNION ALL
-SELECT format('to %s ON %I %s', privilege_type, datname, who), '',
-  format('GRANT %s ON DATABASE %I TO %s%s', privilege_type, datname, who, CASE WHEN bool_or(is_grantable) THEN ' WITH GRANT OPTION' END),
-  format('REVOKE %s ON DATABASE %I FROM %s CASCADE', privilege_type, datname, who)
-  FROM pg_database, aclexplode(coalesce(datacl, acldefault('d', datdba))),
+SELECT 'to ' || object, '',
+  string_agg(format(CASE WHEN grantor = owner THEN '%2$s' ELSE 'SET LOCAL ROLE %s; %s; RESET ROLE' END, grantor::regrole,
+      format('GRANT %s ON %s TO %s%s', privilege_type, object, who, CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END)),
+    '; ' ORDER BY CASE WHEN grantor = owner THEN 0 ELSE item END, who, privilege_type),
+  format('REVOKE ALL ON %s FROM %s CASCADE', object, string_agg(DISTINCT who, ', '))
+  FROM (SELECT format('DATABASE %I', datname), datdba, coalesce(datacl, acldefault('d', datdba)) FROM pg_database WHERE datallowconn
+      PARAMETERS) AS objects (object, owner, acl),
+    aclexplode(acl) WITH ORDINALITY AS items (grantor, grantee, privilege_type, is_grantable, item),
     LATERAL (SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS who) AS named
-  WHERE datallowconn GROUP BY datname, privilege_type, who
+  GROUP BY object
 UNION ALL
 SELECT format('with %s %s', place, name), '',
   CASE WHEN name IN ('local_preload_libraries', 'search_path', 'session_preload_libraries', 'temp_tablespaces')
@@ -52,17 +59,9 @@ SELECT 'with comment on ' || object, '', format('COMMENT ON %s IS %L', object, d
       UNION ALL SELECT tableoid, oid, format('DATABASE %I', datname) FROM pg_database WHERE datallowconn) AS shared (class, id, object)
     ON (class, id) = (classoid, objoid)
 ";
-/// Privileges on parameters, which exist from version 15 on.
-const PARAMETER_PRIVILEGES: &str = r"
-UNION ALL
-SELECT format('to %s ON PARAMETER %s %s', privilege_type, name, who), '',
-  format('GRANT %s ON PARAMETER %s TO %s%s', privilege_type, name, who, CASE WHEN bool_or(is_grantable) THEN ' WITH GRANT OPTION' END),
-  format('REVOKE %s ON PARAMETER %s FROM %s CASCADE', privilege_type, name, who)
-  FROM pg_parameter_acl, aclexplode(paracl),
-    LATERAL (SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS who,
-      (SELECT string_agg(quote_ident(part), '.') FROM unnest(string_to_array(parname, '.')) AS part) AS name) AS named
-  WHERE grantee <> 10 GROUP BY name, privilege_type, who
-";
+/// Privileges on parameters, which exist from version 15 on and belong to the bootstrap superuser.
+const PARAMETERS: &str = "UNION ALL SELECT 'PARAMETER ' || (SELECT string_agg(quote_ident(part), '.') \
+                          FROM unnest(string_to_array(parname, '.')) AS part), 10, paracl FROM pg_parameter_acl";
 const ADMIN: &str = "CASE WHEN bool_or(a.admin_option) THEN ' WITH ADMIN OPTION' ELSE '' END";
 const ALL_OPTIONS: &str = "format(' WITH ADMIN %s, INHERIT %s, SET %s', bool_or(a.admin_option)::text, \
                            bool_or(a.inherit_option)::text, bool_or(a.set_option)::text)";
@@ -105,7 +104,10 @@ impl Globals {
 impl Contents {
     async fn globals(&self, older: u32) -> Result<Globals, PostgresError> {
         let options = if older >= 16 { ALL_OPTIONS } else { ADMIN };
-        let sql = GLOBALS.replace("OPTIONS", options) + if older >= 15 { PARAMETER_PRIVILEGES } else { "" };
+        let parameters = if older >= 15 { PARAMETERS } else { "" };
+        let sql = GLOBALS
+            .replace("OPTIONS", options)
+            .replace("PARAMETERS", parameters);
         let rows = self.session.run_sql(None, "list its roles", &sql, SHORT).await?;
         let global = |row: Vec<String>| {
             let [name, create, set, remove] = <[String; 4]>::try_from(row).ok()?;
