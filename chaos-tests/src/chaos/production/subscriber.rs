@@ -165,7 +165,12 @@ impl Subscriber {
             "CREATE SUBSCRIPTION cdc CONNECTION '{}' PUBLICATION cdc WITH (create_slot = false)",
             self.conninfo
         );
-        self.server.query(DATABASE, &subscribe).await.map(drop)
+        // Before PostgreSQL 17 the standbys restart to copy the new slot, and libpq does not try the next host after a handshake that
+        // was interrupted. A failed CREATE SUBSCRIPTION leaves nothing behind.
+        poll("the subscription", PATIENCE, async || {
+            self.server.query(DATABASE, &subscribe).await.map(|_| Some(()))
+        })
+        .await
     }
 }
 
