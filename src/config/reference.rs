@@ -1,6 +1,6 @@
 //! Generates `configs/reference.yaml` from the table of keys, and tests that table, file and code agree.
 
-use super::keys::{KEYS, Key, Presence, Support, spelled_out};
+use super::keys::{KEYS, Key, Kind, Presence, Support, spelled_out};
 use super::node_file;
 use super::reader::Reader;
 use super::value::{Place, Value};
@@ -102,10 +102,10 @@ fn render() -> String {
         open = section.to_vec();
         let indent = "  ".repeat(section.len());
         if explained.insert(line.key.path) {
-            let restart = if line.key.needs_restart {
-                " A change requires a restart of the daemon."
-            } else {
-                ""
+            let restart = match line.key.kind {
+                _ if !line.key.needs_restart => "",
+                Kind::Pem(_) => " A change of the path requires a restart of the daemon.",
+                _ => " A change requires a restart of the daemon.",
             };
             text.push_str(&format!(
                 "{indent}# {}{}{restart}\n",

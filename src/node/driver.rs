@@ -330,7 +330,8 @@ impl Driver {
             NodeRequest::CheckUpgrade { .. }
             | NodeRequest::CompareVersions
             | NodeRequest::ReadDifference { .. } => {
-                let work = async move { answer.send(operations::upgrade::answer(ops, order).await) };
+                let work =
+                    async move { answer.send(operations::upgrade::answer(&seen.settings, ops, order).await) };
                 self.workers.spawn(work);
                 Event::Look
             }

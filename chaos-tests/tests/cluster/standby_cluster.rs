@@ -78,6 +78,13 @@ async fn a_second_site_follows_loses_its_leader_and_changes_places_with_the_firs
     }
     assert_eq!(second.told(leader, "/role").await, "standby_leader");
 
+    let check = r#"{"action": "check", "to": 18}"#;
+    let (code, why) = second.nodes[leader].rest.order("POST", "/upgrade", check).await;
+    assert!(
+        code == 412 && why.contains("a standby cluster cannot be upgraded"),
+        "{code} {why}"
+    );
+
     // Both sites have a node1: no commit there may wait for one here.
     let names = sql("SELECT string_agg(application_name, ' ') FROM pg_stat_replication").await;
     assert!(names.ends_with(" (far)"), "{names}");

@@ -250,15 +250,6 @@ async fn check(
     in_place: bool,
     console: &mut Console<'_>,
 ) -> Result<CommandStatus, CliError> {
-    if cluster
-        .leader()
-        .is_some_and(|leader| leader.role == "standby_leader")
-    {
-        return Err(CliError::Refused(
-            "a standby cluster cannot be upgraded. Hint: upgrade the upstream cluster, then re-create this standby cluster (docs/upgrade.md)"
-                .to_owned(),
-        ));
-    }
     let body = json!({"action": "check", "to": to, "in_place": in_place});
     let mut seconds = None;
     let (mut blocks, mut notes): (Findings, Findings) = (Vec::new(), Vec::new());

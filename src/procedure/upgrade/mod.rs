@@ -146,8 +146,11 @@ fn start(view: &View<'_>, to: u32, port: Option<u16>, in_place: bool) -> Result<
         None,
     )?;
     refuse_in_pause(state)?;
-    let primary = view.holding().map(|heard| &heard.report);
-    let primary = primary.filter(|report| report.serves && view.settings.standby_cluster.is_none());
+    check_cluster(view.settings)?;
+    let primary = view
+        .holding()
+        .map(|heard| &heard.report)
+        .filter(|report| report.serves);
     let Some((primary, postgres)) =
         primary.and_then(|report| Some((&report.info, report.postgres.as_ref()?)))
     else {
@@ -499,6 +502,19 @@ pub fn standbys_needed(state: &State, settings: &Settings) -> u32 {
         SyncMode::On | SyncMode::Quorum => settings.synchronous_node_count.max(1),
     };
     wanted.min(u32::try_from(standbys(state).count()).unwrap_or(u32::MAX))
+}
+
+/// Checks that this kind of cluster can be upgraded.
+///
+/// # Errors
+/// It is a standby cluster.
+pub fn check_cluster(settings: &Settings) -> Result<(), Refusal> {
+    match settings.standby_cluster {
+        Some(_) => Err(refusal!(
+            "a standby cluster cannot be upgraded. Hint: upgrade the upstream cluster, then re-create this standby cluster (docs/upgrade.md)"
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Checks that a cluster of one major version can be upgraded to the other.

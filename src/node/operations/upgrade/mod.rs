@@ -23,7 +23,7 @@ mod target;
 
 use crate::clock;
 use crate::cluster::{
-    ClusterRequest, Failure, NodeRequest, RequestResult, ResultCode, UpgradeRequest, transient,
+    ClusterRequest, Failure, NodeRequest, RequestResult, ResultCode, Settings, UpgradeRequest, transient,
 };
 use crate::leader::ClusterRequests;
 use crate::node::auxiliary::Auxiliary;
@@ -85,7 +85,14 @@ pub(in crate::node) async fn stop(ops: Option<&PostgresOps>) {
 }
 
 /// Answers a request that concerns a major upgrade and changes nothing.
-pub(in crate::node) async fn answer(ops: Option<PostgresOps>, order: NodeRequest) -> RequestResult {
+pub(in crate::node) async fn answer(
+    settings: &Settings,
+    ops: Option<PostgresOps>,
+    order: NodeRequest,
+) -> RequestResult {
+    if let Err(refusal) = crate::procedure::upgrade::check_cluster(settings) {
+        return refusal.into();
+    }
     let done = match (order, ops) {
         (NodeRequest::CheckUpgrade { to, in_place }, Some(ops)) => check::check(&ops, to, in_place).await,
         (NodeRequest::CheckUpgrade { .. }, None) => Ok(RequestResult::json(ResultCode::Done, "{}")),
