@@ -2,8 +2,8 @@
 
 use crate::addresses::Addresses;
 use crate::disk::Disk;
-use crate::node::{Home, Node};
-use crate::node_file::{Options, Sheet};
+use crate::node::{Node, NodeHost};
+use crate::node_file::{NodeFileInputs, Options};
 use crate::processes;
 use nix::sys::signal::Signal;
 use nix::unistd::{Gid, Uid, User, chown};
@@ -51,7 +51,7 @@ impl TestCluster {
         scope: &str,
         ips: &[Ipv4Addr],
         options: Options,
-        mut home: impl FnMut(usize, &Path) -> Option<Box<dyn Home>>,
+        mut home: impl FnMut(usize, &Path) -> Option<Box<dyn NodeHost>>,
     ) -> Self {
         let dir = tempfile::Builder::new()
             .prefix("cluster-")
@@ -84,7 +84,7 @@ impl TestCluster {
                 .enumerate()
                 .filter(|(i, other)| votes(*i) && *other != ip);
             let partners: Vec<Ipv4Addr> = others.map(|(_, other)| *other).collect();
-            let sheet = Sheet {
+            let sheet = NodeFileInputs {
                 scope,
                 name: &name,
                 ip: *ip,

@@ -71,12 +71,12 @@ impl Load {
 }
 
 /// The load itself; it ends with this value.
-pub struct Burden {
+pub struct CpuLoad {
     _clients: JoinSet<()>,
     session: Option<Child>,
 }
 
-impl Burden {
+impl CpuLoad {
     /// Begins it; queries go to `primary`.
     pub fn begin(load: Load, cluster: &TestCluster, primary: usize) -> Self {
         let mut clients = JoinSet::new();
@@ -117,7 +117,7 @@ fn begin_session(script: &str) -> Child {
     shell.spawn().expect("a shell starts")
 }
 
-impl Drop for Burden {
+impl Drop for CpuLoad {
     fn drop(&mut self) {
         if let Some(leader) = &mut self.session {
             let group = i32::try_from(leader.id()).expect("a process number fits");

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 /// How a daemon is started where its node does not live on this machine's own network.
-pub trait Home: Send + Sync {
+pub trait NodeHost: Send + Sync {
     /// Words that go before the daemon's command line.
     fn prefix(&self) -> Vec<String>;
     /// The daemon's binary.
@@ -35,7 +35,7 @@ pub struct Node {
     /// Its PostgreSQL.
     pub postgres: Postgres,
     daemon: Option<Child>,
-    home: Option<Box<dyn Home>>,
+    home: Option<Box<dyn NodeHost>>,
     /// Its daemon begins a session, as a service does.
     pub(crate) is_service: bool,
 }
@@ -46,7 +46,7 @@ impl Node {
         ip: Ipv4Addr,
         dir: PathBuf,
         data_dir: PathBuf,
-        home: Option<Box<dyn Home>>,
+        home: Option<Box<dyn NodeHost>>,
     ) -> Self {
         Self {
             rest: RestApi::new(name.clone(), ip),

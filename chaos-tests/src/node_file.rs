@@ -122,7 +122,7 @@ impl Options {
 }
 
 /// What one node file is made of.
-pub(crate) struct Sheet<'a> {
+pub(crate) struct NodeFileInputs<'a> {
     pub(crate) scope: &'a str,
     pub(crate) name: &'a str,
     pub(crate) ip: Ipv4Addr,
@@ -133,7 +133,7 @@ pub(crate) struct Sheet<'a> {
     pub(crate) options: &'a Options,
 }
 
-impl Sheet<'_> {
+impl NodeFileInputs<'_> {
     /// The file's text.
     pub(crate) fn text(&self) -> String {
         let mut text = self.head();

@@ -6,7 +6,7 @@
     reason = "test code: an expectation that fails ends the test with its message"
 )]
 
-use matriarch_chaos::cpu_load::{self, Burden, Load};
+use matriarch_chaos::cpu_load::{self, CpuLoad, Load};
 use matriarch_chaos::{Options, TestCluster, Writer, writer};
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ async fn forty_busy_processes_cost_no_lease() {
     let (primary, _) = cluster.await_leader_elsewhere(PATIENCE_S).await;
     let epoch = cluster.told(primary, "/matriarch/epoch").await;
     let pid = cluster.nodes[primary].postgres.postmaster_pid();
-    let burden = Burden::begin(Load::Processes(40), &cluster, primary);
+    let burden = CpuLoad::begin(Load::Processes(40), &cluster, primary);
     let client = Writer::start(&cluster);
     tokio::time::sleep(LOADED).await;
     client.await_flow(&cluster, 3, PATIENCE_S).await;

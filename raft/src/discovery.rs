@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use crate::group_conflict::groups;
-use crate::types::Foundation;
+use crate::types::GroupIdentity;
 use crate::wire::message::{FormationState, GroupState};
 use crate::wire::stored::FormationBytes;
 
 /// What an empty node knows about itself.
-pub(crate) struct Seeker {
+pub(crate) struct EmptyNode {
     pub(crate) addr: String,
     /// All founders including this node, sorted.
     pub(crate) founders: Vec<String>,
@@ -23,7 +23,7 @@ pub(crate) struct Seeker {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// Form the group, or continue its formation, under the founder's id.
-    Form(FormationBytes, Foundation),
+    Form(FormationBytes, GroupIdentity),
     /// Ask for admission, first at this address.
     Join { leader: String },
     /// A majority is present; give the other founders time to appear.
@@ -34,7 +34,7 @@ pub(crate) enum Outcome {
     Object(String),
 }
 
-impl Seeker {
+impl EmptyNode {
     /// Returns the decision. `patient` is true while a present majority still waits for the other founders.
     pub(crate) fn decide(&self, answers: &BTreeMap<String, FormationState>, patient: bool) -> Outcome {
         if let Some(outcome) = self.follow_members(answers) {
@@ -136,7 +136,7 @@ impl Seeker {
     }
 
     /// Returns the foundation of a partner that has formed already, otherwise the proposal of the lowest address.
-    fn foundation(&self, answers: &BTreeMap<String, FormationState>) -> Foundation {
+    fn foundation(&self, answers: &BTreeMap<String, FormationState>) -> GroupIdentity {
         let mut lowest = (&self.addr, self.origin);
         for (addr, state) in answers {
             match state {
@@ -145,7 +145,7 @@ impl Seeker {
                 FormationState::Member { .. } | FormationState::Joiner => {}
             }
         }
-        Foundation::new(lowest.1)
+        GroupIdentity::new(lowest.1)
     }
 
     fn formation(&self, answers: &BTreeMap<String, FormationState>) -> FormationBytes {
@@ -168,8 +168,8 @@ mod tests {
         ["a:1", "b:1", "c:1"].map(str::to_owned).to_vec()
     }
 
-    fn seeker() -> Seeker {
-        Seeker {
+    fn seeker() -> EmptyNode {
+        EmptyNode {
             addr: "a:1".to_owned(),
             founders: founders(),
             claim: 7,
@@ -190,7 +190,7 @@ mod tests {
         FormationState::Formed {
             founders: founders(),
             seen: vec![("a:1".to_owned(), claim)],
-            foundation: Foundation::new(5),
+            foundation: GroupIdentity::new(5),
         }
     }
 
@@ -236,14 +236,14 @@ mod tests {
 
     #[test]
     fn founders_agree_on_the_identity_of_their_group() {
-        let origin = |seeker: Seeker, answers: [(&str, FormationState); 2]| {
+        let origin = |seeker: EmptyNode, answers: [(&str, FormationState); 2]| {
             let answers = answers.map(|(addr, state)| (addr.to_owned(), state));
             match seeker.decide(&answers.into(), true) {
                 Outcome::Form(_, foundation) => foundation.origin,
                 other => panic!("{other:?}"),
             }
         };
-        let last = Seeker {
+        let last = EmptyNode {
             addr: "c:1".to_owned(),
             origin: 1,
             ..seeker()
@@ -256,7 +256,7 @@ mod tests {
     #[test]
     fn of_two_groups_the_one_with_data_is_joined_and_a_tie_is_left_to_an_operator() {
         let of = |origin, claim, vacant, active| {
-            let foundation = Foundation::new(origin);
+            let foundation = GroupIdentity::new(origin);
             member_of(
                 claim,
                 GroupState {
@@ -340,7 +340,7 @@ mod tests {
     #[test]
     fn a_node_that_only_joins_never_forms() {
         let answers = [("b:1".to_owned(), empty(8)), ("c:1".to_owned(), member(7))];
-        let joiner = Seeker {
+        let joiner = EmptyNode {
             may_form: false,
             ..seeker()
         };

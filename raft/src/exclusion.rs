@@ -33,9 +33,9 @@ const ASIDE: &str = "removed-store";
 
 /// The group's last reason for excluding this node, if any.
 #[derive(Default)]
-pub(crate) struct Expelled(Mutex<Option<String>>);
+pub(crate) struct LastExclusion(Mutex<Option<String>>);
 
-impl Expelled {
+impl LastExclusion {
     fn reason(&self) -> MutexGuard<'_, Option<String>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

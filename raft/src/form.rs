@@ -62,7 +62,7 @@ use openraft::{Config, SnapshotPolicy};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::discovery::{Outcome, Seeker};
+use crate::discovery::{EmptyNode, Outcome};
 use crate::group_conflict::{self, Answers, Finding};
 use crate::machine::Machine;
 use crate::net::raft::Network;
@@ -70,7 +70,7 @@ use crate::node::Node;
 use crate::rebootstrap;
 use crate::store::log::LogStore;
 use crate::store::machine::{StateMachine, blocking};
-use crate::types::{Foundation, Identity, Member, Raft, node_id};
+use crate::types::{GroupIdentity, Identity, Member, Raft, node_id};
 use crate::wire::envelope::{Sealed, seal};
 use crate::wire::message::{FormationState, JoinAnswer, Lane, Request, Response};
 use crate::wire::stored::{FormationBytes, NodeBytes};
@@ -90,12 +90,12 @@ const SNAPSHOT_EVERY: u64 = if cfg!(test) { 60 } else { 5_000 };
 const KEPT: u64 = SNAPSHOT_EVERY / 5;
 
 /// The contents of the store at the start.
-pub(crate) struct Known {
+pub(crate) struct StoredState {
     pub(crate) record: NodeBytes,
     pub(crate) formation: Option<FormationBytes>,
 }
 
-impl Known {
+impl StoredState {
     /// Returns whether the node belongs to a group.
     pub(crate) fn in_group(&self) -> bool {
         self.record.admitted || self.formation.is_some()
@@ -103,17 +103,19 @@ impl Known {
 }
 
 /// Determines this node's identity, then starts openraft. Runs in the background.
-pub(crate) async fn enter(node: Arc<Node>, machine: Box<dyn Machine>, known: Known) {
+pub(crate) async fn enter(node: Arc<Node>, machine: Box<dyn Machine>, known: StoredState) {
     if known.in_group() && !may_start(&node).await {
         return;
     }
     let entered = match known {
-        Known {
+        StoredState {
             formation: Some(formation),
             record,
         } => found(&node, machine, formation, &record).await,
-        Known { record, .. } if record.admitted => start_raft(&node, machine, identity(&node, &record)).await,
-        Known { record, .. } => seek(&node, machine, record).await,
+        StoredState { record, .. } if record.admitted => {
+            start_raft(&node, machine, identity(&node, &record)).await
+        }
+        StoredState { record, .. } => seek(&node, machine, record).await,
     };
     if let Err(e) = entered {
         node.place
@@ -157,7 +159,7 @@ fn identity(node: &Node, record: &NodeBytes) -> Identity {
 
 /// Asks the partners until this node is a founder or admitted to a group.
 async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes) -> std::io::Result<()> {
-    let seeker = Seeker {
+    let seeker = EmptyNode {
         addr: node.settings.self_addr.clone(),
         founders: node.founders.clone(),
         claim: node.claim,
@@ -175,7 +177,7 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
                 founders: vec![node.settings.self_addr.clone()],
                 seen: Vec::new(),
             };
-            return form(node, machine, record, formation, Foundation::new(node.origin)).await;
+            return form(node, machine, record, formation, GroupIdentity::new(node.origin)).await;
         }
         let conflict = group_conflict::groups(&answers).find_map(|(_, group)| group.conflict.clone());
         node.place.set_conflict(conflict);
@@ -223,7 +225,7 @@ async fn form(
     machine: Box<dyn Machine>,
     mut record: NodeBytes,
     formation: FormationBytes,
-    foundation: Foundation,
+    foundation: GroupIdentity,
 ) -> std::io::Result<()> {
     rebootstrap::publish_waiting(node, None);
     node.place.set_conflict(None);
@@ -288,7 +290,7 @@ pub(crate) async fn ask(node: &Arc<Node>, addrs: BTreeSet<String>) -> Answers {
 }
 
 /// Asks the presumed leader, and the leader it names, for admission. Returns generation and foundation.
-async fn ask_admission(node: &Node, mut leader: String, incarnation: u64) -> Option<(u64, Foundation)> {
+async fn ask_admission(node: &Node, mut leader: String, incarnation: u64) -> Option<(u64, GroupIdentity)> {
     for _ in 0..3 {
         node.add_host(&leader);
         let pool = node.pools.pool(&leader, 0, Lane::Message);

@@ -113,15 +113,15 @@ pub(crate) fn judge_start(addr: &str, mine: &GroupState, answers: &Answers) -> O
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Foundation;
+    use crate::types::GroupIdentity;
 
     /// `words`: any of "vacant", "active" and "recovered".
     fn group(origin: u64, words: &str) -> GroupState {
         let recoveries = u32::from(words.contains("recovered"));
         GroupState {
-            foundation: Foundation {
+            foundation: GroupIdentity {
                 recoveries,
-                ..Foundation::new(origin)
+                ..GroupIdentity::new(origin)
             },
             active: words.contains("active"),
             vacant: words.contains("vacant"),

@@ -32,7 +32,6 @@
 //! - openraft logs one line per missed heartbeat, and about 100 per second without a leader. Filter them with
 //!   [`LOG_FILTER`]; this crate logs what an operator needs to know.
 
-mod courier;
 mod discovery;
 mod errors;
 mod exclusion;
@@ -43,6 +42,7 @@ mod group_conflict;
 mod join;
 mod latest;
 mod machine;
+mod message_sender;
 #[cfg(test)]
 mod model;
 mod monitor;
@@ -63,13 +63,13 @@ mod ticks;
 mod types;
 mod wire;
 
-pub use courier::Courier;
 pub use errors::{AskError, NotLeading, ProposeError, StartError};
 pub use exclusion::is_rejoining;
 pub use group::Group;
 pub use latest::{Awaited, Latest};
 pub use machine::{Halt, Inbox, Machine, Peer};
 pub use matriarch_storage::Reserve;
+pub use message_sender::MessageSender;
 pub use net::listen::network;
 pub use net::throttle::Throttle;
 pub use net::tls::check_certificates;

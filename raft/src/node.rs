@@ -11,7 +11,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
 use crate::Latest;
-use crate::exclusion::{self, Expelled};
+use crate::exclusion::{self, LastExclusion};
 use crate::machine::{Inbox, Peer};
 use crate::net::auth::Credentials;
 use crate::net::pool::{Exclusion, Pools};
@@ -21,7 +21,7 @@ use crate::sequence::Sequence;
 use crate::settings::Settings;
 use crate::start::{host, normalized};
 use crate::status::{Conflict, Status};
-use crate::types::{Foundation, Identity, Member, Raft, StoredMembership, metrics};
+use crate::types::{GroupIdentity, Identity, Member, Raft, StoredMembership, metrics};
 use crate::wire::message::{Acceptance, GroupState, Hello, Lane, Numbers};
 use crate::wire::stored::FormationBytes;
 
@@ -38,7 +38,7 @@ pub(crate) struct Place {
     /// The reason why this node stopped permanently, where openraft does not know it.
     pub(crate) fatal: OnceLock<String>,
     /// The group's message that this node is excluded.
-    pub(crate) expelled: Expelled,
+    pub(crate) expelled: LastExclusion,
     /// Whether the node has stopped, and continues if it is started again.
     pub(crate) restarts: AtomicBool,
     pub(crate) sequence: Arc<Sequence>,
@@ -48,7 +48,7 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    pub(crate) fn new(foundation: Foundation, sequence: Arc<Sequence>) -> Place {
+    pub(crate) fn new(foundation: GroupIdentity, sequence: Arc<Sequence>) -> Place {
         let identity = Identity {
             foundation,
             ..Identity::default()

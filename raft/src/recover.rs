@@ -29,7 +29,9 @@ use crate::start::load;
 use crate::status::Lead;
 use crate::store::log::LogStore;
 use crate::store::machine::{load_snapshot, save_snapshot};
-use crate::types::{Foundation, LogId, Member, Membership, SnapshotMeta, StoredMembership, node_id, random};
+use crate::types::{
+    GroupIdentity, LogId, Member, Membership, SnapshotMeta, StoredMembership, node_id, random,
+};
 use crate::wire::envelope::seal;
 use crate::wire::stored::{EntryBytes, FormationBytes, LogIdBytes, NodeBytes, PayloadBytes, VoteBytes};
 
@@ -110,7 +112,7 @@ pub fn recover(
         node: id,
         index: last.index + 1,
     };
-    let foundation = Foundation {
+    let foundation = GroupIdentity {
         recoveries: record.foundation.recoveries.saturating_add(1),
         salt: u32::from_le_bytes(random().map_err(failed)?),
         ..record.foundation

@@ -19,7 +19,7 @@ use crate::net::throttle::Throttle;
 use crate::node::{Hosts, Node, Parts, Place};
 use crate::sequence::Sequence;
 use crate::settings::Settings;
-use crate::types::{Foundation, random};
+use crate::types::{GroupIdentity, random};
 use crate::wire::envelope::{Sealed, open, seal};
 use crate::wire::stored::{FormationBytes, NodeBytes};
 use crate::{exclusion, join, monitor, observe, portless, recover, ticks};
@@ -236,14 +236,14 @@ pub(crate) fn load<T: Sealed>(store: &dyn Log, key: Meta) -> std::io::Result<Opt
 }
 
 /// Reads the identity and formation from the store.
-pub(crate) fn known(store: &dyn Log, settings: &Settings) -> std::io::Result<form::Known> {
+pub(crate) fn known(store: &dyn Log, settings: &Settings) -> std::io::Result<form::StoredState> {
     let mut record = own_record(store, settings)?;
     let formation = load::<FormationBytes>(store, Meta::Formation)?;
     if formation.is_none() && !record.admitted {
         // A crash between the two writes of a formation leaves a foundation that was never used.
-        record.foundation = Foundation::default();
+        record.foundation = GroupIdentity::default();
     }
-    Ok(form::Known { record, formation })
+    Ok(form::StoredState { record, formation })
 }
 
 /// Returns the identity in the store. An empty store gets its claim here, once and durably, so that partners can
@@ -258,7 +258,7 @@ fn own_record(store: &dyn Log, settings: &Settings) -> std::io::Result<NodeBytes
         addr: settings.self_addr.clone(),
         incarnation,
         generation: 0,
-        foundation: Foundation::default(),
+        foundation: GroupIdentity::default(),
         admitted: false,
     };
     store

@@ -66,14 +66,14 @@ pub(crate) struct Identity {
     pub(crate) id: u64,
     pub(crate) incarnation: u64,
     pub(crate) generation: u64,
-    pub(crate) foundation: Foundation,
+    pub(crate) foundation: GroupIdentity,
     /// The sequence numbers for one handshake; set by the dialer.
     pub(crate) numbers: Numbers,
 }
 
 /// The identity of a group. The default value stands for no group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Foundation {
+pub(crate) struct GroupIdentity {
     /// Random, drawn when the group is formed; never 0.
     pub(crate) origin: u64,
     /// Number of recoveries since then (`recover`).
@@ -82,12 +82,12 @@ pub(crate) struct Foundation {
     pub(crate) salt: u32,
 }
 
-impl Foundation {
+impl GroupIdentity {
     /// Returns the foundation of a new group.
-    pub(crate) fn new(origin: u64) -> Foundation {
-        Foundation {
+    pub(crate) fn new(origin: u64) -> GroupIdentity {
+        GroupIdentity {
             origin,
-            ..Foundation::default()
+            ..GroupIdentity::default()
         }
     }
 
@@ -97,12 +97,12 @@ impl Foundation {
     }
 
     /// Returns whether an operator gave up `other` in favor of this group.
-    pub(crate) fn supersedes(self, other: Foundation) -> bool {
+    pub(crate) fn supersedes(self, other: GroupIdentity) -> bool {
         self.origin == other.origin && self.recoveries > other.recoveries
     }
 }
 
-impl fmt::Display for Foundation {
+impl fmt::Display for GroupIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}.{}.{:x}", self.origin, self.recoveries, self.salt)
     }

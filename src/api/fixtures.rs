@@ -2,9 +2,9 @@
 
 use crate::cluster::{
     AgedReport, Endpoint, Epoch, EpochClaim, Event, Facts, Fitness, GuardStatus, Incarnation, LeaderStatus,
-    LeaseStatus, Lsn, Member, MemberInfo, MemberName, Moment, Origin, PostgresReport, PostgresState, Primacy,
-    Promotion, Quorum, RaftStatus, Report, Revision, Role, Settings, State, SyncMode, Tags, Timeline, Vitals,
-    WalSender,
+    LeaseStatus, LocalObservations, Lsn, Member, MemberInfo, MemberName, Moment, Origin, PostgresReport,
+    PostgresState, Primacy, Promotion, Quorum, RaftStatus, Report, Revision, Role, Settings, State, SyncMode,
+    Tags, Timeline, WalSender,
 };
 use std::path::Path;
 use std::sync::Arc;
@@ -68,7 +68,7 @@ pub(crate) fn facts(node: usize) -> Facts {
         last_seen: Moment(NOW.0 - 120),
         loop_at: Moment(NOW.0 - 80),
         begun: Moment(0),
-        vitals: Vitals {
+        vitals: LocalObservations {
             guard: Some(GuardStatus {
                 connected: true,
                 ..GuardStatus::default()

@@ -116,7 +116,7 @@ fn escaped(text: &str) -> String {
 /// people's scripts `grep` for that form.
 pub fn dumps<T: Serialize>(value: &T) -> String {
     let mut bytes = Vec::new();
-    match value.serialize(&mut Serializer::with_formatter(&mut bytes, Spaced)) {
+    match value.serialize(&mut Serializer::with_formatter(&mut bytes, SpacedFormatter)) {
         Ok(()) => String::from_utf8(bytes).unwrap_or_default(),
         // The values are trees of strings and numbers; only a map with other keys than strings could fail.
         Err(_) => "null".to_owned(),
@@ -131,9 +131,9 @@ fn spaced(text: String) -> String {
     }
 }
 
-struct Spaced;
+struct SpacedFormatter;
 
-impl Formatter for Spaced {
+impl Formatter for SpacedFormatter {
     fn begin_array_value<W: ?Sized + Write>(&mut self, out: &mut W, first: bool) -> io::Result<()> {
         if first { Ok(()) } else { out.write_all(b", ") }
     }

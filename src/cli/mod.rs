@@ -145,7 +145,7 @@ pub enum Command {
     Man(commands::generate::Man),
     /// What a guard starts
     #[command(hide = true)]
-    LastWord(commands::last_word::LastWord),
+    FenceNotice(commands::fence_notice::SendFenceNotice),
 }
 
 /// A command that asks a cluster: which one may be said before the command or behind it.
@@ -182,7 +182,7 @@ impl Command {
             Self::Demo(command) => command.execute().map(|()| CommandStatus::Success)?,
             Self::Init(command) => command.execute(console)?,
             Self::Recover(command) => command.execute(console)?,
-            Self::LastWord(command) => command.execute().map(|()| CommandStatus::Success)?,
+            Self::FenceNotice(command) => command.execute().map(|()| CommandStatus::Success)?,
             Self::Completions(command) => command.execute(definition(console.program), console)?,
             Self::Man(command) => command.execute(definition(console.program), console)?,
             Self::List(at) => asked!(at),

@@ -443,7 +443,7 @@ fn completions_and_the_manual_follow_the_definition() {
             code == 0 && script.contains("edit-config") && script.contains("switchover"),
             "{shell}"
         );
-        assert!(!script.contains("last-word"), "{shell} offers what is hidden");
+        assert!(!script.contains("fence-notice"), "{shell} offers what is hidden");
         assert!(script.contains("force") && script.contains("print"), "{shell}");
         let (script, _) = test_cluster.run(ProgramName::Patronictl, &["completions", shell], "");
         assert!(

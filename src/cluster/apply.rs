@@ -78,7 +78,7 @@ fn change(state: &mut State, act: &Act) -> Result<(), Refusal> {
             state.check_wal(member, *check);
             Ok(())
         }
-        Act::Judge { member, fitness } => {
+        Act::SetFitness { member, fitness } => {
             known(state, member)?.fitness = fitness.clone();
             Ok(())
         }
@@ -124,7 +124,7 @@ fn change(state: &mut State, act: &Act) -> Result<(), Refusal> {
             state.sync.push(quorum.clone());
             Ok(())
         }
-        Act::Dismiss { member } => dismiss(state, member),
+        Act::RemoveMember { member } => dismiss(state, member),
         Act::Readmit { member } => {
             // It joins again like a new member.
             state.invited.insert(member.clone());
@@ -135,13 +135,13 @@ fn change(state: &mut State, act: &Act) -> Result<(), Refusal> {
             state.invited.insert(member.clone());
             Ok(())
         }
-        Act::Resync { quorum } => resync(state, quorum.as_ref()),
-        Act::Settle { epoch, serial } => settle(state, *epoch, *serial),
-        Act::Ask(switchover) => switchover::ask(state, switchover),
-        Act::Begin { epoch, to } => switchover::begin(state, *epoch, to),
-        Act::CallOff { asked } => switchover::call_off(state, *asked),
+        Act::AddQuorum { quorum } => resync(state, quorum.as_ref()),
+        Act::SettleQuorum { epoch, serial } => settle(state, *epoch, *serial),
+        Act::RequestSwitchover(switchover) => switchover::ask(state, switchover),
+        Act::BeginSwitchover { epoch, to } => switchover::begin(state, *epoch, to),
+        Act::CancelSwitchover { asked } => switchover::call_off(state, *asked),
         Act::Resumed { since } => resumed(state, *since),
-        Act::Lead { member, epoch, end } => lead(state, member, *epoch, *end),
+        Act::LeadStandbyCluster { member, epoch, end } => lead(state, member, *epoch, *end),
         Act::PromoteCluster { config, end } => {
             state.config.clone_from(config);
             state.inherited_wal = *end;

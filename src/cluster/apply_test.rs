@@ -77,7 +77,7 @@ fn promoted(member: &str, epoch: u64, timeline: u32, parent: u32) -> Act {
 }
 
 fn judge(member: &str, fit: bool) -> Act {
-    Act::Judge {
+    Act::SetFitness {
         member: member.into(),
         fitness: if fit {
             Fitness::Fit
@@ -102,12 +102,12 @@ fn forget(member: &str) -> Act {
 }
 
 /// Records a transcript.
-struct Clerk {
+struct Recorder {
     state: State,
     text: String,
 }
 
-impl Clerk {
+impl Recorder {
     fn note(&mut self, title: &str) {
         writeln!(self.text, "\n# {title}").unwrap();
     }
@@ -167,7 +167,7 @@ impl Clerk {
 
 #[test]
 fn the_life_of_a_cluster() {
-    let mut clerk = Clerk {
+    let mut clerk = Recorder {
         state: State::default(),
         text: "# Commands and what they did; '?' marks a member that may not be promoted, a ttl is in force/waited for.\n"
             .to_owned(),

@@ -98,7 +98,8 @@ pub enum Act {
         check: Option<WalCheck>,
     },
     /// A member gained or lost its fitness for promotion.
-    Judge {
+    #[serde(rename = "Judge")]
+    SetFitness {
         /// The member.
         member: MemberName,
         /// Its new fitness.
@@ -147,12 +148,14 @@ pub enum Act {
     },
     /// From now on elections must meet this quorum too, and the primary may then use it. `None` turns synchronous
     /// replication off.
-    Resync {
+    #[serde(rename = "Resync")]
+    AddQuorum {
         /// The new quorum.
         quorum: Option<Quorum>,
     },
     /// The primary has proved that the newest quorum has everything that any older one acknowledged.
-    Settle {
+    #[serde(rename = "Settle")]
+    SettleQuorum {
         /// The primary's epoch.
         epoch: Epoch,
         /// The number of the change that was proved.
@@ -160,16 +163,19 @@ pub enum Act {
     },
     /// Records an operator's switchover or failover, which may begin at once. It replaces a scheduled one; a failover
     /// also replaces one under way.
-    Ask(Switchover),
+    #[serde(rename = "Ask")]
+    RequestSwitchover(Switchover),
     /// The scheduled switchover begins.
-    Begin {
+    #[serde(rename = "Begin")]
+    BeginSwitchover {
         /// The epoch that ends.
         epoch: Epoch,
         /// The member to promote.
         to: MemberName,
     },
     /// Cancels a switchover, scheduled or under way.
-    CallOff {
+    #[serde(rename = "CallOff")]
+    CancelSwitchover {
         /// The revision that recorded it.
         asked: Revision,
     },
@@ -179,7 +185,8 @@ pub enum Act {
         since: Revision,
     },
     /// An operator removes a member: it joins no new quorum, and is forgotten once no commit waits for it.
-    Dismiss {
+    #[serde(rename = "Dismiss")]
+    RemoveMember {
         /// The member.
         member: MemberName,
     },
@@ -199,7 +206,8 @@ pub enum Act {
         member: MemberName,
     },
     /// `member` leads the standby cluster in `epoch`: it follows the primary of another cluster.
-    Lead {
+    #[serde(rename = "Lead")]
+    LeadStandbyCluster {
         /// The standby leader.
         member: MemberName,
         /// The new epoch.

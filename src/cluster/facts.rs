@@ -1,10 +1,10 @@
 //! A consistent snapshot of what this node knows; the REST API and the command line read only this.
 
 use super::ids::{Epoch, MemberName, Moment};
+use super::local_observations::{CertificateStatus, LocalObservations};
 use super::report::{AgedReport, LeaderStatus, Report};
 use super::settings::Settings;
 use super::state::State;
-use super::vitals::{CertificateStatus, Vitals};
 use super::wal::Lsn;
 use std::sync::Arc;
 
@@ -114,7 +114,7 @@ pub struct Facts {
     /// When this daemon began to receive messages from the other nodes.
     pub begun: Moment,
     /// This node's guard, proxy and last interruption of service.
-    pub vitals: Vitals,
+    pub vitals: LocalObservations,
     /// The certificates that this node uses.
     pub certificates: Vec<CertificateStatus>,
 }

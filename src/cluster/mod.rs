@@ -14,6 +14,7 @@ mod error;
 pub mod facts;
 pub mod history;
 pub mod ids;
+pub mod local_observations;
 pub mod member;
 pub mod pause;
 pub mod primacy;
@@ -27,7 +28,6 @@ pub mod state;
 pub mod survivor;
 pub mod switchover;
 pub mod sync;
-pub mod vitals;
 pub mod wal;
 pub mod wal_check;
 
@@ -38,6 +38,9 @@ pub(crate) use error::{permanent, refusal, transient};
 pub use facts::{Facts, Gate, LeaseStatus, RaftStatus, WalSender};
 pub use history::{Event, Promotion};
 pub use ids::{Epoch, Incarnation, MemberName, Moment, Revision};
+pub use local_observations::{
+    CertificateStatus, GuardStatus, LocalObservations, ProxyStatus, UNMOVED, WatchdogStatus,
+};
 pub use member::{Endpoint, Fitness, Member, MemberInfo, Tags};
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};
@@ -60,8 +63,7 @@ pub use settings::{
 };
 pub use site_token::SiteToken;
 pub use state::State;
-pub use switchover::{Switchover, SwitchoverUnderWay, When};
+pub use switchover::{ScheduledTime, Switchover, SwitchoverUnderWay};
 pub use sync::{Quorum, Sync, waits_for_standbys};
-pub use vitals::{CertificateStatus, GuardStatus, ProxyStatus, UNMOVED, Vitals, WatchdogStatus};
 pub use wal::{Lsn, Timeline, WalEnd};
 pub use wal_check::{WalCheck, WalStatus};

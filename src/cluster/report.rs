@@ -450,9 +450,11 @@ pub enum VipStatus {
     #[default]
     No,
     /// It could have the address.
-    Able,
+    #[serde(rename = "Able")]
+    Eligible,
     /// It has the address, or may still have it.
-    Bears,
+    #[serde(rename = "Bears")]
+    Holding,
 }
 
 /// A report with its age.
@@ -528,17 +530,20 @@ pub struct ReportResponse {
 pub enum PeerMessage {
     /// A report; answered by `PeerReply::Answer` from the Raft leader, else by `PeerReply::NotLeader`.
     Report(Box<Report>),
-    /// The leader requests a new report at once; answered by `PeerReply::Heard`.
-    Poke,
+    /// The leader requests a new report at once; answered by `PeerReply::Received`.
+    #[serde(rename = "Poke")]
+    RequestReport,
     /// An operator's order, from the node that received it. The Raft leader answers with `PeerReply::Done`; other
     /// nodes do nothing and answer `PeerReply::NotLeader`.
     Request(Box<ClusterRequest>),
     /// The leader does not hear this member and asks for the age of its newest report; answered by
-    /// `PeerReply::HeardOf`.
-    HeardOf(MemberName),
+    /// `PeerReply::ReportAge`.
+    #[serde(rename = "HeardOf")]
+    ReportAge(MemberName),
     /// An order for the receiving node, forwarded by another. Answered by `PeerReply::Done`, or by
-    /// `PeerReply::UnderWay`, after which it is sent again.
-    Errand(Box<ForwardedRequest>),
+    /// `PeerReply::InProgress`, after which it is sent again.
+    #[serde(rename = "Errand")]
+    Forwarded(Box<ForwardedRequest>),
 }
 
 /// The reply to a [`PeerMessage`].
@@ -549,11 +554,14 @@ pub enum PeerReply {
     /// This node does not lead. A report was stored all the same.
     NotLeader,
     /// The request for a report was received.
-    Heard,
+    #[serde(rename = "Heard")]
+    Received,
     /// The result of an order.
     Done(RequestResult),
     /// Age of the member's newest report, milliseconds; `None` without one.
-    HeardOf(Option<u64>),
+    #[serde(rename = "HeardOf")]
+    ReportAge(Option<u64>),
     /// The forwarded order is still in progress.
-    UnderWay,
+    #[serde(rename = "UnderWay")]
+    InProgress,
 }

@@ -37,7 +37,8 @@ pub enum ClusterRequest {
         member: String,
     },
     /// Changes nothing: a linearizable read of the current revision, whichever node receives it.
-    Look,
+    #[serde(rename = "Look")]
+    ReadRevision,
     /// Bootstraps the database cluster although these members have not reported.
     Bootstrap {
         /// Their names or addresses.

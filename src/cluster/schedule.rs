@@ -1,12 +1,12 @@
 //! Parses the time of a scheduled action; errors are Patroni's messages.
 
 use super::error::{Refusal, refusal};
-use super::switchover::When;
+use super::switchover::ScheduledTime;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
 
 /// Parses the time for a scheduled `action` (`switchover`, `restart`); `now_ms` is the wall clock.
-pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, Refusal> {
+pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<ScheduledTime, Refusal> {
     let unclear = || {
         refusal!(
             Unsuitable,
@@ -45,7 +45,7 @@ pub fn schedule(text: &str, action: &str, now_ms: u64) -> Result<When, Refusal> 
     let iso = zoned
         .strftime(&format!("%Y-%m-%dT%H:%M:%S{fraction}%:z"))
         .to_string();
-    Ok(When { ms, iso })
+    Ok(ScheduledTime { ms, iso })
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ pub struct Switchover {
     /// The new primary; `None` chooses the best candidate.
     pub to: Option<MemberName>,
     /// Scheduled time; `None` begins at once.
-    pub at: Option<When>,
+    pub at: Option<ScheduledTime>,
     /// An operator agreed that acknowledged commits may be lost.
     pub accept_loss: bool,
     /// Set once it has begun.
@@ -24,7 +24,7 @@ pub struct Switchover {
 
 /// A scheduled wall-clock time; only the leader compares it, in order to begin.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct When {
+pub struct ScheduledTime {
     /// Milliseconds since 1970.
     pub ms: u64,
     /// The time as it is shown, ISO 8601 with the offset it was entered with.

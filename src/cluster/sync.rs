@@ -6,7 +6,7 @@
 //! that *meets* all of them, that is, shares a copy with every set that could have acknowledged.
 //!
 //! So the requirements for an election are widened before PostgreSQL's setting changes, and narrowed after it:
-//! [`super::Act::Resync`] appends a quorum, [`super::Act::Settle`] drops the older ones. Between the two lies the
+//! [`super::Act::AddQuorum`] appends a quorum, [`super::Act::SettleQuorum`] drops the older ones. Between the two lies the
 //! primary's proof: a record written after the setting changed is flushed by `count` of the new members, and no
 //! walsender of another member is left.
 //!

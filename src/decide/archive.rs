@@ -12,7 +12,7 @@
 //!       all archived -> the complete position moves to this timeline, and follows the archiver's queue
 //! ```
 //!
-//! [`Keeper`] reaches files and commands only through a [`Store`], so the simulator runs the same code. Every step can be
+//! [`ArchiveKeeper`] reaches files and commands only through a [`Store`], so the simulator runs the same code. Every step can be
 //! repeated or cancelled, and no failover waits for one.
 
 use super::rules::{Verdict, healthy_epoch, propose};
@@ -197,7 +197,7 @@ struct Backlog {
 
 /// One member's part in keeping the archive complete.
 #[derive(Debug, Default)]
-pub struct Keeper {
+pub struct ArchiveKeeper {
     known: ArchiveReport,
     backlog: Backlog,
     /// The highest timeline above the server's own that the last search found.
@@ -205,7 +205,7 @@ pub struct Keeper {
     survey_at: Moment,
 }
 
-impl Keeper {
+impl ArchiveKeeper {
     /// Continues with what an earlier run of the daemon has reported.
     pub fn new(known: ArchiveReport) -> Self {
         Self {
@@ -625,7 +625,7 @@ pub(super) fn collision(view: &View<'_>) -> Option<Verdict> {
         under_way: Some(SwitchoverUnderWay { epoch, to }),
         asked: Revision(0),
     };
-    propose(Act::Ask(switchover), reason)
+    propose(Act::RequestSwitchover(switchover), reason)
 }
 
 /// Why only an operator may have this member promoted: the primary's disk is full of WAL that is not archived, the next

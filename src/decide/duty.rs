@@ -4,7 +4,7 @@
 //! as primary, and an epoch that was used once is never used again.
 
 use super::lease;
-use super::rejoin::{Past, Rejoin, rejoin};
+use super::rejoin::{OwnWal, Rejoin, rejoin};
 use crate::cluster::{Epoch, Fork, Lsn, MemberName, Moment, Origin, Primacy, Role, State, Timeline, WalEnd};
 
 /// A promotion that takes longer than this may have failed.
@@ -383,7 +383,7 @@ fn duty_of_other(state: &State, local: &Local<'_>, primary: &MemberName) -> Duty
     match end.map(|end| {
         rejoin(
             state,
-            &Past {
+            &OwnWal {
                 me: local.me,
                 end,
                 fork: local.fork,

@@ -33,7 +33,7 @@ pub(super) fn lost_right(view: &View<'_>) -> Option<Verdict> {
     let why = format!("it has not followed the primary of epoch {epoch} since ten seconds or more");
     let name = member.info.name.clone();
     propose(
-        Act::Judge {
+        Act::SetFitness {
             member: name.clone(),
             fitness: Fitness::Unfit(why),
         },
@@ -53,7 +53,7 @@ pub(super) fn regained_right(view: &View<'_>) -> Option<Verdict> {
     })?;
     let name = member.info.name.clone();
     propose(
-        Act::Judge {
+        Act::SetFitness {
             member: name.clone(),
             fitness: Fitness::Fit,
         },

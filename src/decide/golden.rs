@@ -54,15 +54,15 @@ pub(crate) fn act_text(act: &Act) -> String {
             Some(WalStatus::Lost { reached, .. }) => format!("{member} has lost WAL up to {}", reached.lsn),
             Some(WalStatus::Diverged(_)) => format!("{member} has diverged"),
         },
-        Act::Judge { member, fitness } => format!("{member} is {fitness:?}"),
+        Act::SetFitness { member, fitness } => format!("{member} is {fitness:?}"),
         Act::Configure { config, ttl_ms, .. } => format!("configure {config}, ttl {ttl_ms} ms"),
         Act::SetTtl { ttl_ms } => format!("leases of {ttl_ms} ms"),
         Act::TtlSettled { ttl_ms } => format!("the ttl of {ttl_ms} ms is settled"),
         Act::Forget { member } => format!("forget {member}"),
-        Act::Dismiss { member } => format!("take {member} out"),
+        Act::RemoveMember { member } => format!("take {member} out"),
         Act::Readmit { member } => format!("let {member} in again"),
         Act::Invite { member } => format!("let {member} in"),
-        Act::Lead { member, epoch, end } => {
+        Act::LeadStandbyCluster { member, epoch, end } => {
             let required = end.map(|end| format!(", with the WAL up to {}", end.lsn));
             format!(
                 "{member} leads the standby cluster in epoch {epoch}{}",
@@ -85,15 +85,15 @@ pub(crate) fn act_text(act: &Act) -> String {
             let names = sync::names(quorum, SyncMode::Quorum);
             format!("elect {member} in epoch {epoch} to timeline {timeline} with '{names}'")
         }
-        Act::Resync { quorum } => match quorum {
+        Act::AddQuorum { quorum } => match quorum {
             Some(quorum) => format!("resync to '{}'", sync::names(quorum, SyncMode::Quorum)),
             None => "synchronous replication is off".to_owned(),
         },
-        Act::Settle { epoch, serial } => format!("change {serial} of epoch {epoch} is settled"),
-        Act::Ask(asked) => format!("record a {}", asked.word()),
-        Act::Begin { epoch, to } => format!("begin the switchover of epoch {epoch} to {to}"),
+        Act::SettleQuorum { epoch, serial } => format!("change {serial} of epoch {epoch} is settled"),
+        Act::RequestSwitchover(asked) => format!("record a {}", asked.word()),
+        Act::BeginSwitchover { epoch, to } => format!("begin the switchover of epoch {epoch} to {to}"),
         Act::Resumed { since } => format!("the pause that ended at revision {since} is over"),
-        Act::CallOff { asked } => format!("forget what was asked at revision {asked}"),
+        Act::CancelSwitchover { asked } => format!("forget what was asked at revision {asked}"),
     }
 }
 

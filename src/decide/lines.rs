@@ -6,27 +6,29 @@ use crate::cluster::{Lsn, MemberName, Origin, PostgresReport, Report, Settings, 
 
 /// What a node does when it has no action to take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Calm<'a> {
+pub enum IdleRole<'a> {
     /// Runs the primary.
-    Leads,
+    Primary,
     /// Leads a standby cluster.
-    LeadsStandby,
+    StandbyLeader,
     /// Streams from this member.
-    Follows(&'a MemberName),
+    Standby(&'a MemberName),
     /// Waits for another node to create the database cluster.
-    Awaits,
+    AwaitingBootstrap,
 }
 
 /// Patroni's "no action" message.
-pub fn calm(me: &MemberName, calm: Calm<'_>, paused: bool) -> String {
+pub fn calm(me: &MemberName, calm: IdleRole<'_>, paused: bool) -> String {
     let prefix = if paused { "PAUSE: " } else { "" };
     match calm {
-        Calm::Leads => format!("{prefix}no action. I am ({me}), the leader with the lock"),
-        Calm::LeadsStandby => format!("{prefix}no action. I am ({me}), the standby leader with the lock"),
-        Calm::Follows(leader) => {
+        IdleRole::Primary => format!("{prefix}no action. I am ({me}), the leader with the lock"),
+        IdleRole::StandbyLeader => {
+            format!("{prefix}no action. I am ({me}), the standby leader with the lock")
+        }
+        IdleRole::Standby(leader) => {
             format!("{prefix}no action. I am ({me}), a secondary, and following a leader ({leader})")
         }
-        Calm::Awaits => format!("{prefix}waiting for leader to bootstrap"),
+        IdleRole::AwaitingBootstrap => format!("{prefix}waiting for leader to bootstrap"),
     }
 }
 
@@ -143,13 +145,16 @@ mod tests {
     fn calm_sentences() {
         let (me, other) = (name("b"), name("a"));
         assert_eq!(
-            calm(&me, Calm::Leads, false),
+            calm(&me, IdleRole::Primary, false),
             "no action. I am (b), the leader with the lock"
         );
         assert_eq!(
-            calm(&me, Calm::Follows(&other), true),
+            calm(&me, IdleRole::Standby(&other), true),
             "PAUSE: no action. I am (b), a secondary, and following a leader (a)"
         );
-        assert_eq!(calm(&me, Calm::Awaits, false), "waiting for leader to bootstrap");
+        assert_eq!(
+            calm(&me, IdleRole::AwaitingBootstrap, false),
+            "waiting for leader to bootstrap"
+        );
     }
 }

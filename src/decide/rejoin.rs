@@ -25,7 +25,7 @@ pub enum Rejoin {
 
 /// What a node knows of its own log.
 #[derive(Clone, Copy, Debug)]
-pub struct Past<'a> {
+pub struct OwnWal<'a> {
     /// This node.
     pub me: &'a MemberName,
     /// End of the log.
@@ -39,7 +39,7 @@ pub struct Past<'a> {
 }
 
 /// Decides how a data directory rejoins.
-pub fn rejoin(state: &State, past: &Past<'_>) -> Rejoin {
+pub fn rejoin(state: &State, past: &OwnWal<'_>) -> Rejoin {
     if !state.is_confirmed() {
         return Rejoin::Wait;
     }
@@ -62,7 +62,7 @@ pub fn rejoin(state: &State, past: &Past<'_>) -> Rejoin {
 }
 
 /// No standby can be ahead of the primary on the same timeline, unless the primary runs on an older copy of this data.
-fn ahead_or_follow(past: &Past<'_>) -> Rejoin {
+fn ahead_or_follow(past: &OwnWal<'_>) -> Rejoin {
     match past.primary {
         Some((position, true)) if past.end.lsn > position => Rejoin::Ahead(format!(
             "its log ends at {}, beyond the primary's at {position} on the same timeline",
@@ -75,7 +75,7 @@ fn ahead_or_follow(past: &Past<'_>) -> Rejoin {
 
 /// Why a log on an agreed timeline number is still foreign: the timeline forked elsewhere, or this copy cannot have
 /// reached it by following.
-pub(super) fn foreign_reason(state: &State, past: &Past<'_>) -> Option<String> {
+pub(super) fn foreign_reason(state: &State, past: &OwnWal<'_>) -> Option<String> {
     let timeline = past.end.timeline;
     let agreed = state
         .timelines
@@ -158,8 +158,8 @@ mod tests {
         end: WalEnd,
         fork: Option<crate::cluster::Fork>,
         reached: Option<Timeline>,
-    ) -> Past<'_> {
-        Past {
+    ) -> OwnWal<'_> {
+        OwnWal {
             me,
             end,
             fork,

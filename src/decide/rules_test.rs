@@ -147,14 +147,14 @@ fn is_allowed(scenario: &Scenario, act: &Act) -> Result<(), TestCaseError> {
             prop_assert_eq!(*epoch, next);
             prop_assert!(scenario.state.members[member].info.tags.nofailover.eq(&false));
         }
-        Act::Resync { .. } | Act::Settle { .. } => prop_assert!(held.is_some()),
+        Act::AddQuorum { .. } | Act::SettleQuorum { .. } => prop_assert!(held.is_some()),
         Act::Bootstrap { member, epoch, .. } => {
             prop_assert!(may_move, "a lease may be running");
             prop_assert_eq!(scenario.state.system_id, None);
             prop_assert_eq!(*epoch, next);
             prop_assert!(!scenario.state.members[member].is_witness());
         }
-        Act::Judge {
+        Act::SetFitness {
             member,
             fitness: Fitness::Unfit(_),
         } => prop_assert_ne!(held.map(|(name, _)| name), Some(member)),
@@ -162,25 +162,28 @@ fn is_allowed(scenario: &Scenario, act: &Act) -> Result<(), TestCaseError> {
         Act::SetTtl { ttl_ms } => prop_assert!(*ttl_ms >= scenario.settings.ttl_ms),
         Act::Forget { member } => prop_assert!(scenario.state.is_removed(member), "only people ask for that"),
         Act::Configure { .. }
-        | Act::Ask(_)
-        | Act::Dismiss { .. }
+        | Act::RequestSwitchover(_)
+        | Act::RemoveMember { .. }
         | Act::Readmit { .. }
         | Act::Invite { .. }
         | Act::Procedure { .. }
         | Act::ChangeVersion { .. } => {
             prop_assert!(false, "only people ask for that")
         }
-        Act::Lead { .. } | Act::Followed(_) | Act::Rebuilt { .. } | Act::PromoteCluster { .. } => {
+        Act::LeadStandbyCluster { .. }
+        | Act::Followed(_)
+        | Act::Rebuilt { .. }
+        | Act::PromoteCluster { .. } => {
             prop_assert!(false, "no configuration says that this is a standby cluster")
         }
-        Act::Begin { epoch, to } => {
+        Act::BeginSwitchover { epoch, to } => {
             prop_assert_eq!(held.map(|(_, epoch)| epoch), Some(*epoch));
             may_be_promoted(scenario, to)?;
         }
         Act::Resumed { since } => prop_assert_eq!(scenario.state.pause, Pause::Ending { since: *since }),
-        Act::CallOff { .. } => prop_assert!(scenario.state.switchover.is_some()),
+        Act::CancelSwitchover { .. } => prop_assert!(scenario.state.switchover.is_some()),
         Act::CheckWal { .. }
-        | Act::Judge { .. }
+        | Act::SetFitness { .. }
         | Act::Register(_)
         | Act::Initialized { .. }
         | Act::Promoted(_) => {}

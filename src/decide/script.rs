@@ -9,8 +9,8 @@ use super::script_words::{fork, member_info, names, number, role, set_report, ti
 use super::view::{ReceivedReport, View};
 use crate::cluster::{
     Epoch, EpochClaim, Fitness, Incarnation, Lsn, Member, MemberName, Moment, Origin, Pause, PostgresReport,
-    PostgresState, Primacy, Promotion, Report, Revision, Role, Settings, StandbyCluster, State, Switchover,
-    SwitchoverUnderWay, Timeline, WalEnd, When,
+    PostgresState, Primacy, Promotion, Report, Revision, Role, ScheduledTime, Settings, StandbyCluster,
+    State, Switchover, SwitchoverUnderWay, Timeline, WalEnd,
 };
 use std::collections::BTreeMap;
 
@@ -374,7 +374,7 @@ impl Scenario {
                 "in" => {
                     let ms = self.wall_ms.checked_add_signed(value.parse().unwrap()).unwrap();
                     let iso = format!("{ms} ms");
-                    asked.at = Some(When { ms, iso });
+                    asked.at = Some(ScheduledTime { ms, iso });
                 }
                 _ => panic!("switchover: {key}"),
             }

@@ -38,7 +38,7 @@ pub(super) fn lead(view: &View<'_>, member: &MemberName, reason: String) -> Opti
     let on_disk = view
         .fresh(member)
         .and_then(|heard| heard.report.postgres.as_ref()?.wal_end);
-    let act = Act::Lead {
+    let act = Act::LeadStandbyCluster {
         member: member.clone(),
         epoch: view.state.epoch.next(),
         end: stopped

@@ -196,7 +196,7 @@ pub(super) fn due(view: &View<'_>) -> Option<Verdict> {
     healthy_epoch(view)?;
     match choose_candidate(view, asked.to.as_ref()) {
         Ok(to) => propose(
-            Act::Begin {
+            Act::BeginSwitchover {
                 epoch,
                 to: to.clone(),
             },
@@ -278,7 +278,7 @@ pub fn knows_slots(view: &View<'_>, to: &MemberName, requested: Moment) -> bool 
 fn cancel(asked: &Switchover, why: String) -> Option<Verdict> {
     let word = asked.word();
     propose(
-        Act::CallOff { asked: asked.asked },
+        Act::CancelSwitchover { asked: asked.asked },
         format!("the {word} is called off: {why}"),
     )
 }

@@ -99,7 +99,7 @@ pub(super) fn alone(view: &View<'_>) -> Option<Verdict> {
     let recorded = !view.state.sync.is_on() || view.state.sync.quorums.contains(&only);
     (!recorded).then_some(())?;
     let reason = format!("{holder} acknowledged commits without its standbys: {why}");
-    propose(Act::Resync { quorum: Some(only) }, reason)
+    propose(Act::AddQuorum { quorum: Some(only) }, reason)
 }
 
 /// The primary proved the newest change.
@@ -111,7 +111,7 @@ pub(super) fn settled(view: &View<'_>) -> Option<Verdict> {
     proved.then_some(())?;
     let members = view.state.sync.current().map(describe).unwrap_or_default();
     propose(
-        Act::Settle { epoch, serial },
+        Act::SettleQuorum { epoch, serial },
         format!("{name} proved it: {members}"),
     )
 }
@@ -123,16 +123,19 @@ pub(super) fn changed(view: &View<'_>) -> Option<Verdict> {
     view.settings.standby_cluster.is_none().then_some(())?;
     let sync = &view.state.sync;
     if view.settings.synchronous_mode == SyncMode::Off {
-        return sync
-            .is_on()
-            .then(|| Verdict::Propose(Act::Resync { quorum: None }, "synchronous_mode is off".to_owned()));
+        return sync.is_on().then(|| {
+            Verdict::Propose(
+                Act::AddQuorum { quorum: None },
+                "synchronous_mode is off".to_owned(),
+            )
+        });
     }
     let wanted = wanted(view)?;
     if sync.current() == Some(&wanted) {
         return None;
     }
     let reason = describe(&wanted);
-    propose(Act::Resync { quorum: Some(wanted) }, reason)
+    propose(Act::AddQuorum { quorum: Some(wanted) }, reason)
 }
 
 fn describe(quorum: &Quorum) -> String {

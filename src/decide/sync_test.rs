@@ -68,14 +68,14 @@ fn settled(old: &Quorum) -> State {
     let mut state = Scenario::healthy_cluster(&NAMES).state;
     agree(
         &mut state,
-        Act::Resync {
+        Act::AddQuorum {
             quorum: Some(old.clone()),
         },
     );
     let serial = state.sync.serial;
     agree(
         &mut state,
-        Act::Settle {
+        Act::SettleQuorum {
             epoch: Epoch(1),
             serial,
         },
@@ -103,7 +103,7 @@ fn walk(old: &Quorum, new: &Quorum, order: ClusterRequest) -> bool {
     let nothing_yet = sound(&state, &before);
     agree(
         &mut state,
-        Act::Resync {
+        Act::AddQuorum {
             quorum: Some(new.clone()),
         },
     );
@@ -125,7 +125,7 @@ fn walk(old: &Quorum, new: &Quorum, order: ClusterRequest) -> bool {
         let serial = state.sync.serial;
         agree(
             &mut state,
-            Act::Settle {
+            Act::SettleQuorum {
                 epoch: Epoch(1),
                 serial,
             },
@@ -164,7 +164,7 @@ fn a_mode_that_is_switched_on_begins_with_the_primary_alone() {
     let new = quorum(1, 0b0110);
     agree(
         &mut state,
-        Act::Resync {
+        Act::AddQuorum {
             quorum: Some(new.clone()),
         },
     );

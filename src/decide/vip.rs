@@ -35,7 +35,7 @@ pub fn vip_holder<'a>(
     let is_over =
         |from: Option<Moment>| now >= lease::move_at(lead_since, from, wait_ttl_ms).plus(KERNEL_SLACK_MS);
     let fresh = || heard.iter().filter(|(_, heard)| now.since(heard.at) < SILENT_MS);
-    let holds_address = || fresh().find(|(_, heard)| heard.report.vip_status == VipStatus::Bears);
+    let holds_address = || fresh().find(|(_, heard)| heard.report.vip_status == VipStatus::Holding);
     let free = match granted {
         Some(granted) => {
             let reported = heard.get(&granted.to).filter(|heard| heard.at > granted.at);
@@ -91,8 +91,8 @@ mod tests {
 
     #[test]
     fn the_first_that_can_gets_what_nobody_may_still_have() {
-        use VipStatus::{Able, No};
-        let reported = |at| [("a", No, at), ("b", Able, at), ("c", Able, at)];
+        use VipStatus::{Eligible, No};
+        let reported = |at| [("a", No, at), ("b", Eligible, at), ("c", Eligible, at)];
         assert_eq!(
             who(&reported(OVER - 1), None, OVER - 1),
             None,
@@ -108,25 +108,28 @@ mod tests {
 
     #[test]
     fn who_bears_it_goes_on_under_a_new_leader_at_once() {
-        use VipStatus::{Able, Bears};
-        let reported = [("a", Able, 10), ("c", Bears, 10)];
+        use VipStatus::{Eligible, Holding};
+        let reported = [("a", Eligible, 10), ("c", Holding, 10)];
         assert_eq!(who(&reported, None, 20).as_deref(), Some("c"));
     }
 
     #[test]
     fn it_moves_when_its_bearer_gives_it_up_or_is_silent() {
-        use VipStatus::{Able, Bears, No};
+        use VipStatus::{Eligible, Holding, No};
         let at = 5_000;
-        let others = |vip_status, heard_at| [("a", Able, at + OVER), ("b", vip_status, heard_at)];
+        let others = |vip_status, heard_at| [("a", Eligible, at + OVER), ("b", vip_status, heard_at)];
         let granted = Some(("b", at));
         assert_eq!(
-            who(&others(Bears, at), granted, at + OVER - 1).as_deref(),
+            who(&others(Holding, at), granted, at + OVER - 1).as_deref(),
             Some("b")
         );
-        assert_eq!(who(&others(Bears, at), granted, at + OVER).as_deref(), Some("a"));
-        let gave_up = [("a", Able, at + 9), ("b", No, at + 9)];
+        assert_eq!(
+            who(&others(Holding, at), granted, at + OVER).as_deref(),
+            Some("a")
+        );
+        let gave_up = [("a", Eligible, at + 9), ("b", No, at + 9)];
         assert_eq!(who(&gave_up, granted, at + 10).as_deref(), Some("a"));
-        let before = [("a", Able, at + 9), ("b", No, at)];
+        let before = [("a", Eligible, at + 9), ("b", No, at)];
         assert_eq!(
             who(&before, granted, at + 10).as_deref(),
             Some("b"),

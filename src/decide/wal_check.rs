@@ -13,7 +13,7 @@
 //! Only ends of whole records are compared. A primary sends only flushed WAL, so no standby has a whole record that an intact
 //! primary lacks; a receive position, however, may lie inside a record that the primary never completed.
 
-use super::rejoin::{Past, foreign_reason};
+use super::rejoin::{OwnWal, foreign_reason};
 use super::rules::{Verdict, propose, stand};
 use super::slots::is_promotable;
 use super::switchover;
@@ -403,7 +403,7 @@ fn shared_end(view: &View<'_>, member: &Member, primary: WalEnd) -> Option<WalEn
         Some(WalStatus::Diverged(_) | WalStatus::Lost { .. }) => true,
         Some(WalStatus::Reconnected(_)) | None => postgres.diverged,
     };
-    let past = Past {
+    let past = OwnWal {
         me: &member.info.name,
         end,
         fork: postgres.fork,

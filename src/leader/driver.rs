@@ -73,17 +73,17 @@ pub async fn run(
         };
         for action in core.step(judgement, &seen) {
             match action {
-                Action::LookAgain => {
+                Action::Reevaluate => {
                     reports.wake();
                     tokio::task::yield_now().await;
                 }
-                Action::Say { rule, line, warns } => match rule {
+                Action::Log { rule, line, warns } => match rule {
                     _ if warns => tracing::warn!("{line}"),
                     Some(rule) => tracing::info!(rule, "{line}"),
                     None => tracing::info!("{line}"),
                 },
-                Action::Poke => poke(&group, &own),
-                Action::AskAbout {
+                Action::RequestReports => poke(&group, &own),
+                Action::QueryReachability {
                     member,
                     voters,
                     asked_at,
@@ -113,11 +113,11 @@ async fn ask(
     (voter, member, asked_at): (u64, MemberName, Moment),
     answer: mpsc::Sender<VoterAnswer>,
 ) {
-    let message = envelope::seal(Kind::Message, &PeerMessage::HeardOf(member));
+    let message = envelope::seal(Kind::Message, &PeerMessage::ReportAge(member));
     let asked = group.ask(voter, message, Duration::from_millis(ANSWER_MS));
     let reply = asked.await.ok().map(|bytes| envelope::open(Kind::Reply, &bytes));
     let age_ms = match reply {
-        Some(Ok(PeerReply::HeardOf(age_ms))) => age_ms,
+        Some(Ok(PeerReply::ReportAge(age_ms))) => age_ms,
         _ => None,
     };
     let found = VoterAnswer {
@@ -196,7 +196,7 @@ fn poke(group: &Group, own: &watch::Sender<u64>) {
             let _ = group
                 .ask(
                     peer,
-                    envelope::seal(Kind::Message, &PeerMessage::Poke),
+                    envelope::seal(Kind::Message, &PeerMessage::RequestReport),
                     POKE_DEADLINE,
                 )
                 .await;

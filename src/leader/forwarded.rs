@@ -58,7 +58,7 @@ impl ForwardedRequests {
         };
         match tokio::time::timeout(ANSWER_WITHIN, done.when(Option::is_some)).await {
             Ok(Ok(Some(done))) => PeerReply::Done(done),
-            _ => PeerReply::UnderWay,
+            _ => PeerReply::InProgress,
         }
     }
 
@@ -112,11 +112,11 @@ impl ClusterRequests {
                 begins,
                 order: order.clone(),
             };
-            let message = envelope::seal(Kind::Message, &PeerMessage::Errand(Box::new(errand)));
+            let message = envelope::seal(Kind::Message, &PeerMessage::Forwarded(Box::new(errand)));
             let why = match self.group.ask(id, message, MESSAGE).await {
                 Ok(bytes) => match envelope::open::<PeerReply>(Kind::Reply, &bytes) {
                     Ok(PeerReply::Done(done)) => return done,
-                    Ok(PeerReply::UnderWay) => {
+                    Ok(PeerReply::InProgress) => {
                         begins = false;
                         heard = clock::now();
                         continue;

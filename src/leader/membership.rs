@@ -72,7 +72,7 @@ pub(super) fn remove(state: &State, votes: &Votes, member: &str, force: bool) ->
     let name = MemberName::from(member);
     let dismiss = |reason, text: String| {
         Ok(Decision::done(
-            Act::Dismiss { member: name.clone() },
+            Act::RemoveMember { member: name.clone() },
             "member-remove",
             reason,
             text,
@@ -335,7 +335,7 @@ mod tests {
     /// The state's sender is dropped with the Raft group, so a task that waits for the next state must end.
     #[tokio::test(flavor = "multi_thread")]
     async fn seeing_off_ends_with_the_group() {
-        let (node, _) = peers_test::group(1, || Arc::new(Nobody)).await.remove(0);
+        let (node, _) = peers_test::group(1, || Arc::new(NoPeers)).await.remove(0);
         let mut seeing_off = tokio::spawn(see_off(node.group.clone(), node.states.clone()));
         let early = timeout(2 * LOOK_EVERY, &mut seeing_off).await;
         assert!(early.is_err(), "it ended although the group lives");
@@ -345,9 +345,9 @@ mod tests {
     }
 
     /// Never called: a single node receives no messages.
-    struct Nobody;
+    struct NoPeers;
 
-    impl matriarch_raft::Inbox for Nobody {
+    impl matriarch_raft::Inbox for NoPeers {
         fn handle(&self, _: Peer, _: Vec<u8>) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send + '_>> {
             Box::pin(std::future::ready(Vec::new()))
         }

@@ -183,13 +183,13 @@ impl Inbox for PeerService {
                     tracing::warn!(peer = %from.name, "refused a report in the name of {}", report.member());
                     PeerReply::NotLeader
                 }
-                Ok(PeerMessage::Poke) => {
+                Ok(PeerMessage::RequestReport) => {
                     self.poke.send_modify(|count| *count = count.wrapping_add(1));
-                    PeerReply::Heard
+                    PeerReply::Received
                 }
                 Ok(PeerMessage::Request(order)) => {
                     let reply = self.execute(&order).await;
-                    if let (PeerReply::Done(done), false) = (&reply, *order == ClusterRequest::Look) {
+                    if let (PeerReply::Done(done), false) = (&reply, *order == ClusterRequest::ReadRevision) {
                         tracing::info!(
                             "order passed on by {}: {}: {}",
                             from.name,
@@ -199,7 +199,7 @@ impl Inbox for PeerService {
                     }
                     reply
                 }
-                Ok(PeerMessage::Errand(errand)) => match self.group.get() {
+                Ok(PeerMessage::Forwarded(errand)) => match self.group.get() {
                     Some((_, _, errands)) => {
                         if errand.begins
                             && !matches!(errand.order, crate::cluster::NodeRequest::ReadDifference { .. })
@@ -210,8 +210,8 @@ impl Inbox for PeerService {
                     }
                     None => PeerReply::NotLeader,
                 },
-                Ok(PeerMessage::HeardOf(member)) => {
-                    PeerReply::HeardOf(self.reports.silence_ms(&member, clock::now()))
+                Ok(PeerMessage::ReportAge(member)) => {
+                    PeerReply::ReportAge(self.reports.silence_ms(&member, clock::now()))
                 }
                 Err(why) => {
                     tracing::warn!(peer = %from.name, "refused a message: {why}");

@@ -163,7 +163,7 @@ impl ClusterRequests {
     /// A revision that includes every order answered before this call: reads from there on are linearizable (Raft
     /// dissertation, section 6.4). `None` if no leader answers.
     pub async fn look(&self) -> Option<Revision> {
-        let done = self.try_once(&ClusterRequest::Look).await?;
+        let done = self.try_once(&ClusterRequest::ReadRevision).await?;
         (done.status == ResultCode::Done).then_some(done.revision)
     }
 
@@ -328,7 +328,7 @@ impl ClusterRequests {
                 let request = Request::read(request, wall_ms)?;
                 with_reports(&|view| Ok(rolling_restart::start(view, members, &request)?.into()))
             }
-            ClusterRequest::Look => Ok(Decision::Answer(
+            ClusterRequest::ReadRevision => Ok(Decision::Answer(
                 RequestResult::text(ResultCode::Done, "").at(state.revision),
             )),
         }

@@ -34,7 +34,12 @@ pub(super) fn ask(view: &View<'_>, order: &SwitchoverRequest, received: Moment) 
         .map(|_| format!("{} scheduled", title(asked.word())));
     let done = RequestResult::text(ResultCode::Accepted, text.unwrap_or_default());
     let (word, reason) = (asked.word(), describe(&asked));
-    Ok(Decision::Propose(Box::new(Act::Ask(asked)), word, reason, done))
+    Ok(Decision::Propose(
+        Box::new(Act::RequestSwitchover(asked)),
+        word,
+        reason,
+        done,
+    ))
 }
 
 fn not_possible(message: String, is_temporary: bool) -> Refusal {
@@ -57,7 +62,7 @@ pub(super) fn cancel(state: &State) -> Result<Decision, Refusal> {
         .asked;
     let reason = "an operator deleted the scheduled switchover".to_owned();
     Ok(Decision::done(
-        Act::CallOff { asked },
+        Act::CancelSwitchover { asked },
         "switchover",
         reason,
         "scheduled switchover deleted",

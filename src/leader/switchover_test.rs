@@ -26,7 +26,7 @@ fn answer(scenario: &Scenario, order: &SwitchoverRequest) -> String {
         ),
         Decision::Answer(done) => format!("{} {}", done.http_status().as_u16(), done.text),
         Decision::Propose(act, _, reason, done) => match *act {
-            Act::Ask(asked) => match asked.under_way {
+            Act::RequestSwitchover(asked) => match asked.under_way {
                 Some(begun) => format!("{} to {}: {reason}", done.http_status().as_u16(), begun.to),
                 None => format!("{} {}: {reason}", done.http_status().as_u16(), done.text),
             },
@@ -195,7 +195,7 @@ fn one_at_a_time() {
     ) else {
         panic!("it was refused");
     };
-    let Act::Ask(asked) = *act else {
+    let Act::RequestSwitchover(asked) = *act else {
         panic!("it asks for something else")
     };
     assert!(

@@ -1,11 +1,11 @@
 //! The task that keeps the WAL archive complete. It runs beside the node loop, which never waits for it, and leaves every
-//! decision to [`Keeper`].
+//! decision to [`ArchiveKeeper`].
 
 use super::core::Observation;
 use super::postgres_ops::PostgresOps;
 use crate::clock;
 use crate::cluster::{AgedReport, ArchiveReport, Endpoint, Lsn, MemberName, Report, State};
-use crate::decide::archive::{Keeper, Store};
+use crate::decide::archive::{ArchiveKeeper, Store};
 use crate::decide::view;
 use crate::postgres::{Archiver, PostgresError};
 use matriarch_raft::{Awaited, Latest};
@@ -93,7 +93,7 @@ async fn run(
 ) {
     let path = file.clone();
     let saved = tokio::task::spawn_blocking(move || serde_json::from_slice(&std::fs::read(path).ok()?).ok());
-    let mut keeper = Keeper::new(saved.await.ok().flatten().unwrap_or_default());
+    let mut keeper = ArchiveKeeper::new(saved.await.ok().flatten().unwrap_or_default());
     loop {
         let (Some(first), current) = (inputs.latest_and_update(), inputs.clone()) else {
             publish.send_modify(|status| status.warnings.clear());
@@ -113,7 +113,7 @@ async fn run(
 
 /// Works on one postmaster; never returns.
 async fn rounds(
-    keeper: &mut Keeper,
+    keeper: &mut ArchiveKeeper,
     mut archiver: Archiver,
     inputs: &watch::Receiver<Option<Input>>,
     publish: &watch::Sender<ArchiveStatus>,
@@ -138,7 +138,7 @@ async fn rounds(
         let warnings = match outcome {
             Ok(Some(warnings)) => warnings,
             Ok(None) => {
-                (archives, *keeper) = (false, Keeper::default());
+                (archives, *keeper) = (false, ArchiveKeeper::default());
                 Vec::new()
             }
             // The server is stopping.
@@ -172,7 +172,7 @@ fn save(file: &Path, report: Option<ArchiveReport>) -> std::io::Result<()> {
 
 /// One round; returns the warnings, or `None` if `archive_mode` is off.
 async fn round(
-    keeper: &mut Keeper,
+    keeper: &mut ArchiveKeeper,
     archiver: &mut Archiver,
     input: &Input,
 ) -> Result<Option<Vec<String>>, PostgresError> {

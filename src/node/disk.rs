@@ -1,7 +1,7 @@
 //! Checks whether PostgreSQL could write to a directory: free space, mount options and, if no server runs there, a real
 //! write.
 
-use super::core::{DiskCheck, Need};
+use super::core::{DiskCheck, DiskUse};
 use crate::cluster::{Failure, transient};
 use crate::postgres::{self, Tablespace};
 use nix::sys::statvfs::{FsFlags, statvfs};
@@ -22,14 +22,14 @@ const RETURN_NEEDS: u64 = 48 * MIB;
 const BACKLOG: u64 = 1_024 * MIB;
 
 /// Checks each directory, or its nearest existing parent; returns the first error.
-fn judge(dirs: &[PathBuf], need: Need) -> Result<(), Failure> {
+fn judge(dirs: &[PathBuf], need: DiskUse) -> Result<(), Failure> {
     dirs.iter().try_for_each(|dir| {
         one(nearest(dir), need).map_err(|why| transient!("the disk of {} {why}", dir.display()))
     })
 }
 
 /// Checks whether PostgreSQL can use this data directory, its pg_wal and its tablespaces. Blocks while a disk does not answer.
-pub fn check(data_dir: &Path, need: Need) -> DiskCheck {
+pub fn check(data_dir: &Path, need: DiskUse) -> DiskCheck {
     let (wal, tablespaces) = (data_dir.join("pg_wal"), postgres::tablespaces(data_dir));
     let judged = judge(&[data_dir.to_owned(), wal.clone()], need);
     let fault = judged.and_then(|()| has_tablespaces(&tablespaces)).err();
@@ -83,7 +83,7 @@ fn nearest(dir: &Path) -> &Path {
     dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(dir)
 }
 
-fn one(dir: &Path, need: Need) -> Result<(), Failure> {
+fn one(dir: &Path, need: DiskUse) -> Result<(), Failure> {
     let stat = statvfs(dir).map_err(|why| transient!("cannot be looked at: {}", io::Error::from(why)))?;
     // Space for the data's owner; root could also use the reserved blocks.
     let left = match stat.blocks() {
@@ -92,7 +92,7 @@ fn one(dir: &Path, need: Need) -> Result<(), Failure> {
         _ => stat.blocks_available().saturating_mul(stat.fragment_size()),
     };
     room(left, stat.flags().contains(FsFlags::ST_RDONLY), need)?;
-    if need == Need::GoOn {
+    if need == DiskUse::KeepRunning {
         return Ok(());
     }
     write(dir).map_err(|why| match why.kind() {
@@ -108,11 +108,11 @@ fn full(left: u64) -> Failure {
     transient!("is full ({} MB left)", left / MIB)
 }
 
-fn room(left: u64, read_only: bool, need: Need) -> Result<(), Failure> {
+fn room(left: u64, read_only: bool, need: DiskUse) -> Result<(), Failure> {
     let least = match need {
-        Need::GoOn => RUNNING_NEEDS,
-        Need::Start => START_NEEDS,
-        Need::Return => RETURN_NEEDS,
+        DiskUse::KeepRunning => RUNNING_NEEDS,
+        DiskUse::Start => START_NEEDS,
+        DiskUse::Rejoin => RETURN_NEEDS,
     };
     match (read_only, left < least) {
         (true, _) => Err(Failure::permanent(READ_ONLY)),
@@ -172,7 +172,7 @@ mod tests {
     fn a_directory_with_room_is_usable_and_stays_as_it_was() {
         let dir = tempfile::tempdir().unwrap();
         let dirs = [dir.path().to_owned(), dir.path().join("not/yet/there")];
-        for need in [Need::GoOn, Need::Start, Need::Return] {
+        for need in [DiskUse::KeepRunning, DiskUse::Start, DiskUse::Rejoin] {
             assert_eq!(judge(&dirs, need), Ok(()));
         }
         assert_eq!(dir.path().read_dir().unwrap().count(), 0);
@@ -197,13 +197,16 @@ mod tests {
     #[test]
     fn how_much_room_is_enough() {
         let said = |mib, need| room(mib * MIB, false, need).err().map(|why| why.to_string());
-        assert_eq!(said(3, Need::GoOn), None);
-        assert_eq!(said(1, Need::GoOn).as_deref(), Some("is full (1 MB left)"));
-        assert_eq!(said(23, Need::Start).as_deref(), Some("is full (23 MB left)"));
-        assert_eq!(said(30, Need::Start), None);
-        assert_eq!(said(30, Need::Return).as_deref(), Some("is full (30 MB left)"));
+        assert_eq!(said(3, DiskUse::KeepRunning), None);
         assert_eq!(
-            room(1 << 40, true, Need::GoOn),
+            said(1, DiskUse::KeepRunning).as_deref(),
+            Some("is full (1 MB left)")
+        );
+        assert_eq!(said(23, DiskUse::Start).as_deref(), Some("is full (23 MB left)"));
+        assert_eq!(said(30, DiskUse::Start), None);
+        assert_eq!(said(30, DiskUse::Rejoin).as_deref(), Some("is full (30 MB left)"));
+        assert_eq!(
+            room(1 << 40, true, DiskUse::KeepRunning),
             Err(Failure::permanent(READ_ONLY))
         );
     }

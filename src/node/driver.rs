@@ -9,7 +9,7 @@ use super::core::{
     Action, Core, Event, GroupObservation, HolderObservation, LeaderAnswer, Observation, Operation,
     OperationResult, Probed, ServerObservation, Slot, Unfit,
 };
-use super::facts::{self, Shown};
+use super::facts::{self, ExtraFacts};
 use super::gap::Gap;
 use super::held_lease::HeldLease;
 use super::ledger::{self, Ledger, LedgerError};
@@ -233,17 +233,17 @@ impl Driver {
         let running = armed.map(|(epoch, _)| epoch);
         let seen = self.see();
         let mut core = Core::new(self.parts.run, self.parts.ledger.1.clone(), running, &seen);
-        let (mut event, mut is_told) = (Event::Look, false);
+        let (mut event, mut is_told) = (Event::Observe, false);
         while !self.step(&mut core, event).await? {
             let rest_ms = core.rest_ms(self.parts.held_lease.seen(), clock::now());
             event = tokio::select! {
-                () = tokio::time::sleep(Duration::from_millis(rest_ms)) => Event::Look,
-                Ok(()) = self.inputs.guard.changed() => Event::Look,
-                Ok(()) = self.inputs.probed.changed() => Event::Look,
-                Ok(()) = self.inputs.remote.changed() => Event::Look,
-                Ok(()) = self.parts.state.changed() => Event::Look,
-                Ok(()) = self.parts.answer.changed() => Event::Look,
-                Ok(()) = self.parts.poke.changed() => Event::Poked,
+                () = tokio::time::sleep(Duration::from_millis(rest_ms)) => Event::Observe,
+                Ok(()) = self.inputs.guard.changed() => Event::Observe,
+                Ok(()) = self.inputs.probed.changed() => Event::Observe,
+                Ok(()) = self.inputs.remote.changed() => Event::Observe,
+                Ok(()) = self.parts.state.changed() => Event::Observe,
+                Ok(()) = self.parts.answer.changed() => Event::Observe,
+                Ok(()) = self.parts.poke.changed() => Event::ReportRequested,
                 Ok(()) = self.inputs.renewal.changed() => self.renew(),
                 Some(event) = self.inputs.results.recv() => event,
                 Some(asked) = self.parts.orders.recv() => self.take_order(asked),
@@ -325,7 +325,7 @@ impl Driver {
                 // The client may have disconnected, here and below.
                 let work = async move { answer.send(requests::validate(seen, ops, config, whole).await) };
                 self.workers.spawn(work);
-                Event::Look
+                Event::Observe
             }
             NodeRequest::CheckUpgrade { .. }
             | NodeRequest::CompareVersions
@@ -333,18 +333,18 @@ impl Driver {
                 let work =
                     async move { answer.send(operations::upgrade::answer(&seen.settings, ops, order).await) };
                 self.workers.spawn(work);
-                Event::Look
+                Event::Observe
             }
             NodeRequest::Reload => {
                 let work = async move { answer.send(requests::reload(seen, ops, renewal).await) };
                 self.workers.spawn(work);
-                Event::Look
+                Event::Observe
             }
             order => {
                 let last = self.tickets.last_key_value();
                 let ticket = last.map_or(0, |(ticket, _)| ticket + 1);
                 self.tickets.insert(ticket, answer);
-                Event::Asked(order, ticket)
+                Event::Request(order, ticket)
             }
         }
     }
@@ -412,25 +412,25 @@ impl Driver {
         match action {
             Action::Record(facts) => self.record(facts).await?,
             Action::Arm(epoch) if !lease.enforce(epoch) => {
-                return Ok(Outcome::Dropped(Event::Unarmed(epoch)));
+                return Ok(Outcome::Dropped(Event::ArmFailed(epoch)));
             }
             Action::Arm(_) => {}
             Action::Disarm => lease.stand_down(),
-            Action::Loosen(epoch) => lease.loosen(epoch, seen.now),
-            Action::Tighten(epoch) => lease.tighten(epoch, seen.now),
+            Action::SuspendDeadline(epoch) => lease.loosen(epoch, seen.now),
+            Action::ResumeDeadline(epoch) => lease.tighten(epoch, seen.now),
             Action::Begin(operation) => self.begin(operation),
             Action::Abort(slot) => *self.job(slot) = None,
             // Other data may need other programs.
-            Action::FindPrograms => drop(self.renew()),
+            Action::FindBinaries => drop(self.renew()),
             Action::Publish {
                 report,
                 urgent,
                 renews,
             } => self.publish(Arc::new(*report), urgent, renews, seen),
             Action::Probe => self.postmaster.send_modify(|_| ()),
-            Action::Say(Level::ERROR, line) => tracing::error!("{line}"),
-            Action::Say(Level::WARN, line) => tracing::warn!("{line}"),
-            Action::Say(_, line) => tracing::info!("{line}"),
+            Action::Log(Level::ERROR, line) => tracing::error!("{line}"),
+            Action::Log(Level::WARN, line) => tracing::warn!("{line}"),
+            Action::Log(_, line) => tracing::info!("{line}"),
             Action::Answer { ticket, done, runs } => self.answer(ticket, done, runs),
             Action::Release => self.release().await,
             Action::StopTarget => operations::upgrade::stop(self.parts.ops.as_ref()).await,
@@ -449,7 +449,7 @@ impl Driver {
     fn carry_out_beside(&mut self, action: Action) {
         // The loop may have ended before the result is there.
         let results = self.results.clone();
-        if let Action::Reach(primary) = action {
+        if let Action::CheckReachability(primary) = action {
             let group = self.parts.group.clone();
             self.workers.spawn(async move {
                 let found = reachability::reach(&primary, &group).await;
@@ -476,7 +476,7 @@ impl Driver {
                     let _ = results.blocking_send(Event::ConfigurationSaved);
                 });
             }
-            Action::NamePortUser => {
+            Action::LogPortOwner => {
                 // A server that cannot listen exits at once, and its log does not name the program.
                 self.workers.spawn_blocking(move || {
                     if let Some(why) = ops.postgres.postmaster().in_the_way() {
@@ -532,7 +532,7 @@ impl Driver {
             parts.urgent.send_modify(|count| *count = count.wrapping_add(1));
         }
         let status = parts.group.status();
-        let shown = Shown {
+        let shown = ExtraFacts {
             raft: &status.latest(),
             member_reports: &parts.member_reports,
             begun: self.begun,

@@ -4,8 +4,8 @@ use super::core::Observation;
 use super::gap::Gap;
 use crate::certificates::Certificates;
 use crate::cluster::{
-    AgedReport, Facts, GuardStatus, LeaderStatus, LeaseStatus, MemberName, Moment, ProxyStatus, RaftStatus,
-    Report, State, Vitals, WatchdogStatus,
+    AgedReport, Facts, GuardStatus, LeaderStatus, LeaseStatus, LocalObservations, MemberName, Moment,
+    ProxyStatus, RaftStatus, Report, State, WatchdogStatus,
 };
 use crate::guard::{GuardState, WatchdogState};
 use crate::leader::MemberReports;
@@ -13,7 +13,7 @@ use matriarch_raft::{Peer, Status};
 use std::sync::Arc;
 
 /// What is shown besides what the node's core has seen.
-pub(super) struct Shown<'a> {
+pub(super) struct ExtraFacts<'a> {
     /// The Raft group's status.
     pub(super) raft: &'a Status,
     /// Reports that this node has received from the members directly.
@@ -27,7 +27,7 @@ pub(super) struct Shown<'a> {
 }
 
 /// This node's view of the cluster.
-pub(super) fn facts(seen: &Observation, report: Arc<Report>, shown: &Shown<'_>, gap: &mut Gap) -> Facts {
+pub(super) fn facts(seen: &Observation, report: Arc<Report>, shown: &ExtraFacts<'_>, gap: &mut Gap) -> Facts {
     let (state, answer) = (&seen.state, &seen.answer);
     let lease = LeaseStatus {
         epoch: seen.lease.epoch,
@@ -65,7 +65,7 @@ pub(super) fn facts(seen: &Observation, report: Arc<Report>, shown: &Shown<'_>, 
         last_seen: answer.at,
         loop_at: seen.now,
         begun: shown.begun,
-        vitals: Vitals {
+        vitals: LocalObservations {
             guard,
             gap_ms: None,
             proxy: shown.proxy,
@@ -108,7 +108,7 @@ fn members(digest: &[AgedReport], own: &Report) -> Vec<AgedReport> {
     members
 }
 
-fn raft_status(seen: &Observation, shown: &Shown<'_>) -> RaftStatus {
+fn raft_status(seen: &Observation, shown: &ExtraFacts<'_>) -> RaftStatus {
     let status = shown.raft;
     let name_of = |id: u64| {
         let known = seen

@@ -13,7 +13,7 @@ use crate::cluster::{
     Report, Role, WalEnd,
 };
 use crate::config::Config;
-use matriarch_raft::{Courier, Settings};
+use matriarch_raft::{MessageSender, Settings};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +53,7 @@ pub struct FenceNotice {
 impl FenceNotice {
     /// Reads the end of the WAL and notifies every voter; returns how many have received the notice.
     pub async fn speak(self) -> Result<usize, Failure> {
-        let courier = Arc::new(Courier::new(&self.raft).map_err(Failure::permanent)?);
+        let courier = Arc::new(MessageSender::new(&self.raft).map_err(Failure::permanent)?);
         let message = Arc::new(self.message().await);
         let tasks: Vec<_> = self
             .note
@@ -103,7 +103,7 @@ impl FenceNotice {
     }
 }
 
-async fn tell(courier: Arc<Courier>, peer: String, message: Arc<PeerMessage>) -> bool {
+async fn tell(courier: Arc<MessageSender>, peer: String, message: Arc<PeerMessage>) -> bool {
     let begun = clock::now();
     loop {
         let mut message = PeerMessage::clone(&message);

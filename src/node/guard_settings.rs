@@ -80,7 +80,7 @@ impl GuardSettings {
         let note = serde_json::to_string(&note).ok()?;
         Some(Messenger {
             program: self.exe.clone(),
-            command: "last-word".to_owned(),
+            command: "fence-notice".to_owned(),
             args: vec![note, config.path.to_str()?.to_owned()],
             env: crate::guard::hidden_variables(),
             dir: std::env::current_dir().unwrap_or_default(),

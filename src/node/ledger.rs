@@ -13,7 +13,7 @@ const VERSION: u32 = 1;
 
 /// An operation on the data directory that leaves unusable data if interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Doing {
+pub enum DataOperation {
     /// Creating the database cluster.
     Bootstrap,
     /// Copying it from another member.
@@ -60,7 +60,7 @@ pub struct Facts {
     #[serde(default)]
     pub rebuilds: bool,
     /// The unfinished operation.
-    pub doing: Option<Doing>,
+    pub doing: Option<DataOperation>,
     /// Whether there was no ledger, and this node has not learned the agreed epoch since: it may have used every epoch up to
     /// that one.
     #[serde(default)]
@@ -168,7 +168,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (ledger, mut facts) = Ledger::open(dir.path()).unwrap();
         assert!(facts.is_new && facts.is_newcomer());
-        facts.doing = Some(Doing::Clone);
+        facts.doing = Some(DataOperation::Clone);
         ledger.write(&facts).unwrap();
         assert_eq!(Ledger::open(dir.path()).unwrap().1, facts, "also that it is new");
         fs::write(dir.path().join(FILE), b"{").unwrap();

@@ -77,7 +77,7 @@ pub(super) async fn reload(
 
 /// The effect of a change, as far as a node can tell without its PostgreSQL.
 #[derive(Default)]
-struct Suitable {
+struct ChangeEffect {
     parameters: NewParameters,
     /// The resulting settings; `None` if nothing changes, or if the leader refuses the change anyway.
     new: Option<Settings>,
@@ -90,10 +90,10 @@ fn suitable(
     old: &Settings,
     change: &str,
     whole: bool,
-) -> Result<Suitable, Refusal> {
+) -> Result<ChangeEffect, Refusal> {
     let text = match config::amended(current, change, whole) {
         Ok(Some(text)) => text,
-        _ => return Ok(Suitable::default()),
+        _ => return Ok(ChangeEffect::default()),
     };
     let takes_commands = config
         .postgresql
@@ -108,13 +108,13 @@ fn suitable(
         ));
     }
     let Ok(new) = config::settings(&text) else {
-        return Ok(Suitable::default());
+        return Ok(ChangeEffect::default());
     };
     config::check_ttl(&config.raft, &new)
         .map_err(|why| refusal!(Unsuitable, "dynamic configuration: ttl: {why}"))?;
     let parameters =
         config::new_parameters(old, &new).map_err(|wrong| refusal!(Unsuitable, "{}", wrong.join("; ")))?;
-    Ok(Suitable {
+    Ok(ChangeEffect {
         parameters,
         new: Some(new),
     })

@@ -26,7 +26,7 @@ const FILE: &str = "last-start.json";
 
 /// The settings last checked, and the result.
 #[derive(Default)]
-struct Vetted {
+struct CheckedSettings {
     given: Option<Trial>,
     refused: BTreeMap<String, Option<String>>,
     keeps_hba: bool,
@@ -83,7 +83,7 @@ pub(super) struct SettingsFilter {
     guard: Guard,
     /// The directory of the ledger.
     dir: PathBuf,
-    vetted: Arc<Mutex<Vetted>>,
+    vetted: Arc<Mutex<CheckedSettings>>,
     /// The settings that PostgreSQL refuses and runs without, one sentence each.
     pub(super) complaints: watch::Sender<Vec<String>>,
 }
@@ -146,7 +146,7 @@ impl SettingsFilter {
         }
     }
 
-    async fn look(&self, vetted: &mut Vetted, given: Trial, has_failed: bool) {
+    async fn look(&self, vetted: &mut CheckedSettings, given: Trial, has_failed: bool) {
         let dir = &self.dir;
         let last = vetted.last.get_or_insert_with(|| LastStart::read(dir));
         let altered = self.postgres.conf().altered();
@@ -157,12 +157,12 @@ impl SettingsFilter {
         if !has_failed && last.is(&given) {
             // Settings with which the server has run need no check.
             self.complaints.send_replace(told);
-            *vetted = Vetted {
+            *vetted = CheckedSettings {
                 given: Some(given),
                 begun: vetted.begun.take(),
                 start_error: vetted.start_error.take(),
                 last: vetted.last.take(),
-                ..Vetted::default()
+                ..CheckedSettings::default()
             };
             return;
         }
@@ -270,7 +270,7 @@ impl SettingsFilter {
             tracing::error!("{line}");
         }
         self.complaints.send_replace(told);
-        *vetted = Vetted {
+        *vetted = CheckedSettings {
             given: Some(given),
             refused,
             keeps_hba,

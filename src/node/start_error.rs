@@ -15,10 +15,10 @@ const PASS_ON: Duration = Duration::from_secs(1);
 
 /// The error message of the last failed start.
 #[derive(Clone, Default)]
-pub(super) struct StartErrorCapture(Arc<Mutex<Kept>>);
+pub(super) struct StartErrorCapture(Arc<Mutex<CapturedError>>);
 
 #[derive(Default)]
-struct Kept {
+struct CapturedError {
     /// Whether the last start was captured. The next one is not, in case the capture itself made it fail.
     is_asked: bool,
     why: Option<String>,
@@ -97,7 +97,7 @@ impl StartErrorCapture {
         });
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut Kept) -> T) -> T {
+    fn with<T>(&self, work: impl FnOnce(&mut CapturedError) -> T) -> T {
         work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

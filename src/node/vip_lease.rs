@@ -39,10 +39,10 @@ impl VipLease {
             inner.until = Moment(0);
         }
         match (now < inner.until, hold) {
-            (true, _) | (_, Hold::Here) => VipStatus::Bears,
+            (true, _) | (_, Hold::Here) => VipStatus::Holding,
             // Neither claimed nor released: whether an earlier daemon has left the address here is not known yet.
-            (false, Hold::Unknown) => VipStatus::Able,
-            (false, _) if inner.wants => VipStatus::Able,
+            (false, Hold::Unknown) => VipStatus::Eligible,
+            (false, _) if inner.wants => VipStatus::Eligible,
             (false, _) => VipStatus::No,
         }
     }
@@ -69,16 +69,16 @@ mod tests {
     fn it_is_given_up_with_the_proxy_and_said_so_when_the_address_has_gone() {
         let vip_lease = VipLease::default();
         let look = |lives, hold, now| vip_lease.look(lives, hold, Moment(now));
-        assert_eq!(look(true, Hold::Unknown, 5), VipStatus::Able);
-        assert_eq!(look(true, Hold::Elsewhere, 10), VipStatus::Able);
+        assert_eq!(look(true, Hold::Unknown, 5), VipStatus::Eligible);
+        assert_eq!(look(true, Hold::Elsewhere, 10), VipStatus::Eligible);
         vip_lease.accept(2_000, Moment(10));
         assert_eq!(
             (look(true, Hold::Elsewhere, 20), vip_lease.until()),
-            (VipStatus::Bears, Moment(2_010))
+            (VipStatus::Holding, Moment(2_010))
         );
         assert_eq!(
             (look(false, Hold::Here, 30), vip_lease.until()),
-            (VipStatus::Bears, Moment(0))
+            (VipStatus::Holding, Moment(0))
         );
         assert_eq!(look(false, Hold::Elsewhere, 40), VipStatus::No);
         vip_lease.accept(2_000, Moment(20));
@@ -90,7 +90,7 @@ mod tests {
         vip_lease.accept(2_000, Moment(45));
         assert_eq!(
             (look(true, Hold::Elsewhere, 1_040), vip_lease.until()),
-            (VipStatus::Able, Moment(0))
+            (VipStatus::Eligible, Moment(0))
         );
         assert_eq!(look(true, Hold::Trouble, 1_050), VipStatus::No);
     }
@@ -102,7 +102,7 @@ mod tests {
         vip_lease.accept(2_000, Moment(5));
         assert_eq!(
             vip_lease.look(true, Hold::Elsewhere, Moment(2_005)),
-            VipStatus::Able
+            VipStatus::Eligible
         );
     }
 }

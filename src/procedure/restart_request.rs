@@ -1,7 +1,7 @@
 //! Parses `POST /restart`: conditions and time. Errors have Patroni's wording.
 
 use crate::cluster::schedule::schedule;
-use crate::cluster::{PostgresReport, Refusal, When, refusal};
+use crate::cluster::{PostgresReport, Refusal, ScheduledTime, refusal};
 use serde_json::{Map, Value};
 
 /// A valid request.
@@ -16,7 +16,7 @@ pub struct Request {
     /// Time allowed for the start, seconds.
     pub timeout_s: Option<u64>,
     /// The scheduled time; at once if absent.
-    pub when: Option<When>,
+    pub when: Option<ScheduledTime>,
     /// The request as shown while it is scheduled, JSON.
     pub shown: String,
 }

@@ -38,12 +38,12 @@ pub(crate) fn upgrade(id: Revision) -> Procedure {
     }
 }
 
-struct Bench {
+struct Fixture {
     cluster: Scenario,
     began: BTreeMap<Revision, Moment>,
 }
 
-impl Bench {
+impl Fixture {
     fn commit(&mut self, decided: Result<Proposal, Refusal>) -> String {
         let proposal = match decided {
             Ok(proposal) => proposal,
@@ -156,7 +156,7 @@ fn testdata(name: &str) -> std::path::PathBuf {
 #[test]
 fn scenarios() {
     for file in ["rolling-restart.txt", "upgrade.txt"].map(testdata) {
-        let mut bench = Bench {
+        let mut bench = Fixture {
             cluster: Scenario::healthy_cluster(&["a", "b", "c"]),
             began: BTreeMap::new(),
         };

@@ -79,11 +79,11 @@ pub(crate) enum MoveOutcome {
     /// At another server.
     Moved(Box<Moved>),
     /// At the old server: its gate is open again, or the session has state that cannot be restored elsewhere.
-    Stay(Box<Stayed>),
+    Stay(Box<RetainedSession>),
 }
 
 /// A session that continues at the old server.
-pub(crate) struct Stayed {
+pub(crate) struct RetainedSession {
     pub(crate) stream: Stream,
     /// Messages for the client that the server sent meanwhile.
     pub(crate) passed: Vec<u8>,
@@ -325,7 +325,7 @@ impl OldConnection {
     /// Continues the session here, if the connection is still there.
     fn stay(&mut self, fixed: Option<Fixed>) -> Option<MoveOutcome> {
         let stream = self.stream.take()?;
-        Some(MoveOutcome::Stay(Box::new(Stayed {
+        Some(MoveOutcome::Stay(Box::new(RetainedSession {
             stream,
             passed: std::mem::take(&mut self.passed),
             fixed,

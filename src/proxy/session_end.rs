@@ -26,14 +26,14 @@ pub(crate) enum End {
 
 /// Why a session of a primary was not moved to the next one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unmoved {
+pub(crate) enum NotMovedReason {
     /// It had state that cannot be restored elsewhere.
     Fixed(Fixed),
     /// Moving it was tried and failed.
     Failed(MoveError),
 }
 
-impl Unmoved {
+impl NotMovedReason {
     /// The reason's name in the metrics.
     pub(crate) fn label(self) -> &'static str {
         match self {
@@ -123,7 +123,7 @@ impl Relay {
     }
 
     /// Why the session was not moved to the next primary; `None` if it ends for another reason.
-    fn unmoved_reason(&self, end: End) -> Option<Unmoved> {
+    fn unmoved_reason(&self, end: End) -> Option<NotMovedReason> {
         let epoch = self.server.epoch?;
         let told = self.dismissed || self.tracker.as_ref()?.client_knows_end();
         let ends = match end {
@@ -136,12 +136,12 @@ impl Relay {
             return None;
         }
         if let Some(move_error) = self.move_error {
-            return Some(Unmoved::Failed(move_error));
+            return Some(NotMovedReason::Failed(move_error));
         }
         let tracker = self.tracker.as_ref()?;
         Some(match self.movable(tracker) {
-            Err(why) => Unmoved::Fixed(why),
-            Ok(_) => Unmoved::Fixed(Fixed::Busy),
+            Err(why) => NotMovedReason::Fixed(why),
+            Ok(_) => NotMovedReason::Fixed(Fixed::Busy),
         })
     }
 

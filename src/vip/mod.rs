@@ -16,7 +16,7 @@
 //!
 //! Two nodes must not have it at once. The lease ensures that: the address is removed when fencing begins, `STOP_MARGIN_MS`
 //! before the lease ends, and the next primary opens its gate after that. A daemon that hangs cannot remove anything; then the
-//! messenger that the guard starts once PostgreSQL has ended (`matriarch last-word`) removes the address first. Only if daemon
+//! messenger that the guard starts once PostgreSQL has ended (`matriarch fence-notice`) removes the address first. Only if daemon
 //! and guard are killed together does it stay, with no server behind it, until the daemon is back.
 //!
 //! In a synchronous mode the next primary does not wait for the lease to end. A primary that is cut off from the other nodes but

@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 
 use crate::log::Done;
 use crate::progress::Progress;
-use crate::sled_wakeup::Nudge;
+use crate::sled_wakeup::WakeupThread;
 use crate::{Reserve, StorageError};
 
 /// Capacity of the request queue. Further callers block, so a slow disk slows down its writers.
@@ -39,7 +39,7 @@ pub(crate) struct Disk {
     /// Counts the syncs, in the database and in the file `synced`.
     pub(crate) progress: Progress,
     /// Wakes sled when a sync does not finish.
-    pub(crate) nudge: Nudge,
+    pub(crate) nudge: WakeupThread,
     /// Provides space on a full disk.
     pub(crate) reserve: Reserve,
     /// Whether to call `fdatasync`; false only in the test that shows the need for it.

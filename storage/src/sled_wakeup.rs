@@ -15,13 +15,13 @@ use crate::StorageError;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// The handle of the watching thread, notified when a sync begins and ends. Dropping it ends the thread.
-pub(crate) struct Nudge {
+pub(crate) struct WakeupThread {
     /// Counts begins and ends of syncs: odd while one is running.
     phase: Arc<AtomicU64>,
     _alive: SyncSender<()>,
 }
 
-impl Nudge {
+impl WakeupThread {
     pub(crate) fn start(meta: sled::Tree, path: &Path) -> Result<Self, StorageError> {
         let phase = Arc::new(AtomicU64::new(0));
         let (alive, ended) = sync_channel::<()>(0);

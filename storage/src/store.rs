@@ -13,7 +13,7 @@ use crate::flusher::{Disk, Flusher};
 use crate::log::{Done, Entry, Log, Meta};
 use crate::metadata::Facts;
 use crate::progress::Progress;
-use crate::sled_wakeup::Nudge;
+use crate::sled_wakeup::WakeupThread;
 use crate::{Reserve, Snapshot, Snapshots, StorageError, engine, files, identity};
 
 /// Time limit for a sync; after it the store is closed with an error.
@@ -84,7 +84,7 @@ impl Store {
         let meta = tree("meta")?;
         let facts = Facts::new(meta.clone(), &path);
         entries.remove_below(facts.floor()?)?;
-        let nudge = Nudge::start(meta.clone(), &path)?;
+        let nudge = WakeupThread::start(meta.clone(), &path)?;
         let progress = Progress::open(dir, meta)?;
         let snapshots = Snapshots::open(&dir.join("snapshots"), Reserve::of(dir))?;
         files::sync_dir(dir)?;

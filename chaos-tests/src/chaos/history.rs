@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 /// What became of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum OperationOutcome {
     /// The client was told that it is done.
     Ok,
     /// It certainly changed nothing.
@@ -26,7 +26,7 @@ pub struct Call {
     /// When its answer came or was given up.
     pub end: u64,
     /// What became of it.
-    pub fate: Fate,
+    pub fate: OperationOutcome,
     /// Timeline the server was writing, zero where it did not say.
     pub timeline: i32,
     /// How far that server's WAL was then, in bytes.
@@ -125,7 +125,7 @@ impl History {
         lists
             .chain(registers)
             .chain(transfers)
-            .filter(|call| call.fate == Fate::Ok)
+            .filter(|call| call.fate == OperationOutcome::Ok)
             .cloned()
             .chain(self.rows.iter().filter_map(row_call))
             .collect()
@@ -141,7 +141,7 @@ fn row_call(row: &Write) -> Option<Call> {
         node: row.node,
         begin: row.sent,
         end: row.ended,
-        fate: Fate::Ok,
+        fate: OperationOutcome::Ok,
         timeline,
         lsn: 0,
     })

@@ -2,7 +2,7 @@
 
 use crate::chaos::Error;
 use crate::chaos::history::{History, Shared};
-use crate::chaos::session::{Aim, Session};
+use crate::chaos::session::{Destination, Session};
 use crate::chaos::testbed::NODES;
 use crate::chaos::{load_bank, load_cancel, load_lists, load_register, load_standby};
 use crate::cluster::TestCluster;
@@ -21,7 +21,7 @@ const PACE: Duration = Duration::from_millis(4);
 
 /// What the clients of one load share.
 #[derive(Clone)]
-pub struct Crew {
+pub struct ClientGroup {
     /// What they did.
     pub history: Shared,
     /// Numbers that are given out once.
@@ -30,7 +30,7 @@ pub struct Crew {
     apis: Arc<[RestApi]>,
 }
 
-impl Crew {
+impl ClientGroup {
     /// Whether the clients are to go on.
     pub fn goes_on(&self) -> bool {
         !self.stop.load(Ordering::SeqCst)
@@ -49,7 +49,7 @@ impl Crew {
 
 /// The clients at work.
 pub struct Load {
-    crew: Crew,
+    crew: ClientGroup,
     tasks: Vec<JoinHandle<()>>,
     writer: Writer,
     pinned: Vec<Pinned>,
@@ -65,7 +65,7 @@ impl Load {
                 cluster.nodes[primary].postgres.sql(statement).await?;
             }
         }
-        let crew = Crew {
+        let crew = ClientGroup {
             history: Shared::default(),
             numbers: Arc::new(AtomicI64::new(1)),
             stop: Arc::new(AtomicBool::new(false)),
@@ -77,12 +77,12 @@ impl Load {
             client += 1;
             client
         };
-        let aims = [Aim::Primary, Aim::Primary].into_iter();
-        for aim in aims.chain((0..NODES).map(Aim::Node)) {
+        let aims = [Destination::Primary, Destination::Primary].into_iter();
+        for aim in aims.chain((0..NODES).map(Destination::Node)) {
             tasks.push(tokio::spawn(load_lists::client(crew.clone(), next(), aim)));
             tasks.push(tokio::spawn(load_register::client(crew.clone(), next(), aim)));
         }
-        for aim in [Aim::Primary, Aim::Primary] {
+        for aim in [Destination::Primary, Destination::Primary] {
             tasks.push(tokio::spawn(load_bank::client(crew.clone(), next(), aim)));
         }
         for node in 0..NODES {
@@ -139,7 +139,7 @@ impl Load {
 }
 
 /// One client's life: connect, work until something goes wrong, connect again.
-pub async fn live<Fut>(crew: &Crew, aim: Aim, mut work: impl FnMut(Session) -> Fut)
+pub async fn live<Fut>(crew: &ClientGroup, aim: Destination, mut work: impl FnMut(Session) -> Fut)
 where
     Fut: Future<Output = ()>,
 {

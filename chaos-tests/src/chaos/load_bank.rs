@@ -1,9 +1,9 @@
 //! Clients that move money between accounts, and sometimes count it all.
 
-use crate::chaos::history::{Call, Fate, Total, Transfer};
-use crate::chaos::load::{self, Crew};
+use crate::chaos::history::{Call, OperationOutcome, Total, Transfer};
+use crate::chaos::load::{self, ClientGroup};
 use crate::chaos::rng::Rng;
-use crate::chaos::session::{Aim, Failure, STAMP, Session};
+use crate::chaos::session::{Destination, Failure, STAMP, Session};
 use matriarch::clock::boot_ns;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ const ACCOUNTS: u64 = 8;
 const PACE: Duration = Duration::from_millis(20);
 
 /// A client that lives until the crew stops.
-pub async fn client(crew: Crew, number: u32, aim: Aim) {
+pub async fn client(crew: ClientGroup, number: u32, aim: Destination) {
     let mut rng = Rng::new(u64::from(number));
     load::live(&crew, aim, |session| {
         let mut rng = Rng::new(rng.next_u64());
@@ -29,55 +29,55 @@ pub async fn client(crew: Crew, number: u32, aim: Aim) {
     .await;
 }
 
-async fn work(crew: &Crew, number: u32, session: &Session, rng: &mut Rng) {
+async fn work(crew: &ClientGroup, number: u32, session: &Session, rng: &mut Rng) {
     while crew.goes_on() {
         let fate = if rng.one_in(5) {
             count(crew, number, session).await
         } else {
             transfer(crew, number, session, rng).await
         };
-        if fate == Fate::Unknown || session.client.is_closed() {
+        if fate == OperationOutcome::Unknown || session.client.is_closed() {
             return;
         }
-        if fate == Fate::Failed && session.run("ROLLBACK").await.is_err() {
+        if fate == OperationOutcome::Failed && session.run("ROLLBACK").await.is_err() {
             return;
         }
         tokio::time::sleep(PACE).await;
     }
 }
 
-async fn count(crew: &Crew, number: u32, session: &Session) -> Fate {
+async fn count(crew: &ClientGroup, number: u32, session: &Session) -> OperationOutcome {
     let mut call = session.call(number);
     let Ok(statement) = session.prepare("SELECT sum(balance)::bigint FROM accounts").await else {
-        return Fate::Failed;
+        return OperationOutcome::Failed;
     };
     let Ok(rows) = session.rows(&statement, &[]).await else {
-        return Fate::Failed;
+        return OperationOutcome::Failed;
     };
     call.end = boot_ns();
-    call.fate = Fate::Ok;
+    call.fate = OperationOutcome::Ok;
     let total = Total {
         call,
         sum: rows[0].get(0),
         on_standby: false,
     };
     crew.history.lock().unwrap().totals.push(total);
-    Fate::Ok
+    OperationOutcome::Ok
 }
 
-async fn transfer(crew: &Crew, number: u32, session: &Session, rng: &mut Rng) -> Fate {
+async fn transfer(crew: &ClientGroup, number: u32, session: &Session, rng: &mut Rng) -> OperationOutcome {
     let mut call = session.call(number);
     let id = crew.number();
     let before = session.unwaited();
     if fill(session, rng, id, &mut call).await.is_ok() {
         call.fate = match session.run("COMMIT").await {
-            Ok(()) => Fate::Ok,
+            Ok(()) => OperationOutcome::Ok,
             Err(failure) => failure.of_commit(),
         };
         let unwaited = session.unwaited() - before;
         if unwaited > 0 {
             crew.note_unwaited(unwaited);
-            call.fate = Fate::Unknown;
+            call.fate = OperationOutcome::Unknown;
         }
     }
     call.end = boot_ns();

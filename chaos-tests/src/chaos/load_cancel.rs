@@ -1,9 +1,9 @@
 //! A driver that gives a statement 300 ms and then sends a cancel request, as drivers with a timeout do.
 
-use crate::chaos::history::Fate;
-use crate::chaos::load::{self, Crew};
+use crate::chaos::history::OperationOutcome;
+use crate::chaos::load::{self, ClientGroup};
 use crate::chaos::rng::Rng;
-use crate::chaos::session::{Aim, Session};
+use crate::chaos::session::{Destination, Session};
 use crate::writer::{Outcome, Write};
 use matriarch::clock::boot_ns;
 use std::time::Duration;
@@ -17,9 +17,9 @@ const PACE: Duration = Duration::from_millis(10);
 const WRITER: i32 = 50;
 
 /// A client that lives until the crew stops.
-pub async fn client(crew: Crew, number: u32) {
+pub async fn client(crew: ClientGroup, number: u32) {
     let mut rng = Rng::new(u64::from(number));
-    load::live(&crew, Aim::Primary, |session| {
+    load::live(&crew, Destination::Primary, |session| {
         let mut rng = Rng::new(rng.next_u64());
         let crew = crew.clone();
         async move { work(&crew, &session, &mut rng).await }
@@ -27,7 +27,7 @@ pub async fn client(crew: Crew, number: u32) {
     .await;
 }
 
-async fn work(crew: &Crew, session: &Session, rng: &mut Rng) {
+async fn work(crew: &ClientGroup, session: &Session, rng: &mut Rng) {
     // The sleep takes longer than the patience now and then, so that also without a standby something is cancelled.
     let text = concat!(
         "INSERT INTO judge SELECT $1, $2 FROM pg_sleep($3) RETURNING ",
@@ -40,14 +40,19 @@ async fn work(crew: &Crew, session: &Session, rng: &mut Rng) {
         let sleep = if rng.one_in(20) { 0.29 } else { 0.0 };
         let (write, fate) = insert_one(crew, session, &insert, sleep).await;
         crew.history.lock().unwrap().rows.push(write);
-        if fate == Fate::Unknown || session.client.is_closed() {
+        if fate == OperationOutcome::Unknown || session.client.is_closed() {
             return;
         }
         tokio::time::sleep(PACE).await;
     }
 }
 
-async fn insert_one(crew: &Crew, session: &Session, insert: &Statement, sleep: f64) -> (Write, Fate) {
+async fn insert_one(
+    crew: &ClientGroup,
+    session: &Session,
+    insert: &Statement,
+    sleep: f64,
+) -> (Write, OperationOutcome) {
     let seq = crew.number();
     let before = session.unwaited();
     let sent = boot_ns();
@@ -66,15 +71,15 @@ async fn insert_one(crew: &Crew, session: &Session, insert: &Statement, sleep: f
     let unwaited = session.unwaited() - before;
     crew.note_unwaited(unwaited);
     let (outcome, fate) = match &answer {
-        Ok(_) if unwaited > 0 => (Outcome::Unknown, Fate::Unknown),
+        Ok(_) if unwaited > 0 => (Outcome::Unknown, OperationOutcome::Unknown),
         Ok(rows) => (
             Outcome::Acked {
                 timeline: rows[0].get(0),
             },
-            Fate::Ok,
+            OperationOutcome::Ok,
         ),
         Err(failure) => match failure.of_commit() {
-            Fate::Failed => (Outcome::Refused, Fate::Failed),
+            OperationOutcome::Failed => (Outcome::Refused, OperationOutcome::Failed),
             fate => (Outcome::Unknown, fate),
         },
     };

@@ -1,9 +1,9 @@
 //! Clients whose serializable transactions append to several lists and read them.
 
-use crate::chaos::history::{Call, Fate, ListTxn, Step};
-use crate::chaos::load::{self, Crew};
+use crate::chaos::history::{Call, ListTxn, OperationOutcome, Step};
+use crate::chaos::load::{self, ClientGroup};
 use crate::chaos::rng::Rng;
-use crate::chaos::session::{Aim, Failure, STAMP, Session};
+use crate::chaos::session::{Destination, Failure, STAMP, Session};
 use matriarch::clock::boot_ns;
 use std::time::Duration;
 use tokio_postgres::Statement;
@@ -18,7 +18,7 @@ const PER_LIST: i64 = 400;
 const PACE: Duration = Duration::from_millis(20);
 
 /// A client that lives until the crew stops.
-pub async fn client(crew: Crew, number: u32, aim: Aim) {
+pub async fn client(crew: ClientGroup, number: u32, aim: Destination) {
     let mut rng = Rng::new(u64::from(number));
     load::live(&crew, aim, |session| {
         let mut rng = Rng::new(rng.next_u64());
@@ -34,7 +34,7 @@ struct Statements {
     stamp: Statement,
 }
 
-async fn work(crew: &Crew, number: u32, session: &Session, rng: &mut Rng) {
+async fn work(crew: &ClientGroup, number: u32, session: &Session, rng: &mut Rng) {
     let Ok(statements) = prepare(session).await else {
         return;
     };
@@ -42,12 +42,12 @@ async fn work(crew: &Crew, number: u32, session: &Session, rng: &mut Rng) {
         let txn = transact(crew, number, session, &statements, rng).await;
         let fate = txn.call.fate;
         let steps = txn.steps.len();
-        let is_broken = session.client.is_closed() || fate == Fate::Unknown;
+        let is_broken = session.client.is_closed() || fate == OperationOutcome::Unknown;
         crew.history.lock().unwrap().lists.push(txn);
         if is_broken {
             return;
         }
-        if fate == Fate::Failed && session.run("ROLLBACK").await.is_err() {
+        if fate == OperationOutcome::Failed && session.run("ROLLBACK").await.is_err() {
             return;
         }
         // A server that refuses all is asked less often.
@@ -69,7 +69,7 @@ async fn prepare(session: &Session) -> Result<Statements, Failure> {
 }
 
 async fn transact(
-    crew: &Crew,
+    crew: &ClientGroup,
     number: u32,
     session: &Session,
     statements: &Statements,
@@ -81,13 +81,13 @@ async fn transact(
     let done = fill(crew, session, statements, rng, &mut call, &mut steps).await;
     if done.is_ok() {
         call.fate = match session.run("COMMIT").await {
-            Ok(()) => Fate::Ok,
+            Ok(()) => OperationOutcome::Ok,
             Err(failure) => failure.of_commit(),
         };
         let unwaited = session.unwaited() - before;
         if unwaited > 0 {
             crew.note_unwaited(unwaited);
-            call.fate = Fate::Unknown;
+            call.fate = OperationOutcome::Unknown;
         }
     }
     call.end = boot_ns();
@@ -96,7 +96,7 @@ async fn transact(
 
 /// Everything up to the commit. What fails here has certainly not been committed.
 async fn fill(
-    crew: &Crew,
+    crew: &ClientGroup,
     session: &Session,
     statements: &Statements,
     rng: &mut Rng,

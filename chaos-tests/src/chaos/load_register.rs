@@ -1,9 +1,9 @@
 //! Clients that read a register and set it if it still holds what they read.
 
-use crate::chaos::history::{Fate, RegisterOp};
-use crate::chaos::load::{self, Crew};
+use crate::chaos::history::{OperationOutcome, RegisterOp};
+use crate::chaos::load::{self, ClientGroup};
 use crate::chaos::rng::Rng;
-use crate::chaos::session::{Aim, STAMP, Session};
+use crate::chaos::session::{Destination, STAMP, Session};
 use matriarch::clock::boot_ns;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ const REGISTERS: u64 = 3;
 const PACE: Duration = Duration::from_millis(15);
 
 /// A client that lives until the crew stops.
-pub async fn client(crew: Crew, number: u32, aim: Aim) {
+pub async fn client(crew: ClientGroup, number: u32, aim: Destination) {
     let mut rng = Rng::new(u64::from(number));
     load::live(&crew, aim, |session| {
         let mut rng = Rng::new(rng.next_u64());
@@ -26,7 +26,7 @@ pub async fn client(crew: Crew, number: u32, aim: Aim) {
     .await;
 }
 
-async fn work(crew: &Crew, number: u32, session: &Session, rng: &mut Rng) {
+async fn work(crew: &ClientGroup, number: u32, session: &Session, rng: &mut Rng) {
     let read = format!("SELECT v, version, {STAMP} FROM registers WHERE k = $1");
     let set = format!(
         "UPDATE registers SET v = $2, version = version + 1 WHERE k = $1 AND v = $3 \
@@ -53,14 +53,14 @@ async fn work(crew: &Crew, number: u32, session: &Session, rng: &mut Rng) {
                     saw = Some((row.get(0), row.get(1)));
                     (call.timeline, call.lsn) = (row.get(2), row.get(3));
                 }
-                Fate::Ok
+                OperationOutcome::Ok
             }
             Err(failure) => failure.of_commit(),
         };
         let unwaited = session.unwaited() - before;
         if unwaited > 0 {
             crew.note_unwaited(unwaited);
-            call.fate = Fate::Unknown;
+            call.fate = OperationOutcome::Unknown;
         }
         call.end = boot_ns();
         let fate = call.fate;
@@ -73,10 +73,14 @@ async fn work(crew: &Crew, number: u32, session: &Session, rng: &mut Rng) {
         // The next comparison is with a register of the same number only by chance: some must fail.
         last = saw.map_or(last, |(value, _)| value);
         crew.history.lock().unwrap().registers.push(op);
-        if fate == Fate::Unknown || session.client.is_closed() {
+        if fate == OperationOutcome::Unknown || session.client.is_closed() {
             return;
         }
-        let pause = if fate == Fate::Failed { PACE * 4 } else { PACE };
+        let pause = if fate == OperationOutcome::Failed {
+            PACE * 4
+        } else {
+            PACE
+        };
         tokio::time::sleep(pause).await;
     }
 }

@@ -1,8 +1,8 @@
 //! Clients that read on one node while it is a standby.
 
-use crate::chaos::history::{Call, Fate, StandbyRead, Total};
-use crate::chaos::load::{self, Crew};
-use crate::chaos::session::{Aim, Failure, Session};
+use crate::chaos::history::{Call, OperationOutcome, StandbyRead, Total};
+use crate::chaos::load::{self, ClientGroup};
+use crate::chaos::session::{Destination, Failure, Session};
 use matriarch::clock::boot_ns;
 use std::time::Duration;
 use tokio_postgres::Statement;
@@ -15,8 +15,8 @@ const LISTS: &str = "SELECT k, v FROM lists WHERE pg_is_in_recovery() ORDER BY k
 const TOTAL: &str = "SELECT sum(balance)::bigint FROM accounts WHERE pg_is_in_recovery()";
 
 /// A client that lives until the crew stops.
-pub async fn client(crew: Crew, number: u32, node: usize) {
-    load::live(&crew, Aim::Node(node), |session| {
+pub async fn client(crew: ClientGroup, number: u32, node: usize) {
+    load::live(&crew, Destination::Node(node), |session| {
         let crew = crew.clone();
         async move {
             // Whatever fails here is a read that told nothing.
@@ -26,7 +26,7 @@ pub async fn client(crew: Crew, number: u32, node: usize) {
     .await;
 }
 
-async fn work(crew: &Crew, number: u32, session: &Session) -> Result<(), Failure> {
+async fn work(crew: &ClientGroup, number: u32, session: &Session) -> Result<(), Failure> {
     let lists = session.prepare(LISTS).await?;
     let total = session.prepare(TOTAL).await?;
     while crew.goes_on() {
@@ -37,7 +37,7 @@ async fn work(crew: &Crew, number: u32, session: &Session) -> Result<(), Failure
 }
 
 async fn read(
-    crew: &Crew,
+    crew: &ClientGroup,
     mut call: Call,
     session: &Session,
     lists: &Statement,
@@ -51,7 +51,7 @@ async fn read(
         .collect();
     let sum: Option<i64> = session.rows(total, &[]).await?[0].get(0);
     call.end = boot_ns();
-    call.fate = Fate::Ok;
+    call.fate = OperationOutcome::Ok;
     let mut history = crew.history.lock().unwrap();
     if let Some(sum) = sum {
         history.totals.push(Total {

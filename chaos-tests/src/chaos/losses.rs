@@ -1,7 +1,7 @@
 //! Losses: acknowledged writes that are gone, writes that are there twice or should not be, readings that vanished.
 
 use crate::chaos::final_state::FinalState;
-use crate::chaos::history::{Call, Fate, History, Step};
+use crate::chaos::history::{Call, History, OperationOutcome, Step};
 use crate::chaos::verdict::{Mode, Verdict, fates_of_rows};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -32,7 +32,7 @@ pub fn check(history: &History, final_state: &FinalState, mode: Mode, ttl_ms: u6
         .transfers
         .iter()
         .filter(|transfer| {
-            transfer.call.fate == Fate::Failed && final_state.ledger.contains_key(&transfer.id)
+            transfer.call.fate == OperationOutcome::Failed && final_state.ledger.contains_key(&transfer.id)
         })
         .map(|transfer| format!("{transfer:?}"))
         .collect();
@@ -44,16 +44,15 @@ pub fn check(history: &History, final_state: &FinalState, mode: Mode, ttl_ms: u6
 fn lost_calls(history: &History, final_state: &FinalState, known: &HashSet<i64>) -> Vec<Call> {
     let lists = history.lists.iter().filter(|txn| {
         let is_gone = |step: &Step| matches!(step, Step::Append(_, value) if !known.contains(value));
-        txn.call.fate == Fate::Ok && txn.steps.iter().any(is_gone)
+        txn.call.fate == OperationOutcome::Ok && txn.steps.iter().any(is_gone)
     });
-    let transfers = history
-        .transfers
-        .iter()
-        .filter(|transfer| transfer.call.fate == Fate::Ok && !final_state.ledger.contains_key(&transfer.id));
+    let transfers = history.transfers.iter().filter(|transfer| {
+        transfer.call.fate == OperationOutcome::Ok && !final_state.ledger.contains_key(&transfer.id)
+    });
     let newest = |key: i64| final_state.registers.get(&key).map_or(0, |(_, version)| *version);
     let registers = history.registers.iter().filter(|op| {
         let version = op.saw.map_or(0, |(_, version)| version);
-        op.call.fate == Fate::Ok && op.wrote.is_some() && version > newest(op.key)
+        op.call.fate == OperationOutcome::Ok && op.wrote.is_some() && version > newest(op.key)
     });
     lists
         .map(|txn| &txn.call)
@@ -76,7 +75,7 @@ fn rows(history: &History, final_state: &FinalState, mode: Mode, verdict: &mut V
     let found: Vec<String> = final_state
         .rows
         .keys()
-        .filter(|row| fates.get(row) == Some(&Fate::Failed))
+        .filter(|row| fates.get(row) == Some(&OperationOutcome::Failed))
         .map(|row| format!("row {row:?}"))
         .collect();
     verdict.blame("a write that failed is there", &found);
@@ -116,7 +115,7 @@ fn bound(history: &History, lost: &[Call], known: &HashSet<i64>, ttl_ms: u64, ve
         let newest_kept = all()
             .filter(|txn| {
                 let is_there = |step: &Step| matches!(step, Step::Append(_, value) if known.contains(value));
-                txn.call.fate == Fate::Ok && txn.steps.iter().any(is_there)
+                txn.call.fate == OperationOutcome::Ok && txn.steps.iter().any(is_there)
             })
             .max_by_key(|txn| txn.call.begin);
         if let Some(kept) = newest_kept
@@ -149,7 +148,7 @@ fn vanished(
     verdict: &mut Verdict,
 ) {
     let empty = Vec::new();
-    let fates: HashMap<i64, Fate> = history
+    let fates: HashMap<i64, OperationOutcome> = history
         .lists
         .iter()
         .flat_map(|txn| {
@@ -162,7 +161,7 @@ fn vanished(
     let on_primary = history
         .lists
         .iter()
-        .filter(|txn| txn.call.fate == Fate::Ok)
+        .filter(|txn| txn.call.fate == OperationOutcome::Ok)
         .flat_map(|txn| {
             txn.steps.iter().filter_map(move |step| match step {
                 Step::Read(key, seen) => Some((&txn.call, *key, seen)),
@@ -179,12 +178,16 @@ fn vanished(
         let same = seen.iter().zip(last).take_while(|(a, b)| a == b).count();
         for value in &seen[same..] {
             match fates.get(value) {
-                Some(Fate::Failed) => wrong.push(format!("{value} of a failed transaction, by {call:?}")),
+                Some(OperationOutcome::Failed) => {
+                    wrong.push(format!("{value} of a failed transaction, by {call:?}"))
+                }
                 None => wrong.push(format!("{value}, which nobody wrote, by {call:?}")),
                 _ if known.contains(value) => {
                     wrong.push(format!("{value} elsewhere in list {key}, by {call:?}"));
                 }
-                Some(fate) if mode != Mode::Async && (*fate == Fate::Ok || call.timeline != 0) => {
+                Some(fate)
+                    if mode != Mode::Async && (*fate == OperationOutcome::Ok || call.timeline != 0) =>
+                {
                     wrong.push(format!("{value} of list {key}, which is gone, by {call:?}"));
                 }
                 _ => {

@@ -1,6 +1,6 @@
 //! Registers: one value for each version, and versions that never go back for whoever looks later.
 
-use crate::chaos::history::{Fate, RegisterOp};
+use crate::chaos::history::{OperationOutcome, RegisterOp};
 use std::collections::BTreeMap;
 
 /// What is wrong. Where commits may be lost, each timeline is a world of its own.
@@ -8,7 +8,7 @@ pub fn check(ops: &[&RegisterOp], each_timeline: bool) -> Vec<String> {
     let mut groups: BTreeMap<(i64, i32), Vec<&RegisterOp>> = BTreeMap::new();
     for op in ops
         .iter()
-        .filter(|op| op.call.fate == Fate::Ok && op.saw.is_some())
+        .filter(|op| op.call.fate == OperationOutcome::Ok && op.saw.is_some())
     {
         let world = if each_timeline { op.call.timeline } else { 0 };
         groups.entry((op.key, world)).or_default().push(op);
@@ -65,7 +65,7 @@ mod tests {
             node: 0,
             begin,
             end,
-            fate: Fate::Ok,
+            fate: OperationOutcome::Ok,
             timeline,
             lsn: 0,
         };

@@ -2,7 +2,7 @@
 
 use crate::chaos::run::Run;
 use crate::chaos::testbed::{NODES, seconds};
-use crate::chaos::watch::Look;
+use crate::chaos::watch::ClientView;
 use std::fmt::Write as _;
 
 /// Width of the time line.
@@ -184,13 +184,13 @@ fn bar(body: &mut String, span: (f64, f64), y: f64, colour: &str, title: &str) {
     );
 }
 
-fn colour(look: Look) -> &'static str {
+fn colour(look: ClientView) -> &'static str {
     match look {
-        Look::Serving => "#176f2c",
-        Look::Closed => "#9bd19b",
-        Look::Streaming => "#4a78c2",
-        Look::Other => "#bbb",
-        Look::Silent => "#444",
+        ClientView::Serving => "#176f2c",
+        ClientView::Closed => "#9bd19b",
+        ClientView::Streaming => "#4a78c2",
+        ClientView::Other => "#bbb",
+        ClientView::Silent => "#444",
     }
 }
 

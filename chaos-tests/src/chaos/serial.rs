@@ -9,7 +9,7 @@
 //! A history is strictly serializable exactly when these edges make no circle, if the whole order of each list is
 //! known. serial_test.rs compares this with trying all orders.
 
-use crate::chaos::history::{Fate, ListTxn, Step};
+use crate::chaos::history::{ListTxn, OperationOutcome, Step};
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 /// The order of each list's values.
@@ -17,7 +17,7 @@ pub type Orders = BTreeMap<i64, Vec<i64>>;
 
 /// Why one transaction must come before another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Why {
+enum Dependency {
     Appended(i64),
     ReadBy(i64),
     ReadBefore(i64),
@@ -44,7 +44,7 @@ pub fn check(txns: &[&ListTxn], orders: &Orders, complete: bool) -> Vec<String> 
                 wrong.push(format!("list {key} holds {value} twice"));
             }
             match writer.get(value).map(|i| txns[*i].call.fate) {
-                Some(Fate::Failed) => {
+                Some(OperationOutcome::Failed) => {
                     wrong.push(format!("list {key} holds {value} of a transaction that failed"))
                 }
                 None => wrong.push(format!("list {key} holds {value}, which nobody appended")),
@@ -73,7 +73,7 @@ pub fn check(txns: &[&ListTxn], orders: &Orders, complete: bool) -> Vec<String> 
     for (key, order) in orders {
         for pair in order.windows(2) {
             if let (Some(a), Some(b)) = (writer.get(&pair[0]), writer.get(&pair[1])) {
-                graph.add(*a, *b, Why::Appended(*key));
+                graph.add(*a, *b, Dependency::Appended(*key));
             }
         }
     }
@@ -86,9 +86,9 @@ pub fn check(txns: &[&ListTxn], orders: &Orders, complete: bool) -> Vec<String> 
 fn takes_part(txn: &ListTxn, known: &HashSet<i64>) -> bool {
     let is_there = |step: &Step| matches!(step, Step::Append(_, value) if known.contains(value));
     match txn.call.fate {
-        Fate::Ok => true,
-        Fate::Unknown => txn.steps.iter().any(is_there),
-        Fate::Failed => false,
+        OperationOutcome::Ok => true,
+        OperationOutcome::Unknown => txn.steps.iter().any(is_there),
+        OperationOutcome::Failed => false,
     }
 }
 
@@ -145,12 +145,12 @@ fn reads(
             continue;
         }
         if let Some(before) = others.last().and_then(|value| writer.get(value)) {
-            graph.add(*before, i, Why::ReadBy(*key));
+            graph.add(*before, i, Dependency::ReadBy(*key));
         }
         let rest = order.get(others.len()..).unwrap_or_default();
         let next = rest.iter().find(|value| !mine.contains(value));
         if let Some(after) = next.and_then(|value| writer.get(value)) {
-            graph.add(i, *after, Why::ReadBefore(*key));
+            graph.add(i, *after, Dependency::ReadBefore(*key));
         }
     }
     wrong
@@ -165,7 +165,7 @@ fn tail(list: &[i64]) -> String {
     )
 }
 
-fn describe(circle: &[(usize, Why)], txns: &[&ListTxn]) -> String {
+fn describe(circle: &[(usize, Dependency)], txns: &[&ListTxn]) -> String {
     let steps = circle.iter().map(|(i, why)| {
         let call = &txns.get(*i).map(|txn| &txn.call);
         let name = call.map_or("a moment".to_owned(), |call| {
@@ -186,7 +186,7 @@ fn describe(circle: &[(usize, Why)], txns: &[&ListTxn]) -> String {
 
 /// Who must come before whom.
 struct Graph {
-    after: Vec<Vec<(usize, Why)>>,
+    after: Vec<Vec<(usize, Dependency)>>,
 }
 
 impl Graph {
@@ -196,7 +196,7 @@ impl Graph {
         }
     }
 
-    fn add(&mut self, before: usize, after: usize, why: Why) {
+    fn add(&mut self, before: usize, after: usize, why: Dependency) {
         if before != after {
             self.after[before].push((after, why));
         }
@@ -207,28 +207,28 @@ impl Graph {
         let mut ends: Vec<(u64, usize)> = txns
             .iter()
             .enumerate()
-            .filter(|(i, txn)| counts[*i] && txn.call.fate == Fate::Ok)
+            .filter(|(i, txn)| counts[*i] && txn.call.fate == OperationOutcome::Ok)
             .map(|(i, txn)| (txn.call.end, i))
             .collect();
         ends.sort_unstable();
         let first = self.after.len();
         for (moment, (_, txn)) in ends.iter().enumerate() {
             self.after.push(Vec::new());
-            self.add(*txn, first + moment, Why::Time);
+            self.add(*txn, first + moment, Dependency::Time);
             if moment > 0 {
-                self.add(first + moment - 1, first + moment, Why::Time);
+                self.add(first + moment - 1, first + moment, Dependency::Time);
             }
         }
         for (i, txn) in txns.iter().enumerate().filter(|(i, _)| counts[*i]) {
             let over = ends.partition_point(|(end, _)| *end < txn.call.begin);
             if over > 0 {
-                self.add(first + over - 1, i, Why::Time);
+                self.add(first + over - 1, i, Dependency::Time);
             }
         }
     }
 
     /// One short circle of every knot.
-    fn circles(&self) -> Vec<Vec<(usize, Why)>> {
+    fn circles(&self) -> Vec<Vec<(usize, Dependency)>> {
         let knots = self.knots();
         knots
             .iter()
@@ -279,10 +279,10 @@ impl Graph {
     }
 
     /// A shortest circle through the first node of a knot.
-    fn shortest(&self, knot: &[usize]) -> Vec<(usize, Why)> {
+    fn shortest(&self, knot: &[usize]) -> Vec<(usize, Dependency)> {
         let inside: HashSet<usize> = knot.iter().copied().collect();
         let start = knot.iter().copied().min().unwrap();
-        let mut from: HashMap<usize, (usize, Why)> = HashMap::new();
+        let mut from: HashMap<usize, (usize, Dependency)> = HashMap::new();
         let mut queue = VecDeque::from([start]);
         while let Some(node) = queue.pop_front() {
             for (after, why) in self.after[node]
@@ -303,7 +303,7 @@ impl Graph {
     }
 }
 
-fn walk_back(start: usize, from: &HashMap<usize, (usize, Why)>) -> Vec<(usize, Why)> {
+fn walk_back(start: usize, from: &HashMap<usize, (usize, Dependency)>) -> Vec<(usize, Dependency)> {
     let mut circle = Vec::new();
     let mut node = start;
     loop {

@@ -4,7 +4,7 @@ use super::*;
 use crate::chaos::history::Call;
 use crate::chaos::rng::Rng;
 
-fn txn(begin: u64, end: u64, fate: Fate, steps: Vec<Step>) -> ListTxn {
+fn txn(begin: u64, end: u64, fate: OperationOutcome, steps: Vec<Step>) -> ListTxn {
     let call = Call {
         client: 0,
         node: 0,
@@ -36,15 +36,20 @@ fn wrong(txns: &[ListTxn], lists: &[(i64, &[i64])]) -> Vec<String> {
 #[test]
 fn a_history_in_order_is_right() {
     let txns = [
-        txn(0, 1, Fate::Ok, vec![append(1, 10), append(2, 20)]),
+        txn(0, 1, OperationOutcome::Ok, vec![append(1, 10), append(2, 20)]),
         txn(
             2,
             3,
-            Fate::Ok,
+            OperationOutcome::Ok,
             vec![read(1, &[10]), append(1, 11), read(1, &[10, 11])],
         ),
-        txn(2, 9, Fate::Unknown, vec![append(2, 21)]),
-        txn(4, 5, Fate::Ok, vec![read(2, &[20]), read(1, &[10, 11])]),
+        txn(2, 9, OperationOutcome::Unknown, vec![append(2, 21)]),
+        txn(
+            4,
+            5,
+            OperationOutcome::Ok,
+            vec![read(2, &[20]), read(1, &[10, 11])],
+        ),
     ];
     assert_eq!(
         wrong(&txns, &[(1, &[10, 11]), (2, &[20, 21])]),
@@ -56,8 +61,8 @@ fn a_history_in_order_is_right() {
 #[test]
 fn a_write_skew_is_a_circle() {
     let txns = [
-        txn(0, 9, Fate::Ok, vec![read(1, &[]), append(2, 20)]),
-        txn(0, 9, Fate::Ok, vec![read(2, &[]), append(1, 10)]),
+        txn(0, 9, OperationOutcome::Ok, vec![read(1, &[]), append(2, 20)]),
+        txn(0, 9, OperationOutcome::Ok, vec![read(2, &[]), append(1, 10)]),
     ];
     assert_eq!(wrong(&txns, &[(1, &[10]), (2, &[20])]).len(), 1);
 }
@@ -65,8 +70,8 @@ fn a_write_skew_is_a_circle() {
 #[test]
 fn a_lost_update_is_a_circle() {
     let txns = [
-        txn(0, 9, Fate::Ok, vec![read(1, &[]), append(1, 10)]),
-        txn(0, 9, Fate::Ok, vec![read(1, &[]), append(1, 11)]),
+        txn(0, 9, OperationOutcome::Ok, vec![read(1, &[]), append(1, 10)]),
+        txn(0, 9, OperationOutcome::Ok, vec![read(1, &[]), append(1, 11)]),
     ];
     assert_eq!(wrong(&txns, &[(1, &[10, 11])]).len(), 1);
 }
@@ -74,8 +79,8 @@ fn a_lost_update_is_a_circle() {
 #[test]
 fn a_stale_read_is_a_circle_with_time() {
     let txns = [
-        txn(0, 1, Fate::Ok, vec![append(1, 10)]),
-        txn(2, 3, Fate::Ok, vec![read(1, &[])]),
+        txn(0, 1, OperationOutcome::Ok, vec![append(1, 10)]),
+        txn(2, 3, OperationOutcome::Ok, vec![read(1, &[])]),
     ];
     let found = wrong(&txns, &[(1, &[10])]);
     assert_eq!(found.len(), 1);
@@ -85,20 +90,25 @@ fn a_stale_read_is_a_circle_with_time() {
 #[test]
 fn half_of_a_transaction_that_was_read_is_a_circle() {
     let txns = [
-        txn(0, 9, Fate::Ok, vec![append(1, 10), append(2, 20)]),
-        txn(0, 9, Fate::Ok, vec![read(1, &[10]), read(2, &[])]),
+        txn(0, 9, OperationOutcome::Ok, vec![append(1, 10), append(2, 20)]),
+        txn(0, 9, OperationOutcome::Ok, vec![read(1, &[10]), read(2, &[])]),
     ];
     assert_eq!(wrong(&txns, &[(1, &[10]), (2, &[20])]).len(), 1);
 }
 
 #[test]
 fn what_nobody_wrote_what_failed_and_what_is_there_twice_is_found() {
-    let txns = [txn(0, 1, Fate::Failed, vec![append(1, 10)])];
+    let txns = [txn(0, 1, OperationOutcome::Failed, vec![append(1, 10)])];
     assert_eq!(wrong(&txns, &[(1, &[10])]).len(), 1);
     assert_eq!(wrong(&txns, &[(1, &[11])]).len(), 1);
-    let txns = [txn(0, 1, Fate::Ok, vec![append(1, 10)])];
+    let txns = [txn(0, 1, OperationOutcome::Ok, vec![append(1, 10)])];
     assert_eq!(wrong(&txns, &[(1, &[10, 10])]).len(), 1);
-    let half = [txn(0, 1, Fate::Unknown, vec![append(1, 10), append(2, 20)])];
+    let half = [txn(
+        0,
+        1,
+        OperationOutcome::Unknown,
+        vec![append(1, 10), append(2, 20)],
+    )];
     assert!(!wrong(&half, &[(1, &[10]), (2, &[])]).is_empty());
 }
 
@@ -121,7 +131,10 @@ fn extend(part: &[&ListTxn], used: &mut [bool], lists: &mut Orders, orders: &Ord
     }
     for i in 0..part.len() {
         let must_wait = |j: usize| {
-            j != i && !used[j] && part[j].call.fate == Fate::Ok && part[j].call.end < part[i].call.begin
+            j != i
+                && !used[j]
+                && part[j].call.fate == OperationOutcome::Ok
+                && part[j].call.end < part[i].call.begin
         };
         if used[i] || (0..part.len()).any(must_wait) {
             continue;
@@ -166,8 +179,12 @@ fn random(rng: &mut Rng) -> (Vec<ListTxn>, Orders) {
                 steps.push(read(key, &seen));
             }
         }
-        let fate = if rng.one_in(5) { Fate::Unknown } else { Fate::Ok };
-        if fate == Fate::Ok || rng.one_in(2) {
+        let fate = if rng.one_in(5) {
+            OperationOutcome::Unknown
+        } else {
+            OperationOutcome::Ok
+        };
+        if fate == OperationOutcome::Ok || rng.one_in(2) {
             lists = after;
         }
         let begin = (10 * i).saturating_sub(rng.below(25));

@@ -1,6 +1,6 @@
 //! A client's connection: found as clients find the primary, or pinned to a node; it hears the server's warnings.
 
-use crate::chaos::history::{Call, Fate};
+use crate::chaos::history::{Call, OperationOutcome};
 use crate::chaos::network;
 use crate::rest::RestApi;
 use matriarch::clock::boot_ns;
@@ -26,7 +26,7 @@ pub const STAMP: &str = concat!(
 
 /// Where a client goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Aim {
+pub enum Destination {
     /// Wherever `GET /primary` says yes.
     Primary,
     /// To this node, whatever it is.
@@ -53,13 +53,13 @@ pub enum Failure {
 
 impl Failure {
     /// What has become of a commit that ended so.
-    pub fn of_commit(&self) -> Fate {
+    pub fn of_commit(&self) -> OperationOutcome {
         let Self::Server(error) = self else {
-            return Fate::Unknown;
+            return OperationOutcome::Unknown;
         };
         match error.code() {
-            Some(code) if is_certain(code) => Fate::Failed,
-            _ => Fate::Unknown,
+            Some(code) if is_certain(code) => OperationOutcome::Failed,
+            _ => OperationOutcome::Unknown,
         }
     }
 }
@@ -77,10 +77,10 @@ fn is_certain(code: &SqlState) -> bool {
 
 impl Session {
     /// Connects, or says nothing.
-    pub async fn open(aim: Aim, apis: &[RestApi]) -> Option<Self> {
+    pub async fn open(aim: Destination, apis: &[RestApi]) -> Option<Self> {
         match aim {
-            Aim::Node(node) => Self::connect(node).await,
-            Aim::Primary => {
+            Destination::Node(node) => Self::connect(node).await,
+            Destination::Primary => {
                 for (node, api) in apis.iter().enumerate() {
                     if api.is_primary().await {
                         return Self::connect(node).await;
@@ -148,7 +148,7 @@ impl Session {
             node: self.node,
             begin: boot_ns(),
             end: u64::MAX,
-            fate: Fate::Failed,
+            fate: OperationOutcome::Failed,
             timeline: 0,
             lsn: 0,
         }

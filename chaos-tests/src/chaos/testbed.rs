@@ -12,7 +12,7 @@ use crate::chaos::production::archive::Archive;
 use crate::chaos::production::standby_site::StandbySite;
 use crate::chaos::production::{AS_SERVICE, Production};
 use crate::cluster::{FORM_S, TestCluster};
-use crate::node::{Home, matriarch_binary};
+use crate::node::{NodeHost, matriarch_binary};
 use crate::node_file::Options;
 use matriarch::clock::boot_ns;
 use nix::sched::{CloneFlags, unshare};
@@ -120,7 +120,7 @@ impl Place {
     }
 }
 
-impl Home for Place {
+impl NodeHost for Place {
     fn binary(&self) -> PathBuf {
         self.copy.clone().unwrap_or_else(matriarch_binary)
     }

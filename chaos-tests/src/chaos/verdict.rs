@@ -8,7 +8,7 @@
 
 use crate::chaos::fault::{Fault, InjectedFault};
 use crate::chaos::final_state::FinalState;
-use crate::chaos::history::{Call, Fate, History, ListTxn, RegisterOp, Step};
+use crate::chaos::history::{Call, History, ListTxn, OperationOutcome, RegisterOp, Step};
 use crate::chaos::load_bank::MONEY;
 use crate::chaos::serial::{self, Orders};
 use crate::chaos::testbed::seconds;
@@ -348,7 +348,11 @@ fn is_visible(txn: &ListTxn, known: &HashSet<i64>) -> bool {
 /// The lists as each timeline knew them: the longest reading, and the end's where that goes on from it.
 fn worlds(history: &History, final_state: &FinalState) -> BTreeMap<i32, Orders> {
     let mut worlds: BTreeMap<i32, Orders> = BTreeMap::new();
-    for txn in history.lists.iter().filter(|txn| txn.call.fate == Fate::Ok) {
+    for txn in history
+        .lists
+        .iter()
+        .filter(|txn| txn.call.fate == OperationOutcome::Ok)
+    {
         let world = worlds.entry(txn.call.timeline).or_default();
         for step in &txn.steps {
             if let Step::Read(key, seen) = step {
@@ -386,15 +390,15 @@ fn worlds(history: &History, final_state: &FinalState) -> BTreeMap<i32, Orders> 
 }
 
 /// How often each numbered row was acknowledged, failed, or is unknown.
-pub fn fates_of_rows(history: &History) -> HashMap<(i32, i64), Fate> {
+pub fn fates_of_rows(history: &History) -> HashMap<(i32, i64), OperationOutcome> {
     history
         .rows
         .iter()
         .map(|row| {
             let fate = match row.outcome {
-                Outcome::Acked { .. } => Fate::Ok,
-                Outcome::Refused => Fate::Failed,
-                Outcome::Unknown => Fate::Unknown,
+                Outcome::Acked { .. } => OperationOutcome::Ok,
+                Outcome::Refused => OperationOutcome::Failed,
+                Outcome::Unknown => OperationOutcome::Unknown,
             };
             ((row.writer, row.seq), fate)
         })

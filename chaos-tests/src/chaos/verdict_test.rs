@@ -3,7 +3,7 @@
 use super::*;
 use crate::chaos::history::{StandbyRead, Total, Transfer};
 
-fn call(node: usize, begin_ms: u64, end_ms: u64, fate: Fate, timeline: i32, lsn: i64) -> Call {
+fn call(node: usize, begin_ms: u64, end_ms: u64, fate: OperationOutcome, timeline: i32, lsn: i64) -> Call {
     Call {
         client: 1,
         node,
@@ -42,8 +42,8 @@ fn violations(
 fn two_writes() -> History {
     History {
         lists: vec![
-            append(call(0, 0, 1, Fate::Ok, 1, 100), 1, 10),
-            append(call(0, 2, 3, Fate::Ok, 1, 200), 1, 11),
+            append(call(0, 0, 1, OperationOutcome::Ok, 1, 100), 1, 10),
+            append(call(0, 2, 3, OperationOutcome::Ok, 1, 200), 1, 11),
         ],
         ..History::default()
     }
@@ -84,10 +84,10 @@ fn two_writers_at_once_are_blamed_unless_the_old_one_was_just_waking() {
     let mut history = two_writes();
     history
         .lists
-        .push(append(call(1, 3_000, 3_001, Fate::Ok, 3, 150), 1, 12));
+        .push(append(call(1, 3_000, 3_001, OperationOutcome::Ok, 3, 150), 1, 12));
     history
         .lists
-        .push(append(call(0, 9_001, 9_002, Fate::Ok, 1, 300), 1, 13));
+        .push(append(call(0, 9_001, 9_002, OperationOutcome::Ok, 1, 300), 1, 13));
     let world = final_state(&[10, 12]);
     assert!(
         violations(&history, &world, &[], Mode::Async)
@@ -120,7 +120,7 @@ fn an_acknowledgement_without_a_majority_is_blamed() {
     let mut history = two_writes();
     history
         .lists
-        .push(append(call(0, 5_000, 5_001, Fate::Ok, 1, 300), 1, 12));
+        .push(append(call(0, 5_000, 5_001, OperationOutcome::Ok, 1, 300), 1, 12));
     let injected = InjectedFault {
         since: 1_000_000_000,
         silent: vec![0],
@@ -140,12 +140,12 @@ fn an_acknowledgement_without_a_majority_is_blamed() {
 fn money_that_appears_and_a_transfer_that_is_there_twice_are_blamed() {
     let mut history = two_writes();
     history.totals.push(Total {
-        call: call(1, 0, 1, Fate::Ok, 0, 0),
+        call: call(1, 0, 1, OperationOutcome::Ok, 0, 0),
         sum: MONEY + 1,
         on_standby: true,
     });
     history.transfers.push(Transfer {
-        call: call(0, 0, 1, Fate::Ok, 1, 100),
+        call: call(0, 0, 1, OperationOutcome::Ok, 1, 100),
         id: 5,
     });
     let mut world = final_state(&[10, 11]);
@@ -157,9 +157,9 @@ fn money_that_appears_and_a_transfer_that_is_there_twice_are_blamed() {
 #[test]
 fn a_value_read_and_gone_later_is_blamed_in_synchronous_modes() {
     let mut history = two_writes();
-    history.lists[1].call.fate = Fate::Unknown;
+    history.lists[1].call.fate = OperationOutcome::Unknown;
     history.lists.push(ListTxn {
-        call: call(1, 4, 5, Fate::Ok, 1, 0),
+        call: call(1, 4, 5, OperationOutcome::Ok, 1, 0),
         steps: vec![Step::Read(1, vec![10, 11])],
     });
     assert_eq!(
@@ -173,12 +173,12 @@ fn a_value_read_and_gone_later_is_blamed_in_synchronous_modes() {
 fn a_value_read_on_a_standby_and_gone_later_is_blamed_if_it_had_been_acknowledged() {
     let mut history = two_writes();
     history.standby_reads.push(StandbyRead {
-        call: call(1, 4, 5, Fate::Ok, 0, 0),
+        call: call(1, 4, 5, OperationOutcome::Ok, 0, 0),
         lists: vec![(1, vec![10, 11])],
     });
     let count = |history: &History| violations(history, &final_state(&[10]), &[], Mode::On).len();
     let blamed = count(&history);
-    history.lists[1].call.fate = Fate::Unknown;
+    history.lists[1].call.fate = OperationOutcome::Unknown;
     assert!(blamed > 0);
     assert_eq!(count(&history), 0);
 }
@@ -190,18 +190,18 @@ fn a_list_that_lost_its_end_may_go_on_differently_on_the_next_timeline_only() {
         steps: vec![Step::Read(1, seen.to_vec())],
     };
     let mut history = two_writes();
-    let mut elsewhere = append(call(1, 3_000, 3_001, Fate::Ok, 3, 150), 1, 12);
+    let mut elsewhere = append(call(1, 3_000, 3_001, OperationOutcome::Ok, 3, 150), 1, 12);
     elsewhere.steps.push(Step::Append(2, 20));
     elsewhere.steps.insert(0, Step::Read(1, vec![10]));
     history
         .lists
-        .push(read(call(0, 4, 5, Fate::Ok, 1, 200), &[10, 11]));
+        .push(read(call(0, 4, 5, OperationOutcome::Ok, 1, 200), &[10, 11]));
     history
         .lists
-        .push(append(call(0, 5, 6, Fate::Unknown, 1, 210), 2, 19));
+        .push(append(call(0, 5, 6, OperationOutcome::Unknown, 1, 210), 2, 19));
     history
         .lists
-        .push(read(call(0, 6, 7, Fate::Ok, 1, 210), &[10, 11]));
+        .push(read(call(0, 6, 7, OperationOutcome::Ok, 1, 210), &[10, 11]));
     history.lists[4].steps.push(Step::Read(2, Vec::new()));
     history.lists.push(elsewhere);
     let mut world = final_state(&[10, 12]);

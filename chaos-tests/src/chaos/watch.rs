@@ -13,7 +13,7 @@ const PERIOD: Duration = Duration::from_millis(250);
 
 /// What a node looks like from the clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Look {
+pub enum ClientView {
     /// Writers are sent here.
     Serving,
     /// It calls itself primary and is not open.
@@ -34,7 +34,7 @@ pub struct Sample {
     /// Which node.
     pub node: usize,
     /// What was seen.
-    pub look: Look,
+    pub look: ClientView,
 }
 
 /// The watch while it goes on.
@@ -72,12 +72,12 @@ impl Watch {
     }
 }
 
-async fn look(api: &RestApi) -> Look {
+async fn look(api: &RestApi) -> ClientView {
     let Some((_, body)) = api.get("/patroni").await else {
-        return Look::Silent;
+        return ClientView::Silent;
     };
     let Ok(value) = serde_json::from_str::<Value>(&body) else {
-        return Look::Other;
+        return ClientView::Other;
     };
     let says = |key: &str| {
         value
@@ -88,13 +88,13 @@ async fn look(api: &RestApi) -> Look {
     };
     if matches!(says("role").as_str(), "primary" | "master") {
         return match api.get("/primary").await {
-            Some((200, _)) => Look::Serving,
-            _ => Look::Closed,
+            Some((200, _)) => ClientView::Serving,
+            _ => ClientView::Closed,
         };
     }
     if says("replication_state") == "streaming" {
-        Look::Streaming
+        ClientView::Streaming
     } else {
-        Look::Other
+        ClientView::Other
     }
 }

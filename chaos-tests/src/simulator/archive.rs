@@ -1,15 +1,15 @@
 //! The WAL archive: PostgreSQL's archiver, outages, restore drills, and a plain restore as the checker.
 //!
-//! The daemon's part is the real [`Keeper`]. `archive_command` refuses a file that exists, and a server removes all WAL that it
+//! The daemon's part is the real [`ArchiveKeeper`]. `archive_command` refuses a file that exists, and a server removes all WAL that it
 //! is not told to retain.
 
 use super::daemon::SYSTEM;
 use super::mutation::Mutation;
 use super::postgres::{FIRST, Pg, Proc};
-use super::random::Dice;
+use super::random::SeededRng;
 use super::world::World;
 use matriarch::cluster::{ArchiveReport, Incarnation, Lsn, Timeline, WalFile};
-use matriarch::decide::archive::{Keeper, Lookup, Server, Store};
+use matriarch::decide::archive::{ArchiveKeeper, Lookup, Server, Store};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::ready;
@@ -39,7 +39,7 @@ pub struct Archive {
 
 #[derive(Default)]
 struct Local {
-    keeper: Keeper,
+    keeper: ArchiveKeeper,
     /// The run of the daemon that `keeper` belongs to, and when its next round is due.
     run: (u64, u64),
     copy: Option<Incarnation>,
@@ -57,7 +57,7 @@ struct Local {
 impl Archive {
     /// An archive with an outage, and with `drills` perhaps a restore drill. It has its own dice, so it changes no other fault.
     pub fn new(world: &World, seed: u64, drills: bool) -> Self {
-        let mut dice = Dice::new(!seed);
+        let mut dice = SeededRng::new(!seed);
         let from = dice.ms(0, 12_000);
         let local = |node: &super::node::Node| Local {
             copy: node.ledger.incarnation,
@@ -125,7 +125,7 @@ pub fn round(world: &mut World, n: usize, run: u64) {
         return;
     };
     if std::mem::replace(&mut local.run, (run, now + ROUND.0)).0 != run {
-        local.keeper = Keeper::new(local.keeper.report());
+        local.keeper = ArchiveKeeper::new(local.keeper.report());
     }
     if !matches!(node.pg.proc, Proc::Primary | Proc::Standby) || node.pg.system.0 != SYSTEM {
         return;

@@ -3,7 +3,7 @@
 
 use super::events::Event;
 use super::mutation::Mutation;
-use super::node::{Daemon, Job, Node, Post, place_of};
+use super::node::{Daemon, GuardSlot, Job, Node, place_of};
 use super::postgres::Proc;
 use super::world::World;
 use super::{guard, machine, membership, operator, oracle, reports};
@@ -38,7 +38,7 @@ pub fn pass(world: &mut World, n: usize, tick: bool) {
         super::disks::reinitialize_diverged(world, n);
         super::archive::round(world, n, run);
     }
-    step(world, n, core::Event::Look);
+    step(world, n, core::Event::Observe);
     let now = world.moment(n);
     if tick && let Some(daemon) = world.daemon(n) {
         let rest_ms = daemon.core.rest_ms(daemon.lease.seen(), now);
@@ -58,7 +58,7 @@ pub fn step(world: &mut World, n: usize, event: core::Event) {
             if let Action::Arm(epoch) = action
                 && !arm(world, n, epoch)
             {
-                events.push_back(core::Event::Unarmed(epoch));
+                events.push_back(core::Event::ArmFailed(epoch));
                 break;
             }
             events.extend(carry_out(world, n, action));
@@ -127,7 +127,7 @@ fn arm(world: &mut World, n: usize, epoch: Epoch) -> bool {
     let Node { daemon, guard, .. } = &mut world.nodes[n];
     let armed = daemon
         .as_mut()
-        .is_some_and(|daemon| daemon.lease.enforce(epoch, &mut Post(guard)));
+        .is_some_and(|daemon| daemon.lease.enforce(epoch, &mut GuardSlot(guard)));
     guard::wake(world, n);
     armed
 }
@@ -152,12 +152,12 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
                 (ledger.used, ledger.system_id) = (Epoch(1), None);
             }
         }
-        Action::Disarm => daemon.lease.stand_down(&mut Post(guard)),
-        Action::Loosen(epoch) => {
-            daemon.lease.loosen(epoch, now, &mut Post(guard));
+        Action::Disarm => daemon.lease.stand_down(&mut GuardSlot(guard)),
+        Action::SuspendDeadline(epoch) => {
+            daemon.lease.loosen(epoch, now, &mut GuardSlot(guard));
             guard::wake(world, n);
         }
-        Action::Tighten(epoch) => daemon.lease.tighten(epoch, now, &mut Post(guard)),
+        Action::ResumeDeadline(epoch) => daemon.lease.tighten(epoch, now, &mut GuardSlot(guard)),
         Action::Begin(operation) => {
             if let Operation::Target(work) = &operation
                 && let Some(outcome) = super::upgrade::at_once(world, n, &work.duty)
@@ -176,10 +176,10 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
             renews,
         } => publish(world, n, *report, urgent, renews),
         Action::Probe => probe_now(world, n),
-        Action::Say(_, line) => world.say(|| format!("{n}: {line}")),
+        Action::Log(_, line) => world.say(|| format!("{n}: {line}")),
         Action::CheckDisk(_) => return Some(core::Event::DiskChecked(core::DiskCheck::default())),
         Action::SaveConfiguration(_) => return Some(core::Event::ConfigurationSaved),
-        Action::Reach(primary) => reach(world, n, primary),
+        Action::CheckReachability(primary) => reach(world, n, primary),
         Action::Kill { .. } => {
             let pm = world.nodes[n].pg.pm;
             world.soon(0, 2, Event::Kill(n, pm));
@@ -192,8 +192,8 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
         Action::Arm(_)
         | Action::Callback(..)
         | Action::Answer { .. }
-        | Action::NamePortUser
-        | Action::FindPrograms
+        | Action::LogPortOwner
+        | Action::FindBinaries
         | Action::StopTarget
         | Action::Release => {}
     }

@@ -4,10 +4,10 @@
 //! PostgreSQL then fetches the rest again.
 
 use super::events::Event;
-use super::faults::{Fault, Who};
+use super::faults::{Fault, FaultTarget};
 use super::mutation::Mutation;
 use super::postgres::{Pg, Proc};
-use super::random::Dice;
+use super::random::SeededRng;
 use super::world::World;
 use super::{machine, operator};
 use matriarch::cluster::{NodeRequest, Report, WalStatus};
@@ -20,11 +20,11 @@ pub enum DiskFault {
     Snapshot,
     /// All machines lose power, and the snapshot is restored if its node is still the primary. The machine named here stays off
     /// for nine seconds.
-    Restore(Option<Who>),
+    Restore(Option<FaultTarget>),
     /// The first record that a standby has not replayed is damaged.
-    Damage(Who),
+    Damage(FaultTarget),
     /// The same, but only replay finds it: it happens after the WAL was read.
-    DamageLate(Who),
+    DamageLate(FaultTarget),
 }
 
 /// The first record that cannot be replayed.
@@ -42,7 +42,7 @@ pub struct Snapshot(usize, Pg, Facts);
 pub fn inject(world: &mut World, fault: DiskFault) {
     match fault {
         DiskFault::Snapshot => {
-            let n = Who::Primary.node(world);
+            let n = FaultTarget::Primary.node(world);
             let mut pg = world.nodes[n].pg.clone();
             pg.crash(true, &mut world.dice);
             pg.proc = Proc::Down;
@@ -60,8 +60,8 @@ pub fn inject(world: &mut World, fault: DiskFault) {
     }
 }
 
-fn restore(world: &mut World, late: Option<Who>) {
-    let (primary, late) = (Who::Primary.node(world), late.map(|who| who.node(world)));
+fn restore(world: &mut World, late: Option<FaultTarget>) {
+    let (primary, late) = (FaultTarget::Primary.node(world), late.map(|who| who.node(world)));
     let is_primary = |snapshot: &Snapshot| snapshot.0 == primary && world.nodes[primary].gate.is_some();
     let snapshot = world.snapshot.take().filter(is_primary);
     for n in 0..world.nodes.len() {
@@ -91,7 +91,7 @@ pub fn reinitialize_diverged(world: &mut World, n: usize) {
         let (force, from_leader) = (false, false);
         operator::order_node(
             world,
-            Who::Node(n),
+            FaultTarget::Node(n),
             NodeRequest::Reinitialize { force, from_leader },
         );
     }
@@ -112,34 +112,37 @@ pub fn bend_report(mutation: Mutation, report: &mut Report) {
 }
 
 /// The primary returns with an old disk; with `restarts` it was restarted in place after the snapshot.
-pub fn old_disk(t: u64, restarts: bool, dice: &mut Dice) -> Vec<(u64, Fault)> {
+pub fn old_disk(t: u64, restarts: bool, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
     let mut faults = vec![
         (t - dice.between(2_500, 3_500), Fault::Disk(DiskFault::Snapshot)),
         (t + 1_000, Fault::Disk(DiskFault::Restore(None))),
     ];
-    faults.extend(restarts.then_some((t - 2_000, Fault::Restart(Who::Primary))));
+    faults.extend(restarts.then_some((t - 2_000, Fault::Restart(FaultTarget::Primary))));
     faults
 }
 
 /// The same, but the only standby that is ahead of it returns late.
 pub fn old_disk_unseen(t: u64) -> Vec<(u64, Fault)> {
     vec![
-        (t - 3_000, Fault::Starve(Who::Third, 2_500)),
+        (t - 3_000, Fault::Starve(FaultTarget::Third, 2_500)),
         (t - 2_900, Fault::Disk(DiskFault::Snapshot)),
-        (t - 2_600, Fault::Disk(DiskFault::Restore(Some(Who::Leader)))),
+        (
+            t - 2_600,
+            Fault::Disk(DiskFault::Restore(Some(FaultTarget::Leader))),
+        ),
     ]
 }
 
 /// A standby's WAL is damaged, and the other one may be behind. Then a switchover to it begins, or the primary is lost.
-pub fn damaged(t: u64, damage: DiskFault, then: Fault, dice: &mut Dice) -> Vec<(u64, Fault)> {
+pub fn damaged(t: u64, damage: DiskFault, then: Fault, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
     let mut faults = vec![
-        (t - 1_000, Fault::SlowReplay(Who::Third, true)),
+        (t - 1_000, Fault::SlowReplay(FaultTarget::Third, true)),
         (t - 100, Fault::Disk(damage)),
         (t, then),
     ];
     faults.extend(
         dice.chance(50)
-            .then_some((t - 400, Fault::Starve(Who::Leader, 1_500))),
+            .then_some((t - 400, Fault::Starve(FaultTarget::Leader, 1_500))),
     );
     faults
 }

@@ -16,7 +16,7 @@ const RAFT_TICK: u64 = 20_000;
 /// What travels between daemons.
 #[derive(Clone, Debug)]
 pub enum Message {
-    Raft(raft::Word),
+    Raft(raft::RaftMessage),
     Report(Box<Report>, u64),
     Reply(Option<Box<ReportResponse>>, u64),
     Poke,
@@ -155,7 +155,7 @@ pub fn happen(world: &mut World, event: Event) {
         }
         Event::Ordered(n, run, order) if alive(world, n, run) => {
             daemon::excuse(world, n);
-            daemon::step(world, n, core::Event::Asked(order, 0));
+            daemon::step(world, n, core::Event::Request(order, 0));
         }
         Event::Names(n, names) => server::take_names(world, n, &names),
         Event::RaftTick(..)

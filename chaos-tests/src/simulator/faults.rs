@@ -1,7 +1,7 @@
 //! What goes wrong: single faults, aimed at roles.
 
 use super::events::Event;
-use super::net::Weather;
+use super::net::NetworkQuality;
 use super::node::{Delays, place};
 use super::postgres::Proc;
 use super::world::World;
@@ -10,7 +10,7 @@ use matriarch::cluster::NodeRequest;
 
 /// Whom a fault hits; a role is looked up when it happens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Who {
+pub enum FaultTarget {
     Primary,
     Leader,
     /// A node that is neither.
@@ -18,7 +18,7 @@ pub enum Who {
     Node(usize),
 }
 
-impl Who {
+impl FaultTarget {
     /// The node that has this role now.
     pub fn node(self, world: &World) -> usize {
         let state = world.agreed();
@@ -42,49 +42,49 @@ impl Who {
 /// One fault; a time is how long it lasts, milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
-    Isolate(Who, u64),
-    Cut(Who, Who, bool, u64),
+    Isolate(FaultTarget, u64),
+    Cut(FaultTarget, FaultTarget, bool, u64),
     Mend(usize, usize, bool),
-    Weather(Weather, bool),
-    CrashNode(Who, u64),
-    CrashDaemon(Who, u64),
-    CrashGuard(Who),
-    KillPostmaster(Who),
-    PauseDaemon(Who, u64),
-    PauseNode(Who, u64),
-    SlowReplay(Who, bool),
-    SlowPromotion(Who, bool),
+    NetworkQuality(NetworkQuality, bool),
+    CrashNode(FaultTarget, u64),
+    CrashDaemon(FaultTarget, u64),
+    CrashGuard(FaultTarget),
+    KillPostmaster(FaultTarget),
+    PauseDaemon(FaultTarget, u64),
+    PauseNode(FaultTarget, u64),
+    SlowReplay(FaultTarget, bool),
+    SlowPromotion(FaultTarget, bool),
     /// A disk loses WAL.
     Disk(super::disks::DiskFault),
     /// A long query conflicts with recovery on every standby.
     LongQueries,
     /// This standby's WAL receiver does not exit when it is told to.
-    StuckReceiver(Who),
+    StuckReceiver(FaultTarget),
     /// Somebody empties the names of this node's server.
-    TakeNames(Who),
+    TakeNames(FaultTarget),
     /// WAL does not reach this standby, everything else does.
-    Starve(Who, u64),
+    Starve(FaultTarget, u64),
     StarveAll(u64),
     /// This machine accepts connections too slowly to be found alive.
-    Mute(Who),
+    Mute(FaultTarget),
     Feed,
     Ttl(u64),
-    HandOver(Who),
+    HandOver(FaultTarget),
     /// An operator wants another primary: the one named, or the best.
-    Switchover(Option<Who>),
+    Switchover(Option<FaultTarget>),
     /// The same, in so many milliseconds.
-    Schedule(Option<Who>, u64),
-    Failover(Who),
+    Schedule(Option<FaultTarget>, u64),
+    Failover(FaultTarget),
     /// An operator who knows that the primary's machine is off accepts what that costs.
-    AcceptLoss(Who),
+    AcceptLoss(FaultTarget),
     /// The same with the operator's word that acknowledged rows may be lost.
-    FailoverLossy(Who),
+    FailoverLossy(FaultTarget),
     /// What is scheduled is deleted.
     Unscheduled,
     /// Its file says from now on whether it may never be promoted.
-    Tag(Who, bool),
+    Tag(FaultTarget, bool),
     /// An operator takes a member out, and lets it in again after so long.
-    TakeOut(Who, u64),
+    TakeOut(FaultTarget, u64),
     LetIn(usize),
     /// Nothing has disturbed the leaving or the coming back of a member: it has come about.
     Left,
@@ -93,8 +93,8 @@ pub enum Fault {
     Pause(u64),
     Resume,
     /// An operator wants this node's PostgreSQL restarted, or its data copied anew.
-    Restart(Who),
-    Reinitialize(Who),
+    Restart(FaultTarget),
+    Reinitialize(FaultTarget),
     /// Nothing has disturbed what an operator asked for: it has come about or is called off.
     Settled,
     /// The next node that promised loses its daemon.
@@ -152,7 +152,7 @@ pub fn inject(world: &mut World, fault: Fault) {
                 world.net.cut(to, from, false);
             }
         }
-        Fault::Weather(weather, calm) => {
+        Fault::NetworkQuality(weather, calm) => {
             world.net.weather = weather;
             world.net.raft_calm = calm;
         }
@@ -231,7 +231,7 @@ fn process_fault(world: &mut World, fault: Fault) {
             server::take_names(world, n, "");
         }
         Fault::HandOver(to) => {
-            let (leader, to) = (Who::Leader.node(world), to.node(world));
+            let (leader, to) = (FaultTarget::Leader.node(world), to.node(world));
             let out = world.nodes[leader].raft.hand_over(to);
             if leader != to {
                 world.send_raft(leader, out);
@@ -293,18 +293,18 @@ fn ordered(world: &mut World, fault: Fault) {
 
 /// A promise was made.
 pub fn spring_promise(world: &mut World, n: usize) {
-    if n == Who::Third.node(world) && std::mem::take(&mut world.net.traps.promise) {
+    if n == FaultTarget::Third.node(world) && std::mem::take(&mut world.net.traps.promise) {
         world.net.starved.fill(false);
-        world.soon(2, 4, Event::Fault(Fault::CrashDaemon(Who::Node(n), 60)));
+        world.soon(2, 4, Event::Fault(Fault::CrashDaemon(FaultTarget::Node(n), 60)));
     }
 }
 
 pub fn spring_promotion(world: &mut World, n: usize) {
     if std::mem::take(&mut world.net.traps.promotion_cut) {
-        world.after(1, Event::Fault(Fault::Isolate(Who::Node(n), 6_000)));
+        world.after(1, Event::Fault(Fault::Isolate(FaultTarget::Node(n), 6_000)));
     }
     if std::mem::take(&mut world.net.traps.promotion) {
-        world.after(1, Event::Fault(Fault::CrashNode(Who::Node(n), 9_000)));
+        world.after(1, Event::Fault(Fault::CrashNode(FaultTarget::Node(n), 9_000)));
     }
 }
 
@@ -321,7 +321,7 @@ pub fn heal(world: &mut World) {
     world.say(|| "everything is healed".to_owned());
     world.healed = true;
     world.net.heal();
-    world.net.weather = Weather::default();
+    world.net.weather = NetworkQuality::default();
     if let Some((from, to)) = world.net.for_ever {
         world.net.cut(from, to, true);
     }

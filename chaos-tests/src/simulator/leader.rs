@@ -2,7 +2,7 @@
 
 use super::events::{Event, Message};
 use super::mutation::{Mutation, promote_anyway};
-use super::node::{Proposing, place, place_of_id};
+use super::node::{PendingProposal, place, place_of_id};
 use super::raft::Entry;
 use super::world::World;
 use super::{daemon, faults, mutation, operator, oracle, reports, server};
@@ -21,7 +21,7 @@ const PROPOSE_DEADLINE: u64 = 5_000_000;
 
 pub fn poked(world: &mut World, n: usize) {
     daemon::probe_now(world, n);
-    daemon::step(world, n, node::Event::Poked);
+    daemon::step(world, n, node::Event::ReportRequested);
 }
 
 /// When this node is taken to have begun to lead.
@@ -145,15 +145,15 @@ fn carry_out(world: &mut World, n: usize, state: &Arc<State>, action: Action) {
         return;
     };
     match action {
-        Action::LookAgain => world.after(300, Event::Lead(n, run, false)),
-        Action::Say { line, .. } => world.say(|| format!("{n}: {line}")),
-        Action::Poke => {
+        Action::Reevaluate => world.after(300, Event::Lead(n, run, false)),
+        Action::Log { line, .. } => world.say(|| format!("{n}: {line}")),
+        Action::RequestReports => {
             world.after(50, Event::Deliver(n, n, Message::Poke));
             for to in (0..world.nodes.len()).filter(|to| *to != n) {
                 world.send(n, to, Message::Poke);
             }
         }
-        Action::AskAbout {
+        Action::QueryReachability {
             member,
             voters,
             asked_at,
@@ -174,7 +174,7 @@ fn carry_out(world: &mut World, n: usize, state: &Arc<State>, action: Action) {
 
 fn begin_proposal(world: &mut World, n: usize, state: &Arc<State>, command: Command) {
     let mut us = world.dice.between(50, 600);
-    if let (Mutation::NamesBeforeRecord, Act::Resync { quorum: Some(quorum) }) =
+    if let (Mutation::NamesBeforeRecord, Act::AddQuorum { quorum: Some(quorum) }) =
         (world.mutation, &command.act)
     {
         let primary = place(state, &quorum.primary);
@@ -184,7 +184,7 @@ fn begin_proposal(world: &mut World, n: usize, state: &Arc<State>, command: Comm
     }
     let now_us = world.now;
     let Some(daemon) = world.daemon(n) else { return };
-    daemon.proposing = Some(Proposing {
+    daemon.proposing = Some(PendingProposal {
         place: None,
         epoch: state.epoch,
         until: now_us + PROPOSE_DEADLINE,
@@ -276,7 +276,7 @@ fn apply_entry(world: &mut World, n: usize, entry: Entry) {
     }
     if let Some(daemon) = &mut node.daemon {
         daemon.member_reports.note_state(&node.state, now);
-        if let Some(Proposing { place, epoch, .. }) = daemon.proposing
+        if let Some(PendingProposal { place, epoch, .. }) = daemon.proposing
             && place == Some(applied)
         {
             daemon.proposing = None;

@@ -27,14 +27,14 @@ pub fn take_out(world: &mut World, n: usize) {
     let member = world.nodes[n].name.clone();
     operator::order(world, |_, _, state| {
         let may = !state.is_removed(&member) && state.primacy.last()?.0 != &member;
-        may.then_some(Act::Dismiss { member })
+        may.then_some(Act::RemoveMember { member })
     });
 }
 
 /// Asked for until it is agreed; one that is still being taken out stays.
 pub fn let_in(world: &mut World, n: usize) {
     let member = world.nodes[n].name.clone();
-    let leaves = |act: &Act| matches!(act, Act::Dismiss { member: of } if *of == member);
+    let leaves = |act: &Act| matches!(act, Act::RemoveMember { member: of } if *of == member);
     if !world.agreed().is_removed(&member) && !operator::is_under_way(world, leaves) {
         return;
     }

@@ -77,7 +77,7 @@ use matriarch::cluster::{
     Vote, apply,
 };
 use matriarch::node::info;
-use random::Dice;
+use random::SeededRng;
 pub use scenarios::Scenario;
 use world::World;
 
@@ -135,7 +135,7 @@ pub fn run_protected(seed: u64, mutation: Mutation) -> Simulation {
 }
 
 fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>, trace: bool) -> Simulation {
-    let mut dice = Dice::new(seed);
+    let mut dice = SeededRng::new(seed);
     let (chosen, mode) = Scenario::against(against, &mut dice);
     let is_site_seed = against == Mutation::No && seed.is_multiple_of(10);
     let scenario = only.unwrap_or(if is_site_seed { Scenario::SiteMix } else { chosen });
@@ -258,14 +258,14 @@ fn agreed_long_ago(world: &World, config: &str) -> State {
         timeline: Timeline(1),
     });
     for node in world.nodes.iter().filter(|node| !node.witness) {
-        acts.push(Act::Judge {
+        acts.push(Act::SetFitness {
             member: node.name.clone(),
             fitness: Fitness::Fit,
         });
     }
     if config.contains(site::SETTING) {
         let (member, epoch) = (MemberName::from("a"), Epoch(2));
-        acts.push(Act::Lead {
+        acts.push(Act::LeadStandbyCluster {
             member,
             epoch,
             end: None,

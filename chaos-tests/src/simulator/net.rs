@@ -1,10 +1,10 @@
 //! The network: every directed link may be cut, lose, delay, double and so reorder what goes over it.
 
-use super::random::Dice;
+use super::random::SeededRng;
 
 /// How bad the weather is.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Weather {
+pub struct NetworkQuality {
     pub loss: u64,
     pub twice: u64,
     /// Chance of a delay of up to `slow_ms`.
@@ -17,7 +17,7 @@ pub struct Weather {
 pub struct Net {
     nodes: usize,
     cut: Vec<bool>,
-    pub weather: Weather,
+    pub weather: NetworkQuality,
     /// Members that Raft's appends do not reach, while everything else does.
     pub raft_deaf: Vec<bool>,
     /// The bad weather spares Raft.
@@ -28,12 +28,12 @@ pub struct Net {
     pub mute: Vec<bool>,
     /// A cut that is never healed.
     pub for_ever: Option<(usize, usize)>,
-    pub traps: Traps,
+    pub traps: PendingFaults,
 }
 
 /// Faults that wait for their moment.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Traps {
+pub struct PendingFaults {
     pub promise: bool,
     pub promotion: bool,
     pub promotion_cut: bool,
@@ -46,13 +46,13 @@ impl Net {
         Self {
             nodes,
             cut: vec![false; nodes * nodes],
-            weather: Weather::default(),
+            weather: NetworkQuality::default(),
             raft_deaf: vec![false; nodes],
             raft_calm: false,
             starved: vec![false; nodes],
             mute: vec![false; nodes],
             for_ever: None,
-            traps: Traps::default(),
+            traps: PendingFaults::default(),
         }
     }
 
@@ -72,7 +72,7 @@ impl Net {
         self.raft_deaf.fill(false);
         self.starved.fill(false);
         self.mute.fill(false);
-        self.traps = Traps::default();
+        self.traps = PendingFaults::default();
     }
 
     pub fn passes(&self, from: usize, to: usize) -> bool {
@@ -90,7 +90,7 @@ impl Net {
     }
 
     /// When a message arrives, microseconds from now: not at all, once or twice.
-    pub fn travel(&self, from: usize, to: usize, raft: bool, dice: &mut Dice) -> Vec<u64> {
+    pub fn travel(&self, from: usize, to: usize, raft: bool, dice: &mut SeededRng) -> Vec<u64> {
         if from == to {
             return vec![50];
         }
@@ -104,7 +104,7 @@ impl Net {
         (0..copies).map(|_| self.latency(dice)).collect()
     }
 
-    pub fn latency(&self, dice: &mut Dice) -> u64 {
+    pub fn latency(&self, dice: &mut SeededRng) -> u64 {
         let slow = if dice.chance(self.weather.slow) {
             self.weather.slow_ms
         } else {

@@ -66,7 +66,7 @@ pub struct Line {
 
 /// A report that asks for a lease and waits for a round of the quorum.
 #[derive(Debug)]
-pub struct Asking {
+pub struct LeaseRequest {
     pub round: u64,
     pub applied: usize,
     pub until: u64,
@@ -78,7 +78,7 @@ pub struct Asking {
 
 /// The leader's proposal under way.
 #[derive(Clone, Copy, Debug)]
-pub struct Proposing {
+pub struct PendingProposal {
     /// Its place in the log and its term, once it is there.
     pub place: Option<(usize, u64)>,
     /// The epoch it was decided in.
@@ -103,11 +103,11 @@ pub struct Daemon {
     pub jobs: Vec<Job>,
     pub report: Report,
     pub lines: Vec<Line>,
-    pub asking: Vec<Asking>,
+    pub asking: Vec<LeaseRequest>,
     pub loop_at: Moment,
     pub pass_due: bool,
     pub lead_due: bool,
-    pub proposing: Option<Proposing>,
+    pub proposing: Option<PendingProposal>,
     /// The duty when it looked last, for the telling.
     pub owed: String,
 }
@@ -123,9 +123,9 @@ pub struct Guard {
 }
 
 /// The place of a machine's guard: while there is none, no deadline is enforced.
-pub struct Post<'a>(pub &'a mut Option<Guard>);
+pub struct GuardSlot<'a>(pub &'a mut Option<Guard>);
 
-impl Enforcer for Post<'_> {
+impl Enforcer for GuardSlot<'_> {
     fn arm(&mut self, epoch: Epoch, until: Moment) -> bool {
         let Some(guard) = self.0 else { return false };
         let over = guard.fencing.is_some() || guard.fenced.is_some_and(|fenced| epoch <= fenced);

@@ -1,7 +1,7 @@
 //! What operators ask for: another primary, a pause and its end, another ttl; and what must become of it.
 
 use super::events::Event;
-use super::faults::{Fault, Who};
+use super::faults::{Fault, FaultTarget};
 use super::leader;
 use super::node::place;
 use super::postgres::Proc;
@@ -35,7 +35,7 @@ fn iso(ms: u64) -> String {
 
 /// What was judged is agreed on, unless something else is first.
 pub fn order(world: &mut World, act: impl FnOnce(&mut World, usize, &Arc<State>) -> Option<Act>) {
-    let leader = Who::Leader.node(world);
+    let leader = FaultTarget::Leader.node(world);
     let node = &world.nodes[leader];
     let Some(term) = node.raft.lead(world.now, true).filter(|_| node.daemon.is_some()) else {
         return;
@@ -45,8 +45,8 @@ pub fn order(world: &mut World, act: impl FnOnce(&mut World, usize, &Arc<State>)
         return;
     };
     let rule = match &act {
-        Act::Ask(asked) => asked.word(),
-        Act::Dismiss { .. } => "member-remove",
+        Act::RequestSwitchover(asked) => asked.word(),
+        Act::RemoveMember { .. } => "member-remove",
         Act::Readmit { .. } => "member-add",
         Act::Procedure { record, .. } => procedure::kind(&record.work),
         _ => "configure",
@@ -69,7 +69,7 @@ pub fn order(world: &mut World, act: impl FnOnce(&mut World, usize, &Arc<State>)
 }
 
 /// At once, or in so many milliseconds.
-pub fn switchover(world: &mut World, to: Option<Who>, in_ms: Option<u64>) {
+pub fn switchover(world: &mut World, to: Option<FaultTarget>, in_ms: Option<u64>) {
     let candidate = to.map(|who| world.nodes[who.node(world)].name.0.clone());
     let holder = world.agreed().primacy.last().map(|(holder, _)| holder.0.clone());
     ask(
@@ -85,20 +85,24 @@ pub fn switchover(world: &mut World, to: Option<Who>, in_ms: Option<u64>) {
 }
 
 /// Nobody says so of a machine that runs, and it is said for one that does.
-pub fn accept_loss(world: &mut World, to: Who) {
-    let (lost, first, count) = (Who::Primary.node(world), to.node(world), world.nodes.len());
+pub fn accept_loss(world: &mut World, to: FaultTarget) {
+    let (lost, first, count) = (
+        FaultTarget::Primary.node(world),
+        to.node(world),
+        world.nodes.len(),
+    );
     let mut others = (first..first + count).map(|n| n % count);
     let fit = |n: &usize| *n != lost && world.nodes[*n].up && !world.nodes[*n].witness;
     if !world.nodes[lost].up
         && let Some(to) = others.find(fit)
     {
-        failover(world, Who::Node(to), true);
+        failover(world, FaultTarget::Node(to), true);
     }
 }
 
 /// In a pause the word that accepts a loss says too that the primary is gone: no operator of ours lies.
-pub fn failover(world: &mut World, to: Who, accept_data_loss: bool) {
-    let primary = &world.nodes[Who::Primary.node(world)];
+pub fn failover(world: &mut World, to: FaultTarget, accept_data_loss: bool) {
+    let primary = &world.nodes[FaultTarget::Primary.node(world)];
     if accept_data_loss && world.agreed().pause.is_unbounded() && primary.pg.proc != Proc::Down {
         return;
     }
@@ -116,7 +120,7 @@ pub fn failover(world: &mut World, to: Who, accept_data_loss: bool) {
 }
 
 /// Asks one node for something, as soon as its daemon runs.
-pub fn order_node(world: &mut World, who: Who, order: NodeRequest) {
+pub fn order_node(world: &mut World, who: FaultTarget, order: NodeRequest) {
     let n = who.node(world);
     if let Some(run) = world.daemon(n).map(|daemon| daemon.run) {
         world.after(1_000, Event::Ordered(n, run, order));
@@ -129,7 +133,7 @@ pub fn unschedule(world: &mut World) {
         asked
             .under_way
             .is_none()
-            .then_some(Act::CallOff { asked: asked.asked })
+            .then_some(Act::CancelSwitchover { asked: asked.asked })
     });
 }
 
@@ -174,7 +178,7 @@ fn ask(world: &mut World, wanted: SwitchoverRequest) {
         match judged {
             Ok(asked) => {
                 world.oracle.switchovers += 1;
-                Some(Act::Ask(asked))
+                Some(Act::RequestSwitchover(asked))
             }
             Err(refused) => {
                 world.say(|| format!("{leader}: refuses {wanted:?}: {}", refused.message));
@@ -267,7 +271,7 @@ pub fn check_ordered(world: &mut World, n: usize, before: &State, command: &Comm
         return;
     }
     match &command.act {
-        Act::Begin { .. } => check_begun(world, n, before),
+        Act::BeginSwitchover { .. } => check_begun(world, n, before),
         Act::Promote { member, epoch, .. } | Act::Elect { member, epoch, .. } => {
             let lossy = before.switchover.as_ref().is_some_and(|asked| asked.accept_loss);
             if lossy && command.rule == "manual failover" {

@@ -1,6 +1,6 @@
 //! One PostgreSQL as far as a promise depends on it: its log on disk, its process, who streams, who waits.
 
-use super::random::Dice;
+use super::random::SeededRng;
 use matriarch::cluster::{Epoch, Fork, Lsn, Timeline, WalEnd};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -201,7 +201,7 @@ impl Pg {
     }
 
     /// The processes are gone. What was not flushed may be lost, or all of it after a power cut.
-    pub fn crash(&mut self, power: bool, dice: &mut Dice) {
+    pub fn crash(&mut self, power: bool, dice: &mut SeededRng) {
         self.drop_damaged();
         let kept = if power {
             self.flushed

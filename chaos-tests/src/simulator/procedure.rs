@@ -4,9 +4,9 @@
 //! and a check of its outcome in [`is_true`].
 
 use super::events::Event;
-use super::faults::{Fault, Who};
+use super::faults::{Fault, FaultTarget};
 use super::operator;
-use super::random::Dice;
+use super::random::SeededRng;
 use super::site::SETTING;
 use super::world::World;
 use matriarch::cluster::{
@@ -96,7 +96,7 @@ impl Disturbance {
 }
 
 impl Case {
-    pub(super) fn random(dice: &mut Dice) -> Self {
+    pub(super) fn random(dice: &mut SeededRng) -> Self {
         let (script, all) = (Script::ALL[dice.below(Script::ALL.len())], Disturbance::all());
         Self {
             script,
@@ -142,7 +142,7 @@ pub fn operate(world: &mut World, script: Script, since: Revision) {
             }
     };
     let own = state.procedures.iter().rfind(is_own);
-    let to = world.nodes[Who::Primary.node(world)].pg.system.1 + 1;
+    let to = world.nodes[FaultTarget::Primary.node(world)].pg.system.1 + 1;
     match (script, own) {
         (Script::SiteSwitch, _) if state.config.contains(SETTING) => {
             operator::request(world, |view| {
@@ -198,7 +198,7 @@ fn has_no_rollback(world: &World) -> bool {
         .agreed()
         .upgrade()
         .is_some_and(|upgrade| upgrade.is_cut_over() && !upgrade.is_in_place())
-        && world.nodes[Who::Primary.node(world)].target.is_none()
+        && world.nodes[FaultTarget::Primary.node(world)].target.is_none()
 }
 
 /// P5: every procedure has ended or waits for an operator, and no target instance is left without an upgrade.
@@ -254,12 +254,12 @@ pub fn check_agreed(world: &mut World, before: &State, state: &State) {
     };
     let ms = [60, 700, 4_000][world.dice.below(3)];
     let fault = match disturbance {
-        Disturbance::Crash(n) => Fault::CrashNode(Who::Node(n), ms),
-        Disturbance::KillDaemon(n) => Fault::CrashDaemon(Who::Node(n), ms),
-        Disturbance::Isolate(n) => Fault::Isolate(Who::Node(n), ms),
+        Disturbance::Crash(n) => Fault::CrashNode(FaultTarget::Node(n), ms),
+        Disturbance::KillDaemon(n) => Fault::CrashDaemon(FaultTarget::Node(n), ms),
+        Disturbance::Isolate(n) => Fault::Isolate(FaultTarget::Node(n), ms),
         Disturbance::Cancel => Fault::Cancel(changed.id),
         Disturbance::Pause => Fault::Pause(ms),
-        Disturbance::Restart(n) => Fault::Restart(Who::Node(n)),
+        Disturbance::Restart(n) => Fault::Restart(FaultTarget::Node(n)),
         Disturbance::Switchover(None) => Fault::Switchover(None),
         Disturbance::Switchover(Some(in_ms)) => Fault::Schedule(None, in_ms),
         Disturbance::Run(script) => return run(world, script),

@@ -1,6 +1,6 @@
 //! Raft as far as the judgement depends on it: terms, pre-votes, votes, a replicated log, ReadIndex rounds, hand-over.
 
-use super::random::Dice;
+use super::random::SeededRng;
 use matriarch::cluster::Command;
 use std::rc::Rc;
 
@@ -23,7 +23,7 @@ pub struct Entry {
 
 /// What travels between the members.
 #[derive(Clone, Debug)]
-pub enum Word {
+pub enum RaftMessage {
     Ask {
         pre: bool,
         forced: bool,
@@ -95,7 +95,7 @@ pub struct Raft {
     deadline: u64,
 }
 
-type Out = Vec<(usize, Word)>;
+type Out = Vec<(usize, RaftMessage)>;
 
 impl Raft {
     pub fn new(me: usize, voters: usize) -> Self {
@@ -115,7 +115,7 @@ impl Raft {
     }
 
     /// What is on disk stays: term, vote, log, and the state that was built of it.
-    pub fn reboot(&mut self, now: u64, dice: &mut Dice) {
+    pub fn reboot(&mut self, now: u64, dice: &mut SeededRng) {
         self.role = Role::Follower;
         self.leader = None;
         self.heard = 0;
@@ -197,10 +197,10 @@ impl Raft {
     }
 
     pub fn hand_over(&self, to: usize) -> Out {
-        vec![(to, Word::TimeoutNow { term: self.term })]
+        vec![(to, RaftMessage::TimeoutNow { term: self.term })]
     }
 
-    pub fn tick(&mut self, now: u64, dice: &mut Dice) -> Out {
+    pub fn tick(&mut self, now: u64, dice: &mut SeededRng) -> Out {
         if let Role::Leader(lead) = &mut self.role {
             if now < lead.beat_at {
                 return Out::new();
@@ -214,7 +214,7 @@ impl Raft {
         self.stand(true, false, now, dice)
     }
 
-    fn stand(&mut self, pre: bool, forced: bool, now: u64, dice: &mut Dice) -> Out {
+    fn stand(&mut self, pre: bool, forced: bool, now: u64, dice: &mut SeededRng) -> Out {
         self.deadline = now + dice.between(ELECTION_MIN, ELECTION_MAX);
         let mut votes = vec![false; self.voters];
         votes[self.me] = true;
@@ -230,7 +230,7 @@ impl Raft {
             .map(|peer| {
                 (
                     peer,
-                    Word::Ask {
+                    RaftMessage::Ask {
                         pre,
                         forced,
                         term,
@@ -250,7 +250,7 @@ impl Raft {
                 let next = lead.next[peer];
                 let before = (if next == 0 { 0 } else { self.log[next - 1].term }, next);
                 let until = self.log.len().min(next + BATCH);
-                let word = Word::Append {
+                let word = RaftMessage::Append {
                     term: self.term,
                     before,
                     entries: self.log[next..until].to_vec(),
@@ -285,16 +285,16 @@ impl Raft {
         }
     }
 
-    pub fn hear(&mut self, from: usize, word: Word, now: u64, dice: &mut Dice) -> Out {
+    pub fn hear(&mut self, from: usize, word: RaftMessage, now: u64, dice: &mut SeededRng) -> Out {
         match word {
-            Word::Ask {
+            RaftMessage::Ask {
                 pre,
                 forced,
                 term,
                 last,
             } => self.asked(from, (pre, forced), term, last, now, dice),
-            Word::Say { pre, term, granted } => self.said(from, pre, term, granted, now, dice),
-            Word::Append {
+            RaftMessage::Say { pre, term, granted } => self.said(from, pre, term, granted, now, dice),
+            RaftMessage::Append {
                 term,
                 before,
                 entries,
@@ -307,7 +307,7 @@ impl Raft {
                     let term = self.term;
                     vec![(
                         from,
-                        Word::Appended {
+                        RaftMessage::Appended {
                             term,
                             level,
                             round,
@@ -316,7 +316,7 @@ impl Raft {
                     )]
                 })
             }
-            Word::Appended {
+            RaftMessage::Appended {
                 term,
                 level,
                 round,
@@ -325,10 +325,10 @@ impl Raft {
                 self.appended(from, term, level, round, sent);
                 Out::new()
             }
-            Word::TimeoutNow { term } if term == self.term && !self.believes_to_lead() => {
+            RaftMessage::TimeoutNow { term } if term == self.term && !self.believes_to_lead() => {
                 self.stand(false, true, now, dice)
             }
-            Word::TimeoutNow { .. } => Out::new(),
+            RaftMessage::TimeoutNow { .. } => Out::new(),
         }
     }
 
@@ -339,7 +339,7 @@ impl Raft {
         term: u64,
         last: (u64, usize),
         now: u64,
-        dice: &mut Dice,
+        dice: &mut SeededRng,
     ) -> Out {
         let sticks = !forced
             && (self.believes_to_lead() && self.lead(now, true).is_some()
@@ -356,10 +356,18 @@ impl Raft {
             }
         }
         let term = if pre && granted { term } else { self.term };
-        vec![(from, Word::Say { pre, term, granted })]
+        vec![(from, RaftMessage::Say { pre, term, granted })]
     }
 
-    fn said(&mut self, from: usize, pre: bool, term: u64, granted: bool, now: u64, dice: &mut Dice) -> Out {
+    fn said(
+        &mut self,
+        from: usize,
+        pre: bool,
+        term: u64,
+        granted: bool,
+        now: u64,
+        dice: &mut SeededRng,
+    ) -> Out {
         if !granted && term > self.term {
             self.follow(term);
             return Out::new();
@@ -414,7 +422,7 @@ impl Raft {
         entries: Vec<Entry>,
         commit: usize,
         now: u64,
-        dice: &mut Dice,
+        dice: &mut SeededRng,
     ) -> Option<Result<usize, usize>> {
         if term < self.term {
             return Some(Err(self.log.len()));

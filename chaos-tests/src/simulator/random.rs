@@ -2,9 +2,9 @@
 
 /// The dice.
 #[derive(Clone, Debug)]
-pub struct Dice(u64);
+pub struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     pub fn new(seed: u64) -> Self {
         Self(seed ^ 0x6d61_7472_6961_7263)
     }

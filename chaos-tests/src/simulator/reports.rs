@@ -3,7 +3,7 @@
 use super::events::{Event, Message};
 use super::guard;
 use super::mutation::Mutation;
-use super::node::{Asking, Node, Post};
+use super::node::{GuardSlot, LeaseRequest, Node};
 use super::world::World;
 use matriarch::cluster::{Epoch, EpochClaim, LeaseGrant, LeaseStatus, Moment, Report, ReportResponse};
 use matriarch::node::core::LeaderAnswer;
@@ -95,7 +95,7 @@ pub fn receive(world: &mut World, from: usize, n: usize, report: Report, serial:
     };
     let until = world.now + ASK_DEADLINE;
     if let Some(daemon) = world.daemon(n) {
-        daemon.asking.push(Asking {
+        daemon.asking.push(LeaseRequest {
             round,
             applied,
             until,
@@ -122,7 +122,7 @@ pub fn grant_confirmed(world: &mut World, n: usize) {
         return;
     }
     daemon.asking.retain(|asking| asking.until > now_us);
-    let (ready, rest): (Vec<Asking>, Vec<Asking>) = std::mem::take(&mut daemon.asking)
+    let (ready, rest): (Vec<LeaseRequest>, Vec<LeaseRequest>) = std::mem::take(&mut daemon.asking)
         .into_iter()
         .partition(|asking| node.raft.confirmed(asking.round) && node.raft.applied >= asking.applied);
     daemon.asking = rest;
@@ -190,7 +190,7 @@ pub fn replied(world: &mut World, from: usize, n: usize, answer: Option<Box<Repo
             Mutation::DeadlineFromReceipt => now,
             _ => answer.sent_at,
         };
-        daemon.lease.accept(grant, counted, &mut Post(guard));
+        daemon.lease.accept(grant, counted, &mut GuardSlot(guard));
     }
     let writer_lease = answer.writer_lease.map(|(epoch, left_ms)| LeaseStatus {
         epoch,

@@ -1,11 +1,11 @@
 //! Scenarios: sequences of faults, each run by itself or against a mutation.
 
 use super::disks::{self, DiskFault};
-use super::faults::{Fault, Who};
+use super::faults::{Fault, FaultTarget};
 use super::mutation::Mutation;
-use super::net::Weather;
+use super::net::NetworkQuality;
 use super::procedure::Case;
-use super::random::Dice;
+use super::random::SeededRng;
 use matriarch::cluster::SyncMode;
 
 /// The run of a run.
@@ -174,7 +174,7 @@ impl Scenario {
     }
 
     /// The run that brings a missing protection to light, and the mode it is told in.
-    pub fn against(mutation: Mutation, dice: &mut Dice) -> (Self, SyncMode) {
+    pub fn against(mutation: Mutation, dice: &mut SeededRng) -> (Self, SyncMode) {
         let sync = SyncMode::Quorum;
         let off = SyncMode::Off;
         match mutation {
@@ -231,9 +231,9 @@ impl Scenario {
     }
 
     /// The faults and when they happen, milliseconds.
-    pub fn told(self, mode: SyncMode, dice: &mut Dice) -> Vec<(u64, Fault)> {
+    pub fn told(self, mode: SyncMode, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
         use Fault as F;
-        use Who::{Leader, Primary, Third};
+        use FaultTarget::{Leader, Primary, Third};
         let t = dice.between(7_500, 8_500);
         let long = 9_000;
         match self {
@@ -294,13 +294,13 @@ impl Scenario {
                 (t + 6, F::PauseDaemon(Primary, long)),
             ],
             Self::LateAnswers => {
-                let slow = Weather {
+                let slow = NetworkQuality {
                     slow: 100,
                     slow_ms: 240,
-                    ..Weather::default()
+                    ..NetworkQuality::default()
                 };
                 vec![
-                    (t, F::Weather(slow, true)),
+                    (t, F::NetworkQuality(slow, true)),
                     (t + 2_000 + dice.between(0, 300), F::Isolate(Primary, long)),
                     (t + 2_400, F::PauseDaemon(Primary, long)),
                 ]
@@ -481,7 +481,7 @@ impl Scenario {
     }
 }
 
-fn order(dice: &mut Dice) -> Fault {
+fn order(dice: &mut SeededRng) -> Fault {
     let who = anybody(dice);
     let ms = dice.between(50, 5_000);
     match dice.below(14) {
@@ -498,16 +498,19 @@ fn order(dice: &mut Dice) -> Fault {
     }
 }
 
-fn mix(mode: SyncMode, dice: &mut Dice) -> Vec<(u64, Fault)> {
+fn mix(mode: SyncMode, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
     let mut faults = Vec::new();
     if dice.chance(40) {
-        let weather = Weather {
+        let weather = NetworkQuality {
             loss: dice.between(0, 12),
             twice: dice.between(0, 10),
             slow: dice.between(0, 30),
             slow_ms: dice.between(1, 400),
         };
-        faults.push((dice.between(0, 5_000), Fault::Weather(weather, dice.chance(40))));
+        faults.push((
+            dice.between(0, 5_000),
+            Fault::NetworkQuality(weather, dice.chance(40)),
+        ));
     }
     for _ in 0..dice.between(2, 9) {
         let at = dice.between(500, 17_000);
@@ -517,9 +520,9 @@ fn mix(mode: SyncMode, dice: &mut Dice) -> Vec<(u64, Fault)> {
     if dice.chance(60) {
         let at = dice.between(4_000, 14_000);
         let first = [
-            Fault::CrashNode(Who::Primary, 3_000),
-            Fault::Isolate(Who::Primary, 3_000),
-            Fault::KillPostmaster(Who::Primary),
+            Fault::CrashNode(FaultTarget::Primary, 3_000),
+            Fault::Isolate(FaultTarget::Primary, 3_000),
+            Fault::KillPostmaster(FaultTarget::Primary),
         ];
         faults.push((at, first[dice.below(3)]));
         for _ in 0..dice.between(1, 5) {
@@ -530,10 +533,13 @@ fn mix(mode: SyncMode, dice: &mut Dice) -> Vec<(u64, Fault)> {
 }
 
 /// The primary's machine is lost, often in a pause, and an operator gives it up.
-fn given_up(dice: &mut Dice) -> Vec<(u64, Fault)> {
+fn given_up(dice: &mut SeededRng) -> Vec<(u64, Fault)> {
     let at = dice.between(4_000, 14_000);
     let mut faults = vec![
-        (at, Fault::CrashNode(Who::Primary, dice.between(1_500, 6_000))),
+        (
+            at,
+            Fault::CrashNode(FaultTarget::Primary, dice.between(1_500, 6_000)),
+        ),
         (at + dice.between(100, 1_500), Fault::AcceptLoss(anybody(dice))),
     ];
     if dice.chance(60) {
@@ -543,19 +549,19 @@ fn given_up(dice: &mut Dice) -> Vec<(u64, Fault)> {
     faults
 }
 
-fn anybody(dice: &mut Dice) -> Who {
+fn anybody(dice: &mut SeededRng) -> FaultTarget {
     [
-        Who::Primary,
-        Who::Primary,
-        Who::Leader,
-        Who::Third,
-        Who::Node(0),
-        Who::Node(1),
-        Who::Node(2),
+        FaultTarget::Primary,
+        FaultTarget::Primary,
+        FaultTarget::Leader,
+        FaultTarget::Third,
+        FaultTarget::Node(0),
+        FaultTarget::Node(1),
+        FaultTarget::Node(2),
     ][dice.below(7)]
 }
 
-fn any(mode: SyncMode, dice: &mut Dice) -> Fault {
+fn any(mode: SyncMode, dice: &mut SeededRng) -> Fault {
     let who = anybody(dice);
     let ms = if dice.chance(50) {
         dice.between(20, 900)

@@ -2,9 +2,9 @@
 //! cluster.
 
 use super::events::Event;
-use super::faults::{Fault, Who};
+use super::faults::{Fault, FaultTarget};
 use super::postgres::{Pg, Proc};
-use super::random::Dice;
+use super::random::SeededRng;
 use super::world::World;
 use super::{operator, streams};
 use matriarch::cluster::{Epoch, SiteToken, WalEnd};
@@ -134,10 +134,10 @@ pub fn promote(world: &mut World, with_token: bool) {
 }
 
 /// The standby leader is lost within moments of the promotion; with `behind` the others lack the other site's last WAL.
-pub fn scenario(at: u64, behind: bool, dice: &mut Dice) -> Vec<(u64, Fault)> {
+pub fn scenario(at: u64, behind: bool, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
     let lost = [
-        Fault::Isolate(Who::Primary, 6_000),
-        Fault::CrashNode(Who::Primary, 6_000),
+        Fault::Isolate(FaultTarget::Primary, 6_000),
+        Fault::CrashNode(FaultTarget::Primary, 6_000),
     ];
     let mut faults = vec![
         (at, Fault::PromoteCluster(behind || dice.chance(70))),

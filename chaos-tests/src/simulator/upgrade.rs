@@ -4,12 +4,12 @@
 //! instance is modelled as its log alone: logical replication and pg_upgrade both give it the primary's records, at positions of its own.
 
 use super::events::{Event, Message};
-use super::faults::{Fault, Who};
+use super::faults::{Fault, FaultTarget};
 use super::mutation::Mutation;
 use super::node::place;
 use super::operations::{POLL, again, press, stop_cleanly};
 use super::postgres::{Pg, Proc};
-use super::random::Dice;
+use super::random::SeededRng;
 use super::world::World;
 use super::{daemon, operator};
 use matriarch::cluster::{Failure, Incarnation, Revision, TargetPrimary, Upgrade, UpgradeRequest};
@@ -42,7 +42,7 @@ pub enum Step {
 }
 
 /// What happens at such a moment, given the node that has come to it and a time in milliseconds.
-pub type Harm = fn(Who, u64) -> Fault;
+pub type Harm = fn(FaultTarget, u64) -> Fault;
 
 const STEPS: [Step; 7] = [
     Step::Made,
@@ -60,13 +60,13 @@ const HARMS: [Harm; 9] = [
     Fault::Isolate,
     |who, _| Fault::CrashGuard(who),
     |who, _| Fault::KillPostmaster(who),
-    |_, ms| Fault::CrashNode(Who::Primary, ms),
-    |_, ms| Fault::CrashNode(Who::Leader, ms),
-    |_, ms| Fault::CrashNode(Who::Third, ms),
+    |_, ms| Fault::CrashNode(FaultTarget::Primary, ms),
+    |_, ms| Fault::CrashNode(FaultTarget::Leader, ms),
+    |_, ms| Fault::CrashNode(FaultTarget::Third, ms),
 ];
 
 /// Upgrades from the third second on, and three faults that wait for their steps.
-pub fn scenario(dice: &mut Dice) -> Vec<(u64, Fault)> {
+pub fn scenario(dice: &mut SeededRng) -> Vec<(u64, Fault)> {
     let mut faults = vec![(3_000, Fault::Upgrade([0, 30, 100][dice.below(3)]))];
     for at in [2_900, 7_000, 12_000] {
         faults.push((
@@ -81,13 +81,13 @@ fn reach(world: &mut World, n: usize, step: Step) {
     world.say(|| format!("{n}: upgrade: {step:?}"));
     if let Some((_, harm)) = world.net.traps.upgrade.take_if(|(at, _)| *at == step) {
         let ms = [60, 700, 4_000][world.dice.below(3)];
-        world.after(1, Event::Fault(harm(Who::Node(n), ms)));
+        world.after(1, Event::Fault(harm(FaultTarget::Node(n), ms)));
     }
 }
 
 /// The operator's next step.
 pub fn operate(world: &mut World, in_place: u64) {
-    let to = world.nodes[Who::Primary.node(world)].pg.system.1 + 1;
+    let to = world.nodes[FaultTarget::Primary.node(world)].pg.system.1 + 1;
     let step = match world.agreed().upgrade().cloned() {
         Some(_) if world.dice.chance(8) => UpgradeRequest::Finish,
         Some(upgrade) => UpgradeRequest::Cutover {
@@ -104,7 +104,7 @@ pub fn operate(world: &mut World, in_place: u64) {
 }
 
 fn ask(world: &mut World, n: usize, step: UpgradeRequest) {
-    world.send(n, Who::Leader.node(world), Message::Upgrade(step));
+    world.send(n, FaultTarget::Leader.node(world), Message::Upgrade(step));
 }
 
 /// The result of an operation that takes no time, and that every node runs even without an upgrade.

@@ -9,7 +9,7 @@ use super::net::Net;
 use super::node::{Clock, Daemon, Node};
 use super::oracle::Oracle;
 use super::raft;
-use super::random::Dice;
+use super::random::SeededRng;
 use super::streams::Stream;
 use matriarch::cluster::{Moment, State, SyncMode};
 use std::cmp::Reverse;
@@ -42,7 +42,7 @@ pub struct World {
     pub now: u64,
     queue: BinaryHeap<Reverse<Due>>,
     serial: u64,
-    pub dice: Dice,
+    pub dice: SeededRng,
     pub mutation: Mutation,
     pub mode: SyncMode,
     pub nodes: Vec<Node>,
@@ -62,7 +62,7 @@ pub struct World {
 
 impl World {
     pub fn new(
-        dice: Dice,
+        dice: SeededRng,
         mutation: Mutation,
         mode: SyncMode,
         nodes: usize,
@@ -70,7 +70,7 @@ impl World {
         trace: bool,
     ) -> Self {
         let mut dice = dice;
-        let clock = |dice: &mut Dice| Clock {
+        let clock = |dice: &mut SeededRng| Clock {
             since: 0,
             offset_us: dice.ms(1_000, 1_000_000_000),
             ppm: dice.between(0, 10_000) as i64 - 5_000,
@@ -133,7 +133,7 @@ impl World {
         }
     }
 
-    pub fn send_raft(&mut self, from: usize, words: Vec<(usize, raft::Word)>) {
+    pub fn send_raft(&mut self, from: usize, words: Vec<(usize, raft::RaftMessage)>) {
         for (to, word) in words {
             self.send(from, to, Message::Raft(word));
         }

@@ -1,6 +1,6 @@
 //! Empty nodes become one cluster, whatever the order in which they are started.
 
-use crate::{Crowd, FAILOVER_S};
+use crate::{Clients, FAILOVER_S};
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::{FORM_S, Options, TestCluster};
 use std::process::Stdio;
@@ -110,7 +110,7 @@ async fn one_node_alone_forms_nothing_and_two_of_three_begin_when_a_person_says_
 async fn replicas_clone_and_stream_and_every_row_reaches_them() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let primary = cluster.await_primary(20, |_| true).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     crowd.await_flow(&cluster).await;
     let (verdict, writes) = crowd.judge(&cluster).await;
     verdict.demand_nothing_lost();
@@ -140,7 +140,7 @@ async fn a_witness_holds_no_data_and_its_vote_lets_the_other_take_over() {
         cluster.nodes[2].postgres.processes().is_empty(),
         "a witness runs PostgreSQL"
     );
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     cluster.nodes[old].kill_whole();
     crowd.await_flow(&cluster).await;
     let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;

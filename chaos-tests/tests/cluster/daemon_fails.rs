@@ -1,13 +1,13 @@
 //! The daemon dies or hangs while its PostgreSQL is well: the guard has the last word.
 
-use crate::{Crowd, FAILOVER_S, RETURN_S};
+use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, processes};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_daemon_is_killed_and_the_guard_ends_postgresql_before_another_writes() {
     let mut cluster = TestCluster::three().await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let postmaster = cluster.nodes[old].postgres.postmaster_pid().unwrap();
     cluster.nodes[old].kill_daemon();
     crowd.await_flow(&cluster).await;
@@ -26,7 +26,7 @@ async fn the_daemon_is_killed_and_the_guard_ends_postgresql_before_another_write
 async fn the_daemon_is_restarted_within_the_lease_and_nobody_notices() {
     let mut cluster = TestCluster::grown(3, Options::calm()).await;
     let (primary, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     let guard = cluster.nodes[primary].guard_pid();
     for _ in 0..3 {
@@ -58,7 +58,7 @@ async fn the_daemon_is_restarted_within_the_lease_and_nobody_notices() {
 async fn the_daemon_is_stopped_and_wakes_up_to_find_another_primary() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let since = matriarch::clock::boot_ns();
     cluster.nodes[old].freeze_daemon();
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
@@ -91,7 +91,7 @@ async fn the_daemon_is_stopped_and_wakes_up_to_find_another_primary() {
 async fn the_guard_is_killed_and_postgresql_does_not_outlive_it() {
     let cluster = TestCluster::three().await;
     let old = cluster.await_primary(20, |_| true).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let postmaster = cluster.nodes[old].postgres.postmaster_pid().unwrap();
     cluster.nodes[old].kill_guard();
     cluster
@@ -110,7 +110,7 @@ async fn a_replicas_daemon_is_killed_and_its_readers_notice_nothing() {
     let mut cluster = TestCluster::grown(3, Options::calm()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let replica = cluster.others(primary)[0];
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let postmaster = cluster.nodes[replica].postgres.postmaster_pid();
     cluster.nodes[replica].kill_daemon();
     // A standby has no deadline: far beyond the lease its PostgreSQL still runs.
@@ -135,7 +135,7 @@ async fn a_replicas_daemon_is_killed_and_its_readers_notice_nothing() {
 async fn a_daemon_asked_to_end_stops_postgresql_and_leaves_nothing() {
     let mut cluster = TestCluster::grown(3, Options::calm()).await;
     let old = cluster.await_primary(20, |_| true).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     cluster.nodes[old].terminate();
     crowd.await_flow(&cluster).await;
     let deadline = matriarch::clock::boot_ns() + 30_000_000_000;
@@ -165,7 +165,7 @@ async fn a_daemon_asked_to_end_stops_postgresql_and_leaves_nothing() {
 async fn the_guard_stands_still_and_its_daemon_ends_postgresql_past_it() {
     let cluster = TestCluster::three().await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let guard = cluster.nodes[old].guard_pid().expect("a guard runs");
     processes::freeze(guard);
     cluster

@@ -1,6 +1,6 @@
 //! A disk that takes no more: another node serves, and the node comes back by itself once there is room.
 
-use crate::{Crowd, FAILOVER_S, RETURN_S};
+use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, disk};
 
 /// The promise: within this time another node accepts rows.
@@ -66,7 +66,7 @@ async fn a_full_disk_of_the_primary(mode: Option<&'static str>) {
         return;
     };
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     // With a whole file of the log ahead: at its end PostgreSQL would panic, with rows that no standby has.
     cluster.nodes[old]
         .postgres
@@ -137,7 +137,7 @@ async fn the_primary_panics_on_a_full_disk_and_is_not_started_there_again_and_ag
         })
         .await;
     let new = cluster.await_primary(30, |i| i != old).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     await_trouble(&cluster, old, new, "is full").await;
     cluster.disks[old].free();
     cluster.await_streaming(old, RETURN_S).await;
@@ -150,7 +150,7 @@ async fn a_disk_that_became_read_only_keeps_its_node_out_until_it_is_writable() 
         return;
     };
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     // The kernel remounts only what nobody writes: right after a crash, before anything is started there again.
     cluster.nodes[old].freeze_daemon();
     cluster
@@ -174,7 +174,7 @@ async fn a_standbys_disk_is_full_nobody_notices_and_it_returns_when_there_is_roo
     };
     let (primary, _) = cluster.await_leader_elsewhere(20).await;
     let standby = cluster.others(primary)[0];
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let piece = "SELECT pg_logical_emit_message(false, 'judge', repeat('a', 700000))";
     cluster.disks[standby].fill();
     cluster

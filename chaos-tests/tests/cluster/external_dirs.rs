@@ -3,7 +3,7 @@
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::addresses::Addresses;
 use matriarch_chaos::cluster::give_to_postgres;
-use matriarch_chaos::node::{Home, Node};
+use matriarch_chaos::node::{Node, NodeHost};
 use matriarch_chaos::{FORM_S, Options, TestCluster, writer};
 use std::path::Path;
 use std::process::{Child, Command};
@@ -11,7 +11,7 @@ use std::process::{Child, Command};
 /// A node with its own directory mounted at a path that every node has.
 struct Machine(String);
 
-impl Home for Machine {
+impl NodeHost for Machine {
     fn prefix(&self) -> Vec<String> {
         let words = ["unshare", "-m", "sh", "-ec", &self.0, "sh"];
         words.map(str::to_owned).into()

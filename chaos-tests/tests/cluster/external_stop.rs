@@ -1,6 +1,6 @@
 //! PostgreSQL is told to stop by somebody else than its daemon: a person, an init system, a distribution's tool.
 
-use crate::{Crowd, RETURN_S};
+use crate::{Clients, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, processes};
 use nix::sys::signal::Signal;
 
@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 async fn a_smart_shutdown_ends_in_a_served_cluster() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     for node in [old, cluster.others(old)[0]] {
         let before = cluster.nodes[node].postgres.postmaster_pid().unwrap();
         let (_idle, connection) = cluster.nodes[node]

@@ -1,6 +1,6 @@
 //! Failsafe mode: only a witness votes, and it is gone.
 
-use crate::{Crowd, FAILOVER_S, FLOW, RETURN_S};
+use crate::{Clients, FAILOVER_S, FLOW, RETURN_S};
 use matriarch_chaos::Options;
 use matriarch_chaos::{TestCluster, Writer};
 use std::time::Duration;
@@ -18,7 +18,7 @@ async fn members_keep_their_primary_while_no_voter_answers() {
     let cluster = TestCluster::grown(3, options).await;
     let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
     let standby = 1 - primary;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     cluster.nodes[2].freeze_daemon();
     tokio::time::sleep(LONG).await;
     crowd.await_flow(&cluster).await;

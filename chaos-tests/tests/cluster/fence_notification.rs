@@ -1,7 +1,7 @@
 //! The daemon is stopped or dead, its guard has fenced, and the word of it reaches the leader all the same.
 
 use crate::certificates::{Authority, RAFT_FILES};
-use crate::{Crowd, FAILOVER_S, RETURN_S};
+use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{FORM_S, Options, TestCluster};
 
 /// The rule by which the newest primary was made.
@@ -27,7 +27,7 @@ async fn newest_rule(cluster: &TestCluster, node: usize) -> String {
 const ATTEMPTS: usize = 8;
 
 /// Waits for another primary; whether the guard's word made it, and not the end of the lease.
-async fn moved_by_the_word(cluster: &TestCluster, crowd: &Crowd, old: usize) -> bool {
+async fn moved_by_the_word(cluster: &TestCluster, crowd: &Clients, old: usize) -> bool {
     crowd.await_flow(cluster).await;
     let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;
     assert!(
@@ -42,7 +42,7 @@ async fn moved_by_the_word(cluster: &TestCluster, crowd: &Crowd, old: usize) -> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_daemon_is_stopped_and_the_guards_word_moves_primacy_before_the_lease_is_over() {
     let cluster = TestCluster::three().await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let mut spoken = false;
     for _ in 0..ATTEMPTS {
         let (old, _) = cluster.await_leader_elsewhere(20).await;
@@ -76,7 +76,7 @@ async fn the_daemon_is_killed_and_the_word_is_spoken_with_the_groups_certificate
     Authority::new().certify(&cluster, 300);
     cluster.nodes.iter_mut().for_each(matriarch_chaos::Node::start);
     cluster.await_whole(FORM_S).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let mut spoken = false;
     for _ in 0..ATTEMPTS {
         let (old, _) = cluster.await_leader_elsewhere(20).await;

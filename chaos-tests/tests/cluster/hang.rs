@@ -1,7 +1,7 @@
 //! PostgreSQL hangs: connections are made and nothing is answered, for longer than `primary_hang_timeout`.
 
 use crate::interrupted_copies::catch_who;
-use crate::{Crowd, RETURN_S};
+use crate::{Clients, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, Verdict, processes};
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ async fn in_quorum_mode_a_primary_that_does_not_answer_is_replaced_and_nothing_i
 async fn a_hang(mode: Option<&'static str>) -> Verdict {
     let cluster = cluster(mode, HANG_S).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let since = matriarch::clock::boot_ns();
     let frozen = cluster.nodes[old].postgres.freeze();
     assert!(frozen.len() > 3, "only {frozen:?} stood still");
@@ -75,7 +75,7 @@ async fn a_primary_that_answers_again_in_time_stays() {
     // Ten times as long as it is made to hang.
     let cluster = cluster(None, 10 * HANG_S).await;
     let (primary, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     let frozen = cluster.nodes[primary].postgres.freeze();
     tokio::time::sleep(Duration::from_secs(HANG_S)).await;

@@ -1,6 +1,6 @@
 //! The daemons cannot log in any more: the superuser's password and the node files differ.
 
-use crate::{Crowd, FAILOVER_S, RETURN_S};
+use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Node, Options, TestCluster, processes};
 use nix::sys::signal::Signal;
 
@@ -20,7 +20,7 @@ fn lock_out(node: &Node) {
 async fn a_failover_needs_no_new_log_in() {
     let mut cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     for node in &cluster.nodes {
         cluster
             .until("a daemon's connections", RETURN_S, async || {

@@ -76,12 +76,12 @@ async fn matriarch(words: &[&str]) -> (i32, String) {
 }
 
 /// The clients of a test.
-struct Crowd {
+struct Clients {
     writer: Writer,
     pinned: Vec<Pinned>,
 }
 
-impl Crowd {
+impl Clients {
     /// Clients whose rows flow already.
     async fn gather(cluster: &TestCluster) -> Self {
         writer::prepare(cluster).await;

@@ -1,6 +1,6 @@
 //! Members come and go while rows are written; a survivor goes on alone.
 
-use crate::{Crowd, FAILOVER_S, RETURN_S};
+use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::{FORM_S, Node, Options, TestCluster, processes, writer};
 use std::process::{Command, Stdio};
@@ -95,7 +95,7 @@ async fn three_become_five_and_one_is_taken_out_and_let_in_again() {
     cluster
         .until("five voters", 20, async || voters(&cluster, primary).await == 5)
         .await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     cluster.nodes[primary].kill_whole();
     crowd.await_flow(&cluster).await;
     cluster.nodes[primary].start();
@@ -335,7 +335,7 @@ async fn a_survivor_of_a_dead_majority_keeps_the_rows_and_the_old_ones_are_refus
 async fn every_raft_directory_is_lost_and_the_best_data_goes_on_when_a_person_says_so() {
     let mut cluster = TestCluster::grown(3, Options::calm()).await;
     let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     cluster.nodes.iter_mut().for_each(Node::kill_whole);
     cluster.nodes.iter().for_each(Node::wipe_raft);
     let marks: Vec<usize> = cluster.nodes.iter().map(|node| node.log().len()).collect();

@@ -1,6 +1,6 @@
 //! An operator's scripts, written for patronictl, on a cluster that runs: the program is called by that name.
 
-use crate::{Crowd, RETURN_S};
+use crate::{Clients, RETURN_S};
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::{Options, TestCluster, writer};
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 
 /// What a script sees of a command.
-struct Shown {
+struct CommandOutput {
     text: String,
     code: i32,
 }
@@ -35,11 +35,11 @@ impl Patronictl {
     }
 
     /// Runs it with words between spaces.
-    async fn run(&self, line: &str) -> Shown {
+    async fn run(&self, line: &str) -> CommandOutput {
         self.run_words(&line.split(' ').collect::<Vec<_>>()).await
     }
 
-    async fn run_words(&self, words: &[&str]) -> Shown {
+    async fn run_words(&self, words: &[&str]) -> CommandOutput {
         shown(self.command(words)).await
     }
 
@@ -72,7 +72,7 @@ impl Patronictl {
     }
 }
 
-async fn shown(mut command: Command) -> Shown {
+async fn shown(mut command: Command) -> CommandOutput {
     let Output {
         status,
         stdout,
@@ -82,7 +82,7 @@ async fn shown(mut command: Command) -> Shown {
         .unwrap();
     let text = String::from_utf8(stdout).unwrap() + &String::from_utf8(stderr).unwrap();
     assert!(!text.contains(PASSWORD), "a secret was shown: {text}");
-    Shown {
+    CommandOutput {
         text,
         code: status.code().unwrap(),
     }
@@ -147,7 +147,7 @@ async fn a_script_switches_over_and_reads_who_leads() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let old = cluster.await_primary(20, |_| true).await;
     let candidate = cluster.others(old)[0];
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     // Asked of the third node, which neither hands over nor takes over.
     let ctl = Patronictl::link(&cluster, cluster.others(old)[1]);
     let name = |node: usize| cluster.nodes[node].name.clone();

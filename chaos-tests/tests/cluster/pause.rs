@@ -1,6 +1,6 @@
 //! Maintenance mode: hands off, whatever happens to PostgreSQL and to the daemons, until the resume.
 
-use crate::{Crowd, FAILOVER_S, RETURN_S};
+use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::{TestCluster, plain};
 use std::time::Duration;
@@ -57,7 +57,7 @@ async fn a_postmaster_that_is_killed_in_a_pause_stays_down_until_the_resume() {
 async fn daemons_come_and_go_in_a_pause_and_sessions_stay() {
     let mut cluster = TestCluster::three().await;
     let primary = cluster.await_primary(20, |_| true).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     pause(&cluster, primary, "true").await;
     await_flag(&cluster, true).await;
     let before: Vec<Option<i32>> = cluster

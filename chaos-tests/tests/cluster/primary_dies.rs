@@ -1,13 +1,13 @@
 //! The primary's PostgreSQL dies, alone or with its whole node.
 
-use crate::{Crowd, FAILOVER_S, RETURN_S};
+use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, oracle, processes, writer};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_postmaster_is_killed_and_no_acknowledged_row_is_lost() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let since = matriarch::clock::boot_ns();
     cluster.nodes[old].postgres.kill_postmaster();
     crowd.await_flow(&cluster).await;
@@ -51,7 +51,7 @@ async fn a_backend_that_is_busy_when_its_postmaster_dies_blocks_nothing() {
         .parse()
         .unwrap();
     assert!(processes::is_alive(backend));
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     cluster.nodes[old].postgres.kill_postmaster();
     crowd.await_flow(&cluster).await;
     cluster
@@ -75,7 +75,7 @@ async fn the_postmaster_is_killed_when_no_standby_has_every_row_and_restarts_in_
         .map(|i| (i, cluster.nodes[i].postgres.freeze_receiver()))
         .collect();
     // Rows from here on are on the primary alone.
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let before = cluster.nodes[old].postgres.postmaster_pid();
     cluster.nodes[old].postgres.kill_postmaster();
     crowd.await_flow(&cluster).await;
@@ -97,7 +97,7 @@ async fn the_postmaster_is_killed_when_no_standby_has_every_row_and_restarts_in_
 async fn the_whole_node_is_killed_another_takes_over_and_the_third_follows_without_a_restart() {
     let mut cluster = TestCluster::three().await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let mut started = Vec::new();
     for node in &cluster.nodes {
         started.push(
@@ -127,7 +127,7 @@ async fn the_whole_node_is_killed_another_takes_over_and_the_third_follows_witho
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_primary_dies_again_and_again_and_writes_always_come_back() {
     let mut cluster = TestCluster::grown(3, Options::default()).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     for _ in 0..3 {
         let old = cluster.await_whole(RETURN_S).await;
         cluster.nodes[old].kill_whole();

@@ -1,7 +1,7 @@
 //! Every promotion takes the same path, and nothing on a standby can block it.
 
 use crate::standby_cluster::{following, standby_leader};
-use crate::{Crowd, FAILOVER_S, RETURN_S};
+use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{FORM_S, Node, Options, TestCluster, processes};
 use tokio_postgres::{Client, NoTls};
 
@@ -57,7 +57,7 @@ async fn queries_that_block_replay_on_both_standbys_do_not_block_a_failover() {
     let (mut cluster, old) = strict_cluster().await;
     let sql = async |text: &str| cluster.nodes[old].postgres.sql(text).await.unwrap();
     sql("CREATE TABLE altered (n int); CREATE TABLE vacuumed AS SELECT generate_series(1, 1000) AS n").await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let standbys = cluster.others(old);
     for node in &standbys {
         cluster.await_streaming(*node, RETURN_S).await;
@@ -87,7 +87,7 @@ async fn queries_that_block_replay_on_both_standbys_do_not_block_a_failover() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_wal_receiver_blocks_neither_a_standby_nor_an_election() {
     let (mut cluster, first) = strict_cluster().await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let (second, third) = (cluster.others(first)[0], cluster.others(first)[1]);
 
     // The receiver of the standby that has to follow the new primary.
@@ -134,7 +134,7 @@ async fn with_a_witness_the_former_primary_returns_when_the_candidate_is_lost_as
     let old = cluster.await_whole(RETURN_S).await;
     let candidate = 1 - old;
     await_quorum(&cluster, old, 1).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
 
     let hold = cluster.nodes[candidate].dir.join("hold");
     std::fs::write(&hold, "").unwrap();
@@ -166,7 +166,7 @@ async fn a_promotion_that_is_interrupted_after_its_history_file_has_not_happened
     let old = cluster.await_whole(RETURN_S).await;
     let candidate = cluster.others(old)[0];
     await_quorum(&cluster, old, 2).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
 
     // PostgreSQL marks the history file for the archiver right after writing it, and blocks on a FIFO of that name.
     let timeline: u32 = cluster.told(old, "/timeline").await.parse().unwrap();

@@ -240,7 +240,7 @@ fn past(node: &Node) -> Config {
 
 /// What drivers with a timeout were told.
 #[derive(Default)]
-struct Told {
+struct DriverResults {
     writer: i32,
     stop: AtomicBool,
     acked: std::sync::Mutex<BTreeSet<i64>>,
@@ -249,7 +249,7 @@ struct Told {
 }
 
 /// Goes from node to node, beginning with this one.
-async fn driver(nodes: Vec<Config>, at: usize, told: Arc<Told>) {
+async fn driver(nodes: Vec<Config>, at: usize, told: Arc<DriverResults>) {
     let mut nodes = nodes.iter().cycle().skip(at);
     while !told.stop.load(Ordering::SeqCst) {
         let config = nodes.next().unwrap();
@@ -291,14 +291,14 @@ async fn nobody_is_told_of_a_commit_that_a_failover_takes_back() {
     let mut primary = cluster.await_whole(RETURN_S).await;
     writer::prepare(&cluster).await;
     listening(&cluster).await;
-    let told = Arc::new(Told {
+    let told = Arc::new(DriverResults {
         writer: THROUGH,
-        ..Told::default()
+        ..DriverResults::default()
     });
     // What these are told shows that the storm has taken commits back.
-    let naked = Arc::new(Told {
+    let naked = Arc::new(DriverResults {
         writer: PAST,
-        ..Told::default()
+        ..DriverResults::default()
     });
     let mut drivers = Vec::new();
     for at in 0..6 {
@@ -374,7 +374,7 @@ async fn nobody_is_told_of_a_commit_that_a_failover_takes_back() {
 }
 
 /// Rows that these drivers were told of and that are gone.
-async fn lost(primary: &Node, told: &Told) -> Vec<i64> {
+async fn lost(primary: &Node, told: &DriverResults) -> Vec<i64> {
     let rows = format!(
         "SELECT string_agg(seq::text, ' ') FROM judge WHERE writer = {}",
         told.writer

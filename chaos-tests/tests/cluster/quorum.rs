@@ -1,7 +1,7 @@
 //! Majorities are lost and found, and Raft leaders die.
 
 use crate::members::matriarch;
-use crate::{Crowd, FAILOVER_S, RETURN_S};
+use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Node, Options, TestCluster};
 use serde_json::Value;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 async fn two_of_three_are_lost_and_the_primary_stops_accepting_writes_in_time() {
     let mut cluster = TestCluster::grown(3, Options::calm()).await;
     let primary = cluster.await_primary(20, |_| true).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let lost = cluster.others(primary);
     let since = matriarch::clock::boot_ns();
     for node in &lost {
@@ -102,7 +102,7 @@ async fn all_three_are_killed_and_return_with_every_row() {
     };
     let mut cluster = TestCluster::grown(3, options).await;
     let primary = cluster.await_primary(20, |_| true).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     // The primary last: the others would elect one of themselves in the time that it takes to kill the next.
     for node in cluster.others(primary).into_iter().chain([primary]) {
         cluster.nodes[node].kill_whole();
@@ -126,7 +126,7 @@ async fn all_three_are_killed_and_return_with_every_row() {
 async fn the_raft_leader_dies_beside_a_replica_and_postgresql_notices_nothing() {
     let mut cluster = TestCluster::grown(3, Options::calm()).await;
     let (primary, leader) = cluster.await_leader_elsewhere(30).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     cluster.nodes[leader].kill_daemon();
     let killed = matriarch::clock::boot_ns();
@@ -157,7 +157,7 @@ async fn the_raft_leader_dies_beside_a_replica_and_postgresql_notices_nothing() 
 async fn the_primary_and_the_raft_leader_die_together_and_another_takes_over() {
     let mut cluster = TestCluster::three().await;
     let primary = cluster.await_primary(20, |_| true).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     // Raft's lead is moved away from the primary, so both at once is made: the primary's node and the leader's daemon.
     let leader = cluster.find("a Raft leader", 20, async || cluster.raft_leader().await);
     let leader = leader.await;

@@ -1,6 +1,6 @@
 //! Faults at random, one on top of the other, and two promises: never two writers, and in the end everybody is back.
 
-use crate::{Crowd, RETURN_S};
+use crate::{Clients, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, processes};
 use nix::sys::signal::Signal;
 use std::time::Duration;
@@ -25,7 +25,7 @@ impl Rng {
 
 /// What is wrong with a node on purpose.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Plight {
+enum InjectedFault {
     Well,
     NoDaemon,
     FrozenDaemon,
@@ -40,17 +40,17 @@ fn number(name: &str, default: u64) -> u64 {
 }
 
 /// Undoes what was done to a node.
-fn mend(cluster: &mut TestCluster, node: usize, plight: &mut Plight) {
+fn mend(cluster: &mut TestCluster, node: usize, plight: &mut InjectedFault) {
     match plight {
-        Plight::Well => {}
-        Plight::NoDaemon | Plight::Dead => cluster.nodes[node].start(),
-        Plight::FrozenDaemon => cluster.nodes[node].thaw_daemon(),
+        InjectedFault::Well => {}
+        InjectedFault::NoDaemon | InjectedFault::Dead => cluster.nodes[node].start(),
+        InjectedFault::FrozenDaemon => cluster.nodes[node].thaw_daemon(),
     }
-    *plight = Plight::Well;
+    *plight = InjectedFault::Well;
 }
 
 /// Does something to a node that is well. A process that has just gone by itself is no target.
-fn hurt(cluster: &mut TestCluster, node: usize, kind: u64, plight: &mut Plight) -> &'static str {
+fn hurt(cluster: &mut TestCluster, node: usize, kind: u64, plight: &mut InjectedFault) -> &'static str {
     let victim = &mut cluster.nodes[node];
     let target = match kind {
         0 => victim.postgres.postmaster_pid(),
@@ -69,17 +69,17 @@ fn hurt(cluster: &mut TestCluster, node: usize, kind: u64, plight: &mut Plight) 
     match kind {
         2 => {
             victim.kill_daemon();
-            *plight = Plight::NoDaemon;
+            *plight = InjectedFault::NoDaemon;
             "daemon killed"
         }
         3 => {
             victim.freeze_daemon();
-            *plight = Plight::FrozenDaemon;
+            *plight = InjectedFault::FrozenDaemon;
             "daemon frozen"
         }
         _ => {
             victim.kill_whole();
-            *plight = Plight::Dead;
+            *plight = InjectedFault::Dead;
             "node killed"
         }
     }
@@ -98,13 +98,13 @@ async fn faults_at_random_never_make_two_writers_and_everybody_comes_back() {
     };
     let options = synchronous_mode.map_or_else(Options::default, Options::synchronous);
     let mut cluster = TestCluster::grown(3, options).await;
-    let crowd = Crowd::gather(&cluster).await;
-    let mut plights = [Plight::Well; 3];
+    let crowd = Clients::gather(&cluster).await;
+    let mut plights = [InjectedFault::Well; 3];
     eprintln!("the storm of seed {seed}, {}", cluster.dir().display());
     for fault in 0..faults {
         let node = usize::try_from(rng.below(3)).unwrap();
         let kind = rng.below(5);
-        let what = if plights[node] == Plight::Well {
+        let what = if plights[node] == InjectedFault::Well {
             hurt(&mut cluster, node, kind, &mut plights[node])
         } else {
             mend(&mut cluster, node, &mut plights[node]);

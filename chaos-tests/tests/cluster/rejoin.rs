@@ -1,7 +1,7 @@
 //! Nodes that were away come back: by streaming, by pg_rewind, or by a new copy.
 
 use crate::interrupted_copies::catch_who;
-use crate::{Crowd, FAILOVER_S, RETURN_S};
+use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, Writer, plain, processes, writer};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
@@ -118,7 +118,7 @@ async fn a_rewound_node_can_be_read_although_the_primary_has_nothing_to_write() 
 async fn the_old_primary_returns_at_once_and_streams() {
     let mut cluster = TestCluster::three().await;
     let old = cluster.await_primary(20, |_| true).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     cluster.nodes[old].kill_whole();
     crowd.await_flow(&cluster).await;
     // A reboot empties /run.
@@ -175,7 +175,7 @@ async fn a_replica_is_killed_and_returns_and_no_client_notices() {
     let mut cluster = TestCluster::grown(3, Options::calm()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let replica = cluster.others(primary)[1];
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     cluster.nodes[replica].kill_whole();
     crowd.await_flow(&cluster).await;
     cluster.nodes[replica].start();
@@ -190,7 +190,7 @@ async fn a_replicas_postmaster_is_killed_and_it_streams_again() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let replica = cluster.others(primary)[0];
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let postmaster = cluster.nodes[replica].postgres.postmaster_pid();
     cluster.nodes[replica].postgres.kill_postmaster();
     cluster.await_streaming(replica, RETURN_S).await;

@@ -1,6 +1,6 @@
 //! An operator restarts PostgreSQL: primacy stays, synchronous standbys go on counting, and what follows is not refused.
 
-use crate::{Crowd, RETURN_S, matriarch};
+use crate::{Clients, RETURN_S, matriarch};
 use matriarch_chaos::{FORM_S, Node, Options, TestCluster};
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -111,7 +111,7 @@ async fn goes_on_counting(mode: &'static str) {
     cluster.until("the synchronous set", RETURN_S, settled).await;
     let before = names(&cluster, primary).await;
     let timeline = cluster.told(primary, "/timeline").await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let begun = cluster.nodes[primary].log().len();
     restart(&cluster.nodes[primary]).await;
     crowd.await_flow(&cluster).await;

@@ -1,6 +1,6 @@
 //! An operator changes settings: they reach PostgreSQL on every node, a restart is asked for and not imposed.
 
-use crate::{Crowd, RETURN_S};
+use crate::{Clients, RETURN_S};
 use matriarch_chaos::{FORM_S, Options, TestCluster};
 use std::collections::BTreeMap;
 
@@ -121,7 +121,7 @@ async fn settings_reach_every_node_and_a_restart_is_the_operators() {
     }
     assert_eq!(cluster.latest(primary, "/config").await, body, "nothing changed");
 
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let change = r#"{"postgresql":{"parameters":{"max_connections":70}}}"#;
     assert_eq!(asked(&cluster, primary, "PATCH", "/config", change).await.0, 200);
     await_pending(&cluster, |_| true).await;

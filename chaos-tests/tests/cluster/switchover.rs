@@ -1,6 +1,6 @@
 //! An operator moves primacy: under writes, in every mode, to one who cannot come, by name, at a time.
 
-use crate::{Crowd, FAILOVER_S, RETURN_S};
+use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, oracle, processes};
 
 async fn grown(mode: Option<&'static str>) -> TestCluster {
@@ -65,7 +65,7 @@ async fn said_once(cluster: &TestCluster, new: usize, passed_over: usize, since:
 async fn moves_without_a_loss(mode: Option<&'static str>) {
     let cluster = grown(mode).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let logs: Vec<usize> = cluster.nodes.iter().map(|node| node.log().len()).collect();
     let mut present = old;
     let mut gaps = Vec::new();
@@ -121,7 +121,7 @@ async fn a_switchover_under_writes_loses_nothing() {
 async fn a_switchover_with_one_synchronous_standby_loses_nothing() {
     let cluster = with_one_that_stays().await;
     let old = cluster.await_primary(20, |_| true).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let (standby, other) = synchronous(&cluster, old).await;
     let ask = async |to: usize| {
         let body = switchover(&cluster, old, to);
@@ -144,7 +144,7 @@ async fn a_switchover_in_quorum_mode_loses_nothing() {
 async fn a_candidate_that_stands_still_costs_a_pause_and_no_row() {
     let cluster = grown(None).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let to = cluster.others(old)[0];
     let frozen = cluster.nodes[to].postgres.freeze();
     let body = switchover(&cluster, old, to);
@@ -178,7 +178,7 @@ async fn a_candidate_that_stands_still_costs_a_pause_and_no_row() {
 async fn a_bystander_that_stands_still_holds_up_no_switchover() {
     let cluster = grown(None).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let (to, bystander) = (cluster.others(old)[0], cluster.others(old)[1]);
     let frozen = cluster.nodes[bystander].postgres.freeze_receiver();
     crowd.await_flow(&cluster).await;

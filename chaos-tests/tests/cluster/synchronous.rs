@@ -1,6 +1,6 @@
 //! Commits wait for standbys: nothing acknowledged is lost, and a failover waits for no lease.
 
-use crate::{Crowd, FAILOVER_S, RETURN_S};
+use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, oracle, processes};
 
 /// With a lease that outlasts the whole test: whoever waits for its end is late.
@@ -51,7 +51,7 @@ async fn in_quorum_mode_the_node_is_killed_and_neither_its_lease_nor_its_silence
     let mut cluster = TestCluster::grown(3, patient).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     await_names(&cluster, old, &names(&cluster, "quorum", &cluster.others(old))).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let killed = matriarch::clock::boot_ns();
     cluster.nodes[old].kill_whole();
     crowd.await_flow(&cluster).await;
@@ -82,7 +82,7 @@ async fn a_crashed_server_with_much_to_redo_is_not_awaited_for_what_nobody_was_t
     for node in cluster.others(old) {
         cluster.await_streaming(node, RETURN_S).await;
     }
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     // From here on the primary alone has what it writes, so nobody is told that it is committed.
     for process in cluster.nodes[old].postgres.processes() {
         if process.title().contains("walsender") {
@@ -112,7 +112,7 @@ async fn with_one_synchronous_standby_that_one_takes_over() {
     // Nobody else is chosen between the look and the fault.
     let mut cluster = TestCluster::grown(3, options("on").with("synchronous_standby_timeout: 30")).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let each: Vec<String> = cluster
         .others(old)
         .iter()
@@ -147,7 +147,7 @@ async fn standbys_that_are_gone_are_dropped_and_counted_again_when_they_are_back
     let primary = cluster.await_whole(RETURN_S).await;
     let both = cluster.others(primary);
     await_names(&cluster, primary, &names(&cluster, "quorum", &both)).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     cluster.nodes[both[0]].kill_whole();
     await_names(&cluster, primary, &names(&cluster, "quorum", &both[1..])).await;
     crowd.await_flow(&cluster).await;
@@ -164,7 +164,7 @@ async fn what_alter_system_takes_from_commits_is_given_back_and_nothing_is_lost(
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let both = names(&cluster, "quorum", &cluster.others(old));
     await_names(&cluster, old, &both).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let node = &cluster.nodes[old];
     for change in ["synchronous_standby_names = ''", "synchronous_commit = 'local'"] {
         let counts = async || {
@@ -222,7 +222,7 @@ async fn in_quorum_mode_a_daemon_may_be_away_within_its_lease_and_nobody_notices
         &names(&cluster, "quorum", &cluster.others(primary)),
     )
     .await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     let other = cluster.others(primary)[0];
     cluster.nodes[primary].kill_daemon();

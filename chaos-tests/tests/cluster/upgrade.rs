@@ -1,7 +1,7 @@
 //! The next major version takes over while clients write, and then the old one again. It needs a newer version than the one that the
 //! other tests use (`.ci/versions`).
 
-use crate::{Crowd, FAILOVER_S, RETURN_S, matriarch};
+use crate::{Clients, FAILOVER_S, RETURN_S, matriarch};
 use matriarch_chaos::cluster::give_to_postgres;
 use matriarch_chaos::{FORM_S, Options, TestCluster, plain, processes};
 use std::os::unix::fs::MetadataExt;
@@ -153,7 +153,7 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
         .await;
     assert_eq!(cluster.nodes[primary].log().matches("step 2 of 6").count(), 1);
     sql("DROP TABLE odd").await.unwrap();
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     println!("{}", operator.say(&format!("start --to {new}")).await);
     let rest = &cluster.nodes[primary].rest;
     let scheduled = format!(
@@ -366,7 +366,7 @@ async fn the_way_back_is_made_anew_after_a_failover() {
                   CREATE TABLE parted (id int REFERENCES parent) PARTITION BY LIST (id); CREATE TABLE part PARTITION OF parted DEFAULT; \
                   INSERT INTO parted VALUES (1)";
     ask(&cluster, tables).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     operator.say(&format!("start --to {new}")).await;
     operator.say("cutover --force").await;
     operator.await_ready(&cluster).await;
@@ -417,7 +417,7 @@ async fn in_place_the_standbys_keep_their_tables() {
     ] {
         ask(&cluster, sql).await;
     }
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     operator
         .is_refused(&format!("check --to {new}"), "large objects")
         .await;
@@ -506,7 +506,7 @@ async fn a_switch_survives_the_death_of_any_process() {
     let Some((mut cluster, operator, new)) = upgradable(logical()).await else {
         return;
     };
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     operator.say(&format!("start --to {new}")).await;
     for trial in 0..trials() {
         let primary = cluster.await_whole(RETURN_S).await;

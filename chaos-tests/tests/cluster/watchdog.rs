@@ -1,6 +1,6 @@
 //! The watchdog: fed while the lease lives, disarmed when nothing is left, and the last resort when all stand still.
 
-use crate::{Crowd, FAILOVER_S, RETURN_S};
+use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::watchdog_device::WatchdogDevice;
 use matriarch_chaos::{FORM_S, Node, Options, TestCluster, processes};
 
@@ -30,7 +30,7 @@ async fn grown(with: &[usize]) -> (TestCluster, Vec<WatchdogDevice>) {
 async fn it_is_fed_by_the_primary_alone_and_disarmed_after_the_fence() {
     let (cluster, kennels) = grown(&[0, 1, 2]).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let armed = |node: usize| kennels[node].seen().timeout_ns.is_some();
     cluster
         .until("the primary's device alone is armed", 20, async || {
@@ -62,7 +62,7 @@ async fn it_is_fed_by_the_primary_alone_and_disarmed_after_the_fence() {
 async fn daemon_and_guard_stand_still_and_the_node_is_reset_before_another_writes() {
     let (mut cluster, kennels) = grown(&[0, 1, 2]).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
-    let crowd = Crowd::gather(&cluster).await;
+    let crowd = Clients::gather(&cluster).await;
     let guard = cluster.nodes[old].guard_pid().expect("a guard runs");
     // PostgreSQL runs on, and nobody is left to end it: without the device two nodes would write.
     cluster.nodes[old].freeze_daemon();

@@ -16,7 +16,7 @@ fn place(id: &LogIdBytes) -> Place {
 }
 
 /// Records all events and the first violated guarantee.
-pub(crate) struct Judge {
+pub(crate) struct Checker {
     begun: Instant,
     /// The events, one line each.
     pub(crate) trace: Vec<String>,
@@ -37,9 +37,9 @@ pub(crate) struct Judge {
     pub(crate) healed_in: Option<Duration>,
 }
 
-impl Judge {
-    pub(crate) fn new() -> Judge {
-        Judge {
+impl Checker {
+    pub(crate) fn new() -> Checker {
+        Checker {
             begun: Instant::now(),
             trace: Vec::new(),
             broken: None,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use matriarch_storage::{Done, Entry, Log, Meta, Snapshot, StorageError};
 
-use crate::model::rng::Dice;
+use crate::model::rng::SeededRng;
 use crate::model::world::{Mutation, World};
 use crate::wire::envelope::open;
 use crate::wire::stored::{EntryBytes, LogIdBytes, PayloadBytes, VoteBytes};
@@ -111,7 +111,7 @@ impl Disk {
     }
 
     /// Crashes the node. A random prefix of the unsynced writes survives.
-    pub(crate) fn crash(&self, dice: &mut Dice) {
+    pub(crate) fn crash(&self, dice: &mut SeededRng) {
         let mut state = self.state();
         let kept = dice.within(0, state.pending.len() as u64);
         let upto = state.written - (state.pending.len() as u64) + kept;

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::machine::Peer;
-use crate::model::rng::Dice;
+use crate::model::rng::SeededRng;
 use crate::model::world::World;
 use crate::net::pool::CallError;
 use crate::serve::Session;
@@ -36,7 +36,7 @@ impl LinkConditions {
     }
 
     /// Returns the delay of each copy of a message, in milliseconds; empty if the message is lost.
-    fn delays(&self, dice: &mut Dice, from: usize, to: usize) -> Vec<u64> {
+    fn delays(&self, dice: &mut SeededRng, from: usize, to: usize) -> Vec<u64> {
         if self.cut[from][to] || dice.chance(self.lost) {
             return Vec::new();
         }

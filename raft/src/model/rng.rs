@@ -1,11 +1,11 @@
 //! A seeded random number generator.
 
 /// SplitMix64. Implemented here, so that a seed produces the same numbers forever.
-pub(crate) struct Dice(u64);
+pub(crate) struct SeededRng(u64);
 
-impl Dice {
-    pub(crate) fn new(seed: u64) -> Dice {
-        Dice(seed)
+impl SeededRng {
+    pub(crate) fn new(seed: u64) -> SeededRng {
+        SeededRng(seed)
     }
 
     pub(crate) fn next(&mut self) -> u64 {

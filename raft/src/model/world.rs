@@ -14,16 +14,16 @@ use crate::errors::ProposeError;
 use crate::form;
 use crate::group::Group;
 use crate::machine::{Halt, Inbox, Machine, Peer};
-use crate::model::checker::Judge;
+use crate::model::checker::Checker;
 use crate::model::disk::{Disk, commands};
 use crate::model::net::{LinkConditions, Wire};
-use crate::model::rng::Dice;
+use crate::model::rng::SeededRng;
 use crate::node::Node;
 use crate::settings::Settings;
 use crate::start::{assemble, known};
 use crate::status::Lead;
 use crate::store::log::LogStore;
-use crate::types::{Foundation, Runtime};
+use crate::types::{GroupIdentity, Runtime};
 use crate::wire::envelope::seal;
 use crate::wire::stored::NodeBytes;
 use crate::{Latest, join, observe, ticks};
@@ -54,8 +54,8 @@ struct Site {
 pub(crate) struct World {
     pub(crate) mutation: Mutation,
     sites: Mutex<Vec<Site>>,
-    dice: Mutex<Dice>,
-    judge: Mutex<Judge>,
+    dice: Mutex<SeededRng>,
+    judge: Mutex<Checker>,
     conditions: Mutex<LinkConditions>,
     /// The clients have to stop.
     over: AtomicBool,
@@ -129,8 +129,8 @@ impl World {
         Arc::new(World {
             mutation,
             sites: Mutex::new((0..sites).map(site).collect()),
-            dice: Mutex::new(Dice::new(seed)),
-            judge: Mutex::new(Judge::new()),
+            dice: Mutex::new(SeededRng::new(seed)),
+            judge: Mutex::new(Checker::new()),
             conditions: Mutex::new(LinkConditions::fair(sites)),
             over: AtomicBool::new(false),
             next: AtomicUsize::new(1),
@@ -142,11 +142,11 @@ impl World {
         self.sites.lock().unwrap()
     }
 
-    pub(crate) fn dice(&self) -> MutexGuard<'_, Dice> {
+    pub(crate) fn dice(&self) -> MutexGuard<'_, SeededRng> {
         self.dice.lock().unwrap()
     }
 
-    pub(crate) fn judge(&self) -> MutexGuard<'_, Judge> {
+    pub(crate) fn judge(&self) -> MutexGuard<'_, Checker> {
         self.judge.lock().unwrap()
     }
 
@@ -227,7 +227,7 @@ impl World {
                 addr: settings.self_addr.clone(),
                 incarnation: self.dice().next().max(1),
                 generation: 0,
-                foundation: Foundation::default(),
+                foundation: GroupIdentity::default(),
                 admitted: false,
             };
             store.put(Meta::Node, seal(&record).unwrap()).unwrap();

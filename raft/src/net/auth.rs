@@ -29,7 +29,7 @@ use crate::errors::StartError;
 pub(crate) use crate::net::socket::Frames;
 use crate::net::tls::{Tls, names_of, server_name};
 use crate::settings::Settings;
-use crate::types::{Foundation, Identity, node_id, random};
+use crate::types::{GroupIdentity, Identity, node_id, random};
 use crate::wire::envelope::{Sealed, open, seal};
 use crate::wire::message::{Acceptance, Hello, Lane, PROTOCOL, Proof, Verdict, Welcome};
 
@@ -153,7 +153,10 @@ pub(crate) enum Refusal {
     #[error("{0}")]
     Rejected(&'static str),
     #[error("it belongs to Raft group {theirs}, this node to Raft group {mine}")]
-    Foreign { mine: Foundation, theirs: Foundation },
+    Foreign {
+        mine: GroupIdentity,
+        theirs: GroupIdentity,
+    },
     #[error("this node's id was replaced by a newer one")]
     Replaced,
 }

@@ -4,7 +4,7 @@
 use proptest::prelude::*;
 
 use crate::status::Conflict;
-use crate::types::{Entry, Foundation, Membership, SnapshotMeta};
+use crate::types::{Entry, GroupIdentity, Membership, SnapshotMeta};
 use crate::wire::envelope::{EnvelopeError, Sealed, open, seal};
 use crate::wire::message::*;
 use crate::wire::stored::*;
@@ -76,7 +76,7 @@ fn stored_values(text: &mut Text) {
         addr: "a:1".to_owned(),
         incarnation: 5,
         generation: 9,
-        foundation: Foundation::new(1),
+        foundation: GroupIdentity::new(1),
         admitted: true,
     });
     text.add(SequenceBytes {
@@ -98,7 +98,7 @@ fn handshake(text: &mut Text) {
         id: 700,
         incarnation: 5,
         generation: 9,
-        foundation: Foundation::new(1),
+        foundation: GroupIdentity::new(1),
         numbers: Numbers { own: 4, yours: 2 },
         to: 701,
         lane: Lane::Message,
@@ -116,7 +116,7 @@ fn handshake(text: &mut Text) {
         cluster,
         name,
         id: 700,
-        foundation: Foundation::new(1),
+        foundation: GroupIdentity::new(1),
         nonce: [7; 32],
         shares: vec![vec![8; 3]],
     });
@@ -214,13 +214,13 @@ fn responses(text: &mut Text) {
         origin: 1,
     }));
     text.add(Response::Standing(FormationState::Formed {
-        foundation: Foundation::new(1),
+        foundation: GroupIdentity::new(1),
         founders: founders(),
         seen: seen(),
     }));
     text.add(Response::Standing(FormationState::Member {
         group: GroupState {
-            foundation: Foundation::new(1),
+            foundation: GroupIdentity::new(1),
             active: false,
             vacant: false,
             conflict: Some(Conflict::MajorityLost {
@@ -236,7 +236,7 @@ fn responses(text: &mut Text) {
     text.add(Response::Standing(FormationState::Joiner));
     text.add(Response::Join(JoinAnswer::Admitted {
         generation: 9,
-        foundation: Foundation::new(1),
+        foundation: GroupIdentity::new(1),
     }));
     text.add(Response::Join(JoinAnswer::Elsewhere { leader: leader() }));
     text.add(Response::Join(JoinAnswer::Later { why: "no".to_owned() }));
@@ -248,7 +248,7 @@ fn responses(text: &mut Text) {
     text.add(Response::Removed("no".to_owned()));
     text.add(Response::Sequence);
     text.add(Response::Watch(WatchBytes {
-        foundation: Foundation::new(1),
+        foundation: GroupIdentity::new(1),
         term: 3,
         applied: 8,
         leader: 700,

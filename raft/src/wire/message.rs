@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::status::Conflict;
-use crate::types::Foundation;
+use crate::types::GroupIdentity;
 use crate::wire::envelope::Sealed;
 use crate::wire::stored::{EntryBytes, LogIdBytes, SnapshotHead, VoteBytes};
 
@@ -62,7 +62,7 @@ pub(crate) struct Hello {
     pub(crate) incarnation: u64,
     pub(crate) generation: u64,
     /// The foundation of the caller's group, if it has one.
-    pub(crate) foundation: Foundation,
+    pub(crate) foundation: GroupIdentity,
     pub(crate) numbers: Numbers,
     /// The id the caller wants to reach; 0 for any node at that address.
     pub(crate) to: u64,
@@ -80,7 +80,7 @@ pub(crate) struct Welcome {
     pub(crate) name: String,
     pub(crate) id: u64,
     /// The foundation of the server's group, if it has one.
-    pub(crate) foundation: Foundation,
+    pub(crate) foundation: GroupIdentity,
     pub(crate) nonce: [u8; 32],
     /// The server's SPAKE2 shares, one for each of the caller's.
     pub(crate) shares: Vec<Vec<u8>>,
@@ -179,7 +179,7 @@ pub(crate) enum Request {
 /// The agreed state, for a member without a peer port.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WatchBytes {
-    pub(crate) foundation: Foundation,
+    pub(crate) foundation: GroupIdentity,
     pub(crate) term: u64,
     pub(crate) applied: u64,
     /// The leader's id; 0 if there is no leader.
@@ -203,7 +203,7 @@ pub(crate) enum AppendAnswer {
 /// A member's view of its group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GroupState {
-    pub(crate) foundation: Foundation,
+    pub(crate) foundation: GroupIdentity,
     /// The member leads with a quorum, or has heard from a leader within the election timeout.
     pub(crate) active: bool,
     /// The group manages nothing that could be lost.
@@ -224,7 +224,7 @@ pub(crate) enum FormationState {
     Formed {
         founders: Vec<String>,
         seen: Vec<(String, u64)>,
-        foundation: Foundation,
+        foundation: GroupIdentity,
     },
     /// The node has taken part in a group; `founders` and `seen` are empty if it joined later.
     Member {
@@ -241,7 +241,10 @@ pub(crate) enum FormationState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum JoinAnswer {
     /// The node was committed as a learner with this generation.
-    Admitted { generation: u64, foundation: Foundation },
+    Admitted {
+        generation: u64,
+        foundation: GroupIdentity,
+    },
     /// Another node leads.
     Elsewhere { leader: Option<String> },
     /// Not possible now; try again.

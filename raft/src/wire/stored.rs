@@ -6,7 +6,7 @@ use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
 use crate::types::{
-    Command, Entry, Foundation, LeaderId, LogId, Member, Membership, SnapshotMeta, StoredMembership, Vote,
+    Command, Entry, GroupIdentity, LeaderId, LogId, Member, Membership, SnapshotMeta, StoredMembership, Vote,
 };
 use crate::wire::envelope::Sealed;
 
@@ -213,7 +213,7 @@ pub(crate) struct NodeBytes {
     pub(crate) incarnation: u64,
     pub(crate) generation: u64,
     /// The identity of its group.
-    pub(crate) foundation: Foundation,
+    pub(crate) foundation: GroupIdentity,
     /// False: the incarnation was drawn, but no leader has admitted the node yet.
     pub(crate) admitted: bool,
 }

@@ -9,7 +9,7 @@ const OFTEN_S: f64 = 2.0;
 
 /// Options of a command that can be watched.
 #[derive(Args, Clone, Debug, Default)]
-pub(crate) struct Watching {
+pub(crate) struct WatchOptions {
     /// Look again after this many seconds, for ever
     #[arg(short, long, value_name = "SECONDS", value_parser = seconds)]
     watch: Option<f64>,
@@ -18,7 +18,7 @@ pub(crate) struct Watching {
     watch_often: bool,
 }
 
-impl Watching {
+impl WatchOptions {
     /// Time until the next run; `None` runs once.
     pub(crate) fn period(&self) -> Option<Duration> {
         let seconds = self.watch.or(self.watch_often.then_some(OFTEN_S));

@@ -11,12 +11,12 @@ pub struct Dsn {
     /// Name of the cluster
     cluster: Option<String>,
     #[command(flatten)]
-    which: Which,
+    which: MemberChoice,
 }
 
 /// One member, by its role or by its name.
 #[derive(Args, Debug)]
-pub(crate) struct Which {
+pub(crate) struct MemberChoice {
     /// A member of this role
     #[arg(short, long, value_enum, ignore_case = true)]
     pub(crate) role: Option<Role>,
@@ -41,7 +41,7 @@ impl Dsn {
     }
 }
 
-impl Which {
+impl MemberChoice {
     /// `--role` and `--member` exclude each other.
     pub(crate) fn check(&self) -> Result<(), CliError> {
         match (self.role, &self.member) {

@@ -1,6 +1,6 @@
 //! `list` and `topology`: the members of a cluster, in Patroni's table.
 
-use crate::cli::args::watch::Watching;
+use crate::cli::args::watch::WatchOptions;
 use crate::cli::client::Client;
 use crate::cli::document::{array, text};
 use crate::cli::error::{self, CliError};
@@ -26,7 +26,7 @@ pub struct List {
     #[arg(short, long, value_enum, default_value_t)]
     format: Format,
     #[command(flatten)]
-    watching: Watching,
+    watching: WatchOptions,
     /// Whether each member is shown below the one it streams from.
     #[arg(skip)]
     tree: bool,
@@ -38,7 +38,7 @@ pub struct Topology {
     /// Names of clusters; the one that answers when left out
     cluster: Vec<String>,
     #[command(flatten)]
-    watching: Watching,
+    watching: WatchOptions,
 }
 
 impl Topology {

@@ -15,11 +15,11 @@ const AWAY_MS: u64 = 10_000;
 #[derive(Args, Debug)]
 pub struct MemberCommand {
     #[command(subcommand)]
-    what: What,
+    what: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Action {
     /// Show who votes, who learns, and when each was last heard
     List {
         /// Name of the cluster
@@ -50,7 +50,7 @@ impl MemberCommand {
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
         match self.what {
-            What::List { cluster, format } => {
+            Action::List { cluster, format } => {
                 let mut cluster = Cluster::find(target, cluster.as_deref(), console).await?;
                 let answer = cluster.get("/members").await?;
                 console.print(&sheet(&answer.document).render(format))?;
@@ -66,11 +66,11 @@ impl MemberCommand {
                 }
                 Ok(CommandStatus::Success)
             }
-            What::Add { name } => {
+            Action::Add { name } => {
                 let body = json!({"name": name});
                 ask(target, console, Method::POST, &body).await
             }
-            What::Remove { name, force } => {
+            Action::Remove { name, force } => {
                 let question = format!("Do you want to take {name} out of the cluster?");
                 if !force && !console.confirm(&question)? {
                     console.say("Nothing was changed.")?;

@@ -7,7 +7,7 @@ use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
 /// Commands that the guard starts; they are never translated, whatever the program is called.
-const OWN: [&str; 1] = ["last-word"];
+const OWN: [&str; 1] = ["fence-notice"];
 
 /// Run this node's daemon until SIGTERM.
 #[derive(Debug, Parser)]
@@ -90,7 +90,7 @@ mod tests {
                 "matriarch run --witness a.yml",
             ),
             ("patroni_raft_controller", "matriarch run --witness"),
-            ("patroni last-word x", "patroni last-word x"),
+            ("patroni fence-notice x", "patroni fence-notice x"),
             ("patronictl list", "patronictl list"),
             ("matriarch --validate-config", "matriarch --validate-config"),
         ] {

@@ -1,8 +1,8 @@
 //! `query`: runs SQL on a member, with the user and password of libpq's environment.
 
-use super::dsn::Which;
+use super::dsn::MemberChoice;
 use crate::api::dumps;
-use crate::cli::args::watch::Watching;
+use crate::cli::args::watch::WatchOptions;
 use crate::cli::output::console::{Console, local_time};
 use crate::cli::output::rows::{Format, cell};
 use crate::cli::output::table::Table;
@@ -41,9 +41,9 @@ pub struct Query {
     #[arg(long, value_name = "TEXT", default_value = "\t", hide_default_value = true)]
     delimiter: String,
     #[command(flatten)]
-    which: Which,
+    which: MemberChoice,
     #[command(flatten)]
-    watching: Watching,
+    watching: WatchOptions,
     #[command(flatten)]
     group: Group,
 }

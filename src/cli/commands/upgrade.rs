@@ -21,11 +21,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 #[derive(Args, Debug)]
 pub struct UpgradeCommand {
     #[command(subcommand)]
-    what: What,
+    what: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Action {
     /// Report what prevents an upgrade; changes nothing
     Check {
         /// The major version
@@ -101,8 +101,8 @@ impl UpgradeCommand {
             false => Err(CliError::Aborted),
         };
         match self.what {
-            What::Check { to, in_place } => check(&cluster, to, in_place, console).await,
-            What::Start {
+            Action::Check { to, in_place } => check(&cluster, to, in_place, console).await,
+            Action::Start {
                 to,
                 port,
                 no_wait,
@@ -128,7 +128,7 @@ impl UpgradeCommand {
                 let result = conclude(&status, RunState::Succeeded, console)?;
                 show_next_step(&status, console).map(|()| result)
             }
-            What::Status { verify } => {
+            Action::Status { verify } => {
                 let status = newest(&mut cluster).await?;
                 if status.as_ref().is_none_or(ProcedureStatus::has_ended) {
                     console.say("No upgrade is in progress.")?;
@@ -141,8 +141,8 @@ impl UpgradeCommand {
                     !verify || compare(&cluster, console).await?,
                 ))
             }
-            What::Cutover { verify, force } | What::Rollback { verify, force } => {
-                let rollback = matches!(self.what, What::Rollback { .. });
+            Action::Cutover { verify, force } | Action::Rollback { verify, force } => {
+                let rollback = matches!(self.what, Action::Rollback { .. });
                 if verify && !compare(&cluster, console).await? {
                     return Ok(CommandStatus::Refused);
                 }
@@ -156,7 +156,7 @@ impl UpgradeCommand {
                 )?;
                 cut_over(&mut cluster, rollback, console).await
             }
-            What::Finish { force } => {
+            Action::Finish { force } => {
                 let upgrade = newest(&mut cluster)
                     .await?
                     .filter(|status| !status.has_ended())

@@ -64,9 +64,9 @@ pub struct LeaderObservation<'a> {
 pub enum Action {
     /// Evaluate again at once, after the messages that have already arrived: this node may have been paused, and not the one
     /// that seems silent.
-    LookAgain,
+    Reevaluate,
     /// Write a line to the log; a warning needs an operator.
-    Say {
+    Log {
         /// The rule that decided, for a proposal.
         rule: Option<&'static str>,
         /// The line.
@@ -75,9 +75,9 @@ pub enum Action {
         warns: bool,
     },
     /// Request a new report from every member.
-    Poke,
+    RequestReports,
     /// Ask these voters for the age of their newest report from this member.
-    AskAbout {
+    QueryReachability {
         /// The member.
         member: MemberName,
         /// Raft ids of the voters.
@@ -148,7 +148,7 @@ impl Core {
         });
         let was_alert = std::mem::replace(&mut self.alert, !judgement.calm || refused);
         if self.alert && !was_alert {
-            return vec![Action::LookAgain];
+            return vec![Action::Reevaluate];
         }
         let mut actions = Vec::new();
         actions.extend(self.line(&judgement, seen.now));
@@ -191,7 +191,7 @@ impl Core {
             .waiting
             .map(|why| crate::cluster::LeaderStatus::without_group(why).reason);
         let due = why.filter(|why| self.throttle.should_remind(why, seen.now));
-        let warning = |line| Action::Say {
+        let warning = |line| Action::Log {
             rule: None,
             line,
             warns: true,
@@ -227,10 +227,13 @@ impl Core {
             }
         };
         let proposes = matches!(judgement.verdict, Verdict::Propose(..));
-        line.map(|line| Action::Say {
+        line.map(|line| Action::Log {
             rule: proposes.then_some(rule),
             line,
-            warns: matches!(judgement.verdict, Verdict::Propose(Act::CallOff { .. }, _)),
+            warns: matches!(
+                judgement.verdict,
+                Verdict::Propose(Act::CancelSwitchover { .. }, _)
+            ),
         })
     }
 
@@ -245,7 +248,7 @@ impl Core {
             return None;
         }
         self.poked_at = now;
-        Some(Action::Poke)
+        Some(Action::RequestReports)
     }
 
     /// Looks for a voter that hears the silent primary, and gives it the lead.
@@ -259,7 +262,7 @@ impl Core {
         let holder = &silent_holder.holder;
         let asked = self.reachability.due(&voters, silent_holder, seen.now);
         if !asked.is_empty() {
-            actions.push(Action::AskAbout {
+            actions.push(Action::QueryReachability {
                 member: holder.clone(),
                 voters: asked,
                 asked_at: seen.now,

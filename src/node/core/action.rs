@@ -1,6 +1,6 @@
 //! What a node's core hears, and what it has its driver do.
 
-use super::health::{DiskCheck, Need};
+use super::health::{DiskCheck, DiskUse};
 use super::operation::{Operation, OperationResult, Slot};
 use super::primary::Primary;
 use crate::cluster::{self, Epoch, NodeRequest, Reachability, Report, Role};
@@ -11,13 +11,13 @@ use tracing::Level;
 #[derive(Debug)]
 pub enum Event {
     /// Time has passed, or something that is seen has changed.
-    Look,
+    Observe,
     /// The Raft leader requests a report at once.
-    Poked,
+    ReportRequested,
     /// An operation has ended.
     Finished(Slot, OperationResult),
     /// The guard did not take the deadline of this epoch; what followed in the same step was not done.
-    Unarmed(Epoch),
+    ArmFailed(Epoch),
     /// The disk was checked.
     DiskChecked(DiskCheck),
     /// The node of a silent primary was connected to.
@@ -27,7 +27,7 @@ pub enum Event {
     /// The node file was read again.
     Reread,
     /// An operator's request, and the number under which it is answered.
-    Asked(NodeRequest, u64),
+    Request(NodeRequest, u64),
     /// The daemon was told to stop.
     Stop,
 }
@@ -42,9 +42,9 @@ pub enum Action {
     /// Have the guard drop its deadline, because no process of a primary is left.
     Disarm,
     /// Remove the deadline of this epoch's lease, because the cluster is paused.
-    Loosen(Epoch),
+    SuspendDeadline(Epoch),
     /// Let the next grant set a deadline again, because the pause is over.
-    Tighten(Epoch),
+    ResumeDeadline(Epoch),
     /// Begin an operation; one that runs in its slot is aborted.
     Begin(Operation),
     /// Abort the operation in this slot.
@@ -59,11 +59,11 @@ pub enum Action {
         renews: bool,
     },
     /// Find PostgreSQL's programs again: the data is of another version.
-    FindPrograms,
+    FindBinaries,
     /// Probe the local PostgreSQL now.
     Probe,
     /// Write a line to the log.
-    Say(Level, String),
+    Log(Level, String),
     /// Run the operator's callback for this action, with this role.
     Callback(&'static str, Role),
     /// Answer an operator's request.
@@ -76,13 +76,13 @@ pub enum Action {
         runs: bool,
     },
     /// Check whether PostgreSQL can use its disk.
-    CheckDisk(Need),
+    CheckDisk(DiskUse),
     /// Connect to the node of a primary that is silent.
-    Reach(Primary),
+    CheckReachability(Primary),
     /// Save the dynamic configuration beside the data, and the settings with which the server runs.
     SaveConfiguration(String),
     /// Log which program uses PostgreSQL's port, if one does.
-    NamePortUser,
+    LogPortOwner,
     /// Stop the postmaster without its guard, which hangs.
     Kill {
         /// The postmaster.

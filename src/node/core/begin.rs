@@ -14,7 +14,7 @@ use super::operation::{Before, DesiredConfig, Operation, Running, Slot, Stop};
 use super::slots::SlotWork;
 use crate::cluster::{Epoch, Incarnation, Origin};
 use crate::decide::duty::Data;
-use crate::node::ledger::Doing;
+use crate::node::ledger::DataOperation;
 
 /// Interval of checks why a standby's replay is paused, ms; an operator may have paused it.
 const RAISE_EVERY_MS: u64 = 5_000;
@@ -63,7 +63,7 @@ impl Core {
                 ..
             } => {
                 if *create {
-                    self.record(|facts| facts.doing = Some(Doing::Bootstrap));
+                    self.record(|facts| facts.doing = Some(DataOperation::Bootstrap));
                 }
                 self.use_epoch(*epoch, Origin::Bootstrap, wanted);
             }
@@ -140,7 +140,7 @@ impl Core {
                     .as_ref()
                     .map_or("a backup".to_owned(), ToString::to_string);
                 self.actions.info(format!("copying the data from {place}: {why}"));
-                self.replace_data(Doing::Clone, *copy);
+                self.replace_data(DataOperation::Clone, *copy);
             }
             Operation::ChangeVersion { .. } => {
                 self.actions
@@ -165,7 +165,7 @@ impl Core {
             }
             Operation::Rewind { copy, why, .. } => {
                 self.actions.info(format!("rewinding: {why}"));
-                self.replace_data(Doing::Rewind, *copy);
+                self.replace_data(DataOperation::Rewind, *copy);
                 self.retries.rewound = self.data.end;
             }
         }
@@ -203,7 +203,7 @@ impl Core {
 
     /// The new copy gets its identity first: what the old one has acknowledged must not be expected of it, even if the
     /// operation is interrupted.
-    fn replace_data(&mut self, doing: Doing, copy: Incarnation) {
+    fn replace_data(&mut self, doing: DataOperation, copy: Incarnation) {
         self.replication.promise = None;
         self.wal.diverged = false;
         let rebuilds = self.requests.rebuilds;

@@ -2,7 +2,7 @@
 
 use crate::cluster::{Fork, Lsn, Moment, Timeline, WalEnd};
 use crate::decide::duty::Data;
-use crate::node::ledger::{Doing, Facts};
+use crate::node::ledger::{DataOperation, Facts};
 use crate::postgres::DataDir;
 
 /// The data directory as last read.
@@ -40,9 +40,9 @@ impl DataDirStatus {
         (self.end, self.last_read, self.redo) = (None, None, None);
         (self.foreign, self.founding) = (None, founding);
         let unfinished = match ledger.doing {
-            Some(Doing::Bootstrap) => Some("the creation of the database cluster was interrupted"),
-            Some(Doing::Clone) => Some("a copy was interrupted"),
-            Some(Doing::Rewind) => Some("a rewind was interrupted"),
+            Some(DataOperation::Bootstrap) => Some("the creation of the database cluster was interrupted"),
+            Some(DataOperation::Clone) => Some("a copy was interrupted"),
+            Some(DataOperation::Rewind) => Some("a rewind was interrupted"),
             None => None,
         };
         self.data = match found {
@@ -92,7 +92,10 @@ impl DataDirStatus {
     pub(super) fn is_empty(&self, ledger: &Facts) -> bool {
         match &self.data {
             Data::Absent => true,
-            Data::Broken(_) => matches!(ledger.doing, Some(Doing::Bootstrap | Doing::Clone)),
+            Data::Broken(_) => matches!(
+                ledger.doing,
+                Some(DataOperation::Bootstrap | DataOperation::Clone)
+            ),
             Data::Unknown | Data::Present { .. } => false,
         }
     }

@@ -11,13 +11,13 @@ const HEARD_MS: u64 = 600;
 
 /// The promise given last.
 #[derive(Debug, Default)]
-pub(super) struct Pledge {
+pub(super) struct FailsafePromise {
     /// The primary's epoch; zero if an earlier run of the daemon gave it.
     epoch: Epoch,
     until: Moment,
 }
 
-impl Pledge {
+impl FailsafePromise {
     /// What may be left of a promise that an earlier run of the daemon gave for at most this time.
     pub(super) fn left(ms: u64, now: Moment) -> Self {
         Self {
@@ -86,7 +86,7 @@ impl Core {
             ));
         }
         let until = lease::move_at(now, None, ttl_ms).max(self.replication.pledge.until);
-        self.replication.pledge = Pledge { epoch, until };
+        self.replication.pledge = FailsafePromise { epoch, until };
         Ok(RequestResult::text(ResultCode::Done, "Accepted"))
     }
 

@@ -40,7 +40,7 @@ impl Core {
                 // Even a failed exchange may have renamed the directories.
                 self.target.exchanged(seen.now);
                 self.data = DataDirStatus::default();
-                self.actions.push(Action::FindPrograms);
+                self.actions.push(Action::FindBinaries);
             }
             _ => {}
         }
@@ -53,7 +53,7 @@ impl Core {
                 if let Some(why) = self.data.foreign.clone() {
                     // No reinitialization replaces files that are not ours. Data of another version may need other programs.
                     self.requests.fresh_copy = false;
-                    self.actions.push(Action::FindPrograms);
+                    self.actions.push(Action::FindBinaries);
                     return self.on_unavailable(why, seen);
                 }
                 if self.data.unavailable.take().is_some() {
@@ -264,7 +264,7 @@ impl Core {
                 self.server.trouble = None;
                 if matches!(operation, Operation::Clone { .. }) {
                     // The copy may be of another major version.
-                    self.actions.push(Action::FindPrograms);
+                    self.actions.push(Action::FindBinaries);
                     self.retries.failed_copies = 0;
                     self.retries.copies += 1;
                     if self.retries.clones > 0 {

@@ -40,13 +40,13 @@ const LOOKS: u32 = 2;
 
 /// What PostgreSQL needs the disk for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum DiskUse {
     /// To keep running.
-    GoOn,
+    KeepRunning,
     /// To start.
     Start,
     /// To start after the disk was found unusable.
-    Return,
+    Rejoin,
 }
 
 /// The result of a disk check.
@@ -125,7 +125,7 @@ impl Health {
     }
 
     /// The disk check that begins now, if one is due. `dir` is named if the last one does not answer.
-    pub(super) fn look(&mut self, dir: &Path, now: Moment) -> Option<Need> {
+    pub(super) fn look(&mut self, dir: &Path, now: Moment) -> Option<DiskUse> {
         while self.ends.front().is_some_and(|at| now.since(*at) > WINDOW_MS) {
             self.ends.pop_front();
         }
@@ -140,9 +140,9 @@ impl Health {
         }
         self.checking = Some(now);
         Some(match (self.postmaster, &self.disk) {
-            (Some(_), _) => Need::GoOn,
-            (None, Some(Err(_))) => Need::Return,
-            (None, _) => Need::Start,
+            (Some(_), _) => DiskUse::KeepRunning,
+            (None, Some(Err(_))) => DiskUse::Rejoin,
+            (None, _) => DiskUse::Start,
         })
     }
 
@@ -277,7 +277,7 @@ mod tests {
     #[test]
     fn the_disk_is_checked_after_an_end_and_awaited() {
         let mut health = Health::default();
-        assert_eq!(health.look(Path::new("/srv/pg"), at(0)), Some(Need::Start));
+        assert_eq!(health.look(Path::new("/srv/pg"), at(0)), Some(DiskUse::Start));
         assert!(!health.is_known(at(PATIENCE_MS)));
         assert!(
             health.is_known(at(PATIENCE_MS + 1)),
@@ -293,12 +293,15 @@ mod tests {
         health.saw(Some(1), false, "", at(600_000));
         assert_eq!(
             health.look(Path::new("/srv/pg"), at(600_000 + LOOK_MS)),
-            Some(Need::GoOn)
+            Some(DiskUse::KeepRunning)
         );
         health.checked(Ok(()), at(603_000));
         health.saw(None, false, "", at(603_010));
         assert!(!health.is_known(at(603_010)));
-        assert_eq!(health.look(Path::new("/srv/pg"), at(603_010)), Some(Need::Start));
+        assert_eq!(
+            health.look(Path::new("/srv/pg"), at(603_010)),
+            Some(DiskUse::Start)
+        );
     }
 
     #[test]
@@ -313,7 +316,7 @@ mod tests {
             Some("the disk is full"),
             "bad news stay until better"
         );
-        assert_eq!(health.look(Path::new("/"), at(100)), Some(Need::Return));
+        assert_eq!(health.look(Path::new("/"), at(100)), Some(DiskUse::Rejoin));
         assert!(health.checked(Ok(()), at(200)));
         assert_eq!(health.unfit(at(200), false), None);
     }
@@ -321,7 +324,7 @@ mod tests {
     #[test]
     fn a_disk_that_does_not_answer_is_unusable_until_it_does() {
         let mut health = Health::default();
-        assert_eq!(health.look(Path::new("/srv/pg"), at(0)), Some(Need::Start));
+        assert_eq!(health.look(Path::new("/srv/pg"), at(0)), Some(DiskUse::Start));
         assert_eq!(health.look(Path::new("/srv/pg"), at(HUNG_MS)), None);
         assert_eq!(health.unfit(at(HUNG_MS), false), None);
         assert_eq!(health.look(Path::new("/srv/pg"), at(HUNG_MS + 1)), None);

@@ -19,7 +19,7 @@ pub trait Enforcer {
 
 /// How the lease ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Bound {
+enum LeaseBound {
     /// At the deadline of the last grant.
     #[default]
     Deadline,
@@ -38,7 +38,7 @@ pub struct Lease {
     ttl_ms: u64,
     /// The epoch whose deadline the guard enforces.
     armed: Option<Epoch>,
-    bound: Bound,
+    bound: LeaseBound,
 }
 
 impl Lease {
@@ -47,7 +47,7 @@ impl Lease {
         LeaseObservation {
             epoch: self.epoch,
             until: self.until,
-            is_bound: self.bound == Bound::Deadline,
+            is_bound: self.bound == LeaseBound::Deadline,
             is_vouched: false,
         }
     }
@@ -64,11 +64,11 @@ impl Lease {
         if grant.epoch < self.epoch {
             return false;
         }
-        if grant.epoch == self.epoch && self.bound == Bound::LettingGo {
+        if grant.epoch == self.epoch && self.bound == LeaseBound::LettingGo {
             // Within an epoch the guard only extends deadlines, so it must have dropped the endless one.
             let rebinds = guard.is_free() && guard.arm(self.epoch, until);
             if rebinds {
-                (self.until, self.bound) = (until, Bound::Deadline);
+                (self.until, self.bound) = (until, LeaseBound::Deadline);
             }
             return rebinds;
         }
@@ -80,7 +80,7 @@ impl Lease {
             return false;
         }
         if grant.epoch != self.epoch {
-            self.bound = Bound::Deadline;
+            self.bound = LeaseBound::Deadline;
         }
         (self.epoch, self.until, self.ttl_ms) = (grant.epoch, until, grant.ttl_ms);
         false
@@ -90,8 +90,9 @@ impl Lease {
     /// The guard enforces whichever ends later; nobody takes over before either.
     pub fn vouch(&mut self, grant: LeaseGrant, sent_at: Moment, guard: &mut impl Enforcer) {
         let until = lease::deadline(sent_at, grant.ttl_ms);
-        let holds =
-            grant.epoch == self.epoch && self.armed == Some(grant.epoch) && self.bound == Bound::Deadline;
+        let holds = grant.epoch == self.epoch
+            && self.armed == Some(grant.epoch)
+            && self.bound == LeaseBound::Deadline;
         if holds && guard.arm(grant.epoch, until.max(self.until)) {
             self.until = until;
         }
@@ -101,13 +102,13 @@ impl Lease {
     /// expired.
     pub fn loosen(&mut self, epoch: Epoch, now: Moment, guard: &mut impl Enforcer) -> bool {
         let runs = self.epoch == epoch && self.armed == Some(epoch) && now < lease::stop_at(self.until);
-        if self.bound == Bound::Endless || !runs {
+        if self.bound == LeaseBound::Endless || !runs {
             return false;
         }
         let until = now.plus(lease::ENDLESS_MS);
         let is_endless = guard.arm(epoch, until);
         if is_endless {
-            (self.until, self.bound) = (until, Bound::Endless);
+            (self.until, self.bound) = (until, LeaseBound::Endless);
         }
         is_endless
     }
@@ -116,7 +117,7 @@ impl Lease {
     pub fn tighten(&mut self, epoch: Epoch, now: Moment, guard: &mut impl Enforcer) {
         // This includes a lease that an earlier daemon has left.
         if self.epoch == epoch && lease::is_endless(self.until, now) {
-            self.bound = Bound::LettingGo;
+            self.bound = LeaseBound::LettingGo;
             guard.disarm();
         }
     }
@@ -134,13 +135,13 @@ impl Lease {
     pub fn resume(&mut self, epoch: Epoch, until: Moment, now: Moment) {
         (self.epoch, self.until, self.armed) = (epoch, until, Some(epoch));
         if lease::is_endless(until, now) {
-            self.bound = Bound::Endless;
+            self.bound = LeaseBound::Endless;
         }
     }
 
     /// Has the guard drop the deadline, because no process of a primary is left.
     pub fn stand_down(&mut self, guard: &mut impl Enforcer) {
-        (self.armed, self.bound) = (None, Bound::Deadline);
+        (self.armed, self.bound) = (None, LeaseBound::Deadline);
         guard.disarm();
     }
 }

@@ -48,7 +48,7 @@ mod wal_check;
 
 pub use action::{Action, Event, Unfit};
 pub use answer::LeaderAnswer;
-pub use health::{DiskCheck, Need};
+pub use health::{DiskCheck, DiskUse};
 pub use observation::{
     GroupObservation, HolderObservation, LeaseObservation, Observation, Probed, ServerObservation,
 };
@@ -67,7 +67,7 @@ use crate::guard::Exit;
 use crate::postgres::ServerStatus;
 use callbacks::{Callback, Callbacks};
 use data::DataDirStatus;
-use failsafe::Pledge;
+use failsafe::FailsafePromise;
 use guard_pulse::GuardPulse;
 use health::Health;
 use operation::{Kind, RunningOperations};
@@ -75,7 +75,7 @@ use primary::PrimaryWatch;
 use read_back::{Finding, ReadBack};
 use replication::Replication;
 use requests::Requests;
-use server::{Ending, Server};
+use server::{PostmasterEnd, Server};
 use slots::SlotKeeper;
 use standby::Standby;
 use status_messages::Lines;
@@ -129,15 +129,15 @@ impl Actions {
     }
 
     fn info(&mut self, line: impl Into<String>) {
-        self.push(Action::Say(Level::INFO, line.into()));
+        self.push(Action::Log(Level::INFO, line.into()));
     }
 
     fn warn(&mut self, line: impl Into<String>) {
-        self.push(Action::Say(Level::WARN, line.into()));
+        self.push(Action::Log(Level::WARN, line.into()));
     }
 
     fn error(&mut self, line: impl Into<String>) {
-        self.push(Action::Say(Level::ERROR, line.into()));
+        self.push(Action::Log(Level::ERROR, line.into()));
     }
 
     fn call_back(&mut self, due: Option<Callback>) {
@@ -204,7 +204,7 @@ impl Core {
             standby: Standby::default(),
             wal: wal_check::WalWatch::new(ledger.system_id),
             replication: Replication {
-                pledge: Pledge::left(ledger.pledged_ms, seen.now),
+                pledge: FailsafePromise::left(ledger.pledged_ms, seen.now),
                 ..Replication::default()
             },
             requests: Requests::left(&ledger),
@@ -255,8 +255,8 @@ impl Core {
     fn hear(&mut self, event: Event, seen: &Observation) {
         let now = seen.now;
         match event {
-            Event::Look => {}
-            Event::Poked => {
+            Event::Observe => {}
+            Event::ReportRequested => {
                 self.told.poked_at = Some(now);
                 self.primary.worry(now);
             }
@@ -265,7 +265,7 @@ impl Core {
                     self.settle(&ended.operation, done, seen);
                 }
             }
-            Event::Unarmed(epoch) => {
+            Event::ArmFailed(epoch) => {
                 self.under_way.main = None;
                 self.server.running = None;
                 self.replication.configured = None;
@@ -287,7 +287,7 @@ impl Core {
             Event::Reached(primary, found) => self.primary.reached(primary, found, now),
             Event::ConfigurationSaved => self.server.saving = false,
             Event::Reread => self.replication.reread = true,
-            Event::Asked(order, ticket) => self.take_request(&order, ticket, seen),
+            Event::Request(order, ticket) => self.take_request(&order, ticket, seen),
             Event::Stop if seen.state.pause.is_on() => {
                 self.actions
                     .info("stopping: the cluster is paused, PostgreSQL stays as it is");
@@ -367,7 +367,7 @@ impl Core {
         if self.health.saw(guard.postmaster, ours, &exit, now) {
             let due = self.callbacks.ended();
             self.actions.call_back(due);
-            self.actions.push(Action::NamePortUser);
+            self.actions.push(Action::LogPortOwner);
         }
         if let Some(need) = self.health.look(&section.data_dir, now) {
             self.actions.push(Action::CheckDisk(need));
@@ -393,7 +393,7 @@ impl Core {
             }
         }
         if let Some(primary) = self.primary.look(seen) {
-            self.actions.push(Action::Reach(primary));
+            self.actions.push(Action::CheckReachability(primary));
         }
         // Only an operator gives a diverged copy up, even if the primary has removed the WAL that it would need.
         if self.divergence().is_none()
@@ -460,14 +460,14 @@ impl Core {
         let situation = (self.server.is_primary(), promised);
         for finding in self.read_back.compare(seen, &probe, situation, told) {
             match finding {
-                Finding::Alone(why) => {
+                Finding::Unreplicated(why) => {
                     self.actions.warn(format!(
                         "{why}: commits were acknowledged without standbys, so only this node may be primary for now"
                     ));
                     self.abort(Slot::Proof);
                     self.replication.configured = None;
                 }
-                Finding::Unpromised => {
+                Finding::PromiseVoid => {
                     self.actions.warn(
                         "somebody changed primary_conninfo while an epoch is fenced: the stream is ended again",
                     );
@@ -479,7 +479,7 @@ impl Core {
                     ));
                     self.replication.configured = None;
                 }
-                Finding::Lasting(why) => self.actions.warn(why),
+                Finding::NeedsOperator(why) => self.actions.warn(why),
             }
         }
     }
@@ -487,7 +487,7 @@ impl Core {
     /// Publishes the report; an important change is sent at once.
     fn publish(&mut self, seen: &Observation, renews: bool) {
         if seen.guard.postmaster.is_some() {
-            self.server.ending = Ending::now(&self.under_way);
+            self.server.ending = PostmasterEnd::now(&self.under_way);
         }
         let report = self.report(seen);
         let answers = |at: &mut Moment| seen.probed.at >= *at || seen.guard.postmaster.is_none();

@@ -1,7 +1,7 @@
 //! Effects of a pause (maintenance mode) on this node's lease, and the dynamic configuration that is saved beside the data.
 //!
 //! ```text
-//!  pause agreed, and this node is the primary of the epoch -> its deadline is removed (`Action::Loosen`)
+//!  pause agreed, and this node is the primary of the epoch -> its deadline is removed (`Action::SuspendDeadline`)
 //!  resume agreed -> the guard drops the endless deadline -> the next grant sets a new one -> reported (`rearmed`)
 //! ```
 //!
@@ -49,9 +49,9 @@ impl Core {
             return;
         };
         match seen.state.pause {
-            Pause::On => self.actions.push(Action::Loosen(epoch)),
+            Pause::On => self.actions.push(Action::SuspendDeadline(epoch)),
             Pause::Off | Pause::Ending { .. } if lease::is_endless(seen.lease.until, seen.now) => {
-                self.actions.push(Action::Tighten(epoch));
+                self.actions.push(Action::ResumeDeadline(epoch));
             }
             _ => {}
         }

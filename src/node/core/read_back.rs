@@ -30,7 +30,7 @@ const AGAIN_MS: u64 = 10_000;
 
 /// Why commits may have been acknowledged that no standby has.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Alone {
+enum UnreplicatedCause {
     /// `synchronous_standby_names` was not the agreed value.
     Names(String),
     /// Sessions do not wait for standbys.
@@ -46,7 +46,7 @@ pub(super) struct ReadBack {
     written_at: Moment,
     /// The agreed quorums, and since when.
     quorums: ((u64, usize), Moment),
-    alone: Option<Alone>,
+    alone: Option<UnreplicatedCause>,
     impostors: Impostors,
     again_at: Moment,
     /// A problem that is reported but not corrected.
@@ -57,13 +57,13 @@ pub(super) struct ReadBack {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Finding {
     /// Commits were acknowledged without standbys from now on: the proof may rest on the earlier settings.
-    Alone(String),
+    Unreplicated(String),
     /// The fencing promise is void: the standby may have acknowledged commits since.
-    Unpromised,
+    PromiseVoid,
     /// These settings must be written again.
     Changed(String),
     /// A problem that only an operator can solve.
-    Lasting(String),
+    NeedsOperator(String),
 }
 
 impl ReadBack {
@@ -75,9 +75,9 @@ impl ReadBack {
     /// Why this primary has acknowledged commits that its standbys may lack.
     pub(super) fn alone(&self) -> Option<String> {
         self.alone.as_ref().map(|why| match why {
-            Alone::Names(names) => format!("synchronous_standby_names was changed to '{names}'"),
-            Alone::Commits(value) => format!("synchronous_commit was changed to {value}"),
-            Alone::Impostor(name) => format!("another server streams under the name of {name}"),
+            UnreplicatedCause::Names(names) => format!("synchronous_standby_names was changed to '{names}'"),
+            UnreplicatedCause::Commits(value) => format!("synchronous_commit was changed to {value}"),
+            UnreplicatedCause::Impostor(name) => format!("another server streams under the name of {name}"),
         })
     }
 
@@ -103,7 +103,11 @@ impl ReadBack {
         if self.quorums.0 != quorums {
             self.quorums = (quorums, seen.now);
         }
-        let is_told = is_recorded(seen) && matches!(self.alone, Some(Alone::Names(_) | Alone::Impostor(_)));
+        let is_told = is_recorded(seen)
+            && matches!(
+                self.alone,
+                Some(UnreplicatedCause::Names(_) | UnreplicatedCause::Impostor(_))
+            );
         if !seen.was_primary() || !sync.is_on() {
             self.impostors = Impostors::default();
         }
@@ -136,12 +140,12 @@ impl ReadBack {
             found.extend(
                 suspects
                     .iter()
-                    .map(|name| Finding::Lasting(impostors::warning(name))),
+                    .map(|name| Finding::NeedsOperator(impostors::warning(name))),
             );
             found.extend(self.look_for_lone_commits(seen, &probe.in_force));
         }
         if promised && probe.in_recovery && !probe.in_force.conninfo.is_empty() {
-            found.push(Finding::Unpromised);
+            found.push(Finding::PromiseVoid);
         }
         let differences = told
             .filter(|_| found.is_empty())
@@ -153,7 +157,7 @@ impl ReadBack {
         }
         let lasting = unsafe_writes(seen, &probe.in_force);
         if self.lasting != lasting {
-            found.extend(lasting.clone().map(Finding::Lasting));
+            found.extend(lasting.clone().map(Finding::NeedsOperator));
             self.lasting = lasting;
         }
         found
@@ -162,14 +166,14 @@ impl ReadBack {
     fn look_for_lone_commits(&mut self, seen: &Observation, found: &InForce) -> Option<Finding> {
         let recorded = is_recorded(seen);
         let why = if !recorded && !sync::is_agreed(&found.names, &seen.state.sync, &seen.config.name) {
-            Some(Alone::Names(found.names.clone()))
+            Some(UnreplicatedCause::Names(found.names.clone()))
         } else if is_weak(seen, &found.commits) {
-            Some(Alone::Commits(found.commits.clone()))
+            Some(UnreplicatedCause::Commits(found.commits.clone()))
         } else {
             let quorums = &seen.state.sync.quorums;
             let counts = |name: &MemberName| quorums.iter().any(|quorum| quorum.members.contains_key(name));
             let suspect = self.impostors().into_iter().find(counts);
-            suspect.filter(|_| !recorded).map(Alone::Impostor)
+            suspect.filter(|_| !recorded).map(UnreplicatedCause::Impostor)
         };
         // Commits acknowledged meanwhile are on this node only until that is agreed, even if someone has restored the setting.
         if why.is_none() && !recorded {
@@ -177,7 +181,7 @@ impl ReadBack {
         }
         let begins = self.alone.is_none() && why.is_some();
         self.alone = why;
-        self.alone().filter(|_| begins).map(Finding::Alone)
+        self.alone().filter(|_| begins).map(Finding::Unreplicated)
     }
 }
 

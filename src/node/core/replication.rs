@@ -1,6 +1,6 @@
 //! The node's part in synchronous replication: the configuration it writes, its promise in a fence, and its proof as primary.
 
-use super::failsafe::Pledge;
+use super::failsafe::FailsafePromise;
 use super::observation::Observation;
 use super::operation::{DesiredConfig, Operation};
 use crate::cluster::{Endpoint, Epoch, Incarnation, MemberName, Promise, Quorum, State, SyncMode, SyncProof};
@@ -25,7 +25,7 @@ pub(super) struct Replication {
     /// The epoch whose first proof has succeeded, so that clients can be admitted.
     pub(super) barrier: Option<Epoch>,
     /// The promise to a primary that no voter answers.
-    pub(super) pledge: Pledge,
+    pub(super) pledge: FailsafePromise,
 }
 
 impl Default for Replication {
@@ -38,7 +38,7 @@ impl Default for Replication {
             promise: None,
             synced: None,
             barrier: None,
-            pledge: Pledge::default(),
+            pledge: FailsafePromise::default(),
         }
     }
 }

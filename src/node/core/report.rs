@@ -9,7 +9,7 @@ use crate::cluster::{
 };
 use crate::config::{self, Config};
 use crate::decide::duty::{Data, Duty, Process};
-use crate::decide::lines::{self, Calm};
+use crate::decide::lines::{self, IdleRole};
 use crate::node::ledger::Facts;
 
 /// Failed attempts to read the end of the WAL after which the epoch ends without it.
@@ -452,10 +452,12 @@ impl Core {
         }
         let streams = || seen.probe().is_some_and(|probe| probe.is_streaming());
         let state = match (&self.duty, seen.state.primacy.held()) {
-            (Duty::Serve(epoch), _) if self.server.promoted_in == Some(*epoch) => Calm::Leads,
-            (Duty::Follow(_), _) if seen.elsewhere().is_some() => Calm::LeadsStandby,
-            (Duty::Follow(leader), _) if streams() => Calm::Follows(leader),
-            (Duty::Wait(_), Some(_)) if seen.state.system_id.is_none() && !seen.is_holder() => Calm::Awaits,
+            (Duty::Serve(epoch), _) if self.server.promoted_in == Some(*epoch) => IdleRole::Primary,
+            (Duty::Follow(_), _) if seen.elsewhere().is_some() => IdleRole::StandbyLeader,
+            (Duty::Follow(leader), _) if streams() => IdleRole::Standby(leader),
+            (Duty::Wait(_), Some(_)) if seen.state.system_id.is_none() && !seen.is_holder() => {
+                IdleRole::AwaitingBootstrap
+            }
             _ => return None,
         };
         Some(lines::calm(&seen.config.name, state, seen.state.pause.is_on()))

@@ -20,7 +20,7 @@ pub(super) struct Server {
     /// The newest epoch that ended on this node, and why.
     pub(super) ended: Option<(Epoch, String)>,
     /// How the last postmaster ended, or would end now.
-    pub(super) ending: Ending,
+    pub(super) ending: PostmasterEnd,
     /// Since when processes of a stopped PostgreSQL have been left.
     pub(super) ending_since: Option<Moment>,
     /// Whether the WAL left from its last time as primary has been offered to the archive.
@@ -68,7 +68,7 @@ impl Server {
 
 /// How the last postmaster ended, as far as this run of the daemon has seen one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(super) enum PostmasterEnd {
     /// No end was seen.
     #[default]
     Unseen,
@@ -78,7 +78,7 @@ pub(super) enum Ending {
     Unasked,
 }
 
-impl Ending {
+impl PostmasterEnd {
     /// How the postmaster would end now.
     pub(super) fn now(under_way: &RunningOperations) -> Self {
         if under_way.stops() {

@@ -1,7 +1,7 @@
 //! Schedules the maintenance of replication slots on the local server, the members' and the permanent ones: at once if other slots
 //! are needed, periodically while there are slots to advance, to drop or to repair.
 
-use super::failsafe::Pledge;
+use super::failsafe::FailsafePromise;
 use super::observation::Observation;
 use super::operation::{DesiredConfig, Operation};
 use crate::cluster::{
@@ -183,7 +183,7 @@ impl SlotKeeper {
         &self,
         seen: &Observation,
         ledger: &Facts,
-        pledge: &Pledge,
+        pledge: &FailsafePromise,
     ) -> Option<SlotWork> {
         let slots = self.needed(seen, false);
         let permanent = permanent(seen, false);

@@ -14,7 +14,7 @@ use crate::decide::golden::recorded;
 use crate::decide::script::Scenario;
 use crate::decide::script_words::{fork, number, timeline, wal_end, words};
 use crate::guard::GuardState;
-use crate::node::ledger::Doing;
+use crate::node::ledger::DataOperation;
 use crate::postgres::{Control, DataDir, InForce, Probe, WalOnDisk};
 use crate::procedure::upgrade::duty::{TargetDuty, TargetObservation, TargetOutcome};
 use std::fmt::Write;
@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// One node under test.
-struct Bench {
+struct Fixture {
     cluster: Scenario,
     seen: Observation,
     core: Core,
@@ -46,7 +46,7 @@ fn node_file(name: &str) -> Config {
     config::load(&path, &BTreeMap::new()).unwrap().config
 }
 
-impl Bench {
+impl Fixture {
     /// A replica, `b`, whose daemon has just started beside a stopped PostgreSQL.
     fn new() -> Self {
         let cluster = Scenario::healthy_cluster(&["a", "b", "c"]);
@@ -102,9 +102,9 @@ impl Bench {
         for (key, value) in words {
             match (key.as_str(), value.as_str()) {
                 ("running", epoch) => running = Some(Epoch(number(epoch))),
-                ("doing", "bootstrap") => self.ledger.doing = Some(Doing::Bootstrap),
-                ("doing", "clone") => self.ledger.doing = Some(Doing::Clone),
-                ("doing", "rewind") => self.ledger.doing = Some(Doing::Rewind),
+                ("doing", "bootstrap") => self.ledger.doing = Some(DataOperation::Bootstrap),
+                ("doing", "clone") => self.ledger.doing = Some(DataOperation::Clone),
+                ("doing", "rewind") => self.ledger.doing = Some(DataOperation::Rewind),
                 ("doing", _) => self.ledger.doing = None,
                 ("used", epoch) => self.ledger.used = Epoch(number(epoch)),
                 ("pledged", ms) => self.ledger.pledged_ms = number(ms),
@@ -217,7 +217,7 @@ impl Bench {
             Action::Disarm => "guard: no deadline".to_owned(),
             Action::Begin(operation) => format!("begin {}", described(operation)),
             Action::Abort(slot) => format!("abort {slot:?}"),
-            Action::Say(level, line) => format!("{}: {line}", level.to_string().to_lowercase()),
+            Action::Log(level, line) => format!("{}: {line}", level.to_string().to_lowercase()),
             Action::Answer { done, .. } => format!("answer {} {}", done.http_status().as_u16(), done.text),
             Action::Exit(Err(why)) => format!("exit: {why}"),
             Action::Exit(Ok(())) => "exit".to_owned(),
@@ -521,7 +521,7 @@ fn order(words: &[(String, String)]) -> NodeRequest {
 }
 
 fn transcript(script: &str) -> String {
-    let mut bench = Bench::new();
+    let mut bench = Fixture::new();
     let mut text = String::new();
     for line in script.lines().filter(|line| !line.starts_with('|')) {
         writeln!(text, "{line}").unwrap();
@@ -533,10 +533,10 @@ fn transcript(script: &str) -> String {
         }
         let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         let found = match verb {
-            "step" => bench.step(Event::Look),
-            "unarmed" => bench.step(Event::Unarmed(Epoch(number(rest)))),
+            "step" => bench.step(Event::Observe),
+            "unarmed" => bench.step(Event::ArmFailed(Epoch(number(rest)))),
             "stop" => bench.step(Event::Stop),
-            "order" => bench.step(Event::Asked(order(&words(rest)), 1)),
+            "order" => bench.step(Event::Request(order(&words(rest)), 1)),
             "done" | "started" | "promoted" | "promised" | "read" | "found" | "failed" | "not-promoted" => {
                 bench.end(verb, &words(rest))
             }
@@ -565,7 +565,7 @@ fn scenarios() {
 
 #[test]
 fn no_two_copies_have_the_same_identity() {
-    let mut bench = Bench::new();
+    let mut bench = Fixture::new();
     let mut copies = std::collections::BTreeSet::new();
     for _ in 0..1_000 {
         bench.seen.now = bench.seen.now.plus(1);

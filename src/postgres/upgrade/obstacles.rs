@@ -24,7 +24,7 @@ pub struct Obstacles {
 
 /// What follows from a finding.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Weight {
+enum Severity {
     /// The operator is told.
     Note,
     /// The upgrade does not begin.
@@ -35,7 +35,7 @@ enum Weight {
 
 /// A query that finds names, and the sentence in which they replace `{}`.
 struct Check {
-    weight: Weight,
+    weight: Severity,
     /// Whether it concerns an upgrade in place, too.
     in_place: bool,
     query: &'static str,
@@ -45,7 +45,7 @@ struct Check {
 /// Asked once.
 const OF_SERVER: [Check; 12] = [
     Check {
-        weight: Weight::Note,
+        weight: Severity::Note,
         in_place: true,
         query: "SELECT left(application_name, -6) FROM pg_stat_replication WHERE application_name LIKE '% (far)'",
         sentence: "a standby cluster (leader {}) streams from this server, and receives no WAL after the cutover. Hint: re-create the \
@@ -53,32 +53,32 @@ const OF_SERVER: [Check; 12] = [
     },
     // pgBackRest keeps the archives of two database clusters apart by itself.
     Check {
-        weight: Weight::Block,
+        weight: Severity::Block,
         in_place: true,
         query: "SELECT name FROM pg_settings WHERE name = 'restore_command' AND setting <> '' AND setting NOT LIKE '%pgbackrest%'",
         sentence: "{} would bring the old version's timelines to the standbys of the new one: remove it until the new version has an \
             archive of its own",
     },
     Check {
-        weight: Weight::Note,
+        weight: Severity::Note,
         in_place: true,
         query: "SELECT current_setting(name) FROM pg_settings WHERE name = 'recovery_min_apply_delay' AND setting <> '0'",
         sentence: "it replays with a delay of {}; with the new version it begins at the present, and in place it is copied anew",
     },
     Check {
-        weight: Weight::Note,
+        weight: Severity::Note,
         in_place: true,
         query: "SELECT setting FROM pg_settings WHERE name = 'data_directory_mode' AND setting <> '0700'",
         sentence: "the data directory has mode {}, the new one 0700: `chmod -R g+rX` it afterwards, and restart",
     },
     Check {
-        weight: Weight::Block,
+        weight: Severity::Block,
         in_place: false,
         query: "SELECT setting FROM pg_settings WHERE name = 'wal_level' AND setting <> 'logical'",
         sentence: "wal_level is {}: `matriarch edit-config -s postgresql.parameters.wal_level=logical`, then `matriarch restart --rolling`",
     },
     Check {
-        weight: Weight::Block,
+        weight: Severity::Block,
         in_place: false,
         query: "SELECT format('%s to %s', name, used + needed) FROM (SELECT count(*) FROM pg_database WHERE datallowconn) d (needed), \
             (VALUES ('max_replication_slots', (SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'physical')), \
@@ -86,38 +86,38 @@ const OF_SERVER: [Check; 12] = [
         sentence: "every database needs a stream of its own: raise {}",
     },
     Check {
-        weight: Weight::Block,
+        weight: Severity::Block,
         in_place: false,
         query: "SELECT count(*) - 1 FROM pg_database WHERE datallowconn HAVING count(*) > 61",
         sentence: "a target instance follows at most 60 databases, and there are {}: use --in-place",
     },
     Check {
-        weight: Weight::Block,
+        weight: Severity::Block,
         in_place: true,
         query: "SELECT rolname FROM pg_roles WHERE oid = 10 AND rolname <> current_user",
         sentence: "postgresql.authentication.superuser.username: pg_upgrade needs the role that created the database cluster, {}",
     },
     Check {
-        weight: Weight::Block,
+        weight: Severity::Block,
         in_place: true,
         query: "SELECT datname FROM pg_database WHERE NOT datallowconn AND datname <> 'template0'",
         sentence: "pg_upgrade cannot read the databases {}: ALTER DATABASE ... ALLOW_CONNECTIONS true",
     },
     Check {
-        weight: Weight::Stop,
+        weight: Severity::Stop,
         in_place: true,
         query: "SELECT gid FROM pg_prepared_xacts",
         sentence: "prepared transactions wait ({}): commit them or roll them back",
     },
     Check {
-        weight: Weight::Stop,
+        weight: Severity::Stop,
         in_place: true,
         query: "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary \
             AND slot_name NOT LIKE 'matriarch\\_upgrade\\_%'",
         sentence: "the subscribers of the logical replication slots {} would miss rows: drop the slots, and create them again afterwards",
     },
     Check {
-        weight: Weight::Note,
+        weight: Severity::Note,
         in_place: true,
         query: "SELECT setting FROM pg_settings WHERE name = 'archive_mode' AND setting <> 'off'",
         sentence: "archive_mode is {}: the new version needs a place of its own in the archive, and a full backup",
@@ -127,20 +127,20 @@ const OF_SERVER: [Check; 12] = [
 /// Asked in every database.
 const OF_DATABASE: [Check; 8] = [
     Check {
-        weight: Weight::Stop,
+        weight: Severity::Stop,
         in_place: false,
         query: "SELECT count(*) FROM pg_largeobject_metadata HAVING count(*) > 0",
         sentence: "{} large objects, which logical replication does not carry over: move them into a bytea column, or use --in-place",
     },
     Check {
-        weight: Weight::Block,
+        weight: Severity::Block,
         in_place: true,
         query: "SELECT subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() \
             AND subname <> 'matriarch_upgrade'",
         sentence: "subscriptions of its own ({}): drop them, and create them again afterwards",
     },
     Check {
-        weight: Weight::Block,
+        weight: Severity::Block,
         in_place: true,
         query: "SELECT format('%s.%I', attrelid::regclass, attname) FROM pg_attribute JOIN pg_class c ON c.oid = attrelid \
             WHERE c.oid >= 16384 AND relkind IN ('r', 'm') AND atttypid = ANY ('{regcollation, regconfig, regdictionary, regnamespace, \
@@ -148,13 +148,13 @@ const OF_DATABASE: [Check; 8] = [
         sentence: "columns of a reg* type that pg_upgrade refuses ({}): change them to text",
     },
     Check {
-        weight: Weight::Block,
+        weight: Severity::Block,
         in_place: false,
         query: "SELECT format('%I on %s', tgname, tgrelid::regclass) FROM pg_trigger WHERE tgenabled IN ('A', 'R')",
         sentence: "triggers that fire for replicated rows, too, and would act twice ({}): ALTER TABLE ... ENABLE TRIGGER changes that",
     },
     Check {
-        weight: Weight::Block,
+        weight: Severity::Block,
         in_place: false,
         query: "SELECT DISTINCT c.oid::regclass FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid \
             JOIN pg_type t ON t.oid = a.atttypid WHERE c.relkind IN ('r', 'p') AND c.oid >= 16384 AND relpersistence = 'p' \
@@ -166,19 +166,19 @@ const OF_DATABASE: [Check; 8] = [
             --in-place",
     },
     Check {
-        weight: Weight::Note,
+        weight: Severity::Note,
         in_place: false,
         query: "SELECT oid::regclass FROM pg_class WHERE relpersistence = 'u' AND relkind IN ('r', 'p')",
         sentence: "unlogged tables, which are empty afterwards: {}",
     },
     Check {
-        weight: Weight::Note,
+        weight: Severity::Note,
         in_place: false,
         query: "SELECT oid::regclass FROM pg_class WHERE relkind = 'm'",
         sentence: "materialized views, which are refreshed before the switch: {}",
     },
     Check {
-        weight: Weight::Note,
+        weight: Severity::Note,
         in_place: false,
         query: "SELECT c.oid::regclass FROM pg_class c WHERE relkind IN ('r', 'p') AND c.oid >= 16384 AND relpersistence = 'p' \
             AND relreplident = 'd' AND relnamespace::regnamespace::text NOT IN ('information_schema', 'matriarch_upgrade') \
@@ -201,10 +201,14 @@ impl Contents {
         let applies = |check: &Check| check.in_place || !in_place;
         let mut found = Obstacles {
             blocks: self
-                .find(&databases, |check| applies(check) && check.weight != Weight::Note)
+                .find(&databases, |check| {
+                    applies(check) && check.weight != Severity::Note
+                })
                 .await?,
             notes: self
-                .find(&databases, |check| applies(check) && check.weight == Weight::Note)
+                .find(&databases, |check| {
+                    applies(check) && check.weight == Severity::Note
+                })
                 .await?,
             ..Obstacles::default()
         };
@@ -242,7 +246,9 @@ impl Contents {
 
     /// What has arisen since the upgrade began, and would be left behind.
     pub async fn left_behind(&self, databases: &[Database]) -> Result<Option<String>, PostgresError> {
-        let found = self.find(databases, |check| check.weight == Weight::Stop).await?;
+        let found = self
+            .find(databases, |check| check.weight == Severity::Stop)
+            .await?;
         Ok(found.into_iter().next())
     }
 

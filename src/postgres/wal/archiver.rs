@@ -1,4 +1,4 @@
-//! Access to the server's archiver and to the WAL archive, for [`Keeper`](crate::decide::archive::Keeper).
+//! Access to the server's archiver and to the WAL archive, for [`ArchiveKeeper`](crate::decide::archive::Keeper).
 //!
 //! Files are archived only by PostgreSQL's archiver, through its status files, so every `archive_command` and
 //! `archive_library` works as it does for the server's own WAL. The archive is read only through `restore_command`.

@@ -201,7 +201,7 @@ fn begin_next(restart: RollingRestart, evidence: &Evidence<'_>) -> Result<Step, 
     Ok(enter(
         restart,
         RestartPhase::Switchover(to),
-        Some(Act::Ask(switchover)),
+        Some(Act::RequestSwitchover(switchover)),
     ))
 }
 

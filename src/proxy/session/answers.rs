@@ -1,6 +1,6 @@
 //! Reads the server's messages, replaces the secret in the client's key, and removes answers to the proxy.
 
-use super::description::{Describing, Description};
+use super::description::{Description, DescriptionHasher};
 use super::frame::{Framer, Piece, ProtocolViolation};
 use super::key::replace_secret;
 use std::borrow::Cow;
@@ -44,7 +44,7 @@ pub(super) struct AnswerReader {
     /// The part of that body that has already arrived.
     body: Vec<u8>,
     /// The statement whose types the server is about to describe, at the proxy's request.
-    described: Option<Box<(Box<[u8]>, Describing)>>,
+    described: Option<Box<(Box<[u8]>, DescriptionHasher)>>,
     /// Whether the current message answers the proxy.
     is_for_proxy: bool,
 }
@@ -74,7 +74,7 @@ impl AnswerReader {
 
     /// Expects the description of the statement with this Parse message.
     pub(super) fn expect_description(&mut self, parse: Box<[u8]>) {
-        self.described = Some(Box::new((parse, Describing::default())));
+        self.described = Some(Box::new((parse, DescriptionHasher::default())));
     }
 
     /// Expects no description any more; returns the Parse message of its statement.

@@ -11,9 +11,9 @@ pub(super) type Description = [u8; 32];
 
 /// Computes a [`Description`] from ParameterDescription, then RowDescription or NoData.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Describing(Sha256);
+pub(super) struct DescriptionHasher(Sha256);
 
-impl Describing {
+impl DescriptionHasher {
     /// Begins a message of this kind.
     pub(super) fn begin(&mut self, kind: u8) {
         self.0.update([kind]);

@@ -18,7 +18,7 @@
 //! accepted it, and only as the same role.
 
 use super::backend::BackendState;
-use super::description::{Describing, Description};
+use super::description::{Description, DescriptionHasher};
 use super::frame::{Framer, Piece, ProtocolViolation, encode, push_message};
 use super::key::BackendKey;
 use super::marks::Fixed;
@@ -148,7 +148,7 @@ pub struct Login {
     at: At,
     stage: Stage,
     /// The types of the last prepared statement, while they arrive.
-    described: Option<Describing>,
+    described: Option<DescriptionHasher>,
 }
 
 impl std::fmt::Debug for Login {
@@ -244,7 +244,7 @@ impl Login {
             }
             b'v' => {}
             b'Z' if self.admitted => return self.ready(body, out),
-            b'1' => self.described = Some(Describing::default()),
+            b'1' => self.described = Some(DescriptionHasher::default()),
             b't' | b'T' | b'n' if self.described.is_some() => self.describe(kind, body)?,
             b'C' | b'T' | b'D' => {}
             _ => return Err(LoginError::ProtocolViolation),

@@ -312,12 +312,12 @@ fn what_is_no_protocol_is_an_error() {
 
 /// A message of one side.
 #[derive(Clone, Debug)]
-enum Said {
+enum SentBy {
     Client(&'static str),
     Server(&'static str),
 }
 
-fn said() -> impl Strategy<Value = Said> {
+fn said() -> impl Strategy<Value = SentBy> {
     let client = prop::sample::select(vec![
         "Q select 1",
         "Q set work_mem = '1MB'",
@@ -356,26 +356,26 @@ fn said() -> impl Strategy<Value = Said> {
         "S a=b",
         "K",
     ]);
-    prop_oneof![client.prop_map(Said::Client), server.prop_map(Said::Server)]
+    prop_oneof![client.prop_map(SentBy::Client), server.prop_map(SentBy::Server)]
 }
 
 /// Replays a conversation, splitting consecutive bytes of one side into pieces of this size. Returns the state after each run and
 /// the forwarded bytes.
-fn converse(all: &[Said], size: usize) -> (String, Vec<u8>) {
+fn converse(all: &[SentBy], size: usize) -> (String, Vec<u8>) {
     let (mut tracker, mut passed) = (logged_in(), Vec::new());
     let mut told = String::new();
-    let one_side = |a: &Said, b: &Said| matches!(a, Said::Client(_)) == matches!(b, Said::Client(_));
+    let one_side = |a: &SentBy, b: &SentBy| matches!(a, SentBy::Client(_)) == matches!(b, SentBy::Client(_));
     for run in all.chunk_by(one_side) {
         let mut bytes = run
             .iter()
             .flat_map(|said| match said {
-                Said::Client(line) => client(line),
-                Said::Server(line) => server(line),
+                SentBy::Client(line) => client(line),
+                SentBy::Server(line) => server(line),
             })
             .collect::<Vec<_>>();
         let mut kept = false;
         for piece in bytes.chunks_mut(size) {
-            if matches!(run.first(), Some(Said::Client(_))) {
+            if matches!(run.first(), Some(SentBy::Client(_))) {
                 tracker.frontend(piece).unwrap();
             } else {
                 let forward = tracker.backend(piece).unwrap();

@@ -2,7 +2,7 @@
 
 use super::seconds;
 use matriarch::clock::boot_ns;
-use matriarch_chaos::cpu_load::{self, Burden, Load};
+use matriarch_chaos::cpu_load::{self, CpuLoad, Load};
 use matriarch_chaos::writer::Write;
 use matriarch_chaos::{Options, TestCluster, Writer, writer};
 use std::fmt::Write as _;
@@ -42,7 +42,7 @@ pub(crate) async fn measure(mode: &'static str, ttl: f64, load_seconds: u64, onl
     for load in LOADS.into_iter().filter(|load| load.name().contains(only)) {
         let (primary, _) = cluster.await_leader_elsewhere(HEAL_S).await;
         let before = epoch(&cluster, primary).await;
-        let burden = Burden::begin(load, &cluster, primary);
+        let burden = CpuLoad::begin(load, &cluster, primary);
         let client = Writer::start(&cluster);
         tokio::time::sleep(Duration::from_secs(load_seconds)).await;
         let writes = client.stop().await;

@@ -15,7 +15,7 @@ const QUESTION: [u8; 49] = [0; 49];
 const ANSWER: [u8; 14] = [0; 14];
 
 /// Heartbeats that are sent and answered until they are ended.
-pub(crate) struct Beats {
+pub(crate) struct Heartbeats {
     over: Arc<AtomicBool>,
     leader: JoinHandle<io::Result<u64>>,
     followers: Vec<JoinHandle<io::Result<u64>>>,
@@ -29,8 +29,8 @@ pub(crate) struct Cost {
     pub(crate) follower_ns: u64,
 }
 
-impl Beats {
-    pub(crate) fn begin() -> io::Result<Beats> {
+impl Heartbeats {
+    pub(crate) fn begin() -> io::Result<Heartbeats> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let over = Arc::new(AtomicBool::new(false));
         let (mut peers, mut followers) = (Vec::new(), Vec::new());
@@ -40,7 +40,7 @@ impl Beats {
             followers.push(thread::spawn(move || follow(&peer)));
         }
         let ends = over.clone();
-        Ok(Beats {
+        Ok(Heartbeats {
             over,
             leader: thread::spawn(move || lead(&peers, &ends)),
             followers,

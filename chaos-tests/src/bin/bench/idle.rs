@@ -1,6 +1,6 @@
 //! What a cluster costs in which nothing happens.
 
-use crate::heartbeats::Beats;
+use crate::heartbeats::Heartbeats;
 use matriarch_chaos::{Options, TestCluster, node::Node, processes};
 use std::time::Duration;
 
@@ -19,9 +19,9 @@ pub(crate) async fn measure(ttl: f64, seconds: u64) -> String {
     .await;
     tokio::time::sleep(SETTLE).await;
     let before: Vec<Sample> = sample(&cluster).await;
-    let beats = Beats::begin();
+    let beats = Heartbeats::begin();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
-    let floor = beats.and_then(Beats::end);
+    let floor = beats.and_then(Heartbeats::end);
     let after: Vec<Sample> = sample(&cluster).await;
     let mut text = format!(
         "`make bench-idle` ({seconds} s, ttl {ttl} s)\n\n\

@@ -6,7 +6,7 @@
 use super::server::{Server, last_lines, pg_ctl, run_as_postgres};
 use super::{DATABASES, Error, Production, application, poll, subscriber};
 use crate::addresses::POSTGRES_PORT;
-use crate::chaos::history::{Fate, History, Step};
+use crate::chaos::history::{History, OperationOutcome, Step};
 use crate::processes;
 use matriarch::clock::boot_ns;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -65,9 +65,15 @@ impl Acknowledged {
             all.add_row("postgres", row.writer, row.seq);
         }
         let keys = all.0.entry("postgres").or_default();
-        let transfers = history.transfers.iter().filter(|one| one.call.fate == Fate::Ok);
+        let transfers = history
+            .transfers
+            .iter()
+            .filter(|one| one.call.fate == OperationOutcome::Ok);
         keys.extend(transfers.map(|transfer| format!("transfer {}", transfer.id)));
-        let lists = history.lists.iter().filter(|one| one.call.fate == Fate::Ok);
+        let lists = history
+            .lists
+            .iter()
+            .filter(|one| one.call.fate == OperationOutcome::Ok);
         keys.extend(lists.flat_map(|one| &one.steps).filter_map(|step| match step {
             Step::Append(_, value) => Some(format!("element {value}")),
             Step::Read(..) => None,

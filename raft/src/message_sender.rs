@@ -16,13 +16,13 @@ use crate::wire::envelope::{open, seal};
 use crate::wire::message::{Lane, Request, Response};
 
 /// Sends messages with a member's name and credentials, but without a Raft id, because it opens no store.
-pub struct Courier {
+pub struct MessageSender {
     dialer: Dialer,
 }
 
-impl Courier {
+impl MessageSender {
     /// Reads the certificates, if some are configured.
-    pub fn new(settings: &Settings) -> Result<Courier, StartError> {
+    pub fn new(settings: &Settings) -> Result<MessageSender, StartError> {
         // No members are known here, and the messages are not secret: any certificate of the authority is accepted.
         let accept_all = Arc::new(|_: &str, _: &[String], _: &str| Ok(()));
         let credentials = Credentials::new(settings, settings.self_addr.clone(), accept_all)?;
@@ -38,7 +38,7 @@ impl Courier {
             #[cfg(test)]
             wire: std::sync::OnceLock::new(),
         };
-        Ok(Courier { dialer })
+        Ok(MessageSender { dialer })
     }
 
     /// Sends a message to the `Inbox` of the member at `addr` and returns its answer.

@@ -98,7 +98,7 @@ pub struct ProxyStatus {
 
 /// Observations of this node that are not sent to others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Vitals {
+pub struct LocalObservations {
     /// Its guard; `None` for a witness.
     pub guard: Option<GuardStatus>,
     /// Milliseconds from when the former primary was last seen serving until this node accepted clients. Only while this

@@ -1,4 +1,4 @@
-//! `matriarch last-word`: started by the guard if its daemon does not take the notice of a fence.
+//! `matriarch fence-notice`: started by the guard if its daemon does not take the notice of a fence.
 
 use crate::cli::{CliError, block_on, refused};
 use crate::cluster::{Epoch, Lsn};
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 /// Tell the voters that an epoch of this node is over.
 #[derive(Args, Debug)]
-pub struct LastWord {
+pub struct SendFenceNotice {
     /// The epoch
     epoch: u64,
     /// A position near the end of the log
@@ -22,7 +22,7 @@ pub struct LastWord {
     file: PathBuf,
 }
 
-impl LastWord {
+impl SendFenceNotice {
     pub(crate) fn execute(self) -> Result<(), CliError> {
         let note: Note =
             serde_json::from_str(&self.note).map_err(|why| CliError::Refused(why.to_string()))?;
@@ -31,9 +31,9 @@ impl LastWord {
         let at_primary = |vip: &&vip::Vip| vip.role == vip::VipRole::Primary;
         if let Some(vip) = loaded.config.vip.as_ref().filter(at_primary) {
             match block_on(async { Ok(vip::drop_now(vip).await) })? {
-                Ok(true) => eprintln!("matriarch last-word: {} is no longer here", vip.address),
+                Ok(true) => eprintln!("matriarch fence-notice: {} is no longer here", vip.address),
                 Ok(false) => {}
-                Err(error) => eprintln!("matriarch last-word: {error}"),
+                Err(error) => eprintln!("matriarch fence-notice: {error}"),
             }
         }
         let notice = FenceNotice {
@@ -46,7 +46,7 @@ impl LastWord {
         let voters = notice.note.peers.len();
         let heard = block_on(async { notice.speak().await.map_err(|why| refused!("{why}")) })?;
         eprintln!(
-            "matriarch last-word: epoch {} is over, {heard} of {voters} voters heard it",
+            "matriarch fence-notice: epoch {} is over, {heard} of {voters} voters heard it",
             self.epoch
         );
         Ok(())
