@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_files_are_taken_up_once_they_are_settled() {
+    fn changed_files_are_reloaded_once_they_stop_changing() {
         let mut changes = Changes::default();
         let mut look = |versions: &[(&str, i64)]| {
             let found = versions
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_replaced_while_the_node_starts_is_taken_up() {
+    fn a_file_replaced_during_startup_is_reloaded() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("api.pem");
         std::fs::write(&file, "old").unwrap();
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_month_before_their_end_certificates_are_spoken_of() {
+    fn certificates_cause_a_warning_a_month_before_expiry() {
         let dir = tempfile::tempdir().unwrap();
         // Midnight.
         let now_s = 1_800_000_000 / DAY_S * DAY_S;

@@ -370,7 +370,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_are_cut_to_their_message() {
+    fn the_message_is_extracted_from_an_html_error_page() {
         let page = "<!DOCTYPE HTML>\n<html><body><p>Error code: 501</p>\n<p>Message: Unsupported method ('POST').</p>";
         assert_eq!(error_message(page), "Unsupported method ('POST').");
         assert_eq!(error_message("<p>Message: x</p>"), "<p>Message: x</p>");

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clean_failover_is_sound() {
+    fn a_clean_failover_has_no_violations() {
         let writes = [ack(0, 1, 1, 0, 2), ack(0, 1, 2, 3, 5), ack(1, 3, 3, 500, 502)];
         let verdict = weigh(&rows(&[(1, 1), (2, 1), (3, 1)]), &writes);
         verdict.demand_nothing_lost();
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_that_hung_over_the_change_is_an_overlap_unless_it_is_only_a_little_late() {
+    fn a_commit_spanning_a_failover_is_an_overlap_unless_within_the_tolerance() {
         let writes = |ended| [ack(0, 1, 1, 90, ended), ack(1, 3, 2, 100, 102)];
         assert!(weigh(&rows(&[(1, 1), (2, 1)]), &writes(110)).overlaps.is_empty());
         assert_eq!(weigh(&rows(&[(1, 1), (2, 1)]), &writes(900)).overlaps.len(), 1);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn primacy_that_goes_and_returns_is_no_overlap() {
+    fn failover_and_failback_are_not_an_overlap() {
         let writes = [ack(0, 1, 1, 0, 2), ack(1, 2, 2, 10, 12), ack(0, 3, 3, 20, 22)];
         assert!(
             weigh(&rows(&[(1, 1), (2, 1), (3, 1)]), &writes)

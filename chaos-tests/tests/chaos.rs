@@ -121,7 +121,7 @@ fn demand_one_after_the_other(healed: &UndoneFault, history: &History) {
 }
 
 #[test]
-fn the_primary_is_cut_off_under_load_and_refuses_before_another_accepts() {
+fn a_partitioned_primary_stops_accepting_writes_before_another_starts() {
     in_testbed(
         Options::default(),
         "cut-primary",
@@ -138,7 +138,7 @@ fn the_primary_is_cut_off_under_load_and_refuses_before_another_accepts() {
 
 /// Without it the lease would run out, and primacy would move for nothing: the third node hears everybody.
 #[test]
-fn a_leader_that_is_cut_from_the_primary_leaves_the_lead_to_who_hears_it() {
+fn raft_leadership_moves_to_a_voter_that_can_reach_the_primary() {
     // The lead is to move after 1.75 s, before a fence that only the third node's knocks at its port keep away.
     let options = Options {
         ttl: 4.0,
@@ -198,7 +198,7 @@ async fn cut_from_leader(testbed: &mut Testbed, name: &str, client: &Writer) -> 
 }
 
 #[test]
-fn the_primary_is_heard_by_nobody_and_another_takes_over() {
+fn failover_when_outgoing_traffic_of_the_primary_is_dropped() {
     in_testbed(
         Options::default(),
         "one-way-out",
@@ -214,7 +214,7 @@ fn the_primary_is_heard_by_nobody_and_another_takes_over() {
 }
 
 #[test]
-fn the_primary_hears_nobody_and_another_takes_over() {
+fn failover_when_incoming_traffic_of_the_primary_is_dropped() {
     in_testbed(
         Options::default(),
         "one-way-in",
@@ -240,7 +240,7 @@ async fn await_elsewhere(load: &Load, injected: &InjectedFault) {
 }
 
 #[test]
-fn no_node_reaches_another_and_nobody_accepts_a_write_a_lease_later() {
+fn no_node_accepts_writes_after_the_lease_expires_in_a_full_partition() {
     in_testbed(
         Options::default(),
         "cut-majority",

@@ -139,7 +139,7 @@ async fn whole(ip: Ipv4Addr) -> u16 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_demo_forms_heals_and_leaves_nothing_behind() {
+async fn the_demo_bootstraps_recovers_from_a_failure_and_cleans_up() {
     let addresses = Addresses::take(1);
     let mut demo = Demo::start(addresses.ip(0));
     let start = demo.line("Starting three nodes in ", 30).await;
@@ -184,7 +184,7 @@ async fn the_demo_forms_heals_and_leaves_nothing_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_taken_port_is_named_and_nothing_is_started() {
+async fn a_port_in_use_is_reported_and_nothing_is_started() {
     let addresses = Addresses::take(1);
     let _taken = std::net::TcpListener::bind((addresses.ip(0), 5533)).unwrap();
     let output = Command::new(matriarch_binary())

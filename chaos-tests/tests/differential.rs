@@ -525,7 +525,7 @@ impl Drop for Server {
 }
 
 #[test]
-fn a_session_that_is_moved_answers_as_one_that_stays() {
+fn a_moved_session_returns_the_same_results_as_a_direct_session() {
     let addresses = Addresses::take(2);
     let dir = tempfile::Builder::new()
         .prefix("differential-")

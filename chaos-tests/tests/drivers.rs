@@ -204,7 +204,7 @@ async fn all(sessions: &mut [Session], word: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn drivers_notice_a_pause_and_never_a_wrong_answer() {
+async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
     let mut installed = Vec::new();
     for driver in &DRIVERS {
         if is_installed(driver).await {

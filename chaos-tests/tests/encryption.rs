@@ -156,7 +156,7 @@ fn psql(to: &str, password: &str, sql: &str) -> Result<String, String> {
 const SIDE: &str = "SELECT session_user || ' ' || ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
 
 #[test]
-fn everybody_who_comes_to_postgresql_comes_to_the_proxy() {
+fn every_authentication_method_and_sslmode_works_through_the_proxy() {
     let site = Site::open();
     let root = format!("sslrootcert={}", site.certificate.display());
     for (user, connection, _) in USERS {
@@ -192,7 +192,7 @@ fn everybody_who_comes_to_postgresql_comes_to_the_proxy() {
 
 /// The proxy asks as superuser what a role is. An operator that somebody has made must not be called then.
 #[test]
-fn nobody_has_their_functions_called_by_the_superuser() {
+fn the_proxys_superuser_queries_never_call_user_defined_functions() {
     let site = Site::open();
     site.direct(
         "CREATE TABLE called (n int); GRANT ALL ON called TO PUBLIC;
@@ -207,7 +207,7 @@ fn nobody_has_their_functions_called_by_the_superuser() {
 }
 
 #[test]
-fn a_client_is_told_the_end_at_once_and_hears_what_it_has_asked() {
+fn a_half_closed_client_gets_its_results_and_termination_is_relayed_immediately() {
     let site = Site::open();
     // It says nothing more, and still hears.
     let mut stream = site.raw();
@@ -232,7 +232,7 @@ fn a_client_is_told_the_end_at_once_and_hears_what_it_has_asked() {
 }
 
 #[test]
-fn what_is_no_startup_packet_is_answered_as_postgresql_answers_it() {
+fn an_invalid_startup_packet_gets_the_same_error_as_from_postgresql() {
     let site = Site::open();
     let body = b"user\0trusted\0database\0postgres\0";
     let length = u32::try_from(body.len() + 8).unwrap().to_be_bytes();

@@ -45,7 +45,7 @@ fn options(cluster: &TestCluster, node: usize) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_promoted_beside_a_living_primary_is_seen_as_two_writers_and_lost_rows() {
+async fn promoting_a_standby_while_the_primary_runs_is_detected_as_split_brain() {
     let cluster = orphans().await;
     let pinned = Pinned::start_all(&cluster);
     cluster
@@ -73,7 +73,7 @@ async fn a_standby_promoted_beside_a_living_primary_is_seen_as_two_writers_and_l
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_row_that_vanishes_and_a_row_that_doubles_are_found() {
+async fn missing_and_duplicate_rows_are_detected() {
     let cluster = orphans().await;
     let client = Writer::start(&cluster);
     client.await_flow(&cluster, 50, 20).await;
@@ -87,7 +87,7 @@ async fn a_row_that_vanishes_and_a_row_that_doubles_are_found() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_faults_hit_what_they_aim_at() {
+async fn injected_faults_affect_their_targets() {
     let mut cluster = orphans().await;
     let receiver = cluster.nodes[1].postgres.freeze_receiver();
     cluster.nodes[0]

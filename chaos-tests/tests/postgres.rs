@@ -350,7 +350,7 @@ async fn quoted_values_reach_the_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_life() {
+async fn full_lifecycle() {
     let dir = room();
     let mut a = primary(dir.path()).await;
     let mut b = standby(dir.path(), "b.2", &a).await;

@@ -66,7 +66,7 @@ impl Site {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_thousand_clients_that_rest_cost_less_than_fifteen_mebibytes() {
+async fn a_thousand_idle_clients_use_less_than_fifteen_mebibytes() {
     let site = Site::open(60_000).await;
     let before = site.resident_kib();
     let there = crowd::open(site.at, PORT, crowd::room(1_000)).await.unwrap();
@@ -76,7 +76,7 @@ async fn a_thousand_clients_that_rest_cost_less_than_fifteen_mebibytes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_left_of_sessions_that_have_gone() {
+async fn closed_sessions_leak_no_memory_or_file_descriptors() {
     let site = Site::open(60_000).await;
     let descriptors = site.proxy.descriptors();
     crowd::come_and_go(site.at, PORT, 1_000).await.unwrap();
@@ -92,7 +92,7 @@ async fn nothing_is_left_of_sessions_that_have_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_cost_a_counter_and_nobody_waits_for_them() {
+async fn invalid_connections_are_counted_and_closed_without_delaying_clients() {
     let site = Site::open(2_000).await;
     let descriptors = site.proxy.descriptors();
     let mut client = sink::log_in(site.at, PORT).await.unwrap();

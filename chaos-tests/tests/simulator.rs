@@ -6,7 +6,7 @@ use matriarch_chaos::simulator::{self, Case, Disturbance, Mutation, Scenario, Sc
 const SEEDS: u64 = 300;
 
 #[test]
-fn three_hundred_stories_keep_every_promise() {
+fn three_hundred_simulations_violate_no_invariant() {
     let mut commits = 0;
     let mut gates = 0;
     let (mut switchovers, mut handed_over, mut pauses, mut given_up) = (0, 0, 0, 0);
@@ -65,7 +65,7 @@ const REGRESSIONS: [(Option<Scenario>, u64); 16] = [
 ];
 
 #[test]
-fn stories_that_broke_a_promise_keep_it() {
+fn regression_seeds_violate_no_invariant() {
     for (scenario, seed) in REGRESSIONS {
         let simulation = match scenario {
             Some(scenario) => simulator::run_scenario(seed, scenario, false),
@@ -76,7 +76,7 @@ fn stories_that_broke_a_promise_keep_it() {
 }
 
 #[test]
-fn a_seed_tells_the_same_story_again() {
+fn the_same_seed_gives_the_same_simulation() {
     for seed in [3, 77, 1_234] {
         let (first, second) = (
             simulator::run(seed, Mutation::No, false),
@@ -94,7 +94,7 @@ fn a_seed_tells_the_same_story_again() {
 }
 
 #[test]
-fn major_upgrades_keep_every_promise() {
+fn major_upgrades_violate_no_invariant() {
     for scenario in [Scenario::UpgradeStep, Scenario::UpgradeMix] {
         let mut upgrades = 0;
         for seed in 1..=SEEDS / 3 {

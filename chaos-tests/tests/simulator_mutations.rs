@@ -82,7 +82,7 @@ fn lease_for_any_epoch() {
 }
 
 #[test]
-fn sync_names_before_the_record() {
+fn sync_standby_names_changed_before_the_set_is_committed() {
     breaks(Mutation::NamesBeforeRecord, &["P1/P2", "P2"]);
 }
 
@@ -97,17 +97,17 @@ fn fence_promise_lost_in_a_crash() {
 }
 
 #[test]
-fn fence_one_standby_heard() {
+fn fence_with_the_promise_of_only_one_standby() {
     breaks(Mutation::OneHeard, &["P1/P2", "P2"]);
 }
 
 #[test]
-fn fence_position_as_postgresql_says_it() {
+fn fence_uses_the_reported_position_instead_of_the_wal_end_on_disk() {
     breaks(Mutation::SaidPosition, &["P1/P2", "P2"]);
 }
 
 #[test]
-fn emptied_names_unsaid() {
+fn emptied_names_not_reported() {
     breaks(Mutation::AloneUnsaid, &["P2"]);
 }
 
@@ -134,7 +134,7 @@ fn gate_without_barrier() {
 }
 
 #[test]
-fn switchover_to_a_candidate_that_lacks_the_end() {
+fn switchover_to_a_candidate_that_has_not_received_all_wal() {
     breaks(Mutation::CandidateUnchecked, &["P2"]);
 }
 
@@ -144,7 +144,7 @@ fn old_disk_of_the_primary_trusted() {
 }
 
 #[test]
-fn old_ledger_begins_an_earlier_epoch() {
+fn old_ledger_starts_an_earlier_epoch() {
     breaks(Mutation::EarlierEpochBegun, &["P6"]);
 }
 
@@ -169,17 +169,17 @@ fn pause_hands_on() {
 }
 
 #[test]
-fn pause_ended_by_time() {
+fn lease_expiry_trusted_while_paused() {
     breaks(Mutation::PauseTimed, &["P1", "P7"]);
 }
 
 #[test]
-fn tail_followed_instead_of_rewound() {
+fn diverged_node_follows_without_a_rewind() {
     breaks(Mutation::RewindSkipped, &["P3", "P5"]);
 }
 
 #[test]
-fn failover_that_loses_what_nobody_gave_up() {
+fn manual_failover_loses_commits_without_confirmation() {
     breaks(Mutation::LossUnasked, &["P2"]);
 }
 
@@ -189,12 +189,12 @@ fn scheduled_switchover_before_its_time() {
 }
 
 #[test]
-fn tag_nofailover_unheard() {
+fn tag_nofailover_not_reported() {
     breaks(Mutation::TagUnheard, &["P3"]);
 }
 
 #[test]
-fn taken_out_and_still_running() {
+fn removed_member_keeps_running() {
     breaks(Mutation::LeaverStays, &["P3"]);
 }
 
@@ -204,7 +204,7 @@ fn upgrade_without_the_last_rows() {
 }
 
 #[test]
-fn upgrade_before_the_standbys_have_them() {
+fn upgrade_cutover_before_the_standbys_have_the_last_rows() {
     breaks(Mutation::TargetAlone, &["P2"]);
 }
 

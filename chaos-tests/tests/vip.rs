@@ -121,7 +121,7 @@ async fn await_at(testbed: &Testbed, node: usize) {
 }
 
 #[test]
-fn the_address_is_where_the_primary_is() {
+fn the_virtual_ip_follows_the_primary() {
     in_testbed(
         options(&format!("{ADDRESS}/24")),
         "the address is where the primary is",
@@ -211,7 +211,7 @@ fn proxy_pid(testbed: &Testbed, node: usize) -> i32 {
 }
 
 #[test]
-fn the_address_is_where_a_proxy_lives() {
+fn the_virtual_ip_follows_a_running_proxy() {
     let mut options = options(&format!("{ADDRESS}/24"));
     options
         .sections
@@ -294,7 +294,7 @@ async fn assert_none_hangs(mut clients: JoinSet<()>, action: &str) {
 }
 
 #[test]
-fn no_client_hangs_when_the_address_leaves_the_primary() {
+fn no_client_hangs_when_the_virtual_ip_leaves_the_primary() {
     let mut options = options(&format!("{ADDRESS}/24"));
     options
         .sections
@@ -343,7 +343,7 @@ fn no_client_hangs_when_the_address_leaves_the_primary() {
 }
 
 #[test]
-fn no_client_hangs_when_the_address_leaves_a_proxy() {
+fn no_client_hangs_when_the_virtual_ip_leaves_a_proxy() {
     let mut options = options(&format!("{ADDRESS}/24"));
     options
         .sections
@@ -412,7 +412,7 @@ fn an_ipv6_address_is_advertised() {
 
 /// The daemon runs as the user postgres and may do nothing but change addresses.
 #[test]
-fn the_right_to_administer_the_network_is_enough() {
+fn cap_net_admin_is_sufficient_for_the_virtual_ip() {
     let options = Options {
         prefix: vec![
             "setpriv",

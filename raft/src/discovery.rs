@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn all_present_form_at_once_and_remember_each_others_claims() {
+    fn all_initial_voters_present_bootstrap_at_once_and_record_each_others_claims() {
         let Outcome::Form(formation, _) = decide(&[("b:1", empty(8)), ("c:1", empty(9))], true) else {
             panic!("does not form");
         };
@@ -229,13 +229,13 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_waits_for_the_rest_and_then_forms() {
+    fn a_majority_waits_for_the_remaining_voters_and_then_bootstraps() {
         assert_eq!(decide(&[("b:1", empty(8))], true), Outcome::Patience);
         assert!(forms(&decide(&[("b:1", empty(8))], false)));
     }
 
     #[test]
-    fn founders_agree_on_the_identity_of_their_group() {
+    fn initial_voters_agree_on_the_group_identity() {
         let origin = |seeker: EmptyNode, answers: [(&str, FormationState); 2]| {
             let answers = answers.map(|(addr, state)| (addr.to_owned(), state));
             match seeker.decide(&answers.into(), true) {
@@ -280,12 +280,12 @@ mod tests {
     }
 
     #[test]
-    fn a_minority_never_forms() {
+    fn a_minority_never_bootstraps() {
         assert_eq!(decide(&[], false), Outcome::Wait);
     }
 
     #[test]
-    fn a_wiped_founder_waits_for_the_group_it_helped_to_form() {
+    fn a_wiped_initial_voter_waits_for_the_group_it_bootstrapped() {
         assert!(matches!(
             decide(&[("b:1", formed(1)), ("c:1", empty(9))], false),
             Outcome::Object(_)
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wiped_founder_joins_and_a_slow_one_is_still_a_founder() {
+    fn a_wiped_initial_voter_joins_and_a_slow_one_remains_an_initial_voter() {
         let there = Outcome::Join {
             leader: "c:1".to_owned(),
         };
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn other_founders_and_those_who_remember_a_group_forbid_forming() {
+    fn a_different_voter_list_or_a_former_member_prevents_bootstrap() {
         let other = FormationState::Empty {
             founders: vec!["a:1".to_owned(), "b:1".to_owned()],
             claim: 8,
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_only_joins_never_forms() {
+    fn a_join_only_node_never_bootstraps() {
         let answers = [("b:1".to_owned(), empty(8)), ("c:1".to_owned(), member(7))];
         let joiner = EmptyNode {
             may_form: false,

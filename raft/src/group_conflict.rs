@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_vacant_group_or_one_that_was_given_up_gives_way() {
+    fn only_a_vacant_or_abandoned_group_yields_to_another() {
         for (mine, (origin, theirs), expected) in [
             ("", (5, ""), "nothing"),
             ("active", (5, "recovered"), "given up"),

@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fourth_waits_for_a_fifth_and_a_sixth_never_votes() {
+    fn a_fourth_node_votes_only_with_a_fifth_and_a_sixth_never_votes() {
         assert_eq!(step(&[1, 2, 3], &[4], &[4]), None);
         assert_eq!(step(&[1, 2, 3], &[4, 5], &[4]), None);
         let both = ChangeMembers::AddVoterIds([4, 5].into());
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_makes_an_even_number_odd() {
+    fn a_learner_is_promoted_to_make_the_voter_count_odd() {
         let it = |id| Some(ChangeMembers::AddVoterIds([id].into()));
         assert_eq!(step(&[1, 2], &[3, 4], &[3, 4]), it(3));
         assert_eq!(step(&[1, 2, 3, 4], &[5], &[5]), it(5));
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_taken_out_leaves_an_odd_number() {
+    fn removing_a_member_keeps_the_voter_count_odd() {
         let without = |voters: &[u64], learners: &[u64], caught_up: &[u64], id| -> Vec<u64> {
             let caught_up = |id: u64, _: &Member| caught_up.contains(&id);
             voters_without(&membership(voters, learners), 1, id, caught_up)

@@ -57,7 +57,7 @@ mod tests {
     use tokio::sync::watch;
 
     #[test]
-    fn a_writer_passes_between_two_looks_of_one_statement() {
+    fn latest_does_not_block_a_writer_between_two_reads_in_one_statement() {
         let (sender, seen) = watch::channel(1);
         let write = || std::thread::spawn(move || sender.send_replace(2)).join().unwrap();
         assert_eq!((seen.latest(), write(), seen.latest()), (1, 1, 2));

@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_is_in_the_new_set_alone_is_coming() {
+    fn nodes_only_in_the_new_voter_set_are_reported_as_joining() {
         let set = |ids: &[u64]| ids.iter().copied().collect::<BTreeSet<u64>>();
         assert_eq!(coming(&[set(&[1, 2, 3])]), set(&[]));
         assert_eq!(

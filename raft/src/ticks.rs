@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticks_rest_only_under_a_leader_that_was_just_heard() {
+    fn ticks_are_suspended_only_after_recent_contact_with_the_leader() {
         let ms = Duration::from_millis;
         for (leads, silence, expected) in [
             (false, None, Pace::Tick),

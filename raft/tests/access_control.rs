@@ -44,7 +44,7 @@ async fn try_to_join(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_knows_the_password_joins() {
+async fn a_node_with_the_correct_password_joins() {
     logs();
     let (mut cluster, joined) = try_to_join(STEP, |_| {}).await;
     assert!(joined);
@@ -104,7 +104,7 @@ async fn closes_at_once(addr: &str, bytes: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn garbage_oversized_frames_and_silence_are_closed_without_a_word() {
+async fn garbage_oversized_frames_and_idle_connections_are_closed_without_a_response() {
     logs();
     let mut cluster = Cluster::new(1);
     cluster.start(0).await;
@@ -184,7 +184,7 @@ impl Authority {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_form_with_mutual_tls_and_without_a_password() {
+async fn three_nodes_bootstrap_with_mutual_tls_and_no_password() {
     logs();
     let mut cluster = Cluster::new(3);
     let authority = Authority::new();
@@ -230,12 +230,12 @@ async fn the_right_certificate_joins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_certificate_is_refused() {
+async fn a_node_without_a_certificate_is_refused() {
     assert!(!knock_with_tls(REFUSED, |_, _, _| {}).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_of_another_authority_is_refused() {
+async fn a_certificate_from_another_ca_is_refused() {
     let foreign = |_: &Authority, dir: &Path, s: &mut matriarch_raft::Settings| {
         s.tls = Some(Authority::new().issue(dir, "node1"));
     };
@@ -243,7 +243,7 @@ async fn a_certificate_of_another_authority_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_that_is_made_out_to_another_member_does_not_start() {
+async fn a_node_with_another_members_certificate_does_not_start() {
     logs();
     let mut cluster = Cluster::new(1);
     let mut settings = cluster.settings(0);
@@ -253,7 +253,7 @@ async fn a_certificate_that_is_made_out_to_another_member_does_not_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_are_read_again_and_a_broken_one_does_not_count() {
+async fn certificates_are_reloaded_and_an_invalid_one_is_ignored() {
     logs();
     let mut cluster = Cluster::new(2);
     let authority = Authority::new();

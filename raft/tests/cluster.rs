@@ -15,7 +15,7 @@ use common::{Cluster, logs};
 use matriarch_raft::{AskError, Latest, ProposeError};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_form_and_a_follower_forwards_a_proposal() {
+async fn three_nodes_bootstrap_and_a_follower_forwards_a_proposal() {
     logs();
     let mut cluster = Cluster::with_long_timeouts(3);
     for i in [2, 0, 1] {
@@ -37,7 +37,7 @@ async fn three_form_and_a_follower_forwards_a_proposal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_of_three_form_and_the_third_is_taken_in_later() {
+async fn two_of_three_nodes_bootstrap_and_the_third_joins_later() {
     logs();
     let mut cluster = Cluster::new(3);
     cluster.start(0).await;
@@ -67,7 +67,7 @@ async fn two_of_three_form_and_the_third_is_taken_in_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lone_empty_node_forms_nothing() {
+async fn a_lone_empty_node_does_not_bootstrap() {
     logs();
     let mut cluster = Cluster::new(3);
     cluster.start(0).await;
@@ -89,7 +89,7 @@ async fn a_single_configured_node_is_its_own_group() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_that_list_other_voters_do_not_form() {
+async fn nodes_with_different_voter_lists_do_not_bootstrap() {
     logs();
     let mut cluster = Cluster::new(3);
     cluster.start(0).await;
@@ -139,7 +139,7 @@ async fn a_dead_leader_is_replaced_and_returns_as_a_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_without_a_quorum_stops_saying_so() {
+async fn a_leader_without_a_quorum_stops_reporting_leadership() {
     logs();
     let mut cluster = Cluster::new(3);
     for i in 0..3 {
@@ -164,7 +164,7 @@ async fn a_leader_without_a_quorum_stops_saying_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_restart_and_remember() {
+async fn ids_and_entries_survive_a_restart_of_all_nodes() {
     logs();
     let mut cluster = Cluster::new(3);
     for i in 0..3 {
@@ -242,7 +242,7 @@ async fn a_wiped_node_returns_under_a_new_id_and_its_old_one_is_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_moves_to_a_level_voter() {
+async fn leadership_transfers_to_a_caught_up_voter() {
     logs();
     let mut cluster = Cluster::with_long_timeouts(3);
     for i in 0..3 {
@@ -266,7 +266,7 @@ async fn leadership_moves_to_a_level_voter() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_travel_beside_the_log_with_the_senders_proven_name() {
+async fn direct_messages_carry_the_authenticated_sender_name() {
     logs();
     let mut cluster = Cluster::new(3);
     for i in 0..3 {
@@ -288,7 +288,7 @@ async fn messages_travel_beside_the_log_with_the_senders_proven_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_machine_that_halts_takes_its_node_out_of_service() {
+async fn a_halted_state_machine_takes_its_node_out_of_service() {
     logs();
     let mut cluster = Cluster::new(1);
     cluster.start(0).await;
@@ -301,7 +301,7 @@ async fn a_machine_that_halts_takes_its_node_out_of_service() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_in_use_is_one_clear_sentence() {
+async fn a_port_in_use_is_reported_with_its_address() {
     let mut cluster = Cluster::new(1);
     let _taken = std::net::TcpListener::bind(&cluster.addrs[0]).unwrap();
     let settings = cluster.settings(0);

@@ -178,7 +178,7 @@ async fn replace_majority() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vacant_group_gives_way_and_the_running_survivor_is_recovered() {
+async fn a_vacant_group_yields_and_the_running_survivor_is_recovered() {
     let mut cluster = replace_majority().await;
     cluster.start(2).await;
     for i in [0, 1] {
@@ -207,7 +207,7 @@ async fn a_vacant_group_gives_way_and_the_running_survivor_is_recovered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_groups_with_commands_never_mix_and_neither_gives_way() {
+async fn two_groups_with_commands_never_merge_and_neither_yields() {
     let mut cluster = replace_majority().await;
     agree(&cluster, b"other").await;
     cluster.start(2).await;

@@ -18,7 +18,7 @@ use common::{Cluster, addresses, logs};
 /// Without a real pre-vote the leader was deposed in 20 of 20 trials, so one undisturbed trial of three is proof. A
 /// busy machine may itself cost a leader its quorum for a moment.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deaf_follower_does_not_depose_the_leader() {
+async fn a_follower_that_receives_no_messages_does_not_depose_the_leader() {
     logs();
     for _ in 0..3 {
         if the_reign_goes_on().await {

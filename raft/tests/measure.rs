@@ -113,7 +113,7 @@ async fn time_of_a_failover() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement"]
-async fn time_of_a_hand_over() {
+async fn time_of_a_leadership_transfer() {
     let mut times = Vec::new();
     let mut cluster = three().await;
     for n in 0..15u8 {

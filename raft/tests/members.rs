@@ -85,7 +85,7 @@ async fn settled(cluster: &Cluster) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fourth_learns_and_a_fifth_makes_five_voters_that_survive_two_losses() {
+async fn a_fourth_node_is_a_learner_and_five_voters_survive_two_failures() {
     let removed = Removed::default();
     let mut cluster = three(5, &removed).await;
     start(&mut cluster, 3, &[0], &removed).await;
@@ -132,7 +132,7 @@ async fn a_fourth_learns_and_a_fifth_makes_five_voters_that_survive_two_losses()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_newcomer_that_dies_while_it_joins_neither_stops_the_group_nor_is_lost() {
+async fn a_node_that_crashes_while_joining_does_not_block_the_group_and_joins_later() {
     let removed = Removed::default();
     let mut cluster = three(5, &removed).await;
     start(&mut cluster, 3, &[0], &removed).await;
@@ -164,7 +164,7 @@ async fn a_newcomer_that_dies_while_it_joins_neither_stops_the_group_nor_is_lost
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_taken_out_is_refused_until_it_is_let_in_again() {
+async fn a_removed_member_is_refused_until_it_is_added_again() {
     let removed = Removed::default();
     let mut cluster = three(3, &removed).await;
     let leader = cluster.leader().await;
@@ -206,7 +206,7 @@ async fn a_member_that_was_taken_out_is_refused_until_it_is_let_in_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_without_a_port_is_told_everything_and_speaks_beside_the_log() {
+async fn a_member_without_a_peer_port_receives_entries_and_sends_direct_messages() {
     let removed = Removed::default();
     let mut cluster = three(4, &removed).await;
     let leader = cluster.leader().await;
@@ -254,7 +254,7 @@ async fn a_member_without_a_port_is_told_everything_and_speaks_beside_the_log() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_survivor_goes_on_alone_and_the_old_majority_is_refused() {
+async fn a_recovered_survivor_runs_alone_and_refuses_the_old_majority() {
     let removed = Removed::default();
     let mut cluster = three(3, &removed).await;
     let leader = cluster.leader().await;

@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_word_this_machine_may_and_nobody_else() {
+    fn without_authentication_only_localhost_is_allowed() {
         let example = Access::new(&rest(
             Some(Credentials {
                 username: "op".to_owned(),
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_knows_networks_addresses_and_names() {
+    fn the_allowlist_matches_networks_addresses_and_host_names() {
         const NO: &str = "403 Access is denied";
         let list = listed(
             &[
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_on_it_when_asked_for() {
+    fn the_allowlist_includes_members_when_configured() {
         let list = listed(&[], true);
         assert_eq!(outcome(&list, "restart", "10.0.0.11", false, None), "welcome");
         assert_eq!(outcome(&list, "restart", "10.0.0.12", false, None), "welcome");
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn address_then_certificate_then_password() {
+    fn address_certificate_and_password_are_checked_in_that_order() {
         let access = Access {
             certificate: true,
             credentials: Some(Credentials {

@@ -99,7 +99,7 @@ fn codes(facts: &Facts) -> String {
 }
 
 #[test]
-fn codes_of_leader_and_replica() {
+fn status_codes_of_leader_and_replica() {
     recorded("api/testdata/codes_leader.txt", &codes(&facts(0)));
     recorded("api/testdata/codes_replica.txt", &codes(&facts(1)));
 }
@@ -143,7 +143,7 @@ fn failsafe_mode_lists_the_members_while_it_is_on() {
 }
 
 #[test]
-fn head_and_options_say_the_status_only() {
+fn head_and_options_return_only_the_status() {
     for method in ["HEAD", "OPTIONS"] {
         assert_eq!(
             ask(method, "/primary", Some(&facts(0))),
@@ -157,7 +157,7 @@ fn head_and_options_say_the_status_only() {
 }
 
 #[test]
-fn before_the_first_facts_nothing_is_promised() {
+fn health_checks_return_503_before_the_first_state_is_published() {
     for target in PROBES {
         let reply = ask("GET", target, None);
         assert_eq!(
@@ -205,7 +205,7 @@ fn the_primary_needs_lease_and_gate() {
 }
 
 #[test]
-fn a_replica_must_run_follow_and_want_readers() {
+fn replica_check_requires_a_running_following_standby_that_accepts_reads() {
     let mut lagging = facts(1);
     postgres(&mut lagging).replayed = Some(Lsn(83_886_176 - 1_048_577));
     assert_eq!(code("/replica", &lagging), 200);
@@ -254,7 +254,7 @@ fn a_replica_must_run_follow_and_want_readers() {
 }
 
 #[test]
-fn an_old_picture_is_not_trusted() {
+fn a_stale_cluster_view_is_not_trusted() {
     let mut stale = facts(1);
     stale.last_seen = Moment(NOW.0 - 2_000);
     assert_eq!((code("/async", &stale), code("/replica", &stale)), (503, 200));
@@ -266,7 +266,7 @@ fn an_old_picture_is_not_trusted() {
 }
 
 #[test]
-fn the_cluster_is_unlocked_when_its_primary_has_ended() {
+fn the_cluster_is_unlocked_when_the_primarys_epoch_has_ended() {
     let mut ended = facts(1);
     let holder = &mut Arc::make_mut(&mut ended.members)[0].report;
     holder.epoch_claim = EpochClaim::Ended {
@@ -281,7 +281,7 @@ fn the_cluster_is_unlocked_when_its_primary_has_ended() {
 }
 
 #[test]
-fn liveness_is_the_loop_alone() {
+fn liveness_depends_only_on_the_main_loop() {
     let mut hung = facts(0);
     hung.loop_at = Moment(NOW.0 - 2_300);
     postgres(&mut hung).state = PostgresState::Running;
@@ -311,7 +311,7 @@ fn members_without_a_fresh_report_are_not_listed() {
 }
 
 #[test]
-fn what_is_not_known_is_called_unknown() {
+fn missing_positions_and_lag_are_reported_as_unknown() {
     let mut facts = facts(0);
     let starting = Arc::make_mut(&mut facts.members)[1]
         .report
@@ -339,7 +339,7 @@ fn what_is_not_known_is_called_unknown() {
 }
 
 #[test]
-fn a_witness_is_no_member_of_the_database() {
+fn a_witness_is_not_listed_as_a_database_member() {
     let mut facts = facts(0);
     add_witness(&mut facts);
     assert_eq!(body("/cluster", &facts)["members"].as_array().unwrap().len(), 3);
@@ -354,7 +354,7 @@ fn a_witness_is_no_member_of_the_database() {
 }
 
 #[test]
-fn a_stopped_postgres_says_little() {
+fn a_stopped_postgres_omits_runtime_fields_and_metrics() {
     let mut facts = facts(1);
     *postgres(&mut facts) = crate::cluster::PostgresReport {
         role: Role::Replica,
@@ -370,7 +370,7 @@ fn a_stopped_postgres_says_little() {
 }
 
 #[test]
-fn pending_restarts_say_why() {
+fn a_pending_restart_includes_its_reason() {
     let mut facts = facts(0);
     postgres(&mut facts)
         .pending_restart
@@ -386,7 +386,7 @@ fn pending_restarts_say_why() {
 
 /// Patroni's clients read it as: this node cannot be promoted.
 #[test]
-fn a_required_watchdog_that_cannot_be_had_is_told() {
+fn an_unavailable_required_watchdog_is_reported() {
     let mut facts = facts(1);
     assert_eq!(body("/patroni", &facts).get("watchdog_failed"), None);
     facts.vitals.guard.as_mut().unwrap().barred = true;
@@ -411,7 +411,7 @@ fn history_and_configuration() {
 }
 
 #[test]
-fn what_is_not_built_is_not_there() {
+fn unsupported_methods_return_501() {
     for (method, path) in [
         ("PATCH", "/config"),
         ("POST", "/switchover"),
@@ -429,7 +429,7 @@ fn what_is_not_built_is_not_there() {
 }
 
 #[test]
-fn explain_tells_the_reasons() {
+fn explain_reports_the_reasons() {
     let mut facts = facts(0);
     let state = Arc::make_mut(&mut facts.state);
     state.members.get_mut(&name(2)).unwrap().fitness = Fitness::Unfit("it lost the stream".into());
@@ -443,7 +443,7 @@ fn explain_tells_the_reasons() {
 }
 
 #[test]
-fn a_pooler_beside_a_member_is_published() {
+fn a_members_pooler_is_published_as_proxy_url() {
     let mut facts = facts(0);
     assert!(body("/cluster", &facts)["members"][0].get("proxy_url").is_none());
     let state = Arc::make_mut(&mut facts.state);

@@ -304,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_as_http_has_them() {
+    fn dates_use_the_http_format() {
         let date = http_date(1_795_228_873_370).unwrap();
         assert_eq!(date, "Sat, 21 Nov 2026 02:41:13 GMT");
     }

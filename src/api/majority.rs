@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn it_says_who_is_missing_and_what_follows() {
+    fn the_warning_names_unreachable_voters_and_the_consequence() {
         let same = |_: &mut Facts| ();
         let reach = "(if they run, node0 does not reach them)";
         for (voters, silent, expected) in [
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn it_says_nothing_while_the_leader_answers_or_nobody_can_have_been_heard() {
+    fn no_warning_while_the_leader_responds_or_just_after_startup() {
         let silent = &["node1", "node2"];
         assert_eq!(warning_with(3, silent, |facts| facts.last_seen = NOW), None);
         assert_eq!(

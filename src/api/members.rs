@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everybody_is_shown_with_its_part() {
+    fn every_member_is_listed_with_its_role() {
         let mut facts = fixtures::facts(0);
         let text = members_document(&facts, NOW);
         let document: Value = serde_json::from_str(&text).unwrap();

@@ -83,7 +83,7 @@ fn metrics(text: &str) -> Vec<Metric> {
 }
 
 #[test]
-fn the_reference_is_what_is_answered() {
+fn the_metrics_documentation_matches_the_endpoint() {
     let mut page = read("docs/metrics.md");
     for prefix in ["patroni_", "matriarch_"] {
         let mut table = "\n| metric | type | meaning |\n|---|---|---|\n".to_owned();
@@ -127,7 +127,7 @@ fn names_follow_the_conventions() {
 }
 
 #[test]
-fn a_counter_of_failovers_starts_with_every_rule_that_promotes() {
+fn the_failover_counter_is_initialized_for_every_promoting_rule() {
     let text = everything();
     for rule in super::metrics_matriarch::PROMOTING {
         assert!(
@@ -184,7 +184,7 @@ fn known() -> BTreeSet<String> {
 }
 
 #[test]
-fn alerts_ask_for_what_is_there_and_lead_to_the_runbook() {
+fn alerts_use_existing_metrics_and_link_to_the_runbook() {
     let rules: Value = serde_saphyr::from_str(&read("configs/alerts.yaml")).unwrap();
     let anchors = anchors(&read("docs/runbook.md"));
     let known = known();
@@ -241,7 +241,7 @@ fn anchors(page: &str) -> BTreeMap<String, String> {
 
 /// Links between the documents have a target.
 #[test]
-fn links_between_the_documents_lead_somewhere() {
+fn links_between_documents_resolve() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     for page in [
         "README.md",
@@ -273,7 +273,7 @@ fn links_between_the_documents_lead_somewhere() {
 }
 
 #[test]
-fn the_dashboard_asks_for_what_is_there() {
+fn the_dashboard_uses_only_existing_metrics() {
     let dashboard: Value = serde_json::from_str(&read("configs/grafana-dashboard.json")).unwrap();
     let known = known();
     let (mut panels, mut ids) = (0, BTreeSet::new());

@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_of_other_sites_are_told_from_programs() {
+    fn cross_site_browser_requests_are_distinguished_from_other_clients() {
         for (headers, foreign) in [
             ("host: evil.example", false),
             ("host: node1:8008; origin: http://node1:8008", false),

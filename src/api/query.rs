@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_value_counts_and_empty_ones_do_not_exist() {
+    fn the_first_value_is_used_and_empty_values_are_ignored() {
         let q = Query::parse("lag=&lag=1MB&lag=2MB&tag_a=x%20y&tag_b=1+2&tag_b=3&flag&tag_c=");
         assert_eq!(q.lag(), Some(1_048_576));
         assert_eq!(q.tags().collect::<Vec<_>>(), [("a", "x y"), ("b", "1 2")]);

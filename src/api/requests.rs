@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_body_means() {
+    fn request_bodies_are_parsed_into_commands() {
         let switchover = |order| Ok(Command::Cluster(ClusterRequest::Switchover(order)));
         let body = r#"{"leader": "a", "member": "b", "scheduled_at": "", "x": 1}"#;
         let order = SwitchoverRequest {
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_a_body() {
+    fn optional_and_required_request_bodies_are_validated() {
         for (text, optional, required) in [
             ("", true, false),
             ("{}", true, false),

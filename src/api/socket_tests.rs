@@ -94,7 +94,7 @@ pub(super) fn request(method: &str, target: &str) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn bytes_of_the_verbs() {
+async fn raw_responses_for_each_http_method() {
     let server = open(Some(facts_now())).await;
     let get = exchange(server.address, &request("GET", "/patroni")).await;
     let (head, body) = get.split_once("\r\n\r\n").unwrap();
@@ -143,7 +143,7 @@ async fn bytes_of_the_verbs() {
 }
 
 #[tokio::test]
-async fn answers_change_with_the_facts() {
+async fn responses_follow_the_published_state() {
     let server = open(None).await;
     let early = exchange(server.address, &request("GET", "/health")).await;
     assert!(
@@ -178,7 +178,7 @@ fn expired() -> Facts {
 }
 
 #[tokio::test]
-async fn garbage_is_closed_and_harms_nobody() {
+async fn a_malformed_request_is_closed_without_affecting_other_clients() {
     let server = open(Some(facts_now())).await;
     let long = [
         b"GET / HTTP/1.1\r\nX: ".as_slice(),
@@ -205,7 +205,7 @@ async fn garbage_is_closed_and_harms_nobody() {
 
 /// Opens more connections than the limit, none of which sends anything.
 #[tokio::test]
-async fn silent_sockets_keep_no_health_check_out() {
+async fn idle_connections_do_not_block_health_checks() {
     let server = open(Some(facts_now())).await;
     let mut silent = Vec::new();
     for _ in 0..2 * MAX_CONNECTIONS {
@@ -220,7 +220,7 @@ async fn silent_sockets_keep_no_health_check_out() {
 
 /// The default installation has no password.
 #[tokio::test]
-async fn without_a_password_orders_come_from_this_machine_alone() {
+async fn without_a_password_write_requests_are_accepted_only_from_localhost() {
     let server = open(Some(facts_now())).await;
     assert!(!post(server.address, "").await.contains(" 403 "));
     for (header, word) in [
@@ -237,7 +237,7 @@ async fn without_a_password_orders_come_from_this_machine_alone() {
 }
 
 #[tokio::test]
-async fn a_silent_client_is_dropped_while_others_are_served() {
+async fn a_stalled_client_is_disconnected_while_others_are_served() {
     let server = open(Some(facts_now())).await;
     let mut silent = TcpStream::connect(server.address).await.unwrap();
     silent.write_all(b"GET / HT").await.unwrap();
@@ -326,7 +326,7 @@ async fn post(address: SocketAddr, header: &str) -> String {
 }
 
 #[tokio::test]
-async fn who_can_open_the_unix_socket_needs_no_password() {
+async fn unix_socket_clients_need_no_password() {
     let top = tempfile::tempdir().unwrap();
     // A socket's own path could not be that long.
     let dir = top.path().join("x".repeat(120));
@@ -382,7 +382,7 @@ async fn who_can_open_the_unix_socket_needs_no_password() {
 }
 
 #[tokio::test]
-async fn a_verb_that_changes_something_asks_who_calls_and_reading_does_not() {
+async fn write_requests_require_authentication_and_reads_do_not() {
     let server = open(Some(facts_now())).await;
     let mut strict = options(server.listen.clone());
     let credentials = Credentials {
@@ -444,7 +444,7 @@ pub(super) fn rest(authentication: Option<Credentials>, allowed: &[&str]) -> Res
 }
 
 #[tokio::test]
-async fn the_door_moves_while_an_answer_is_under_way() {
+async fn the_listen_address_is_reloaded_while_a_request_is_in_progress() {
     let server = open(Some(facts_now())).await;
     let mut half = TcpStream::connect(server.address).await.unwrap();
     half.write_all(b"GET /leader HTTP/1.1\r\n").await.unwrap();

@@ -42,7 +42,7 @@ impl EventClient {
 }
 
 #[tokio::test]
-async fn the_page_says_what_a_browser_may_do_with_it() {
+async fn the_web_ui_is_served_with_security_headers() {
     let server = open(None).await;
     for (path, mime) in [
         ("/ui", "text/html;charset=utf-8"),
@@ -70,7 +70,7 @@ async fn the_page_says_what_a_browser_may_do_with_it() {
 }
 
 #[tokio::test]
-async fn a_listener_hears_of_the_start_and_then_of_every_change() {
+async fn an_event_stream_reports_the_initial_state_and_every_change() {
     let server = open(None).await;
     let mut listener = EventClient::new(server.address).await;
     assert!(listener.hears("\"starting\"", 1).await);
@@ -93,7 +93,7 @@ async fn a_listener_hears_of_the_start_and_then_of_every_change() {
 }
 
 #[tokio::test]
-async fn listeners_are_bounded_and_probes_answered_beside_them() {
+async fn event_streams_are_limited_and_do_not_block_health_checks() {
     let server = open(Some(facts_now())).await;
     let mut listeners = Vec::new();
     for _ in 0..MAX_STREAMS {
@@ -120,7 +120,7 @@ async fn listeners_are_bounded_and_probes_answered_beside_them() {
 }
 
 #[tokio::test]
-async fn a_closing_door_ends_the_streams() {
+async fn server_shutdown_ends_event_streams_cleanly() {
     let server = open(Some(facts_now())).await;
     let mut listener = EventClient::new(server.address).await;
     assert!(listener.hears("data: ", 1).await);

@@ -59,7 +59,7 @@ fn synchronous_modes() {
 
 /// While a change of the synchronous set is not proved, only standbys in both sets count.
 #[test]
-fn a_standby_counts_in_every_quorum_or_not_at_all() {
+fn a_standby_is_reported_as_synchronous_only_if_it_is_in_every_quorum() {
     let mut changing = synchronous(2, SyncMode::Quorum);
     assert_eq!(
         (code("/quorum", &changing), code("/async", &changing)),
@@ -102,7 +102,7 @@ fn a_standby_counts_in_every_quorum_or_not_at_all() {
 
 /// An election can count only on members that are present, and not on the current primary.
 #[test]
-fn explain_tells_whom_an_election_must_hear() {
+fn explain_lists_the_members_required_for_an_election() {
     let mut facts = synchronous(0, SyncMode::Quorum);
     let quorum = |facts: &Facts| body("/explain", facts)["sync"]["quorums"][0].clone();
     assert_eq!(quorum(&facts)["met"], true);
@@ -114,7 +114,7 @@ fn explain_tells_whom_an_election_must_hear() {
 
 /// Operators who rely on two copies are told when there is only one.
 #[test]
-fn the_members_say_why_no_commit_waits() {
+fn members_report_why_commits_wait_for_no_standby() {
     let mut facts = synchronous(0, SyncMode::Quorum);
     let trouble = |facts: &Facts, node: usize| body("/cluster", facts)["members"][node]["trouble"].clone();
     assert_eq!(trouble(&facts, 2), serde_json::Value::Null);

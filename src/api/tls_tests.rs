@@ -168,7 +168,7 @@ fn serial_of(stream: &TlsStream<TcpStream>) -> String {
 }
 
 #[tokio::test]
-async fn who_must_show_a_certificate() {
+async fn verify_client_determines_which_requests_need_a_certificate() {
     let (ours, strangers) = (Authority::new(), Authority::new());
     ours.certify("server.pem", 1);
     ours.certify("client.pem", 2);
@@ -231,7 +231,7 @@ async fn a_revoked_certificate_is_refused() {
 }
 
 #[tokio::test]
-async fn a_certificate_changes_under_open_connections_and_a_broken_one_does_not_count() {
+async fn certificate_reload_keeps_open_connections_and_rejects_an_invalid_file() {
     let ours = Authority::new();
     ours.certify("server.pem", 0x11);
     let server = ours.open(VerifyClient::None).await;
@@ -274,7 +274,7 @@ fn only(suite: u16) -> CryptoProvider {
 }
 
 #[tokio::test]
-async fn only_the_suites_of_the_list_are_spoken_and_in_its_order() {
+async fn only_configured_cipher_suites_are_negotiated_in_the_configured_order() {
     let (aes_256, aes_128) = (0xc02c, 0xc02b);
     let (new_aes_256, new_aes_128) = (0x1302, 0x1301);
     let ours = Authority::new();

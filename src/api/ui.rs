@@ -67,7 +67,7 @@ mod tests {
     use serde_json::Value;
 
     #[test]
-    fn links_lead_back_from_both_spellings() {
+    fn relative_links_work_with_and_without_a_trailing_slash() {
         let Some(Ui::File(_, below)) = find("/ui/") else {
             panic!()
         };
@@ -81,7 +81,7 @@ mod tests {
 
     /// The page loads nothing from other hosts, and never inserts data as markup.
     #[test]
-    fn the_page_is_closed() {
+    fn the_page_loads_no_external_resources_and_inserts_no_markup() {
         for text in [PAGE, STYLE, SCRIPT] {
             let foreign = text.replace("http://www.w3.org/2000/svg", "");
             assert!(!foreign.contains("://"), "an address of somebody else's");

@@ -69,7 +69,7 @@ fn certificate(dir: &Path) -> TlsOptions {
 }
 
 #[tokio::test]
-async fn the_first_node_that_answers_is_asked_again() {
+async fn the_first_responding_node_is_reused() {
     let (starting, good) = (server(None, false).await, server(None, true).await);
     // A port that was free a moment ago refuses connections; no other program uses this loopback address.
     let gone = TcpListener::bind("127.9.8.7:0").await.unwrap();
@@ -103,7 +103,7 @@ async fn the_first_node_that_answers_is_asked_again() {
 }
 
 #[tokio::test]
-async fn https_is_believed_only_with_a_reason() {
+async fn https_requires_a_trusted_certificate_or_insecure_mode() {
     let dir = tempfile::tempdir().unwrap();
     let tls = certificate(dir.path());
     let server = server(Some(tls.clone()), true).await;
@@ -145,7 +145,7 @@ async fn https_is_believed_only_with_a_reason() {
 }
 
 #[tokio::test]
-async fn clients_show_a_certificate_where_one_is_required() {
+async fn clients_present_a_certificate_where_one_is_required() {
     let dir = tempfile::tempdir().unwrap();
     let mut tls = certificate(dir.path());
     tls.verify_client = VerifyClient::Required;
@@ -173,7 +173,7 @@ async fn clients_show_a_certificate_where_one_is_required() {
 
 /// On the node itself nobody needs the certificate that others must show.
 #[tokio::test]
-async fn the_daemon_of_this_machine_is_asked_through_its_unix_socket() {
+async fn the_local_daemon_is_reached_through_its_unix_socket() {
     let dir = tempfile::tempdir().unwrap();
     let mut tls = certificate(dir.path());
     tls.verify_client = VerifyClient::Required;
@@ -203,7 +203,7 @@ async fn the_daemon_of_this_machine_is_asked_through_its_unix_socket() {
 
 /// A certificate as `openssl req -x509` makes it, used by both sides and as the authority.
 #[tokio::test]
-async fn one_certificate_may_be_everything() {
+async fn one_self_signed_certificate_can_serve_as_server_client_and_ca() {
     let dir = tempfile::tempdir().unwrap();
     let [certfile, keyfile] = ["one.crt", "one.key"].map(|name| dir.path().join(name));
     let key = rcgen::KeyPair::generate().unwrap();
@@ -235,7 +235,7 @@ async fn one_certificate_may_be_everything() {
 }
 
 #[tokio::test]
-async fn unusable_files_are_named() {
+async fn errors_name_the_unusable_tls_file() {
     let dir = tempfile::tempdir().unwrap();
     let mut tls = certificate(dir.path());
     std::fs::write(dir.path().join("key.pem"), "no key").unwrap();

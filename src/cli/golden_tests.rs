@@ -67,7 +67,7 @@ fn a_restart_is_pending() {
 }
 
 #[test]
-fn a_member_in_trouble_says_why() {
+fn list_shows_the_reason_for_an_unhealthy_member() {
     let mut facts = facts(0);
     let report = &mut Arc::make_mut(&mut facts.members)[1].report;
     report.unpromotable = Some("the disk of /srv/pg is full (0 MB left)".into());
@@ -83,7 +83,7 @@ fn a_member_in_trouble_says_why() {
 }
 
 #[test]
-fn who_is_gone_stays_and_nobody_leads_without_a_majority() {
+fn list_keeps_unreachable_members_and_shows_no_leader_without_a_majority() {
     let mut facts = facts(1);
     Arc::make_mut(&mut facts.members)[2].age_ms = 5_000_000;
     let gone = list(&facts, false, Format::Pretty);
@@ -96,7 +96,7 @@ fn who_is_gone_stays_and_nobody_leads_without_a_majority() {
 }
 
 #[test]
-fn one_port_one_line_each() {
+fn list_with_a_common_port_and_no_tags_prints_one_line_per_member() {
     let mut facts = facts(0);
     for (node, member) in Arc::make_mut(&mut facts.state).members.values_mut().enumerate() {
         member.info.tags.shown = "{}".into();
@@ -124,7 +124,7 @@ fn one_port_one_line_each() {
 }
 
 #[test]
-fn witnesses_are_seen_by_those_who_want_everything() {
+fn witnesses_are_listed_only_in_extended_output() {
     let mut facts = facts(0);
     add_witness(&mut facts);
     assert!(!list(&facts, false, Format::Pretty).contains("Witness"));
@@ -135,7 +135,7 @@ fn witnesses_are_seen_by_those_who_want_everything() {
 }
 
 #[test]
-fn a_cluster_nobody_knows_is_an_empty_table() {
+fn an_unknown_cluster_is_an_empty_table() {
     let unknown = Members {
         name: "nosuch",
         cluster: &Value::Null,
@@ -149,7 +149,7 @@ fn a_cluster_nobody_knows_is_an_empty_table() {
 }
 
 #[test]
-fn what_is_planned_stands_below() {
+fn pause_and_scheduled_switchover_are_shown_below_the_table() {
     let cluster = json!({
         "members": [],
         "pause": true,

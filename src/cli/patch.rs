@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn merging_does_not_say_it_all() {
+    fn merging_a_difference_does_not_reproduce_a_type_only_change() {
         for (old, new, says) in [
             (json!({"a": "20"}), json!({"a": 20}), false),
             (json!({"a": 21}), json!({"a": 20}), true),
@@ -170,7 +170,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn merging_the_difference_makes_the_new_one(old in any_settings(), new in any_settings()) {
+        fn merging_the_difference_reproduces_the_new_configuration(old in any_settings(), new in any_settings()) {
             let wrap = |value| map(json!({"x": value}));
             let (old, new) = (wrap(old), wrap(new));
             let merged = merged(&old, &difference(&old, &new)).unwrap();

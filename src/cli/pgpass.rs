@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_that_fits() {
+    fn the_first_matching_line_is_used() {
         let text = "# comment\nh:5432:*:me:one\n*:*:db:me:two\\:x:y\nh:1\n*:5433:*:*:three\n";
         let ask = |port, database| {
             let wanted = ConnectionKey {

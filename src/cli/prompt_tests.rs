@@ -34,7 +34,7 @@ fn run(test_cluster: &TestCluster, program: ProgramName, line: &[&str], typed: &
 }
 
 #[test]
-fn a_switchover_asks_for_everything() {
+fn switchover_prompts_for_all_missing_arguments() {
     let test_cluster = test_cluster();
     reply(&test_cluster, 202, "Switchover scheduled");
     let typed = "\nnode2\n2099-01-01T00:00+00:00\ny\n";
@@ -51,7 +51,7 @@ fn a_switchover_asks_for_everything() {
 }
 
 #[test]
-fn a_no_and_no_answer_change_nothing() {
+fn a_declined_or_unanswered_prompt_changes_nothing() {
     let test_cluster = test_cluster();
     let typed = [
         "\nnode9\n",
@@ -84,7 +84,7 @@ fn a_no_and_no_answer_change_nothing() {
 }
 
 #[test]
-fn a_failover_to_a_node_that_may_lack_commits_is_asked_twice() {
+fn failover_to_a_node_that_may_lack_commits_needs_two_confirmations() {
     let test_cluster = test_cluster();
     reply(&test_cluster, 200, "Successfully failed over to \"node2\"");
     let (shown, code) = test_cluster.run(Matriarch, &["failover"], "node2\ny\ny\n");
@@ -97,7 +97,7 @@ fn a_failover_to_a_node_that_may_lack_commits_is_asked_twice() {
 }
 
 #[test]
-fn a_loss_is_accepted_by_a_word_of_its_own() {
+fn data_loss_requires_its_own_confirmation() {
     let test_cluster = test_cluster();
     let refusal = "12 MB may be lost; repeat the request with \"accept_data_loss\": true";
     let success = (200, "Successfully failed over to \"node1\"".to_owned());
@@ -139,7 +139,7 @@ fn a_loss_is_accepted_by_a_word_of_its_own() {
 }
 
 #[test]
-fn without_a_leader_the_candidate_is_told() {
+fn without_a_leader_the_failover_request_is_sent_to_the_candidate() {
     let test_cluster = test_cluster();
     test_cluster.responses.lock().unwrap().cluster["members"][0]["role"] = "replica".into();
     let (shown, code) = run(&test_cluster, Patronictl, &["switchover", "--force"], "");
@@ -155,7 +155,7 @@ fn without_a_leader_the_candidate_is_told() {
 }
 
 #[test]
-fn a_refusal_is_an_error_except_to_old_scripts() {
+fn a_refusal_exits_with_an_error_except_as_patronictl() {
     let test_cluster = test_cluster();
     let refused: [(&[&str], u16, &str, &str); 5] = [
         (
@@ -207,7 +207,7 @@ fn a_refusal_is_an_error_except_to_old_scripts() {
 }
 
 #[test]
-fn what_a_member_is_busy_with_can_be_stopped() {
+fn reinit_offers_to_cancel_an_operation_in_progress() {
     let test_cluster = test_cluster();
     test_cluster.responses.lock().unwrap().replies = vec![
         (503, "restart already in progress".to_owned()),
@@ -321,7 +321,7 @@ fn a_cluster_that_runs_is_not_removed() {
 }
 
 #[test]
-fn what_makes_no_sense() {
+fn invalid_arguments_are_rejected_without_sending_a_request() {
     let test_cluster = test_cluster();
     let mistakes: [(&[&str], &str, u8); 8] = [
         (
@@ -397,7 +397,7 @@ fn groups_are_accepted_everywhere() {
 }
 
 #[test]
-fn versions_are_those_of_the_name_by_which_it_is_called() {
+fn the_printed_version_depends_on_the_program_name() {
     let test_cluster = test_cluster();
     let (shown, _) = run(&test_cluster, Patronictl, &["version"], "");
     assert_eq!(shown, format!("patronictl version {}\n", crate::api::CONTRACT));
@@ -409,7 +409,7 @@ fn versions_are_those_of_the_name_by_which_it_is_called() {
 }
 
 #[test]
-fn names_and_passwords_go_with_changes_only_and_are_never_shown() {
+fn credentials_are_sent_only_with_write_requests_and_never_shown() {
     let test_cluster = test_cluster();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("patronictl.yaml");

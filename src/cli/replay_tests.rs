@@ -151,7 +151,7 @@ const SETTINGS: &str = r#"{"ttl": 21, "loop_wait": 2, "retry_timeout": 5, "maxim
     "postgresql": {"use_pg_rewind": true, "parameters": {"max_connections": 100}}}"#;
 
 #[test]
-fn everything_that_was_recorded_is_printed_again() {
+fn output_matches_the_recorded_patronictl_session() {
     let mut playback = Playback {
         test_cluster: TestCluster::open(),
         script: recorded().into_iter(),

@@ -166,7 +166,7 @@ impl Recorder {
 }
 
 #[test]
-fn the_life_of_a_cluster() {
+fn a_cluster_lifecycle_is_applied_as_recorded() {
     let mut clerk = Recorder {
         state: State::default(),
         text: "# Commands and what they did; '?' marks a member that may not be promoted, a ttl is in force/waited for.\n"
@@ -292,7 +292,7 @@ fn a_decision_on_another_revision_or_under_another_vote_is_stale() {
 }
 
 #[test]
-fn each_change_of_primacy_is_an_event_and_the_oldest_are_dropped() {
+fn each_primary_change_is_an_event_and_the_oldest_are_dropped() {
     let mut state = State::default();
     let mut does = |act| {
         let outcome = apply(&mut state, &command(act, None), VOTE);

@@ -99,7 +99,7 @@ fn every_damaged_bit_is_noticed() {
 }
 
 #[test]
-fn another_format_is_named() {
+fn an_unsupported_format_version_is_reported() {
     let with_version = |version| {
         let mut bytes = seal(Kind::State, &State::default());
         bytes[3] = version;

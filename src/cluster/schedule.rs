@@ -54,7 +54,7 @@ mod tests {
     use crate::cluster::ResultCode;
 
     #[test]
-    fn what_people_type() {
+    fn accepted_inputs() {
         let now = 1_795_228_892_000; // 2026-11-21T02:41:32Z
         let iso = |text: &str| schedule(text, "switchover", now).map(|when| when.iso);
         for (text, shown) in [

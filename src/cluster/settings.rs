@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stop_is_bounded_only_in_a_synchronous_mode() {
+    fn primary_stop_timeout_applies_only_in_synchronous_modes() {
         let mut settings = Settings {
             primary_stop_timeout_s: 7,
             ..Settings::default()

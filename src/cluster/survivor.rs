@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_primary_that_has_lost_wal_is_a_loss() {
+    fn a_surviving_primary_with_missing_wal_is_reported_as_data_loss() {
         let mut state = Scenario::healthy_cluster(&["a", "b", "c"]).state;
         let (me, end) = (MemberName::from("a"), crate::cluster::WalEnd::default());
         assert_eq!(state.lost_with_others(&me), None);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn synchronous_sets_that_the_survivor_does_not_meet_are_a_loss() {
+    fn a_survivor_that_does_not_satisfy_the_quorum_is_reported_as_data_loss() {
         let mut state = Scenario::healthy_cluster(&["a", "b", "c"]).state;
         let me = MemberName::from("b");
         assert_eq!(state.lost_with_others(&me), None);

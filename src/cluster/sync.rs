@@ -166,7 +166,7 @@ mod tests {
     /// Every subset of copies, by brute force: it meets the quorum exactly if it shares a copy with every set that can
     /// acknowledge.
     #[test]
-    fn meeting_is_sharing_a_copy_with_every_acknowledging_set() {
+    fn a_quorum_is_met_exactly_by_sets_that_intersect_every_acknowledging_set() {
         let names = ["p", "a", "b", "c", "d"];
         for size in 0..=4_usize {
             for count in 0..=5_u32 {
@@ -196,7 +196,7 @@ mod tests {
 
     /// A member that joins or leaves the set does not acknowledge commits until the change is proved.
     #[test]
-    fn who_acknowledges_is_in_every_quorum() {
+    fn a_member_acknowledges_commits_only_if_it_is_in_every_quorum() {
         let mut sync = Sync::default();
         let does = |sync: &Sync, name: &str| sync.acknowledges(&name.into(), Some(Incarnation(1)));
         assert!(!does(&sync, "a"));
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn another_copy_counts_for_nothing() {
+    fn a_different_incarnation_does_not_count_toward_the_quorum() {
         let quorum = quorum(1, &["a", "b"]);
         let old = |name: &MemberName, copy: Option<Incarnation>| {
             name.as_str() != "p" && copy == Some(Incarnation(1))

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistyped_addresses_are_no_names() {
+    fn mistyped_addresses_are_not_parsed_as_host_names() {
         for word in [
             "10.0.0.0/33",
             "10.0.0",

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_new_is_judged() {
+    fn only_changed_values_are_validated() {
         let settings = |json: &str| super::super::settings(json).unwrap();
         let old = settings(r#"{"postgresql":{"parameters":{"max_connections":"3","work_mem":"4MB"}}}"#);
         let new = settings(
@@ -223,7 +223,7 @@ mod tests {
 
     /// A script that reads the whole configuration, changes one key and sends everything back.
     #[test]
-    fn what_is_not_the_operators_to_choose_is_no_mistake() {
+    fn parameters_that_cannot_be_set_dynamically_are_not_an_error() {
         let settings = |json: &str| super::super::settings(json).unwrap();
         let whole = r#"{"postgresql":{"parameters":{"listen_addresses":"*","port":5433,"cluster_name":"x","hot_standby":"off",
             "wal_log_hints":"on","work_mem":"5MB"}}}"#;

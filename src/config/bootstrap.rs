@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_in_force_stays_in_force() {
+    fn bootstrap_keeps_the_parameter_values_in_effect() {
         let old = in_force(&[
             ("max_connections", "500"),
             ("max_wal_senders", "5"),
@@ -188,7 +188,7 @@ mod tests {
 
     /// `bootstrap.dcs`, Patroni's copy, the resulting configuration, and the keys left out.
     #[test]
-    fn what_patroni_kept_goes_before_the_file() {
+    fn patronis_saved_configuration_takes_precedence_over_the_file() {
         let found = |dcs: &str, kept: &str| {
             let found = founding(dcs, Some(kept), &BTreeMap::new());
             (found.text, found.left_out.join("\n"))
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_must_agree_is_asked() {
+    fn only_parameters_that_must_match_across_nodes_are_inherited() {
         let names: Vec<_> = inherited_parameters().collect();
         assert!(names.contains(&"max_connections") && names.contains(&"wal_level"));
         assert!(

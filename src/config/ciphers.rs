@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_write() {
+    fn accepted_spellings() {
         // The example in Patroni's documentation.
         let parsed = parse(
             "ECDHE-RSA-AES256-GCM-SHA384:DHE-RSA-AES256-GCM-SHA384:ECDHE-RSA-AES128-GCM-SHA256:\
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn each_version_is_limited_by_its_own_names() {
+    fn each_tls_version_is_restricted_by_its_own_suite_names() {
         assert_eq!(suites("TLS_AES_256_GCM_SHA384"), [0x1302]);
         assert_eq!(
             suites("TLS_AES_128_GCM_SHA256:ECDHE-RSA-AES128-GCM-SHA256"),
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_told() {
+    fn unusable_cipher_lists_are_reported() {
         for (list, told) in [
             ("ECDHE-RSA-AES256-GCM-SHA348", "leaves no suite of TLS 1.2"),
             (

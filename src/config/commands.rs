@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_known_to_be_harmless_is_refused_and_ignored() {
+    fn settings_not_known_to_be_harmless_are_refused_and_ignored() {
         let plain = r#"{"standby_cluster": {"host": "a"}}"#;
         let parameter = |name| format!(r#""postgresql": {{"parameters": {{"{name}": "x"}}}}"#);
         let names = [
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_told_from_settings() {
+    fn commands_are_distinguished_from_other_settings() {
         let before =
             r#"{"ttl": 2, "postgresql": {"parameters": {"archive_command": "cp", "work_mem": "4MB"}}}"#;
         let after = r#"{"ttl": 3, "postgresql": {"parameters": {"Archive_Command": "rm", "work_mem": "8MB"},

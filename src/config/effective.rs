@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_server_refuses_stands_nowhere_and_what_a_standby_needs_is_raised() {
+    fn refused_parameters_are_omitted_and_standby_minimums_are_applied() {
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let mut effective = Effective {
             parameters: [

@@ -70,7 +70,7 @@ mod tests {
     use super::super::settings::settings;
 
     #[test]
-    fn slots_that_an_operator_protects() {
+    fn ignore_slots_entries_match_slots() {
         for (list, protected) in [
             ("null", ""),
             ("[]", ""),
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn what_describes_no_slot_is_refused() {
+    fn invalid_slot_definitions_are_refused() {
         for (list, said) in [
             (
                 r#""archive""#,

@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_format_is_told() {
+    fn invalid_log_formats_are_reported() {
         for (text, told) in [
             ("100%", "has a % that begins no field"),
             ("%(message", "has a % that begins no field"),

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn replica_methods_as_people_write_them() {
+    fn common_replica_method_definitions_are_parsed() {
         let found = read(
             "  create_replica_methods: [pgbackrest, wal_e, basebackup]\n  pgbackrest:\n    \
              command: /usr/bin/pgbackrest --stanza=main --delta restore\n    keep_data: True\n    no_params: on\n  \
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn methods_of_the_whole_cluster() {
+    fn replica_methods_are_read_from_the_dynamic_configuration() {
         let json =
             r#"{"postgresql": {"create_replica_method": "barman", "barman": {"command": "/bin/barman 'x"}}}"#;
         let why = settings(json).unwrap_err();
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_from_a_backup() {
+    fn a_custom_bootstrap_method_is_parsed() {
         let found = read(
             "",
             "  method: pitr\n  pitr:\n    command: /bin/restore\n    recovery_conf: {restore_command: cp /a/%f %p, \

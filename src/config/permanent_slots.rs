@@ -87,7 +87,7 @@ mod tests {
     use crate::cluster::PermanentSlot;
 
     #[test]
-    fn permanent_slots_as_people_write_them() {
+    fn common_permanent_slot_definitions_are_parsed() {
         let json = r#"{"slots": {"archive": null, "barman": 0, "receiver": {"type": "physical"}, "far": {"cluster_type": "standby"},
             "cdc": {"type": "logical", "database": "app", "plugin": "pgoutput"}}, "permanent_slots": {"old": {}}}"#;
         let found = settings(json).unwrap().slots;
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn what_describes_no_slot_is_refused() {
+    fn invalid_slot_definitions_are_refused() {
         for (slots, said) in [
             (r#""archive""#, "slots: must be a mapping of names"),
             (r#"{"My-Slot": 0}"#, "slots.My-Slot: is no name of a slot"),

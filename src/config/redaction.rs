@@ -283,7 +283,7 @@ mod tests {
     use crate::config::value::Place;
 
     #[test]
-    fn secrets_are_stars_and_the_rest_is_as_it_was() {
+    fn secrets_are_masked_and_other_values_are_unchanged() {
         let place = Place {
             source: "test".into(),
             line: None,
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_back_with_stars_keeps_its_secrets() {
+    fn masked_values_that_are_sent_back_keep_their_secrets() {
         let json = |text: &str| serde_json::from_str::<Json>(text).unwrap();
         let current = json(
             r#"{"ttl": 2, "parameters": {"archive_command": "push --token=t1 --password=p1 %p", "x_password": "hunter2"},

@@ -173,7 +173,7 @@ fn tail() -> String {
 }
 
 #[test]
-fn reference_yaml_is_what_the_table_says() {
+fn reference_yaml_matches_the_key_table() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("configs/reference.yaml");
     let rendered = render();
     if std::env::var_os("MATRIARCH_RECORD").is_some() {
@@ -203,7 +203,7 @@ fn reference_yaml_is_a_valid_node_file() {
 /// Reads a file with every key of the table and its example: there are no problems, and the code reads exactly the keys that the
 /// table marks as used.
 #[test]
-fn the_code_reads_what_the_table_says() {
+fn the_code_reads_exactly_the_keys_in_the_table() {
     let mut root = Place::of("everything").node(Value::Null);
     let mut expected = BTreeSet::new();
     for key in KEYS {

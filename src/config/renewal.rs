@@ -85,7 +85,7 @@ mod tests {
          partner_addrs: ['127.0.0.1:2223', '127.0.0.1:2224']\n  data_dir: /r\n";
 
     #[test]
-    fn a_broken_file_changes_nothing_and_a_good_one_is_handed_on() {
+    fn an_invalid_file_changes_nothing_and_a_valid_one_is_published() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.yml");
         std::fs::write(&path, FILE).unwrap();

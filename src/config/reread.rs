@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_change_changes_and_what_cannot_is_named() {
+    fn reloadable_keys_are_applied_and_the_others_are_reported() {
         let old = config(FILE);
         let text = FILE
             .replace("4MB", "8MB")
@@ -94,7 +94,7 @@ mod tests {
 
     /// Changes the keys of the table one at a time.
     #[test]
-    fn the_table_says_which_keys_need_a_restart() {
+    fn the_key_table_marks_the_keys_that_need_a_restart() {
         use super::super::keys::{self, Presence, Support};
         use super::super::reader::Reader;
         use super::super::value::{Place, Value};
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_certificates_of_raft_stay_those_in_use() {
+    fn raft_certificate_paths_in_use_are_kept_on_reload() {
         let with = |name: &str| {
             let raft = format!("data_dir: /r\n  certfile: /{name}\n  keyfile: /k\n  cafile: /ca");
             config(&(FILE.replace("data_dir: /r", &raft) + &format!("ctl: {{cacert: /{name}}}\n")))

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_all_at_once() {
+    fn all_errors_are_reported_at_once() {
         let json =
             r#"{"ttl": 400, "synchronous_mode": "most", "slots": {"a": {"type": "phys"}}, "loop_wait": []}"#;
         assert_eq!(
@@ -298,7 +298,7 @@ mod tests {
 
     /// Patroni's spellings and ours.
     #[test]
-    fn synchronous_modes_as_people_write_them() {
+    fn all_spellings_of_synchronous_mode_are_parsed() {
         let mode = |text: &str| {
             settings(&format!(r#"{{"synchronous_mode": {text}}}"#))
                 .unwrap()
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_and_options_may_be_shared() {
+    fn commands_and_options_are_read_from_the_dynamic_configuration() {
         let json = r#"{"postgresql": {"callbacks": {"on_role_change": "/bin/tell 'the others'"}, "pre_promote": "/bin/may-i",
             "basebackup": [{"checkpoint": "fast"}, "verbose"], "rewind": {"debug": true}}}"#;
         let shared = settings(json).unwrap().postgresql.shared;
@@ -355,7 +355,7 @@ mod tests {
 
     /// Patroni keeps unknown keys, so other programs store settings of their own there.
     #[test]
-    fn a_new_key_that_nobody_reads_is_a_mistake_unless_it_is_a_mapping_of_another_program() {
+    fn a_new_unknown_key_is_an_error_unless_it_is_another_programs_section() {
         let old = r#"{"ttl": 20, "lop_wait": 1}"#;
         for (new, said) in [
             (r#"{"ttl": 5, "lop_wait": 2, "app": {"x": 1}}"#, None),
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_of_the_gone_are_kept_for_seconds() {
+    fn member_slots_ttl_is_parsed_as_seconds() {
         let ms = |text: &str| {
             let json = format!(r#"{{"member_slots_ttl": {text}}}"#);
             settings(&json).map(|found| found.member_slots_ttl_ms)
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn one_lost_report_is_no_silence() {
+    fn fence_after_must_be_at_least_two_report_intervals() {
         let said = "dynamic configuration: fence_after: 500 ms is too short; it must be at least two report_interval, \
                     600 ms, or 0 to wait for the end of the lease";
         assert_eq!(

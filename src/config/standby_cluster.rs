@@ -65,7 +65,7 @@ mod tests {
     use crate::cluster::SyncMode;
 
     #[test]
-    fn a_cluster_that_follows_another() {
+    fn the_standby_cluster_section_is_parsed() {
         let json = r#"{"synchronous_mode": true, "standby_cluster": {"host": "10.1.0.1,10.1.0.2", "primary_slot_name": "far",
             "restore_command": "cp /a/%f %p", "create_replica_methods": ["backup", "basebackup"]}}"#;
         let found = settings(json).unwrap();

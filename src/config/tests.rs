@@ -45,7 +45,7 @@ fn compare(file: &Path, found: &str) {
 }
 
 #[test]
-fn node_files_as_people_have_them() {
+fn typical_node_files_are_loaded_as_recorded() {
     let mut files: Vec<PathBuf> = testdata()
         .join("good")
         .read_dir()
@@ -78,7 +78,7 @@ fn node_files_as_people_have_them() {
 /// Each case starts with `== title`; `--` separates the file from the messages. A case is merged over a valid file, and null
 /// removes a key, unless the title ends with "(alone)".
 #[test]
-fn bad_files_and_what_is_said() {
+fn invalid_files_produce_the_recorded_errors() {
     let file = testdata().join("bad.txt");
     let text = std::fs::read_to_string(&file).unwrap();
     let base = std::fs::read_to_string(testdata().join("base.yml")).unwrap();
@@ -113,7 +113,7 @@ fn bad_files_and_what_is_said() {
 }
 
 #[test]
-fn the_base_of_the_bad_files_is_good() {
+fn the_base_file_of_the_invalid_cases_is_valid() {
     let loaded = load(&testdata().join("base.yml"), &home()).unwrap();
     assert_eq!(loaded.warnings, Vec::<String>::new());
 }
@@ -229,7 +229,7 @@ fn files_of_a_directory_are_merged_in_order() {
 }
 
 #[test]
-fn a_secret_may_stand_in_a_file_of_its_own() {
+fn a_secret_can_be_read_from_a_separate_file() {
     let dir = tempfile::tempdir().unwrap();
     let secret = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     secret("peers", "old one\nnew one\n");
@@ -390,7 +390,7 @@ mod effective_settings {
     }
 
     #[test]
-    fn controlled_values_come_from_the_cluster_and_keep_their_bounds() {
+    fn controlled_parameters_come_from_the_cluster_and_respect_their_limits() {
         let found = merged(
             r#"{"postgresql": {"parameters": {"wal_level": "hot_standby", "max_wal_senders": 2, "hot_standby": "off",
                 "max_replication_slots": "20", "wal_keep_segments": 10, "port": 1, "restart_after_crash": true}}}"#,
@@ -429,7 +429,7 @@ mod effective_settings {
     }
 
     #[test]
-    fn the_names_of_a_synchronous_mode_are_ours() {
+    fn synchronous_standby_names_is_ignored_in_synchronous_mode() {
         let names = |mode: &str| {
             let dynamic = format!(
                 r#"{{"synchronous_mode": "{mode}", "postgresql": {{"parameters": {{"synchronous_standby_names": "*"}}}}}}"#
@@ -443,7 +443,7 @@ mod effective_settings {
     }
 
     #[test]
-    fn a_file_of_the_operators_is_left_alone() {
+    fn pg_hba_is_not_managed_when_hba_file_is_set() {
         let found = merged("{}", "{pg_hba: [a], parameters: {hba_file: /etc/hba}}");
         assert_eq!(found.pg_hba, None);
     }

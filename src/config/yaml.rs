@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_yaml_is_named_with_its_line() {
+    fn yaml_errors_are_reported_with_their_line() {
         let message = json("scope: a\n  name: b\n");
         assert!(message.starts_with("test:2: is not YAML: "), "{message}");
         assert_eq!(
@@ -315,7 +315,7 @@ mod tests {
 
     /// What editors and templates leave around the keys.
     #[test]
-    fn marks_comments_tabs_and_line_ends_change_nothing() {
+    fn markers_comments_tabs_and_line_endings_do_not_affect_parsing() {
         for text in [
             "a: 1\nb: [x]\n",
             "---\na: 1\nb: [x]\n...\n",

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_failure_in_a_row_spares_it_twice_as_long_up_to_a_minute() {
+    fn the_backoff_doubles_with_each_consecutive_failure_up_to_a_minute() {
         let mut spared = Backoff::default();
         let start = Moment(1_000_000);
         assert_eq!(spared.why(start), None);

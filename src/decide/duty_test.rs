@@ -14,7 +14,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 4096, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn it_is_never_laxer_than_the_plan(script in any_script()) {
+    fn a_nodes_duty_never_exceeds_what_the_cluster_state_and_lease_allow(script in any_script()) {
         let scenario = run_script(&script);
         let (local, now) = (scenario.local(), scenario.now);
         let decided = duty(&scenario.state, &local, now);

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_not_promoted_says_why() {
+    fn a_node_that_was_not_promoted_logs_the_reason() {
         const LAST: &str = "following a different leader because i am not the healthiest node";
         const WON: &str = "primacy: b epoch=2 promotion timeline=2";
         let after = |script: &str| lines_of_c(&format!("{script}\n{WON}"));

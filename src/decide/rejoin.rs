@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agreed_number_over_another_past_is_cloned() {
+    fn a_known_timeline_id_with_a_different_history_requires_a_clone() {
         let fork = |parent, switch| {
             Some(crate::cluster::Fork {
                 timeline: Timeline(3),
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_ahead_of_the_primary_on_its_own_timeline() {
+    fn a_standby_ahead_of_the_primary_on_the_same_timeline_is_detected() {
         let me = MemberName::from("c");
         let mut mine = past(&me, end(5, 900), None, None);
         for (position, expected) in [(900, Rejoin::Follow), (901, Rejoin::Follow)] {
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_beyond_the_fork_is_rewound() {
+    fn wal_beyond_the_fork_point_requires_a_rewind() {
         for local in [end(1, 101), end(3, 201)] {
             assert!(
                 matches!(judged(local, None, None), Rejoin::Rewind(_)),
@@ -237,14 +237,14 @@ mod tests {
     }
 
     #[test]
-    fn a_timeline_that_nobody_agreed_on_is_cloned() {
+    fn an_unknown_timeline_requires_a_clone() {
         for local in [end(2, 50), end(4, 150), end(6, 1)] {
             assert!(matches!(judged(local, None, None), Rejoin::Clone(_)), "{local:?}");
         }
     }
 
     #[test]
-    fn nothing_is_said_while_a_promotion_is_under_way() {
+    fn rejoin_waits_while_a_promotion_is_in_progress() {
         let member = MemberName::from("b");
         let timeline = Some(Timeline(6));
         let primacy = Primacy::Held {

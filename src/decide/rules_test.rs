@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use std::fmt::Write;
 
 #[test]
-fn the_table_is_the_one_that_was_reviewed() {
+fn the_rule_table_matches_the_recorded_one() {
     let mut text = String::new();
     for rule in RULES {
         writeln!(text, "{:<17} {}", rule.name, rule.description).unwrap();
@@ -18,7 +18,7 @@ fn the_table_is_the_one_that_was_reviewed() {
 }
 
 #[test]
-fn situations_and_every_rule_is_met_in_one() {
+fn recorded_scenarios_match_and_cover_every_rule() {
     let fired = run_all("plan");
     let silent: Vec<_> = RULES
         .iter()
@@ -195,7 +195,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 4096, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_situation_makes_it_propose_what_is_not_allowed(script in any_script()) {
+    fn no_scenario_produces_an_invalid_proposal(script in any_script()) {
         let mut scenario = run_script(&script);
         // An applied proposal must change something, or the leader would repeat it for ever.
         for _ in 0..12 {

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_counts_only_while_the_leader_is_heard() {
+    fn member_downtime_counts_only_while_the_leader_is_reachable() {
         let scenario = Scenario::healthy_cluster(&["a", "b", "c"]);
         let name = |text: &str| MemberName::from(text);
         let mut settings = scenario.settings.clone();

@@ -135,7 +135,7 @@ fn walk(old: &Quorum, new: &Quorum, order: ClusterRequest) -> bool {
 }
 
 #[test]
-fn every_interrupted_prefix_of_every_change_is_sound() {
+fn every_interrupted_prefix_of_every_quorum_change_is_safe() {
     for old in all_quorums() {
         for new in all_quorums() {
             assert!(walk(&old, &new, ClusterRequest::Right), "{old:?} -> {new:?}");
@@ -159,7 +159,7 @@ fn the_order_of_steps_matters() {
 }
 
 #[test]
-fn a_mode_that_is_switched_on_begins_with_the_primary_alone() {
+fn enabling_synchronous_mode_starts_with_a_quorum_of_only_the_primary() {
     let mut state = Scenario::healthy_cluster(&NAMES).state;
     let new = quorum(1, 0b0110);
     agree(
@@ -173,7 +173,7 @@ fn a_mode_that_is_switched_on_begins_with_the_primary_alone() {
 }
 
 #[test]
-fn names_as_postgresql_reads_them() {
+fn synchronous_standby_names_is_formatted_for_postgresql() {
     let told = |count, members, mode| names(&quorum(count, members), mode);
     assert_eq!(told(1, 0b0110, SyncMode::Quorum), "ANY 1 (\"a\",\"b\")");
     assert_eq!(told(1, 0b0010, SyncMode::Quorum), "ANY 1 (\"a\")");
@@ -184,7 +184,7 @@ fn names_as_postgresql_reads_them() {
 }
 
 #[test]
-fn a_strict_primary_without_standbys_waits_for_a_name_that_monitoring_knows() {
+fn strict_mode_without_standbys_uses_a_placeholder_name_known_to_monitoring() {
     let mut settings = Settings {
         synchronous_mode: SyncMode::On,
         ..Settings::default()

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_that_can_gets_what_nobody_may_still_have() {
+    fn the_first_eligible_node_gets_the_virtual_ip_after_earlier_leases_expire() {
         use VipStatus::{Eligible, No};
         let reported = |at| [("a", No, at), ("b", Eligible, at), ("c", Eligible, at)];
         assert_eq!(
@@ -107,14 +107,14 @@ mod tests {
     }
 
     #[test]
-    fn who_bears_it_goes_on_under_a_new_leader_at_once() {
+    fn the_holder_keeps_the_virtual_ip_under_a_new_leader() {
         use VipStatus::{Eligible, Holding};
         let reported = [("a", Eligible, 10), ("c", Holding, 10)];
         assert_eq!(who(&reported, None, 20).as_deref(), Some("c"));
     }
 
     #[test]
-    fn it_moves_when_its_bearer_gives_it_up_or_is_silent() {
+    fn the_virtual_ip_moves_when_its_holder_releases_it_or_is_unreachable() {
         use VipStatus::{Eligible, Holding, No};
         let at = 5_000;
         let others = |vip_status, heard_at| [("a", Eligible, at + OVER), ("b", vip_status, heard_at)];

@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_home_that_cannot_be_entered_is_not_handed_on() {
+    fn an_inaccessible_home_directory_is_not_inherited() {
         let spec = || StartSpec {
             program: "/bin/true".into(),
             args: Vec::new(),

@@ -195,14 +195,14 @@ mod tests {
     use super::{for_postgres, may_inherit, unprotect_backends};
 
     #[test]
-    fn backends_are_spared_a_protection_only_where_there_is_one() {
+    fn backend_oom_score_is_reset_only_if_the_daemon_is_protected() {
         for (score, variables) in [("-900\n", 2), ("0\n", 0), ("300\n", 0), ("", 0)] {
             assert_eq!(unprotect_backends(score).len(), variables, "{score:?}");
         }
     }
 
     #[test]
-    fn the_arenas_of_postgresql_have_a_name_of_their_own() {
+    fn pg_malloc_arena_max_sets_malloc_arena_max_for_postgresql() {
         let given =
             |pairs: &[(&str, &str)]| for_postgres(pairs.iter().map(|(a, b)| (a.into(), b.into())).collect());
         let ours = ("MALLOC_ARENA_MAX", "8");

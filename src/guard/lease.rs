@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_begun_fence_is_never_undone() {
+    fn a_started_fence_is_never_undone() {
         let mut lease = armed(1, 2000);
         lease.phase(Moment(1700));
         arm(&mut lease, 1, 9000);
@@ -202,7 +202,7 @@ mod tests {
         /// The writer may be stopped between its stores, before or after any of them: the guard never holds a deadline that
         /// was written for another epoch.
         #[test]
-        fn a_torn_write_never_lends_a_deadline_to_another_epoch(
+        fn a_torn_write_never_applies_a_deadline_to_another_epoch(
             arms in prop::collection::vec((1_u64..6, 1_u64..1 << 40), 1..20),
             looks in prop::collection::vec(any::<bool>(), 40),
         ) {

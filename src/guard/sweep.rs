@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn children_are_struck_and_nobody_elses() {
+    fn only_child_processes_are_signaled() {
         let dir = tempfile::tempdir().unwrap();
         let mut scanner = ProcessScanner::new().unwrap();
         let mut child = sleeper(dir.path(), "child");
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renamed_postgres_is_known_by_its_file() {
+    fn a_renamed_postgres_is_recognized_by_its_executable() {
         let dir = tempfile::tempdir().unwrap();
         let mut renamed = sleeper(dir.path(), "pg15");
         let mut scanner = ProcessScanner::new().unwrap();

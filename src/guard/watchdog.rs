@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_armed_fed_while_the_lease_lives_and_disarmed_when_nothing_is_left() {
+    fn the_watchdog_is_pinged_during_the_lease_and_disarmed_when_no_process_remains() {
         let mut kennel = WatchdogDevice::new();
         let mut dog = Watchdog::default();
         dog.order(Some(order(kennel.path(), WatchdogDriver::Testing)));
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_pause_it_rests() {
+    fn the_watchdog_is_disarmed_while_paused() {
         let mut kennel = WatchdogDevice::new();
         let mut dog = Watchdog::default();
         dog.order(Some(order(kennel.path(), WatchdogDriver::Testing)));
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn another_ttl_is_another_timeout() {
+    fn changing_the_ttl_changes_the_watchdog_timeout() {
         let mut kennel = WatchdogDevice::new();
         let mut dog = Watchdog::default();
         let mut plan = order(kennel.path(), WatchdogDriver::Testing);
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_watchdog_is_refused_by_the_kernels_answer() {
+    fn a_file_that_is_not_a_watchdog_is_refused_with_the_kernel_error() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         std::fs::write(&file, b"").unwrap();
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_that_takes_no_food_is_told_and_tried_again() {
+    fn a_failed_watchdog_ping_is_reported_and_retried() {
         let mut kennel = WatchdogDevice::new();
         let mut dog = Watchdog::default();
         dog.order(Some(order(kennel.path(), WatchdogDriver::Testing)));

@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_greeting_keeps_its_bytes() {
+    fn the_greeting_encoding_is_stable() {
         let greeting = Greeting {
             protocol: 1,
             pid: 258,
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_keep_their_words() {
+    fn the_json_message_format_is_stable() {
         let kill = serde_json::to_string(&Request {
             id: 3,
             ask: RequestKind::KillAll,

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_is_proposed_whole() {
+    fn a_change_is_proposed_as_the_complete_configuration() {
         let (act, done) = answered(r#"{"ttl":"2.5","foo":{"bar":1}}"#, false);
         let config = r#"{"ttl":"2.5","loop_wait":2,"foo":{"bar":1}}"#.to_owned();
         assert_eq!(
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_nothing_or_cannot_be_is_not_proposed() {
+    fn no_op_and_invalid_changes_are_not_proposed() {
         let kept = RequestResult::json(crate::cluster::ResultCode::Done, r#"{"ttl":20,"loop_wait":2}"#);
         assert_eq!(answered(r#"{"ttl":"20","foo":null}"#, false), (None, kept));
         let why = "dynamic configuration: ttl: 400 s is more than 300 s";
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_upgrade_refuses_what_would_break_it() {
+    fn a_running_upgrade_refuses_incompatible_changes() {
         let mut state = State {
             config: r#"{"postgresql":{"parameters":{"wal_level":"logical"}}}"#.to_owned(),
             ..State::default()
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_configuration_that_is_meant_is_changed() {
+    fn a_change_is_applied_only_if_the_entity_tag_matches() {
         let state = |ttl: u64| State {
             config: format!(r#"{{"ttl":{ttl}}}"#),
             ..State::default()

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn the_primary_and_the_majority_stay() {
+    fn removing_the_primary_or_breaking_the_majority_is_refused() {
         let all = votes(&[(1, true), (2, true), (3, true)], 0);
         let (status, text, _) = answer(remove(&state(), &all, "a", true));
         assert!(status == 412 && text.starts_with("a is the primary"), "{text}");
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_of_safety_wants_force() {
+    fn a_removal_that_reduces_fault_tolerance_requires_force() {
         let all = votes(&[(1, true), (2, true), (3, true)], 0);
         let (status, text, _) = answer(remove(&state(), &all, "c", false));
         assert!(
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_was_taken_out_is_refused_by_its_old_id_and_by_none() {
+    fn a_removed_member_is_refused_with_its_old_id_or_without_an_id() {
         let mut state = state();
         state.removed.insert("c".into(), 3);
         assert_eq!(refusal(&state, "c", 3, |_| false), None, "it is leaving");
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_still_being_taken_out_may_stay() {
+    fn adding_a_member_cancels_its_pending_removal() {
         let mut state = state();
         state.removed.insert("c".into(), 3);
         state.retired.insert(3);
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_was_away_while_it_was_taken_out_and_let_in_has_to_begin_anew() {
+    fn a_member_removed_and_added_while_down_must_rejoin_with_a_new_id() {
         let mut state = state();
         state.retired.insert(3);
         assert_eq!(refusal(&state, "c", 3, |_| false), None, "it is leaving");
@@ -334,7 +334,7 @@ mod tests {
 
     /// The state's sender is dropped with the Raft group, so a task that waits for the next state must end.
     #[tokio::test(flavor = "multi_thread")]
-    async fn seeing_off_ends_with_the_group() {
+    async fn the_member_removal_task_exits_when_the_group_closes() {
         let (node, _) = peers_test::group(1, || Arc::new(NoPeers)).await.remove(0);
         let mut seeing_off = tokio::spawn(see_off(node.group.clone(), node.states.clone()));
         let early = timeout(2 * LOOK_EVERY, &mut seeing_off).await;

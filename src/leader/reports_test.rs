@@ -111,7 +111,7 @@ impl TestLeader {
 
 /// `fence_after` of 500 ms is the shortest silence that has an effect.
 #[test]
-fn the_leader_is_calm_only_as_long_as_nobody_is_about_to_be_silent_too_long() {
+fn the_leader_is_idle_only_while_no_member_is_close_to_its_report_timeout() {
     let mut leader = TestLeader::open();
     assert_eq!(leader.rule(), "healthy");
     let pause = |leader: &TestLeader| {
@@ -139,7 +139,7 @@ fn the_leader_is_calm_only_as_long_as_nobody_is_about_to_be_silent_too_long() {
 
 /// Its PostgreSQL may still serve; the standbys find out before the fence after 500 ms.
 #[test]
-fn the_leader_worries_about_a_primary_whose_report_is_late_until_its_lease_is_over() {
+fn a_primary_with_a_late_report_is_flagged_until_its_lease_expires() {
     let mut leader = TestLeader::open();
     leader.grant("a", FIRST).unwrap();
     let holder_late = |leader: &TestLeader| leader.judge().unwrap().holder_late;
@@ -160,7 +160,7 @@ fn the_leader_worries_about_a_primary_whose_report_is_late_until_its_lease_is_ov
 
 /// The leader itself was paused, and the primary's report was waiting to be read.
 #[test]
-fn a_look_that_is_not_acted_on_withholds_nothing() {
+fn an_evaluation_that_is_not_acted_on_does_not_withhold_the_lease() {
     let mut leader = TestLeader::open();
     leader.expire_lease_of_a();
     let scenario = &leader.scenario;
@@ -173,7 +173,7 @@ fn a_look_that_is_not_acted_on_withholds_nothing() {
 }
 
 #[test]
-fn a_report_that_lay_unread_is_known_to_be_overtaken() {
+fn a_queued_report_is_recognized_as_superseded() {
     let mut leader = TestLeader::open();
     let lying = leader.report("a");
     assert!(!leader.reports.knows_later(&lying));
@@ -206,7 +206,7 @@ fn a_lease_is_for_the_holder_of_the_present_epoch_only() {
 }
 
 #[test]
-fn only_a_leader_grants_or_judges() {
+fn only_a_leader_grants_leases_or_evaluates_rules() {
     let leader = TestLeader::open();
     leader.reports.note_lead(None, leader.scenario.now);
     assert_eq!(leader.grant("a", FIRST), None);
@@ -229,7 +229,7 @@ fn an_ended_epoch_is_never_leased_again() {
 }
 
 #[test]
-fn a_moving_verdict_withholds_the_lease_until_it_is_known_to_have_failed() {
+fn a_failover_decision_withholds_the_lease_until_it_is_known_to_have_failed() {
     let mut leader = TestLeader::open();
     leader.expire_lease_of_a();
     assert_eq!(leader.rule(), "lease-over");
@@ -247,7 +247,7 @@ fn a_moving_verdict_withholds_the_lease_until_it_is_known_to_have_failed() {
 }
 
 #[test]
-fn a_standing_or_harmless_verdict_withholds_nothing() {
+fn a_decision_that_keeps_the_primary_does_not_withhold_the_lease() {
     let mut leader = TestLeader::open();
     assert_eq!(leader.rule(), "healthy");
     assert!(leader.grant("a", FIRST).is_some());
@@ -260,7 +260,7 @@ fn a_standing_or_harmless_verdict_withholds_nothing() {
 }
 
 #[test]
-fn another_reign_or_another_epoch_ends_the_withholding() {
+fn a_new_term_or_epoch_stops_withholding_the_lease() {
     let mut leader = TestLeader::open();
     leader.expire_lease_of_a();
     assert_eq!(leader.rule(), "lease-over");
@@ -278,7 +278,7 @@ fn another_reign_or_another_epoch_ends_the_withholding() {
 }
 
 #[test]
-fn a_state_that_was_read_before_the_move_grants_nothing_after_it() {
+fn a_state_read_before_a_failover_grants_no_lease_after_it() {
     let mut leader = TestLeader::open();
     leader.expire_lease_of_a();
     let before = leader.scenario.state.clone();
@@ -301,7 +301,7 @@ fn a_state_that_was_read_before_the_move_grants_nothing_after_it() {
 }
 
 #[test]
-fn a_new_holder_gets_its_time_even_before_the_state_was_noted() {
+fn a_new_holder_gets_a_full_lease_period_even_before_the_state_is_observed() {
     let mut leader = TestLeader::open();
     leader.expire_lease_of_a();
     let judgement = leader.judge().unwrap();
@@ -337,7 +337,7 @@ fn a_lowered_ttl_counts_from_when_it_was_first_seen() {
 }
 
 #[test]
-fn each_grant_postpones_a_move_and_a_grant_of_another_epoch_does_not() {
+fn only_a_grant_for_the_current_epoch_postpones_failover() {
     let mut leader = TestLeader::open();
     leader.advance(2_000);
     assert!(leader.grant("a", FIRST).is_some());
@@ -378,7 +378,7 @@ fn an_old_report_of_the_same_run_is_ignored_and_one_of_a_new_run_is_not() {
 }
 
 #[test]
-fn the_end_of_an_epoch_stays_said_whatever_a_daemon_that_wakes_up_sends() {
+fn a_reported_epoch_end_is_not_undone_by_reports_of_a_resumed_daemon() {
     let mut leader = TestLeader::open();
     leader.advance(1_000);
     // The guard's report comes from another run and was sent while the daemon was stopped.
@@ -439,7 +439,7 @@ fn the_end_of_an_epoch_stays_said_whatever_a_daemon_that_wakes_up_sends() {
 }
 
 #[test]
-fn the_first_word_of_an_end_dates_it_and_each_end_has_its_own() {
+fn each_epoch_end_is_timestamped_by_its_first_report() {
     let mut leader = TestLeader::open();
     leader.end(FIRST);
     let said = leader.scenario.now;
@@ -480,7 +480,7 @@ fn of_two_nodes_with_one_name_the_first_is_kept_while_a_lease_of_it_may_run() {
 }
 
 #[test]
-fn who_left_is_dropped_after_ten_seconds_of_silence() {
+fn a_former_member_is_dropped_after_ten_seconds_without_reports() {
     let mut leader = TestLeader::open();
     leader.scenario.state.members.remove(&"c".into());
     leader.advance(9_999);
@@ -498,7 +498,7 @@ fn who_left_is_dropped_after_ten_seconds_of_silence() {
 }
 
 #[test]
-fn a_new_leader_takes_everybody_for_a_follower_for_a_while() {
+fn a_new_leader_initially_assumes_that_all_standbys_are_streaming() {
     let mut leader = TestLeader::open();
     leader.advance(60_000);
     for name in ["a", "b", "c"] {
@@ -512,7 +512,7 @@ fn a_new_leader_takes_everybody_for_a_follower_for_a_while() {
 }
 
 #[test]
-fn the_standing_names_the_rule_and_why_each_may_not() {
+fn the_status_names_the_rule_and_why_each_member_is_ineligible() {
     let leader = TestLeader::open();
     leader.judge();
     let standing = leader.reports.standing();
@@ -526,7 +526,7 @@ fn the_standing_names_the_rule_and_why_each_may_not() {
 }
 
 #[test]
-fn a_node_without_a_peer_port_is_told_from_another_of_its_name_by_its_id() {
+fn same_name_nodes_without_a_peer_port_are_distinguished_by_id() {
     let leader = TestLeader::open();
     let info = |raft_id, raft_addr: &str| MemberInfo {
         raft_id,

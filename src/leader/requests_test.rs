@@ -68,7 +68,7 @@ async fn awaits(what: &str, mut ready: impl AsyncFnMut() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_order_that_did_not_reach_the_leader_is_obeyed_by_the_next_one() {
+async fn a_request_that_did_not_reach_the_leader_is_handled_by_the_next_leader() {
     let (nodes, _) = trio(true).await;
     let [leader, asked, _] = &nodes[..] else {
         panic!("three")
@@ -94,7 +94,7 @@ async fn an_order_that_did_not_reach_the_leader_is_obeyed_by_the_next_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_order_that_may_have_reached_the_leader_is_not_tried_again() {
+async fn a_request_that_may_have_reached_the_leader_is_not_retried() {
     let (nodes, taken) = trio(false).await;
     let [leader, asked, other] = &nodes[..] else {
         panic!("three")

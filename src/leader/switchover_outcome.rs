@@ -67,7 +67,7 @@ mod tests {
     use crate::decide::script::Scenario;
 
     #[test]
-    fn patronis_words() {
+    fn patroni_texts() {
         let scenario = Scenario::healthy_cluster(&["b", "a", "c"]);
         let order = |failover, candidate: Option<&str>| SwitchoverRequest {
             failover,

@@ -159,7 +159,7 @@ fn a_candidate_that_only_reconnects_is_awaited() {
 }
 
 #[test]
-fn a_failover_needs_a_candidate_and_sometimes_a_word() {
+fn a_failover_needs_a_candidate_and_confirmation_of_possible_data_loss() {
     let scenario = scenario_with(&[]);
     assert_eq!(
         failover(&scenario, "", false),
@@ -186,7 +186,7 @@ fn a_failover_needs_a_candidate_and_sometimes_a_word() {
 }
 
 #[test]
-fn one_at_a_time() {
+fn only_one_switchover_can_be_pending_at_a_time() {
     let mut scenario = scenario_with(&[]);
     let Ok(Decision::Propose(act, ..)) = ask(
         &scenario.view(),

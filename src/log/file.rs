@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn old_files_are_kept_as_many_as_asked_for() {
+    fn rotation_keeps_the_configured_number_of_files() {
         let dir = tempfile::tempdir().unwrap();
         let mut log_file = LogFile::open(dir.path(), &log(8, 2, Some(0o640))).unwrap();
         for line in [
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_goes_on_where_the_last_one_ended() {
+    fn a_reopened_log_file_continues_at_its_previous_size() {
         let dir = tempfile::tempdir().unwrap();
         for (num, expected) in [(1, "b\n"), (0, "b\nb\n")] {
             let mut log_file = LogFile::open(dir.path(), &log(3, num, None)).unwrap();
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_cannot_be_made_is_named() {
+    fn a_directory_that_cannot_be_created_is_reported() {
         let error = LogFile::open(Path::new("/dev/null/logs"), &log(1, 1, None))
             .err()
             .unwrap();

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_with_what_always_holds() {
+    fn json_lines_include_the_static_fields() {
         let json = Log {
             json: true,
             keys: Some(vec![

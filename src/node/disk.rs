@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_with_room_is_usable_and_stays_as_it_was() {
+    fn a_directory_with_free_space_is_usable_and_left_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let dirs = [dir.path().to_owned(), dir.path().join("not/yet/there")];
         for need in [DiskUse::KeepRunning, DiskUse::Start, DiskUse::Rejoin] {
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tablespace_whose_disk_is_not_mounted_is_told() {
+    fn an_unmounted_tablespace_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let found = [(1, dir.path().display().to_string())];
         let why = has_tablespaces(&found).unwrap_err().to_string();
@@ -189,13 +189,13 @@ mod tests {
     }
 
     #[test]
-    fn what_keeps_from_writing_is_told() {
+    fn a_write_failure_is_reported_with_its_cause() {
         let why = write(Path::new("/nowhere")).unwrap_err();
         assert_eq!(why.kind(), io::ErrorKind::NotFound);
     }
 
     #[test]
-    fn how_much_room_is_enough() {
+    fn required_free_space_depends_on_the_operation() {
         let said = |mib, need| room(mib * MIB, false, need).err().map(|why| why.to_string());
         assert_eq!(said(3, DiskUse::KeepRunning), None);
         assert_eq!(

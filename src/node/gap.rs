@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn from_the_last_sign_of_the_former_to_the_gate() {
+    fn the_gap_lasts_from_the_last_contact_with_the_old_primary_until_the_gate_opens() {
         let mut gap = Gap::default();
         assert_eq!(gap.observe(&facts(1), NOW), None);
         let opened = NOW.plus(1_000);
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_to_a_node_that_saw_nobody_before() {
+    fn the_gap_is_unknown_if_no_previous_primary_was_seen() {
         let mut gap = Gap::default();
         assert_eq!(gap.observe(&taken_over(NOW), NOW), None);
     }

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_delay_counts_when_it_came_three_times_lately() {
+    fn a_delay_counts_after_three_recent_occurrences() {
         let lateness = Lateness::new(true);
         let at = |ms: u64| Moment(100_000 + ms);
         lateness.note(3_000, at(0));

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn facts_survive_and_damage_is_refused() {
+    fn the_ledger_survives_reopening_and_a_corrupt_file_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let (ledger, mut facts) = Ledger::open(dir.path()).unwrap();
         assert!(facts.is_new && facts.is_newcomer());

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_given_up_with_the_proxy_and_said_so_when_the_address_has_gone() {
+    fn the_lease_ends_with_the_proxy_and_is_reported_once_the_virtual_ip_is_removed() {
         let vip_lease = VipLease::default();
         let look = |lives, hold, now| vip_lease.look(lives, hold, Moment(now));
         assert_eq!(look(true, Hold::Unknown, 5), VipStatus::Eligible);
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_by_itself() {
+    fn the_lease_expires_without_renewal() {
         let vip_lease = VipLease::default();
         vip_lease.look(true, Hold::Elsewhere, Moment(0));
         vip_lease.accept(2_000, Moment(5));

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_its_checks_know_already_is_not_said_and_a_change_is_once() {
+    fn each_state_change_is_sent_once_and_known_states_are_not_sent() {
         let mut sent = SentStates::default();
         assert_eq!(pending(&mut sent, None, &["a"]), "");
         assert_eq!(pending(&mut sent, Some("b"), &["a", "c"]), "b up");

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_wait_while_primacy_moves_and_find_the_new_host() {
+    fn clients_are_paused_during_a_switchover_and_resume_on_the_new_host() {
         let mut state = PoolerState::default();
         assert_eq!(step(&mut state, Some("a"), None, 0), "reload a");
         assert_eq!(step(&mut state, Some("a"), None, 1), "");
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_longer_than_the_bound_and_a_switchover_pauses_once() {
+    fn the_pause_is_bounded_and_happens_once_per_switchover() {
         let mut state = PoolerState::default();
         assert_eq!(step(&mut state, None, Some(7), 0), "pause");
         assert_eq!(step(&mut state, None, Some(7), MAX_PAUSE_MS - 1), "");

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_primary_knows_itself_and_others_by_agreement() {
+    fn the_primary_uses_its_own_state_and_the_cluster_state_for_other_members() {
         let mut facts = facts(0);
         assert_eq!(shown(&facts, NOW), "node0 serves; shut: node1 node2");
         // The lease has ended, and nothing was heard from the group for as long.
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn another_is_believed_in_its_epoch_only() {
+    fn another_primarys_report_is_trusted_only_for_the_current_epoch() {
         let mut facts = facts(1);
         assert_eq!(shown(&facts, NOW), "node0 serves; shut: node1 node2");
         report(&mut facts, 0, |report| {
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn while_an_epoch_is_fenced_nobody_is_sent_anywhere() {
+    fn no_member_gets_traffic_while_an_epoch_is_being_fenced() {
         let mut facts = facts(2);
         let state = Arc::make_mut(&mut facts.state);
         let Some((origin, timeline)) = state.primacy.origin() else {

@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_of_another_name() {
+    fn binaries_can_have_custom_names() {
         let dir = tempfile::tempdir().unwrap();
         let names = Names::from([("postgres".to_owned(), "postgres-15".to_owned())]);
         for program in PROGRAMS {

@@ -365,7 +365,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn root_steps_in_only_where_nobody_can_have_put_a_link() {
+    fn root_is_used_only_for_paths_that_other_users_cannot_change() {
         if !nix::unistd::geteuid().is_root() {
             // The test harness would capture and drop the output of `eprintln!`.
             let line = "SKIPPED postgres::files::tests: needs root\n";

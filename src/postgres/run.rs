@@ -342,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_does_not_end_is_ended() {
+    fn a_program_that_exceeds_its_timeout_is_killed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("postgres");
         std::fs::write(
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_of_a_server_is_no_reason_unless_there_is_no_other() {
+    fn log_level_lines_are_used_as_the_reason_only_if_there_is_no_error() {
         let log = "2026-11-21 14:00:00.000 UTC [1] LOG:  redo starts at 0/3000028";
         let fatal = "2026-11-21 14:00:00.001 UTC [1] FATAL:  could not open file";
         let error = "pg_rewind: error: postgres single-user mode in target cluster failed";

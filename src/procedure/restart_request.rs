@@ -107,7 +107,7 @@ mod tests {
 
     /// Codes and texts as recorded from Patroni.
     #[test]
-    fn what_is_refused() {
+    fn refused_inputs() {
         for (body, status, text) in [
             (
                 r#"{"role":"master"}"#,
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_while_it_waits() {
+    fn a_scheduled_restart_is_displayed_in_normalized_form() {
         let request = read(r#"{"schedule":"2099-01-01T00:00+00","postgres_version":"16.1"}"#).unwrap();
         assert_eq!(
             request.shown,

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_others_could_use_is_refused() {
+    fn cleartext_and_md5_authentication_requests_are_refused_unless_allowed() {
         let notice = b"N\0\0\0\x06\0\0";
         let scram = b"R\0\0\0\x17\0\0\0\x0aSCRAM-SHA-256\0\0";
         let (clear, md5) = (b"R\0\0\0\x08\0\0\0\x03", b"R\0\0\0\x0c\0\0\0\x05salt");

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_is_spoken_and_read() {
+    fn an_error_response_is_encoded_and_parsed() {
         let spoken = fatal_error("57P03", "no", None, Some("wait"));
         assert_eq!(spoken, b"E\0\0\0\x24SFATAL\0VFATAL\0C57P03\0Mno\0Hwait\0\0");
         assert_eq!(sqlstate(&spoken), Some(&b"57P03"[..]));
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_is_told_from_an_answer() {
+    fn an_authentication_request_is_distinguished_from_other_messages() {
         let (md5, ok) = (b"R\0\0\0\x0c\0\0\0\x05salt", b"R\0\0\0\x08\0\0\0\0");
         assert!(asks(md5) && !asks(ok) && !asks(b"") && !asks(&md5[..9]));
         assert!(!asks(&[&md5[..], ok].concat()));

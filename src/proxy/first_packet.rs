@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn every_opening_is_known_however_it_is_cut() {
+    fn every_first_packet_is_parsed_however_it_is_split() {
         let key = BackendKey::of(&[0, 0, 0, 7, 1, 2, 3, 4]).unwrap();
         for (bytes, request) in [
             (packet(SSL, b""), ConnectionRequest::Tls),
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn our_own_question_is_the_one_that_clients_ask() {
+    fn the_proxys_ssl_request_is_parsed_as_a_tls_request() {
         assert_eq!(parse(&SSL_REQUEST), Parsed::Found(ConnectionRequest::Tls, 8));
     }
 
@@ -143,7 +143,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn nothing_makes_it_panic(bytes in proptest::collection::vec(0_u8.., 0..400)) {
+        fn parsing_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(0_u8.., 0..400)) {
             if let Parsed::Found(_, length) = parse(&bytes) {
                 proptest::prop_assert!(length <= bytes.len());
             }

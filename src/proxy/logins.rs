@@ -196,7 +196,7 @@ mod tests {
     use futures_util::FutureExt;
 
     #[tokio::test]
-    async fn whoever_says_nothing_makes_room() {
+    async fn an_unresponsive_login_is_evicted_for_a_waiting_client() {
         let logins = Arc::new(Logins::default());
         let at = |last: u8| IpAddr::from([192, 0, 2, last]);
         let acquire = |from, is_local| logins.acquire(from, is_local, 3);

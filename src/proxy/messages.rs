@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_keep_their_words() {
+    fn the_json_message_format_is_stable() {
         let lease = Request::Lease(Lease {
             epoch: Epoch(3),
             until: Moment(9),

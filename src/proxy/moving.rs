@@ -518,7 +518,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_primary_goes_on_that_was_granted_a_lease_since() {
+    fn a_primary_counts_as_running_if_its_lease_was_renewed_since() {
         let lease = |epoch, until| Lease {
             epoch: Epoch(epoch),
             until: Moment(until),

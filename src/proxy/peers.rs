@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_epoch_and_its_longest_lease_are_believed() {
+    fn the_newest_epoch_and_its_longest_lease_are_used() {
         let known = routes(2, Some(1));
         let statuses = vec![
             status(2, 1, 9_000, true),
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn older_words_and_unknown_servers_lead_nobody() {
+    fn older_statuses_and_unknown_servers_do_not_change_the_routes() {
         let known = routes(2, Some(1));
         assert_eq!(merge(&known, vec![status(1, 2, 500, true)], Moment(0)), None);
         assert_eq!(merge(&known, Vec::new(), Moment(0)), None);

@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_however_the_bytes_are_cut() {
+    fn addresses_are_parsed_however_the_bytes_are_split() {
         let v4 = proxy_header(0x21, 0x11, &[10, 0, 0, 9, 10, 0, 0, 1, 1, 1, 2, 2]);
         let v6 = proxy_header(0x21, 0x21, &[[1; 16], [2; 16], [3; 16]].concat());
         for (bytes, from) in [
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_begin_like_this_is_refused_at_its_first_byte() {
+    fn an_invalid_header_is_refused_at_its_first_wrong_byte() {
         assert_eq!(parse(b"PROXY TCP4 "), ProxyHeader::Garbage);
         assert_eq!(parse(&[0]), ProxyHeader::Garbage);
         assert_eq!(parse(&proxy_header(0x11, 0, b"")), ProxyHeader::Garbage);

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pooler_is_led_to_in_place_of_its_server_which_is_asked_itself() {
+    fn clients_are_routed_to_the_pooler_and_checks_go_to_its_server() {
         let pooler = |node: u16| Endpoint {
             host: "pooler".to_owned(),
             port: 6_432 + node,
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_led_to_a_primary_that_is_not_agreed_or_whose_gate_is_shut() {
+    fn no_route_to_a_primary_of_another_epoch_or_with_a_closed_gate() {
         let mut facts = seen_by_node1();
         Arc::make_mut(&mut facts.members)[0].report.serves = false;
         assert_eq!(routes(&facts, None, None).rw, None);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_about_to_be_primary_is_told_while_nobody_is() {
+    fn the_next_primary_is_published_while_there_is_no_primary() {
         let mut facts = seen_by_node1();
         let server = facts.members[1].report.info.postgres.clone();
         let switchover = Switchover {
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newer_word_on_the_gate_counts() {
+    fn the_newer_gate_status_wins() {
         let facts = seen_by_node1();
         let gate = |epoch, at| Gate {
             member: facts.members[0].report.member().clone(),
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_far_behind_or_tagged_or_silent_gets_no_readers() {
+    fn a_lagging_tagged_or_unreachable_replica_gets_no_readers() {
         let all = ports(&routes(&seen_by_node1(), None, Some(0)).ro);
         assert_eq!(all.len(), 2, "nobody lags");
         let without_first = |change: &dyn Fn(&mut Facts)| {

@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_go_where_fewest_are_and_to_the_primary_last() {
+    fn readers_go_to_the_least_loaded_replica_and_to_the_primary_last() {
         let mut routes = Routes {
             epoch: Epoch(3),
             rw: Some(at(1)),

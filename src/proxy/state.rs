@@ -431,7 +431,7 @@ mod tests {
     use matriarch_raft::Latest;
 
     #[test]
-    fn a_lease_is_an_epochs_own_and_an_older_one_changes_nothing() {
+    fn a_lease_applies_only_to_its_epoch_and_an_older_one_is_ignored() {
         let proxy = ProxyState::new(1);
         let lease = |epoch, until| Lease {
             epoch: Epoch(epoch),
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_there_is_counted_until_it_goes() {
+    fn clients_are_counted_per_key_until_released() {
         let clients: Arc<KeyedCounter<u8>> = Arc::default();
         let first = clients.acquire(1, 2).unwrap();
         let second = clients.acquire(1, 2);

@@ -244,7 +244,7 @@ mod tests {
     use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519};
 
     #[test]
-    fn a_certificate_binds_by_the_hash_that_it_is_signed_with() {
+    fn channel_binding_uses_the_certificates_signature_hash() {
         let hash = |algorithm| {
             let key = KeyPair::generate_for(algorithm).unwrap();
             let params = CertificateParams::new(vec!["db".to_owned()]).unwrap();

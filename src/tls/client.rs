@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_certificate_for_another_name_is_believed_where_names_do_not_count() {
+    async fn a_certificate_for_another_name_is_accepted_without_hostname_verification() {
         let (key, strange) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
         let made = |key: &KeyPair| {
             let params = CertificateParams::new(vec!["other.example".to_owned()]).unwrap();
@@ -169,7 +169,7 @@ mod tests {
 
     /// A certificate is public; only its key proves the identity.
     #[tokio::test]
-    async fn whoever_shows_a_certificate_without_its_key_is_refused_even_where_anybody_is_believed() {
+    async fn a_certificate_without_its_private_key_is_refused_even_without_verification() {
         let (its, stolen) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
         let mut params = CertificateParams::new(vec!["db.example".to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

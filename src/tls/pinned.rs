@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_signs_itself_is_believed_where_it_is_named_in_its_time_by_its_name() {
+    fn a_self_signed_server_certificate_must_be_pinned_valid_and_match_the_name() {
         let (pin, stranger) = (certificate([2000, 2100]), certificate([2000, 2100]));
         let (early, late) = (certificate([2090, 2100]), certificate([2000, 2001]));
         let pins = vec![pin.clone(), early.clone(), late.clone()];
@@ -167,7 +167,7 @@ mod tests {
 
     /// The same for clients, whose certificates are not checked for a name.
     #[test]
-    fn a_client_that_signs_itself_is_believed_where_it_is_named_in_its_time() {
+    fn a_self_signed_client_certificate_must_be_pinned_and_valid() {
         let (pin, stranger) = (certificate([2000, 2100]), certificate([2000, 2100]));
         let (early, late) = (certificate([2090, 2100]), certificate([2000, 2001]));
         let pins = vec![pin.clone(), early.clone(), late.clone()];

@@ -134,14 +134,14 @@ mod tests {
     const HARDWARE: [u8; 6] = [2, 0, 0, 0, 0, 7];
 
     #[test]
-    fn an_arp_announcement_is_what_the_rfc_says() {
+    fn a_gratuitous_arp_frame_matches_the_rfc() {
         let frame = gratuitous_arp(HARDWARE, Ipv4Addr::new(10, 0, 0, 9));
         let expected = "ffffffffffff020000000007080600010800060400010200000000070a0000090000000000000a000009";
         assert_eq!(hex(&frame), expected);
     }
 
     #[test]
-    fn an_advertisement_sums_up_to_nothing() {
+    fn a_neighbor_advertisement_has_a_valid_checksum() {
         let address: Ipv6Addr = "fd00::9".parse().unwrap();
         let frame = unsolicited_advertisement(HARDWARE, address);
         assert_eq!(frame.len(), 86);
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stranger_is_a_neighbour_and_not_ourselves() {
+    fn the_unused_address_is_in_the_subnet_and_differs_from_the_virtual_ip() {
         let unused_address = |address: &str, prefix| {
             super::unused_address(address.parse().unwrap(), prefix).map(|found| found.to_string())
         };

@@ -183,7 +183,7 @@ mod tests {
 
     /// A crash keeps any prefix of the changes.
     #[test]
-    fn no_interruption_leaves_a_head_without_its_pieces() {
+    fn no_crash_leaves_an_entry_without_its_continuation_pieces() {
         let tree = sled::Config::new().temporary(true).open().unwrap();
         let tree = tree.open_tree("log").unwrap();
         let entries = Entries::new(tree.clone(), Path::new("log"));

@@ -19,7 +19,7 @@ fn child() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_kill_9() {
+fn acknowledged_writes_survive_kill_9() {
     let killers: Vec<_> = (0..HERDS)
         .map(|seed| std::thread::spawn(move || kill_again_and_again(seed)))
         .collect();

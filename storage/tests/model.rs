@@ -208,7 +208,7 @@ fn a_read_stops_at_its_limits_but_never_returns_nothing() {
 }
 
 #[test]
-fn acknowledgements_come_in_order_and_after_a_bad_request_the_store_goes_on() {
+fn acknowledgements_are_ordered_and_the_store_survives_a_bad_request() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let (answer, answers) = sync_channel(500);

@@ -36,7 +36,7 @@ fn child() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_a_power_cut() {
+fn acknowledged_writes_survive_a_power_cut() {
     let Some(mut disk) = Disk::prepare() else { return };
     let mut chance = Chance(1);
     let mut judge = Judge::default();

@@ -109,7 +109,7 @@ fn a_newer_format_is_refused() {
 }
 
 #[test]
-fn two_cannot_have_it_open() {
+fn a_store_cannot_be_opened_twice() {
     let dir = tempfile::tempdir().unwrap();
     let first = open(dir.path()).unwrap();
     let error = open(dir.path()).map(drop).unwrap_err();

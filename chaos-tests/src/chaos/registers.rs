@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn values_in_order_are_right_and_a_value_read_late_is_not() {
+    fn ordered_register_values_pass_and_a_stale_read_is_a_violation() {
         let first = op(0, 1, 1, Some(10), (10, 1));
         let second = op(2, 3, 1, Some(20), (20, 2));
         assert_eq!(

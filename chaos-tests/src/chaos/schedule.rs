@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_a_schedule_and_no_kind_comes_twice_before_all_came() {
+    fn schedule_is_deterministic_and_uses_every_fault_before_repeating_one() {
         let first = draw(7, 600_000, Fault::ALL);
         assert_eq!(first, draw(7, 600_000, Fault::ALL));
         assert_ne!(first, draw(8, 600_000, Fault::ALL));

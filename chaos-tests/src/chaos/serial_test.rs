@@ -34,7 +34,7 @@ fn wrong(txns: &[ListTxn], lists: &[(i64, &[i64])]) -> Vec<String> {
 }
 
 #[test]
-fn a_history_in_order_is_right() {
+fn a_serial_history_has_no_violations() {
     let txns = [
         txn(0, 1, OperationOutcome::Ok, vec![append(1, 10), append(2, 20)]),
         txn(
@@ -59,7 +59,7 @@ fn a_history_in_order_is_right() {
 }
 
 #[test]
-fn a_write_skew_is_a_circle() {
+fn write_skew_is_detected_as_a_cycle() {
     let txns = [
         txn(0, 9, OperationOutcome::Ok, vec![read(1, &[]), append(2, 20)]),
         txn(0, 9, OperationOutcome::Ok, vec![read(2, &[]), append(1, 10)]),
@@ -68,7 +68,7 @@ fn a_write_skew_is_a_circle() {
 }
 
 #[test]
-fn a_lost_update_is_a_circle() {
+fn a_lost_update_is_detected_as_a_cycle() {
     let txns = [
         txn(0, 9, OperationOutcome::Ok, vec![read(1, &[]), append(1, 10)]),
         txn(0, 9, OperationOutcome::Ok, vec![read(1, &[]), append(1, 11)]),
@@ -77,7 +77,7 @@ fn a_lost_update_is_a_circle() {
 }
 
 #[test]
-fn a_stale_read_is_a_circle_with_time() {
+fn a_stale_read_is_detected_as_a_cycle_with_a_real_time_edge() {
     let txns = [
         txn(0, 1, OperationOutcome::Ok, vec![append(1, 10)]),
         txn(2, 3, OperationOutcome::Ok, vec![read(1, &[])]),
@@ -88,7 +88,7 @@ fn a_stale_read_is_a_circle_with_time() {
 }
 
 #[test]
-fn half_of_a_transaction_that_was_read_is_a_circle() {
+fn reading_part_of_a_transaction_is_detected_as_a_cycle() {
     let txns = [
         txn(0, 9, OperationOutcome::Ok, vec![append(1, 10), append(2, 20)]),
         txn(0, 9, OperationOutcome::Ok, vec![read(1, &[10]), read(2, &[])]),
@@ -97,7 +97,7 @@ fn half_of_a_transaction_that_was_read_is_a_circle() {
 }
 
 #[test]
-fn what_nobody_wrote_what_failed_and_what_is_there_twice_is_found() {
+fn unwritten_aborted_and_duplicate_values_are_detected() {
     let txns = [txn(0, 1, OperationOutcome::Failed, vec![append(1, 10)])];
     assert_eq!(wrong(&txns, &[(1, &[10])]).len(), 1);
     assert_eq!(wrong(&txns, &[(1, &[11])]).len(), 1);
@@ -206,7 +206,7 @@ fn random(rng: &mut Rng) -> (Vec<ListTxn>, Orders) {
 }
 
 #[test]
-fn the_checker_says_what_trying_every_order_says() {
+fn the_checker_agrees_with_a_brute_force_search_of_all_orders() {
     let mut rng = Rng::new(7);
     let (mut right, mut bad) = (0, 0);
     for round in 0..20_000 {

@@ -50,7 +50,7 @@ fn two_writes() -> History {
 }
 
 #[test]
-fn everything_there_is_right_in_every_mode() {
+fn a_history_without_loss_passes_in_every_mode() {
     for mode in [Mode::Async, Mode::On, Mode::Quorum] {
         assert_eq!(
             violations(&two_writes(), &final_state(&[10, 11]), &[], mode),
@@ -60,7 +60,7 @@ fn everything_there_is_right_in_every_mode() {
 }
 
 #[test]
-fn a_lost_tail_is_counted_in_async_mode_and_blamed_in_the_others() {
+fn losing_the_last_commits_is_a_violation_only_in_synchronous_modes() {
     assert_eq!(
         violations(&two_writes(), &final_state(&[10]), &[], Mode::Async),
         Vec::<String>::new()
@@ -69,7 +69,7 @@ fn a_lost_tail_is_counted_in_async_mode_and_blamed_in_the_others() {
 }
 
 #[test]
-fn a_loss_in_the_middle_and_a_loss_beyond_the_lag_are_blamed_in_async_mode() {
+fn a_gap_or_a_loss_beyond_the_lag_limit_is_a_violation_in_async_mode() {
     assert!(!violations(&two_writes(), &final_state(&[11]), &[], Mode::Async).is_empty());
     let mut far = two_writes();
     far.lists[0].call.lsn = 100;
@@ -80,7 +80,7 @@ fn a_loss_in_the_middle_and_a_loss_beyond_the_lag_are_blamed_in_async_mode() {
 }
 
 #[test]
-fn two_writers_at_once_are_blamed_unless_the_old_one_was_just_waking() {
+fn two_writers_are_a_violation_unless_the_old_one_just_thawed_in_async_mode() {
     let mut history = two_writes();
     history
         .lists
@@ -116,7 +116,7 @@ fn two_writers_at_once_are_blamed_unless_the_old_one_was_just_waking() {
 }
 
 #[test]
-fn an_acknowledgement_without_a_majority_is_blamed() {
+fn an_acknowledgement_without_a_majority_is_a_violation() {
     let mut history = two_writes();
     history
         .lists
@@ -137,7 +137,7 @@ fn an_acknowledgement_without_a_majority_is_blamed() {
 }
 
 #[test]
-fn money_that_appears_and_a_transfer_that_is_there_twice_are_blamed() {
+fn a_wrong_total_balance_and_a_duplicate_transfer_are_violations() {
     let mut history = two_writes();
     history.totals.push(Total {
         call: call(1, 0, 1, OperationOutcome::Ok, 0, 0),
@@ -155,7 +155,7 @@ fn money_that_appears_and_a_transfer_that_is_there_twice_are_blamed() {
 }
 
 #[test]
-fn a_value_read_and_gone_later_is_blamed_in_synchronous_modes() {
+fn losing_a_value_that_was_read_is_a_violation_in_synchronous_modes() {
     let mut history = two_writes();
     history.lists[1].call.fate = OperationOutcome::Unknown;
     history.lists.push(ListTxn {
@@ -170,7 +170,7 @@ fn a_value_read_and_gone_later_is_blamed_in_synchronous_modes() {
 }
 
 #[test]
-fn a_value_read_on_a_standby_and_gone_later_is_blamed_if_it_had_been_acknowledged() {
+fn losing_a_value_read_on_a_standby_is_a_violation_if_it_was_acknowledged() {
     let mut history = two_writes();
     history.standby_reads.push(StandbyRead {
         call: call(1, 4, 5, OperationOutcome::Ok, 0, 0),
@@ -184,7 +184,7 @@ fn a_value_read_on_a_standby_and_gone_later_is_blamed_if_it_had_been_acknowledge
 }
 
 #[test]
-fn a_list_that_lost_its_end_may_go_on_differently_on_the_next_timeline_only() {
+fn a_truncated_list_may_diverge_only_on_the_next_timeline() {
     let read = |call: Call, seen: &[i64]| ListTxn {
         call,
         steps: vec![Step::Read(1, seen.to_vec())],
@@ -216,7 +216,7 @@ fn a_list_that_lost_its_end_may_go_on_differently_on_the_next_timeline_only() {
 }
 
 #[test]
-fn a_cluster_that_does_not_come_back_is_blamed_and_one_without_writes_too() {
+fn a_cluster_that_does_not_recover_or_accepts_no_writes_is_a_violation() {
     let found = |took, flows| {
         let mut verdict = Verdict::default();
         verdict.health(took, flows, 60);
@@ -228,7 +228,7 @@ fn a_cluster_that_does_not_come_back_is_blamed_and_one_without_writes_too() {
 }
 
 #[test]
-fn a_daemon_that_ends_by_itself_is_blamed_unless_its_own_disk_was_taken_then() {
+fn an_unexpected_daemon_exit_is_a_violation_unless_its_disk_had_failed() {
     let s = 1_000_000_000;
     let healed = |fault, node| UndoneFault {
         injected: InjectedFault {

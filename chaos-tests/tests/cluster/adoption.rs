@@ -98,7 +98,7 @@ async fn demand_rows(cluster: &TestCluster, node: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_running_primary_and_its_standby_become_a_cluster_without_a_restart_or_a_copy() {
+async fn a_running_primary_and_standby_are_adopted_without_restart_or_clone() {
     let mut cluster = TestCluster::new(3, Options::calm());
     production(&cluster.nodes[1]).await;
     standby_by_hand(&cluster.nodes[0], &cluster.nodes[1]);
@@ -233,7 +233,7 @@ async fn a_primary_that_answers_slowly_wins_over_an_empty_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_blank_machines_wait_for_the_third_that_has_the_data() {
+async fn two_empty_nodes_wait_for_the_third_that_has_the_data() {
     let mut cluster = TestCluster::new(3, Options::default());
     production(&cluster.nodes[2]).await;
     plain::stop(&cluster.nodes[2].data_dir());
@@ -253,7 +253,7 @@ async fn two_blank_machines_wait_for_the_third_that_has_the_data() {
 
 /// Nothing is acknowledged without it here, and only it can take over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_that_was_there_before_counts_for_commits_and_does_again_without_its_raft_directory() {
+async fn an_adopted_standby_is_synchronous_even_after_losing_its_raft_directory() {
     let options = Options {
         witness: Some(2),
         ..Options::synchronous("quorum").with("synchronous_mode_strict: true")
@@ -315,7 +315,7 @@ fn as_patroni_leaves_it(node: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn directories_that_patroni_left_are_taken_over_with_its_dynamic_configuration() {
+async fn patroni_data_directories_are_adopted_with_their_dynamic_configuration() {
     let mut cluster = TestCluster::new(3, Options::default());
     production(&cluster.nodes[2]).await;
     standby_by_hand(&cluster.nodes[0], &cluster.nodes[2]);

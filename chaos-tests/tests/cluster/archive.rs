@@ -162,7 +162,7 @@ async fn await_warning(cluster: &TestCluster, node: usize, words: &str, is_shown
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_primary_archives_what_the_old_one_left_or_reports_the_gap() {
+async fn a_new_primary_archives_the_old_primarys_remaining_wal_or_reports_the_gap() {
     let archive = Archive::new();
     let (mut cluster, first) = begin(&archive, 3, Options::synchronous("quorum")).await;
     let second = cluster.others(first)[0];
@@ -215,12 +215,12 @@ async fn a_new_primary_archives_what_the_old_one_left_or_reports_the_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_former_primary_archives_what_no_other_member_has_before_it_follows() {
+async fn a_former_primary_archives_wal_that_only_it_has_before_it_follows() {
     a_former_primary_returns(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_former_primary_archives_what_no_other_member_has_before_it_is_cloned() {
+async fn a_former_primary_archives_wal_that_only_it_has_before_it_is_cloned() {
     a_former_primary_returns(true).await;
 }
 
@@ -335,7 +335,7 @@ async fn neither_a_restore_drill_nor_a_hanging_restore_command_disturbs_a_failov
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_wal_under_the_primarys_names_is_a_gap_until_the_next_backup() {
+async fn conflicting_wal_in_the_archive_is_reported_as_a_gap_until_the_next_backup() {
     let archive = Archive::new();
     let (cluster, first) = begin(&archive, 3, Options::synchronous("quorum")).await;
     // What a primary finds that was started on an older copy of its data.
@@ -404,7 +404,7 @@ async fn a_promoted_standby_cluster_completes_the_archive_and_its_skipped_timeli
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_archive_does_not_fill_the_last_disk() {
+async fn a_failing_archive_does_not_fill_the_disk_of_the_last_member() {
     if let Some(why) = matriarch_chaos::disk::unavailable() {
         return matriarch_chaos::skipped!("{why}");
     }

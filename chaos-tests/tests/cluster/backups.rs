@@ -95,7 +95,7 @@ fn has_pgbackrest() -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_comes_from_the_backup_store_and_the_cluster_goes_back_to_before_a_mistake() {
+async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
     if !has_pgbackrest() {
         return;
     }

@@ -82,7 +82,7 @@ async fn a_data_directory_of_another_cluster_is_refused_and_left_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_daemon_on_the_same_files_is_refused_and_the_first_goes_on() {
+async fn a_second_daemon_on_the_same_files_is_refused_and_the_first_keeps_running() {
     let (mut cluster, primary) = pair().await;
     let output = tokio::process::Command::new(matriarch_chaos::node::matriarch_binary())
         .arg("run")
@@ -104,7 +104,7 @@ async fn a_second_daemon_on_the_same_files_is_refused_and_the_first_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_server_that_has_the_port_is_named_and_nothing_is_changed_in_it() {
+async fn a_foreign_server_on_the_port_is_reported_and_not_modified() {
     let mut cluster = TestCluster::new(1, Options::default());
     let (node, other) = (&cluster.nodes[0], cluster.dir().join("distribution"));
     plain::initdb(&other);

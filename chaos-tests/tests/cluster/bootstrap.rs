@@ -41,12 +41,12 @@ async fn demand_one_cluster(cluster: &TestCluster, primary: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_empty_nodes_started_at_once_make_one_primary() {
+async fn three_empty_nodes_started_at_once_bootstrap_one_primary() {
     forms([0, 1, 2], Duration::ZERO).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_empty_nodes_started_backwards_and_apart_make_one_primary() {
+async fn three_empty_nodes_started_in_reverse_with_delays_bootstrap_one_primary() {
     forms([2, 1, 0], Duration::from_millis(1500)).await;
 }
 
@@ -67,7 +67,7 @@ async fn matriarch(cluster: &TestCluster, node: usize, words: &[&str], typed: &s
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_node_alone_forms_nothing_and_two_of_three_begin_when_a_person_says_so() {
+async fn one_node_cannot_bootstrap_and_two_of_three_need_operator_confirmation() {
     let mut cluster = TestCluster::new(3, Options::default());
     cluster.nodes[1].start();
     // Long enough for a node to do something wrong: three leases.
@@ -129,7 +129,7 @@ async fn replicas_clone_and_stream_and_every_row_reaches_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_witness_holds_no_data_and_its_vote_lets_the_other_take_over() {
+async fn a_witness_holds_no_data_and_its_vote_allows_a_failover() {
     let options = Options {
         witness: Some(2),
         ..Options::default()

@@ -51,7 +51,7 @@ async fn until_told(cluster: &TestCluster, node: usize, what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn callbacks_are_told_each_change_with_patronis_words() {
+async fn callbacks_run_on_each_change_with_patroni_arguments() {
     let mut cluster = TestCluster::new(3, Options::default());
     cluster.nodes.iter().for_each(listen);
     cluster.nodes.iter_mut().for_each(Node::start);
@@ -87,7 +87,7 @@ async fn callbacks_are_told_each_change_with_patronis_words() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn callbacks_may_stand_in_the_dynamic_configuration() {
+async fn callbacks_can_be_set_in_the_dynamic_configuration() {
     let mut cluster = TestCluster::new(2, Options::default());
     // One has its own, which go before.
     listen(&cluster.nodes[0]);
@@ -134,7 +134,7 @@ async fn callbacks_may_stand_in_the_dynamic_configuration() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_hands_over_is_told_that_it_stops_and_follows() {
+async fn switchover_runs_on_stop_then_on_role_change_on_the_old_primary() {
     let mut cluster = TestCluster::new(2, Options::default());
     cluster.nodes.iter().for_each(listen);
     cluster.nodes.iter_mut().for_each(Node::start);
@@ -164,7 +164,7 @@ async fn whoever_hands_over_is_told_that_it_stops_and_follows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_primary_that_cannot_be_started_again_is_told_to_be_demoted() {
+async fn a_primary_that_cannot_restart_runs_the_demotion_callback() {
     let mut cluster = TestCluster::new(1, Options::default());
     listen(&cluster.nodes[0]);
     cluster.nodes[0].start();
@@ -203,7 +203,7 @@ async fn a_primary_that_cannot_be_started_again_is_told_to_be_demoted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_pre_promote_is_against_it_leaves_the_promotion_to_another() {
+async fn a_failing_pre_promote_script_leaves_the_promotion_to_another_node() {
     let mut cluster = TestCluster::new(3, Options::default());
     cluster.nodes.iter_mut().for_each(Node::start);
     let old = cluster.await_whole(FORM_S).await;
@@ -227,7 +227,7 @@ async fn a_node_whose_pre_promote_is_against_it_leaves_the_promotion_to_another(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_post_bootstrap_that_fails_gives_the_new_cluster_up_and_another_attempt_succeeds() {
+async fn a_failing_post_bootstrap_script_aborts_the_bootstrap_and_a_retry_succeeds() {
     let mut cluster = TestCluster::new(3, Options::default());
     let shared = cluster.dir().to_owned();
     for node in &cluster.nodes {

@@ -43,7 +43,7 @@ impl Authority {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificates_that_end_soon_are_spoken_of_and_new_ones_are_taken_up() {
+async fn expiring_certificates_cause_a_warning_and_renewed_ones_are_reloaded() {
     let options = Options {
         raft: RAFT_FILES.to_owned(),
         ..Options::calm()

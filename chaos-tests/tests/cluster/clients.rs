@@ -233,7 +233,7 @@ async fn await_value(client: &Client, query: &str, expected: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_is_moved_with_its_state_or_ends() {
+async fn a_session_is_moved_with_its_state_or_terminated() {
     let server = Server::start();
     let admin = server.connect(POSTGRES_PORT, "user=postgres").await;
     admin.batch_execute("CREATE ROLE app LOGIN").await.unwrap();

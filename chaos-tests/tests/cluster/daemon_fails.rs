@@ -4,7 +4,7 @@ use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, processes};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_daemon_is_killed_and_the_guard_ends_postgresql_before_another_writes() {
+async fn the_guard_stops_postgresql_before_failover_when_the_daemon_is_killed() {
     let mut cluster = TestCluster::three().await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;
@@ -23,7 +23,7 @@ async fn the_daemon_is_killed_and_the_guard_ends_postgresql_before_another_write
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_daemon_is_restarted_within_the_lease_and_nobody_notices() {
+async fn a_daemon_restart_within_the_lease_does_not_affect_clients() {
     let mut cluster = TestCluster::grown(3, Options::calm()).await;
     let (primary, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;
@@ -55,7 +55,7 @@ async fn the_daemon_is_restarted_within_the_lease_and_nobody_notices() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_daemon_is_stopped_and_wakes_up_to_find_another_primary() {
+async fn a_frozen_daemon_is_failed_over_and_rejoins_when_it_resumes() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;
@@ -132,7 +132,7 @@ async fn a_replicas_daemon_is_killed_and_its_readers_notice_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_daemon_asked_to_end_stops_postgresql_and_leaves_nothing() {
+async fn daemon_shutdown_stops_postgresql_and_leaves_no_processes() {
     let mut cluster = TestCluster::grown(3, Options::calm()).await;
     let old = cluster.await_primary(20, |_| true).await;
     let crowd = Clients::gather(&cluster).await;
@@ -162,7 +162,7 @@ async fn a_daemon_asked_to_end_stops_postgresql_and_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_guard_stands_still_and_its_daemon_ends_postgresql_past_it() {
+async fn the_daemon_stops_postgresql_itself_when_the_guard_is_stalled() {
     let cluster = TestCluster::three().await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;

@@ -52,12 +52,12 @@ async fn await_trouble(cluster: &TestCluster, node: usize, asked: usize, word: &
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_primarys_disk_is_full_another_serves_and_it_returns_when_there_is_room() {
+async fn a_primary_with_a_full_disk_fails_over_and_rejoins_when_space_is_freed() {
     a_full_disk_of_the_primary(None).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn in_quorum_mode_the_primarys_disk_is_full_and_another_serves() {
+async fn a_primary_with_a_full_disk_fails_over_in_quorum_mode() {
     a_full_disk_of_the_primary(Some("quorum")).await;
 }
 
@@ -100,7 +100,7 @@ async fn a_full_disk_of_the_primary(mode: Option<&'static str>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_primary_panics_on_a_full_disk_and_is_not_started_there_again_and_again() {
+async fn a_primary_that_panics_on_a_full_disk_is_not_restarted_in_a_loop() {
     let Some(cluster) = with_disks(None).await else {
         return;
     };
@@ -168,7 +168,7 @@ async fn a_disk_that_became_read_only_keeps_its_node_out_until_it_is_writable() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standbys_disk_is_full_nobody_notices_and_it_returns_when_there_is_room() {
+async fn a_standby_with_a_full_disk_affects_no_client_and_rejoins_when_space_is_freed() {
     let Some(cluster) = with_disks(None).await else {
         return;
     };

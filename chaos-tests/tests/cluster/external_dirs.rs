@@ -59,7 +59,7 @@ fn spread_out(addresses: &Addresses) -> TestCluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_with_tablespaces_links_and_mounts_are_copied_and_rewound() {
+async fn nodes_with_tablespaces_symlinks_and_mounts_are_cloned_and_rewound() {
     if !nix::unistd::Uid::effective().is_root() {
         matriarch_chaos::skipped!("mounts need root");
         return;

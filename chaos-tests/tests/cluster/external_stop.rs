@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 
 /// SIGTERM: nobody new is let in, and whoever is there may stay for ever, the daemon's own session too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_smart_shutdown_ends_in_a_served_cluster() {
+async fn the_cluster_recovers_from_an_external_smart_shutdown() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;

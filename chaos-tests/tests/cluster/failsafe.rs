@@ -9,7 +9,7 @@ use std::time::Duration;
 const LONG: Duration = Duration::from_secs(18);
 
 #[tokio::test]
-async fn members_keep_their_primary_while_no_voter_answers() {
+async fn failsafe_mode_keeps_the_primary_while_no_voter_is_reachable() {
     let options = Options {
         witness: Some(2),
         only_witness_votes: true,

@@ -40,7 +40,7 @@ async fn moved_by_the_word(cluster: &TestCluster, crowd: &Clients, old: usize) -
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_daemon_is_stopped_and_the_guards_word_moves_primacy_before_the_lease_is_over() {
+async fn fence_notification_allows_failover_before_lease_expiry_with_a_frozen_daemon() {
     let cluster = TestCluster::three().await;
     let crowd = Clients::gather(&cluster).await;
     let mut spoken = false;
@@ -65,7 +65,7 @@ async fn the_daemon_is_stopped_and_the_guards_word_moves_primacy_before_the_leas
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_daemon_is_killed_and_the_word_is_spoken_with_the_groups_certificates() {
+async fn fence_notification_uses_the_raft_certificates_after_the_daemon_is_killed() {
     let mut cluster = TestCluster::new(
         3,
         Options {

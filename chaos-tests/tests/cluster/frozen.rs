@@ -83,7 +83,7 @@ async fn freeze_once(cluster: &TestCluster) -> Option<Vec<u64>> {
 /// What is promised: nothing without a watchdog. What is seen: at most the answers that were under way, and no more
 /// once the guard has had a moment. `FREEZES=20` for a measurement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_machine_that_thaws_after_its_lease_ends_postgresql_at_once() {
+async fn a_node_thawed_after_lease_expiry_stops_postgresql_immediately() {
     let freezes = std::env::var("FREEZES").ok().and_then(|text| text.parse().ok());
     let cluster = TestCluster::three().await;
     let mut thaws = Vec::new();

@@ -88,7 +88,7 @@ async fn a_primary_that_answers_again_in_time_stays() {
 
 /// Nor is a start a hang: a crash recovery may take as long as it gets on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recovery_that_takes_longer_than_the_timeout_is_no_hang() {
+async fn a_recovery_longer_than_the_hang_timeout_is_not_treated_as_a_hang() {
     let options = Options::calm().with("primary_hang_timeout: 1");
     let cluster = TestCluster::grown(1, options).await;
     let node = &cluster.nodes[0];

@@ -64,7 +64,7 @@ async fn await_listed(cluster: &TestCluster, node: usize, text: &str) -> String 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_blank_machines_give_way_to_the_survivor_after_one_printed_command() {
+async fn two_empty_nodes_join_the_survivor_after_the_suggested_command_is_run() {
     let mut cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
     let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
     await_synchronous(&cluster, primary, &cluster.others(primary)).await;
@@ -101,7 +101,7 @@ async fn two_blank_machines_give_way_to_the_survivor_after_one_printed_command()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reverted_standby_rejoins_as_a_new_voter_and_copy_and_the_next_failover_works() {
+async fn a_standby_restored_from_a_snapshot_gets_a_new_identity_and_failover_works() {
     let mut cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
     let (primary, leader) = cluster.await_leader_elsewhere(FAILOVER_S).await;
     let reverted = 3 - primary - leader;

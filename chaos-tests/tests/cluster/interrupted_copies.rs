@@ -59,7 +59,7 @@ async fn two_of_three() -> (TestCluster, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_dies_in_its_base_backup_and_starts_over() {
+async fn a_node_killed_during_its_base_backup_starts_over() {
     let (mut cluster, _) = two_of_three().await;
     for _ in 0..3 {
         cluster.nodes[2].start();
@@ -78,7 +78,7 @@ async fn a_node_dies_in_its_base_backup_and_starts_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_daemon_dies_in_its_base_backup_and_the_old_one_does_not_disturb_the_new() {
+async fn a_base_backup_orphaned_by_a_killed_daemon_does_not_disturb_the_next_one() {
     let (mut cluster, _) = two_of_three().await;
     cluster.nodes[2].start();
     let tool = catch(&cluster, 2, "pg_basebackup").await;
@@ -124,7 +124,7 @@ async fn the_source_of_a_base_backup_dies_and_the_node_finds_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_dies_in_its_rewind_and_still_becomes_a_sound_replica() {
+async fn a_node_killed_during_pg_rewind_still_becomes_a_consistent_replica() {
     // The leader may or may not have heard of the rows that only the lost primary has.
     let options = Options::default().with("maximum_lag_on_failover: 1073741824");
     let mut cluster = TestCluster::grown(3, options).await;

@@ -17,7 +17,7 @@ fn lock_out(node: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failover_needs_no_new_log_in() {
+async fn failover_works_while_postgresql_refuses_new_logins() {
     let mut cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;

@@ -82,7 +82,7 @@ async fn voters(cluster: &TestCluster, at: usize) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_become_five_and_one_is_taken_out_and_let_in_again() {
+async fn a_cluster_grows_from_three_to_five_and_a_member_is_removed_and_added_again() {
     let mut cluster = laid_out(5);
     (0..3).for_each(|node| cluster.nodes[node].start());
     let primary = cluster.await_primary(FORM_S, |_| true).await;
@@ -163,7 +163,7 @@ async fn is_taken_out(cluster: &mut TestCluster, primary: usize, gone: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_whose_daemon_was_dead_when_it_was_taken_out_is_stopped_when_the_daemon_returns() {
+async fn a_standby_removed_while_its_daemon_was_down_stops_when_the_daemon_restarts() {
     let mut cluster = TestCluster::three().await;
     let primary = cluster.await_whole(30).await;
     let gone = cluster.others(primary)[0];
@@ -274,7 +274,7 @@ async fn a_node_without_a_peer_address_is_a_replica_without_a_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_survivor_of_a_dead_majority_keeps_the_rows_and_the_old_ones_are_refused() {
+async fn recovery_from_a_lost_majority_keeps_the_rows_and_refuses_the_old_members() {
     let mut cluster = TestCluster::three().await;
     let primary = cluster.await_whole(30).await;
     writer::prepare(&cluster).await;
@@ -332,7 +332,7 @@ async fn a_survivor_of_a_dead_majority_keeps_the_rows_and_the_old_ones_are_refus
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_raft_directory_is_lost_and_the_best_data_goes_on_when_a_person_says_so() {
+async fn bootstrap_after_losing_all_raft_directories_selects_the_most_advanced_data() {
     let mut cluster = TestCluster::grown(3, Options::calm()).await;
     let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
     let crowd = Clients::gather(&cluster).await;

@@ -89,7 +89,7 @@ async fn shown(mut command: Command) -> CommandOutput {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn looks_need_one_node_that_answers() {
+async fn read_only_patronictl_commands_need_only_one_reachable_node() {
     let cluster = TestCluster::three().await;
     let primary = cluster.await_primary(20, |_| true).await;
     let scope = cluster.nodes[0].rest.patroni("/patroni/scope").await.unwrap();
@@ -143,7 +143,7 @@ fn port(cluster: &TestCluster, node: usize) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_script_switches_over_and_reads_who_leads() {
+async fn patronictl_switches_over_and_shows_the_new_leader() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let old = cluster.await_primary(20, |_| true).await;
     let candidate = cluster.others(old)[0];
@@ -181,7 +181,7 @@ async fn a_script_switches_over_and_reads_who_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_script_plans_a_switchover_and_forgets_it() {
+async fn patronictl_schedules_and_cancels_a_switchover() {
     let cluster = TestCluster::three().await;
     let primary = cluster.await_primary(20, |_| true).await;
     let ctl = Patronictl::link(&cluster, cluster.others(primary)[0]);
@@ -240,7 +240,7 @@ async fn a_script_changes_settings() {
 
 /// The editor is open, and meanwhile somebody else changes another key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_edit_of_what_somebody_else_changed_meanwhile_is_refused_and_kept() {
+async fn edit_config_refuses_a_concurrent_change_and_saves_the_edited_file() {
     let cluster = TestCluster::three().await;
     let primary = cluster.await_primary(20, |_| true).await;
     let ctl = Patronictl::link(&cluster, cluster.others(primary)[0]);
@@ -297,7 +297,7 @@ async fn a_script_pauses_and_resumes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_script_restarts_whoever_waits_for_it() {
+async fn patronictl_restarts_members_with_a_pending_restart() {
     let cluster = TestCluster::three().await;
     let primary = cluster.await_primary(20, |_| true).await;
     let ctl = Patronictl::link(&cluster, cluster.others(primary)[0]);
@@ -342,7 +342,7 @@ async fn a_script_restarts_whoever_waits_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_script_restarts_reloads_and_copies_a_replica_anew() {
+async fn patronictl_restarts_reloads_and_reinitializes_a_replica() {
     let cluster = TestCluster::grown(3, Options::default()).await;
     writer::prepare(&cluster).await;
     let primary = cluster.await_primary(20, |_| true).await;

@@ -54,7 +54,7 @@ async fn a_postmaster_that_is_killed_in_a_pause_stays_down_until_the_resume() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn daemons_come_and_go_in_a_pause_and_sessions_stay() {
+async fn sessions_survive_daemon_restarts_while_paused() {
     let mut cluster = TestCluster::three().await;
     let primary = cluster.await_primary(20, |_| true).await;
     let crowd = Clients::gather(&cluster).await;
@@ -102,7 +102,7 @@ async fn daemons_come_and_go_in_a_pause_and_sessions_stay() {
 
 /// The way back to Patroni: the daemons go for good, and what they left beside the data is removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn postgresql_is_given_back_in_a_pause_and_no_guard_minds_what_becomes_of_it() {
+async fn the_guard_releases_postgresql_when_the_daemon_exits_while_paused() {
     let mut cluster = TestCluster::three().await;
     let primary = cluster.await_whole(RETURN_S).await;
     pause(&cluster, primary, "true").await;
@@ -148,7 +148,7 @@ async fn daemon_exit(node: &mut matriarch_chaos::node::Node) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operator_moves_primacy_in_a_pause_to_a_named_candidate_only() {
+async fn a_switchover_while_paused_requires_a_named_candidate() {
     let cluster = TestCluster::three().await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let to = cluster.others(old)[1];
@@ -172,7 +172,7 @@ async fn an_operator_moves_primacy_in_a_pause_to_a_named_candidate_only() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_or_a_new_copy_that_an_operator_asks_for_in_a_pause_ends_with_a_standby_that_runs() {
+async fn restart_and_reinitialize_while_paused_leave_the_standby_running() {
     let cluster = TestCluster::three().await;
     let primary = cluster.await_whole(RETURN_S).await;
     let standby = cluster.others(primary)[0];
@@ -206,7 +206,7 @@ async fn a_restart_or_a_new_copy_that_an_operator_asks_for_in_a_pause_ends_with_
 
 /// No time proves that a primary without a deadline does not write: only somebody who knows can say so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn in_a_pause_the_primarys_machine_is_lost_and_an_operator_says_so() {
+async fn failover_from_a_lost_primary_while_paused_requires_operator_confirmation() {
     let mut cluster = TestCluster::three().await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let to = cluster.others(old)[0];

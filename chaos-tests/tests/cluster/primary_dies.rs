@@ -125,7 +125,7 @@ async fn the_whole_node_is_killed_another_takes_over_and_the_third_follows_witho
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_primary_dies_again_and_again_and_writes_always_come_back() {
+async fn writes_resume_after_each_of_repeated_primary_failures() {
     let mut cluster = TestCluster::grown(3, Options::default()).await;
     let crowd = Clients::gather(&cluster).await;
     for _ in 0..3 {
@@ -140,7 +140,7 @@ async fn the_primary_dies_again_and_again_and_writes_always_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_primary_that_ends_by_itself_three_times_in_a_row_is_replaced_although_it_has_more() {
+async fn a_primary_that_crashes_three_times_is_replaced_although_it_has_more_wal() {
     let cluster = TestCluster::three().await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     writer::prepare(&cluster).await;

@@ -32,7 +32,7 @@ async fn hear(socket: &UnixDatagram, word: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn systemd_hears_how_it_goes_and_the_log_file_has_the_last_word() {
+async fn systemd_is_notified_of_state_changes_and_the_log_file_records_the_shutdown() {
     let options = Options {
         sections: "log:\n  dir: '{dir}/logs'\n  type: json\n  mode: '0600'\n  static_fields: {shard: 7}\n"
             .to_owned(),

@@ -157,7 +157,7 @@ async fn with_a_witness_the_former_primary_returns_when_the_candidate_is_lost_as
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_promotion_that_is_interrupted_after_its_history_file_has_not_happened() {
+async fn a_promotion_interrupted_after_writing_its_history_file_is_discarded() {
     let options = Options {
         parameters: vec!["archive_mode: 'on'", "archive_command: 'true'"],
         ..Options::synchronous("quorum")

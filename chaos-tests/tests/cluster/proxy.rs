@@ -125,7 +125,7 @@ async fn listening(cluster: &TestCluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_leads_writers_to_the_primary_and_readers_to_replicas() {
+async fn every_proxy_routes_writers_to_the_primary_and_readers_to_replicas() {
     let cluster = TestCluster::grown(3, options()).await;
     let primary = cluster.await_whole(RETURN_S).await;
     listening(&cluster).await;
@@ -367,7 +367,7 @@ fn asking(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sessions_go_on_while_the_daemon_beside_them_hangs_dies_and_comes_back() {
+async fn proxy_sessions_survive_a_hang_crash_and_restart_of_the_local_daemon() {
     let mut cluster = TestCluster::grown(3, options()).await;
     let primary = cluster.await_whole(RETURN_S).await;
     listening(&cluster).await;

@@ -99,7 +99,7 @@ async fn tenant_session(primary: &Node, node: &Node) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sessions_that_rest_notice_nothing_of_a_switchover_nor_of_a_failover() {
+async fn idle_sessions_survive_switchover_and_failover() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut cluster = TestCluster::grown(3, options(Some(file.path()), None)).await;
     let old = cluster.await_whole(RETURN_S).await;
@@ -284,7 +284,7 @@ async fn driver(nodes: Vec<Config>, at: usize, told: Arc<DriverResults>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_is_told_of_a_commit_that_a_failover_takes_back() {
+async fn the_proxy_never_acknowledges_a_commit_that_is_lost_in_a_failover() {
     // Standbys that stall for a second are not given up: else the primary would rightly go on alone, and be awaited.
     let patient = options(None, Some("quorum")).with("synchronous_standby_timeout: 60");
     let mut cluster = TestCluster::grown(3, patient).await;

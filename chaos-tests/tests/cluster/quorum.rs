@@ -123,7 +123,7 @@ async fn all_three_are_killed_and_return_with_every_row() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_raft_leader_dies_beside_a_replica_and_postgresql_notices_nothing() {
+async fn losing_the_raft_leader_on_a_replica_does_not_affect_the_primary() {
     let mut cluster = TestCluster::grown(3, Options::calm()).await;
     let (primary, leader) = cluster.await_leader_elsewhere(30).await;
     let crowd = Clients::gather(&cluster).await;

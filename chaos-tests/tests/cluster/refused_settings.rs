@@ -21,7 +21,7 @@ async fn await_warning(cluster: &TestCluster, node: &Node, words: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_no_server_would_start_with_is_refused_and_keeps_none_down() {
+async fn settings_that_prevent_startup_are_refused_and_keep_no_server_down() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let standby = &cluster.nodes[cluster.others(primary)[0]];
@@ -106,7 +106,7 @@ async fn what_no_server_would_start_with_is_refused_and_keeps_none_down() {
 
 /// Only a start shows that there are no huge pages; where a machine has some, the test has nothing to say.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_of_all_ends_at_the_first_that_does_not_come_back() {
+async fn restarting_all_members_stops_at_the_first_that_fails_to_start() {
     let memory = std::fs::read_to_string("/proc/meminfo").unwrap();
     if !memory.contains("HugePages_Total:       0\n") {
         matriarch_chaos::skipped!("this machine has huge pages");

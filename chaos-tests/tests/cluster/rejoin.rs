@@ -53,7 +53,7 @@ async fn recover_slowly(cluster: &TestCluster, node: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_old_primary_returns_with_rows_nobody_has_and_is_rewound() {
+async fn an_old_primary_with_unreplicated_rows_is_rewound() {
     let mut cluster = TestCluster::three().await;
     let primary = cluster.await_whole(RETURN_S).await;
     // What has to be replayed after the crash takes long enough to be caught at it.
@@ -87,7 +87,7 @@ async fn the_old_primary_returns_with_rows_nobody_has_and_is_rewound() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rewound_node_can_be_read_although_the_primary_has_nothing_to_write() {
+async fn a_rewound_node_accepts_reads_although_the_primary_is_idle() {
     let mut cluster = TestCluster::three().await;
     let (old, new) = diverge(&mut cluster).await;
     let checkpointed = async || {
@@ -133,7 +133,7 @@ async fn the_old_primary_returns_at_once_and_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_promoted_by_hand_on_a_timeline_nobody_agreed_on_is_copied_anew() {
+async fn a_node_promoted_manually_to_an_unknown_timeline_is_reinitialized() {
     let mut cluster = TestCluster::three().await;
     let (old, new) = diverge(&mut cluster).await;
     let data_dir = cluster.nodes[old].data_dir();
@@ -233,12 +233,12 @@ async fn a_nodes_raft_directory_is_wiped_and_it_returns_as_another_voter() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_postmaster_that_nobody_has_reaped_is_waited_for() {
+async fn startup_waits_for_a_zombie_postmaster_to_be_reaped() {
     a_zombie(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_postmaster_that_nobody_ever_reaps_keeps_nobody_from_starting() {
+async fn a_zombie_postmaster_that_is_never_reaped_does_not_block_startup() {
     a_zombie(false).await;
 }
 

@@ -47,7 +47,7 @@ async fn await_pause(cluster: &TestCluster, value: &str) {
 
 /// Where the log is archived a stop ends its segment: every standby seems 16 MB behind until it streams again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_switchover_right_behind_a_restart_finds_its_candidate() {
+async fn a_switchover_immediately_after_a_restart_finds_its_candidate() {
     let options = Options {
         parameters: vec!["archive_mode: 'on'", "archive_command: 'true'"],
         ..Options::calm()
@@ -137,17 +137,17 @@ async fn goes_on_counting(mode: &'static str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_one_synchronous_standby_a_restart_moves_nothing() {
+async fn a_restart_causes_no_failover_with_one_synchronous_standby() {
     goes_on_counting("on").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn in_quorum_mode_a_restart_moves_nothing() {
+async fn a_restart_causes_no_failover_in_quorum_mode() {
     goes_on_counting("quorum").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn in_a_pause_a_primary_is_restarted_and_one_that_was_killed_is_started_when_asked() {
+async fn restart_while_paused_works_on_a_running_and_on_a_killed_primary() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let primary = cluster.await_whole(RETURN_S).await;
     let timeline = cluster.told(primary, "/timeline").await;
@@ -169,7 +169,7 @@ async fn in_a_pause_a_primary_is_restarted_and_one_that_was_killed_is_started_wh
 
 /// `clonefrom` is a preference, and an operator's word stands above it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_copy_comes_from_the_primary_where_that_is_asked_for() {
+async fn reinitialize_clones_from_the_primary_when_requested() {
     let mut cluster = TestCluster::new(
         3,
         Options {

@@ -25,7 +25,7 @@ fn capabilities(status: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_that_is_not_ours_has_a_capability() {
+async fn postgresql_and_scripts_inherit_no_capabilities() {
     let Some((uid, gid)) =
         matriarch_chaos::cluster::postgres_ids().filter(|_| nix::unistd::geteuid().is_root())
     else {
@@ -94,7 +94,7 @@ async fn nothing_that_is_not_ours_has_a_capability() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_order_for_one_node_can_be_given_at_another() {
+async fn a_request_for_another_node_is_forwarded_to_it() {
     let cluster = TestCluster::grown(2, Options::calm()).await;
     let primary = cluster.await_primary(FORM_S, |_| true).await;
     let other = cluster.others(primary)[0];
@@ -115,7 +115,7 @@ async fn an_order_for_one_node_can_be_given_at_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_that_node_files_keep_to_themselves_cannot_be_agreed_on() {
+async fn commands_cannot_be_set_through_the_api_when_dynamic_commands_is_false() {
     let options = Options {
         postgresql: "  dynamic_commands: false\n  pg_hba:\n  - local all all trust\n  - host all all 127.0.0.0/8 scram-sha-256\n"
             .to_owned(),
@@ -188,7 +188,7 @@ async fn the_peers_password_is_changed_while_the_cluster_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_alone_makes_no_member() {
+async fn a_certificate_alone_does_not_grant_membership() {
     let options = Options {
         raft: RAFT_FILES.to_owned(),
         ..Options::calm()
@@ -241,7 +241,7 @@ async fn log_in(at: SocketAddr, from: Ipv4Addr, parameters: &[&str]) -> (TcpStre
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_proxy_lets_in_who_pg_hba_would_and_nobody_holds_its_places() {
+async fn the_proxy_respects_pg_hba_and_stalled_logins_do_not_exhaust_connections() {
     let options = Options {
         sections: "proxy:\n  listen: '{ip}'\n  rw: 5000\n  ro: 5001\n  proxy_protocol: ['127.0.0.0/8']\n"
             .to_owned(),

@@ -80,7 +80,7 @@ fn codes(cluster: &TestCluster, of_one: usize, one: &str, others: &str) -> Strin
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_scripts_see_a_healthy_cluster_a_failover_and_a_return() {
+async fn patroni_monitoring_scripts_see_a_healthy_cluster_a_failover_and_a_rejoin() {
     let mut cluster = TestCluster::three().await;
     let old = cluster.await_whole(RETURN_S).await;
     let guide = cluster.others(old)[0];

@@ -66,7 +66,7 @@ async fn await_kept(cluster: &TestCluster, config: &str) {
 
 /// Scripts send back whole configurations; what is not theirs to choose stands in them and changes nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_belongs_to_the_node_file_is_taken_and_has_no_effect() {
+async fn node_local_parameters_in_the_dynamic_configuration_are_accepted_and_ignored() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let port = cluster.nodes[primary].postgres.sql("SHOW port").await.unwrap();
@@ -89,7 +89,7 @@ async fn what_belongs_to_the_node_file_is_taken_and_has_no_effect() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn settings_reach_every_node_and_a_restart_is_the_operators() {
+async fn settings_reach_every_node_and_restarts_are_left_to_the_operator() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let replica = cluster.others(primary)[0];
@@ -157,7 +157,7 @@ async fn settings_reach_every_node_and_a_restart_is_the_operators() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_file_is_read_again_and_a_replica_is_copied_anew() {
+async fn a_node_file_is_reloaded_and_a_replica_is_reinitialized() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let primary = cluster.await_primary(20, |_| true).await;
     let replica = cluster.others(primary)[0];
@@ -225,7 +225,7 @@ async fn a_node_file_is_read_again_and_a_replica_is_copied_anew() {
 
 /// Each through another node, at once and again and again: who is told 200 has changed it, who is told 409 has not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_at_the_same_moment_are_all_made_or_refused() {
+async fn concurrent_configuration_changes_are_each_applied_or_refused() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     cluster.await_primary(20, |_| true).await;
     let (mut expected, mut unknown) = (BTreeMap::new(), Vec::new());
@@ -265,7 +265,7 @@ async fn changes_at_the_same_moment_are_all_made_or_refused() {
 
 /// Whoever asks for the latest is not shown a node's view of a heartbeat ago.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_changed_through_one_node_is_read_through_the_others() {
+async fn a_configuration_change_through_one_node_is_visible_through_the_others() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     cluster.await_primary(20, |_| true).await;
     for round in 0..30 {

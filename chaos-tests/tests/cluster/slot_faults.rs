@@ -215,7 +215,7 @@ async fn a_switchover_waits_until_the_candidate_has_the_logical_slot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_switchover_notices_a_copy_that_was_dropped_a_moment_ago() {
+async fn a_switchover_detects_a_slot_just_dropped_on_the_candidate() {
     let (cluster, old) = grown(3).await;
     let new = cluster.others(old)[0];
     set_slots(&cluster, old, &format!(r#""cdc": {LOGICAL}"#)).await;

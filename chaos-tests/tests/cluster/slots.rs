@@ -22,7 +22,7 @@ async fn configured(cluster: &TestCluster, node: usize, change: &str) -> (u16, S
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_stays_away_loses_its_slots_and_has_them_again_when_it_is_back() {
+async fn slots_of_a_member_that_stays_down_are_dropped_and_recreated_when_it_rejoins() {
     let mut cluster = TestCluster::three().await;
     let primary = cluster.await_whole(FORM_S).await;
     let away = cluster.others(primary)[0];
@@ -77,7 +77,7 @@ async fn a_member_that_stays_away_loses_its_slots_and_has_them_again_when_it_is_
 
 /// The primary has changed while it was away, and the new one has what it lacks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_member_missed_is_kept_through_a_switchover() {
+async fn wal_for_a_member_that_is_down_is_retained_across_a_switchover() {
     let mut cluster = TestCluster::grown(3, Options::short_log()).await;
     let old = cluster.await_whole(FORM_S).await;
     let (away, new) = (cluster.others(old)[0], cluster.others(old)[1]);
@@ -148,7 +148,7 @@ async fn places(cluster: &TestCluster, name: &str, place: &str) -> Vec<String> {
 
 /// Subscribers and receivers of the log that are no members find their slots on whoever is primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn permanent_slots_survive_a_switchover_and_go_when_nobody_names_them() {
+async fn permanent_slots_survive_a_switchover_and_are_dropped_when_unconfigured() {
     let mut options = Options::calm().with("loop_wait: 2");
     options.shared_parameters.push("wal_level: logical");
     let cluster = TestCluster::grown(3, options).await;
@@ -238,7 +238,7 @@ async fn feeds(cluster: &TestCluster, node: usize) -> bool {
 
 /// A replica streams from another one as long as that can feed it, and then from the primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cascade_goes_on_when_its_source_dies() {
+async fn a_cascading_standby_keeps_streaming_when_its_upstream_fails() {
     let mut cluster = TestCluster::new(3, Options::calm().with("loop_wait: 2"));
     let file = cluster.nodes[2].file();
     let text = std::fs::read_to_string(&file).unwrap();
@@ -280,7 +280,7 @@ async fn a_cascade_goes_on_when_its_source_dies() {
 /// From version 17 on PostgreSQL synchronizes logical slots itself, but not to a standby behind another one, and not a slot that somebody
 /// has created without `failover`, as Patroni does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn logical_slots_reach_a_cascade_whoever_has_created_them() {
+async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
     let mut options = Options::calm().with("loop_wait: 2");
     options.shared_parameters.push("wal_level: logical");
     let mut cluster = TestCluster::grown(3, options).await;

@@ -44,7 +44,7 @@ async fn configured(cluster: &TestCluster, node: usize, change: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_site_follows_loses_its_leader_and_changes_places_with_the_first() {
+async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary_site() {
     let first = TestCluster::grown(1, Options::calm()).await;
     let source = &first.nodes[0];
     let sql = async |text: &str| source.postgres.sql(text).await.unwrap();
@@ -151,7 +151,7 @@ async fn a_second_site_follows_loses_its_leader_and_changes_places_with_the_firs
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_site_follows_the_current_primary_and_is_rebuilt_by_one_command() {
+async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_command() {
     let first = TestCluster::grown(2, Options::calm()).await;
     let old = first.await_whole(FORM_S).await;
     let new = first.others(old)[0];

@@ -141,7 +141,7 @@ async fn a_switchover_in_quorum_mode_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_candidate_that_stands_still_costs_a_pause_and_no_row() {
+async fn a_switchover_to_a_stalled_candidate_loses_no_rows() {
     let cluster = grown(None).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;
@@ -175,7 +175,7 @@ async fn a_candidate_that_stands_still_costs_a_pause_and_no_row() {
 
 /// A fast stop waits until every standby has the last record: one that takes nothing is not waited for.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bystander_that_stands_still_holds_up_no_switchover() {
+async fn a_stalled_standby_that_is_not_the_candidate_does_not_delay_a_switchover() {
     let cluster = grown(None).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;
@@ -237,7 +237,7 @@ async fn a_scheduled_switchover_is_shown_deleted_and_carried_out() {
 
 /// Nobody else is there to tell what was acknowledged: only an operator's explicit word ends the wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_synchronous_set_that_is_gone_is_given_up_by_an_explicit_word_only() {
+async fn failover_after_losing_the_synchronous_set_requires_explicit_confirmation() {
     let mut cluster = with_one_that_stays().await;
     let old = cluster.await_primary(20, |_| true).await;
     let (standby, left) = synchronous(&cluster, old).await;

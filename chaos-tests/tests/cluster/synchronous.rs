@@ -43,7 +43,7 @@ fn names(cluster: &TestCluster, mode: &str, standbys: &[usize]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn in_quorum_mode_the_node_is_killed_and_neither_its_lease_nor_its_silence_is_waited_for() {
+async fn quorum_failover_from_a_killed_node_waits_for_neither_lease_nor_fence_after() {
     let patient = Options {
         dcs: vec!["fence_after: 30s".to_owned()],
         ..options("quorum")
@@ -69,7 +69,7 @@ async fn in_quorum_mode_the_node_is_killed_and_neither_its_lease_nor_its_silence
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crashed_server_with_much_to_redo_is_not_awaited_for_what_nobody_was_told_of() {
+async fn failover_does_not_wait_for_a_long_crash_recovery_of_unacknowledged_commits() {
     let options = Options {
         parameters: vec!["max_wal_size: 8GB", "checkpoint_timeout: 1h"],
         ..options("quorum").with("synchronous_standby_timeout: 60")
@@ -108,7 +108,7 @@ async fn a_crashed_server_with_much_to_redo_is_not_awaited_for_what_nobody_was_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_one_synchronous_standby_that_one_takes_over() {
+async fn failover_promotes_the_only_synchronous_standby() {
     // Nobody else is chosen between the look and the fault.
     let mut cluster = TestCluster::grown(3, options("on").with("synchronous_standby_timeout: 30")).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
@@ -142,7 +142,7 @@ async fn with_one_synchronous_standby_that_one_takes_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn standbys_that_are_gone_are_dropped_and_counted_again_when_they_are_back() {
+async fn lost_standbys_leave_the_synchronous_set_and_are_added_again_when_they_rejoin() {
     let mut cluster = cluster("quorum").await;
     let primary = cluster.await_whole(RETURN_S).await;
     let both = cluster.others(primary);
@@ -159,7 +159,7 @@ async fn standbys_that_are_gone_are_dropped_and_counted_again_when_they_are_back
 
 /// Somebody takes the standbys from commits past the daemon. What is acknowledged until they are back is on one disk only.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_alter_system_takes_from_commits_is_given_back_and_nothing_is_lost() {
+async fn alter_system_overrides_of_synchronous_replication_are_reverted_without_loss() {
     let mut cluster = cluster("quorum").await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let both = names(&cluster, "quorum", &cluster.others(old));
@@ -213,7 +213,7 @@ fn was_alone_and_proved_more(cluster: &TestCluster, logs: &[usize]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn in_quorum_mode_a_daemon_may_be_away_within_its_lease_and_nobody_notices() {
+async fn daemon_downtime_within_the_lease_does_not_affect_clients_in_quorum_mode() {
     let mut cluster = cluster("quorum").await;
     let (primary, _) = cluster.await_leader_elsewhere(20).await;
     await_names(

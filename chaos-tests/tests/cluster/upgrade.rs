@@ -100,7 +100,7 @@ fn include_settings(dir: &std::path::Path, more: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_next_version_takes_over_and_the_old_one_again() {
+async fn major_upgrade_cutover_and_rollback() {
     let Some((mut cluster, operator, new)) = upgradable(logical()).await else {
         return;
     };
@@ -346,7 +346,7 @@ async fn the_next_version_takes_over_and_the_old_one_again() {
 
 /// With the configuration where Debian has it. A row that differs is found, and is gone with the copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_way_back_is_made_anew_after_a_failover() {
+async fn rollback_is_possible_again_after_a_failover() {
     let mut options = Options {
         postgresql: "  config_dir: {dir}/etc\n".to_owned(),
         ..logical()
@@ -403,7 +403,7 @@ async fn the_way_back_is_made_anew_after_a_failover() {
 /// What target instances refuse is upgraded in place. Attempts that fail leave the old version as it was; in the one that succeeds no
 /// table is copied, and a standby can take over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn in_place_the_standbys_keep_their_tables() {
+async fn an_in_place_upgrade_copies_no_tables_to_the_standbys() {
     let Some((mut cluster, operator, new)) = upgradable(Options::synchronous("quorum")).await else {
         return;
     };
@@ -502,7 +502,7 @@ async fn in_place_the_standbys_keep_their_tables() {
 
 /// The primary's daemon, guard or whole node dies at any moment of a switch: it has happened or not, and nothing acknowledged is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_switch_survives_the_death_of_any_process() {
+async fn a_cutover_survives_the_crash_of_any_process() {
     let Some((mut cluster, operator, new)) = upgradable(logical()).await else {
         return;
     };

@@ -11,7 +11,7 @@ pub(crate) fn inode(node: &Node) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_is_copied_again_by_itself_and_says_why() {
+async fn a_standby_whose_wal_was_removed_is_reinitialized_and_logs_the_reason() {
     let options = Options {
         use_slots: false,
         ..Options::short_log()

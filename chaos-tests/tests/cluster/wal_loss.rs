@@ -112,7 +112,7 @@ async fn await_log(cluster: &TestCluster, node: usize, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_primary_that_returns_with_an_old_disk_does_not_win() {
+async fn a_primary_restored_from_an_old_disk_snapshot_is_not_elected() {
     let (mut cluster, primary) = filled(Options::synchronous("quorum")).await;
     let old = cluster.dir().join("snapshot");
     snapshot(&cluster.nodes[primary], &old);
@@ -177,7 +177,7 @@ async fn await_decision(cluster: &TestCluster, node: usize, mark: usize) -> &'st
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_that_returns_with_more_wal_is_kept_until_an_operator_gives_it_up() {
+async fn a_standby_that_rejoins_with_more_wal_is_kept_until_an_operator_discards_it() {
     let (mut cluster, primary) = filled(Options::calm()).await;
     let ahead = cluster.others(primary)[0];
     lose_unseen(&mut cluster, primary, ahead, Node::kill_whole).await;
@@ -238,7 +238,7 @@ pub(crate) fn assert_kept(node: &Node, at_least: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_with_damaged_wal_is_not_promoted_and_does_not_vouch_for_another() {
+async fn a_standby_with_damaged_wal_is_not_promoted_and_does_not_count_in_elections() {
     let (mut cluster, primary) = filled(Options::synchronous("quorum")).await;
     let damaged = cluster.others(primary)[0];
     sql(&cluster, damaged, "SELECT pg_wal_replay_pause()").await;
@@ -309,7 +309,7 @@ async fn a_primary_whose_crash_recovery_would_end_early_is_not_started() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_without_wal_says_so_and_is_reinitialized_only_from_a_living_primary() {
+async fn a_standby_without_wal_reports_it_and_is_cloned_only_from_a_running_primary() {
     let (mut cluster, primary) = filled(Options::synchronous("quorum")).await;
     let (emptied, intact) = (cluster.others(primary)[0], cluster.others(primary)[1]);
     cluster.nodes[emptied].kill_whole();

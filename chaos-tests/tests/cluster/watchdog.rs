@@ -27,7 +27,7 @@ async fn grown(with: &[usize]) -> (TestCluster, Vec<WatchdogDevice>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_is_fed_by_the_primary_alone_and_disarmed_after_the_fence() {
+async fn only_the_primary_pings_the_watchdog_and_it_is_disarmed_after_the_fence() {
     let (cluster, kennels) = grown(&[0, 1, 2]).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;
@@ -59,7 +59,7 @@ async fn it_is_fed_by_the_primary_alone_and_disarmed_after_the_fence() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn daemon_and_guard_stand_still_and_the_node_is_reset_before_another_writes() {
+async fn the_watchdog_resets_a_node_with_stalled_daemon_and_guard_before_failover() {
     let (mut cluster, kennels) = grown(&[0, 1, 2]).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;
@@ -91,7 +91,7 @@ async fn daemon_and_guard_stand_still_and_the_node_is_reset_before_another_write
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_the_watchdog_it_needs_is_not_promoted_and_says_why() {
+async fn a_node_without_its_required_watchdog_is_not_promoted_and_reports_why() {
     let (cluster, _kennels) = grown(&[1, 2]).await;
     let primary = cluster.await_primary(20, |_| true).await;
     assert_ne!(primary, 0, "it has no watchdog");

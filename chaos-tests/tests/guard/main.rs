@@ -99,7 +99,7 @@ async fn postgresql_starts_as_its_user_and_stops_clean() {
 }
 
 #[tokio::test]
-async fn a_protected_daemon_protects_its_postmaster_and_not_the_backends() {
+async fn oom_protection_covers_the_postmaster_but_not_the_backends() {
     if !may_protect() {
         matriarch_chaos::skipped!("oom_score_adj cannot be lowered here");
         return;
@@ -128,7 +128,7 @@ async fn a_protected_daemon_protects_its_postmaster_and_not_the_backends() {
 }
 
 #[tokio::test]
-async fn a_program_that_cannot_be_executed_is_an_error_and_no_exit() {
+async fn an_exec_failure_is_reported_as_an_error_and_not_as_an_exit() {
     let fixture = Fixture::new();
     let guard = fixture.attach().await;
     let program = PathBuf::from("/nowhere/postgres");
@@ -180,7 +180,7 @@ async fn orphans_of_a_killed_postmaster_never_block_a_start() {
 }
 
 #[tokio::test]
-async fn the_log_collector_writes_down_the_last_words() {
+async fn the_logging_collector_writes_the_final_messages() {
     in_some_attempt(async || last_words_written().await).await;
 }
 
@@ -232,7 +232,7 @@ async fn writer(client: Client) -> Arc<AtomicU64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_renewed_is_fenced_by_the_deadline() {
+async fn postgresql_is_fenced_by_the_deadline_if_the_lease_is_not_renewed() {
     in_some_attempt(async || renewed_and_fenced().await).await;
 }
 
@@ -319,7 +319,7 @@ async fn stopped_and_fenced() -> Result<(), String> {
 }
 
 #[tokio::test]
-async fn a_daemon_that_comes_back_finds_its_postgresql_and_one_that_does_not_is_fenced() {
+async fn a_restarted_daemon_reattaches_and_postgresql_is_fenced_without_a_daemon() {
     let fixture = Fixture::new();
     let guard = fixture.attach().await;
     let keeper = guard.pid();
@@ -354,7 +354,7 @@ async fn a_daemon_that_comes_back_finds_its_postgresql_and_one_that_does_not_is_
 }
 
 #[tokio::test]
-async fn postgresql_ends_with_its_guard_and_starts_under_the_next() {
+async fn postgresql_exits_with_its_guard_and_starts_under_a_new_guard() {
     let fixture = Fixture::new();
     let guard = fixture.attach().await;
     let (_, client) = fixture.start(&guard).await;
@@ -416,7 +416,7 @@ async fn an_operators_program_in_the_data_directory_survives() {
 }
 
 #[tokio::test]
-async fn a_postgresql_that_somebody_else_started_is_fenced_too() {
+async fn an_externally_started_postgresql_is_also_fenced() {
     in_some_attempt(async || found_and_fenced().await).await;
 }
 
@@ -446,7 +446,7 @@ async fn found_and_fenced() -> Result<(), String> {
 }
 
 #[tokio::test]
-async fn a_guard_whose_directory_was_wiped_stops_postgresql_and_goes() {
+async fn a_guard_whose_directory_was_wiped_stops_postgresql_and_exits() {
     let fixture = Fixture::new();
     let guard = fixture.attach().await;
     let keeper = guard.pid().unwrap();
@@ -464,7 +464,7 @@ async fn a_guard_whose_directory_was_wiped_stops_postgresql_and_goes() {
 /// A pause, in which another program takes the server over: neither a directory that is removed nor the postmaster's end
 /// concerns the guard any more.
 #[tokio::test]
-async fn a_released_postgresql_is_left_to_itself() {
+async fn the_guard_does_not_stop_a_released_postgresql() {
     let fixture = Fixture::new();
     let guard = fixture.attach().await;
     let keeper = guard.pid().unwrap();

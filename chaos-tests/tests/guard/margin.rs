@@ -93,7 +93,7 @@ fn spread(what: &str, values: &mut [i64]) {
 /// `FENCES=30 cargo test -p matriarch-chaos --test guard margin -- --ignored --nocapture`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement of minutes"]
-async fn the_last_commit_under_a_hundred_connections_lies_before_the_deadline() {
+async fn the_last_commit_with_a_hundred_connections_precedes_the_deadline() {
     let fences: u64 = std::env::var("FENCES").map_or(30, |text| text.parse().unwrap());
     let fixture = Fixture::new();
     let guard = fixture.attach().await;

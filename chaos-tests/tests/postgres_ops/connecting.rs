@@ -59,7 +59,7 @@ async fn is_over(mut held: TcpStream, listener: &TcpListener) {
 }
 
 #[tokio::test]
-async fn a_receiver_that_is_connecting_is_ended_before_nothing_receives() {
+async fn a_connecting_wal_receiver_exits_before_reception_is_reported_as_stopped() {
     let site = Site::new();
     let (standby, listener, held) = connecting(&site).await;
     tell(&standby).await;
@@ -68,7 +68,7 @@ async fn a_receiver_that_is_connecting_is_ended_before_nothing_receives() {
 }
 
 #[tokio::test]
-async fn a_receiver_that_cannot_be_ended_is_seen_for_as_long_as_it_lives() {
+async fn a_frozen_wal_receiver_is_reported_as_running_until_it_exits() {
     let site = Site::new();
     let (standby, listener, held) = connecting(&site).await;
     let receiver = processes::of(standby.data_dir())

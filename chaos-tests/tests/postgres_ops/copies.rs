@@ -108,7 +108,7 @@ async fn a_diverged_primary_is_rewound_and_follows() {
 
 /// What the rewind removes is archived first, and what it needs and the server has no more it takes from there.
 #[tokio::test]
-async fn a_rewind_gives_to_the_archive_and_takes_from_it() {
+async fn a_rewind_archives_pending_wal_and_restores_missing_wal() {
     let site = Site::new();
     let archive = site.path().join("archive");
     std::fs::create_dir(&archive).unwrap();
@@ -192,7 +192,7 @@ async fn a_rewind_archives_no_damaged_segment_and_nothing_while_the_archiver_is_
 }
 
 #[tokio::test]
-async fn an_interrupted_rewind_leaves_nothing_that_starts() {
+async fn an_interrupted_rewind_leaves_no_startable_data_directory() {
     let site = Site::new();
     // Enough to read that pg_rewind is seen at work.
     let much = "INSERT INTO rows SELECT generate_series(10001, 400000)";
@@ -284,7 +284,7 @@ async fn an_interrupted_base_backup_is_retried_cleanly() {
 }
 
 #[tokio::test]
-async fn data_in_the_way_is_kept_until_told_otherwise() {
+async fn existing_data_is_moved_aside_and_kept_until_discarded() {
     let site = Site::new();
     let primary = site.primary(0).await;
     let server = site.server(1);
@@ -312,7 +312,7 @@ fn names(dir: &Path) -> Vec<String> {
 
 /// Tablespaces, the log on another disk, and a data directory that is a link to where nothing is yet.
 #[tokio::test]
-async fn a_cluster_of_several_directories_is_copied_anew() {
+async fn a_cluster_with_tablespaces_and_a_separate_wal_directory_is_reinitialized() {
     let site = Site::new();
     let place = |name: &str| {
         let dir = site.path().join(name);

@@ -17,7 +17,7 @@ fn understood(dir: &Path, name: &str) -> String {
 
 /// Whoever is superuser of the database can put links beside its files.
 #[tokio::test]
-async fn links_lead_root_nowhere() {
+async fn root_does_not_follow_symlinks_in_the_data_directory() {
     if !nix::unistd::geteuid().is_root() {
         matriarch_chaos::skipped!("needs root");
         return;
@@ -98,7 +98,7 @@ async fn settings_survive_the_quoting() {
 }
 
 #[tokio::test]
-async fn a_name_that_would_be_more_than_a_name_is_refused() {
+async fn a_parameter_name_that_would_inject_configuration_is_refused() {
     let site = Site::new();
     let server = site.server(0);
     server.postgres.new_data().initdb(&[]).await.unwrap();
@@ -119,7 +119,7 @@ async fn a_name_that_would_be_more_than_a_name_is_refused() {
 }
 
 #[test]
-fn the_programs_are_a_whole_set() {
+fn bin_dir_must_contain_all_required_binaries() {
     let site = Site::new();
     let postgres = Postgres::new(site.setup(0)).unwrap();
     let dir = postgres
@@ -152,7 +152,7 @@ fn the_programs_are_a_whole_set() {
 }
 
 #[test]
-fn programs_run_as_the_owner() {
+fn binaries_run_as_the_data_directory_owner() {
     let Some((uid, gid)) = postgres_ids() else {
         matriarch_chaos::skipped!("needs root");
         return;
@@ -182,7 +182,7 @@ fn programs_run_as_the_owner() {
 }
 
 #[tokio::test]
-async fn what_is_in_the_directory() {
+async fn inspect_classifies_the_data_directory() {
     let site = Site::new();
     let server = site.server(0);
     let (postgres, dir) = (&server.postgres, server.data_dir());
@@ -208,7 +208,7 @@ async fn what_is_in_the_directory() {
 }
 
 #[tokio::test]
-async fn a_file_is_the_owners_from_its_first_moment() {
+async fn files_are_created_with_the_data_directory_owner_atomically() {
     let site = Site::new();
     let server = site.server(0);
     server.postgres.new_data().initdb(&[]).await.unwrap();
@@ -238,7 +238,7 @@ async fn a_file_is_the_owners_from_its_first_moment() {
 }
 
 #[tokio::test]
-async fn the_server_itself_says_which_parameters_it_refuses() {
+async fn parameters_are_validated_by_the_server_binary() {
     let site = Site::new();
     let postgres = site.server(0).postgres;
     let given = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {

@@ -68,7 +68,7 @@ fn said(server: &Server, words: &str) -> bool {
 }
 
 #[tokio::test]
-async fn a_standby_with_half_a_segment_is_promoted_when_that_is_gone() {
+async fn a_standby_is_promoted_after_its_incomplete_segment_is_removed() {
     let site = Site::new();
     let (_, standby, half) = caught(&site).await;
     assert_eq!(standby.postgres.wal().half_segments().unwrap(), [half]);
@@ -88,7 +88,7 @@ async fn a_standby_with_half_a_segment_is_promoted_when_that_is_gone() {
 }
 
 #[tokio::test]
-async fn postgresql_neither_promotes_nor_starts_it_with_that() {
+async fn postgresql_cannot_promote_or_start_with_an_incomplete_segment() {
     let site = Site::new();
     let (primary, mut standby, half) = caught(&site).await;
     // It may die of that before it answers.

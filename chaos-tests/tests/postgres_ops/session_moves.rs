@@ -217,7 +217,7 @@ async fn primary(site: &Site) -> Server {
 }
 
 #[tokio::test]
-async fn a_session_goes_on_elsewhere_as_it_was() {
+async fn a_moved_session_keeps_its_state() {
     let site = Site::new();
     let server = primary(&site).await;
     let ways = [
@@ -276,7 +276,7 @@ async fn a_session_goes_on_elsewhere_as_it_was() {
 }
 
 #[tokio::test]
-async fn a_session_that_cannot_be_taken_along_says_why() {
+async fn a_session_that_cannot_be_moved_reports_the_reason() {
     let site = Site::new();
     let server = primary(&site).await;
     let mut session = Session::open(&server, "scram").await;
@@ -305,7 +305,7 @@ async fn a_session_that_cannot_be_taken_along_says_why() {
 }
 
 #[tokio::test]
-async fn a_standby_is_no_place_to_go_on() {
+async fn a_session_is_not_moved_to_a_standby() {
     let site = Site::new();
     let server = primary(&site).await;
     let standby = site.standby(1, &server).await;
@@ -315,7 +315,7 @@ async fn a_standby_is_no_place_to_go_on() {
 }
 
 #[tokio::test]
-async fn a_session_stands_at_a_standby_until_that_is_the_primary() {
+async fn a_session_prepared_on_a_standby_becomes_usable_after_promotion() {
     let site = Site::new();
     let server = primary(&site).await;
     let standby = site.standby(1, &server).await;
@@ -352,7 +352,7 @@ async fn a_session_stands_at_a_standby_until_that_is_the_primary() {
 }
 
 #[tokio::test]
-async fn a_server_tells_what_no_text_says_and_that_is_repeated() {
+async fn session_state_not_visible_in_sql_text_is_read_from_the_server_and_restored() {
     let site = Site::new();
     let server = primary(&site).await;
     let mut session = Session::open(&server, "scram").await;
@@ -425,7 +425,7 @@ async fn a_server_tells_what_no_text_says_and_that_is_repeated() {
 }
 
 #[tokio::test]
-async fn a_statement_whose_types_have_changed_is_not_repeated() {
+async fn a_prepared_statement_whose_types_have_changed_is_not_replayed() {
     let site = Site::new();
     let server = primary(&site).await;
     server

@@ -44,7 +44,7 @@ async fn a_new_cluster_answers() {
 }
 
 #[tokio::test]
-async fn nobody_stands_in_for_a_function_of_the_system() {
+async fn user_defined_functions_cannot_shadow_system_functions() {
     let site = Site::new();
     let primary = site.primary(0).await;
     primary
@@ -67,7 +67,7 @@ async fn nobody_stands_in_for_a_function_of_the_system() {
 }
 
 #[tokio::test]
-async fn what_waits_for_a_restart_is_told() {
+async fn parameters_pending_restart_are_reported() {
     let site = Site::new();
     let primary = site.primary(0).await;
     let mut conf = primary.conf(None);
@@ -86,7 +86,7 @@ async fn what_waits_for_a_restart_is_told() {
 }
 
 #[tokio::test]
-async fn a_way_that_is_closed_to_us_is_not_the_only_one() {
+async fn a_refused_connection_method_falls_back_to_another() {
     let site = Site::new();
     let primary = site.primary(0).await;
     let mut conf = primary.conf(None);
@@ -111,7 +111,7 @@ async fn a_way_that_is_closed_to_us_is_not_the_only_one() {
 
 /// As root we come to the socket as the owner of the data directory.
 #[tokio::test]
-async fn the_owner_of_the_data_needs_no_password_where_peer_lets_him_in() {
+async fn peer_authentication_as_the_data_directory_owner_needs_no_password() {
     let site = Site::new();
     let mut primary = site.primary(0).await;
     if !nix::unistd::geteuid().is_root() {
@@ -194,7 +194,7 @@ fn idle_sender(primary: &Server, name: &str) -> tokio::process::Child {
 }
 
 #[tokio::test]
-async fn who_is_to_be_primary_next_is_waited_for_until_it_streams() {
+async fn the_switchover_candidate_is_awaited_until_it_streams() {
     let site = Site::new();
     let primary = site.primary(0).await;
     let standby = site.standby(1, &primary).await;
@@ -261,7 +261,7 @@ async fn who_is_to_be_primary_next_is_waited_for_until_it_streams() {
 }
 
 #[tokio::test]
-async fn slots_come_and_go() {
+async fn slots_are_created_advanced_and_dropped() {
     let site = Site::new();
     let primary = site.primary(0).await;
     let members = [MemberName::from("node-1"), MemberName::from("Node.2")];
@@ -389,7 +389,7 @@ async fn a_promotion_to_a_reserved_timeline_is_followed_by_reload() {
 }
 
 #[tokio::test]
-async fn a_reservation_that_was_not_used_is_taken_back() {
+async fn an_unused_timeline_reservation_is_removed() {
     let site = Site::new();
     let primary = site.primary(0).await;
     let mut standby = site.standby(1, &primary).await;
@@ -446,7 +446,7 @@ async fn a_server_that_hangs_is_noticed_and_comes_back() {
 }
 
 #[tokio::test]
-async fn lines_for_a_new_cluster_come_behind_initdbs_own() {
+async fn bootstrap_pg_hba_lines_are_appended_after_those_of_initdb() {
     let site = Site::new();
     let mut server: Server = site.server(0);
     server

@@ -108,7 +108,7 @@ async fn probed(session: &Session) -> Result<Probe, PostgresError> {
 }
 
 #[tokio::test]
-async fn who_takes_tls_and_a_certificate_only_is_administered_and_copied_all_the_same() {
+async fn a_server_requiring_client_certificates_can_be_managed_and_cloned() {
     let site = Site::new();
     let identity = Identity::new(site.path());
     let mut primary = node(&site, 0, Some((&identity, "prefer")));

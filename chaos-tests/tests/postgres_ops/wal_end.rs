@@ -82,7 +82,7 @@ async fn crashed(site: &Site) -> (Server, Server, Probe) {
 }
 
 #[tokio::test]
-async fn the_end_on_disk_is_where_recovery_ends() {
+async fn the_wal_end_on_disk_matches_the_end_of_recovery() {
     let site = Site::new();
     let (mut primary, mut standby, probe) = crashed(&site).await;
     for (server, name) in [(&mut primary, "primary"), (&mut standby, "standby")] {
@@ -115,7 +115,7 @@ async fn the_end_on_disk_is_where_recovery_ends() {
 }
 
 #[tokio::test]
-async fn the_standby_of_a_killed_primary_has_what_the_primary_has_when_it_says_so() {
+async fn the_wal_end_of_a_killed_primary_matches_its_caught_up_standby() {
     let site = Site::new();
     let mut primary = site.primary(0).await;
     let standby = site.standby(1, &primary).await;
@@ -163,7 +163,7 @@ async fn the_standby_of_a_killed_primary_has_what_the_primary_has_when_it_says_s
 }
 
 #[tokio::test]
-async fn a_torn_tail_is_not_counted() {
+async fn a_torn_final_wal_record_is_not_counted() {
     let site = Site::new();
     // Not the standby: it does not start without what it had replayed when it wrote a page.
     let (mut primary, standby, probe) = crashed(&site).await;
@@ -185,7 +185,7 @@ async fn a_torn_tail_is_not_counted() {
 }
 
 #[tokio::test]
-async fn a_switch_of_the_segment_ends_where_the_server_says() {
+async fn the_wal_end_after_a_segment_switch_matches_the_server() {
     let site = Site::new();
     let mut primary = site.primary(0).await;
     primary.sql("CREATE TABLE rows (i int)").await;
@@ -198,7 +198,7 @@ async fn a_switch_of_the_segment_ends_where_the_server_says() {
 }
 
 #[tokio::test]
-async fn the_end_is_on_the_new_timeline_before_its_first_checkpoint() {
+async fn the_wal_end_is_on_the_new_timeline_before_its_first_checkpoint() {
     let site = Site::new();
     let mut old = site.primary(0).await;
     let mut new = site.standby(1, &old).await;

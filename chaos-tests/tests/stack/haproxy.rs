@@ -67,7 +67,7 @@ async fn leads_to(cluster: &TestCluster, port: u16, standby: bool) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn haproxy_follows_a_failover_with_our_file_and_with_those_people_have() {
+async fn haproxy_follows_a_failover_with_the_shipped_and_common_patroni_configurations() {
     let Some(program) = program("haproxy") else {
         return;
     };

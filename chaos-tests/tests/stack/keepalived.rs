@@ -67,7 +67,7 @@ async fn await_at(testbed: &Testbed, node: usize) {
 }
 
 #[test]
-fn keepalived_with_our_probe_moves_the_address() {
+fn keepalived_with_the_shipped_check_moves_the_virtual_ip() {
     let (Some(program), Some(_)) = (program("keepalived"), program("curl")) else {
         return;
     };

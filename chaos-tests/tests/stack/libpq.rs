@@ -55,7 +55,7 @@ fn knows_load_balance_hosts() -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn libpq_with_all_hosts_finds_what_it_was_asked_for() {
+async fn libpq_with_all_hosts_connects_according_to_target_session_attrs() {
     let mut cluster = TestCluster::grown(3, Options::calm()).await;
     let old = cluster.await_whole(RETURN_S).await;
     await_primary_and_standby(&cluster, old).await;

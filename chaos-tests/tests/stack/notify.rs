@@ -134,7 +134,7 @@ async fn let_go(cluster: &mut TestCluster, pooler: &Pooler, primary: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn haproxy_and_pgbouncer_hear_of_a_change_at_once() {
+async fn haproxy_and_pgbouncer_are_notified_of_a_new_primary_immediately() {
     let (Some(balancer), Some(pgbouncer)) = (program("haproxy"), program("pgbouncer")) else {
         return;
     };

@@ -26,7 +26,7 @@ fn keep(name: &str, picture: &[u8]) {
 
 /// The page of a node that stays, while the primary is lost: what a person reads is what is so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_page_shows_who_leads_and_follows_a_failover() {
+async fn the_web_ui_shows_the_primary_and_follows_a_failover() {
     let Some(program) = Browser::program() else {
         matriarch_chaos::skipped!("no Chromium is installed, so the web page was not looked at");
         return;

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_percentile_is_the_end_of_its_bucket() {
+    fn a_percentile_is_the_upper_bound_of_its_bucket() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile_stats().p50, 0);
         histogram.record_n(0, 5);

@@ -20,7 +20,7 @@ fn describe(seed: u64, outcome: &Outcome, lines: usize) -> String {
 }
 
 #[test]
-fn nothing_agreed_is_lost_whatever_happens() {
+fn no_committed_entry_is_lost_under_random_faults() {
     if let Some(seed) = number("MODEL_SEED") {
         println!("{}", describe(seed, &run(seed, Mutation::Nothing), usize::MAX));
         return;

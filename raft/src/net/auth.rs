@@ -573,7 +573,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn both_learn_the_others_name() {
+    async fn the_handshake_exchanges_node_names() {
         let (a, b) = (credentials(&["x"], "a", None), credentials(&["x"], "b", None));
         let (called, caller) = connect_pair(&a, &b).await;
         assert_eq!(
@@ -584,7 +584,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn neither_side_believes_another_password() {
+    async fn both_sides_reject_a_different_password() {
         for (mine, theirs) in [
             (&["x"][..], &["y"][..]),
             (&["x"], &[]),
@@ -614,7 +614,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn connections_end_with_the_password_that_proved_them() {
+    async fn connections_are_closed_when_their_password_is_removed() {
         let a = credentials(&["old"], "a", None);
         let (called, _) = connect_pair(&a, &a).await;
         let edition = called.unwrap().0.edition;
@@ -625,7 +625,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn connections_end_with_their_authority_and_with_the_first_password() {
+    fn connections_are_closed_when_their_ca_is_removed_or_a_password_is_first_set() {
         let (ours, other) = (Authority::new(), Authority::new());
         let files = ours.files("a", 1);
         let [own, foreign] =
@@ -648,7 +648,7 @@ pub(crate) mod tests {
 
     /// Two honest sides, each connected to a relay that forwards every frame unchanged.
     #[tokio::test]
-    async fn whoever_relays_the_handshake_gets_nowhere() {
+    async fn a_relayed_handshake_is_refused() {
         let (a, b) = (credentials(&["x"], "a", None), credentials(&["x"], "b", None));
         let between = credentials(&[], "between", None);
         let ((from_a, to_between), (from_between, to_b)) = (connection().await, connection().await);
@@ -674,7 +674,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn an_id_that_is_not_made_from_its_address_is_refused() {
+    async fn an_id_not_derived_from_its_address_is_refused() {
         let (a, b) = (credentials(&["x"], "a", None), credentials(&["x"], "b", None));
         let forged = Identity {
             id: identity(&b).id,
@@ -685,7 +685,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_proof_played_back_by_the_other_side_is_worth_nothing() {
+    fn a_replayed_or_reflected_proof_is_rejected() {
         let transcript = |hello, welcome, binding| Transcript {
             binding,
             hello,
@@ -700,7 +700,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn protocols_meet_in_the_highest_both_speak() {
+    fn the_highest_common_protocol_version_is_negotiated() {
         let mine = credentials(&["x"], "a", None);
         let hello = |protocol| Hello {
             protocol,
@@ -785,7 +785,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn a_certificate_speaks_for_its_own_name_only_on_both_sides() {
+    async fn both_sides_require_the_certificate_to_match_the_node_name() {
         let authority = Authority::new();
         let member = |name: &str| credentials(&["x"], name, Some(authority.files(name, 1)));
         let (a, b) = (member("a"), member("b"));
@@ -809,7 +809,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_password_a_signature_is_not_enough() {
+    async fn without_a_password_a_ca_signed_certificate_of_a_non_member_is_refused() {
         let authority = Authority::new();
         let member = |name: &str, passwords| credentials(passwords, name, Some(authority.files(name, 1)));
         let (a, printer) = (member("a", &[]), member("printer", &[]));

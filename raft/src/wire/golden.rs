@@ -259,7 +259,7 @@ fn responses(text: &mut Text) {
 }
 
 #[test]
-fn every_stored_and_sent_type_keeps_its_bytes() {
+fn stored_and_sent_types_keep_their_encoding() {
     let mut text = Text::default();
     stored_values(&mut text);
     handshake(&mut text);
@@ -296,7 +296,7 @@ fn ids_are_a_function_of_cluster_address_and_incarnation() {
 }
 
 #[test]
-fn openrafts_values_survive_the_way_through_ours() {
+fn openraft_values_round_trip_through_the_wire_types() {
     for payload in [
         PayloadBytes::Blank,
         PayloadBytes::Command(vec![1]),
@@ -324,7 +324,7 @@ fn openrafts_values_survive_the_way_through_ours() {
 }
 
 #[test]
-fn damage_is_refused_by_its_name() {
+fn each_kind_of_corruption_returns_its_own_error() {
     let good = seal(&vote()).unwrap();
     assert!(matches!(
         open::<LogIdBytes>(&good),
@@ -361,7 +361,7 @@ fn damage_is_refused_by_its_name() {
 
 proptest! {
     #[test]
-    fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 1u8..22) {
+    fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 1u8..22) {
         let mut sealed = vec![b'M', b'R', kind, 1];
         sealed.extend(&bytes);
         let crc = crc32c::crc32c(&sealed).to_le_bytes();

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_is_enough() {
+    fn the_program_name_is_derived_from_argv0() {
         for (argv0, program) in [
             ("/usr/local/bin/patronictl", ProgramName::Patronictl),
             ("patronictl.py", ProgramName::Patronictl),

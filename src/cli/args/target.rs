@@ -246,7 +246,7 @@ mod tests {
 
     /// Commands without an address find a daemon that listens only on the machine's own address.
     #[test]
-    fn the_daemon_of_this_machine_is_found() {
+    fn the_local_daemon_is_found_without_an_address() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.yml");
         let file = "scope: demo\nname: n1\nrestapi: {listen: '10.0.0.1:8118', authentication: {username: me, password: p}}\n";
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn nearest_word_wins() {
+    fn nearest_key_is_suggested() {
         assert_eq!(resolved(None, &[]).urls, [DEFAULT_URL]);
         let env = [
             ("PATRONI_RESTAPI_CONNECT_ADDRESS", "10.0.0.1:8008"),
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_is_passed_over_and_its_password_not_shown() {
+    fn a_dcs_url_is_ignored_and_its_password_is_not_shown() {
         let target = Target {
             url: Some("etcd3://me:secret@10.0.0.9:2379/service".to_owned()),
             ..Target::default()
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_of_patronictl_is_found_and_may_be_small() {
+    fn a_minimal_patronictl_configuration_file_is_found_and_read() {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join(".config/patroni");
         std::fs::create_dir_all(&dir).unwrap();
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_file_says_whom_to_ask() {
+    fn api_addresses_are_read_from_a_node_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.yml");
         let file = "\

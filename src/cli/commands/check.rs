@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_valid_file_says_so_after_what_is_odd() {
+    fn a_valid_file_prints_warnings_and_then_success() {
         let dir = tempfile::tempdir().unwrap();
         let (text, code) = checked(dir.path(), "database: postgres");
         assert_eq!(
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn the_document_alone_is_printed_and_its_secrets_are_stars() {
+    fn only_the_configuration_is_printed_and_secrets_are_masked() {
         let dir = tempfile::tempdir().unwrap();
         let file = file(dir.path(), "parameters: {hot_standby: on, work_mem: 4MB}");
         let variables = [
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn every_secret_counts_in_a_world_readable_file() {
+    fn any_secret_in_a_world_readable_file_causes_a_warning() {
         let dir = tempfile::tempdir().unwrap();
         let file = file(dir.path(), "database: postgres");
         let base = std::fs::read_to_string(&file)
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_release_is_warned_of_where_commits_wait() {
+    fn an_old_postgresql_release_causes_a_warning_in_synchronous_mode() {
         let dir = tempfile::tempdir().unwrap();
         let bin = dir.path().join("bin");
         fake_binaries(&bin, "15.12 (Debian 15.12-1)");
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn the_secrets_of_the_examples_are_none() {
+    fn example_passwords_cause_a_warning() {
         let dir = tempfile::tempdir().unwrap();
         let file = file(dir.path(), "database: postgres");
         let text = std::fs::read_to_string(&file).unwrap();
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_file_says_all_and_ends_with_one() {
+    fn an_invalid_file_prints_all_problems_and_exits_with_status_1() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("node.yml");
         std::fs::write(&file, "scope: a\nttl: 3\n").unwrap();

@@ -39,7 +39,7 @@ mod tests {
     use super::short;
 
     #[test]
-    fn twice_the_clients_and_some() {
+    fn the_open_file_limit_must_cover_twice_the_clients_plus_a_reserve() {
         assert_eq!(short(10_000, 20_064), None);
         let told = short(10_000, 4_096).unwrap();
         assert!(

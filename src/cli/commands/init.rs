@@ -501,7 +501,7 @@ mod tests {
 
     /// `configs/three-nodes` equals the output, with placeholders for the secrets.
     #[test]
-    fn the_files_we_ship_are_those_that_are_made() {
+    fn the_shipped_node_files_match_the_generated_ones() {
         let nodes = ["10.0.0.11", "10.0.0.12", "10.0.0.13"].map(str::to_owned);
         let all = members(&nodes, &[]).unwrap();
         let init = Init {
@@ -520,7 +520,7 @@ mod tests {
 
     /// Certificates of a new key would fail against the authority that the nodes know.
     #[test]
-    fn a_key_that_is_elsewhere_is_asked_for() {
+    fn an_existing_ca_without_its_key_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         authority(dir.path(), "demo").unwrap();
         authority(dir.path(), "demo").unwrap();
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_named_or_counted() {
+    fn nodes_get_explicit_or_sequential_names() {
         let known = [Member {
             name: "node1".to_owned(),
             host: "10.9.9.9".to_owned(),

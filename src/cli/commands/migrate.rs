@@ -220,7 +220,7 @@ mod tests {
 
     /// Typical Patroni files: report and new file as one text.
     #[test]
-    fn files_of_patroni_as_people_have_them() {
+    fn typical_patroni_files_are_migrated_as_recorded() {
         for (file, wishes) in [
             (
                 "etcd3",
@@ -249,7 +249,7 @@ mod tests {
     /// What `check` and `migrate` say of files like those that the best-known templates make. A file that is refused for nothing
     /// but its example of a secret becomes a valid one.
     #[test]
-    fn files_as_templates_make_them() {
+    fn files_from_common_templates_are_checked_and_migrated() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/cli/testdata/templates");
         let env = [("HOME".to_owned(), "/var/lib/postgresql".to_owned())].into();
         let files = dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
@@ -287,7 +287,7 @@ mod tests {
 
     /// Every input is kept, and the output is a valid node file.
     #[test]
-    fn what_is_printed_is_a_node_file() {
+    fn the_migration_output_is_a_valid_node_file() {
         let wishes = MigrationOptions::default();
         let (shown, done) = migrated("etcd3.yml", &wishes);
         let dir = tempfile::tempdir().unwrap();
@@ -307,7 +307,7 @@ mod tests {
 
     /// The directory is created, and only the user that runs the daemon can read the file.
     #[test]
-    fn the_file_is_for_the_daemon_and_never_written_over() {
+    fn the_output_file_is_private_to_the_daemon_user_and_never_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let (patroni, data) = (dir.path().join("patroni.yml"), dir.path().join("data"));
         std::fs::write(&patroni, "").unwrap();
@@ -341,7 +341,7 @@ mod tests {
 
     /// A given `ttl` is written if the file has none, and the values that Patroni keeps beside the data are reported.
     #[test]
-    fn a_wished_ttl_is_written_and_holds_over_what_patroni_kept() {
+    fn a_requested_ttl_is_written_and_overrides_patronis_saved_value() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().display();
         let text = format!(

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn old_words_in_new_ones() {
+    fn patroni_command_lines_are_translated() {
         for (line, own) in [
             ("/usr/bin/patroni /etc/patroni", "matriarch run /etc/patroni"),
             ("patroni", "matriarch run"),

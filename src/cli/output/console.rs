@@ -217,7 +217,7 @@ mod tests {
     use super::percent;
 
     #[test]
-    fn how_far_a_copy_is() {
+    fn clone_progress_is_parsed_as_a_percentage() {
         assert_eq!(percent("copying the data 42%: there is no data yet"), Some(42));
         assert_eq!(percent("copying the data"), None);
         assert_eq!(percent("100%"), Some(100));

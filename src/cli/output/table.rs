@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn several_lines_bring_rules() {
+    fn multiline_cells_add_row_separators() {
         let table = Table {
             title: None,
             columns: vec![("A".to_owned(), false), ("B".to_owned(), true)],

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_stands_is_said_once_and_what_takes_turns_is_not_said_at_every_turn() {
+    fn repeated_messages_are_logged_once_and_alternating_ones_are_throttled() {
         let mut throttle = LogThrottle::default();
         let mut lines = |told: &[(&str, u64)]| -> Vec<bool> {
             let each = told

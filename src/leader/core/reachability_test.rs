@@ -10,7 +10,7 @@ fn silent_holder(is_overdue: bool) -> SilentHolder {
 }
 
 #[test]
-fn a_primary_is_missed_from_a_late_report_on_and_until_its_lease_is_over() {
+fn a_primary_is_unreachable_from_a_late_report_until_its_lease_expires() {
     let mut scenario = Scenario::healthy_cluster(&["a", "b", "c"]);
     let seen = |scenario: &Scenario| scenario.view().silent_holder();
     scenario.apply_line("time: +299");
@@ -63,7 +63,7 @@ fn successor(answers: &[(u64, Option<Option<u64>>)]) -> Option<u64> {
 }
 
 #[test]
-fn a_voter_hears_the_primary_if_it_does_for_longer_than_one_report_is_fresh() {
+fn a_voter_reaches_the_primary_only_if_its_reports_stay_fresh() {
     let steady: Vec<_> = (0..5).map(|n| (n * 100, Some(Some(100 * (n % 2))))).collect();
     assert_eq!(successor(&steady[..4]), None);
     assert_eq!(successor(&steady), Some(7));
@@ -90,7 +90,7 @@ fn a_voter_hears_the_primary_if_it_does_for_longer_than_one_report_is_fresh() {
 }
 
 #[test]
-fn an_answer_to_an_earlier_question_proves_nothing() {
+fn a_response_to_an_earlier_request_is_ignored() {
     let mut check = ReachabilityCheck::default();
     let first = Moment(10_000);
     check.due(&[7], &silent_holder(true), first);
@@ -106,7 +106,7 @@ fn an_answer_to_an_earlier_question_proves_nothing() {
 }
 
 #[test]
-fn nobody_is_asked_again_before_the_answer_or_its_deadline() {
+fn no_voter_is_queried_again_before_its_response_or_the_deadline() {
     let mut check = ReachabilityCheck::default();
     let mut due = |at| check.due(&[3, 5], &silent_holder(false), Moment(at));
     assert_eq!(due(10_000), [3, 5]);

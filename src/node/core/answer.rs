@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_that_was_overtaken_says_nothing_any_more() {
+    fn a_superseded_leader_response_is_ignored() {
         let answer = |at, revision| LeaderAnswer {
             at: Moment(at),
             revision: Revision(revision),

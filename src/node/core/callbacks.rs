@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_is_told_once_in_patronis_words() {
+    fn each_change_triggers_one_callback_with_patroni_arguments() {
         for (story, expected) in [
             ("down primary primary", "on_start primary"),
             ("primary", "on_start primary"),

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn three_ends_within_a_minute_are_no_accident() {
+    fn three_crashes_within_a_minute_make_the_node_ineligible() {
         let mut health = Health::default();
         run_once(&mut health, 1, false, 0);
         run_once(&mut health, 2, false, 1_000);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn ends_that_were_asked_for_do_not_count() {
+    fn requested_stops_do_not_count_as_crashes() {
         let mut health = Health::default();
         for pid in 1..9 {
             run_once(&mut health, pid, true, u64::try_from(pid).unwrap() * 1_000);
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn the_disk_is_checked_after_an_end_and_awaited() {
+    fn the_disk_check_is_repeated_and_awaited_after_postgresql_exits() {
         let mut health = Health::default();
         assert_eq!(health.look(Path::new("/srv/pg"), at(0)), Some(DiskUse::Start));
         assert!(!health.is_known(at(PATIENCE_MS)));
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unusable_disk_is_looked_at_again_until_it_is_usable() {
+    fn an_unusable_disk_is_rechecked_until_it_is_usable() {
         let mut health = Health::default();
         assert!(health.checked(Err(transient!("the disk is full")), at(0)));
         assert_eq!(health.unfit(at(0), false).as_deref(), Some("the disk is full"));
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_must_last_before_a_primary_steps_down() {
+    fn a_primary_steps_down_only_if_the_disk_stays_full() {
         let mut health = Health::default();
         health.saw(Some(1), false, "", at(0));
         health.checked(Err(transient!("the disk is full")), at(0));
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_hung_is_spared_for_as_long_as_others_may_be_elected() {
+    fn a_hung_node_stays_ineligible_while_other_nodes_can_be_elected() {
         let mut health = Health::default();
         health.hangs(at(0));
         assert!(health.unfit(at(SPARED_MS - 1), false).is_some());

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_from_another_address_is_suspect_while_the_member_is_silent() {
+    fn a_stream_from_another_address_is_suspect_while_the_member_is_unreachable() {
         let state = Scenario::healthy_cluster(&["a", "b", "c"]).state;
         let report = Report::first(state.members[&MemberName::from("b")].info.clone());
         let mut impostors = Impostors::default();

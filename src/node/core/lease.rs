@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_takes_the_deadline_away_and_its_end_brings_it_back() {
+    fn pausing_clears_the_deadline_and_resuming_restores_it() {
         let (mut lease, mut guard) = (Lease::default(), TestGuard::default());
         lease.accept(GRANT, Moment(1_000), &mut guard);
         lease.enforce(Epoch(3), &mut guard);

@@ -411,7 +411,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_and_a_recovery_are_no_hang() {
+    fn startup_and_recovery_are_not_treated_as_a_hang() {
         let mut probed = Probed::default();
         let mut look = |pid, status, ms| {
             probed = std::mem::take(&mut probed).unanswered(Some(pid), status, Moment(ms));

@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_that_asks_for_news_worries_for_as_long_as_an_answer_holds() {
+    fn a_leaders_status_request_keeps_the_primary_watch_active_for_a_limited_time() {
         let mut watch = PrimaryWatch::new(Moment(0));
         assert!(!watch.is_worried(Moment(1_000)));
         watch.worry(Moment(1_000));

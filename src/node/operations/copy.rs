@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_method_whose_copies_never_stream_is_passed_over() {
+    fn a_method_whose_clones_never_stream_is_skipped() {
         let method = |name: &str, no_leader: bool| {
             let command = CopyCommand {
                 no_leader,

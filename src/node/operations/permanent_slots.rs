@@ -351,7 +351,7 @@ mod tests {
     use crate::postgres::SlotPlace;
 
     #[test]
-    fn a_copy_outside_the_local_log_is_never_complete() {
+    fn a_slot_copy_outside_the_local_wal_is_never_complete() {
         let at = |restart, is_ahead| -> SlotPlaces {
             let place = SlotPlace {
                 restart: Some(Lsn(restart)),

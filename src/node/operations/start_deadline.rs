@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_stands_still_or_can_be_replaced_is_awaited_no_longer() {
+    fn a_start_times_out_if_it_is_stalled_or_another_node_can_take_over() {
         let over = |successors: bool| {
             let mut patience = StartDeadline {
                 until: Moment(60_000),

@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_configuration_file_is_told_by_the_last_command_line() {
+    fn the_configuration_file_is_derived_from_the_last_command_line() {
         let data = Path::new("/data");
         for (line, expected) in [
             (r#"/usr/bin/postgres "-D" "/data""#, "/data/postgresql.conf"),

@@ -442,7 +442,7 @@ mod tests {
 
     /// The messages of PostgreSQL 15.
     #[test]
-    fn the_servers_words_name_the_line() {
+    fn server_errors_are_mapped_to_the_configuration_line() {
         let tried = TriedFiles {
             hba: file(
                 "/c/hba",

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_alter_system_wrote_is_read() {
+    fn values_written_by_alter_system_are_read() {
         let text = "# Do not edit\nwork_mem = '5MB'\nlog_line_prefix = '%m it''s \\\\ '\n";
         let expected = [("log_line_prefix", "%m it's \\ "), ("work_mem", "5MB")];
         let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_word_counts() {
+    fn the_last_setting_of_a_parameter_wins() {
         let text =
             "synchronous_commit = on\n#synchronous_commit = local\nSynchronous_Commit='remote_apply' # so\n";
         assert_eq!(word(text, "synchronous_commit"), Some("remote_apply"));

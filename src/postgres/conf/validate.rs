@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_words_of_the_server_are_told_by_parameter() {
+    fn server_errors_are_reported_per_parameter() {
         let given: BTreeMap<String, String> = ["timezone", "wal_level", "wrok_mem", "work_mem"]
             .map(|name| (name.to_owned(), String::new()))
             .into();

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_version_that_is_needed() {
+    fn the_required_version_is_parsed_from_the_pg_basebackup_error() {
         let words = "pg_basebackup: error: incompatible server version 18.1 (Debian 18.1-1)";
         assert_eq!(incompatible(words), Some(18));
         assert_eq!(incompatible("pg_basebackup: error: connection refused"), None);

@@ -391,7 +391,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_of_the_log() {
+    fn wal_directory_entries_are_recognized() {
         for name in ["000000010000000000000001", "00000002.history", "archive_status"] {
             assert!(is_wal_entry(name), "{name}");
         }

@@ -184,7 +184,7 @@ mod tests {
     use super::is_ours;
 
     #[test]
-    fn what_is_no_part_of_a_database_cluster() {
+    fn entries_that_are_not_part_of_a_database_cluster_are_recognized() {
         for name in [
             "data.moved-1",
             "data.removed-2",

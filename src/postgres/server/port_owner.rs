@@ -145,7 +145,7 @@ mod tests {
     use std::net::TcpListener;
 
     #[test]
-    fn whoever_listens_on_the_port_is_named_and_what_is_elsewhere_is_not() {
+    fn only_a_process_listening_on_the_same_address_or_socket_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_as_the_kernel_writes_them() {
+    fn addresses_are_parsed_from_the_proc_net_format() {
         let v6 = "0000000000000000FFFF00000100007F";
         assert_eq!(address("0100007F"), Some(Ipv4Addr::LOCALHOST.into()));
         assert_eq!(address(v6), Some(Ipv4Addr::LOCALHOST.into()));

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn those_who_recover_are_known_by_their_titles() {
+    fn recovery_processes_are_recognized_by_their_titles() {
         for title in [
             "postgres: startup recovering 000000010000000000000003\0",
             "postgres: herd: startup \0",

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_control_segment_lists_those_that_are_used() {
+    fn the_control_segment_lists_the_segments_in_use() {
         let mut list = [CONTROL_MAGIC, 3, 9, 0].map(u32::to_ne_bytes).concat();
         for (handle, users) in [(7_u32, 2_u32), (8, 0), (9, 1), (10, 1)] {
             list.extend([handle.to_ne_bytes(), users.to_ne_bytes()].concat());
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn the_seventh_line_tells_key_and_id() {
+    fn the_seventh_pid_file_line_gives_the_shared_memory_key_and_id() {
         let text = "4711\n/srv/pg\n1763700000\n5432\n/run/postgresql\n*\n  10087030     98304\nready   \n";
         assert_eq!(segment(text), Some((10_087_030, 98_304)));
         assert_eq!(segment("4711\n/srv/pg\n"), None);

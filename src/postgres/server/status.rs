@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_knocks_often_at_a_server_that_is_shut() {
+    fn connection_attempts_are_throttled_while_the_server_is_not_ready() {
         assert!(ServerStatus::invites(Some(ServerStatus::Ready), 0));
         for (status, ms) in [
             (None, UNKNOWN_RETRY_MS),

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_that_moves_is_left_alone() {
+    fn a_wal_sender_that_makes_progress_is_not_terminated() {
         let mut streams = Streams::default();
         let mut observe = |ms: u64, shown: &[(i32, &str)]| {
             let shown = shown.iter().map(|(pid, title)| (*pid, (*title).to_owned()));

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_busy_server_gets_longer_than_a_transaction_that_stands_still() {
+    fn draining_waits_longer_for_a_busy_server_than_for_a_stalled_transaction() {
         let over = |shown: &dyn Fn(u64) -> i64| {
             let mut deadline = DrainDeadline::new(Moment(0));
             let mut looks = (0..5_000).step_by(5);
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_in_is_known_by_its_title() {
+    fn a_login_in_progress_is_recognized_by_its_process_title() {
         assert!(is_logging_in(
             "postgres: herd: app shop 10.0.0.9(41234) authentication\0"
         ));

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn another_node_names_no_file_outside() {
+    fn paths_outside_the_data_directory_are_refused() {
         for path in ["../x", "/etc/passwd", "base/../../x"] {
             assert!(below(Path::new("/data"), Path::new(path)).is_err(), "{path}");
         }

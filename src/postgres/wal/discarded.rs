@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_departure_is_the_first_position_outside_the_history() {
+    fn the_divergence_point_is_the_first_position_outside_the_history() {
         let mut history = ClusterHistory {
             first: Some(Timeline(2)),
             forks: vec![Fork {
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_copies_make_room() {
+    fn the_oldest_saved_wal_is_removed_to_free_space() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store {
             dir: dir.path().to_owned(),

@@ -268,7 +268,7 @@ pub(crate) mod tests {
     use super::*;
 
     #[test]
-    fn a_position_lies_in_a_file_of_that_name() {
+    fn segment_names_and_positions_convert_in_both_directions() {
         let (timeline, at) = (Timeline(19), 0x12_0300_0028);
         let name = segment_name(timeline, at, 16 << 20);
         assert_eq!(name, "000000130000001200000003");

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_file_that_holds_nothing_of_its_own_is_half() {
+    fn only_a_segment_with_no_wal_of_its_own_timeline_is_incomplete() {
         let dir = tempfile::tempdir().unwrap();
         let parent = segment(&[(0..FORK + 40_000, 7)]);
         for (what, child, expected) in [

@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_begins_where_its_name_says() {
+    fn the_segment_start_is_derived_from_its_name() {
         const SIZE: u64 = 16 << 20;
         let lsn = |text: &str| text.parse::<Lsn>().ok();
         for (name, expected) in [

@@ -254,7 +254,7 @@ mod tests {
     use std::path::Path;
 
     #[test]
-    fn definitions_are_judged_as_recorded() {
+    fn definitions_are_classified_as_recorded() {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/proxy/session/testdata/effects.txt");
         let script = std::fs::read_to_string(&file).unwrap();
         let mut found = String::new();

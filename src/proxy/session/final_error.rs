@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_word_is_a_whole_error_with_its_code() {
+    fn the_final_message_is_a_complete_error_with_its_sqlstate() {
         for (spoken, code) in [
             (unknown_commit(), b"40003"),
             (unanswered(), b"40003"),

@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_function_that_leaves_something_behind_is_not_harmless() {
+    fn a_function_that_changes_session_state_is_not_harmless() {
         for word in [
             "set_config",
             "pg_advisory_lock",

@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn literals_and_comments_are_no_words() {
+    fn literals_and_comments_are_not_lexed_as_keywords() {
         for (text, expected) in [
             (
                 "SELECT a.B, c1$ FROM \"T\"\"x\"",

@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_warning_is_known_in_any_language() {
+    fn the_canceled_sync_wait_warning_is_recognized_in_any_language() {
         let body = "SWARNUNG\0VWARNING\0C01000\0Mstorniere Warten auf synchrone Replikation wegen Benutzeraufforderung\0\
                     DDie Transaktion wurde lokal bereits committet.\0Fsyncrep.c\0L305\0RSyncRepWaitForLSN\0\0";
         assert!(gave_up_waiting(body.as_bytes()));

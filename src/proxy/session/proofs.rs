@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proof_covers_what_was_wanted_before_it_began() {
+    fn a_proof_covers_only_requests_made_before_it_started() {
         let mut proofs = Proofs::default();
         assert_eq!(proofs.begin(), None);
         let (a, b) = (proofs.want(), proofs.want());

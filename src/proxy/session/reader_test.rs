@@ -49,7 +49,7 @@ fn told(reading: &Reading) -> String {
 }
 
 #[test]
-fn texts_are_read_as_recorded_however_they_are_cut() {
+fn sql_is_parsed_as_recorded_however_it_is_split() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/proxy/session/testdata/sql.txt");
     let script = std::fs::read_to_string(&file).unwrap();
     let mut found = String::new();
@@ -70,12 +70,12 @@ fn texts_are_read_as_recorded_however_they_are_cut() {
 
 proptest! {
     #[test]
-    fn any_text_is_read_alike_in_pieces(text in "[a-zA-Z'\"$/*;(),.=0-9\\-\\\\ \n]{0,60}", size in 1_usize..9) {
+    fn any_text_parses_the_same_when_split(text in "[a-zA-Z'\"$/*;(),.=0-9\\-\\\\ \n]{0,60}", size in 1_usize..9) {
         prop_assert_eq!(read(text.as_bytes(), size), read(text.as_bytes(), text.len().max(1)));
     }
 
     #[test]
-    fn what_stands_behind_a_literal_is_still_seen(text in "[a-z$ ]{0,20}", way in 0..4) {
+    fn a_statement_after_a_literal_is_still_recognized(text in "[a-z$ ]{0,20}", way in 0..4) {
         let literal = match way {
             0 => format!("'{text}'"),
             1 => format!("E'{text}\\''"),

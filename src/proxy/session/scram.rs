@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rfcs_client_is_let_in_and_shows_the_key_that_logs_in_elsewhere() {
+    fn the_rfc_example_authenticates_and_yields_a_reusable_client_key() {
         let verifier = Verifier::parse(VERIFIER).unwrap();
         let scram_server = exchange(None, PLAIN, "n,,").unwrap();
         assert_eq!(scram_server.message(), SERVER_FIRST.as_bytes());
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn another_password_is_known_by_its_salt() {
+    fn a_different_verifier_is_detected_by_salt_or_iteration_count() {
         let verifier = Verifier::parse(VERIFIER).unwrap();
         let challenge = |text: &str| Challenge::parse(text.as_bytes()).unwrap();
         assert!(challenge(SERVER_FIRST).is_of(&verifier));
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_scram_is_malformed() {
+    fn invalid_scram_messages_are_malformed() {
         for text in ["", "r=a", "r=a,s=b,i=c", "s=b,r=a,i=1"] {
             assert!(Challenge::parse(text.as_bytes()).is_err(), "{text}");
         }

@@ -169,7 +169,7 @@ fn land(tracker: &mut SessionTracker) {
 }
 
 #[test]
-fn conversations_go_as_recorded() {
+fn protocol_exchanges_are_tracked_as_recorded() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/proxy/session/testdata/sessions.txt");
     let script = std::fs::read_to_string(&file).unwrap();
     let (mut found, mut tracker) = (String::new(), logged_in());
@@ -197,7 +197,7 @@ fn conversations_go_as_recorded() {
 }
 
 #[test]
-fn the_key_is_exchanged_while_it_passes() {
+fn the_cancel_key_is_replaced_in_transit() {
     for size in 1..=login().len() {
         let mut tracker = SessionTracker::new(STARTUP, [b'x'; SECRET]);
         let mut passed = Vec::new();
@@ -216,7 +216,7 @@ fn the_key_is_exchanged_while_it_passes() {
 }
 
 #[test]
-fn a_session_that_is_not_followed_still_tells_whether_it_rests() {
+fn an_untracked_session_still_reports_whether_it_is_idle() {
     let mut tracker = SessionTracker::new(STARTUP, [0; SECRET]);
     tracker.backend(&mut login()).unwrap();
     tracker.frontend(&client("P : select my_function()")).unwrap();
@@ -230,7 +230,7 @@ fn a_session_that_is_not_followed_still_tells_whether_it_rests() {
 }
 
 #[test]
-fn more_than_is_kept_makes_a_session_stay() {
+fn exceeding_the_tracking_limits_makes_a_session_unmovable() {
     let mut tracker = logged_in();
     let text = "x".repeat(100 << 10);
     for (name, why) in [("a", None), ("b", None), ("c", Some(Fixed::TooMuch))] {
@@ -261,7 +261,7 @@ fn more_than_is_kept_makes_a_session_stay() {
 }
 
 #[test]
-fn the_types_of_a_statement_are_asked_for_unseen_by_the_client() {
+fn statement_types_are_requested_transparently_to_the_client() {
     for size in [1, 3, 7, 100] {
         let mut tracker = logged_in();
         let parse = [client("P : select 1"), client("P a: select $1"), client("S")].concat();
@@ -294,7 +294,7 @@ fn the_types_of_a_statement_are_asked_for_unseen_by_the_client() {
 }
 
 #[test]
-fn what_is_no_protocol_is_an_error() {
+fn invalid_protocol_messages_are_an_error() {
     let http = b"GET / HTTP/1.1\r\n\r\n";
     assert_eq!(logged_in().frontend(http), Err(ProtocolViolation));
     assert_eq!(logged_in().backend(&mut http.to_vec()), Err(ProtocolViolation));
@@ -395,7 +395,7 @@ fn converse(all: &[SentBy], size: usize) -> (String, Vec<u8>) {
 
 proptest! {
     #[test]
-    fn any_cut_gives_the_same_result(all in prop::collection::vec(said(), 0..30), size in 1_usize..40) {
+    fn any_split_of_the_input_gives_the_same_result(all in prop::collection::vec(said(), 0..30), size in 1_usize..40) {
         prop_assert_eq!(converse(&all, size), converse(&all, 1 << 20));
     }
 
@@ -416,7 +416,7 @@ proptest! {
 }
 
 #[test]
-fn what_was_asked_and_not_answered_may_have_been_committed() {
+fn an_unanswered_request_may_have_been_committed() {
     let mut tracker = logged_in();
     assert!(!tracker.has_pending_request());
     tracker.frontend(&client("Q insert into t values (1)")).unwrap();
@@ -434,7 +434,7 @@ fn what_was_asked_and_not_answered_may_have_been_committed() {
 }
 
 #[test]
-fn a_client_knows_the_end_that_it_asked_for_or_that_its_server_told() {
+fn a_client_expects_the_disconnect_after_terminate_or_a_server_error() {
     let mut tracker = logged_in();
     tracker.frontend(&client("Q select 1")).unwrap();
     tracker.backend(&mut server("E ProcessInterrupts")).unwrap();

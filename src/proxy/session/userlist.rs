@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_wrong_is_named() {
+    fn an_invalid_line_is_reported_with_its_number() {
         for (text, expected) in [
             ("app secret", "line 1: "),
             ("\n\"app\"", "line 2: "),
