@@ -74,6 +74,9 @@ pub struct RollingRestart {
     pub primary: MemberName,
     /// The members still to restart.
     pub remaining: Vec<MemberName>,
+    /// Members that were left out because no restart was pending. One that reloads its configuration later is restarted, too.
+    #[serde(default)]
+    pub not_pending: Vec<MemberName>,
     /// The members that were restarted, in order.
     pub restarted: Vec<MemberName>,
     /// Time allowed for each start of PostgreSQL, seconds; `None` means `primary_start_timeout`.

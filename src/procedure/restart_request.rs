@@ -69,11 +69,15 @@ impl Request {
 
     /// Whether its conditions hold for this server.
     pub fn fits(&self, postgres: &PostgresReport) -> bool {
+        self.selects(postgres) && (!self.pending || !postgres.pending_restart.is_empty())
+    }
+
+    /// The same without `restart_pending`, which becomes true only when the server has reloaded its configuration.
+    pub(super) fn selects(&self, postgres: &PostgresReport) -> bool {
         self.role.as_ref().is_none_or(|role| role == postgres.role.word())
             && self
                 .older_than
                 .is_none_or(|version| version > postgres.server_version)
-            && (!self.pending || !postgres.pending_restart.is_empty())
     }
 }
 

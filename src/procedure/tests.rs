@@ -105,6 +105,11 @@ impl Fixture {
                 (Some(proposal), _) => Ok(proposal),
                 (None, waits) => return format!("waits: {:?}", waits.into_values().collect::<Vec<_>>()),
             },
+            ["restart-pending"] => rolling_restart::start(
+                &view,
+                &[],
+                &Request::read(r#"{"restart_pending": true}"#, 0).unwrap(),
+            ),
             ["restart", ref names @ ..] => {
                 let names: Vec<String> = names.iter().map(ToString::to_string).collect();
                 rolling_restart::start(&view, &names, &Request::default())

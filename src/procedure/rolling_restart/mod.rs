@@ -69,7 +69,7 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
         .ok_or_else(|| refusal!(NotYet, "the cluster has no primary"))?
         .report
         .member();
-    let mut remaining = Vec::new();
+    let (mut remaining, mut not_pending) = (Vec::new(), Vec::new());
     for name in standbys(state)
         .chain([primary])
         .filter(|name| members.is_empty() || members.contains(&name.0))
@@ -84,7 +84,12 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
                 "{name} is unreachable or not streaming. Hint: repair or remove it first"
             ));
         };
-        remaining.extend(request.fits(postgres).then(|| name.clone()));
+        let group = if request.fits(postgres) {
+            &mut remaining
+        } else {
+            &mut not_pending
+        };
+        group.extend(request.selects(postgres).then(|| name.clone()));
     }
     if remaining.is_empty() {
         return Err(refusal!("no member meets the restart conditions"));
@@ -100,6 +105,7 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
         phase: RestartPhase::Wait,
         primary: primary.clone(),
         remaining,
+        not_pending,
         restarted: Vec::new(),
         timeout_s: request.timeout_s,
     };
@@ -118,6 +124,20 @@ pub(super) fn advance(restart: &RollingRestart, evidence: &Evidence<'_>) -> Resu
     }
     let mut next = restart.clone();
     next.remaining.retain(|name| !state.is_removed(name));
+    let is_pending =
+        |name: &&MemberName| pending_parameter(evidence, name).is_ok_and(|found| found.is_some());
+    let is_between_members = matches!(restart.phase, RestartPhase::Wait | RestartPhase::Verify);
+    if let Some(late) = restart
+        .not_pending
+        .iter()
+        .find(is_pending)
+        .filter(|_| is_between_members)
+    {
+        next.not_pending.retain(|name| name != late);
+        next.remaining.push(late.clone());
+        next.remaining.sort_by_key(|name| *name == restart.primary);
+        return Ok(enter(next, RestartPhase::Wait, None));
+    }
     match &restart.phase {
         RestartPhase::Wait => return begin_next(next, evidence),
         RestartPhase::Verify => return verify(restart, evidence),
@@ -223,12 +243,9 @@ fn check_spare(view: &View<'_>) -> Result<(), Refusal> {
 
 fn verify(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
     all_healthy(restart, evidence)?;
-    for name in &restart.restarted {
-        let postgres = evidence
-            .report(name)
-            .ok()
-            .and_then(|report| report.postgres.as_ref());
-        if let Some((parameter, ..)) = postgres.and_then(|postgres| postgres.pending_restart.first()) {
+    let members = restart.restarted.iter().chain(&restart.not_pending);
+    for name in members.filter(|name| !evidence.view.state.is_removed(name)) {
+        if let Some(parameter) = pending_parameter(evidence, name)? {
             return Ok(Step::End(ProcedureOutcome::Failed(format!(
                 "restarted {}, but {parameter} still requires a restart of {name}. Hint: if you lowered max_connections or a similar \
                  limit, restart the primary first, without --rolling",
@@ -237,6 +254,15 @@ fn verify(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Wai
         }
     }
     Ok(Step::End(ProcedureOutcome::Succeeded(summary(restart))))
+}
+
+/// A parameter that requires a restart of this member.
+fn pending_parameter<'a>(
+    evidence: &'a Evidence<'_>,
+    name: &MemberName,
+) -> Result<Option<&'a String>, Waiting> {
+    let postgres = evidence.report(name)?.postgres.as_ref();
+    Ok(postgres.and_then(|postgres| Some(&postgres.pending_restart.first()?.0)))
 }
 
 /// Ends the procedure before all members were restarted.
