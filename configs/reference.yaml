@@ -103,13 +103,13 @@ raft:
   #data_dir: /var/lib/matriarch/node1
   # The secret shared by all nodes. Needed, or the three certificate files, unless every address is loopback. While it is changed, a list of the old one and the new one: both are valid.
   #password: a-long-secret
-  # This node's certificate (PEM) for mutual TLS; the name in it is the node's name. A change requires a restart of the daemon.
+  # This node's certificate (PEM) for mutual TLS; the name in it is the node's name. A change of the path requires a restart of the daemon.
   #certfile: /etc/matriarch/node1.crt
-  # Its private key (PEM). A change requires a restart of the daemon.
+  # Its private key (PEM). A change of the path requires a restart of the daemon.
   #keyfile: /etc/matriarch/node1.key
-  # The authority that signed every node's certificate (PEM). A change requires a restart of the daemon.
+  # The authority that signed every node's certificate (PEM). A change of the path requires a restart of the daemon.
   #cafile: /etc/matriarch/ca.crt
-  # Certificate revocation list of the CA (PEM); a peer with a revoked certificate is rejected. A change requires a restart of the daemon.
+  # Certificate revocation list of the CA (PEM); a peer with a revoked certificate is rejected. A change of the path requires a restart of the daemon.
   #crlfile: /etc/matriarch/ca.crl
   # How often the Raft leader beats; less than a third of election_min. A change requires a restart of the daemon.
   heartbeat_interval: 50ms
