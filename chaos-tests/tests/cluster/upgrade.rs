@@ -133,6 +133,14 @@ async fn major_upgrade_cutover_and_rollback() {
          SET ROLE admin; GRANT CREATE ON DATABASE postgres TO revoked, kept; RESET ROLE")
         .await
         .unwrap();
+    sql("CREATE ROLE promoted; GRANT CREATE ON DATABASE postgres TO promoted WITH GRANT OPTION; SET ROLE promoted; \
+         GRANT CREATE ON DATABASE postgres TO revoked; RESET ROLE")
+        .await
+        .unwrap();
+    sql("CREATE DATABASE frozen").await.unwrap();
+    sql("ALTER DATABASE frozen SET default_transaction_read_only = on")
+        .await
+        .unwrap();
     let has_parameter_privileges = old >= 15;
     if has_parameter_privileges {
         sql("GRANT ALTER SYSTEM ON PARAMETER archive_command TO app")
@@ -172,6 +180,9 @@ async fn major_upgrade_cutover_and_rollback() {
         .await
         .unwrap();
     sql("SET ROLE admin; REVOKE CREATE ON DATABASE postgres FROM revoked; RESET ROLE")
+        .await
+        .unwrap();
+    sql("REVOKE CREATE ON DATABASE postgres FROM promoted CASCADE; ALTER ROLE promoted SUPERUSER")
         .await
         .unwrap();
     sql("COMMENT ON ROLE app IS 'it''s late'").await.unwrap();
@@ -231,6 +242,15 @@ async fn major_upgrade_cutover_and_rollback() {
          FROM CURRENT")
         .await
         .unwrap();
+    sql("ALTER ROLE app RENAME TO former; CREATE ROLE app")
+        .await
+        .unwrap();
+    operator
+        .is_refused("cutover --force", "role app was renamed to former")
+        .await;
+    sql("DROP ROLE app; ALTER ROLE former RENAME TO app")
+        .await
+        .unwrap();
     sql("CREATE DATABASE late").await.unwrap();
     let (_, refused) = operator.try_say("cutover --force").await;
     assert!(refused.contains("the database late was created"), "{refused}");
@@ -264,7 +284,7 @@ async fn major_upgrade_cutover_and_rollback() {
                        has_database_privilege('app', 'postgres', 'CREATE'), has_database_privilege('app', 'postgres', 'TEMP'))";
         assert_eq!(ask(&cluster, carried).await, "7MB 0 t f");
         let delegated = "SELECT string_agg(grantee::regrole::text, ' ') FROM pg_database, aclexplode(datacl) \
-                         WHERE datname = 'postgres' AND grantor = 'admin'::regrole";
+                         WHERE datname = 'postgres' AND grantor IN ('admin'::regrole, 'promoted'::regrole)";
         assert_eq!(ask(&cluster, delegated).await, "kept");
         assert_eq!(
             ask(&cluster, "SELECT shobj_description('app'::regrole, 'pg_authid')").await,

@@ -9,8 +9,16 @@ use std::collections::BTreeMap;
 /// client could have chosen is quoted. `OPTIONS` is what a membership has from version 16 on.
 ///
 /// The privileges on an object are replaced as a whole: `REVOKE` removes only what the current role has granted, and what depends on that.
-/// They are granted by their original grantors, in the order of the ACL, so a grant option precedes its use.
+/// They are granted by their original grantors, in the order of the ACL, so a grant option precedes its use. The rows without
+/// statements list the resulting privileges, for verification.
 const GLOBALS: &str = r"
+WITH privileges AS (
+  SELECT *, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS who,
+    CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END AS grant_option
+  FROM (SELECT format('DATABASE %I', datname), datdba, coalesce(datacl, acldefault('d', datdba)) FROM pg_database WHERE datallowconn
+      PARAMETERS) AS objects (object, owner, acl),
+    aclexplode(acl) WITH ORDINALITY AS items (grantor, grantee, privilege_type, is_grantable, item)
+  WHERE grantee <> 10 OR object ~ '^DATABASE')
 SELECT 'role ' || rolname, format('CREATE ROLE %I', rolname),
   format('ALTER ROLE %I %s %s %s %s %s %s %s CONNECTION LIMIT %s PASSWORD %L VALID UNTIL %L', rolname,
     CASE WHEN rolsuper THEN 'SUPERUSER' ELSE 'NOSUPERUSER' END, CASE WHEN rolinherit THEN 'INHERIT' ELSE 'NOINHERIT' END,
@@ -31,16 +39,15 @@ SELECT format('the database %I', datname), '',
   format('ALTER DATABASE %1$I OWNER TO %2$s; ALTER DATABASE %1$I CONNECTION LIMIT %3$s', datname, datdba::regrole, datconnlimit), ''
   FROM pg_database WHERE datallowconn
 UNION ALL
-SELECT 'to ' || object, '',
+SELECT 'to ON ' || object, '',
   string_agg(format(CASE WHEN grantor = owner THEN '%2$s' ELSE 'SET LOCAL ROLE %s; %s; RESET ROLE' END, grantor::regrole,
-      format('GRANT %s ON %s TO %s%s', privilege_type, object, who, CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END)),
+      format('GRANT %s ON %s TO %s%s', privilege_type, object, who, grant_option)),
     '; ' ORDER BY CASE WHEN grantor = owner THEN 0 ELSE item END, who, privilege_type),
   format('REVOKE ALL ON %s FROM %s CASCADE', object, string_agg(DISTINCT who, ', '))
-  FROM (SELECT format('DATABASE %I', datname), datdba, coalesce(datacl, acldefault('d', datdba)) FROM pg_database WHERE datallowconn
-      PARAMETERS) AS objects (object, owner, acl),
-    aclexplode(acl) WITH ORDINALITY AS items (grantor, grantee, privilege_type, is_grantable, item),
-    LATERAL (SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS who) AS named
-  GROUP BY object
+  FROM privileges GROUP BY object
+UNION ALL
+SELECT format('privilege %s ON %s TO %s%s', privilege_type, object, who, max(grant_option)), '', '', ''
+  FROM privileges GROUP BY privilege_type, object, who
 UNION ALL
 SELECT format('with %s %s', place, name), '',
   CASE WHEN name IN ('local_preload_libraries', 'search_path', 'session_preload_libraries', 'temp_tablespaces')
@@ -81,23 +88,43 @@ struct Globals(BTreeMap<String, Global>);
 impl Globals {
     /// The statements that turn `present` into these. Roles come first, and go last.
     fn differences<'a>(&'a self, present: &'a Self) -> Vec<&'a str> {
-        let (mut first, mut last) = (Vec::new(), Vec::new());
+        let (mut revocations, mut first, mut last) = (Vec::new(), Vec::new(), Vec::new());
+        // Before any role is altered: CASCADE does not reach the grants of a role that has become a superuser.
+        for (name, known) in present.0.iter().filter(|(name, _)| name.starts_with("to ON ")) {
+            revocations.extend((self.0.get(name) != Some(known)).then_some(known.remove.as_str()));
+        }
         for (name, wanted) in &self.0 {
             let known = present.0.get(name);
-            let create = (known.is_none() && !wanted.create.is_empty()).then_some(wanted.create.as_str());
+            let create = known.is_none().then_some(wanted.create.as_str());
             let set = known.is_none_or(|known| known.set != wanted.set);
             let is_role = name.starts_with("role ");
             let steps = if is_role { &mut first } else { &mut last };
             // GRANT adds options, and takes none away.
-            let revoked = known.filter(|_| set && name.starts_with("to "));
+            let revoked = known.filter(|_| set && name.starts_with("to ") && !name.starts_with("to ON "));
             steps.extend(revoked.map(|known| known.remove.as_str()));
             steps.extend(create.into_iter().chain(set.then_some(wanted.set.as_str())));
         }
-        let gone = present.0.iter().filter(|(name, _)| !self.0.contains_key(*name));
+        let gone = present
+            .0
+            .iter()
+            .filter(|(name, _)| !self.0.contains_key(*name) && !name.starts_with("to ON "));
         // `role` sorts before `the`, `to` and `with`.
         last.extend(gone.rev().map(|(_, global)| global.remove.as_str()));
-        first.append(&mut last);
-        first
+        [revocations, first, last]
+            .into_iter()
+            .flatten()
+            .filter(|step| !step.is_empty())
+            .collect()
+    }
+
+    /// A privilege that only one of the two has.
+    fn other_privilege<'a>(&'a self, other: &'a Self) -> Option<&'a String> {
+        let only = |one: &'a Self, other: &Self| {
+            one.0
+                .keys()
+                .find(|name| name.starts_with("privilege ") && !other.0.contains_key(*name))
+        };
+        only(self, other).or_else(|| only(other, self))
     }
 }
 
@@ -116,9 +143,39 @@ impl Contents {
         Ok(Globals(rows.into_iter().filter_map(global).collect()))
     }
 
+    /// The names of the roles by their OIDs, which pg_upgrade preserves.
+    async fn role_names(&self) -> Result<BTreeMap<String, String>, PostgresError> {
+        let sql = "SELECT oid::text, quote_ident(rolname) FROM pg_authid WHERE rolname !~ '^pg_'";
+        let rows = self.session.run_sql(None, "list its roles", sql, SHORT).await?;
+        Ok(rows
+            .into_iter()
+            .filter_map(|row| <[String; 2]>::try_from(row).ok().map(Into::into))
+            .collect())
+    }
+
     /// Gives the server the roles of another one; `older` is the lower of their major versions.
     pub async fn adopt_globals(&self, other: &Self, older: u32) -> Result<(), PostgresError> {
-        let (present, wanted) = tokio::try_join!(self.globals(older), other.globals(older))?;
+        let (present, wanted, ours, theirs) = tokio::try_join!(
+            self.globals(older),
+            other.globals(older),
+            self.role_names(),
+            other.role_names()
+        )?;
+        let refuse = |why| {
+            Err(PostgresError::Refused {
+                what: "copy the roles",
+                why,
+                is_permanent: true,
+            })
+        };
+        // Roles are matched by name, and the privileges on tables are not copied: they would pass to another role.
+        for (oid, old) in &ours {
+            if let Some(new) = theirs.get(oid).filter(|new| *new != old) {
+                return refuse(format!(
+                    "role {old} was renamed to {new} during the upgrade. Hint: rename it back until `matriarch upgrade finish`"
+                ));
+            }
+        }
         let steps = wanted.differences(&present);
         if steps.is_empty() {
             return Ok(());
@@ -133,7 +190,13 @@ impl Contents {
             }
             Ok(())
         };
-        with_timeout("the roles of the other version", SHORT, work).await
+        with_timeout("the roles of the other version", SHORT, work).await?;
+        match wanted.other_privilege(&self.globals(older).await?) {
+            Some(privilege) => refuse(format!(
+                "{privilege} would exist in only one version. Hint: grant it as a superuser, or cancel the upgrade"
+            )),
+            None => Ok(()),
+        }
     }
 }
 
