@@ -195,6 +195,8 @@ pub struct PostgresReport {
     pub streamed_in: Option<Epoch>,
     /// Settings that require a restart: name, old value, new value.
     pub pending_restart: Vec<(String, String, String)>,
+    /// It has not been probed since it loaded the current configuration, so `pending_restart` may be incomplete.
+    pub is_reloading: bool,
     /// Primary: its standbys.
     pub senders: Vec<Sender>,
     /// Beginning of the oldest WAL that it still has.

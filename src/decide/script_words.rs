@@ -103,6 +103,7 @@ fn set_postgres(postgres: &mut PostgresReport, key: &str, value: &str) {
         "found-stopped" => postgres.found_stopped = true,
         "pending" if value == "no" => postgres.pending_restart.clear(),
         "pending" => postgres.pending_restart = vec![(value.to_owned(), "1".to_owned(), "2".to_owned())],
+        "reloading" => postgres.is_reloading = value != "no",
         "checkpointed" => postgres.checkpointed = true,
         "locked-out" => postgres.locked_out = true,
         "system" => postgres.system_id = (value != "none").then(|| number(value)),

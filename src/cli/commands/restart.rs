@@ -67,7 +67,8 @@ impl Restart {
             force: self.force,
         };
         let mut members = selection.resolve(&cluster, console)?;
-        if self.pending {
+        // A rolling restart selects the members itself, once they have reloaded their configuration.
+        if self.pending && (!self.rolling || self.any) {
             members.retain(|member| member.pending_restart);
             if members.is_empty() {
                 console.note("note: no setting waits for a restart on any of them");

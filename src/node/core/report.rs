@@ -352,6 +352,11 @@ impl Core {
         report.server_version = probe.server_version;
         report.postmaster_start_time = Some(probe.start_time.clone());
         report.pending_restart.clone_from(&probe.pending_restart);
+        let written = self.replication.configured.as_ref();
+        report.is_reloading = written.is_none_or(|written| written.settings != seen.settings)
+            || self.replication.reread
+            || self.under_way.main().is_some_and(Operation::configures)
+            || self.read_back.probe(seen).is_none();
         report.timeline = probe
             .timeline
             .max(self.standby.timeline(pid))

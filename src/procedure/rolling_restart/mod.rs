@@ -40,6 +40,7 @@ pub(super) fn phase(restart: &RollingRestart) -> Phase {
 
 pub(super) fn describe(restart: &RollingRestart) -> String {
     match &restart.phase {
+        RestartPhase::Wait if restart.remaining.is_empty() => "checking for pending restarts".to_owned(),
         RestartPhase::Wait => format!("members left to restart: {}", list(&restart.remaining)),
         RestartPhase::Switchover(to) => format!("switching over from {} to {to}", restart.primary),
         RestartPhase::Restart { member, .. } => format!("restarting {member}"),
@@ -91,7 +92,7 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
         };
         group.extend(request.selects(postgres).then(|| name.clone()));
     }
-    if remaining.is_empty() {
+    if remaining.is_empty() && not_pending.is_empty() {
         return Err(refusal!("no member meets the restart conditions"));
     }
     check_spare(view)?;
@@ -262,7 +263,10 @@ fn pending_parameter<'a>(
     name: &MemberName,
 ) -> Result<Option<&'a String>, Waiting> {
     let postgres = evidence.report(name)?.postgres.as_ref();
-    Ok(postgres.and_then(|postgres| Some(&postgres.pending_restart.first()?.0)))
+    match postgres.filter(|postgres| !postgres.is_reloading) {
+        Some(postgres) => Ok(postgres.pending_restart.first().map(|(parameter, ..)| parameter)),
+        None => Err(Waiting(format!("{name} has not reloaded its configuration"))),
+    }
 }
 
 /// Ends the procedure before all members were restarted.
@@ -304,6 +308,7 @@ fn summary(restart: &RollingRestart) -> String {
         ("restarted", list(&restart.restarted)),
         ("restart not confirmed", list(current)),
         ("not restarted", list(untouched)),
+        ("no restart pending", list(&restart.not_pending)),
     ];
     let groups = groups.iter().filter(|(_, names)| !names.is_empty());
     groups
