@@ -1,28 +1,29 @@
-# The commands of this repository. The Rust toolchain is the only thing a person brings; .ci/prepare installs the rest.
+# Development commands. Only the Rust toolchain is required; .ci/prepare installs the other dependencies.
 
 .PHONY: check demo deb rpm tarball test test-versions test-drivers lint bench bench-idle bench-calm bench-proxy bench-switchover bench-upgrade chaos chaos-sim prepare
 
-# Three nodes on this machine, a live table, and the pids to kill. Ctrl-C stops everything.
+# Run a three-node cluster on this machine, with a live status table and the PIDs to kill. Ctrl-C stops everything.
 demo: prepare
-	@[ -x target/demo/matriarch ] || echo "The first build takes about four minutes on two cores. Then a cluster starts in ten seconds."
+	@[ -x target/demo/matriarch ] || echo "The first build takes about four minutes on two cores. Startup then takes ten seconds."
 	cargo build --profile demo --locked --bin matriarch
 	@exec target/demo/matriarch demo
 
-# The quick check before a commit: format, lints, unit tests and a short simulation.
+# Quick pre-commit check: formatting, lints, unit tests and a short simulation.
 check: prepare
 	cargo fmt --all -- --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 	cargo test --workspace --locked --lib --test architecture
 	cargo run --locked -p matriarch-chaos --bin simulator -- --runs 30
 
-# Everything. The integration tests run target/debug/matriarch, so it is built first; those of major upgrades need a newer PostgreSQL.
+# Run all tests. The integration tests use target/integration/matriarch, so it is built first. Major upgrade tests need a newer PostgreSQL.
 test: prepare
 	@.ci/prepare drivers || true
 	@.ci/versions 18 >/dev/null || true
-	cargo build --workspace --locked
+	cargo build --workspace --all-targets --locked
+	cargo build --profile integration --locked --bin matriarch
 	@.ci/test
 
-# The life of a cluster on every major version of PostgreSQL that is installed or can be fetched. ONLY=slots:: for fewer tests.
+# Run the cluster tests on every PostgreSQL major version that is installed or can be downloaded. ONLY=slots:: selects a subset.
 test-versions: prepare
 	cargo build --workspace --locked
 	@set -e; for bin in $$(.ci/versions); do \
@@ -30,8 +31,8 @@ test-versions: prepare
 	  PG_BIN=$$bin PATH=$$bin:$$PATH cargo test -p matriarch-chaos --test cluster --locked -- $(ONLY); \
 	done
 
-# Sessions of every driver that is known here, through a switchover and a killed server; then random streams of statements, directly
-# and through a proxy that moves them (10 minutes). STREAMS=500 for fewer.
+# Test the sessions of each client driver across a switchover and a server crash. Then compare random statement streams run directly and
+# through a proxy that moves the session (10 minutes). STREAMS=500 runs fewer streams.
 STREAMS ?= 10000
 test-drivers: prepare
 	@.ci/prepare all-drivers || true
@@ -40,22 +41,24 @@ test-drivers: prepare
 	cargo test -p matriarch-chaos --test drivers --locked -- --nocapture
 	STREAMS=$(STREAMS) cargo test -p matriarch-chaos --test differential --locked -- --nocapture
 
-# A package in target/package, with unit, manual page, completions and examples, for every Linux with glibc 2.28 or newer.
+# Build a package in target/package for Linux with glibc 2.28 or later, including the systemd unit, manual page, shell completions and
+# examples.
 deb rpm tarball:
 	@.ci/package $@
 
-# Format, lints, the rules of architecture in chaos-tests/tests/architecture.rs, licences and advisories.
+# Check formatting, lints, the architecture rules in chaos-tests/tests/architecture.rs, licenses and security advisories.
 lint:
 	cargo fmt --all -- --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 	cargo test -p matriarch-chaos --test architecture --locked
 	@if ! cargo deny --version >/dev/null 2>&1; then \
-	  echo "cargo-deny is not installed: licences and advisories are not checked (cargo install cargo-deny)."; \
+	  echo "cargo-deny is not installed: skipping the license and advisory checks. Hint: cargo install cargo-deny"; \
 	elif cargo deny fetch db; then cargo deny --locked check; \
-	else echo "The advisories cannot be fetched."; cargo deny --locked check bans licenses sources; fi
+	else echo "Could not fetch the advisory database; skipping advisories."; cargo deny --locked check bans licenses sources; fi
 
-# Gaps, losses and floors as a Markdown table. TRIALS=20 for more trials, MODE=off for asynchronous replication.
-# PEERS=1: Patroni with etcd and HAProxy beside Matriarch, in one table; fetches their packages; TRIALS=2 takes 8 minutes.
+# Measure failover downtime, lost commits and lower bounds, and print a Markdown table. TRIALS=20 runs more trials; MODE=off uses
+# asynchronous replication.
+# PEERS=1 also measures Patroni with etcd and HAProxy, and downloads their packages; with TRIALS=2 this takes 8 minutes.
 TRIALS ?= 10
 MODE ?= quorum
 bench: prepare
@@ -64,21 +67,21 @@ bench: prepare
 	cargo build --release -p matriarch-chaos --bin bench
 	target/release/bench --trials $(TRIALS) --mode $(MODE) $(if $(PEERS),--peers)
 
-# Planned switchovers under pgbench that comes through the proxies.
+# Measure planned switchovers while pgbench runs through the proxies.
 bench-switchover: prepare
 	cargo build --release --bin matriarch
 	cargo build --release -p matriarch-chaos --bin bench
 	target/release/bench --switchover --trials $(TRIALS) --mode $(MODE)
 
-# One saturated processor, and a healthy cluster on it: 70 and 300 busy queries, then as many processes and a disk writer, five
-# minutes each; then the primary's node is killed as well. LOAD=30 for half a minute each.
+# Run a healthy cluster on one saturated CPU: 70 and 300 busy queries, then the same numbers of processes plus a disk writer, for five
+# minutes each. Finally, the primary's node is killed as well. LOAD=30 shortens each phase to 30 seconds.
 LOAD ?= 300
 bench-calm: prepare
 	cargo build --release --bin matriarch
 	cargo build --release -p matriarch-chaos --bin bench
 	target/release/bench --calm --mode $(MODE) --load-seconds $(LOAD)
 
-# Another major version takes over under load, and the old one again; then the same in place. TO=18
+# Measure a major upgrade and its rollback under load, then the same with an in-place upgrade. TO=18 sets the target version.
 TO ?= 18
 bench-upgrade: prepare
 	@.ci/versions $(TO)
@@ -86,15 +89,15 @@ bench-upgrade: prepare
 	cargo build --release -p matriarch-chaos --bin bench
 	target/release/bench --upgrade $(TO) --trials $(TRIALS) --mode $(MODE)
 
-# What an idle cluster costs: memory, processor time, log entries.
+# Measure the resource usage of an idle cluster: memory, CPU time and log entries.
 bench-idle: prepare
 	cargo build --release --bin matriarch
 	cargo build --release -p matriarch-chaos --bin bench
 	target/release/bench --idle
 
-# What stands between a client and its server costs: the built-in proxy, HAProxy, pgBouncer, side by side (8 minutes).
-# QUICK=1 takes three; with DUEL=30 ours and HAProxy alone, in 30 pairs (10 minutes). VISITS=1000000 for more sessions that
-# come and go. TLS=1: clients and servers encrypt.
+# Compare the overhead of the built-in proxy, HAProxy and pgBouncer (8 minutes; 3 minutes with QUICK=1).
+# DUEL=30 compares only the built-in proxy and HAProxy, in 30 paired runs (10 minutes).
+# VISITS=1000000 runs more short-lived sessions. TLS=1 encrypts client and server connections.
 VISITS ?= 100000
 bench-proxy: prepare
 	@.ci/prepare chaos
@@ -102,7 +105,7 @@ bench-proxy: prepare
 	cargo build --release -p matriarch-chaos --bin bench
 	target/release/bench --proxy --visits $(VISITS) $(if $(QUICK),--quick) $(if $(TLS),--tls) $(if $(DUEL),--duel $(DUEL)) $(if $(ONLY),--only "$(ONLY)")
 
-# Seeded lives of a cluster in a modelled world. SEEDS=100 for fewer.
+# Run seeded cluster simulations. SEEDS=100 runs fewer seeds.
 SEEDS ?= 10000
 chaos-sim:
 	cargo build --release -p matriarch-chaos --bin simulator
@@ -111,10 +114,11 @@ chaos-sim:
 	target/release/simulator --runs $(SEEDS) --scenario upgrademix
 	target/release/simulator --runs $(SEEDS) --scenario proceduremix
 
-# Random faults and operator commands on a production-like cluster in its own network, then an audit of every copy. Needs root.
-# SEED=7 repeats a schedule, MODE=async|on|quorum, ONLY=kill-primary,cut-primary or EXCEPT=... (target/release/chaos --list).
-# PG=18: that version of PostgreSQL. SITES=2 adds a standby cluster. PROFILE=bare: three nodes and nothing else.
-# UPGRADE=18: meanwhile an operator upgrades to that version, and takes a new backup; with PROFILE=bare, goes back and forth.
+# Run random faults and operator commands against a production-like cluster in its own network, then audit every copy of the data.
+# Requires root. SEED=7 repeats a schedule; MODE=async|on|quorum sets the replication mode.
+# ONLY=kill-primary,cut-primary or EXCEPT=... selects faults (see target/release/chaos --list).
+# PG=18 selects the PostgreSQL version. SITES=2 adds a standby cluster. PROFILE=bare runs only the three nodes.
+# UPGRADE=18 upgrades to that version during the run and takes a new backup; with PROFILE=bare, it upgrades and rolls back repeatedly.
 MINUTES ?= 2
 chaos: prepare
 	$(if $(UPGRADE),@.ci/versions $(UPGRADE))
