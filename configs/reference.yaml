@@ -1,416 +1,417 @@
-# Every key that Matriarch reads, with its default or an example, its unit and its meaning.
+# All configuration keys of Matriarch, each with a description and its default or an example value.
 #
-# A line without a leading # shows the default, or must be written. A line behind # has no default, or the one
-# that its comment tells, and shows an example. This file is made from the table in src/config/keys.rs; a test
-# keeps the two equal (MATRIARCH_RECORD=1 cargo test reference writes it anew).
+# An uncommented key shows its default value, or an example if the key is required. A commented-out key shows an
+# example; it has no default unless its description states one. This file is generated from src/config/keys.rs and
+# checked by a test (to regenerate it, run MATRIARCH_RECORD=1 cargo test reference).
 #
-# Variables of the environment overrule the file. They are named after sections and keys: PATRONI_NAME,
+# Environment variables override the file. They are named after the section and key: PATRONI_NAME,
 # PATRONI_SCOPE, PATRONI_RESTAPI_LISTEN, PATRONI_RAFT_PARTNER_ADDRS, PATRONI_POSTGRESQL_DATA_DIR,
-# PATRONI_SUPERUSER_PASSWORD, PATRONI_REPLICATION_USERNAME, PATRONI_LOG_LEVEL and so on; the same names with
-# MATRIARCH_ overrule those. PATRONI_CONFIGURATION holds a whole file and replaces all else.
+# PATRONI_SUPERUSER_PASSWORD, PATRONI_REPLICATION_USERNAME, PATRONI_LOG_LEVEL and so on. The same names with the prefix
+# MATRIARCH_ take precedence. PATRONI_CONFIGURATION contains a complete configuration and replaces all other sources.
 #
-# Every password may stand in a file of its own: `password_file: /etc/matriarch/peers` in place of `password`, or the variable
-# PATRONI_RAFT_PASSWORD_FILE. A bare name is one of systemd's credentials (LoadCredential=). Two lines are two valid passwords.
+# Any password can be read from a separate file: use `password_file: /etc/matriarch/peers` instead of `password`, or a variable
+# such as PATRONI_RAFT_PASSWORD_FILE. A bare file name refers to a systemd credential (LoadCredential=). For keys that accept
+# two passwords during rotation, put each on its own line.
 
-# The cluster's name, the same on every node; also PostgreSQL's cluster_name. A change requires a restart of the daemon.
+# Name of the cluster, the same on every node. Also used as PostgreSQL's cluster_name. A change requires a restart of the daemon.
 scope: cluster1
-# This node's name, unique in the cluster; also its application_name as a standby. A change requires a restart of the daemon.
+# Name of this node, unique within the cluster. Also used as its application_name when it is a standby. A change requires a restart of the daemon.
 name: node1
-# Kept for Patroni's sake: nothing is stored under it.
+# Accepted for compatibility with Patroni; nothing is stored under it.
 namespace: /service
 
 proxy:
-  # The address that the built-in proxy listens on. Without this section there is no proxy; `proxy: {}` is one with all defaults.
+  # Address on which the built-in proxy listens. The proxy is disabled without this section; `proxy: {}` enables it with all defaults.
   listen: 0.0.0.0
-  # The port, or host:port, that leads to the primary.
+  # Port, or host:port, for connections to the primary.
   rw: 5000
-  # The port, or host:port, that leads to the replica with the fewest connections.
+  # Port, or host:port, for read-only connections, which are routed to the replica with the fewest connections.
   ro: 5001
-  # How long a new connection waits while there is no primary, or nothing to read from, before it is refused.
+  # Maximum time a new connection waits for a primary, or for a server to read from, before it is rejected.
   hold_timeout: 10s
-  # How long a client may take to say what it wants.
+  # Maximum time for a client to send its startup message.
   handshake_timeout: 10s
-  # Replicas that are further behind get no new readers. Default: no limit.
+  # Replicas that lag by more than this receive no new read-only connections. Default: no limit.
   #max_lag: 16MB
-  # Whether readers are led to the primary where no replica is fit.
+  # Whether read-only connections are routed to the primary when no replica is eligible.
   ro_on_primary: true
-  # Clients of this node's proxy at a time.
+  # Maximum number of concurrent client connections to this node's proxy.
   max_connections: 10000
-  # The same for one client address; 0 is no limit.
+  # Maximum number of concurrent connections from one client address; 0 means no limit.
   max_connections_per_client: 0
-  # Users and their passwords, `"user" "password"` in each line as in pgBouncer's file of that name. Sessions that rest are taken to the new primary, logged in as the user that they are; whoever logs in by SCRAM, md5 or a password needs no line here.
+  # File with one `"user" "password"` pair per line, in the format of pgBouncer's auth_file. Used to authenticate as the session's user when an idle session is moved to the new primary. Users who authenticate with SCRAM, md5 or a cleartext password need no entry.
   #auth_file: /etc/matriarch/userlist.txt
-  # Where clients' encryption ends. `terminate`: at the proxy, with its certificate, so that encrypted sessions are moved to the new primary too. `passthrough`: at the server; the proxy reads nothing and moves nothing. Users who log in with client certificates need that.
+  # Where client TLS connections are terminated. `terminate`: at the proxy, with its certificate, so that encrypted sessions can also be moved to the new primary. `passthrough`: at the server; the proxy cannot inspect or move encrypted sessions. Client certificate authentication requires `passthrough`.
   tls: terminate
-  # The certificate (PEM) that clients of the proxy are shown. Default: the one of this node's PostgreSQL (`ssl_cert_file`), where `ssl` is on.
+  # Certificate (PEM) that the proxy presents to clients. Default: `ssl_cert_file` of this node's PostgreSQL, if `ssl` is on.
   #certfile: /etc/matriarch/proxy.crt
-  # Its private key (PEM). Default: it is in the same file.
+  # Private key (PEM) of the certificate. Default: read from certfile.
   #keyfile: /etc/matriarch/proxy.key
-  # The password of that key.
+  # Password of the private key.
   #keyfile_password: key-secret
   # libpq's sslmode for connections to servers. Default: the server connection of a TLS client must be encrypted, and is verified if a CA is known (see sslrootcert); that of any other client is not encrypted, so `hostssl` in pg_hba.conf keeps its meaning.
   #sslmode: verify-full
-  # The CA of the servers' certificates (PEM); verify-ca and verify-full need it. Default, if sslmode is not set either: the sslrootcert under postgresql.authentication.
+  # CA certificate (PEM) for verifying servers; required for verify-ca and verify-full. Default, if sslmode is not set either: the sslrootcert under postgresql.authentication.
   #sslrootcert: /etc/matriarch/ca.crt
-  # When idle sessions are moved to the next primary. `always`: also after a failover, when the old server cannot be asked for their state. `switchover`: only if the old server has reported their state. `never`: they end with SQLSTATE 57P01.
+  # When idle sessions are moved to the new primary. `always`: also after a failover, when their state cannot be read from the old server. `switchover`: only if the old server has reported their state. `never`: they are terminated with SQLSTATE 57P01.
   move_sessions: always
-  # Balancers in front, by address or network: their connections begin with the PROXY protocol, version 2, which says whose they are.
+  # Addresses or networks of load balancers whose connections start with a PROXY protocol version 2 header, which carries the client's address.
   #proxy_protocol: [10.0.0.5]
-  # Whether superusers may come from other machines than the proxy's own: pg_hba.conf sees the proxy's address in place of theirs.
+  # Whether superusers may connect through the proxy from other hosts. Note that pg_hba.conf is matched against the proxy's address, not the client's.
   allow_superusers: false
-  # The same for replication connections.
+  # Whether replication connections are allowed through the proxy from other hosts.
   allow_replication: false
   #authentication:
-    # As whom the proxy asks servers. Default: the superuser. A role with pg_monitor can ask what standbys have; it cannot read how users log in: then clients that encrypt and log in by SCRAM need `tls: passthrough`, and only sessions of users in auth_file are moved.
+    # Role that the proxy uses for its own queries. Default: the superuser. A role with pg_monitor can query the WAL positions of standbys but cannot read password verifiers; with such a role, clients that use TLS and SCRAM require `tls: passthrough`, and only sessions of users in auth_file are moved.
     #username: proxy
-    # Its password.
+    # Password of this role.
     #password: a-secret
 
 vip:
-  # The virtual address, with the length of its network's prefix. Without this section there is none. A change requires a restart of the daemon.
+  # Virtual IP address with its prefix length. No virtual IP is managed without this section. A change requires a restart of the daemon.
   address: 10.0.0.100/24
-  # The network interface that carries it. A change requires a restart of the daemon.
+  # Network interface to which the virtual IP is assigned. A change requires a restart of the daemon.
   interface: eth0
   # Which node holds the virtual IP: the primary, while it accepts writes; or one node with a running built-in proxy, regardless of its role. The same on every node. A change requires a restart of the daemon.
   role: primary
 
 notify:
   haproxy:
-    # HAProxy's runtime socket (`stats socket ... level admin`), a path or host:port, or a list of them: servers are marked up and down there as the primary changes. Without this section HAProxy finds out by its checks. A change requires a restart of the daemon.
+    # HAProxy's runtime socket (`stats socket ... level admin`): a path or host:port, or a list of them. Servers are marked up or down through it when the primary changes. Without this section, HAProxy relies on its health checks. A change requires a restart of the daemon.
     socket: /run/haproxy/admin.sock
-    # The backend or listen section whose servers carry the members' names. A change requires a restart of the daemon.
+    # Backend or listen section whose servers are named after the members. A change requires a restart of the daemon.
     backend: primary
   pgbouncer:
-    # Where pgBouncer listens, or the directory of its unix socket, or a list of them: it is paused during a switchover and resumed after it. Without this section pgBouncer is not notified. A change requires a restart of the daemon.
+    # Address or Unix-domain socket directory of pgBouncer, or a list of them. pgBouncer is paused during a switchover and resumed afterward. Without this section, pgBouncer is not notified. A change requires a restart of the daemon.
     address: 127.0.0.1:6432
-    # One of its admin_users. A change requires a restart of the daemon.
+    # A user listed in pgBouncer's admin_users. A change requires a restart of the daemon.
     username: pgbouncer
-    # The password of that user. A change requires a restart of the daemon.
+    # Password of this user. A change requires a restart of the daemon.
     #password: console-secret
-    # The databases that are paused. Default: all. A change requires a restart of the daemon.
+    # Databases to pause. Default: all. A change requires a restart of the daemon.
     #databases: [app]
-    # A file for `%include` in pgbouncer.ini: written with the primary's host for these databases, and reloaded. Absent, pgBouncer's hosts are left alone. A change requires a restart of the daemon.
+    # File for `%include` in pgbouncer.ini. Matriarch writes the primary's host for these databases to it and reloads pgBouncer. If not set, pgBouncer's hosts are not changed. A change requires a restart of the daemon.
     #hosts_file: /etc/pgbouncer/primary.ini
 
 raft:
-  # This node's peer address, as its partners reach it. Without it the node takes part without a vote, and listens for no peers. A change requires a restart of the daemon.
+  # Address at which the other nodes reach this node's peer port. If not set, the node is a non-voting member and does not listen for peer connections. A change requires a restart of the daemon.
   self_addr: 10.0.0.11:2222
-  # Where the peer port listens when that is not self_addr. A change requires a restart of the daemon.
+  # Address on which the peer port listens. Default: self_addr. A change requires a restart of the daemon.
   #bind_addr: 0.0.0.0:2222
-  # The peer addresses of the other nodes; the node's own may be among them. A change requires a restart of the daemon.
+  # Peer addresses of the other nodes. The list may include this node's own address. A change requires a restart of the daemon.
   #partner_addrs: [10.0.0.12:2222, 10.0.0.13:2222]
-  # Where the Raft log lives, outside of PostgreSQL's directories. Default: /var/lib/matriarch/<name>. A change requires a restart of the daemon.
+  # Directory of the Raft log; must be outside PostgreSQL's directories. Default: /var/lib/matriarch/<name>. A change requires a restart of the daemon.
   #data_dir: /var/lib/matriarch/node1
-  # The secret shared by all nodes. Needed, or the three certificate files, unless every address is loopback. While it is changed, a list of the old one and the new one: both are valid.
+  # Secret shared by all nodes. Required unless certfile, keyfile and cafile are set or all addresses are loopback addresses. During rotation, set it to a list of the old and the new secret; both are accepted.
   #password: a-long-secret
-  # This node's certificate (PEM) for mutual TLS; the name in it is the node's name. A change of the path requires a restart of the daemon.
+  # This node's certificate (PEM) for mutual TLS. The name in the certificate must be the node's name. A change of the path requires a restart of the daemon.
   #certfile: /etc/matriarch/node1.crt
-  # Its private key (PEM). A change of the path requires a restart of the daemon.
+  # Private key (PEM) of the certificate. A change of the path requires a restart of the daemon.
   #keyfile: /etc/matriarch/node1.key
-  # The authority that signed every node's certificate (PEM). A change of the path requires a restart of the daemon.
+  # Certificate (PEM) of the CA that signed the node certificates. A change of the path requires a restart of the daemon.
   #cafile: /etc/matriarch/ca.crt
   # Certificate revocation list of the CA (PEM); a peer with a revoked certificate is rejected. A change of the path requires a restart of the daemon.
   #crlfile: /etc/matriarch/ca.crl
-  # How often the Raft leader beats; less than a third of election_min. A change requires a restart of the daemon.
+  # Interval between heartbeats of the Raft leader; must be less than a third of election_min. A change requires a restart of the daemon.
   heartbeat_interval: 50ms
-  # Shortest silence after which another leader is elected. A change requires a restart of the daemon.
+  # Minimum election timeout: the time without a heartbeat after which a Raft election starts. A change requires a restart of the daemon.
   election_min: 200ms
-  # Longest such silence; three of them, report_interval and 500 ms must fit into ttl. A change requires a restart of the daemon.
+  # Maximum election timeout. ttl must be greater than 3 * election_max + report_interval + 500 ms. A change requires a restart of the daemon.
   election_max: 400ms
 
 restapi:
-  # Where the REST API listens. Default: the host of raft.self_addr, port 8008.
+  # Address on which the REST API listens. Default: the host of raft.self_addr, port 8008.
   #listen: 0.0.0.0:8008
-  # Where others reach it. Default: listen, or the host of raft.self_addr when listen is 0.0.0.0.
+  # Address at which other nodes and clients reach the REST API. Default: listen, or the host of raft.self_addr if listen is 0.0.0.0.
   #connect_address: 10.0.0.11:8008
   #authentication:
-    # User name asked of verbs that change something.
+    # User name required for unsafe methods (POST, PUT, PATCH, DELETE).
     #username: operator
-    # Its password. While it is changed, a list of the old one and the new one: both are valid.
+    # Password of this user. During rotation, set it to a list of the old and the new password; both are accepted.
     #password: api-secret
-  # Certificate (PEM); with it the API speaks TLS.
+  # Server certificate (PEM). Setting it enables TLS for the REST API.
   #certfile: /etc/matriarch/api.crt
-  # Its private key (PEM); absent, it is looked for in certfile.
+  # Private key (PEM) of the certificate. Default: read from certfile.
   #keyfile: /etc/matriarch/api.key
   # Password of the private key.
   #keyfile_password: key-secret
-  # Authorities that may have signed a client's certificate.
+  # CA certificates (PEM) for verifying client certificates.
   #cafile: /etc/matriarch/ca.crt
-  # Client certificates that these authorities have revoked (PEM); whoever shows one is refused.
+  # Certificate revocation list (PEM); a client with a revoked certificate is rejected.
   #crlfile: /etc/matriarch/ca.crl
-  # Whose certificates are asked for: nobody's, those of unsafe verbs, everybody's.
+  # When a client certificate is required. none: never; optional: for unsafe methods; required: for all requests.
   verify_client: none
-  # Headers added to every answer.
+  # Headers added to every response.
   #http_extra_headers: {X-Frame-Options: SAMEORIGIN}
-  # Headers added to every answer over TLS.
+  # Headers added to every response sent over TLS.
   #https_extra_headers: {Strict-Transport-Security: max-age=31536000}
-  # What the Server header tells.
+  # Amount of detail in the Server header; productonly omits the version.
   server_tokens: original
-  # Hosts, addresses and networks that may use unsafe verbs; absent, all may.
+  # Hosts, addresses and networks that may use unsafe methods. If not set, no allow list is applied.
   #allowlist: [10.0.0.0/24]
-  # Whether the members' own addresses are on that list.
+  # Whether the addresses of the cluster members are added to the allow list.
   allowlist_include_members: false
-  # The only cipher suites that are spoken, as OpenSSL writes a list. One without names of TLS 1.3 limits TLS 1.2 alone.
+  # Allowed cipher suites, in OpenSSL's cipher list format. A list without TLS 1.3 suites restricts only TLS 1.2.
   #ciphers: ECDHE-RSA-AES256-GCM-SHA384:TLS_AES_256_GCM_SHA384
 
 ctl:
   #authentication:
-    # User name that the command line sends. Default: the one of restapi.
+    # User name that the command-line client sends. Default: restapi.authentication.username.
     #username: operator
-    # Its password, or the two that are valid.
+    # Password of this user, or a list of the old and the new password during rotation.
     #password: api-secret
-  # Accept any certificate of the REST API.
+  # Whether to skip verification of the REST API's certificate.
   insecure: false
-  # Authorities that may have signed the REST API's certificate.
+  # CA certificates (PEM) for verifying the REST API's certificate.
   #cacert: /etc/matriarch/ca.crt
-  # The command line's own certificate.
+  # Client certificate (PEM) of the command-line client.
   #certfile: /etc/matriarch/api.crt
-  # Its key.
+  # Private key (PEM) of the certificate.
   #keyfile: /etc/matriarch/api.key
-  # The key's password.
+  # Password of the private key.
   #keyfile_password: key-secret
 
 postgresql:
-  # Where PostgreSQL listens: address[,address]:port. A change requires a restart of the daemon.
+  # Addresses and port on which PostgreSQL listens: address[,address]:port. A change requires a restart of the daemon.
   listen: 0.0.0.0:5432
-  # Where clients reach a connection pooler (pgBouncer) beside this node's PostgreSQL: the built-in proxy leads sessions there. Shown as proxy_url.
+  # Address of a connection pooler (pgBouncer) in front of this node's PostgreSQL. The built-in proxy routes sessions to it. Reported as proxy_url.
   #proxy_address: 10.0.0.11:6432
-  # Where others reach it. Default: listen, or the host of raft.self_addr when listen is 0.0.0.0.
+  # Address at which other nodes and clients reach PostgreSQL. Default: listen, or the host of raft.self_addr if listen is 0.0.0.0.
   #connect_address: 10.0.0.11:5432
-  # The data directory; empty or absent, it is made. A change requires a restart of the daemon.
+  # PostgreSQL data directory. It is initialized if it is empty or does not exist. A change requires a restart of the daemon.
   data_dir: /var/lib/postgresql/17/cluster1
-  # Where the configuration files are. Default: data_dir. A change requires a restart of the daemon.
+  # Directory of PostgreSQL's configuration files. Default: data_dir. A change requires a restart of the daemon.
   #config_dir: /etc/postgresql/17/cluster1
-  # Where PostgreSQL's programs are. Default: PATH, else the newest installation found. A change requires a restart of the daemon.
+  # Directory of the PostgreSQL binaries. Default: PATH, or else the newest installation found. A change requires a restart of the daemon.
   #bin_dir: /usr/lib/postgresql/17/bin
   #bin_name:
-    # A program of another name. Likewise: initdb, pg_controldata, pg_basebackup, postgres, pg_isready, pg_rewind, pg_waldump. A change requires a restart of the daemon.
+    # Alternative file name of this binary. Also applies to: initdb, pg_controldata, pg_basebackup, postgres, pg_isready, pg_rewind, pg_waldump. A change requires a restart of the daemon.
     #pg_ctl: pg_ctl
-  # Our own password file, rewritten by us. Default: ~/pgpass-<name>; as root beside data_dir.
+  # Password file that Matriarch generates and overwrites. Default: ~/pgpass-<name>; when running as root, in the parent directory of data_dir.
   #pgpass: /var/lib/postgresql/pgpass-node1
-  # The database that we connect to.
+  # Database that Matriarch connects to.
   database: postgres
-  # Administer through the unix socket instead of TCP.
+  # Whether local connections use the Unix-domain socket instead of TCP.
   use_unix_socket: false
   authentication:
     superuser:
-      # superuser administers, replication streams, rewind runs pg_rewind (default: superuser). They are made in a new cluster.
+      # Role name. superuser is used for administration, replication for streaming, and rewind for pg_rewind (default: the superuser). The roles are created at bootstrap.
       username: postgres
-      # Its password; absent, the server must trust it or know its certificate. Likewise: replication, rewind.
+      # Password of the role. If not set, the server must accept the role without one, for example by trust or certificate authentication. Also applies to: replication, rewind.
       #password: a-secret
-      # libpq's sslmode. Likewise: replication, rewind.
+      # libpq's sslmode. Also applies to: replication, rewind.
       #sslmode: prefer
-      # Key of its certificate. Likewise: replication, rewind.
+      # Private key of the client certificate. Also applies to: replication, rewind.
       #sslkey: /etc/matriarch/pg.key
-      # Password of that key. Likewise: replication, rewind.
+      # Password of the private key. Also applies to: replication, rewind.
       #sslpassword: key-secret
-      # Its certificate. Likewise: replication, rewind.
+      # Client certificate of the role. Also applies to: replication, rewind.
       #sslcert: /etc/matriarch/pg.crt
-      # Authorities of the server's certificate. Likewise: replication, rewind.
+      # CA certificates for verifying the server's certificate. Also applies to: replication, rewind.
       #sslrootcert: /etc/matriarch/ca.crt
-      # Revoked certificates. Likewise: replication, rewind.
+      # Certificate revocation list. Also applies to: replication, rewind.
       #sslcrl: /etc/matriarch/ca.crl
-      # Directory of revoked certificates. Likewise: replication, rewind.
+      # Directory of certificate revocation lists. Also applies to: replication, rewind.
       #sslcrldir: /etc/matriarch/crl
-      # libpq's sslnegotiation. Likewise: replication, rewind.
+      # libpq's sslnegotiation. Also applies to: replication, rewind.
       #sslnegotiation: postgres
-      # libpq's gssencmode. Likewise: replication, rewind.
+      # libpq's gssencmode. Also applies to: replication, rewind.
       #gssencmode: prefer
-      # libpq's channel_binding. Likewise: replication, rewind.
+      # libpq's channel_binding. Also applies to: replication, rewind.
       #channel_binding: prefer
     replication:
       username: replicator
     rewind:
       username: rewind
-  # Server parameters of this node; those that must agree everywhere (max_connections, ...) belong to bootstrap.dcs.
+  # Server parameters for this node. Parameters that must be the same on all nodes (max_connections, ...) belong in bootstrap.dcs.
   #parameters: {shared_buffers: 4GB}
-  # All lines of pg_hba.conf, generated by us; absent, the file is left alone.
+  # Complete contents of pg_hba.conf, which Matriarch then generates. If not set, the file is not modified.
   #pg_hba: ["host all all 10.0.0.0/24 scram-sha-256"]
-  # All lines of pg_ident.conf, likewise.
+  # Complete contents of pg_ident.conf, which Matriarch then generates. If not set, the file is not modified.
   #pg_ident: ["map os-user db-user"]
-  # Recovery parameters of a standby; targets and connections are ours.
+  # Recovery parameters for a standby. Recovery targets and connection settings are managed by Matriarch.
   #recovery_conf: {restore_command: cp /archive/%f %p}
-  # Options of pg_basebackup.
+  # Options for pg_basebackup.
   #basebackup: [checkpoint: fast, max-rate: 100M]
-  # Options of pg_rewind.
+  # Options for pg_rewind.
   #rewind: [debug]
-  # Included instead of postgresql.base.conf.
+  # Configuration file to include instead of postgresql.base.conf.
   #custom_conf: /etc/postgresql/custom.conf
-  # This node's word on bootstrap.dcs.postgresql.use_pg_rewind.
+  # Overrides bootstrap.dcs.postgresql.use_pg_rewind on this node.
   #use_pg_rewind: true
-  # This node's word on the key of that name in bootstrap.dcs.postgresql.
+  # Overrides the key of the same name in bootstrap.dcs.postgresql on this node.
   #remove_data_directory_on_rewind_failure: true
-  # This node's word on the key of that name in bootstrap.dcs.postgresql.
+  # Overrides the key of the same name in bootstrap.dcs.postgresql on this node.
   #remove_data_directory_on_diverged_timelines: true
-  # This node's word on bootstrap.dcs.postgresql.pg_ctl_timeout (seconds).
+  # Overrides bootstrap.dcs.postgresql.pg_ctl_timeout on this node. Seconds.
   #pg_ctl_timeout: 60
   #callbacks:
-    # Commands, run with the action, the role and the scope behind them; a newer one ends an older one. Likewise: on_stop, on_restart, on_reload, on_role_change.
+    # Callback command, run with the action, the role and the scope as arguments. A new callback terminates one that is still running. Also applies to: on_stop, on_restart, on_reload, on_role_change.
     #on_start: /usr/local/bin/notify.sh
-  # Command before a promotion; unless it ends with 0, another member is chosen.
+  # Command to run before promotion. If its exit status is not 0, another member is chosen.
   #pre_promote: /usr/local/bin/may-i.sh
   # Whether the dynamic configuration may set anything on this node, including callbacks, archive_command, shared_preload_libraries and pg_hba. false: it may set only parameters on a built-in allow list, none of which names a file, a library or a command or affects authentication; all others belong in this file.
   dynamic_commands: true
-  # Command before a clean stop, for at most a minute; how it ends changes nothing.
+  # Command to run before a clean shutdown, with a timeout of one minute. Its exit status is ignored.
   #before_stop: /usr/local/bin/drain.sh
-  # Ways to copy the data to a replica, tried in this order. Each but basebackup is a section beside this key: `command`, to which --scope, --role, --datadir, --connstring and the section's other keys are added; `no_params: true`: nothing is added; `keep_data: true`: the old data stays for it; `no_leader: true`: it works without a primary.
+  # Methods for creating a replica, tried in this order. Each method other than basebackup is defined in a section of the same name under postgresql. `command`: run with --scope, --role, --datadir, --connstring and the section's other keys as options; `no_params: true`: pass no options; `keep_data: true`: keep the existing data directory for the command; `no_leader: true`: the method works without a primary.
   create_replica_methods: basebackup
 
 bootstrap:
-  # Options of initdb. The section bootstrap is what allows this node to make a new cluster.
+  # Options for initdb. Only a node that has a bootstrap section may bootstrap a new cluster.
   #initdb: [encoding: UTF8, data-checksums]
-  # Lines of the new cluster's pg_hba.conf.
+  # Lines for the new cluster's pg_hba.conf.
   #pg_hba: [host all all 10.0.0.0/24 scram-sha-256]
-  # How the new cluster gets its data: by initdb, or from a backup by the section of this name beside this key: `command`, to which --scope, --datadir and the section's other keys are added; `no_params: true`: nothing is added; `recovery_conf`: up to where the log is replayed, and `restore_command`; `keep_existing_recovery_conf: true`: the command writes that itself. docs/backup.md shows a recovery to a point in time.
+  # How the new cluster is initialized: with initdb, or from a backup with a method defined in a section of the same name under bootstrap. `command`: run with --scope, --datadir and the section's other keys as options; `no_params: true`: pass no options; `recovery_conf`: the recovery target and `restore_command`; `keep_existing_recovery_conf: true`: keep the recovery settings written by the command. See docs/backup.md for point-in-time recovery.
   method: initdb
-  # Command run once in a new cluster, with a connection string behind it; unless it ends with 0, the new cluster is given up.
+  # Command to run once after bootstrap, with a connection string as its argument. If its exit status is not 0, the bootstrap is aborted.
   #post_bootstrap: /usr/local/bin/roles.sh
   dcs:
-    # The lease: how long a lost node keeps others from taking over. Seconds, fractions allowed, up to 300.
+    # Duration of the primary's lease: how long failover may have to wait for an unreachable primary. Seconds; fractions are allowed; at most 300.
     ttl: 2
-    # How often every node reports to the others.
+    # Interval at which each node reports its status to the others.
     report_interval: 200ms
-    # Patroni's loop period; only texts and liveness use it. Seconds.
+    # Patroni's loop interval. Matriarch has no such loop; it only derives some timeouts and intervals from this value, such as the tolerance for scheduled operations. Seconds.
     loop_wait: 10
-    # Patroni's retry budget; only texts use it. Seconds.
+    # Patroni's retry timeout. Used only in failsafe mode, where a lease lasts at most loop_wait + 2 * retry_timeout. Seconds.
     retry_timeout: 10
-    # A standby further behind than this is not promoted. Bytes.
+    # A standby that lags by more than this is not promoted. Bytes.
     maximum_lag_on_failover: 1048576
-    # Maintenance mode; `matriarch pause` and `resume` set it, a cluster cannot begin paused.
+    # Maintenance mode, set by `matriarch pause` and `matriarch resume`. A cluster cannot be bootstrapped in the paused state.
     #pause: false
-    # Kept for Patroni's sake: a candidate on an older timeline is refused in any case.
+    # Accepted for compatibility with Patroni; a candidate on an older timeline is always rejected.
     check_timeline: false
-    # How long a failed primary may take to come back before another is promoted. Seconds; 0: at once.
+    # Time allowed for a failed primary to recover before another member is promoted. Seconds; 0 means immediate failover.
     primary_start_timeout: 300
-    # In a synchronous mode, how long a clean stop of the primary may take before it is killed. Seconds; 0: no such bound.
+    # In a synchronous mode, the time allowed for a clean shutdown of the primary before it is killed. Seconds; 0 disables this timeout.
     primary_stop_timeout: 0
-    # How long a primary may leave queries unanswered before it is replaced. Seconds; 0: for ever.
+    # Time a primary may fail to respond to queries before it is replaced. Seconds; 0 disables this timeout.
     primary_hang_timeout: 10
-    # Members whose processors are saturated run late; leases are then made longer than ttl, up to this, and shorter again when that is over. Seconds; not more than ttl: never.
+    # Upper limit to which the lease is extended while members are delayed by CPU saturation; it is shortened again afterward. Seconds; a value not greater than ttl disables the extension.
     maximum_ttl: 20
-    # How long the replication slot of a member that is gone is kept, on the primary and on every standby that may be promoted; it begins ttl after the member was last heard of. Seconds; 0: not at all.
+    # How long the replication slot of an absent member is retained on the primary and on every promotable standby. The period starts ttl after the last contact with the member. Seconds; 0 disables retention.
     member_slots_ttl: 30min
-    # Replication slots that every primary has, and that survive a failover: standbys keep them in step. A logical one needs wal_level: logical. A slot that is taken out of the list is dropped.
+    # Permanent replication slots. They exist on the primary and are synchronized to the standbys, so they survive a failover. Logical slots require wal_level: logical. A slot that is removed from this list is dropped.
     #slots: {archive: {type: physical}, cdc: {type: logical, database: app, plugin: pgoutput}}
-    # Replication slots that are never dropped. Matriarch drops the slots of members that are gone, permanent ones that nobody names any more, and logical ones that a standby has kept from its time as primary.
+    # Replication slots that are never dropped. Otherwise Matriarch drops the slots of absent members, permanent slots that are no longer configured, and logical slots left on a standby from its time as primary.
     #ignore_slots: [{name: archive, type: physical}]
-    # While no voter answers, the primary goes on as long as every member that holds data promises not to take over. It matters where voters hold no data (witnesses); otherwise a majority that answers keeps the primary anyway.
+    # Whether the primary keeps running while no voter responds, provided that every member with data promises not to take over. Relevant only if some voters hold no data (witnesses); otherwise a reachable majority keeps the primary running anyway.
     failsafe_mode: false
-    # Whether commits wait for standbys. off: no, and a failover may lose the last of them; on: for each of a chosen few; quorum: for some of all.
+    # Whether commits wait for standbys. off: they do not, and a failover may lose the most recent commits; on: they wait for each of the selected standbys; quorum: they wait for any synchronous_node_count of the standbys.
     synchronous_mode: off
-    # Without a standby that counts, commits wait for ever instead of being acknowledged by the primary alone.
+    # Whether commits wait indefinitely when no synchronous standby is available, instead of being acknowledged by the primary alone.
     synchronous_mode_strict: false
-    # How many standbys must have flushed a commit before it is acknowledged; fewer when there are fewer.
+    # Number of standbys that must flush a commit before it is acknowledged. Reduced if fewer standbys are available.
     synchronous_node_count: 1
-    # A standby further behind than this is replaced as a synchronous one; with synchronous_commit: remote_apply among the parameters beside it, behind in its replay. Bytes; -1: no limit.
+    # A synchronous standby that lags by more than this is replaced. Replay lag is used if bootstrap.dcs.postgresql.parameters sets synchronous_commit: remote_apply. Bytes; -1 means no limit.
     maximum_lag_on_syncnode: -1
-    # How long a synchronous standby that is gone may hold commits. Seconds.
+    # How long an unresponsive synchronous standby may block commits. Seconds.
     synchronous_standby_timeout: 1
-    # In a synchronous mode, how long a primary may be silent before its standbys are cut from it and one of them takes over; at least two report_interval. 0: wait for the end of the lease.
+    # In a synchronous mode, how long the primary may be unreachable before it is fenced: its standbys stop streaming from it, and one of them is promoted. Must be at least twice report_interval; 0 means waiting for the lease to expire.
     fence_after: 500ms
-    # Whether the last primary, already without standbys, may answer reads while its successor serves; wait: not before its lease is over.
+    # Whether a fenced primary may still serve reads while the new primary accepts connections. allow: it may; wait: the new primary waits until the old lease has expired.
     stale_reads: allow
     postgresql:
-      # Rejoin a former primary by pg_rewind where it can be, instead of a new base backup.
+      # Whether a former primary rejoins with pg_rewind, where possible, instead of a new base backup.
       use_pg_rewind: false
-      # Keep a replication slot for each member, on the primary and on every standby that may be promoted.
+      # Whether to keep a replication slot for each member on the primary and on every promotable standby.
       use_slots: true
-      # After a failed rewind: false stays out; otherwise the directory is moved aside and removed once a new copy is complete.
+      # Action after pg_rewind fails. false: the member does not rejoin. Otherwise it is reinitialized: the data directory is moved aside and removed once the new copy is complete.
       #remove_data_directory_on_rewind_failure: true
-      # The same for a diverged timeline, without trying to rewind.
+      # Action for a diverged timeline. true: reinitialize the member without trying pg_rewind; false: never reinitialize it automatically. If not set, it is reinitialized when it cannot be rewound.
       #remove_data_directory_on_diverged_timelines: true
-      # Bound of a start or stop. Seconds.
+      # Timeout for starting or stopping PostgreSQL. Seconds.
       pg_ctl_timeout: 60
-      # Server parameters of every node.
+      # Server parameters for all nodes.
       #parameters: {max_connections: 200}
-      # Recovery parameters of every standby.
+      # Recovery parameters for all standbys.
       #recovery_conf: {restore_command: cp /archive/%f %p}
-      # All lines of every node's pg_hba.conf; absent, the file is left alone.
+      # Complete contents of pg_hba.conf on all nodes. If not set, the file is not modified.
       #pg_hba: ["host all all 10.0.0.0/24 scram-sha-256"]
-      # All lines of every node's pg_ident.conf, likewise.
+      # Complete contents of pg_ident.conf on all nodes. If not set, the file is not modified.
       #pg_ident: ["map os-user db-user"]
       #callbacks:
-        # Commands of every node whose own section has no callbacks. Likewise: on_stop, on_restart, on_reload, on_role_change.
+        # Callback command for nodes that do not set postgresql.callbacks. Also applies to: on_stop, on_restart, on_reload, on_role_change.
         #on_start: /usr/local/bin/notify.sh
-      # The same for this command.
+      # Default for nodes that do not set postgresql.pre_promote.
       #pre_promote: /usr/local/bin/may-i.sh
-      # The same for this one.
+      # Default for nodes that do not set postgresql.before_stop.
       #before_stop: /usr/local/bin/drain.sh
-      # Options of pg_basebackup on every node whose own section has none.
+      # Options for pg_basebackup on nodes that do not set postgresql.basebackup.
       #basebackup: [checkpoint: fast]
-      # Options of pg_rewind, likewise.
+      # Options for pg_rewind on nodes that do not set postgresql.rewind.
       #rewind: [debug]
-      # The same for every node whose own section has no such list. A section of either place may describe a method.
+      # Default for nodes that do not set postgresql.create_replica_methods. A method may be defined in either section.
       #create_replica_methods: [pgbackrest, basebackup]
     #standby_cluster:
-      # The whole cluster follows the primary there, read-only; several hosts are joined by commas. Remove the section to promote it; add it to a running cluster to have it follow.
+      # Host of the remote primary from which this cluster replicates as a read-only standby cluster; separate multiple hosts with commas. Remove the section to promote the cluster; add it to a running cluster to demote it.
       #host: 10.1.0.11
-      # The port there.
+      # Port of the remote primary.
       #port: 5432
-      # The replication slot there; without it none is used.
+      # Replication slot on the remote primary. If not set, no slot is used.
       #primary_slot_name: site_b
-      # Gets the other cluster's log from its archive, beside the stream or without one.
+      # Command that restores WAL from the remote cluster's archive, in addition to or instead of streaming.
       #restore_command: cp /archive/%f %p
-      # PostgreSQL's parameter of that name, on the member that follows the other cluster.
+      # PostgreSQL's archive_cleanup_command on the standby leader.
       #archive_cleanup_command: pg_archivecleanup /archive %r
-      # Likewise: how long it waits before it replays what it has.
+      # PostgreSQL's recovery_min_apply_delay on the standby leader.
       #recovery_min_apply_delay: 1h
-      # How that member gets its first copy.
+      # Methods for creating the standby leader's initial copy of the data.
       #create_replica_methods: [pgbackrest, basebackup]
 
 tags:
   # Never promote this member.
   nofailover: false
-  # At equal positions the higher number is promoted; 0 is nofailover. Default 1.
+  # Among candidates at the same WAL position, the one with the higher priority is promoted; 0 is equivalent to nofailover. Default: 1.
   #failover_priority: 1
-  # /replica answers 503, so that load balancers leave it alone.
+  # Return 503 from /replica, so that load balancers exclude this member.
   noloadbalance: false
-  # Preferred source of base backups.
+  # Prefer this member as the source of base backups.
   clonefrom: false
-  # Never a synchronous standby.
+  # Never use this member as a synchronous standby.
   nosync: false
-  # The higher number is preferred as synchronous standby; 0 is nosync. Default 1.
+  # Members with a higher priority are preferred as synchronous standbys; 0 is equivalent to nosync. Default: 1.
   #sync_priority: 1
-  # Stream from this member instead of the primary while it streams itself.
+  # Stream from the named member instead of the primary, as long as that member is itself streaming.
   #replicatefrom: node2
-  # Never stream: this member follows by restore_command alone, and is never promoted.
+  # Do not use streaming replication. This member receives WAL only through restore_command and is never promoted.
   nostream: false
 
 watchdog:
-  # off; automatic: used if it can be; required: without it this node is never primary. Without this section: off.
+  # off: do not use a watchdog; automatic: use it if available; required: this node cannot become primary without it. The watchdog is off without this section.
   mode: automatic
-  # The device.
+  # Path of the watchdog device.
   device: /dev/watchdog
-  # Seconds that the watchdog's timeout is shorter than ttl; -1, and where nothing is left: half of ttl.
+  # Number of seconds by which the watchdog timeout is shorter than ttl. With -1, or if less than one second would remain, the timeout is half of ttl.
   safety_margin: 5
-  # default: the kernel's interface; testing: Patroni's words on a pipe.
+  # default: the Linux watchdog interface; testing: the text protocol of Patroni's test driver, written to a pipe.
   driver: default
 
 log:
-  # The least important level that is written.
+  # Minimum severity of logged messages.
   level: INFO
-  # Levels of single modules of ours.
+  # Log levels for individual Matriarch modules.
   #loggers: {matriarch.api: WARNING}
-  # Plain lines or JSON.
+  # Log output format: plain text or JSON.
   type: plain
-  # How a line looks, in the words of Python's logging. Default: this. For JSON a list of fields, [asctime, {levelname: level}, message].
+  # Format of a log line, in the syntax of Python's logging module. Default: as shown. For JSON, a list of fields such as [asctime, {levelname: level}, message].
   #format: '%(asctime)s %(levelname)s: %(message)s'
-  # How a time looks, in the words of strftime. Default: like 2026-11-21 11:06:05,123.
+  # Timestamp format, in strftime syntax. Default: as in 2026-11-21 11:06:05,123.
   #dateformat: '%Y-%m-%d %H:%M:%S'
-  # Keys and values that every JSON line has.
+  # Fields added to every JSON log line.
   #static_fields: {app: cluster1}
-  # Lines that may wait to be written; more are counted and left out.
+  # Maximum number of log lines waiting to be written. Further lines are counted and dropped.
   max_queue_size: 1000
-  # Directory of the file patroni.log; absent, standard error.
+  # Directory of the log file, patroni.log. If not set, messages go to standard error.
   #dir: /var/log/matriarch
-  # How many old files are kept.
+  # Number of rotated log files to keep.
   file_num: 4
-  # Size at which a new file begins. Bytes.
+  # Size at which the log file is rotated. Bytes.
   file_size: 25000000
-  # Mode of the files, octal. Default: the umask's.
+  # Permissions of the log files, in octal. Default: determined by the umask.
   #mode: 0640
 
-# Old names, still obeyed:
+# Deprecated names that are still accepted:
 #   postgresql.name -> name
 #   postgresql.superuser.username -> postgresql.authentication.superuser
 #   postgresql.superuser.password -> postgresql.authentication.superuser
@@ -424,21 +425,21 @@ log:
 #   bootstrap.dcs.master_stop_timeout -> bootstrap.dcs.primary_stop_timeout
 #   bootstrap.dcs.postgresql.create_replica_method -> bootstrap.dcs.postgresql.create_replica_methods
 
-# Sections of an external store, no longer needed:
+# External DCS sections, which are no longer needed:
 #   etcd|etcd3|consul|zookeeper|exhibitor|kubernetes|citus
 
-# Accepted without effect, with a warning:
-#   thread_pool_size: it tunes Patroni's own server
-#   thread_stack_size: it tunes Patroni's own server
-#   raft.min_timeout|max_timeout|connection_timeout|append_entries_period|connection_retry_time|leader_fallback_timeout: our Raft timings are heartbeat_interval, election_min and election_max
-#   restapi.request_queue_size: it tunes Patroni's own server
-#   restapi.thread_pool_size: it tunes Patroni's own server
+# Keys that are ignored with a warning:
+#   thread_pool_size: it is specific to Patroni's implementation
+#   thread_stack_size: it is specific to Patroni's implementation
+#   raft.min_timeout|max_timeout|connection_timeout|append_entries_period|connection_retry_time|leader_fallback_timeout: Raft timing is configured with heartbeat_interval, election_min and election_max
+#   restapi.request_queue_size: it is specific to Patroni's implementation
+#   restapi.thread_pool_size: it is specific to Patroni's implementation
 #   postgresql.use_unix_socket_repl: postgresql.use_unix_socket applies to all local connections
-#   postgresql.use_slots: it is one setting of the whole cluster, bootstrap.dcs.postgresql.use_slots
-#   postgresql.krbsrvname: it is not built yet
-#   bootstrap.users: Patroni 4 makes no users either; make roles in bootstrap.post_bootstrap
-#   bootstrap.dcs.postgresql.connect_address|proxy_address|listen|config_dir|data_dir|pgpass|authentication|bin_dir|bin_name|database|custom_conf|use_unix_socket|use_unix_socket_repl|krbsrvname: it is read from the node's own postgresql section only
-#   bootstrap.dcs.max_timelines_history|primary_race_backoff: it is not built yet
-#   log.traceback_level: our errors say their reason in words and carry no traceback
-#   log.deduplicate_heartbeat_logs: there are no heartbeat lines
-#   any key of bootstrap.dcs at the root of the file: Patroni does not read it there either
+#   postgresql.use_slots: it is a cluster-wide setting. Hint: use bootstrap.dcs.postgresql.use_slots
+#   postgresql.krbsrvname: it is not implemented
+#   bootstrap.users: Patroni 4 does not create users either. Hint: create roles in bootstrap.post_bootstrap
+#   bootstrap.dcs.postgresql.connect_address|proxy_address|listen|config_dir|data_dir|pgpass|authentication|bin_dir|bin_name|database|custom_conf|use_unix_socket|use_unix_socket_repl|krbsrvname: it is read only from the postgresql section of the node's configuration file
+#   bootstrap.dcs.max_timelines_history|primary_race_backoff: it is not implemented
+#   log.traceback_level: Matriarch does not log tracebacks
+#   log.deduplicate_heartbeat_logs: Matriarch does not log heartbeat messages
+#   any key of bootstrap.dcs at the top level of the file: Patroni does not read it there either

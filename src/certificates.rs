@@ -121,14 +121,14 @@ fn ends(key: &str, file: &Path) -> Option<i64> {
 fn consequence(key: &str) -> &'static str {
     let section = key.split('.').next().unwrap_or_default();
     match section {
-        "raft" => "nodes that connect anew refuse each other, so a restarted node stays alone",
-        "restapi" => "whoever checks certificates refuses the REST API, or is refused by it",
-        "ctl" => "the command line cannot speak to the nodes",
-        "proxy" => "clients of the proxy that check certificates are refused, or refuse it",
+        "raft" => "new connections between nodes fail, so a restarted node cannot rejoin the cluster",
+        "restapi" => "REST API connections that verify certificates fail",
+        "ctl" => "the command-line client cannot connect to the nodes",
+        "proxy" => "proxy connections that verify certificates fail",
         _ if key.starts_with("postgresql.authentication") => {
-            "this node cannot log in to PostgreSQL with it any more"
+            "this node cannot log in to PostgreSQL with this certificate"
         }
-        _ => "clients and standbys that check certificates refuse this PostgreSQL",
+        _ => "clients and standbys that verify certificates cannot connect to this PostgreSQL server",
     }
 }
 
@@ -152,10 +152,10 @@ fn warnings(all: &[CertificateStatus], now_s: i64) -> Vec<String> {
         let left_s = one.ends_s - now_s;
         let sentence = if left_s > 0 {
             let when = days(left_s);
-            format!("{keys}: {file} expires in {when}, on {date}; renew it, or {then}")
+            format!("{keys}: {file} expires in {when}, on {date}; after that, {then}. Hint: renew it")
         } else {
             let when = days(-left_s);
-            format!("{keys}: {file} expired {when} ago, on {date}; renew it: {then}")
+            format!("{keys}: {file} expired {when} ago, on {date}; {then}. Hint: renew it")
         };
         told.push((&one.file, sentence));
     }
@@ -304,7 +304,7 @@ impl CertificateWatch {
                 return;
             }
             if have_changed() {
-                tracing::info!("certificate files have changed: they are read again");
+                tracing::info!("certificate files have changed; reloading them");
                 self.renewal.repeat();
                 return;
             }
@@ -429,12 +429,12 @@ mod tests {
         let told = warnings(&known.all, now_s).join("\n");
         assert_eq!(
             told.replace(dir.path().to_str().unwrap(), "DIR"),
-            "raft.certfile: DIR/chain.pem expires in 12 days, on 2027-01-27 00:00 UTC; renew it, or nodes that connect anew \
-             refuse each other, so a restarted node stays alone\n\
-             restapi.certfile, ctl.certfile: DIR/old.pem expired 3 days ago, on 2027-01-12 00:00 UTC; renew it: whoever checks \
-             certificates refuses the REST API, or is refused by it\n\
-             postgresql.parameters.ssl_cert_file: DIR/server.pem expires in 29 days, on 2027-02-13 00:00 UTC; renew it, or \
-             clients and standbys that check certificates refuse this PostgreSQL"
+            "raft.certfile: DIR/chain.pem expires in 12 days, on 2027-01-27 00:00 UTC; after that, new connections between nodes \
+             fail, so a restarted node cannot rejoin the cluster. Hint: renew it\n\
+             restapi.certfile, ctl.certfile: DIR/old.pem expired 3 days ago, on 2027-01-12 00:00 UTC; REST API connections that \
+             verify certificates fail. Hint: renew it\n\
+             postgresql.parameters.ssl_cert_file: DIR/server.pem expires in 29 days, on 2027-02-13 00:00 UTC; after that, \
+             clients and standbys that verify certificates cannot connect to this PostgreSQL server. Hint: renew it"
         );
     }
 }

@@ -23,6 +23,7 @@
 //! | [`cluster`] | pure data: what the nodes agree on and tell each other | a field of the agreed state (`state`), of a report (`report`), an entry of the log (`command`) |
 //! | [`decide`] | pure judgement | the table of the rules of failover (`rules`), the fence of a silent primary (`fence`), what begins and ends a second site (`standby_cluster`), what a node owes (`duty`), whether data is rewound or copied (`rejoin`), what keeps the WAL archive complete (`archive`), margins and least values of `ttl` (`lease`) |
 //! | [`procedure`] | pure state machines of rolling restarts, site switches and upgrades | the phases of one (`mod.rs` of its folder), what may overlap (`overlap`), what a node does with its target instance (`upgrade::duty`) |
+//! | [`health`] | the pure health model | a condition: its row in `cluster::condition`, its check in the file of its topic; what is measured for it (`node::monitor`) |
 //! | [`leader`] | the loop where the Raft leader is | what follows from a verdict (`core`), leases (`reports`), operators' orders, switchovers, membership |
 //! | [`node`] | the loop on every node | when an operation on PostgreSQL is begun or given up (`core::next`), what the ledger says meanwhile (`core::begin`), its steps (`operations`, one file each), what a full disk, a hang or repeated crashes lead to (`core::health`), text scenarios of all that (`core/testdata`), the ledger's file (`ledger`) |
 //! | [`guard`] | the process between daemon and PostgreSQL | the end of PostgreSQL with its lease (`guard_loop`), the watchdog |
@@ -72,6 +73,7 @@ pub mod config;
 pub mod daemon;
 pub mod decide;
 pub mod guard;
+pub mod health;
 mod helper;
 pub mod leader;
 pub mod log;

@@ -204,7 +204,7 @@ pub(crate) async fn is_this_machine(address: &str) -> bool {
 fn connector(trust: &Trust) -> Result<TlsConnector, Invalid> {
     if trust.cacert.is_none() && !trust.insecure {
         return Err(Invalid::new(
-            "https needs --cacert FILE (or ctl.cacert, restapi.cafile in the node file), or --insecure",
+            "no CA certificate is configured for HTTPS. Hint: use --cacert FILE or --insecure, or set ctl.cacert or restapi.cafile",
         ));
     }
     let belief = if trust.insecure {
@@ -225,18 +225,22 @@ async fn exchange_as(
     let unreachable = RequestError::NotReached;
     let uri: Uri = url
         .parse()
-        .map_err(|_| unreachable("this is no address; one looks like http://host:8008".to_owned()))?;
+        .map_err(|_| unreachable("invalid URL; expected a URL such as http://host:8008".to_owned()))?;
     let tls = match uri.scheme_str() {
         Some("https") => Some(connector(trust).map_err(|why| unreachable(why.into()))?),
         Some("http") => None,
-        _ => return Err(unreachable("only http and https are spoken".to_owned())),
+        _ => {
+            return Err(unreachable(
+                "unsupported URL scheme; expected http or https".to_owned(),
+            ));
+        }
     };
     let host = uri
         .host()
-        .ok_or_else(|| unreachable("the address has no host".to_owned()))?;
+        .ok_or_else(|| unreachable("URL has no host".to_owned()))?;
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     let port = uri.port_u16().unwrap_or(REST_PORT);
-    let timed_out = || unreachable(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()));
+    let timed_out = || unreachable(format!("no response within {} s", REQUEST_TIMEOUT.as_secs()));
     let stream = timeout(REQUEST_TIMEOUT, TcpStream::connect((bare, port)))
         .await
         .map_err(|_| timed_out())?
@@ -326,13 +330,13 @@ where
         tokio::select! {
             biased;
             answer = response => answer,
-            () = driven => Err(RequestError::Unknown("the connection ended".to_owned())),
+            () = driven => Err(RequestError::Unknown("connection closed before a response was received".to_owned())),
         }
     };
     match timeout(request_timeout, answered).await {
         Ok(answer) => answer,
         Err(_) => Err(RequestError::Unknown(format!(
-            "no answer within {} s",
+            "no response within {} s",
             request_timeout.as_secs()
         ))),
     }

@@ -29,7 +29,7 @@ impl SharedPage {
         if usize::try_from(size).unwrap_or(0) < PAGE_BYTES {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "the shared page is too short",
+                "the shared memory page is too small",
             ));
         }
         // SAFETY: a new mapping chosen by the kernel overlaps nothing; the size was checked just now.
@@ -103,7 +103,7 @@ fn checked(code: impl ErrnoSentinel + PartialEq) -> io::Result<()> {
 fn require_single_thread() -> io::Result<()> {
     match std::fs::read_dir("/proc/self/task")?.count() {
         1 => Ok(()),
-        _ => Err(io::Error::other("a process with several threads must not fork")),
+        _ => Err(io::Error::other("cannot fork a multithreaded process")),
     }
 }
 
@@ -358,8 +358,8 @@ pub fn real_time(priority: i32) -> io::Result<()> {
 }
 
 /// What is lost where [`permits_real_time`] says no, and what to do.
-pub const NO_REAL_TIME: &str = "real-time priority is not permitted: so that a busy machine costs no lease, leases are \
-    longer than ttl, up to maximum_ttl; give the daemon CAP_SYS_NICE, or LimitRTPRIO=2 in its unit, for quick failovers";
+pub const NO_REAL_TIME: &str = "real-time priority is not permitted, so leases are extended beyond ttl, up to maximum_ttl, to \
+ avoid losing them under CPU load. Hint: for fast failover, grant the daemon CAP_SYS_NICE or set LimitRTPRIO=2 in its systemd unit";
 
 /// Whether a thread of this process may run before ordinary processes.
 pub fn permits_real_time() -> bool {

@@ -34,6 +34,8 @@ pub struct Node {
     pub rest: RestApi,
     /// Its PostgreSQL.
     pub postgres: Postgres,
+    /// Environment variables for its daemon, from the next start on.
+    pub environment: Vec<(&'static str, PathBuf)>,
     daemon: Option<Child>,
     home: Option<Box<dyn NodeHost>>,
     /// Its daemon begins a session, as a service does.
@@ -54,6 +56,7 @@ impl Node {
             name,
             ip,
             dir,
+            environment: Vec::new(),
             daemon: None,
             home,
             is_service: false,
@@ -82,6 +85,7 @@ impl Node {
             .args(&words[1..])
             .arg("run")
             .arg(self.file())
+            .envs(self.environment.clone())
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("log file handle"))
             .stderr(log);

@@ -92,6 +92,11 @@ impl RestApi {
         serde_json::from_str(&self.get(path).await?.1).ok()
     }
 
+    /// The conditions of `GET /status`.
+    pub async fn conditions(&self) -> Option<Vec<matriarch::cluster::Condition>> {
+        serde_json::from_value(self.get_json("/status").await?.get("conditions")?.clone()).ok()
+    }
+
     /// Who votes in the group as this node knows it: Raft ids by member name.
     pub async fn voters(&self) -> Option<BTreeMap<String, String>> {
         let known = self.get_json("/members").await?;

@@ -7,13 +7,14 @@
 use std::path::{Path, PathBuf};
 
 /// The modules of `src/`, lowest first. Outside its tests, each may use only those before it.
-const LAYERS: [&str; 21] = [
+const LAYERS: [&str; 22] = [
     "sys",
     "cluster",
     "clock",
     "decide",
     "config",
     "procedure",
+    "health",
     "log",
     "tls",
     "helper",
@@ -32,10 +33,11 @@ const LAYERS: [&str; 21] = [
 ];
 
 /// Folders that decide and touch nothing: what they may not mention.
-const PURE: [&str; 6] = [
+const PURE: [&str; 7] = [
     "src/cluster",
     "src/decide",
     "src/procedure",
+    "src/health",
     "src/leader/core",
     "src/node/core",
     "src/proxy/session",

@@ -185,7 +185,7 @@ async fn cut_from_leader(testbed: &mut Testbed, name: &str, client: &Writer) -> 
         .until("twice the time of a lease", FAILOVER_S, async || boot_ns() > over)
         .await;
     client.await_flow(cluster, FLOW, FAILOVER_S).await;
-    let word = format!("which hears {}", cluster.nodes[primary].name);
+    let word = format!("which can reach {}", cluster.nodes[primary].name);
     let handed_over = cluster.nodes[leader].log_since(before.0).contains(&word);
     let swallowed = testbed.network.swallowed(name).unwrap();
     eprintln!(

@@ -145,12 +145,12 @@ async fn the_demo_bootstraps_recovers_from_a_failure_and_cleans_up() {
     let start = demo.line("Starting three nodes in ", 30).await;
     let dir = PathBuf::from(start.split_whitespace().nth(4).unwrap());
     demo.dir = Some(dir.clone());
-    demo.line("Three nodes stream", 180).await;
+    demo.line("three-node cluster is running", 180).await;
 
     let kill = demo.line("# the primary's PostgreSQL", 60).await;
     demo.forget().await;
     processes::kill_now(victim(&kill));
-    demo.line("writes had stopped for", 60).await;
+    demo.line("writes were interrupted for", 60).await;
 
     let primary = whole(addresses.ip(0)).await;
     let is_daemon = |process: &processes::Process| process.args.get(1).is_some_and(|word| word == "run");
@@ -162,12 +162,12 @@ async fn the_demo_bootstraps_recovers_from_a_failure_and_cleans_up() {
     demo.forget().await;
     processes::kill_now(daemon.pid);
     // The lease is shorter than the pause before the daemon is started again.
-    demo.line("writes had stopped for", 60).await;
-    demo.line("is started again", 60).await;
+    demo.line("writes were interrupted for", 60).await;
+    demo.line("was restarted", 60).await;
     whole(addresses.ip(0)).await;
 
     processes::send(demo.pid(), Signal::SIGINT);
-    demo.line("is removed", 60).await;
+    demo.line("Stopped all processes and removed", 60).await;
     let status = tokio::time::timeout(Duration::from_secs(30), demo.child.wait())
         .await
         .unwrap()

@@ -226,7 +226,7 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
     let primary = cluster.await_whole(FORM_S).await;
     cluster
         .until("each proxy encrypts by itself", 30, async || {
-            let shown = "clients of the proxy see the certificate";
+            let shown = "the proxy presents certificate";
             cluster.nodes.iter().all(|node| node.log().contains(shown))
         })
         .await;

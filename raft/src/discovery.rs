@@ -125,10 +125,12 @@ impl EmptyNode {
                 if self.seen_as(seen).is_some_and(|claim| claim != self.claim) =>
             {
                 Some(format!(
-                    "{addr} formed a group with an earlier store of this node; waiting to join it"
+                    "{addr} formed a group with an earlier Raft store of this node; waiting to join it"
                 ))
             }
-            FormationState::Joiner => Some(format!("{addr} belonged to a group before and only joins")),
+            FormationState::Joiner => Some(format!(
+                "{addr} was previously a member of a Raft group and can only join an existing one"
+            )),
             FormationState::Empty { .. } | FormationState::Formed { .. } | FormationState::Member { .. } => {
                 None
             }

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A setting is invalid.
-    #[error("raft settings: {0}")]
+    #[error("invalid Raft configuration: {0}")]
     Settings(String),
     /// The peer port cannot be bound.
-    #[error("cannot listen for peers on {addr}: {why}")]
+    #[error("could not listen for peers on {addr}: {why}")]
     Listen {
         /// The configured address.
         addr: String,
@@ -17,7 +17,7 @@ pub enum StartError {
         why: String,
     },
     /// The store cannot be opened, or holds data that this version cannot read.
-    #[error("the raft store in {dir} cannot be used: {why}")]
+    #[error("cannot use the Raft store in {dir}: {why}")]
     Store {
         /// The Raft directory.
         dir: PathBuf,
@@ -28,7 +28,7 @@ pub enum StartError {
     #[error("{0}")]
     Declined(String),
     /// A certificate, key or CA file cannot be used.
-    #[error("raft certificate file {file}: {why}")]
+    #[error("cannot use Raft TLS file {file}: {why}")]
     Certificate {
         /// The file.
         file: PathBuf,
@@ -47,13 +47,13 @@ pub enum ProposeError {
     #[error("the command may or may not have been committed: {0}")]
     Unknown(String),
     /// This node no longer takes part in the group.
-    #[error("this node left the group's service: {0}")]
+    #[error("this node no longer participates in the Raft group: {0}")]
     Stopped(String),
 }
 
 /// This node does not lead, or has no quorum.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this node does not lead: {why}")]
+#[error("this node is not the Raft leader: {why}")]
 pub struct NotLeading {
     /// The reason.
     pub why: String,
@@ -63,7 +63,7 @@ pub struct NotLeading {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AskError {
     /// The id is not a known member.
-    #[error("no peer with id {0} is known")]
+    #[error("unknown peer id {0}")]
     NoSuchPeer(u64),
     /// The peer did not receive the message.
     #[error("peer {addr} is unreachable: {why}")]

@@ -75,7 +75,10 @@ pub(crate) fn exclude(settings: &Settings, place: &Place, exclusion: &Exclusion)
         Exclusion::Removed(why) => {
             // Without the note the next start is told of the removal again.
             if let Err(e) = leave_note(dir, NOTE, why) {
-                tracing::warn!("the note in {} cannot be written: {e}", dir.display());
+                tracing::warn!(
+                    "could not record the removal of this node in {}: {e}",
+                    dir.display()
+                );
             }
             why.clone()
         }
@@ -92,7 +95,7 @@ pub(crate) fn exclude(settings: &Settings, place: &Place, exclusion: &Exclusion)
             why
         }
         Exclusion::Reverted { at } => rejoin(format!(
-            "Raft directory {} was restored from an older copy: {at} remembers a later state of it",
+            "Raft directory {} was restored from an older copy: {at} has seen a later state of it",
             dir.display()
         )),
         Exclusion::Vacant { at } => rejoin(format!(
@@ -111,9 +114,9 @@ pub(crate) fn exclude(settings: &Settings, place: &Place, exclusion: &Exclusion)
 fn given_up(dir: &Path, at: &str) -> String {
     let dir = dir.display();
     format!(
-        "the cluster was recovered without this node: {at} belongs to the recovered Raft group, the Raft directory {dir} to \
-         one that was given up. To let this node join again, run `mv {dir} {dir}.old` and start it; \
-         its data directory is then compared with the primary's, and rewound or copied anew where it differs"
+        "the cluster was recovered without this node: {at} belongs to the recovered Raft group, but Raft directory {dir} \
+         belongs to the abandoned one. Hint: to rejoin, run `mv {dir} {dir}.old` and start this node; its data directory \
+         is then compared with the primary's, and rewound or reinitialized if it has diverged"
     )
 }
 
@@ -150,7 +153,9 @@ pub(crate) fn put_aside(dir: &Path) -> Result<(), StartError> {
     };
     let failed = |e: std::io::Error| StartError::Store {
         dir: dir.to_owned(),
-        why: format!("this node was taken out of its group, but its old store cannot be put aside: {e}"),
+        why: format!(
+            "this node was removed from its Raft group, but its old store could not be moved aside: {e}"
+        ),
     };
     let aside = dir.join(ASIDE);
     let mut moves: Vec<(PathBuf, PathBuf)> = Vec::new();

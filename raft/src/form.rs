@@ -119,7 +119,7 @@ pub(crate) async fn enter(node: Arc<Node>, machine: Box<dyn Machine>, known: Sto
     };
     if let Err(e) = entered {
         node.place
-            .set_fatal(format!("this node cannot take part in the group: {e}"));
+            .set_fatal(format!("this node cannot participate in the Raft group: {e}"));
     }
 }
 
@@ -209,8 +209,8 @@ async fn seek(node: &Arc<Node>, machine: Box<dyn Machine>, mut record: NodeBytes
             }
             Outcome::Patience | Outcome::Wait => {}
             Outcome::Object(why) => {
-                if let Some(unsaid) = node.throttle.admit(&why) {
-                    tracing::warn!(unsaid, "no group is formed: {why}");
+                if let Some(suppressed) = node.throttle.admit(&why) {
+                    tracing::warn!(suppressed, "cannot form a Raft group: {why}");
                 }
             }
         }
@@ -234,7 +234,7 @@ async fn form(
     put(node, Meta::Node, &record).await?;
     put(node, Meta::Formation, &formation).await?;
     tracing::info!(
-        "forming the group {:?} with identity {foundation}",
+        "forming Raft group {:?} with identity {foundation}",
         formation.founders
     );
     found(node, machine, formation, &record).await
@@ -309,13 +309,18 @@ async fn ask_admission(node: &Node, mut leader: String, incarnation: u64) -> Opt
                 leader = other;
                 continue;
             }
-            Ok(Response::Join(JoinAnswer::Elsewhere { leader: None })) => "nobody leads".to_owned(),
+            Ok(Response::Join(JoinAnswer::Elsewhere { leader: None })) => {
+                "there is no Raft leader".to_owned()
+            }
             Ok(Response::Join(JoinAnswer::Later { why }) | Response::Removed(why)) => why,
             Ok(other) => format!("{other:?}"),
             Err(e) => e.to_string(),
         };
-        if let Some(unsaid) = node.throttle.admit("join") {
-            tracing::warn!(unsaid, "not admitted to the group yet by {leader}: {why}");
+        if let Some(suppressed) = node.throttle.admit("join") {
+            tracing::warn!(
+                suppressed,
+                "not yet admitted to the Raft group by {leader}: {why}"
+            );
         }
         return None;
     }

@@ -75,7 +75,9 @@ impl Group {
         match timeout(deadline, raft.ensure_linearizable(how)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(e)) => Err(not_leading(e)),
-            Err(_) => Err(not_leading(format!("no quorum acknowledged within {deadline:?}"))),
+            Err(_) => Err(not_leading(format!(
+                "no acknowledgment from a quorum within {deadline:?}"
+            ))),
         }
     }
 
@@ -121,7 +123,7 @@ impl Group {
         match timeout(deadline, pool.call(&request, deadline * 2)).await {
             Ok(Ok(Response::Message(answer))) => Ok(answer),
             Ok(Ok(Response::Refused(why) | Response::Removed(why))) => Err(unreachable(why)),
-            Ok(Ok(other)) => Err(unreachable(format!("it answered something else: {other:?}"))),
+            Ok(Ok(other)) => Err(unreachable(format!("unexpected response: {other:?}"))),
             Ok(Err(CallError::NotSent(why))) => Err(AskError::NotSent {
                 addr: addr.clone(),
                 why,
@@ -138,11 +140,13 @@ impl Group {
     pub async fn hand_over(&self, to: u64) -> Result<(), NotLeading> {
         let raft = self.leading()?;
         let Some(term) = self.node.status.latest().lead else {
-            return Err(not_leading("no fresh quorum stands behind this node"));
+            return Err(not_leading(
+                "its leadership has not been confirmed by a quorum recently",
+            ));
         };
         let caught_up = self.node.status.latest().peers_level.contains(&(to, true));
         if !caught_up {
-            return Err(not_leading(format!("node {to} is not a level voter")));
+            return Err(not_leading(format!("node {to} is not a caught-up voter")));
         }
         raft.trigger().transfer_leader(to).await.map_err(not_leading)?;
         let gone = |status: &Status| status.lead != Some(term);
@@ -223,7 +227,7 @@ impl Group {
         if let Some(raft) = self.node.raft.get()
             && let Err(e) = raft.shutdown().await
         {
-            tracing::warn!("raft did not stop cleanly: {e}");
+            tracing::warn!("could not shut down Raft cleanly: {e}");
         }
         self.node.status.send_modify(|status| status.lead = None);
         let store = self
@@ -244,7 +248,7 @@ impl Group {
         self.node
             .raft
             .get()
-            .ok_or_else(|| not_leading("this node has not joined a group yet"))
+            .ok_or_else(|| not_leading("this node has not joined a Raft group yet"))
     }
 
     fn addr_of(&self, id: u64) -> Option<String> {

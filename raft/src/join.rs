@@ -34,7 +34,7 @@ const MAX_VOTERS: usize = 5;
 pub(crate) async fn admit(node: &Arc<Node>, addr: &str, incarnation: u64) -> JoinAnswer {
     let later = |why: &str| JoinAnswer::Later { why: why.to_owned() };
     let Some(raft) = node.raft.get() else {
-        return later("this node has not joined a group itself");
+        return later("the contacted node has not joined a Raft group yet");
     };
     let metrics = metrics(raft);
     if metrics.state != ServerState::Leader {
@@ -47,7 +47,7 @@ pub(crate) async fn admit(node: &Arc<Node>, addr: &str, incarnation: u64) -> Joi
     }
     let id = node_id(&node.settings.cluster, addr, incarnation);
     if incarnation == 0 {
-        return later("incarnation 0 is a founder's");
+        return later("incarnation 0 is reserved for the initial members");
     }
     if let Some(member) = metrics.committed_membership_config.get_node(&id) {
         return JoinAnswer::Admitted {
@@ -64,14 +64,14 @@ pub(crate) async fn admit(node: &Arc<Node>, addr: &str, incarnation: u64) -> Joi
     };
     match timeout(COMMIT, raft.add_learner(id, member, false)).await {
         Ok(Ok(_)) => {
-            tracing::info!(addr, id, "admitted to the group");
+            tracing::info!(addr, id, "admitted a node to the Raft group");
             JoinAnswer::Admitted {
                 generation,
                 foundation: node.place.identity().foundation,
             }
         }
         Ok(Err(e)) => later(&e.to_string()),
-        Err(_) => later("no quorum acknowledged the new membership in time"),
+        Err(_) => later("timed out waiting for a quorum to acknowledge the membership change"),
     }
 }
 
@@ -91,9 +91,11 @@ pub(crate) async fn reconcile(node: Arc<Node>) {
             });
             if let Some(step) = step {
                 match timeout(COMMIT, raft.change_membership(step.clone(), false)).await {
-                    Ok(Ok(_)) => tracing::info!("changed the membership: {step:?}"),
-                    Ok(Err(e)) => tracing::debug!("the membership could not be changed: {e}"),
-                    Err(_) => tracing::debug!("no quorum acknowledged the new membership in time"),
+                    Ok(Ok(_)) => tracing::info!("changed the Raft membership: {step:?}"),
+                    Ok(Err(e)) => tracing::debug!("could not change the Raft membership: {e}"),
+                    Err(_) => {
+                        tracing::debug!("timed out waiting for a quorum to acknowledge the membership change")
+                    }
                 }
             }
         }
@@ -232,7 +234,7 @@ async fn change(raft: &Raft, change: ChangeMembers<u64, Member>, retain: bool) -
     match timeout(COMMIT, raft.change_membership(change, retain)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(e)) => Err(e.to_string()),
-        Err(_) => Err("no quorum acknowledged the new membership in time".to_owned()),
+        Err(_) => Err("timed out waiting for a quorum to acknowledge the membership change".to_owned()),
     }
 }
 

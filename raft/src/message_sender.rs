@@ -61,7 +61,7 @@ impl MessageSender {
         };
         match timeout(deadline, exchange).await {
             Ok(Ok(Response::Message(answer))) => Ok(answer),
-            Ok(Ok(other)) => Err(unreachable(format!("it answered something else: {other:?}"))),
+            Ok(Ok(other)) => Err(unreachable(format!("unexpected response: {other:?}"))),
             Ok(Err(why)) => Err(unreachable(why)),
             Err(_) => Err(AskError::Deadline {
                 addr: addr.to_owned(),

@@ -48,10 +48,10 @@ pub(crate) async fn monitor(node: Arc<Node>) {
 async fn advance(node: &Node, members: BTreeSet<u64>) {
     let sequence = node.place.sequence.clone();
     if let Err(e) = blocking(move || sequence.advance(&members)).await
-        && let Some(unsaid) = node.throttle.admit("sequence")
+        && let Some(suppressed) = node.throttle.admit("sequence")
     {
         let dir = node.settings.data_dir.display();
-        tracing::warn!(unsaid, "could not write the sequence number in {dir}: {e}");
+        tracing::warn!(suppressed, "could not write the sequence number in {dir}: {e}");
     }
 }
 
@@ -94,8 +94,11 @@ async fn survey(node: &Arc<Node>, raft: &Raft, addrs: BTreeSet<String>) {
             Ok(true) if needs => return place.exclude(settings, &Exclusion::Recovering),
             Ok(_) => {}
             Err(e) => {
-                if let Some(unsaid) = node.throttle.admit("offer") {
-                    tracing::warn!(unsaid, "could not offer the Raft directory for recovery: {e}");
+                if let Some(suppressed) = node.throttle.admit("offer") {
+                    tracing::warn!(
+                        suppressed,
+                        "could not make the Raft directory available for recovery: {e}"
+                    );
                 }
             }
         }

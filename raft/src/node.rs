@@ -209,7 +209,7 @@ impl Node {
     pub(crate) fn store(&self) -> std::io::Result<Arc<dyn Log>> {
         lock(&self.store)
             .clone()
-            .ok_or_else(|| std::io::Error::other("the store is closed"))
+            .ok_or_else(|| std::io::Error::other("the Raft store is closed"))
     }
 
     /// Records an accepted message of a leader. `at` is a time before openraft processed the message.

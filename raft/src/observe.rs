@@ -107,7 +107,7 @@ fn stopped(node: &Node, raft: &Raft) {
     let why = metrics(raft)
         .running_state
         .err()
-        .map_or("raft stopped".to_owned(), |e| e.to_string());
+        .map_or("Raft has stopped".to_owned(), |e| e.to_string());
     let _ = node.place.fatal.set(why.clone());
     node.status.send_modify(|status| {
         status.lead = None;
@@ -147,7 +147,7 @@ fn publish(node: &Node, new: Status) {
                 leader,
                 leading = new.lead.is_some(),
                 term = new.term,
-                "leadership changed"
+                "Raft leadership changed"
             );
         }
         *old = new;

@@ -58,7 +58,9 @@ pub(crate) async fn run(node: Arc<Node>, mut machine: Box<dyn Machine>) {
                 .cloned(),
         );
         let Some(target) = targets.get(turn.checked_rem(targets.len()).unwrap_or(0)) else {
-            return node.place.set_fatal("no partner is known".to_owned());
+            return node
+                .place
+                .set_fatal("no Raft peer address is known. Hint: set raft.partner_addrs".to_owned());
         };
         let pool = node.pools.pool(target, 0, Lane::Message);
         let request = Request::Watch {
@@ -67,9 +69,9 @@ pub(crate) async fn run(node: Arc<Node>, mut machine: Box<dyn Machine>) {
         };
         match pool.call(&request, DEADLINE).await {
             Ok(Response::Watch(update)) if !may_follow(&node, &known, &update) => {
-                if let Some(unsaid) = node.throttle.admit(target) {
+                if let Some(suppressed) = node.throttle.admit(target) {
                     tracing::warn!(
-                        unsaid,
+                        suppressed,
                         "{target} belongs to Raft group {}, this node follows {}. Hint: if that group no longer \
                          exists, restart this node",
                         update.foundation,
@@ -84,11 +86,11 @@ pub(crate) async fn run(node: Arc<Node>, mut machine: Box<dyn Machine>) {
                 continue;
             }
             Ok(Response::Removed(why) | Response::Refused(why)) => {
-                if let Some(unsaid) = node.throttle.admit(&why) {
-                    tracing::warn!(unsaid, "{target}: {why}");
+                if let Some(suppressed) = node.throttle.admit(&why) {
+                    tracing::warn!(suppressed, "{target}: {why}");
                 }
             }
-            Ok(other) => tracing::debug!("{target} answered something else: {other:?}"),
+            Ok(other) => tracing::debug!("unexpected response from {target}: {other:?}"),
             Err(e) => tracing::debug!("{e}"),
         }
         turn = turn.wrapping_add(1);
@@ -154,7 +156,7 @@ fn publish(node: &Node, known: &WatchBytes) {
 /// [`PATIENCE`].
 pub(crate) async fn answer(node: &Arc<Node>, applied: u64, leader: u64) -> Response {
     let Some(raft) = node.raft.get() else {
-        return Response::Refused("this node has not joined a group yet".to_owned());
+        return Response::Refused("this node has not joined a Raft group yet".to_owned());
     };
     let leads = |status: &Status| status.leader.as_ref().map_or(0, |peer| peer.id);
     let mut seen = node.status.subscribe();

@@ -34,7 +34,7 @@ enum Attempt {
 pub(crate) async fn propose(node: &Node, command: Vec<u8>) -> Result<Vec<u8>, ProposeError> {
     if command.len() > COMMAND_LIMIT {
         return Err(ProposeError::Refused(format!(
-            "{} bytes exceed {COMMAND_LIMIT}",
+            "its size of {} bytes exceeds the limit of {COMMAND_LIMIT} bytes",
             command.len()
         )));
     }
@@ -43,7 +43,7 @@ pub(crate) async fn propose(node: &Node, command: Vec<u8>) -> Result<Vec<u8>, Pr
         let attempt = match node.raft.get() {
             None => Attempt::Again {
                 leader: None,
-                why: "this node has not joined a group yet".to_owned(),
+                why: "this node has not joined a Raft group yet".to_owned(),
             },
             Some(raft) => match write(raft, command.clone(), until).await {
                 Attempt::Again {
@@ -79,7 +79,7 @@ pub(crate) async fn as_leader(node: &Node, command: Vec<u8>) -> ProposeAnswer {
 
 async fn write(raft: &Raft, command: Vec<u8>, until: Instant) -> Attempt {
     match timeout_at(until, raft.client_write(Command(command))).await {
-        Err(_) => Attempt::Unknown(format!("no quorum acknowledged it within {DEADLINE:?}")),
+        Err(_) => Attempt::Unknown(format!("no acknowledgment from a quorum within {DEADLINE:?}")),
         Ok(Ok(response)) => Attempt::Applied(response.data.0),
         // A new leader names no leader until its first acknowledgement of a quorum; so does one that has lost its
         // quorum.
@@ -91,7 +91,7 @@ async fn write(raft: &Raft, command: Vec<u8>, until: Instant) -> Attempt {
                 .filter(|(id, _)| id != raft.node_id());
             Attempt::Again {
                 leader,
-                why: "nobody leads with a quorum".to_owned(),
+                why: "there is no Raft leader with a quorum".to_owned(),
             }
         }
         Ok(Err(RaftError::APIError(e @ ClientWriteError::LogEntryDiscarded(_)))) => {
@@ -112,11 +112,11 @@ async fn forward(node: &Node, id: u64, member: &Member, command: Vec<u8>, until:
     match pool.call(&Request::Propose(command), deadline).await {
         Ok(Response::Propose(ProposeAnswer::Applied(answer))) => Attempt::Applied(answer),
         Ok(Response::Propose(ProposeAnswer::NotLeading)) => {
-            again(format!("{} does not lead (any more)", member.addr))
+            again(format!("{} is not the Raft leader", member.addr))
         }
         Ok(Response::Propose(ProposeAnswer::Unknown(why))) => Attempt::Unknown(why),
         Ok(Response::Refused(why)) => again(why),
-        Ok(other) => Attempt::Unknown(format!("{} answered something else: {other:?}", member.addr)),
+        Ok(other) => Attempt::Unknown(format!("unexpected response from {}: {other:?}", member.addr)),
         Err(CallError::NotSent(why)) => again(why),
         Err(CallError::Lost(why)) => Attempt::Unknown(why),
     }

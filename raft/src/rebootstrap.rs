@@ -61,7 +61,7 @@ fn reason(node: &Node, answers: &BTreeMap<String, FormationState>) -> String {
             "waiting for a node that still has its Raft directory; {} cannot be reached",
             silent.join(" and ")
         ),
-        (false, true) => "the nodes are about to form a group".to_owned(),
+        (false, true) => "the nodes are about to form a Raft group".to_owned(),
         (false, false) => format!("{} cannot be reached", silent.join(" and ")),
     }
 }
@@ -100,7 +100,7 @@ pub(crate) fn found(
     if !silent.is_empty() {
         let words: String = silent.iter().map(|addr| format!(" --without {addr}")).collect();
         return Err(format!(
-            "{} cannot be reached and may still have its Raft directory: start it, or say{words} if it is lost for good",
+            "{} cannot be reached and may still have its Raft directory. Hint: start it, or specify{words} if it is permanently lost",
             silent.join(" and ")
         ));
     }

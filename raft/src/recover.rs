@@ -70,17 +70,17 @@ pub fn recover(
     let failed = |e: std::io::Error| unusable(e.to_string());
     if settings.self_addr.is_empty() {
         return Err(unusable(
-            "a node without self_addr has no vote and keeps nothing to recover from".to_owned(),
+            "a node without raft.self_addr is not a voter and has no Raft state to recover from".to_owned(),
         ));
     }
     if crate::exclusion::is_rejoining(&settings.data_dir).map_err(failed)? {
         return Err(unusable(
-            "it is known to be out of date; recover on another node".to_owned(),
+            "it is known to be out of date. Hint: run the recovery on another node".to_owned(),
         ));
     }
     if !settings.data_dir.join("identity").exists() {
         return Err(unusable(
-            "there is none, so this node belongs to no group".to_owned(),
+            "it does not exist, so this node is not a member of any Raft group".to_owned(),
         ));
     }
     // Declared first, so that the store is closed before the lock is released.
@@ -90,10 +90,10 @@ pub fn recover(
     let formation = load::<FormationBytes>(store.as_ref(), Meta::Formation).map_err(failed)?;
     let mut record = record
         .filter(|record| record.admitted || formation.is_some())
-        .ok_or_else(|| unusable("this node never belonged to a group".to_owned()))?;
+        .ok_or_else(|| unusable("this node has never been a member of a Raft group".to_owned()))?;
     if record.addr != settings.self_addr {
         let why = format!(
-            "it belongs to {}, but self_addr is {}",
+            "it belongs to {}, but raft.self_addr is {}",
             record.addr, settings.self_addr
         );
         return Err(unusable(why));

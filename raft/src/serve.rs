@@ -47,10 +47,10 @@ impl Session {
     /// Processes a request and returns the response.
     pub(crate) async fn serve(&mut self, node: &Arc<Node>, request: Request) -> Response {
         if node.place.sequence.is_reverted() {
-            return Response::Refused("its Raft store was restored from an older copy".to_owned());
+            return Response::Refused("the peer's Raft store was restored from an older copy".to_owned());
         }
         if node.place.fatal.get().is_some() && matches!(request, Request::Append(_) | Request::Piece(_)) {
-            return Response::Refused("this node has stopped taking part in the group".to_owned());
+            return Response::Refused("this node no longer participates in the Raft group".to_owned());
         }
         if let Request::Sequence(numbers) = request {
             node.compare_numbers(self.peer.id, &self.peer.addr, numbers);
@@ -63,8 +63,8 @@ impl Session {
         }
         if let Err(why) = node.inbox.admits(&self.peer) {
             let Peer { name, addr, .. } = &self.peer;
-            if let Some(unsaid) = node.throttle.admit(&format!("not admitted {addr}")) {
-                tracing::warn!(unsaid, "refused a request of {name} at {addr}: {why}");
+            if let Some(suppressed) = node.throttle.admit(&format!("not admitted {addr}")) {
+                tracing::warn!(suppressed, "refused a request from {name} at {addr}: {why}");
             }
             return Response::Removed(why);
         }
@@ -73,18 +73,21 @@ impl Session {
             Request::Message(message) => {
                 match timeout(WORK, node.inbox.handle(self.peer.clone(), message)).await {
                     Ok(answer) => Response::Message(answer),
-                    Err(_) => Response::Refused(format!("the message was not answered within {WORK:?}")),
+                    Err(_) => Response::Refused(format!("the request was not handled within {WORK:?}")),
                 }
             }
             Request::Join { addr, incarnation } => {
                 if addr != self.peer.addr {
-                    return Response::Refused(format!("{} asks to join as {addr}", self.peer.addr));
+                    return Response::Refused(format!(
+                        "{} requested to join under a different address, {addr}",
+                        self.peer.addr
+                    ));
                 }
                 Response::Join(join::admit(node, &addr, incarnation).await)
             }
             Request::Propose(command) => Response::Propose(propose::as_leader(node, command).await),
             raft_request => match node.raft.get() {
-                None => Response::Refused("this node has not joined a group yet".to_owned()),
+                None => Response::Refused("this node has not joined a Raft group yet".to_owned()),
                 Some(raft) => self
                     .raft_request(node, raft, raft_request)
                     .await
@@ -135,7 +138,7 @@ impl Session {
                 })
             }
             Request::Piece(piece) => self.piece(raft, piece).await,
-            other => Err(format!("not a request of Raft: {other:?}")),
+            other => Err(format!("unexpected Raft request: {other:?}")),
         }
     }
 
@@ -158,21 +161,27 @@ impl Session {
         let at = self.peer.addr.clone();
         node.place
             .exclude(&node.settings, &Exclusion::Forked { at, index });
-        Err(format!("its log has another entry {index}"))
+        Err(format!("the Raft logs differ at entry {index}"))
     }
 
     /// Checks that the peer sends its own vote and not another node's.
     fn check_sender(&self, vote: &VoteBytes) -> Result<(), String> {
         match vote.node == self.peer.id {
             true => Ok(()),
-            false => Err(format!("node {} speaks for node {}", self.peer.id, vote.node)),
+            false => Err(format!(
+                "node {} sent the vote of node {}",
+                self.peer.id, vote.node
+            )),
         }
     }
 
     async fn piece(&mut self, raft: &Raft, piece: PieceBytes) -> Result<Response, String> {
         self.check_sender(&piece.vote)?;
         if piece.total > SNAPSHOT_LIMIT {
-            return Err(format!("a snapshot of {} bytes exceeds the limit", piece.total));
+            return Err(format!(
+                "a snapshot of {} bytes exceeds the size limit",
+                piece.total
+            ));
         }
         if piece.offset == 0 {
             self.incoming = Some(Incoming {
@@ -184,14 +193,14 @@ impl Session {
         let incoming = self
             .incoming
             .as_mut()
-            .ok_or("the snapshot's first piece is missing")?;
+            .ok_or("the first chunk of the snapshot is missing")?;
         let fits = incoming.head == piece.head
             && incoming.total == piece.total
             && incoming.bytes.len() as u64 == piece.offset
             && piece.offset + piece.bytes.len() as u64 <= piece.total;
         if !fits {
             self.incoming = None;
-            return Err("the snapshot's pieces do not fit each other".to_owned());
+            return Err("the snapshot chunks are inconsistent".to_owned());
         }
         incoming.bytes.extend_from_slice(&piece.bytes);
         if (incoming.bytes.len() as u64) < incoming.total {
@@ -199,7 +208,7 @@ impl Session {
             return Ok(Response::Piece { vote: piece.vote });
         }
         let Some(whole) = self.incoming.take() else {
-            return Err("the snapshot is gone".to_owned());
+            return Err("the incoming snapshot was discarded".to_owned());
         };
         let meta = SnapshotMeta::try_from(whole.head).map_err(|e| e.to_string())?;
         let snapshot = Snapshot {
@@ -281,7 +290,7 @@ fn formation_state(node: &Node) -> Response {
     // Also read from the store: openraft's first metrics are published before it loads the vote.
     let stored = node.store().and_then(|store| LogStore::new(store).stored_vote());
     let Ok(stored) = stored else {
-        return Response::Refused("this node's store cannot be read".to_owned());
+        return Response::Refused("could not read this node's Raft store".to_owned());
     };
     let metrics = metrics(raft);
     // After an election, a vote or entry of this node may already have counted in a decision.

@@ -44,7 +44,7 @@ pub(crate) async fn start(
     let known = known(store.as_ref(), &settings).map_err(|e| unusable(e.to_string()))?;
     if known.record.addr != settings.self_addr {
         return Err(unusable(format!(
-            "it belongs to {}, but self_addr is {}; give the node its old address or an empty directory",
+            "it belongs to {}, but raft.self_addr is {}. Hint: restore the previous address, or use an empty raft.data_dir",
             known.record.addr, settings.self_addr
         )));
     }
@@ -122,7 +122,8 @@ pub(crate) fn assemble(
     if !settings.self_addr.is_empty() && !record.admitted && !matches!(founders.len(), 3 | 5) {
         let n = founders.len();
         tracing::warn!(
-            "{n} nodes found a group: three or five are right; two or four survive no more losses than one or three"
+            "the initial Raft group has {n} voters; two or four voters tolerate no more failures than one or three. Hint: \
+             use three or five"
         );
     }
     Ok(Node::new(Parts {
@@ -151,11 +152,11 @@ fn authorize(hosts: Hosts, inbox: Arc<dyn Inbox>) -> Authorize {
         Some(true) => Ok(()),
         _ if certified.iter().any(&is_host) => Ok(()),
         Some(false) => Err(format!(
-            "{name} is no member of this cluster; `matriarch member add {name}` lets it join"
+            "{name} is not a member of this cluster. Hint: run `matriarch member add {name}` to allow it to join"
         )),
         None => Err(format!(
-            "no members are known here yet, and its certificate is made out to {certified:?}, which is none of the hosts in \
-             raft.partner_addrs: it needs one with its host, or raft.password"
+            "this node does not know the cluster members yet, and the peer's certificate is issued to {certified:?}, which \
+             matches no host in raft.partner_addrs. Hint: include the peer's host in its certificate, or set raft.password"
         )),
     })
 }
@@ -177,8 +178,8 @@ fn check(settings: &Settings) -> Result<(), StartError> {
     );
     if heartbeat == 0 || heartbeat * 3 > min || min >= max {
         return wrong(format!(
-            "heartbeat {heartbeat} ms, election_min {min} ms, election_max {max} ms: \
-             three heartbeats must fit election_min, and election_min must be below election_max"
+            "heartbeat_interval is {heartbeat} ms, election_min {min} ms and election_max {max} ms, but heartbeat_interval \
+             must be positive and at most a third of election_min, and election_min must be less than election_max"
         ));
     }
     let bind = settings.bind_addr.iter();
@@ -188,12 +189,16 @@ fn check(settings: &Settings) -> Result<(), StartError> {
             .chain(&settings.partners)
     };
     if settings.self_addr.is_empty() && settings.partners.is_empty() {
-        return wrong("without self_addr this node takes part through its partners: list some".to_owned());
+        return wrong("raft.partner_addrs must not be empty when raft.self_addr is not set".to_owned());
     }
     for addr in addresses() {
         match addr.rsplit_once(':') {
             Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0) => {}
-            _ => return wrong(format!("{addr:?} is not an address like host:2222")),
+            _ => {
+                return wrong(format!(
+                    "invalid address {addr:?}: expected host:port, such as host:2222"
+                ));
+            }
         }
     }
     if settings.passwords.is_empty()
@@ -201,7 +206,8 @@ fn check(settings: &Settings) -> Result<(), StartError> {
         && let Some(addr) = addresses().find(|addr| !is_loopback(addr))
     {
         return wrong(format!(
-            "{addr} is not a loopback address: set password or certfile, keyfile and cafile"
+            "{addr} is not a loopback address, so peers must authenticate. Hint: set raft.password, or raft.certfile, \
+             raft.keyfile and raft.cafile"
         ));
     }
     Ok(())

@@ -132,6 +132,7 @@ pub(crate) fn metrics(raft: &Raft) -> RaftMetrics<TypeConfig> {
 /// Returns random bytes from the operating system.
 pub(crate) fn random<const N: usize>() -> std::io::Result<[u8; N]> {
     let mut bytes = [0u8; N];
-    getrandom::fill(&mut bytes).map_err(|e| std::io::Error::other(format!("no random bytes: {e}")))?;
+    getrandom::fill(&mut bytes)
+        .map_err(|e| std::io::Error::other(format!("could not generate random bytes: {e}")))?;
     Ok(bytes)
 }

@@ -15,8 +15,8 @@ use std::net::IpAddr;
 use subtle::ConstantTimeEq;
 
 /// The refusal sent to remote callers when no authentication is configured.
-const LOCAL_ONLY: &str = "orders are taken from this machine only: its node file has neither restapi.authentication nor \
-     restapi.allowlist, and asks for no client certificates (restapi.verify_client)";
+const LOCAL_ONLY: &str = "requests that make changes are accepted only from the local host. Hint: to allow remote \
+    requests, set restapi.authentication, restapi.allowlist or restapi.verify_client";
 
 /// The requirements for callers of unsafe methods.
 #[derive(Clone, Debug, Default)]

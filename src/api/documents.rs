@@ -1,14 +1,14 @@
 //! The JSON documents: status, cluster, history and configuration, with Patroni's keys in Patroni's order.
 
-use super::majority;
 use super::view::View;
 use super::wire::dumps;
 use crate::clock;
 use crate::cluster::{
-    Facts, Lsn, Member, MemberName, Moment, PostgresReport, PostgresState, Promotion, Report, Role, SyncMode,
-    WalSender,
+    Condition, Facts, Lsn, Member, MemberName, Moment, PostgresReport, PostgresState, Promotion, Report,
+    Role, SyncMode, WalSender,
 };
 use crate::config;
+use crate::health::{self, Health};
 use serde_json::{Map, Value, json};
 
 /// The Patroni release whose REST API is implemented.
@@ -63,7 +63,7 @@ pub fn status_document(facts: &Facts, now: Moment) -> String {
         "revision": facts.state.revision.0,
         "raft_leader": facts.raft.leader.as_ref().map(MemberName::as_str),
     });
-    if let (Some(why), Some(ours)) = (majority::trouble(facts, now), ours.as_object_mut()) {
+    if let (Some(why), Some(ours)) = (trouble(facts, now), ours.as_object_mut()) {
         ours.insert("trouble".into(), why.into());
     }
     let daemon = json!({
@@ -178,22 +178,41 @@ pub fn cluster_document(facts: &Facts, now: Moment) -> String {
                 SyncMode::On => "sync_standby",
                 SyncMode::Quorum => "quorum_standby",
             };
-            let trouble = view.why_alone(name).or_else(|| view.why_uncounted(name));
-            cluster_member(member, view.fresh_report(name)?, role, primary, trouble)
+            cluster_member(member, view.fresh_report(name)?, role, primary)
         })
         .collect();
     let all = facts.state.members.values();
-    let ttl_ms = facts.state.ttl_ms;
     dumps(&object([json!({
         "members": members,
         "unreachable": list(all.filter_map(|member| unreachable_member(&view, member))),
-        "trouble": majority::trouble(facts, now),
-        // Not in Patroni. While the lease is longer than configured, a lost node is replaced that much later.
-        "longer_ttl_ms": (ttl_ms > facts.settings.ttl_ms).then_some(ttl_ms),
+        "trouble": trouble(facts, now),
+        // Not in Patroni.
+        "conditions": conditions(&health::assess(facts, now)),
         "pause": flag(facts.state.pause.is_on()),
         "scheduled_switchover": scheduled_switchover(facts),
         "scope": facts.scope.as_str(),
     })]))
+}
+
+/// `GET /status`: the result of the health model.
+pub fn health_document(facts: &Facts, now: Moment) -> String {
+    let health = health::assess(facts, now);
+    let linked = json!({"conditions": conditions(&health).unwrap_or_else(|| json!([]))});
+    dumps(&entries([json!(health), linked]).collect::<Value>())
+}
+
+/// The conditions, each with the link to its section of the runbook; `None` if there is none.
+pub(super) fn conditions(health: &Health) -> Option<Value> {
+    let linked = |condition: &Condition| {
+        let link = json!({"runbook": format!("docs/runbook.md#{}", condition.code.as_str())});
+        entries([json!(condition), link]).collect::<Value>()
+    };
+    (!health.conditions.is_empty()).then(|| health.conditions.iter().map(linked).collect())
+}
+
+/// Why this node's documents may be out of date.
+pub(super) fn trouble(facts: &Facts, now: Moment) -> Option<String> {
+    health::lost_contact(facts, now).map(|condition| condition.message)
 }
 
 /// `GET /failsafe`: the members that hold data, each with its REST address; `None` while `failsafe_mode` is off.
@@ -258,13 +277,7 @@ fn unreachable_member(view: &View<'_>, member: &Member) -> Option<Value> {
     })]))
 }
 
-fn cluster_member(
-    member: &Member,
-    report: &Report,
-    role: &str,
-    primary: Option<Lsn>,
-    trouble: Option<String>,
-) -> Option<Value> {
+fn cluster_member(member: &Member, report: &Report, role: &str, primary: Option<Lsn>) -> Option<Value> {
     let is_leader = matches!(role, "leader" | "standby_leader");
     let (endpoint, postgres) = (member.info.postgres.as_ref()?, report.postgres.as_ref()?);
     let running = postgres.state == PostgresState::Running;
@@ -283,16 +296,9 @@ fn cluster_member(
         "proxy_url": member.info.pooler.as_ref().map(|pooler| format!("postgres://{pooler}/postgres")),
         "timeline": postgres.timeline.map(|timeline| timeline.0),
     });
-    let is_down = matches!(postgres.state, PostgresState::Crashed | PostgresState::Stopped);
-    let why_down = report.activity.clone().filter(|_| is_down);
     let daemon = json!({
         "scheduled_restart": scheduled_restart(report),
         "tags": shown_tags(&member.info.tags.shown),
-        // Not in Patroni, and present only if something is wrong: why the member cannot be promoted, why its server does not
-        // run, or why no commit waits for it.
-        "trouble": report.unpromotable.clone().or(why_down).or(trouble),
-        // Not in Patroni: the member works, but an operator has to do something.
-        "warnings": list(report.all_warnings()),
     });
     let positions = if is_leader {
         Value::Null

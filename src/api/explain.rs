@@ -13,18 +13,18 @@
 //! raft                              {id, leader, leading, term, last_log, applied, voters}
 //! sync                              who acknowledges commits, whom an election needs (`explain_sync.rs`); or null
 //! standing                          {rule, reason}: the leader's newest verdict, or null
-//! trouble?                          why nobody can write, or why this document may be old: no majority, no leader
+//! trouble?                          why this document may be out of date: no majority, no leader
 //! members[]                         name, witness, api_url, raft_addr, host?, port?, fit, unfit_reason?,
 //!                                   may_promote (true, false, or null if unknown), why_not?,
-//!                                   present (as in /cluster), seen_ms?, state?, role?, timeline?, lsn?, activity?, tenure?,
-//!                                   warnings? (sentences)
+//!                                   present (as in /cluster), seen_ms?, state?, role?, timeline?, lsn?, activity?, tenure?
+//! conditions?                       as in `GET /status`
 //! events[]                          newest last: {revision, epoch, member, rule, reason, at}
 //! ```
 
-use super::documents::{entries, iso_time, list, object};
+use super::documents::{conditions, entries, iso_time, list, object, trouble};
+use super::explain_sync;
 use super::view::View;
 use super::wire::dumps;
-use super::{explain_sync, majority};
 use crate::cluster::{
     EpochClaim, Event, Facts, Fitness, Member, MemberName, Moment, Origin, Primacy, Procedure, Report,
 };
@@ -80,7 +80,8 @@ pub fn explain_document(facts: &Facts, now: Moment) -> String {
     };
     let optional = object([json!({
         "procedures": list(state.running().map(line)),
-        "trouble": majority::trouble(facts, now),
+        "trouble": trouble(facts, now),
+    "conditions": conditions(&crate::health::assess(facts, now)),
     })]);
     dumps(&entries([document, optional]).collect::<Value>())
 }
@@ -153,7 +154,6 @@ fn report_document((report, age_ms): (&Report, u64)) -> Value {
         "timeline": postgres.and_then(|postgres| postgres.timeline),
         "lsn": lsn.map(|lsn| lsn.to_string()),
         "activity": report.activity,
-        "warnings": list(report.all_warnings()),
         "tenure": match &report.epoch_claim {
             EpochClaim::None => None,
             EpochClaim::Holding { epoch } => Some(format!("holds epoch {epoch}")),

@@ -2,9 +2,9 @@
 
 use crate::cluster::{
     AgedReport, Endpoint, Epoch, EpochClaim, Event, Facts, Fitness, GuardStatus, Incarnation, LeaderStatus,
-    LeaseStatus, LocalObservations, Lsn, Member, MemberInfo, MemberName, Moment, Origin, PostgresReport,
-    PostgresState, Primacy, Promotion, Quorum, RaftStatus, Report, Revision, Role, Settings, State, SyncMode,
-    Tags, Timeline, WalSender,
+    LeaseStatus, LocalObservations, Lsn, Measurements, Member, MemberInfo, MemberName, Moment, Monitoring,
+    Origin, PostgresReport, PostgresState, Primacy, Promotion, Quorum, RaftStatus, Report, Revision, Role,
+    ServerMeasurements, Settings, State, SyncMode, Tags, Timeline, Usage, WalSender,
 };
 use std::path::Path;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ pub(crate) fn facts(node: usize) -> Facts {
             last_log: 17,
             applied: 17,
             voters: (0..3).map(|n| format!("127.0.0.1:222{n}")).collect(),
-            voter_ids: (0..3).collect(),
+            voter_ids: (10..13).collect(),
             learner_ids: Vec::new(),
             silent_voters: Vec::new(),
         },
@@ -230,6 +230,7 @@ fn report(node: usize) -> Report {
         received: standby.then_some(AT),
         replayed: standby.then_some(AT),
         replication_state: standby.then(|| "streaming".into()),
+        streamed_in: standby.then_some(Epoch(1)),
         ..PostgresReport::default()
     };
     Report {
@@ -243,15 +244,41 @@ fn report(node: usize) -> Report {
         run: 7,
         revision: Revision(9),
         serves: node == 0,
+        monitoring: Monitoring {
+            measurements: Some(Arc::new(measurements())),
+            ..Monitoring::default()
+        },
         ..Report::first(info(node))
+    }
+}
+
+fn measurements() -> Measurements {
+    let server = ServerMeasurements {
+        connections: Usage { used: 12, limit: 97 },
+        ..ServerMeasurements::default()
+    };
+    Measurements {
+        version: "0.1.0".to_owned(),
+        volumes: [(
+            "/srv/pg".to_owned(),
+            Usage {
+                used: 40 << 30,
+                limit: 100 << 30,
+            },
+        )]
+        .into(),
+        server: Some(server),
+        collations: Some(Default::default()),
+        replication_errors: Some(Default::default()),
+        error: None,
     }
 }
 
 fn standing() -> LeaderStatus {
     LeaderStatus {
         procedures: Default::default(),
-        rule: "healthy".into(),
-        reason: "node0 renews its lease".into(),
+        rule: "primary-running".into(),
+        reason: "node0 is renewing its lease".into(),
         candidates: vec![
             (name(0), Some("it is the primary".into())),
             (name(1), None),

@@ -47,7 +47,7 @@ pub(super) async fn bind(listen: &str) -> Result<Vec<TcpListener>, ApiError> {
     };
     let (host, port) = listen
         .rsplit_once(':')
-        .ok_or_else(|| fail("host:port is needed, such as 0.0.0.0:8008".to_owned()))?;
+        .ok_or_else(|| fail("expected host:port, such as 0.0.0.0:8008".to_owned()))?;
     if matches!(host, "" | "*") {
         let bound = match TcpListener::bind(format!("[::]:{port}")).await {
             // Linux accepts IPv4 on the same socket; without IPv6 only the IPv4 wildcard is left.
@@ -74,7 +74,7 @@ pub(super) async fn bind(listen: &str) -> Result<Vec<TcpListener>, ApiError> {
     }
     match missing {
         Some(e) if listeners.is_empty() => Err(fail(e.to_string())),
-        _ if listeners.is_empty() => Err(fail("the name has no address".to_owned())),
+        _ if listeners.is_empty() => Err(fail("the host name does not resolve to any address".to_owned())),
         _ => Ok(listeners),
     }
 }
@@ -165,7 +165,7 @@ impl AcceptLoop {
                     });
                 }
                 Err(error) => {
-                    warn!(%error, "REST: cannot accept a connection");
+                    warn!(%error, "REST: could not accept a connection");
                     sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -190,9 +190,9 @@ async fn until_set(flag: &mut watch::Receiver<bool>) {
 enum ConnectionError {
     #[error("TLS: {0}")]
     Tls(io::Error),
-    #[error("no TLS handshake in time")]
+    #[error("TLS handshake timed out")]
     HandshakeTimeout,
-    #[error("it lasted too long")]
+    #[error("timed out")]
     Timeout,
     #[error(transparent)]
     Http(hyper::Error),

@@ -23,12 +23,14 @@ impl LocalSocket {
         };
         let why = match open() {
             Ok(socket) => return Some(socket),
-            Err(error) if error.kind() == ErrorKind::WouldBlock => "another daemon has it".to_owned(),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                "it is in use by another daemon".to_owned()
+            }
             Err(error) => error.to_string(),
         };
         let dir = dir.display();
         tracing::warn!(
-            "raft.data_dir: no unix socket for the REST API in {dir}: {why}; commands use restapi.listen"
+            "raft.data_dir: could not create the Unix socket for the REST API in {dir}: {why}; commands will use restapi.listen"
         );
         None
     }
@@ -41,7 +43,7 @@ impl LocalSocket {
             true => Ok((stream, uid)),
             false => Err(io::Error::new(
                 ErrorKind::PermissionDenied,
-                format!("the unix socket is not for uid {uid}"),
+                format!("uid {uid} is not permitted to use the Unix socket"),
             )),
         }
     }

@@ -2,7 +2,8 @@
 
 use super::metrics_matriarch::our_metrics;
 use super::view::View;
-use crate::cluster::{Facts, Lsn, Moment, PostgresReport, PostgresState, Role, SyncMode};
+use crate::cluster::{Condition, Facts, Lsn, Moment, PostgresReport, PostgresState, Role, SyncMode};
+use std::collections::BTreeSet;
 use std::fmt::{Display, Write};
 
 /// [`CONTRACT`](super::CONTRACT), two digits for each part.
@@ -48,12 +49,12 @@ pub fn metrics_text(facts: &Facts, now: Moment, refused: Refused) -> String {
     our_metrics(&mut out, facts, now);
     out.counter(
         "matriarch_api_refused_orders_total",
-        "Requests that the REST API of this node refused.",
+        "Number of requests refused by the REST API of this node.",
         refused.orders,
     );
     out.counter(
         "matriarch_api_wrong_passwords_total",
-        "Of these, those whose user name or password was wrong.",
+        "Number of REST API requests refused because of a wrong user name or password.",
         refused.passwords,
     );
     out.text
@@ -252,6 +253,23 @@ impl MetricsWriter {
                 self.text,
                 "{name}{labels},{label}=\"{}\"}} {value}",
                 quoted(of.as_ref())
+            );
+        }
+    }
+
+    /// Writes one series for each code, severity and member among the conditions.
+    pub(super) fn conditions(&mut self, name: &str, help: &str, conditions: &[Condition]) {
+        let labels = self.labels.trim_end_matches('}').to_owned();
+        let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} gauge\n");
+        let series: BTreeSet<_> = conditions
+            .iter()
+            .map(|it| (it.code.as_str(), it.severity.as_str(), &it.member))
+            .collect();
+        for (code, severity, member) in series {
+            let member = quoted(member.as_ref().map_or("", |member| member.as_str()));
+            let _ = writeln!(
+                self.text,
+                "{name}{labels},code=\"{code}\",severity=\"{severity}\",member=\"{member}\"}} 1"
             );
         }
     }

@@ -11,19 +11,30 @@ use std::collections::BTreeMap;
 pub(super) const PROMOTING: [&str; 6] = [
     "switchover",
     "manual failover",
-    "has-every-byte",
-    "best-standby",
-    "proven",
-    "lease-over",
+    "promote-caught-up",
+    "promote-best-standby",
+    "promote-after-fence",
+    "promote-after-lease",
 ];
 
 pub(super) fn our_metrics(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     out.family(
         "matriarch_build_info",
-        "The program that answers; the value is always 1.",
+        "Matriarch version, as a label; the value is always 1.",
         "gauge",
         "version",
         [(env!("CARGO_PKG_VERSION"), 1)],
+    );
+    let health = crate::health::assess(facts, now);
+    out.gauge(
+        "matriarch_health_status",
+        "Health of the cluster as this node knows it: 0 ok, 1 warning, 2 critical, 3 unknown.",
+        health.status.exit_code(),
+    );
+    out.conditions(
+        "matriarch_condition",
+        "Value is 1 for each condition of `matriarch status`; further labels are severity and member.",
+        &health.conditions,
     );
     primacy(out, facts, now);
     raft(out, facts, now);
@@ -36,18 +47,18 @@ pub(super) fn our_metrics(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     if let Some(upgrade) = facts.state.upgrade() {
         out.gauge(
             "matriarch_upgrade_target_version",
-            "Major version of the target instances, while a major upgrade is under way.",
+            "Major version of the target instances; present only during a major upgrade.",
             upgrade.target,
         );
         out.flag(
             "matriarch_upgrade_ready",
-            "Value is 1 if the target instances can take over, 0 otherwise.",
+            "Value is 1 if the target instances are ready for cutover, 0 otherwise.",
             upgrade.phase == UpgradePhase::Ready,
         );
         if let Some(lag) = facts.report.procedures.values().find_map(|progress| progress.lag) {
             out.gauge(
                 "matriarch_upgrade_lag_bytes",
-                "Log of the primary that its target instance has not confirmed, in bytes.",
+                "Bytes of WAL on the primary that its target instance has not confirmed yet.",
                 lag,
             );
         }
@@ -55,7 +66,7 @@ pub(super) fn our_metrics(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     if let Some(postgres) = &facts.report.postgres {
         out.flag(
             "matriarch_postgres_login_refused",
-            "Value is 1 if the local PostgreSQL refuses new log-ins of this daemon, 0 otherwise.",
+            "Value is 1 if the local PostgreSQL server refuses new connections from this daemon, 0 otherwise.",
             postgres.locked_out,
         );
     }
@@ -69,32 +80,32 @@ fn primacy(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     let left_ms = if held { facts.lease.until.since(now) } else { 0 };
     out.gauge(
         "matriarch_epoch",
-        "Epoch of the newest primacy.",
+        "Current epoch of the cluster.",
         facts.state.epoch.0,
     );
     out.gauge(
         "matriarch_revision",
-        "Decisions applied on this node.",
+        "Revision of the cluster state applied on this node.",
         facts.state.revision.0,
     );
     out.gauge(
         "matriarch_lease_seconds",
-        "Seconds until the lease of this node ends, 0 if it has none.",
+        "Seconds until the lease of this node expires, 0 if it holds none.",
         Seconds(left_ms),
     );
     out.gauge(
         "matriarch_lease_epoch",
-        "Epoch of the lease of this node, 0 if it has none.",
+        "Epoch of the lease of this node, 0 if it holds none.",
         if held { facts.lease.epoch.0 } else { 0 },
     );
     out.gauge(
         "matriarch_ttl_seconds",
-        "Length of a lease.",
+        "Lease duration (ttl) in seconds.",
         Seconds(facts.state.ttl_ms),
     );
     out.flag(
         "matriarch_gate_open",
-        "Value is 1 if clients may write on this node, 0 otherwise.",
+        "Value is 1 if this node accepts writes from clients, 0 otherwise.",
         held && facts.gate_open,
     );
     let mut failovers: BTreeMap<&str, u64> = PROMOTING.map(|rule| (rule, 0)).into();
@@ -103,7 +114,7 @@ fn primacy(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     }
     out.family(
         "matriarch_failovers_total",
-        "Promotions in the agreed history, by the rule that decided them.",
+        "Number of promotions in the cluster history, by the rule that triggered them.",
         "counter",
         "rule",
         failovers,
@@ -111,7 +122,8 @@ fn primacy(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     if let Some(gap_ms) = facts.vitals.gap_ms {
         out.gauge(
             "matriarch_last_failover_gap_seconds",
-            "Seconds from when the former primary was last seen serving to when this one let clients write; absent where this node is not the primary or did not see both.",
+            "Seconds between the former primary last being seen available and this node accepting writes; absent if this \
+             node is not the primary or did not observe both events.",
             Seconds(gap_ms),
         );
     }
@@ -121,12 +133,12 @@ fn raft(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     out.gauge("matriarch_raft_term", "Raft term of this node.", facts.raft.term);
     out.flag(
         "matriarch_raft_leader",
-        "Value is 1 if this node leads the Raft group, 0 otherwise.",
+        "Value is 1 if this node is the Raft leader, 0 otherwise.",
         facts.raft.leading,
     );
     out.flag(
         "matriarch_raft_leader_known",
-        "Value is 1 if this node knows who leads the Raft group, 0 otherwise.",
+        "Value is 1 if this node knows the current Raft leader, 0 otherwise.",
         facts.raft.leader.is_some(),
     );
     out.gauge(
@@ -141,12 +153,12 @@ fn raft(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     );
     out.gauge(
         "matriarch_raft_voters",
-        "Voters in the Raft group.",
+        "Number of voters in the Raft group.",
         facts.raft.voters.len(),
     );
     out.gauge(
         "matriarch_leader_contact_seconds",
-        "Seconds since the Raft leader last answered this node.",
+        "Seconds since the last response from the Raft leader.",
         Seconds(now.since(facts.last_seen)),
     );
 }
@@ -156,12 +168,12 @@ fn members(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     let names = facts.state.members.keys();
     out.gauge(
         "matriarch_members",
-        "Members of the cluster, witnesses included.",
+        "Number of cluster members, including witnesses.",
         facts.state.members.len(),
     );
     out.gauge(
         "matriarch_members_present",
-        "Members whose reports arrive.",
+        "Number of members with a recent status report.",
         names.filter(|name| view.fresh_report(name).is_some()).count(),
     );
     if let Some(standing) = facts.standing.as_ref().filter(|_| facts.is_fresh(now)) {
@@ -171,7 +183,7 @@ fn members(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
             .filter(|(_, why_not)| why_not.is_none());
         out.gauge(
             "matriarch_members_promotable",
-            "Members that may be promoted as the Raft leader sees it; absent while it is not heard.",
+            "Number of members eligible for promotion according to the Raft leader; absent while the leader is unreachable.",
             may.count(),
         );
     }
@@ -184,17 +196,17 @@ fn synchronous(out: &mut MetricsWriter, facts: &Facts) {
         .map_or((0, 0), |quorum| (quorum.members.len(), quorum.count));
     out.gauge(
         "matriarch_sync_standbys",
-        "Standbys in the synchronous set.",
+        "Number of standbys in the synchronous set.",
         standbys,
     );
     out.gauge(
         "matriarch_sync_required",
-        "Standbys that must have a commit on disk before it is acknowledged.",
+        "Number of standbys that must flush a commit before it is acknowledged.",
         needed,
     );
     out.flag(
         "matriarch_sync_settled",
-        "Value is 1 if the primary has proved the newest synchronous set, or there is none, 0 otherwise.",
+        "Value is 1 if the primary has confirmed that the latest synchronous set is in effect, or there is none, 0 otherwise.",
         sync.is_settled(),
     );
 }
@@ -205,7 +217,7 @@ fn certificates(out: &mut MetricsWriter, facts: &Facts) {
     }
     out.family(
         "matriarch_certificate_expiry_timestamp_seconds",
-        "When a certificate file that this node reads expires, in epoch seconds, by the key that names the file.",
+        "Expiry time of each certificate file used by this node, in seconds since the Unix epoch, by configuration key.",
         "gauge",
         "key",
         facts.certificates.iter().map(|one| (&one.key, one.ends_s)),
@@ -215,27 +227,27 @@ fn certificates(out: &mut MetricsWriter, facts: &Facts) {
 fn guard_metrics(out: &mut MetricsWriter, guard: &GuardStatus) {
     out.flag(
         "matriarch_guard_connected",
-        "Value is 1 if the guard of this node is there, 0 otherwise.",
+        "Value is 1 if the daemon is connected to the guard process, 0 otherwise.",
         guard.connected,
     );
     out.counter(
         "matriarch_guard_postmaster_exits_total",
-        "Times a postmaster has ended under the guard since the daemon began.",
+        "Number of postmaster exits reported by the guard since the daemon started.",
         guard.exits,
     );
     out.gauge(
         "matriarch_guard_fenced_epoch",
-        "The newest epoch whose primary the guard of this node has stopped by itself, 0 if none.",
+        "Latest epoch in which the guard of this node fenced the primary, 0 if none.",
         guard.fenced.map_or(0, |epoch| epoch.0),
     );
     out.flag(
         "matriarch_watchdog_armed",
-        "Value is 1 if a watchdog resets this machine unless it is fed, 0 otherwise.",
+        "Value is 1 if the watchdog is armed, 0 otherwise.",
         guard.watchdog == WatchdogStatus::Armed,
     );
     out.flag(
         "matriarch_watchdog_failed",
-        "Value is 1 if the watchdog is wanted and cannot be used, 0 otherwise.",
+        "Value is 1 if the watchdog is enabled but cannot be used, 0 otherwise.",
         guard.watchdog == WatchdogStatus::Failed,
     );
 }

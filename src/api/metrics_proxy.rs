@@ -6,34 +6,34 @@ use crate::cluster::{ProxyStatus, UNMOVED};
 pub(super) fn proxy_metrics(out: &mut MetricsWriter, proxy: &ProxyStatus) {
     out.family(
         "matriarch_proxy_connections",
-        "Sessions that are led to a server now, by the port they came to.",
+        "Number of sessions currently connected to a server, by proxy port.",
         "gauge",
         "port",
         [("rw", proxy.rw), ("ro", proxy.ro)],
     );
     out.gauge(
         "matriarch_proxy_waiting",
-        "New connections that wait for a server now.",
+        "Number of new connections currently waiting for a server.",
         proxy.waiting,
     );
     out.gauge(
         "matriarch_proxy_handshakes",
-        "Connections that have not said what they want.",
+        "Number of connections that have not sent a startup packet yet.",
         proxy.handshakes,
     );
     out.counter(
         "matriarch_proxy_accepted_total",
-        "Connections that were accepted since the proxy began.",
+        "Number of connections accepted since the proxy started.",
         proxy.accepted,
     );
     out.counter(
         "matriarch_proxy_sessions_total",
-        "Sessions that were led to a server.",
+        "Number of sessions routed to a server.",
         proxy.led,
     );
     out.family(
         "matriarch_proxy_refused_total",
-        "Connections that were refused: garbage or half a hand-shake, a limit, nobody who served in time.",
+        "Number of refused connections, by reason: invalid or incomplete handshake, connection limit, or no server available in time.",
         "counter",
         "reason",
         [
@@ -44,29 +44,29 @@ pub(super) fn proxy_metrics(out: &mut MetricsWriter, proxy: &ProxyStatus) {
     );
     out.counter(
         "matriarch_proxy_cut_total",
-        "Sessions that were ended because their primary was deposed or lost.",
+        "Number of sessions terminated because their primary was demoted or lost.",
         proxy.cut,
     );
     out.counter(
         "matriarch_proxy_moved_total",
-        "Sessions that were taken to the next primary.",
+        "Number of sessions moved to a new primary.",
         proxy.moved,
     );
     out.family(
         "matriarch_proxy_unmoved_total",
-        "Sessions that ended with their primary, by why they could not be taken to the next one.",
+        "Number of sessions terminated because they could not be moved to the new primary, by reason.",
         "counter",
         "reason",
         UNMOVED.iter().zip(proxy.unmoved),
     );
     out.counter(
         "matriarch_proxy_cancel_requests_total",
-        "Requests to cancel that were passed on.",
+        "Number of cancel requests forwarded to a server.",
         proxy.cancels,
     );
     out.family(
         "matriarch_proxy_bytes_total",
-        "Bytes from clients and to them.",
+        "Bytes received from and sent to clients, by direction.",
         "counter",
         "direction",
         [("in", proxy.bytes_in), ("out", proxy.bytes_out)],

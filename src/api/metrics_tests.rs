@@ -18,6 +18,7 @@ fn read(path: &str) -> String {
 fn everything() -> String {
     let mut facts = facts(0);
     facts.vitals.gap_ms = Some(1_234);
+    Arc::make_mut(&mut facts.state).pause = crate::cluster::Pause::On;
     facts.vitals.proxy = Some(ProxyStatus::default());
     facts.certificates.push(CertificateStatus {
         key: "raft.certfile".to_owned(),
@@ -215,12 +216,19 @@ fn alerts_use_existing_metrics_and_link_to_the_runbook() {
             let url = notes["runbook_url"].as_str().unwrap();
             let (_, anchor) = url.split_once("docs/runbook.md#").unwrap();
             assert!(
-                anchors.contains_key(anchor),
+                anchors.contains_key(anchor) || anchor == "{{ $labels.code }}",
                 "{name}: docs/runbook.md has no heading #{anchor}"
             );
         }
     }
-    assert!(seen.len() >= 12, "{seen:?}");
+    assert!(seen.len() >= 8, "{seen:?}");
+    for code in crate::cluster::Code::ALL {
+        assert!(
+            anchors.contains_key(code.as_str()),
+            "docs/runbook.md has no heading {}",
+            code.as_str()
+        );
+    }
 }
 
 /// The anchors that GitHub generates for a page's headings.

@@ -40,7 +40,6 @@ pub(crate) mod fixtures;
 mod health;
 mod listener;
 mod local;
-mod majority;
 mod members;
 mod metrics;
 mod metrics_matriarch;
@@ -59,7 +58,7 @@ mod wire;
 
 pub use access::Access;
 pub(crate) use documents::object;
-pub use documents::{CONTRACT, cluster_document, history_document};
+pub use documents::{CONTRACT, cluster_document, health_document, history_document};
 pub use explain::explain_document;
 pub use metrics::{Refused, metrics_text};
 pub use query::Query;

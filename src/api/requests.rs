@@ -105,7 +105,10 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
         ("POST", "promote-cluster") => (Required, |body| {
             let (token, without) = (string(body, "token")?, is_true(body, "without_token"));
             if token.is_some() == without {
-                return Err(refusal!(Invalid, "either token or without_token is needed"));
+                return Err(refusal!(
+                    Invalid,
+                    "exactly one of token and without_token is required"
+                ));
             }
             Ok(Cluster(ClusterRequest::PromoteCluster { token }))
         }),
@@ -131,7 +134,7 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
             if request.remove("members").is_some() && members.is_empty() {
                 return Err(refusal!(
                     Invalid,
-                    "members is empty; leave it out to restart all members"
+                    "members must not be empty. Hint: omit it to restart all members"
                 ));
             }
             let request = Value::Object(request).to_string();
@@ -176,7 +179,8 @@ fn upgrade(body: &Object) -> Result<Command, Refusal> {
                 .filter(|port| !port.is_null())
                 .map(u16::deserialize)
                 .transpose();
-            let port = port.map_err(|_| refusal!(Invalid, "port must be a whole number, at most 65535"))?;
+            let port =
+                port.map_err(|_| refusal!(Invalid, "port must be an integer no greater than 65535"))?;
             UpgradeRequest::Start {
                 to: to()?,
                 port,
@@ -220,7 +224,7 @@ fn switchover(body: &Object, failover: bool) -> Result<Command, Refusal> {
 
 /// The member that the order names.
 fn member_name(body: &Object) -> Result<String, Refusal> {
-    string(body, "name")?.ok_or_else(|| refusal!(Invalid, "name is missing; it says which member is meant"))
+    string(body, "name")?.ok_or_else(|| refusal!(Invalid, "name is required and must specify a member"))
 }
 
 /// A text; `None` if absent, null or empty, because templates often produce empty texts.
@@ -229,7 +233,7 @@ fn string(body: &Object, key: &str) -> Result<Option<String>, Refusal> {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) if text.is_empty() => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
-        Some(other) => Err(refusal!(Invalid, "{key} must be a text, not {other}")),
+        Some(other) => Err(refusal!(Invalid, "{key} must be a string, not {other}")),
     }
 }
 
@@ -243,12 +247,12 @@ fn strings(body: &Object, key: &str) -> Result<Vec<String>, Refusal> {
             .collect(),
         Some(_) => None,
     };
-    list.ok_or_else(|| refusal!(Invalid, "{key} must be a list of texts"))
+    list.ok_or_else(|| refusal!(Invalid, "{key} must be a list of strings"))
 }
 
 fn number(body: &Object, key: &str) -> Result<u64, Refusal> {
     let found = body.get(key).and_then(Value::as_u64);
-    found.ok_or_else(|| refusal!(Invalid, "{key} must be a whole number"))
+    found.ok_or_else(|| refusal!(Invalid, "{key} must be a non-negative integer"))
 }
 
 fn is_true(body: &Object, key: &str) -> bool {
@@ -390,14 +394,11 @@ fn outcome_headers(done: &RequestResult) -> HeaderMap {
 fn with_if_match(mut command: Command, headers: &HeaderMap) -> Result<Command, Refusal> {
     if let Some(tag) = headers.get(header::IF_MATCH) {
         let Command::Cluster(ClusterRequest::Configure { if_match, .. }) = &mut command else {
-            return Err(refusal!(
-                Invalid,
-                "If-Match is for /config only; nothing else has an ETag"
-            ));
+            return Err(refusal!(Invalid, "If-Match is supported only for /config"));
         };
         let tag = tag
             .to_str()
-            .map_err(|_| refusal!(Invalid, "If-Match must be an ETag of GET /config"))?;
+            .map_err(|_| refusal!(Invalid, "If-Match must be an ETag returned by GET /config"))?;
         *if_match = Some(tag.to_owned());
     }
     Ok(command)
@@ -447,7 +448,7 @@ mod tests {
         assert_eq!(command("POST", "/failover/x", body), switchover(order));
         assert_eq!(
             command("POST", "/failover", r#"{"candidate": 1}"#),
-            Err(refusal!(Invalid, "candidate must be a text, not 1"))
+            Err(refusal!(Invalid, "candidate must be a string, not 1"))
         );
         let order = ClusterRequest::Configure {
             config: r#"{"ttl":21}"#.into(),

@@ -56,13 +56,15 @@ async fn look_up(wanted: &BTreeSet<String>, old: &Resolved) -> Resolved {
                 continue;
             }
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no answer within {} s", LOOKUP_TIMEOUT.as_secs()),
+            Err(_) => format!("timed out after {} s", LOOKUP_TIMEOUT.as_secs()),
         };
         match old.get(name).filter(|addresses| !addresses.is_empty()) {
             Some(addresses) => {
                 found.insert(name.clone(), addresses.clone());
             }
-            None => tracing::warn!("restapi.allowlist: {name} has no address and is let nowhere: {why}"),
+            None => tracing::warn!(
+                "restapi.allowlist: could not resolve host name {name}, so it matches no client: {why}"
+            ),
         }
     }
     found

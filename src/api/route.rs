@@ -1,8 +1,8 @@
 //! Maps a request to its answer: the endpoints, and the answer to everything else.
 
 use super::documents::{
-    cluster_document, config_document, failsafe_document, history_document, starting_document,
-    status_document,
+    cluster_document, config_document, failsafe_document, health_document, history_document,
+    starting_document, status_document,
 };
 use super::explain::explain_document;
 use super::health::{health, liveness, readiness};
@@ -58,6 +58,7 @@ fn endpoint(request: &ApiRequest<'_>, facts: &Facts) -> Option<Reply> {
         },
         "procedures" => procedures(request, facts),
         "metrics" => Reply::text(metrics_text(facts, now, request.refused)),
+        "status" => ok(health_document(facts, now)),
         "explain" => ok(explain_document(facts, now)),
         "liveness" => Reply::bare(liveness(facts, now)),
         "readiness" => Reply::bare(readiness(&request.query, facts, now)),

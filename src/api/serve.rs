@@ -62,7 +62,7 @@ pub struct ApiOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
     /// The address cannot be listened on.
-    #[error("restapi.listen: cannot listen on {address}: {reason}")]
+    #[error("restapi.listen: could not listen on {address}: {reason}")]
     Listen {
         /// The address.
         address: String,
@@ -73,10 +73,10 @@ pub enum ApiError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The API has been stopped.
-    #[error("the REST API is closed")]
+    #[error("the REST API has been shut down")]
     Closed,
     /// A configured header is invalid.
-    #[error("restapi: '{name}: {value}' is not an HTTP header")]
+    #[error("restapi: '{name}: {value}' is not a valid HTTP header")]
     Header {
         /// Its name.
         name: String,
@@ -320,14 +320,12 @@ impl ApiServer {
             now = addresses(&listeners);
             self.open(listeners);
             self.listen = options.listen;
-            tracing::info!("restapi.listen: the REST API listens on {} now", self.listen);
+            tracing::info!("restapi.listen: the REST API is now listening on {}", self.listen);
         }
         let serial = |settings: &ConnectionSettings| settings.tls.as_ref().map(|tls| tls.serial.clone());
         let (old, new) = (serial(&self.settings.latest()), serial(&settings));
         if let Some(new) = new.filter(|new| Some(new) != old.as_ref()) {
-            tracing::info!(
-                "restapi.certfile: the certificate with the serial number {new} is shown from now on"
-            );
+            tracing::info!("restapi.certfile: now using the certificate with serial number {new}");
         }
         self.settings.send_replace(Arc::new(settings));
         Ok(now)
@@ -401,7 +399,7 @@ impl ApiState {
             known.any(|host| host.eq_ignore_ascii_case(name))
         };
         if origin::is_cross_site(headers, is_ours) {
-            let why = "a web page that is not this node's gives no orders here";
+            let why = "cross-site requests are not allowed";
             return Err(Reply::message(StatusCode::FORBIDDEN, why));
         }
         let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
@@ -414,7 +412,8 @@ impl ApiState {
         let access = self.settings.latest().access.clone();
         let checks_password = authorization.is_some() && access.requires_password();
         if checks_password && !self.password_throttle.wait_turn(client.address).await {
-            let why = "too many wrong passwords came from this address; wait some seconds";
+            let why =
+                "too many failed authentication attempts from this address. Hint: retry in a few seconds";
             return Err(Reply::message(StatusCode::TOO_MANY_REQUESTS, why));
         }
         let caller = Caller {
@@ -438,9 +437,9 @@ impl ApiState {
     /// Counts a refusal and logs it.
     fn note_refusal(&self, client: &Client, request: &Request, refusal: &Reply) {
         self.refused_orders.fetch_add(1, Ordering::Relaxed);
-        if let Some(unsaid) = self.refusals.admit(&client.address.to_string()) {
+        if let Some(suppressed) = self.refusals.admit(&client.address.to_string()) {
             tracing::warn!(
-                unsaid,
+                suppressed,
                 "refused {} {} from {}: {} {}",
                 request.method(),
                 request.uri().path(),

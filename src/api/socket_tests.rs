@@ -225,8 +225,8 @@ async fn without_a_password_write_requests_are_accepted_only_from_localhost() {
     assert!(!post(server.address, "").await.contains(" 403 "));
     for (header, word) in [
         ("X-Forwarded-For: 192.0.2.1\r\n", "restapi.authentication"),
-        ("Origin: http://evil.example\r\n", "web page"),
-        ("Sec-Fetch-Site: cross-site\r\n", "web page"),
+        ("Origin: http://evil.example\r\n", "cross-site requests"),
+        ("Sec-Fetch-Site: cross-site\r\n", "cross-site requests"),
     ] {
         let refused = post(server.address, header).await;
         assert!(refused.contains(" 403 ") && refused.contains(word), "{refused}");
@@ -273,7 +273,7 @@ async fn a_port_in_use_is_one_clear_error() {
     .unwrap_err();
     assert!(matches!(error, ApiError::Listen { .. }));
     let expected = format!(
-        "restapi.listen: cannot listen on {}: Address already in use",
+        "restapi.listen: could not listen on {}: Address already in use",
         server.address
     );
     assert!(error.to_string().starts_with(&expected), "{error}");
@@ -479,7 +479,7 @@ async fn the_listen_address_is_reloaded_while_a_request_is_in_progress() {
     assert!(
         error
             .to_string()
-            .starts_with("restapi.listen: cannot listen on 192.0.2.1:0"),
+            .starts_with("restapi.listen: could not listen on 192.0.2.1:0"),
         "{error}"
     );
     let same_port = format!("192.0.2.1:{}", server.address.port());

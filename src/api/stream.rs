@@ -109,7 +109,7 @@ impl EventStreams {
             return (
                 StatusCode::SERVICE_UNAVAILABLE,
                 busy,
-                "too many pages listen to this node\n",
+                "too many event stream connections to this node\n",
             )
                 .into_response();
         };

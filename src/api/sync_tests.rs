@@ -2,7 +2,7 @@
 
 use super::fixtures::{NOW, facts, make_synchronous, name, postgres, recorded};
 use super::golden_tests::{PROBES, ask, body, code};
-use crate::cluster::{Facts, Fitness, Lsn, Moment, SyncMode};
+use crate::cluster::{Facts, Lsn, Moment, SyncMode};
 use std::fmt::Write;
 use std::sync::Arc;
 
@@ -110,21 +110,4 @@ fn explain_lists_the_members_required_for_an_election() {
     Arc::make_mut(&mut facts.members)[2].age_ms = 2_950;
     assert_eq!(quorum(&facts)["met"], false);
     assert_eq!(quorum(&facts)["missing"], serde_json::json!(["node0", "node2"]));
-}
-
-/// Operators who rely on two copies are told when there is only one.
-#[test]
-fn members_report_why_commits_wait_for_no_standby() {
-    let mut facts = synchronous(0, SyncMode::Quorum);
-    let trouble = |facts: &Facts, node: usize| body("/cluster", facts)["members"][node]["trouble"].clone();
-    assert_eq!(trouble(&facts, 2), serde_json::Value::Null);
-    let state = Arc::make_mut(&mut facts.state);
-    state.sync.quorums[0].members.remove(&name(2));
-    state.members.get_mut(&name(2)).unwrap().fitness = Fitness::Unfit("its copy is new".to_owned());
-    assert_eq!(trouble(&facts, 2), "no commit waits for it: its copy is new");
-    Arc::make_mut(&mut facts.report).alone = Some("somebody changed it".to_owned());
-    assert_eq!(
-        trouble(&facts, 0),
-        "commits wait for no standby: somebody changed it"
-    );
 }

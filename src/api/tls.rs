@@ -15,16 +15,16 @@ use tokio_rustls::TlsAcceptor;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 /// The content of `restapi.crlfile`, for messages.
-const REVOKED: &str = "list of revoked certificates";
+const REVOKED: &str = "certificate revocation list";
 /// Why a list that OpenSSL has made may be refused.
 const CRL_VERSION: &str =
-    "it must be a version 2 list, which openssl makes with crlnumber in its configuration";
+    "the CRL must be version 2. Hint: set crlnumber in the OpenSSL configuration and generate it again";
 
 /// Why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be read or has the wrong content.
-    #[error("restapi.{key}: {path} holds no usable PEM {what}: {reason}", path = path.display())]
+    #[error("restapi.{key}: could not load a PEM {what} from {path}: {reason}", path = path.display())]
     File {
         /// The configuration key.
         key: &'static str,
@@ -36,9 +36,7 @@ pub enum TlsError {
         reason: String,
     },
     /// Client certificates are requested, but no CA is configured.
-    #[error(
-        "restapi.verify_client needs restapi.cafile, the certificates that clients' ones are signed with"
-    )]
+    #[error("restapi.verify_client requires restapi.cafile, the CA that signs client certificates")]
     NoCa,
     /// Certificate and key do not match.
     #[error("restapi.certfile and restapi.keyfile cannot be used together: {0}")]
@@ -180,7 +178,7 @@ fn certificates(key: &'static str, path: &Path) -> Result<Vec<CertificateDer<'st
 fn read_pem<T: PemObject>(key: &'static str, path: &Path, what: &'static str) -> Result<Vec<T>, TlsError> {
     let found: Result<Vec<_>, _> = T::pem_file_iter(path).and_then(Iterator::collect);
     match found {
-        Ok(list) if list.is_empty() => Err(file_error(key, path, what, "there is none in it")),
+        Ok(list) if list.is_empty() => Err(file_error(key, path, what, "the file contains none")),
         Ok(list) => Ok(list),
         Err(e) => Err(file_error(key, path, what, &e.to_string())),
     }

@@ -5,13 +5,13 @@
 //! /ui            page.html   the content, accessible to screen readers
 //! /ui/style.css  style.css   light and dark, wide and narrow
 //! /ui/page.js    page.js     reads /ui/events and displays it, as text only
-//! /ui/events     stream.rs   server-sent events: the current /explain and /cluster, several times a second
+//! /ui/events     stream.rs   server-sent events: the current /status, /explain and /cluster, several times a second
 //! ```
 //!
 //! The page only reads. Its content security policy blocks everything that does not come from this node, and inline scripts too,
 //! so a name that contains markup stays text.
 
-use super::{cluster_document, explain_document};
+use super::{cluster_document, explain_document, health_document};
 use crate::cluster::{Facts, Moment};
 
 const PAGE: &str = include_str!("ui/page.html");
@@ -53,9 +53,10 @@ pub(super) fn event(facts: Option<&Facts>, starting: &str, now: Moment) -> Strin
     match facts {
         None => format!("data: {{\"version\": \"{version}\", \"starting\": {starting}}}\n\n"),
         Some(facts) => format!(
-            "data: {{\"version\": \"{version}\", \"explain\": {}, \"cluster\": {}}}\n\n",
+            "data: {{\"version\": \"{version}\", \"explain\": {}, \"cluster\": {}, \"status\": {}}}\n\n",
             explain_document(facts, now),
-            cluster_document(facts, now)
+            cluster_document(facts, now),
+            health_document(facts, now)
         ),
     }
 }

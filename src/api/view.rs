@@ -1,9 +1,8 @@
 //! Queries on the facts that several documents share.
 
 use crate::cluster::{
-    Epoch, EpochClaim, Facts, Fitness, Lsn, MemberName, Moment, PostgresState, Report, Role, SyncMode, Tags,
+    Epoch, EpochClaim, Facts, Lsn, MemberName, Moment, PostgresState, Report, Role, SyncMode, Tags,
 };
-use crate::decide::sync::may_acknowledge;
 
 /// The facts, seen at a given time.
 #[derive(Clone, Copy)]
@@ -66,26 +65,6 @@ impl<'a> View<'a> {
         } else {
             SyncMode::Off
         }
-    }
-
-    /// Why no commit waits for a streaming standby although it should, for example because its copy is new.
-    pub(super) fn why_uncounted(&self, name: &MemberName) -> Option<String> {
-        let (state, settings) = (&self.facts.state, &self.facts.settings);
-        let member = state.member(name).filter(|member| may_acknowledge(member))?;
-        let Fitness::Unfit(why) = &member.fitness else {
-            return None;
-        };
-        let postgres = self.fresh_report(name)?.postgres.as_ref()?;
-        let streams = postgres.role == Role::Replica && postgres.is_streaming();
-        let waits = settings.synchronous_mode != SyncMode::Off && streams;
-        let counts = state.sync.counts(name, member.info.incarnation);
-        (waits && !counts).then(|| format!("no commit waits for it: {why}"))
-    }
-
-    /// Why commits wait for no standby although there are some, so that only the primary has all of them.
-    pub(super) fn why_alone(&self, name: &MemberName) -> Option<String> {
-        let why = self.fresh_report(name)?.alone.as_ref()?;
-        Some(format!("commits wait for no standby: {why}"))
     }
 
     /// [`Self::acknowledges`] for this node, if it is a replica.

@@ -78,11 +78,11 @@ impl Client {
         Err(RequestError::Unknown(match reply.status {
             200 => match serde_json::from_str(&reply.text) {
                 Ok(document) => return Ok((document, reply.tag)),
-                Err(_) => "its answer is no JSON".to_owned(),
+                Err(_) => "response is not valid JSON".to_owned(),
             },
-            503 if path == "/procedures" => "it has no contact with the Raft leader".to_owned(),
-            503 => "it is still starting".to_owned(),
-            other => format!("it answers {other}"),
+            503 if path == "/procedures" => "node has no contact with the Raft leader".to_owned(),
+            503 => "node is still starting".to_owned(),
+            other => format!("unexpected HTTP status {other}"),
         }))
     }
 
@@ -145,7 +145,8 @@ impl Client {
                 Err(RequestError::NotReached(reason)) => failures.push(format!("{url}: {reason}")),
                 Err(RequestError::Unknown(reason)) => {
                     return Err(CliError::Unknown(format!(
-                        "{url} received the request and did not answer ({reason}). Hint: check `matriarch list` and `matriarch procedure list` before repeating it"
+                        "{url} received the request but did not respond ({reason}). Hint: check `matriarch list` and \
+                         `matriarch procedure list` before repeating it"
                     )));
                 }
             }

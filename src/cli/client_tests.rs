@@ -97,7 +97,7 @@ async fn the_first_responding_node_is_reused() {
         "{all:?}"
     );
     assert!(
-        all.iter().any(|line| line.ends_with("it is still starting")),
+        all.iter().any(|line| line.ends_with("node is still starting")),
         "{all:?}"
     );
 }

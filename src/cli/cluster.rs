@@ -56,12 +56,43 @@ impl Cluster {
     ) -> Result<Self, CliError> {
         let address = target.resolve(console)?;
         let found = Self::of_client(Client::new(&address)).await?;
-        match wanted.or(address.scope.as_deref()) {
-            Some(wanted) if wanted != found.name() => Err(refused!(
-                "the nodes that answer belong to cluster {}, not {wanted}",
-                found.name()
+        found.named(wanted.or(address.scope.as_deref()))
+    }
+
+    /// Finds the cluster for the arguments `[CLUSTER] [MEMBER]...`. If `first` names a member instead, it is added to `members`.
+    pub(super) async fn find_with_members(
+        target: &Target,
+        first: Option<&str>,
+        members: &mut Vec<String>,
+        console: &mut Console<'_>,
+    ) -> Result<Self, CliError> {
+        let address = target.resolve(console)?;
+        let found = Self::of_client(Client::new(&address)).await?;
+        let all = ["members", "unreachable"].map(|list| array(&found.document, list));
+        let is_member = |name: &&str| {
+            *name != found.name()
+                && all
+                    .into_iter()
+                    .flatten()
+                    .any(|member| text(member, "name") == *name)
+        };
+        // Only the configuration file shows that this is the intended cluster.
+        match first.filter(is_member).zip(address.scope.as_deref()) {
+            Some((member, scope)) => {
+                members.insert(0, member.to_owned());
+                found.named(Some(scope))
+            }
+            None => found.named(first.or(address.scope.as_deref())),
+        }
+    }
+
+    fn named(self, wanted: Option<&str>) -> Result<Self, CliError> {
+        match wanted.filter(|wanted| *wanted != self.name()) {
+            Some(wanted) => Err(refused!(
+                "the responding nodes belong to cluster {}, not {wanted}",
+                self.name()
             )),
-            _ => Ok(found),
+            None => Ok(self),
         }
     }
 
@@ -150,7 +181,9 @@ impl Cluster {
         request: &ApiRequest<'_>,
     ) -> Result<ApiResponse, RequestError> {
         if member.url.is_empty() {
-            return Err(RequestError::NotReached("its address is not known".to_owned()));
+            return Err(RequestError::NotReached(
+                "REST API address of the member is unknown".to_owned(),
+            ));
         }
         self.client.send_to(&member.name, &member.url, request).await
     }

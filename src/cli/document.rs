@@ -1,5 +1,7 @@
 //! Access to JSON documents of other nodes: a missing value, or one of another type, reads as empty.
 
+use crate::cluster::Condition;
+use serde::Deserialize;
 use serde_json::Value;
 
 /// The string under `key`, else an empty one.
@@ -20,4 +22,11 @@ pub(super) fn array<'a>(value: &'a Value, key: &str) -> &'a [Value] {
         .get(key)
         .and_then(Value::as_array)
         .map_or(&[], Vec::as_slice)
+}
+
+/// The conditions of `/cluster` or `/explain`.
+pub(super) fn conditions(document: &Value) -> impl Iterator<Item = Condition> {
+    array(document, "conditions")
+        .iter()
+        .filter_map(|condition| Condition::deserialize(condition).ok())
 }

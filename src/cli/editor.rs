@@ -41,7 +41,8 @@ fn run(path: &Path) -> Result<(), CliError> {
     let Some(editor) = wanted.or_else(|| EDITORS.into_iter().find(|name| is_there(name)).map(str::to_owned))
     else {
         return Err(refused!(
-            "EDITOR is not set, and neither editor nor vi is there: set it, or use --set, --apply or --replace"
+            "could not find an editor: EDITOR is not set, and neither editor nor vi is in PATH. Hint: set EDITOR, or use \
+             --set, --apply or --replace"
         ));
     };
     let status = Command::new("/bin/sh")
@@ -50,12 +51,12 @@ fn run(path: &Path) -> Result<(), CliError> {
         .arg("edit-config")
         .arg(path)
         .status()
-        .map_err(|error| refused!("the editor {editor} cannot be started: {error}"))?;
+        .map_err(|error| refused!("could not start editor {editor}: {error}"))?;
     if status.success() {
         Ok(())
     } else {
         Err(refused!(
-            "the editor {editor} failed ({status}); nothing is changed"
+            "editor {editor} failed ({status}); the configuration was not changed"
         ))
     }
 }

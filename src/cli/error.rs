@@ -4,6 +4,7 @@ use super::output::console::local_time;
 use crate::config::Problem;
 use crate::daemon::DaemonError;
 use crate::log::LogError;
+use crate::log::journal;
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 
@@ -11,19 +12,19 @@ use std::path::Path;
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
     /// The reader of the output has closed it.
-    #[error("nobody reads the output")]
+    #[error("standard output was closed")]
     OutputClosed,
     /// The output cannot be written.
-    #[error("cannot write the output: {0}")]
+    #[error("could not write output: {0}")]
     Output(io::Error),
     /// No node of the cluster answered.
-    #[error("no node answers: {}", .0.join("; "))]
+    #[error("could not reach any node: {}", .0.join("; "))]
     Unreachable(Vec<String>),
     /// The configuration file cannot be used.
     #[error("{}", .0.join("\n  "))]
     Config(Vec<String>),
     /// A node's response has an unexpected format.
-    #[error("{url} answers something else than {what}")]
+    #[error("unexpected response from {url}: expected {what}")]
     Answer {
         /// REST address of the node.
         url: String,
@@ -43,7 +44,7 @@ pub enum CliError {
     #[error("{0}")]
     Refused(String),
     /// The user's input cannot be read.
-    #[error("cannot read the answer: {0}")]
+    #[error("could not read input: {0}")]
     Input(io::Error),
     /// The input ended before a prompt was answered.
     #[error("Aborted!")]
@@ -52,7 +53,7 @@ pub enum CliError {
     #[error(transparent)]
     Journal(#[from] LogError),
     /// The async runtime cannot start.
-    #[error("cannot start: {0}")]
+    #[error("could not start: {0}")]
     Runtime(io::Error),
 }
 
@@ -78,12 +79,18 @@ impl From<Vec<Problem>> for CliError {
 
 /// Prints an error on standard error; what ends a daemon, with the level that monitoring of Patroni's log looks for.
 pub(super) fn print_error(notes: &mut dyn Write, error: &CliError) {
-    let _ = match error {
-        CliError::Aborted => writeln!(notes, "{error}"),
-        CliError::Daemon(error) => writeln!(notes, "{} CRITICAL: {error}", local_time(0)),
-        CliError::Unknown(why) => writeln!(notes, "Outcome unknown: {why}"),
-        error => writeln!(notes, "Error: {error}"),
+    let line = match error {
+        CliError::Aborted => format!("{error}\n"),
+        CliError::Daemon(error) => format!("{} CRITICAL: {error}\n", local_time(0)),
+        CliError::Unknown(why) => format!("Outcome unknown: {why}\n"),
+        error => format!("Error: {error}\n"),
     };
+    let line = if journal::is_stderr() {
+        journal::prefixed(tracing::Level::ERROR, &line)
+    } else {
+        line
+    };
+    let _ = notes.write_all(line.as_bytes());
 }
 
 /// Colours for a terminal; none otherwise.

@@ -28,12 +28,13 @@ fn list(facts: &Facts, extended: bool, format: Format) -> String {
     } else {
         &[]
     };
-    Members {
+    let notes = super::output::member_table::notes(&cluster).filter(|_| format == Format::Pretty);
+    let members = Members {
         name: "demo",
         cluster: &cluster,
         witnesses,
-    }
-    .render(ID, extended, format)
+    };
+    members.render(ID, extended, format) + &notes.map(|note| note + "\n").collect::<String>()
 }
 
 #[test]
@@ -89,7 +90,6 @@ fn list_keeps_unreachable_members_and_shows_no_leader_without_a_majority() {
     let gone = list(&facts, false, Format::Pretty);
     Arc::make_mut(&mut facts.members)[0].age_ms = 60_000;
     facts.last_seen = Moment(NOW.0 - 60_000);
-    facts.raft.id = 1;
     facts.raft.silent_voters = vec!["node0".into(), "node2".into()];
     let alone = list(&facts, false, Format::Pretty) + "\n" + &explained(&facts, None);
     recorded("cli/testdata/list_gone.txt", &(gone + "\n" + &alone));
@@ -206,7 +206,7 @@ fn explanations() {
     let said = explained(&old, None);
     assert!(
         said.lines()
-            .any(|line| line.starts_with("Rule:") && line.ends_with("; that was 1.7 s ago")),
+            .any(|line| line.starts_with("Rule:") && line.ends_with(" (as of 1.7 s ago)")),
         "{said}"
     );
 
@@ -214,8 +214,9 @@ fn explanations() {
     (lost.standing, lost.raft.leader) = (None, None);
     let state = Arc::make_mut(&mut lost.state);
     (state.ttl_ms, state.wait_ttl_ms) = (2_500, 30_000);
-    state.members.get_mut(&name(1)).unwrap().fitness =
-        crate::cluster::Fitness::Unfit("its copy of the data has not followed the primary yet".into());
+    state.members.get_mut(&name(1)).unwrap().fitness = crate::cluster::Fitness::Unfit(
+        "it has not caught up with the primary since it joined or was reinitialized".into(),
+    );
     recorded(
         "cli/testdata/explain_lost.txt",
         &explained(
@@ -278,4 +279,21 @@ fn explanations_of_the_synchronous_set() {
     Arc::make_mut(&mut facts.state).sync.quorums = vec![quorum];
     tell("being switched off", &facts);
     recorded("cli/testdata/explain_sync.txt", &told);
+}
+
+#[test]
+fn status() {
+    let mut facts = facts(1);
+    make_synchronous(&mut facts, SyncMode::Quorum);
+    let render =
+        |facts: &Facts| super::commands::status::render(&crate::health::assess(facts, NOW), Style::PLAIN);
+    let healthy = render(&facts);
+    Arc::make_mut(&mut facts.members)[2].age_ms = 300_000;
+    Arc::make_mut(&mut facts.state).sync.quorums[0]
+        .members
+        .remove(&name(2));
+    recorded(
+        "cli/testdata/status.txt",
+        &format!("{healthy}\n{}", render(&facts)),
+    );
 }

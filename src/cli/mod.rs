@@ -27,6 +27,7 @@ mod commands;
 mod document;
 mod editor;
 mod error;
+mod help;
 mod output;
 mod patch;
 mod pgpass;
@@ -50,7 +51,8 @@ use std::process::ExitCode;
 /// Exit code of invalid arguments.
 const USAGE: u8 = 2;
 /// Commands that Patroni does not have; `patronictl --help` hides them.
-const MATRIARCH_ONLY: [&str; 13] = [
+const MATRIARCH_ONLY: [&str; 14] = [
+    "status",
     "init",
     "run",
     "check",
@@ -66,7 +68,7 @@ const MATRIARCH_ONLY: [&str; 13] = [
     "man",
 ];
 
-/// Keeps PostgreSQL available: one process per node, no other service.
+/// High availability for PostgreSQL: one daemon per node, no external services.
 #[derive(Debug, Parser)]
 #[command(name = "matriarch", version, propagate_version = false)]
 pub struct Cli {
@@ -79,71 +81,73 @@ pub struct Cli {
 /// What can be asked for.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Make node files, certificates and passwords for a new cluster
+    /// Generate configuration files, certificates and passwords for a new cluster
     Init(commands::init::Init),
     /// Run this node's daemon until SIGTERM
     Run(commands::run::Run),
+    /// Show the health of the cluster
+    Status(At<commands::status::Status>),
     /// Show the members of the cluster
     List(At<commands::list::List>),
-    /// Show who follows whom
+    /// Show the replication topology
     Topology(At<commands::list::Topology>),
     /// Switch over to a replica
     Switchover(At<commands::switchover::Switchover>),
-    /// Fail over to a replica, also without a healthy primary
+    /// Fail over to a replica, even if there is no healthy primary
     Failover(At<commands::failover::Failover>),
     /// Restart PostgreSQL on members
     Restart(At<commands::restart::Restart>),
-    /// Have members read their node files again
+    /// Reload the configuration files of members
     Reload(At<commands::reload::Reload>),
-    /// Have replicas make a new copy of the data
+    /// Reinitialize replicas from a new base backup
     Reinit(At<commands::reinit::Reinit>),
-    /// Switch automatic failover off
+    /// Disable automatic failover (maintenance mode)
     Pause(At<commands::pause::Pause>),
-    /// Switch automatic failover on again
+    /// Resume automatic failover
     Resume(At<commands::pause::Pause>),
-    /// Have a whole cluster follow the primary of another one
+    /// Demote a cluster to a standby cluster
     DemoteCluster(At<commands::demote_cluster::DemoteCluster>),
-    /// Have a cluster follow no other one any more
+    /// Promote a standby cluster
     PromoteCluster(At<commands::promote_cluster::PromoteCluster>),
-    /// Upgrade PostgreSQL to another major version, with a way back
+    /// Upgrade PostgreSQL to a new major version, with optional rollback
     Upgrade(At<commands::upgrade::UpgradeCommand>),
     /// List, watch and cancel rolling restarts, site switches and upgrades
     Procedure(At<commands::procedure::ProcedureCommand>),
-    /// Change the settings that all members share
+    /// Edit the dynamic configuration
     EditConfig(At<commands::edit_config::EditConfig>),
-    /// Show the settings that all members share
+    /// Show the dynamic configuration
     ShowConfig(At<commands::show_config::ShowConfig>),
-    /// Show the timelines that ended, and why
+    /// Show the timeline history of failovers and switchovers
     History(At<commands::history::History>),
-    /// Forget a planned restart or switchover
+    /// Cancel a scheduled restart or switchover
     Flush(At<commands::flush::Flush>),
-    /// Say where a member's PostgreSQL is
+    /// Print the connection string of a member
     Dsn(At<commands::dsn::Dsn>),
     /// Run SQL on a member
     Query(commands::query::Query),
-    /// Say the version of this program, or what runs on the members
+    /// Show the version of this program, or the versions running on members
     Version(At<commands::version::Version>),
-    /// Say how a cluster is removed
+    /// Show how to remove a cluster
     Remove(At<commands::remove::Remove>),
-    /// Say all that is wrong with a node file, and with this machine for it
+    /// Validate a configuration file and check that this host can run it
     Check(commands::check::Check),
-    /// Say what becomes of a node file of Patroni, and make one for Matriarch of it
+    /// Convert a Patroni configuration file and report how each key is handled
     Migrate(commands::migrate::Migrate),
-    /// Start three nodes on this machine and watch them heal
+    /// Run a three-node demo cluster on this host to try out failover
     Demo(commands::demo::Demo),
-    /// Show, add and remove members of the group
+    /// List, add and remove members of the Raft group
     Member(At<commands::member::MemberCommand>),
-    /// Begin although a node is missing, or every Raft directory is lost
+    /// Force the bootstrap when a node is missing or all Raft data directories are lost
     Bootstrap(At<commands::bootstrap::Bootstrap>),
-    /// Go on with one survivor, when the majority is lost for good
+    /// Recover the cluster from one surviving node after a permanent loss of the majority
     Recover(commands::recover::Recover),
-    /// Say which rule holds now, and who may be promoted
+    /// Explain the current cluster state and which members can be promoted
     Explain(At<commands::explain::Explain>),
     /// Print completions for a shell
     Completions(commands::generate::Completions),
     /// Print the manual page
     Man(commands::generate::Man),
-    /// What a guard starts
+    /// Report a fenced primary to the voters (internal, run by the guard)
     #[command(hide = true)]
     FenceNotice(commands::fence_notice::SendFenceNotice),
 }
@@ -185,6 +189,7 @@ impl Command {
             Self::FenceNotice(command) => command.execute().map(|()| CommandStatus::Success)?,
             Self::Completions(command) => command.execute(definition(console.program), console)?,
             Self::Man(command) => command.execute(definition(console.program), console)?,
+            Self::Status(at) => return block_on(at.command.execute(&at.target.or(outer), console)),
             Self::List(at) => asked!(at),
             Self::Topology(at) => asked!(at),
             Self::Switchover(at) => asked!(at),
@@ -258,13 +263,25 @@ fn run(arguments: &[OsString], console: &mut Console<'_>) -> u8 {
 fn definition(program: ProgramName) -> clap::Command {
     let command = Cli::command();
     match program {
-        ProgramName::Matriarch => command,
+        ProgramName::Matriarch => help::grouped(command),
         ProgramName::Patronictl => {
             let command = command.name(program.as_str()).bin_name(program.as_str());
             let command = MATRIARCH_ONLY.into_iter().fold(command, |command, name| {
                 command.mut_subcommand(name, |subcommand| subcommand.hide(true))
             });
+            // patronictl requires the name of the cluster for these.
+            let command = ["reload", "reinit", "restart"]
+                .into_iter()
+                .fold(command, |command, name| {
+                    command.mut_subcommand(name, |subcommand| {
+                        subcommand.mut_args(|arg| match arg.get_id() == "cluster" {
+                            true if name == "restart" => arg.required_unless_present("rolling"),
+                            is_cluster => arg.required(is_cluster),
+                        })
+                    })
+                });
             command.mut_subcommand("flush", |flush| {
+                let flush = flush.mut_arg("words", |words| words.num_args(2..));
                 flush.override_usage(commands::flush::usage(program.as_str()))
             })
         }

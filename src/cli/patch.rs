@@ -18,7 +18,7 @@ pub(super) fn yaml(source: &str, text: &str) -> Result<Value, CliError> {
 pub(super) fn yaml_mapping(source: &str, text: &str) -> Result<Map<String, Value>, CliError> {
     match yaml(source, text)? {
         Value::Object(map) => Ok(map),
-        _ => Err(refused!("{source} is no mapping of keys such as `ttl: 30`")),
+        _ => Err(refused!("{source} must be a YAML mapping, such as `ttl: 30`")),
     }
 }
 
@@ -26,7 +26,7 @@ pub(super) fn yaml_mapping(source: &str, text: &str) -> Result<Map<String, Value
 pub(super) fn set(settings: &mut Map<String, Value>, assignment: &str) -> Result<(), CliError> {
     let Some((path, text)) = assignment.split_once('=').filter(|(path, _)| !path.is_empty()) else {
         return Err(refused!(
-            "Invalid parameter setting {assignment}: write it as ttl=30 or postgresql.use_slots=true"
+            "Invalid parameter setting {assignment}. Hint: use KEY=VALUE, such as ttl=30 or postgresql.use_slots=true"
         ));
     };
     let value = yaml(&format!("the value of {path}"), text)?;
@@ -36,7 +36,7 @@ pub(super) fn set(settings: &mut Map<String, Value>, assignment: &str) -> Result
     }
     if names.iter().any(|name| name.is_empty()) {
         return Err(refused!(
-            "Invalid parameter setting {assignment}: {path} has an empty name"
+            "Invalid parameter setting {assignment}: key {path} has an empty component"
         ));
     }
     put(settings, &names, value);

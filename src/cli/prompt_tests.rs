@@ -122,7 +122,7 @@ fn data_loss_requires_its_own_confirmation() {
         "",
     );
     assert!(
-        shown.ends_with("note: with --accept-data-loss the loss is accepted\n"),
+        shown.ends_with("note: use `failover --accept-data-loss` to accept the loss\n"),
         "{shown}"
     );
     assert_eq!((code, test_cluster.received().len()), (1, 1));
@@ -326,12 +326,12 @@ fn invalid_arguments_are_rejected_without_sending_a_request() {
     let mistakes: [(&[&str], &str, u8); 8] = [
         (
             &["history", "nosuch"],
-            "Error: the nodes that answer belong to cluster demo, not nosuch\n",
+            "Error: the responding nodes belong to cluster demo, not nosuch\n",
             1,
         ),
         (
             &["flush", "demo", "node1"],
-            "Error: 'node1' is neither restart nor switchover, which stands last\n",
+            "Error: invalid target 'node1': the last argument must be restart or switchover\n",
             2,
         ),
         (
@@ -354,10 +354,10 @@ fn invalid_arguments_are_rejected_without_sending_a_request() {
             "Error: --file and --command are mutually exclusive options\n",
             1,
         ),
-        (&["man", "nosuch"], "Error: there is no command nosuch\n", 2),
+        (&["man", "nosuch"], "Error: unknown command: nosuch\n", 2),
         (
             &["edit-config", "-s", "ttl"],
-            "Error: Invalid parameter setting ttl: write it as ttl=30 or postgresql.use_slots=true\n",
+            "Error: Invalid parameter setting ttl. Hint: use KEY=VALUE, such as ttl=30 or postgresql.use_slots=true\n",
             1,
         ),
     ];

@@ -164,7 +164,7 @@ async fn connect(member: &Member, login: &Login) -> Result<Client, CliError> {
     let (client, connection) = match tokio::time::timeout(CONNECT, reached).await {
         Ok(Ok(pair)) => pair,
         Ok(Err(error)) => return Err(failed(describe(&error))),
-        Err(_) => return Err(failed(format!("no answer within {} s", CONNECT.as_secs()))),
+        Err(_) => return Err(failed(format!("no response within {} s", CONNECT.as_secs()))),
     };
     // The task ends with the connection, which ends with the client.
     tokio::spawn(connection);
@@ -183,7 +183,7 @@ fn describe(error: &tokio_postgres::Error) -> String {
         cause = inner.source();
     }
     if text.ends_with("password missing") {
-        return "no password supplied: set PGPASSWORD, use a password file, or ask for --password".to_owned();
+        return "no password supplied. Hint: set PGPASSWORD, or use a password file or --password".to_owned();
     }
     text.replace('\n', " ")
 }

@@ -34,7 +34,7 @@ pub fn apply(state: &mut State, command: &Command, vote: Vote) -> Outcome {
         return Outcome::Applied(state.revision);
     }
     if let Err(why) = check(state, &next) {
-        return Outcome::Refused(format!("{} would break an invariant: {why}", command.rule));
+        return Outcome::Refused(format!("rule {} would violate an invariant: {why}", command.rule));
     }
     next.revision = state.revision.next();
     if next.primacy != state.primacy {
@@ -95,7 +95,7 @@ fn change(state: &mut State, act: &Act) -> Result<(), Refusal> {
         Act::TtlSettled { ttl_ms } => {
             if *ttl_ms != state.ttl_ms {
                 return Err(refusal!(
-                    "the ttl in force is {} ms, not {ttl_ms} ms",
+                    "the current ttl is {} ms, not {ttl_ms} ms",
                     state.ttl_ms
                 ));
             }
@@ -107,6 +107,16 @@ fn change(state: &mut State, act: &Act) -> Result<(), Refusal> {
                 return Err(refusal!("{member} is the primary"));
             }
             state.members.remove(member);
+            state.collation_mismatches.remove(member);
+            Ok(())
+        }
+        Act::SetCollationMismatch { member, collation } => {
+            match collation {
+                Some(collation) => state
+                    .collation_mismatches
+                    .insert(member.clone(), collation.clone()),
+                None => state.collation_mismatches.remove(member),
+            };
             Ok(())
         }
         Act::Fence { epoch } => fence(state, *epoch),
@@ -201,22 +211,24 @@ fn dismiss(state: &mut State, member: &MemberName) -> Result<(), Refusal> {
 fn register(state: &mut State, info: &MemberInfo) -> Result<(), Refusal> {
     if let Some(other) = state.namesake(&info.name) {
         return Err(refusal!(
-            "{} differs from {other} in case only, and PostgreSQL takes the two for one",
+            "member name {} differs from {other} only in case, which PostgreSQL ignores in standby names",
             info.name
         ));
     }
     if state.is_removed(&info.name) {
-        return Err(refusal!("{} was taken out of the cluster", info.name));
+        return Err(refusal!("{} was removed from the cluster", info.name));
     }
     if state.is_retired(info.raft_id) {
         return Err(refusal!(
-            "the Raft id of {} was taken out of the cluster",
+            "the Raft ID of {} was removed from the cluster",
             info.name
         ));
     }
     let fitness = match state.members.get(&info.name) {
         Some(old) if old.info.incarnation == info.incarnation => old.fitness.clone(),
-        _ => Fitness::Unfit("its copy of the data has not followed the primary yet".to_owned()),
+        _ => Fitness::Unfit(
+            "it has not caught up with the primary since it joined or was reinitialized".to_owned(),
+        ),
     };
     state.members.insert(
         info.name.clone(),
@@ -243,7 +255,7 @@ fn may_hold(state: &mut State, member: &MemberName) -> Result<(), Refusal> {
         return Err(refusal!("{member} is a witness and holds no data"));
     }
     if state.is_removed(member) {
-        return Err(refusal!("{member} is being taken out of the cluster"));
+        return Err(refusal!("{member} is being removed from the cluster"));
     }
     Ok(())
 }
@@ -251,7 +263,7 @@ fn may_hold(state: &mut State, member: &MemberName) -> Result<(), Refusal> {
 fn bootstrap(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), Refusal> {
     if let Some(id) = state.system_id {
         return Err(refusal!(
-            "the database cluster exists already, its system identifier is {id}"
+            "the database cluster already exists (system identifier {id})"
         ));
     }
     may_hold(state, member)?;
@@ -273,7 +285,7 @@ fn initialized(
     timeline: Timeline,
 ) -> Result<(), Refusal> {
     if state.system_id.is_some_and(|known| known != system_id) {
-        return Err(refusal!("the database cluster has another system identifier"));
+        return Err(refusal!("the database cluster has a different system identifier"));
     }
     match &mut state.primacy {
         Primacy::Held {
@@ -286,7 +298,7 @@ fn initialized(
         }
         _ => {
             return Err(refusal!(
-                "{member} does not bootstrap on timeline {timeline} in epoch {epoch}"
+                "{member} was not chosen to bootstrap on timeline {timeline} in epoch {epoch}"
             ));
         }
     }
@@ -312,11 +324,11 @@ fn promote(state: &mut State, member: &MemberName, epoch: Epoch, timeline: Timel
     if let Fitness::Unfit(why) = &found.fitness
         && !named
     {
-        return Err(refusal!("{member} is not fit: {why}"));
+        return Err(refusal!("{member} cannot be promoted: {why}"));
     }
     if state.sync.is_on() {
         return Err(refusal!(
-            "commits wait for standbys here, so a primary is elected on their proof"
+            "with synchronous replication, a promotion requires proof that the candidate has all acknowledged commits"
         ));
     }
     take_over(state, member, epoch, timeline)
@@ -336,7 +348,7 @@ fn elect(
         // The first quorum says nothing about the WAL from before it.
         let has = state
             .min_wal
-            .ok_or_else(|| refusal!("the first synchronous election names no WAL position"))?;
+            .ok_or_else(|| refusal!("the first synchronous election does not specify a WAL position"))?;
         state.inherited_wal = state.inherited_wal.max(Some(has));
     }
     may_hold(state, member)?;
@@ -345,10 +357,13 @@ fn elect(
         return Err(refusal!("{member} has the tag nofailover"));
     }
     if found.info.incarnation != copy {
-        return Err(refusal!("{member} holds another copy of the data by now"));
+        return Err(refusal!("the data directory of {member} has been replaced"));
     }
     if quorum.primary != *member || quorum.copy != copy {
-        return Err(refusal!("the quorum is {}'s, not {member}'s", quorum.primary));
+        return Err(refusal!(
+            "the synchronous set belongs to {}, not to the current data of {member}",
+            quorum.primary
+        ));
     }
     Ok(())
 }
@@ -361,7 +376,7 @@ fn take_over(
 ) -> Result<(), Refusal> {
     if timeline <= state.reserved {
         return Err(refusal!(
-            "timeline {timeline} is not above {}, the highest reserved",
+            "timeline {timeline} must be greater than the highest reserved timeline {}",
             state.reserved
         ));
     }
@@ -380,12 +395,12 @@ fn take_over(
 fn restart(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), Refusal> {
     if !state.is_confirmed() {
         return Err(refusal!(
-            "the last promotion was never completed, so there is no primary to start again"
+            "there is no primary to restart: the last promotion did not complete"
         ));
     }
     match state.primacy.last() {
         Some((holder, _)) if holder == member => {}
-        _ => return Err(refusal!("{member} does not hold primacy")),
+        _ => return Err(refusal!("{member} is not the primary")),
     }
     new_epoch(state, epoch)?;
     let timeline = state.timeline();
@@ -424,7 +439,7 @@ fn change_version(state: &mut State, epoch: Epoch, quorum: Option<&Quorum>) -> R
     let (leader, standbys) = cutover.ok_or_else(|| refusal!("no cutover is in progress"))?;
     match state.primacy.held() {
         Some((holder, _)) if *holder == leader.member => {}
-        _ => return Err(refusal!("{} does not hold primacy", leader.member)),
+        _ => return Err(refusal!("{} is not the primary", leader.member)),
     }
     new_epoch(state, epoch)?;
     state.superseded.extend(state.system_id);
@@ -482,7 +497,7 @@ fn follow_timeline(state: &mut State, timeline: Timeline) -> Result<(), Refusal>
         ..
     } = &mut state.primacy
     else {
-        return Err(refusal!("this cluster follows no other"));
+        return Err(refusal!("this cluster is not a standby cluster"));
     };
     *on = Some(timeline);
     state.abandoned.remove(&timeline);
@@ -507,7 +522,7 @@ fn promoted(state: &mut State, promotion: &Promotion) -> Result<(), Refusal> {
         } if *member == promotion.member && *epoch == promotion.epoch && *reserved == promotion.timeline => {}
         _ => {
             return Err(refusal!(
-                "{} was not to be promoted in epoch {}",
+                "{} was not chosen for promotion in epoch {}",
                 promotion.member,
                 promotion.epoch
             ));
@@ -527,7 +542,7 @@ fn promoted(state: &mut State, promotion: &Promotion) -> Result<(), Refusal> {
 fn fence(state: &mut State, epoch: Epoch) -> Result<(), Refusal> {
     if !state.sync.is_on() {
         return Err(refusal!(
-            "without synchronous standbys only the end of a lease proves that nothing is written"
+            "cannot fence an epoch without synchronous replication; the lease must expire instead"
         ));
     }
     let Primacy::Held {
@@ -537,7 +552,7 @@ fn fence(state: &mut State, epoch: Epoch) -> Result<(), Refusal> {
         timeline,
     } = state.primacy.clone()
     else {
-        return Err(refusal!("nobody holds primacy"));
+        return Err(refusal!("the cluster has no primary"));
     };
     new_epoch(state, epoch)?;
     state.primacy = Primacy::Fencing {
@@ -562,7 +577,7 @@ fn resync(state: &mut State, quorum: Option<&Quorum>) -> Result<(), Refusal> {
     };
     match state.primacy.held() {
         Some((holder, _)) if *holder == quorum.primary => {}
-        _ => return Err(refusal!("{} does not hold primacy", quorum.primary)),
+        _ => return Err(refusal!("{} is not the primary", quorum.primary)),
     }
     if let Some(strange) = quorum
         .members
@@ -572,14 +587,14 @@ fn resync(state: &mut State, quorum: Option<&Quorum>) -> Result<(), Refusal> {
         return Err(refusal!("no member is named {strange}"));
     }
     if quorum.members.contains_key(&quorum.primary) {
-        return Err(refusal!("a primary is no standby of its own"));
+        return Err(refusal!("a primary cannot be its own synchronous standby"));
     }
     if !state.sync.is_on() {
         state.sync.push(Quorum::only(quorum.primary.clone(), quorum.copy));
     }
     if state.sync.quorums.len() >= Sync::MOST {
         return Err(refusal!(
-            "{} changes of the synchronous set wait for proof",
+            "{} changes of the synchronous set are still unconfirmed",
             Sync::MOST
         ));
     }
@@ -591,7 +606,7 @@ fn settle(state: &mut State, epoch: Epoch, serial: u64) -> Result<(), Refusal> {
     let current = state.primacy.held().is_some_and(|(_, held)| held == epoch);
     if !current || serial != state.sync.serial {
         return Err(refusal!(
-            "the proof is of epoch {epoch} and change {serial}, something else is in force"
+            "the confirmation of synchronous set {serial} in epoch {epoch} is outdated"
         ));
     }
     let older = state.sync.quorums.len().saturating_sub(1);
@@ -611,7 +626,7 @@ fn set_pause(state: &mut State, paused: bool) {
 
 fn resumed(state: &mut State, since: Revision) -> Result<(), Refusal> {
     if state.pause != (Pause::Ending { since }) {
-        return Err(refusal!("no pause is ending since revision {since}"));
+        return Err(refusal!("no resume is pending from revision {since}"));
     }
     state.pause = Pause::Off;
     Ok(())
@@ -619,7 +634,7 @@ fn resumed(state: &mut State, since: Revision) -> Result<(), Refusal> {
 
 fn set_ttl(state: &mut State, ttl_ms: u64) -> Result<(), Refusal> {
     if ttl_ms == 0 {
-        return Err(refusal!("a ttl of zero would fence every primary"));
+        return Err(refusal!("ttl must be greater than zero"));
     }
     state.wait_ttl_ms = state.wait_ttl_ms.max(state.ttl_ms).max(ttl_ms);
     state.ttl_ms = ttl_ms;

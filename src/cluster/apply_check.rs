@@ -8,23 +8,25 @@ pub(super) fn check(old: &State, new: &State) -> Result<(), Refusal> {
     let moved = new.primacy != old.primacy;
     let same_holder = new.primacy.held() == old.primacy.held() && old.primacy.held().is_some();
     if new.epoch < old.epoch || new.reserved < old.reserved {
-        return Err(refusal!("epochs and timelines only grow"));
+        return Err(refusal!("the epoch and the reserved timeline must not decrease"));
     }
     if moved && !same_holder && new.epoch == old.epoch {
-        return Err(refusal!("a change of primary needs a new epoch"));
+        return Err(refusal!("a change of primary requires a new epoch"));
     }
     // The target instances of an upgrade have data of their own, with its own history.
     let leader = old.cutover().and_then(|upgrade| upgrade.primary.as_ref());
     let is_upgrade =
         new.epoch > old.epoch && leader.is_some_and(|second| new.system_id == Some(second.system_id));
     if old.system_id.is_some() && new.system_id != old.system_id && !is_upgrade {
-        return Err(refusal!("the system identifier never changes"));
+        return Err(refusal!("the system identifier must not change"));
     }
     if old.first.is_some() && new.first != old.first && !is_upgrade && !old.primacy.is_standby() {
-        return Err(refusal!("the first timeline never changes"));
+        return Err(refusal!("the first timeline must not change"));
     }
     if new.wait_ttl_ms < new.ttl_ms {
-        return Err(refusal!("waits must cover the ttl in force"));
+        return Err(refusal!(
+            "the wait for lease expiry must not be shorter than the current ttl"
+        ));
     }
     // A quorum is dropped only when a newer one is proved to have all its commits, or with synchronous replication
     // itself.
@@ -37,14 +39,16 @@ pub(super) fn check(old: &State, new: &State) -> Result<(), Refusal> {
             .iter()
             .any(|quorum| !new.sync.quorums.contains(quorum))
     {
-        return Err(refusal!("a quorum is dropped only by the newest one's proof"));
+        return Err(refusal!(
+            "a synchronous set must not be dropped before the newest one is confirmed"
+        ));
     }
     if new
         .timelines
         .windows(2)
         .any(|pair| matches!(pair, [a, b] if a.timeline >= b.timeline))
     {
-        return Err(refusal!("the list of timelines only grows"));
+        return Err(refusal!("the timeline history must be in ascending order"));
     }
     Ok(())
 }

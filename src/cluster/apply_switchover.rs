@@ -16,7 +16,7 @@ pub(super) fn ask(state: &mut State, asked: &Switchover) -> Result<(), Refusal> 
         .as_ref()
         .filter(|present| !asked.failover && present.under_way.is_some())
     {
-        return Err(refusal!("a {} is under way", present.word()));
+        return Err(refusal!("a {} is in progress", present.word()));
     }
     for name in asked.from.iter().chain(&asked.to) {
         if state.member(name).is_none() {
@@ -53,7 +53,7 @@ fn may_begin(state: &State, epoch: Epoch, to: &MemberName) -> Result<(), Refusal
         return Err(refusal!("there is no primary yet"));
     };
     if held != epoch {
-        return Err(refusal!("the epoch is {held}, not {epoch}"));
+        return Err(refusal!("the current epoch is {held}, not {epoch}"));
     }
     let target = state
         .member(to)
@@ -73,7 +73,7 @@ pub(super) fn call_off(state: &mut State, asked: Revision) -> Result<(), Refusal
             state.switchover = None;
             Ok(())
         }
-        _ => Err(refusal!("it is over already")),
+        _ => Err(refusal!("the switchover or failover has already ended")),
     }
 }
 

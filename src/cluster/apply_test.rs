@@ -71,7 +71,7 @@ fn promoted(member: &str, epoch: u64, timeline: u32, parent: u32) -> Act {
         member: member.into(),
         incarnation: None,
         epoch: Epoch(epoch),
-        rule: "lease-over".to_owned(),
+        rule: "promote-after-lease".to_owned(),
         at_ms: 0,
     })
 }
@@ -255,7 +255,8 @@ fn a_name_that_differs_in_case_only_is_refused() {
         Outcome::Applied(_)
     ));
     let refused = Outcome::Refused(
-        "Node1 differs from node1 in case only, and PostgreSQL takes the two for one".to_owned(),
+        "member name Node1 differs from node1 only in case, which PostgreSQL ignores in standby names"
+            .to_owned(),
     );
     assert_eq!(apply(&mut state, &register("Node1"), VOTE), refused);
     assert!(matches!(

@@ -105,6 +105,13 @@ pub enum Act {
         /// Its new fitness.
         fitness: Fitness,
     },
+    /// Records whether a standby sorts differently from the primary.
+    SetCollationMismatch {
+        /// The member.
+        member: MemberName,
+        /// A collation that differs; `None` if none does any more.
+        collation: Option<String>,
+    },
     /// Replaces the dynamic configuration.
     Configure {
         /// The complete new configuration as JSON text.

@@ -9,6 +9,7 @@ mod apply_check;
 mod apply_switchover;
 pub mod archive;
 pub mod command;
+pub mod condition;
 pub mod envelope;
 mod error;
 pub mod facts;
@@ -16,6 +17,7 @@ pub mod history;
 pub mod ids;
 pub mod local_observations;
 pub mod member;
+pub mod monitoring;
 pub mod pause;
 pub mod primacy;
 pub mod procedure;
@@ -33,6 +35,7 @@ pub mod wal_check;
 
 pub use archive::{ArchiveReport, WalFile};
 pub use command::{Act, Command, Outcome, Vote};
+pub use condition::{Code, Condition, Severity, Topic};
 pub use error::{Failure, Refusal};
 pub(crate) use error::{permanent, refusal, transient};
 pub use facts::{Facts, Gate, LeaseStatus, RaftStatus, WalSender};
@@ -42,6 +45,7 @@ pub use local_observations::{
     CertificateStatus, GuardStatus, LocalObservations, ProxyStatus, UNMOVED, WatchdogStatus,
 };
 pub use member::{Endpoint, Fitness, Member, MemberInfo, Tags};
+pub use monitoring::{ArchiverStatus, Collations, Measurements, Monitoring, ServerMeasurements, Usage};
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};
 pub use procedure::{

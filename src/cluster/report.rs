@@ -3,6 +3,7 @@
 use super::archive::ArchiveReport;
 use super::ids::{Epoch, MemberName, Moment, Revision};
 use super::member::{Endpoint, MemberInfo};
+use super::monitoring::Monitoring;
 use super::procedure::MemberProgress;
 use super::request::{ClusterRequest, ForwardedRequest, RequestResult};
 use super::wal::{Lsn, Timeline, WalEnd};
@@ -362,9 +363,9 @@ pub struct Report {
     /// Whether it holds, or could hold, the proxies' virtual IP address.
     #[serde(default)]
     pub vip_status: VipStatus,
-    /// Problems that need an operator although this node works, one sentence each.
+    /// Its conditions and measurements.
     #[serde(default)]
-    pub warnings: Vec<String>,
+    pub monitoring: Monitoring,
     /// Standby: the logical slots of which it has no usable copy.
     #[serde(default)]
     pub lacking_slots: Vec<String>,
@@ -385,14 +386,6 @@ pub struct Report {
 }
 
 impl Report {
-    /// Every problem that needs an operator although this node works, one sentence each.
-    pub fn all_warnings(&self) -> Vec<String> {
-        let lacking = self.lacking_slots.iter();
-        let lacking =
-            lacking.map(|name| format!("promoted now, it would lose the logical replication slot {name}"));
-        self.warnings.iter().cloned().chain(lacking).collect()
-    }
-
     /// The first report, which contains only the member's description.
     pub fn first(info: MemberInfo) -> Self {
         Self {
@@ -498,8 +491,8 @@ impl LeaderStatus {
         Self {
             rule: "no-group".to_owned(),
             reason: format!(
-                "{why}; start what is missing; where nothing is left of the old group, `matriarch bootstrap` begins a new \
-                 one from the best data"
+                "{why}. Hint: start the missing nodes; if the old Raft group is permanently lost, `matriarch bootstrap` creates \
+                 a new one from the most advanced data"
             ),
             ..Self::default()
         }

@@ -17,7 +17,9 @@ pub struct SiteToken {
 
 /// A text that is no such token.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{0:?} is no token; `demote-cluster` prints one, such as 7412345678901234567:5:0/3000148")]
+#[error(
+    "invalid token {0:?}. Hint: `matriarch demote-cluster` prints a token such as 7412345678901234567:5:0/3000148"
+)]
 pub struct BadSiteToken(String);
 
 impl Display for SiteToken {

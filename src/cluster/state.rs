@@ -36,6 +36,8 @@ pub struct State {
     pub min_wal: Option<WalEnd>,
     /// The members whose WAL is not known to be part of the cluster's history.
     pub wal_checks: BTreeMap<MemberName, WalCheck>,
+    /// The standbys that sort differently from the primary, each with one such collation. Only an operator promotes them.
+    pub collation_mismatches: BTreeMap<MemberName, String>,
     /// WAL that no quorum vouches for and that every later primary must have all the same: up to where the other site's primary
     /// stopped, where this cluster's own primary stopped for a demotion, or what the first member elected with a quorum had.
     /// Only an operator's consent elects a member with less.

@@ -34,14 +34,14 @@ impl State {
         }
         if self.sync.is_on() && !self.sync.met_by(|name, of| name == me && of == copy) {
             return Some(format!(
-                "commits waited for standbys, and {me} alone does not prove to have every one that was acknowledged"
+                "replication was synchronous, and {me} may not have all acknowledged commits"
             ));
         }
         let holds = self.primacy.last().is_some_and(|(holder, _)| holder == me);
         match &member.fitness {
             _ if holds || self.sync.is_on() => None,
             Fitness::Fit => None,
-            Fitness::Unfit(why) => Some(format!("{me} was not fit to be promoted: {why}")),
+            Fitness::Unfit(why) => Some(format!("{me} was not eligible for promotion: {why}")),
         }
     }
 
@@ -83,7 +83,7 @@ impl State {
             epoch: self.epoch,
             member: Some(me.clone()),
             rule: RULE.to_owned(),
-            reason: format!("an operator gave the other members up and went on with {me} alone"),
+            reason: format!("an operator abandoned the other members and recovered the cluster from {me}"),
             at_ms,
         });
     }

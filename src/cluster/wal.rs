@@ -22,7 +22,7 @@ impl fmt::Display for Lsn {
 
 /// The text is not `X/Y` with two hexadecimal numbers of at most 32 bits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is not a WAL position; one looks like 0/5000060")]
+#[error("invalid WAL position '{0}'; expected a value such as 0/5000060")]
 pub struct BadLsn(pub String);
 
 impl FromStr for Lsn {

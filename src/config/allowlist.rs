@@ -31,7 +31,8 @@ impl Allowed {
             return Ok(Self::Host(word.to_owned()));
         }
         Err(Invalid(format!(
-            "\"{word}\" is neither an address, a network nor a host; write it like 10.0.0.11, 10.0.0.0/24 or node1.example.org"
+            "\"{word}\" is not a valid IP address, network or host name. \
+             Hint: use a value such as 10.0.0.11, 10.0.0.0/24 or node1.example.org"
         )))
     }
 }

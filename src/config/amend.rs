@@ -57,7 +57,7 @@ pub fn is_meant(if_match: &str, config: &str) -> bool {
 fn object(text: &str) -> Result<Object, Invalid> {
     serde_json::from_str(text).map_err(|why| {
         Invalid(format!(
-            "the configuration is no JSON object such as {{\"ttl\": 2}}: {why}"
+            "the configuration is not a JSON object such as {{\"ttl\": 2}}: {why}"
         ))
     })
 }
@@ -207,7 +207,9 @@ mod tests {
         );
         assert_eq!(
             found.idle,
-            ["postgresql.parameters.primary_conninfo has no effect: it follows the primary"]
+            [
+                "postgresql.parameters.primary_conninfo has no effect: Matriarch sets it to the current upstream server"
+            ]
         );
         let bad = settings(
             r#"{"postgresql":{"parameters":{"max_connections":10,"port":1,"wal_level":"minimal"}}}"#,
@@ -215,8 +217,8 @@ mod tests {
         assert_eq!(
             new_parameters(&old, &bad).unwrap_err(),
             [
-                "postgresql.parameters.max_connections: 10 is not a number of at least 25",
-                "postgresql.parameters.wal_level: minimal is neither replica nor logical",
+                "postgresql.parameters.max_connections: 10 is not an integer of at least 25",
+                "postgresql.parameters.wal_level: minimal is not one of: replica, logical",
             ]
         );
     }
@@ -239,7 +241,7 @@ mod tests {
         assert_eq!(found.idle.len(), 4);
         assert_eq!(
             why("port"),
-            "postgresql.parameters.port has no effect: it comes from the node file"
+            "postgresql.parameters.port has no effect: it is derived from the node's configuration file"
         );
         assert_eq!(
             why("hot_standby"),

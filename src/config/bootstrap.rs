@@ -44,7 +44,7 @@ pub fn founding(dcs: &str, patroni: Option<&str>, in_force: &BTreeMap<String, St
     let taken = patroni.and_then(|text| {
         let taken = take_over(text, dcs, &mut left_out);
         taken
-            .map_err(|why| left_out = vec![format!("{why}; bootstrap.dcs is used")])
+            .map_err(|why| left_out = vec![format!("{why}; using bootstrap.dcs instead")])
             .ok()
     });
     let kept = taken.is_some();
@@ -60,8 +60,8 @@ pub fn founding(dcs: &str, patroni: Option<&str>, in_force: &BTreeMap<String, St
 /// Patroni's copy without the keys that cannot be used; an error if nothing can be used.
 fn take_over(kept: &str, dcs: &str, left_out: &mut Vec<String>) -> Result<String, Invalid> {
     let mut root: Value =
-        serde_json::from_str(kept).map_err(|error| Invalid(format!("it is not JSON: {error}")))?;
-    let keys = root.as_object_mut().ok_or(Invalid::new("it is no JSON object"))?;
+        serde_json::from_str(kept).map_err(|error| Invalid(format!("invalid JSON: {error}")))?;
+    let keys = root.as_object_mut().ok_or(Invalid::new("not a JSON object"))?;
     // `patronictl pause` is run before Patroni is stopped, and nobody would end the pause here.
     keys.remove("pause");
     if let Some(ttl) = our_ttl(dcs) {
@@ -193,7 +193,7 @@ mod tests {
             let found = founding(dcs, Some(kept), &BTreeMap::new());
             (found.text, found.left_out.join("\n"))
         };
-        let slot = "slots.My Slot: is no name of a slot";
+        let slot = "slots.My Slot: is not a valid replication slot name";
         for (dcs, kept, text, left_out) in [
             ("{}", r#"{"ttl":20}"#, r#"{"ttl":20}"#, ""),
             // The documented migration leaves Patroni paused.
@@ -216,8 +216,8 @@ mod tests {
             (r#"{"ttl":"25s"}"#, r#"{"ttl":30}"#, r#"{"ttl":"25s"}"#, ""),
             (r#"{"ttl":25}"#, r#"{"ttl":30}"#, r#"{"ttl":30}"#, ""),
             // Not a configuration at all.
-            (r#"{"ttl":4}"#, "[]", r#"{"ttl":4}"#, "no JSON object"),
-            (r#"{"ttl":4}"#, "{", r#"{"ttl":4}"#, "not JSON"),
+            (r#"{"ttl":4}"#, "[]", r#"{"ttl":4}"#, "not a JSON object"),
+            (r#"{"ttl":4}"#, "{", r#"{"ttl":4}"#, "invalid JSON"),
         ] {
             let (is, said) = found(dcs, kept);
             assert_eq!(is, text, "{kept}");

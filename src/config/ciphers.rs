@@ -90,11 +90,14 @@ pub(crate) fn parse(list: &str) -> Result<CipherList, Invalid> {
     let mut suites: Vec<&Suite> = newer.iter().filter(|suite| suite.is_1_3()).chain(older).collect();
     suites.retain(|suite| !banned.contains(*suite));
     if wants_1_2 && suites.iter().all(|suite| suite.is_1_3()) {
-        let why = "leaves no suite of TLS 1.2 that is spoken here";
-        return Err(Invalid(format!("\"{list}\" {why}; {}", supported())));
+        let why = "selects no supported TLS 1.2 cipher suite";
+        return Err(Invalid(format!("\"{list}\" {why}. Hint: {}", supported())));
     }
     if suites.is_empty() {
-        return Err(Invalid(format!("excludes every suite; {}", supported())));
+        return Err(Invalid(format!(
+            "excludes all cipher suites. Hint: {}",
+            supported()
+        )));
     }
     Ok(CipherList {
         suites: suites.iter().map(|suite| suite.0).collect(),
@@ -105,7 +108,7 @@ pub(crate) fn parse(list: &str) -> Result<CipherList, Invalid> {
 /// The sentence that lists the supported names.
 pub(crate) fn supported() -> String {
     let names = SUITES.map(|suite| suite.1).join(", ");
-    format!("supported are {names} and OpenSSL's groups of them, such as ECDHE+AESGCM")
+    format!("the supported cipher suites are {names}, and OpenSSL aliases for them, such as ECDHE+AESGCM")
 }
 
 #[cfg(test)]
@@ -169,14 +172,20 @@ mod tests {
     #[test]
     fn unusable_cipher_lists_are_reported() {
         for (list, told) in [
-            ("ECDHE-RSA-AES256-GCM-SHA348", "leaves no suite of TLS 1.2"),
+            (
+                "ECDHE-RSA-AES256-GCM-SHA348",
+                "selects no supported TLS 1.2 cipher suite",
+            ),
             (
                 "DHE-RSA-AES256-GCM-SHA384",
-                "leaves no suite of TLS 1.2 that is spoken here; supported are TLS_",
+                "selects no supported TLS 1.2 cipher suite. Hint: the supported cipher suites are TLS_",
             ),
-            ("HIGH:!aRSA:!aECDSA", "leaves no suite of TLS 1.2"),
-            ("!ALL", "excludes every suite; supported are"),
-            ("modern", "leaves no suite of TLS 1.2"),
+            ("HIGH:!aRSA:!aECDSA", "selects no supported TLS 1.2 cipher suite"),
+            (
+                "!ALL",
+                "excludes all cipher suites. Hint: the supported cipher suites are",
+            ),
+            ("modern", "selects no supported TLS 1.2 cipher suite"),
         ] {
             let error = parse(list).unwrap_err();
             assert!(error.0.contains(told), "{list}: {error}");

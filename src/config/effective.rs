@@ -159,6 +159,37 @@ pub fn effective(config: &PostgresConfig, scope: &str, settings: &Settings, serv
     }
 }
 
+/// The keys of the dynamic configuration that have another value in the node file or in `altered`, the parameters of `ALTER SYSTEM`.
+/// Each is followed by the place of that value.
+pub fn overridden_settings(
+    config: &PostgresConfig,
+    settings: &Settings,
+    altered: &BTreeMap<String, String>,
+) -> impl Iterator<Item = String> + use<> {
+    let dynamic = &settings.postgresql;
+    let local: BTreeMap<_, _> = operator_parameters(&config.parameters).collect();
+    let mut found = Vec::new();
+    for (name, value) in operator_parameters(&dynamic.parameters) {
+        let own = altered
+            .get(&name)
+            .map(|own| (own, "ALTER SYSTEM"))
+            .or(local.get(&name).map(|own| (own, "node file")));
+        found.extend(
+            own.filter(|(own, _)| **own != value)
+                .map(|(_, place)| format!("{name} ({place})")),
+        );
+    }
+    for (name, own, shared) in [
+        ("pg_hba", &config.pg_hba, &dynamic.pg_hba),
+        ("pg_ident", &config.pg_ident, &dynamic.pg_ident),
+    ] {
+        found.extend(
+            (own.is_some() && shared.is_some() && own != shared).then(|| format!("{name} (node file)")),
+        );
+    }
+    found.into_iter()
+}
+
 /// Has the primary keep the catalog rows that a standby's copies of its logical replication slots need.
 fn keep_catalog_rows(parameters: &mut BTreeMap<String, String>) {
     parameters.insert("hot_standby_feedback".to_owned(), "on".to_owned());

@@ -69,15 +69,18 @@ pub(crate) const CONTROLLED: &[Controlled] = &[
 const RESERVED: &[(&str, &str)] = &[
     (
         "restart_after_crash",
-        "only the daemon may restart PostgreSQL, so that no unreplicated commit is shown",
+        "only the daemon may restart PostgreSQL, so that unreplicated commits do not become visible",
     ),
-    ("data_directory", "it is postgresql.data_dir"),
-    ("config_file", "it is made in postgresql.config_dir"),
-    ("primary_conninfo", "it follows the primary"),
-    ("primary_slot_name", "it follows the member's name"),
-    ("promote_trigger_file", "only the cluster promotes"),
-    ("trigger_file", "only the cluster promotes"),
-    ("standby_mode", "it follows the member's role"),
+    ("data_directory", "it is set from postgresql.data_dir"),
+    ("config_file", "the file is generated in postgresql.config_dir"),
+    (
+        "primary_conninfo",
+        "Matriarch sets it to the current upstream server",
+    ),
+    ("primary_slot_name", "Matriarch derives it from the member name"),
+    ("promote_trigger_file", "promotion is managed by Matriarch"),
+    ("trigger_file", "promotion is managed by Matriarch"),
+    ("standby_mode", "Matriarch sets it according to the member's role"),
 ];
 
 /// The controlled parameter with this name.
@@ -91,7 +94,7 @@ pub(crate) fn controlled(name: &str) -> Option<&'static Controlled> {
 pub(crate) fn reserved(name: &str) -> Option<&'static str> {
     let name = name.to_ascii_lowercase();
     if name.starts_with("recovery_target") {
-        return Some("a standby follows the primary to its end");
+        return Some("a standby always replays all WAL from the primary");
     }
     RESERVED
         .iter()
@@ -104,14 +107,14 @@ impl Controlled {
     pub(crate) fn validate(&self, text: &str) -> Result<String, Invalid> {
         let text = text.trim();
         match self.rule {
-            Rule::FromNodeFile => Err(Invalid::new("it comes from the node file")),
+            Rule::FromNodeFile => Err(Invalid::new("it is derived from the node's configuration file")),
             Rule::Fixed if units::boolean(text) == units::boolean(self.default) => {
                 Ok(self.default.to_owned())
             }
             Rule::Fixed => Err(Invalid(format!("it is always {}", self.default))),
             Rule::AtLeast(bound) => match text.parse::<i64>() {
                 Ok(number) if number >= bound => Ok(number.to_string()),
-                _ => Err(Invalid(format!("{text} is not a number of at least {bound}"))),
+                _ => Err(Invalid(format!("{text} is not an integer of at least {bound}"))),
             },
             Rule::AtLeastBytes(bound) => match units::bytes(text, 1 << 20) {
                 Some(bytes) if bytes >= bound => Ok(text.to_owned()),
@@ -123,12 +126,12 @@ impl Controlled {
             Rule::Flag => match units::boolean(text) {
                 Some(true) => Ok("on".to_owned()),
                 Some(false) => Ok("off".to_owned()),
-                None => Err(Invalid(format!("{text} is neither on nor off"))),
+                None => Err(Invalid(format!("{text} is not a valid Boolean value"))),
             },
             Rule::WalLevel => match text {
                 "replica" | "hot_standby" => Ok("replica".to_owned()),
                 "logical" => Ok("logical".to_owned()),
-                _ => Err(Invalid(format!("{text} is neither replica nor logical"))),
+                _ => Err(Invalid(format!("{text} is not one of: replica, logical"))),
             },
         }
     }

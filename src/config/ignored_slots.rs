@@ -37,11 +37,11 @@ fn pattern(item: &Node) -> Result<SlotPattern, Invalid> {
     for (field, value) in item.entries() {
         if !FIELDS.contains(&field.as_str()) {
             return Err(Invalid(format!(
-                "\"{field}\" does not describe a slot; write name, type, database or plugin"
+                "\"{field}\" is not a slot attribute. Hint: use name, type, database or plugin"
             )));
         }
         if !value.is_null() && value.text().is_none() {
-            return Err(Invalid(format!("the {field} of a slot must be one text")));
+            return Err(Invalid(format!("the {field} of a slot must be a single string")));
         }
     }
     let text = |field: &str| given(item, field).map(str::to_owned);
@@ -53,7 +53,7 @@ fn pattern(item: &Node) -> Result<SlotPattern, Invalid> {
             plugin: text("plugin"),
         }),
         Some(other) => Err(Invalid(format!(
-            "\"{other}\" is not a type of slots; write physical or logical"
+            "\"{other}\" is not a valid slot type. Hint: use physical or logical"
         ))),
     }
 }
@@ -117,12 +117,15 @@ mod tests {
             ),
             (
                 r#"[{"slot": "archive"}]"#,
-                "\"slot\" does not describe a slot; write name, type, database or plugin",
+                "\"slot\" is not a slot attribute. Hint: use name, type, database or plugin",
             ),
-            (r#"[{"name": ["a", "b"]}]"#, "the name of a slot must be one text"),
+            (
+                r#"[{"name": ["a", "b"]}]"#,
+                "the name of a slot must be a single string",
+            ),
             (
                 r#"[{"type": "phys"}]"#,
-                "\"phys\" is not a type of slots; write physical or logical",
+                "\"phys\" is not a valid slot type. Hint: use physical or logical",
             ),
         ] {
             let problems = settings(&format!(r#"{{"ignore_slots": {list}}}"#)).unwrap_err();

@@ -28,7 +28,10 @@ fn section(reader: &mut Reader, node: &Node, path: &str) {
             match &child.value {
                 Value::Map(_) => section(reader, child, &full),
                 Value::Null => {}
-                _ => reader.problem(&full, "must be a section: keys on lines of their own, indented"),
+                _ => reader.problem(
+                    &full,
+                    "must be a section. Hint: put its keys on separate, indented lines",
+                ),
             }
         } else if path == "tags" {
             custom_tag(reader, child, &full);
@@ -49,7 +52,7 @@ fn known(reader: &mut Reader, node: &Node, path: &str, key: &Key) {
         Support::Store => {
             reader.warn(
                 path,
-                "is no longer needed: the nodes agree among themselves; the section may be removed",
+                "is no longer needed: Matriarch uses built-in Raft instead of an external DCS. Hint: remove the section",
             );
         }
     }
@@ -66,21 +69,25 @@ fn shape(reader: &mut Reader, node: &Node, path: &str, kind: Kind) {
         {
             return;
         }
-        (Kind::Secrets, Value::List(_)) => "must be one secret, or the old one and the new one",
+        (Kind::Secrets, Value::List(_)) => {
+            "must be a single password, or a list of the old and the new password"
+        }
         (Kind::List, Value::Scalar { .. }) => return,
         (Kind::List, Value::List(items)) if items.iter().all(|item| item.text().is_some()) => return,
-        (Kind::List, Value::List(_)) => "must be a list of texts; put a text that contains `: ` in quotes",
+        (Kind::List, Value::List(_)) => {
+            "must be a list of strings. Hint: quote any string that contains `: `"
+        }
         (Kind::List, _) => "must be a list",
         (_, Value::Scalar { .. }) => return,
-        (_, Value::List(_)) => "must be one value, not a list",
-        (_, Value::Map(_)) => "must be one value, not a section",
+        (_, Value::List(_)) => "must be a single value, not a list",
+        (_, Value::Map(_)) => "must be a single value, not a section",
     };
     reader.problem(path, wanted);
 }
 
 fn custom_tag(reader: &mut Reader, node: &Node, path: &str) {
     if matches!(node.value, Value::List(_) | Value::Map(_)) {
-        reader.problem(path, "must be one value: a text, a number or a boolean");
+        reader.problem(path, "must be a single value: a string, a number or a Boolean");
     }
 }
 
@@ -91,7 +98,7 @@ fn unknown(reader: &mut Reader, path: &str, name: &str, node: &Node) {
     }
     // Patroni's users often put the dynamic configuration at the root by mistake.
     if path.is_empty() && keys::children(DCS).contains(&name) {
-        let why = "it belongs to bootstrap.dcs, and Patroni does not read it here either";
+        let why = "Patroni does not read it at the top level either. Hint: move it to bootstrap.dcs";
         return reader.warn(name, format!("has no effect: {why}"));
     }
     let known = keys::children(path);
@@ -100,9 +107,9 @@ fn unknown(reader: &mut Reader, path: &str, name: &str, node: &Node) {
     // Other programs store their settings in the dynamic configuration, each in a mapping of its own.
     let is_foreign = near.is_none() && path == DCS && matches!(node.value, Value::Map(_));
     let message = match (near.or_else(|| shortened(name, &known)), home) {
-        (_, Some(home)) => format!("has no effect here; it belongs to {home}"),
+        (_, Some(home)) => format!("has no effect here. Hint: move it to {home}"),
         (Some(near), _) => {
-            format!("is an unknown key and has no effect; the nearest known key is \"{near}\"")
+            format!("is an unknown key and has no effect. Hint: did you mean \"{near}\"?")
         }
         _ => "is an unknown key and has no effect".to_owned(),
     };

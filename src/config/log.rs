@@ -30,7 +30,7 @@ fn mode(reader: &mut Reader) -> Option<u32> {
     let digits = text.trim().trim_start_matches("0o");
     let mode = u32::from_str_radix(digits, 8).ok().filter(|mode| *mode <= 0o777);
     if mode.is_none() {
-        let message = format!("\"{text}\" is not a file mode; write it octal, such as 0640");
+        let message = format!("\"{text}\" is not a valid file mode. Hint: use octal notation, such as 0640");
         reader.problem("log.mode", message);
     }
     mode
@@ -56,7 +56,7 @@ fn format(reader: &mut Reader) -> (LogFormat, Option<Vec<(String, LogField)>>) {
             if reader.choice("log.type") != Some("json") {
                 reader.problem(
                     KEY,
-                    "is a list, which is for `type: json`; write a line like %(asctime)s %(message)s",
+                    "can be a list only with `type: json`. Hint: use a format string such as %(asctime)s %(message)s",
                 );
             }
             warn_unknown(reader, &unknown);
@@ -65,7 +65,7 @@ fn format(reader: &mut Reader) -> (LogFormat, Option<Vec<(String, LogField)>>) {
         Some(Value::Map(_)) => {
             reader.problem(
                 KEY,
-                "must be a line like %(asctime)s %(message)s, or a list of fields",
+                "must be a format string such as %(asctime)s %(message)s, or a list of fields",
             );
             None
         }
@@ -93,10 +93,7 @@ fn renamed(item: &Node) -> Vec<(String, String)> {
 fn warn_unknown(reader: &mut Reader, unknown: &[String]) {
     if !unknown.is_empty() {
         let names = unknown.join(", ");
-        reader.warn(
-            "log.format",
-            format!("{names}: our log has no such field; it is left out"),
-        );
+        reader.warn("log.format", format!("ignoring unsupported log fields: {names}"));
     }
 }
 
@@ -108,7 +105,7 @@ fn dateformat(reader: &mut Reader) -> Option<String> {
         Err(error) => {
             reader.problem(
                 "log.dateformat",
-                format!("\"{text}\" is no format of strftime: {error}"),
+                format!("\"{text}\" is not a valid strftime format: {error}"),
             );
             None
         }
@@ -136,7 +133,7 @@ fn loggers(reader: &mut Reader) -> BTreeMap<String, String> {
         } else if !is_ours {
             reader.warn(
                 &path,
-                "has no effect: modules of ours are called like matriarch.api",
+                "has no effect: unknown logger. Hint: use a Matriarch module name, such as matriarch.api",
             );
         }
         is_level && is_ours

@@ -130,13 +130,18 @@ impl LogFormat {
             let (name, after) = after
                 .strip_prefix('(')
                 .and_then(|after| after.split_once(')'))
-                .ok_or_else(|| Invalid(format!("\"{text}\" has a % that begins no field; write fields like %(message)s, and %% for a percent sign")))?;
+                .ok_or_else(|| {
+                    Invalid(format!(
+                        "\"{text}\" contains a % that does not start a field. \
+                    Hint: write fields as %(message)s, and %% for a percent sign"
+                    ))
+                })?;
             let layout: String = after.chars().take_while(|c| !c.is_ascii_alphabetic()).collect();
             let after = after.get(layout.len()..).unwrap_or_default();
             let mut kind = after.chars();
             if !matches!(kind.next(), Some('s' | 'd' | 'i' | 'f' | 'r')) {
                 return Err(Invalid(format!(
-                    "%({name}) does not say how it is written; write %({name})s"
+                    "%({name}) has no valid conversion type. Hint: use %({name})s"
                 )));
             }
             rest = kind.as_str();
@@ -148,7 +153,7 @@ impl LogFormat {
                     }
                     pieces.push(parse_layout(field, &layout).ok_or_else(|| {
                         Invalid(format!(
-                            "%({name}){layout} is no layout; write it like %({name})-8s"
+                            "%({name}){layout} has an invalid width or precision. Hint: use a form such as %({name})-8s"
                         ))
                     })?);
                 }
@@ -200,10 +205,10 @@ mod tests {
     #[test]
     fn invalid_log_formats_are_reported() {
         for (text, told) in [
-            ("100%", "has a % that begins no field"),
-            ("%(message", "has a % that begins no field"),
-            ("%(message)", "%(message) does not say how it is written"),
-            ("%(message)*s", "%(message)* is no layout"),
+            ("100%", "contains a % that does not start a field"),
+            ("%(message", "contains a % that does not start a field"),
+            ("%(message)", "%(message) has no valid conversion type"),
+            ("%(message)*s", "%(message)* has an invalid width or precision"),
         ] {
             let error = LogFormat::parse(text).unwrap_err();
             assert!(error.0.contains(told), "{error}");

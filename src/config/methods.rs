@@ -68,8 +68,8 @@ pub(crate) fn restore(reader: &mut Reader) -> Option<Restore> {
         reader.problem(
             "bootstrap.method",
             format!(
-                "\"{name}\" is described nowhere; add a section beside it, `{name}: {{command: /usr/local/bin/restore.sh}}`, or \
-                 write initdb"
+                "\"{name}\" is not defined. \
+                 Hint: add `{name}: {{command: /usr/local/bin/restore.sh}}` under bootstrap, or use initdb"
             ),
         );
         return None;
@@ -90,7 +90,7 @@ fn copy_command(reader: &mut Reader, path: &str, name: &str, node: &Node) -> Cop
         .trim()
         .to_owned();
     if shlex::split(&line).is_none_or(|words| words.is_empty()) {
-        let why = format!("\"{line}\" is not a command: it is empty, or a quote in it is not closed");
+        let why = format!("\"{line}\" is not a valid command: it is empty or has an unterminated quote");
         reader.problem(&format!("{path}.{name}.{COMMAND}"), why);
     }
     let others = node
@@ -201,10 +201,7 @@ mod tests {
             "2026-12-01 12:00:00"
         );
         let why = read("", "  method: pitr").unwrap_err();
-        assert!(
-            why.contains("bootstrap.method: \"pitr\" is described nowhere"),
-            "{why}"
-        );
+        assert!(why.contains("bootstrap.method: \"pitr\" is not defined"), "{why}");
         assert!(read("", "  method: initdb").unwrap().bootstrap.restore.is_none());
     }
 }

@@ -94,12 +94,11 @@ fn read_patroni_config(config: &mut Config) -> Vec<String> {
         config.bootstrap.settings = settings;
     }
     let kept = kept.display();
-    let begins =
-        format!("the cluster begins with the dynamic configuration in {kept}, not with bootstrap.dcs");
+    let begins = format!("the initial dynamic configuration is taken from {kept}, not from bootstrap.dcs");
     let left_out = found
         .left_out
         .iter()
-        .map(|why| format!("{kept}: not taken over: {why}"));
+        .map(|why| format!("{kept}: not imported: {why}"));
     found.kept.then_some(begins).into_iter().chain(left_out).collect()
 }
 
@@ -130,7 +129,7 @@ fn with_ttl(done: &mut Migration, text: String, root: &Node, wishes: &MigrationO
             .and_then(|section| with_first_line(&text, section, &format!("ttl: {ttl}")))
             .unwrap_or_else(|| {
                 done.to_do.push(format!(
-                    "write `ttl: {ttl}` under bootstrap.dcs; the file has no ttl there"
+                    "add `ttl: {ttl}` under bootstrap.dcs; the file does not set ttl there"
                 ));
                 text
             });
@@ -151,7 +150,7 @@ fn with_ttl(done: &mut Migration, text: String, root: &Node, wishes: &MigrationO
         }
     }
     if !found {
-        done.to_do.push(format!("line {line}: write `ttl: {ttl}` there"));
+        done.to_do.push(format!("line {line}: set `ttl: {ttl}`"));
     }
     changed
 }
@@ -179,7 +178,8 @@ fn with_first_line(text: &str, section: &Node, new: &str) -> Option<String> {
 fn add_raft(done: &mut Migration, root: &Node, wishes: &MigrationOptions) {
     if matches!(root.at("raft").map(|node| &node.value), Some(Value::Map(_))) {
         done.to_do.push(
-            "see that the section `raft` names the nodes of this cluster, all on one free port".to_owned(),
+            "check that the `raft` section lists the nodes of this cluster, all on the same unused port"
+                .to_owned(),
         );
         return;
     }
@@ -195,7 +195,7 @@ fn add_raft(done: &mut Migration, root: &Node, wishes: &MigrationOptions) {
         partners = store_peers(root);
         if !partners.is_empty() {
             done.to_do.push(
-                "see that the hosts of the former store are the other nodes of this cluster".to_owned(),
+                "check that raft.partner_addrs, taken from the hosts of the former DCS, lists the other nodes of this cluster".to_owned(),
             );
         }
     }
@@ -204,15 +204,15 @@ fn add_raft(done: &mut Migration, root: &Node, wishes: &MigrationOptions) {
             .map(|host| units::join(host, PEER_PORT))
             .to_vec();
         done.to_do
-            .push("put the addresses of the other two nodes into raft.partner_addrs".to_owned());
+            .push("set raft.partner_addrs to the addresses of the other two nodes".to_owned());
     }
     let own = own.unwrap_or_else(|| {
         done.to_do
-            .push("put this node's own address into raft.self_addr".to_owned());
+            .push("set raft.self_addr to this node's address".to_owned());
         "this-node".to_owned()
     });
     done.to_do
-        .push("put one long secret into raft.password, the same on every node".to_owned());
+        .push("set raft.password to a long secret, the same on every node".to_owned());
     let section = format!(
         "raft:\n  self_addr: {}\n  partner_addrs: [{}]\n  data_dir: /var/lib/matriarch/{name}\n  password: change-me-peer-secret\n",
         units::join(&own, PEER_PORT),
@@ -227,7 +227,7 @@ fn add_raft(done: &mut Migration, root: &Node, wishes: &MigrationOptions) {
     };
     let _ = write!(
         done.text,
-        "{break_before}\n# Added for Matriarch: the nodes agree among themselves.\n{section}"
+        "{break_before}\n# Added for Matriarch: built-in Raft replaces the external DCS.\n{section}"
     );
     done.text.push_str(&rest);
     done.added = Some(section);

@@ -75,7 +75,7 @@ pub use allowlist::Allowed;
 pub use amend::{NewParameters, amended, entity_tag, is_meant, new_parameters};
 pub use bootstrap::{InitialConfig, KEPT_BY_PATRONI, founding, inherited_parameters};
 pub use commands::{changed_commands, without_commands};
-pub use effective::{Effective, SYNCHRONIZES_SLOTS, effective};
+pub use effective::{Effective, SYNCHRONIZES_SLOTS, effective, overridden_settings};
 pub(crate) use gucs::is_unknown_to;
 pub use keys::{PEER_PORT, POSTGRES_PORT, REST_PORT};
 pub use log_format::{LogField, LogFormat, LogPiece};

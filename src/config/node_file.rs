@@ -72,7 +72,7 @@ fn holds_data(reader: &mut Reader) -> bool {
     if reader.root().has_key("postgresql") {
         reader.problem(
             "postgresql",
-            "is empty; fill it, or remove it if this node shall only vote",
+            "is empty. Hint: complete the section, or remove it to run this node as a witness",
         );
     }
     let is_typo = |key: &String| key != "postgresql" && nearest(key, ["postgresql"].into_iter()).is_some();
@@ -83,7 +83,8 @@ fn holds_data(reader: &mut Reader) -> bool {
         .find(|(key, _)| is_typo(key))
         .cloned()
     {
-        let message = "looks like `postgresql`, without which this node would only vote; correct it";
+        let message = "looks like a misspelling of `postgresql`; without that section this node would run as a witness. \
+            Hint: correct the name";
         reader.problem(&typo, message);
     }
     false
@@ -98,12 +99,12 @@ fn check_name(reader: &mut Reader, key: &str, name: &str, most: usize) {
     };
     if name.contains(bad) || name.starts_with('.') {
         let message = format!(
-            "\"{name}\" is not a name; use at most {most} letters, digits, dots, dashes and underscores"
+            "\"{name}\" is not a valid name. Hint: use at most {most} letters, digits, dots, hyphens and underscores"
         );
         reader.problem(key, message);
     } else if name.len() > most {
         let message = format!(
-            "\"{name}\" is {} bytes long, of which PostgreSQL would cut some; use at most {most}",
+            "\"{name}\" is {} bytes long and would be truncated by PostgreSQL. Hint: use at most {most} bytes",
             name.len()
         );
         reader.problem(key, message);
@@ -147,7 +148,7 @@ fn restapi_tls(reader: &mut Reader) -> Option<TlsOptions> {
     if keyfile.is_some() && certfile.is_none() {
         reader.problem(
             "restapi.certfile",
-            "is missing beside keyfile; add the certificate, or remove keyfile",
+            "is required when keyfile is set. Hint: set certfile, or remove keyfile",
         );
     }
     let verify_client = match reader.choice("restapi.verify_client") {
@@ -158,7 +159,7 @@ fn restapi_tls(reader: &mut Reader) -> Option<TlsOptions> {
     let crlfile = reader.path("restapi.crlfile");
     if crlfile.is_some() && (certfile.is_none() || verify_client == VerifyClient::None) {
         let message =
-            "has no effect: clients are asked for certificates only with certfile and verify_client";
+            "has no effect: client certificates are requested only when certfile and verify_client are set";
         reader.warn("restapi.crlfile", message);
     }
     Some(TlsOptions {
@@ -178,14 +179,17 @@ fn ciphers(reader: &mut Reader) -> Option<Vec<u16>> {
     let parsed = reader.valid(KEY, super::ciphers::parse(&list))?;
     if !parsed.without_effect.is_empty() {
         let message = format!(
-            "{} cannot be had here and has no effect; {}",
+            "ignoring unsupported entries: {}. Hint: {}",
             parsed.without_effect.join(", "),
             super::ciphers::supported()
         );
         reader.warn(KEY, message);
     }
     if !reader.has("restapi.certfile") {
-        reader.warn(KEY, "has no effect without certfile: the API does not speak TLS");
+        reader.warn(
+            KEY,
+            "has no effect without certfile: TLS is not enabled for the REST API",
+        );
     }
     Some(parsed.suites)
 }
@@ -209,11 +213,11 @@ pub(crate) fn credentials(reader: &mut Reader, section: &str) -> Option<Credenti
         }),
         (None, None) => None,
         (Some(_), None) => {
-            reader.problem(section, "has a username but no password; add the password");
+            reader.problem(section, "has a username but no password. Hint: add the password");
             None
         }
         (None, Some(_)) => {
-            reader.problem(section, "has a password but no username; add the username");
+            reader.problem(section, "has a password but no username. Hint: add the username");
             None
         }
     }
@@ -239,7 +243,7 @@ fn bootstrap(reader: &mut Reader) -> Bootstrap {
     if settings.paused {
         reader.problem(
             "bootstrap.dcs.pause",
-            "a cluster cannot begin paused; remove the key",
+            "cannot bootstrap a cluster in the paused state. Hint: remove the key",
         );
     }
     Bootstrap {
@@ -264,7 +268,10 @@ fn tags(reader: &mut Reader) -> Tags {
     let nosync = priority_or_flag(reader, "nosync", "sync_priority", sync_priority);
     let replicatefrom = reader.text("tags.replicatefrom").filter(|name| !name.is_empty());
     if replicatefrom.is_some() && replicatefrom == reader.text("name") {
-        reader.problem("tags.replicatefrom", "is this node itself; name another member");
+        reader.problem(
+            "tags.replicatefrom",
+            "cannot be this node itself. Hint: specify another member",
+        );
     }
     Tags {
         nofailover,
@@ -351,8 +358,8 @@ fn vip(reader: &mut Reader) -> Option<Vip> {
         _ => VipRole::Primary,
     };
     if role == VipRole::Proxy && !reader.root().has_key("proxy") {
-        let message = "the address is to stand where a built-in proxy lives, and there is none here; write the section \
-             proxy: too (`proxy: {}` is enough), or role: primary";
+        let message = "\"proxy\" requires the built-in proxy, which is not configured on this node. \
+            Hint: add a proxy section (`proxy: {}` is enough), or set `role: primary`";
         reader.problem("vip.role", message);
     }
     let written = reader.required("vip.address");
@@ -364,14 +371,14 @@ fn vip(reader: &mut Reader) -> Option<Vip> {
         Some((address, prefix))
     });
     if parsed.is_none() && !written.is_empty() {
-        let example = "is not an address with its prefix; write it like 10.0.0.100/24 or fd00::100/64";
+        let example = "is not an IP address with a prefix length. Hint: use a value such as 10.0.0.100/24 or fd00::100/64";
         reader.problem("vip.address", format!("\"{written}\" {example}"));
     }
     // The kernel's limit: IFNAMSIZ without the terminating zero.
     if interface.len() > 15 {
         reader.problem(
             "vip.interface",
-            format!("\"{interface}\" is longer than the 15 bytes of an interface's name"),
+            format!("\"{interface}\" is too long for an interface name (maximum 15 bytes)"),
         );
     }
     let (address, prefix) = parsed?;

@@ -76,7 +76,7 @@ fn haproxy(reader: &mut Reader) -> Option<Haproxy> {
     let backend = reader.text("notify.haproxy.backend").unwrap_or_default();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
     if backend.is_empty() || !backend.chars().all(is_plain) {
-        let message = format!("\"{backend}\" is not the name of a backend or listen section of HAProxy");
+        let message = format!("\"{backend}\" is not a valid name for an HAProxy backend or listen section");
         reader.problem("notify.haproxy.backend", message);
     }
     Some(Haproxy { sockets, backend })
@@ -86,7 +86,7 @@ fn pgbouncer(reader: &mut Reader) -> Option<Pgbouncer> {
     reader.has("notify.pgbouncer").then_some(())?;
     let databases = reader.words("notify.pgbouncer.databases");
     if let Some(name) = databases.iter().find(|name| name.contains(['"', ';', '=', '\n'])) {
-        let message = format!("\"{name}\" is not the name of a database of pgBouncer");
+        let message = format!("\"{name}\" is not a valid pgBouncer database name");
         reader.problem("notify.pgbouncer.databases", message);
     }
     Some(Pgbouncer {
@@ -108,7 +108,7 @@ fn socket_addresses(reader: &mut Reader, key: &str, default_port: Option<u16>) -
         let name = key.rsplit('.').next().unwrap_or(key);
         reader.problem(
             key,
-            format!("is missing: who is to be told? Add `{name}: {example}`, or remove the section"),
+            format!("is missing. Hint: add `{name}: {example}`, or remove the section"),
         );
     }
     let mut found = Vec::new();

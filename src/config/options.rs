@@ -17,17 +17,25 @@ pub(crate) fn read(reader: &mut Reader, path: &str, reserved: &[&str]) -> Vec<St
             Value::Scalar { text, .. } => written.push(word_option(text)),
             Value::Map(entries) => written.extend(entries.iter().filter_map(pair_option)),
             Value::Null => {}
-            Value::List(_) => reader.problem(path, "has a list inside the list; write one option a line"),
+            Value::List(_) => reader.problem(
+                path,
+                "contains a nested list. Hint: specify one option per list item",
+            ),
         }
     }
     let mut options = Vec::new();
     for (name, value) in written {
         let name = name.trim().trim_start_matches("--").trim();
         if name.is_empty() || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
-            let message = format!("\"{name}\" is not an option; write long names without dashes");
+            let message = format!(
+                "\"{name}\" is not a valid option. Hint: use long option names without the leading dashes"
+            );
             reader.problem(path, message);
         } else if reserved.contains(&name) {
-            reader.problem(path, format!("the option \"{name}\" is set by us; remove it"));
+            reader.problem(
+                path,
+                format!("option \"{name}\" is reserved by Matriarch. Hint: remove it"),
+            );
         }
         options.push(match value {
             Some(value) => format!("--{name}={value}"),

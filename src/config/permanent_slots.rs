@@ -25,7 +25,8 @@ pub(super) fn permanent_slots(reader: &mut Reader) -> BTreeMap<String, Permanent
         if !matches!(&node.value, Value::Map(_))
             && !matches!(&node.value, Value::List(items) if items.is_empty())
         {
-            let example = "must be a mapping of names, such as {archive: {type: physical}}";
+            let example =
+                "must be a mapping of slot names to definitions, such as {archive: {type: physical}}";
             reader.problem(&path, example);
         }
         for (name, described) in node.entries() {
@@ -42,7 +43,7 @@ fn slot(name: &str, node: &Node) -> Result<Option<PermanentSlot>, Invalid> {
     let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
     if name.is_empty() || name.len() > NAME_BYTES || !name.bytes().all(fits) {
         return Err(Invalid::new(
-            "is no name of a slot: use at most 63 lower-case letters, digits and underscores",
+            "is not a valid replication slot name. Hint: use at most 63 lower-case letters, digits and underscores",
         ));
     }
     if let Some((field, _)) = node
@@ -51,7 +52,7 @@ fn slot(name: &str, node: &Node) -> Result<Option<PermanentSlot>, Invalid> {
         .find(|(field, _)| !FIELDS.contains(&field.as_str()))
     {
         return Err(Invalid(format!(
-            "\"{field}\" does not describe a slot; write type, database, plugin or cluster_type"
+            "\"{field}\" is not a slot attribute. Hint: use type, database, plugin or cluster_type"
         )));
     }
     let given = |field: &str| given(node, field);
@@ -60,7 +61,7 @@ fn slot(name: &str, node: &Node) -> Result<Option<PermanentSlot>, Invalid> {
         Some("standby") => return Ok(None),
         Some(other) => {
             return Err(Invalid(format!(
-                "\"{other}\" is no cluster_type; write primary or standby"
+                "\"{other}\" is not a valid cluster_type. Hint: use primary or standby"
             )));
         }
     }
@@ -71,12 +72,12 @@ fn slot(name: &str, node: &Node) -> Result<Option<PermanentSlot>, Invalid> {
             database: database.to_owned(),
             plugin: plugin.to_owned(),
         })),
-        (Some("physical"), ..) => Err(Invalid::new("a physical slot has neither database nor plugin")),
+        (Some("physical"), ..) => Err(Invalid::new("a physical slot cannot have a database or plugin")),
         (None | Some("logical"), ..) => Err(Invalid::new(
-            "a logical slot needs both: {type: logical, database: app, plugin: pgoutput}",
+            "a logical slot requires both database and plugin, such as {type: logical, database: app, plugin: pgoutput}",
         )),
         (Some(other), ..) => Err(Invalid(format!(
-            "\"{other}\" is not a type of slots; write physical or logical"
+            "\"{other}\" is not a valid slot type. Hint: use physical or logical"
         ))),
     }
 }
@@ -101,17 +102,23 @@ mod tests {
     #[test]
     fn invalid_slot_definitions_are_refused() {
         for (slots, said) in [
-            (r#""archive""#, "slots: must be a mapping of names"),
-            (r#"{"My-Slot": 0}"#, "slots.My-Slot: is no name of a slot"),
+            (r#""archive""#, "slots: must be a mapping of slot names"),
+            (
+                r#"{"My-Slot": 0}"#,
+                "slots.My-Slot: is not a valid replication slot name",
+            ),
             (
                 r#"{"a": {"typ": "physical"}}"#,
-                "slots.a: \"typ\" does not describe a slot",
+                "slots.a: \"typ\" is not a slot attribute",
             ),
             (
                 r#"{"a": {"type": "logical", "plugin": "x"}}"#,
-                "slots.a: a logical slot needs both",
+                "slots.a: a logical slot requires both",
             ),
-            (r#"{"a": {"type": "phys"}}"#, "slots.a: \"phys\" is not a type"),
+            (
+                r#"{"a": {"type": "phys"}}"#,
+                "slots.a: \"phys\" is not a valid slot type",
+            ),
         ] {
             let problems = settings(&format!(r#"{{"slots": {slots}}}"#)).unwrap_err();
             assert!(problems[0].to_string().contains(said), "{problems:?}");

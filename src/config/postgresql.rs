@@ -105,7 +105,7 @@ fn basebackup(reader: &mut Reader, at: &str) -> Vec<String> {
     if compress.is_some_and(|option| !option.starts_with("--compress=server-")) {
         reader.problem(
             &path,
-            "compress must be done by the server; write `compress: server-zstd`",
+            "only server-side compression is supported. Hint: use `compress: server-zstd`",
         );
     }
     options
@@ -200,7 +200,7 @@ fn login(reader: &mut Reader, role: &str, example: &str) -> Login {
             .at(&at)
             .is_none_or(|node| !node.entries().is_empty())
         {
-            let message = format!("is missing; add `{role}: {{username: {example}, password: ...}}`");
+            let message = format!("is missing. Hint: add `{role}: {{username: {example}, password: ...}}`");
             reader.problem(&key("username"), message);
         }
         return Login::default();
@@ -231,7 +231,7 @@ fn parameters(reader: &mut Reader) -> BTreeMap<String, String> {
         .collect();
     if !controlled.is_empty() {
         let message = format!(
-            "{} must agree on all nodes and have no effect here; they belong to bootstrap.dcs.postgresql.parameters",
+            "cluster-wide parameters have no effect here: {}. Hint: move them to bootstrap.dcs.postgresql.parameters",
             controlled.join(", ")
         );
         reader.warn("postgresql.parameters", message);
@@ -252,7 +252,7 @@ pub(crate) fn command(reader: &mut Reader, path: &str) -> Option<String> {
     if shlex::split(&line).is_none() {
         reader.problem(
             path,
-            format!("\"{line}\" is not a command: a quote in it is not closed"),
+            format!("\"{line}\" is not a valid command: it has an unterminated quote"),
         );
     }
     Some(line)

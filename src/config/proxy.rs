@@ -28,21 +28,18 @@ pub(crate) fn read(reader: &mut Reader) -> Option<Proxy> {
     let rw = listen_address(reader, "proxy.rw", &listen);
     let ro = listen_address(reader, "proxy.ro", &listen);
     if rw == ro && !rw.is_empty() {
-        let message = format!("{ro} is where proxy.rw listens; readers need a port of their own");
+        let message = format!("{ro} is also used by proxy.rw. Hint: choose another port");
         reader.problem("proxy.ro", message);
     }
     let (certfile, keyfile) = (reader.path("proxy.certfile"), reader.path("proxy.keyfile"));
     if keyfile.is_some() && certfile.is_none() {
-        reader.problem(
-            "proxy.keyfile",
-            "it is the key of proxy.certfile, which is missing",
-        );
+        reader.problem("proxy.keyfile", "requires proxy.certfile, which is not set");
     }
     let (sslmode, sslrootcert) = (reader.choice("proxy.sslmode"), reader.path("proxy.sslrootcert"));
     if sslrootcert.is_none()
         && let Some(mode) = sslmode.filter(|mode| mode.starts_with("verify"))
     {
-        reader.problem("proxy.sslmode", format!("{mode} needs proxy.sslrootcert"));
+        reader.problem("proxy.sslmode", format!("{mode} requires proxy.sslrootcert"));
     }
     Some(Proxy {
         rw,
@@ -89,7 +86,8 @@ fn balancers(reader: &mut Reader) -> Vec<IpNet> {
             Ok(Allowed::Network(network)) => found.push(network),
             _ => {
                 let message = format!(
-                    "\"{word}\" is no address; write those of the balancers, such as [10.0.0.5, 10.1.0.0/24]"
+                    "\"{word}\" is not an IP address or network. \
+                     Hint: list the addresses of the load balancers, such as [10.0.0.5, 10.1.0.0/24]"
                 );
                 reader.problem(KEY, message);
             }

@@ -51,7 +51,7 @@ pub(crate) fn read(reader: &mut Reader, name: &str) -> RaftConfig {
     ];
     if files.iter().any(|(_, file)| file.is_some()) {
         for (key, _) in files.iter().filter(|(_, file)| file.is_none()) {
-            let message = "is missing; mutual TLS needs certfile, keyfile and cafile";
+            let message = "is missing; mutual TLS requires certfile, keyfile and cafile";
             reader.problem(&format!("raft.{key}"), message);
         }
     }
@@ -71,8 +71,8 @@ fn own_address(reader: &mut Reader) -> String {
     if !reader.has("raft.self_addr") && reader.words("raft.partner_addrs").is_empty() {
         let host = guess_host(reader.root()).unwrap_or_else(|| "10.0.0.11".to_owned());
         let message = format!(
-            "is missing; it is the address under which the other nodes reach this one: add `self_addr: {}`, or \
-             partner_addrs, if this node shall take part without a vote",
+            "is missing; it is the address at which the other nodes reach this node. \
+             Hint: add `self_addr: {}`, or set only partner_addrs to run a non-voting member",
             units::join(&host, PEER_PORT)
         );
         reader.problem("raft.self_addr", message);
@@ -81,7 +81,7 @@ fn own_address(reader: &mut Reader) -> String {
     // As in Patroni, a node without `self_addr` takes part without a vote.
     if !reader.has("raft.self_addr") {
         if reader.has("raft.bind_addr") {
-            let message = "goes with self_addr, which is missing; without it this node listens for no peers";
+            let message = "requires self_addr; without it, this node does not listen for peer connections";
             reader.problem("raft.bind_addr", message);
         }
         return String::new();
@@ -120,7 +120,7 @@ fn missing_section(root: &Node, name: &str) -> String {
     );
     let name = if name.is_empty() { "<name>" } else { name };
     format!(
-        "this section is missing: the nodes agree among themselves and need each other's addresses. Add:
+        "this section is missing; built-in Raft requires the addresses of all nodes. Hint: add:
     raft:
       self_addr: {own}
       partner_addrs: [{partners}]

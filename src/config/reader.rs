@@ -139,7 +139,7 @@ impl Reader {
             }) = keys::find(path)
         {
             let name = path.rsplit('.').next().unwrap_or(path);
-            self.problem(path, format!("is missing. {doc} Add `{name}: {example}`"));
+            self.problem(path, format!("is missing. {doc} Hint: add `{name}: {example}`"));
         }
         String::new()
     }
@@ -274,8 +274,11 @@ impl Reader {
     /// An address that other nodes connect to; a wildcard is recorded as an error.
     pub(crate) fn reachable(&mut self, path: &str, (host, port): (String, u16)) -> Option<(String, u16)> {
         if units::is_wildcard(&host) {
-            let hint = format!("write this host's address, such as 10.0.0.11:{port}");
-            self.problem(path, format!("{host} cannot be reached from other nodes; {hint}"));
+            let hint = format!("use this host's address, such as 10.0.0.11:{port}");
+            self.problem(
+                path,
+                format!("{host} cannot be reached from other nodes. Hint: {hint}"),
+            );
             return None;
         }
         Some((host, port))
@@ -312,7 +315,7 @@ impl Reader {
             match value.parameter() {
                 Some(text) if text.contains('\0') => self.problem(
                     &format!("{path}.{name}"),
-                    "has a zero byte in it, which no server setting can have",
+                    "contains a zero byte, which is not allowed in a parameter value",
                 ),
                 Some(text) => {
                     found.insert(name.clone(), text);
@@ -320,7 +323,7 @@ impl Reader {
                 None if value.is_null() => {}
                 None => self.problem(
                     &format!("{path}.{name}"),
-                    "must be one value, such as 'a, b' for a list",
+                    "must be a single value. Hint: write a list as a string, such as 'a, b'",
                 ),
             }
         }
@@ -331,16 +334,26 @@ impl Reader {
 /// The message for an invalid value, with an example.
 fn mismatch(text: &str, kind: Kind) -> String {
     match kind {
-        Kind::Flag => format!("\"{text}\" is neither true nor false; write true or false"),
-        Kind::Number(i64::MIN, i64::MAX) => format!("\"{text}\" is not a whole number"),
-        Kind::Number(least, most) => format!("\"{text}\" is not a whole number between {least} and {most}"),
-        Kind::Bytes => format!("\"{text}\" is not a size; write bytes or a unit, such as 1048576 or 1MB"),
+        Kind::Flag => format!("\"{text}\" is not a valid Boolean value. Hint: use true or false"),
+        Kind::Number(i64::MIN, i64::MAX) => format!("\"{text}\" is not an integer"),
+        Kind::Number(least, most) => format!("\"{text}\" is not an integer between {least} and {most}"),
+        Kind::Bytes => format!(
+            "\"{text}\" is not a valid size. \
+            Hint: use a number of bytes or a value with a unit, such as 1048576 or 1MB"
+        ),
         Kind::Seconds => {
-            format!("\"{text}\" is not a duration; write seconds or a unit, such as 2, 2.5 or 30min")
+            format!(
+                "\"{text}\" is not a valid duration. \
+                Hint: use a number of seconds or a value with a unit, such as 2, 2.5 or 30min"
+            )
         }
-        Kind::Duration => format!("\"{text}\" is not a duration with its unit; write it like 50ms or 2s"),
-        Kind::Path | Kind::Pem(_) => format!("\"{text}\" is not a path; write it like /var/lib/postgresql"),
+        Kind::Duration => {
+            format!("\"{text}\" is not a valid duration. Hint: use a value with a unit, such as 50ms or 2s")
+        }
+        Kind::Path | Kind::Pem(_) => {
+            format!("\"{text}\" is not a valid path. Hint: use a path such as /var/lib/postgresql")
+        }
         Kind::Choice(words) => format!("\"{text}\" is not one of: {}", words.join(", ")),
-        _ => format!("\"{text}\" is not understood here"),
+        _ => format!("\"{text}\" is not a valid value"),
     }
 }

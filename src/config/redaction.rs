@@ -213,7 +213,7 @@ pub(super) fn reveal(change: &mut Json, current: Option<&Json>, path: &str) -> R
             let is_same = stars.eq(places.iter().map(|place| word(&known, place.start)));
             if known.is_empty() || !is_same {
                 return Err(Invalid(format!(
-                    "{path}: {STARS} stands for a secret that is not known here; write the secret itself"
+                    "{path}: {STARS} is a placeholder that does not match a stored secret. Hint: specify the actual secret"
                 )));
             }
             let mut parts = text.split(STARS);
@@ -233,7 +233,7 @@ pub(super) fn reveal(change: &mut Json, current: Option<&Json>, path: &str) -> R
 pub fn difference(before: &str, after: &str) -> String {
     let changed = changed(before, after);
     let (before, after) = (leaves(before), leaves(after));
-    let nothing = "nothing".to_owned();
+    let nothing = "(unset)".to_owned();
     let lines = changed.iter().map(|path| {
         let show = |side: &BTreeMap<String, Json>| {
             side.get(path).map_or_else(
@@ -379,7 +379,7 @@ mod tests {
             r#"{"pg_hba":["host a","host d ldapbindpasswd=********"]}"#,
         ] {
             assert!(
-                back(lost).is_err_and(|why| why.0.contains("write the secret itself")),
+                back(lost).is_err_and(|why| why.0.contains("specify the actual secret")),
                 "{lost}"
             );
         }
@@ -391,7 +391,7 @@ mod tests {
         let after = r#"{"ttl":21,"a":{"password":"x2"},"c":"push --password=y2 -v"}"#;
         assert_eq!(
             difference(before, after),
-            "a.b: 1 -> nothing, a.password: \"********\" -> \"********\", c: \"push --password=********\" -> \
+            "a.b: 1 -> (unset), a.password: \"********\" -> \"********\", c: \"push --password=********\" -> \
              \"push --password=******** -v\", ttl: 20 -> 21"
         );
     }

@@ -9,19 +9,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 const HEAD: &str = "\
-# Every key that Matriarch reads, with its default or an example, its unit and its meaning.
+# All configuration keys of Matriarch, each with a description and its default or an example value.
 #
-# A line without a leading # shows the default, or must be written. A line behind # has no default, or the one
-# that its comment tells, and shows an example. This file is made from the table in src/config/keys.rs; a test
-# keeps the two equal (MATRIARCH_RECORD=1 cargo test reference writes it anew).
+# An uncommented key shows its default value, or an example if the key is required. A commented-out key shows an
+# example; it has no default unless its description states one. This file is generated from src/config/keys.rs and
+# checked by a test (to regenerate it, run MATRIARCH_RECORD=1 cargo test reference).
 #
-# Variables of the environment overrule the file. They are named after sections and keys: PATRONI_NAME,
+# Environment variables override the file. They are named after the section and key: PATRONI_NAME,
 # PATRONI_SCOPE, PATRONI_RESTAPI_LISTEN, PATRONI_RAFT_PARTNER_ADDRS, PATRONI_POSTGRESQL_DATA_DIR,
-# PATRONI_SUPERUSER_PASSWORD, PATRONI_REPLICATION_USERNAME, PATRONI_LOG_LEVEL and so on; the same names with
-# MATRIARCH_ overrule those. PATRONI_CONFIGURATION holds a whole file and replaces all else.
+# PATRONI_SUPERUSER_PASSWORD, PATRONI_REPLICATION_USERNAME, PATRONI_LOG_LEVEL and so on. The same names with the prefix
+# MATRIARCH_ take precedence. PATRONI_CONFIGURATION contains a complete configuration and replaces all other sources.
 #
-# Every password may stand in a file of its own: `password_file: /etc/matriarch/peers` in place of `password`, or the variable
-# PATRONI_RAFT_PASSWORD_FILE. A bare name is one of systemd's credentials (LoadCredential=). Two lines are two valid passwords.
+# Any password can be read from a separate file: use `password_file: /etc/matriarch/peers` instead of `password`, or a variable
+# such as PATRONI_RAFT_PASSWORD_FILE. A bare file name refers to a systemd credential (LoadCredential=). For keys that accept
+# two passwords during rotation, put each on its own line.
 
 ";
 
@@ -139,7 +140,7 @@ fn likewise(key: &Key) -> String {
     if others.is_empty() || !matches!(key.presence, Presence::Optional(_)) {
         return String::new();
     }
-    format!(" Likewise: {}.", others.join(", "))
+    format!(" Also applies to: {}.", others.join(", "))
 }
 
 fn tail() -> String {
@@ -152,22 +153,25 @@ fn tail() -> String {
             }
         }
     };
-    list("Old names, still obeyed:", &|key| match key.support {
-        Support::OldName(new) => Some(format!(" -> {new}")),
-        _ => None,
-    });
-    list("Sections of an external store, no longer needed:", &|key| {
+    list(
+        "Deprecated names that are still accepted:",
+        &|key| match key.support {
+            Support::OldName(new) => Some(format!(" -> {new}")),
+            _ => None,
+        },
+    );
+    list("External DCS sections, which are no longer needed:", &|key| {
         (key.support == Support::Store).then(String::new)
     });
     list(
-        "Accepted without effect, with a warning:",
+        "Keys that are ignored with a warning:",
         &|key| match key.support {
             Support::Ignored(why) | Support::IgnoredGroup(why) => Some(format!(": {why}")),
             _ => None,
         },
     );
     text.push_str(
-        "#   any key of bootstrap.dcs at the root of the file: Patroni does not read it there either\n",
+        "#   any key of bootstrap.dcs at the top level of the file: Patroni does not read it there either\n",
     );
     text
 }

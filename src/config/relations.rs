@@ -38,7 +38,8 @@ pub fn notes(config: &Config) -> Vec<String> {
     let best = Settings::default().ttl_ms;
     if config.bootstrap.allow && ttl_ms > best {
         notes.push(format!(
-            "ttl is {}: node lost: up to {} without a primary; with `ttl: {}` under bootstrap.dcs it is {}",
+            "ttl is {}: if the primary's node fails, failover takes up to {}. \
+             Hint: `ttl: {}` under bootstrap.dcs reduces this to {}",
             units::show_ms(ttl_ms),
             units::show_ms(ttl_ms + PROMOTION_MS),
             best / 1_000,
@@ -56,7 +57,8 @@ fn open_api(config: &Config) -> Option<String> {
     let (host, _) = units::address(&config.restapi.listen, None).ok()?;
     let is_open = config.restapi.is_open() && !units::is_loopback(&host);
     is_open.then(|| {
-        "restapi: orders are taken from this machine only; restapi.authentication lets others give some, with a password"
+        "restapi: requests that modify the cluster are accepted only from this host. \
+         Hint: set restapi.authentication to accept them from other hosts"
             .to_owned()
     })
 }
@@ -69,8 +71,8 @@ fn unreachable_vip(config: &Config) -> Option<String> {
         let listens = units::is_wildcard(&host) || host.parse() == Ok(vip.address);
         return (!listens).then(|| {
             format!(
-                "vip.address: nobody answers at {}: the proxy listens on {host} only; write proxy.listen: 0.0.0.0 and \
-                 proxy.rw: {port}",
+                "vip.address: connections to {} will fail: the proxy listens only on {host}. \
+                 Hint: set proxy.listen: 0.0.0.0 and proxy.rw: {port}",
                 vip.address
             )
         });
@@ -84,7 +86,7 @@ fn unreachable_vip(config: &Config) -> Option<String> {
         .any(|address| units::is_wildcard(address) || address.parse() == Ok(vip.address));
     (!listens).then(|| {
         format!(
-            "vip.address: nobody answers at {}: PostgreSQL listens on {} only; write postgresql.listen: 0.0.0.0:{}",
+            "vip.address: connections to {} will fail: PostgreSQL listens only on {}. Hint: set postgresql.listen: 0.0.0.0:{}",
             vip.address, postgresql.listen.addresses, postgresql.listen.port
         )
     })
@@ -97,20 +99,20 @@ fn synchronous_note(config: &Config) -> Option<String> {
     let standbys = if wanted == 1 { "standby" } else { "standbys" };
     let who = match settings.synchronous_mode {
         SyncMode::Off => return None,
-        SyncMode::On => format!("each of {wanted} chosen {standbys} has"),
-        SyncMode::Quorum => format!("any {wanted} of the standbys have"),
+        SyncMode::On => format!("{wanted} selected {standbys}"),
+        SyncMode::Quorum => format!("any {wanted} of the standbys"),
     };
     let alone = if settings.synchronous_mode_strict {
-        "without one nothing is acknowledged"
+        "if no synchronous standby is available, commits block"
     } else {
-        "without one the primary acknowledges alone"
+        "if no synchronous standby is available, the primary acknowledges commits without one"
     };
     let silence = match settings.fence_after_ms {
-        0 => "the end of its lease".to_owned(),
-        ms => format!("{} of silence", units::show_ms(ms)),
+        0 => "its lease expires".to_owned(),
+        ms => format!("{} without contact", units::show_ms(ms)),
     };
     Some(format!(
-        "a commit is acknowledged once {who} it on disk; {alone}; a lost primary is replaced after {silence}"
+        "a commit is acknowledged once it is flushed on {who}; {alone}; an unreachable primary is replaced after {silence}"
     ))
 }
 
@@ -143,11 +145,11 @@ fn commands(reader: &mut Reader, config: &Config) {
     let sslmode = section.auth.replication.sslmode.as_deref();
     if !sslmode.is_some_and(|sslmode| sslmode.starts_with("verify-")) {
         let message = "does not verify the server certificate, so a user who can change standby_cluster.host could make this node \
-                       clone an untrusted server with its configuration files; set it to verify-full";
+            clone an untrusted server with its configuration files. Hint: set it to verify-full";
         reader.warn("postgresql.authentication.replication.sslmode", message);
     }
     for key in changed_commands("{}", &config.bootstrap.dcs) {
-        let message = "has no effect with postgresql.dynamic_commands: false; write it under postgresql";
+        let message = "has no effect with postgresql.dynamic_commands: false. Hint: set it in this node's postgresql section";
         reader.warn(&format!("bootstrap.dcs.{key}"), message);
     }
 }
@@ -161,7 +163,7 @@ fn raft_timings(reader: &mut Reader, raft: &RaftConfig) {
     if heartbeat == 0 {
         reader.problem(
             "raft.heartbeat_interval",
-            "must be more than nothing, such as 50ms",
+            "must be greater than zero, such as 50ms",
         );
     }
     if heartbeat * 3 >= least {
@@ -196,13 +198,13 @@ fn directories(reader: &mut Reader, config: &Config) {
         }
         if dir.starts_with(raft) {
             let message = format!(
-                "{} lies inside raft.data_dir; give each its own directory",
+                "{} is inside raft.data_dir. Hint: use separate directories",
                 dir.display()
             );
             reader.problem(key, message);
         } else if raft.starts_with(dir) {
             let message = format!(
-                "{} lies inside {key}; a clone would remove it; give each its own directory",
+                "{} is inside {key} and would be removed when the member is reinitialized. Hint: use separate directories",
                 raft.display()
             );
             reader.problem("raft.data_dir", message);
@@ -246,7 +248,7 @@ fn ports(reader: &mut Reader, config: &Config) {
         {
             reader.problem(
                 key,
-                format!("port {port} is also used by {other}; choose another port"),
+                format!("port {port} is also used by {other}. Hint: choose another port"),
             );
         }
         listeners.push((key, (host, port)));
@@ -258,11 +260,12 @@ fn voters(reader: &mut Reader, raft: &RaftConfig) {
     if raft.partner_addrs.is_empty() {
         reader.warn(
             "raft.partner_addrs",
-            "names no other node: nothing can take over from this one",
+            "lists no other node, so failover is not possible",
         );
     } else if voters.is_multiple_of(2) {
         let message = format!(
-            "makes {voters} voters, which survive no more failures than {}; add a node, or a witness (a file without the postgresql section)",
+            "results in {voters} voters, which tolerate no more failures than {}. \
+             Hint: add a node or a witness (a node without a postgresql section)",
             voters - 1
         );
         reader.warn("raft.partner_addrs", message);
@@ -276,7 +279,7 @@ fn enough_standbys(reader: &mut Reader, config: &Config) {
     let wanted = settings.synchronous_node_count as usize;
     if settings.synchronous_mode != SyncMode::Off && others > 0 && wanted > others {
         let plural = if others == 1 { "" } else { "s" };
-        let message = format!("{wanted} is more than the {others} other node{plural} of raft.partner_addrs");
+        let message = format!("{wanted} exceeds the {others} other node{plural} in raft.partner_addrs");
         reader.warn("bootstrap.dcs.synchronous_node_count", message);
     }
 }
@@ -286,7 +289,8 @@ fn missing_addresses(reader: &mut Reader, config: &Config) {
     if !config.raft.self_addr.is_empty() {
         return;
     }
-    let missing = "is missing; without raft.self_addr it has to be said where others reach this";
+    let missing =
+        "is required when raft.self_addr is not set. Hint: set it to the address that other nodes connect to";
     if config.restapi.connect_address.is_empty() {
         reader.problem("restapi.connect_address", missing);
     }
@@ -310,11 +314,12 @@ fn peer_secret(reader: &mut Reader, raft: &RaftConfig) {
         .find(|text| units::address(text, None).is_ok_and(|(host, _)| !units::is_loopback(&host)));
     if let Some(address) = open {
         let says = match example {
-            Some(_) => "still says change-me, which everybody knows",
+            Some(_) => "still has the example value (change-me)",
             None => "is missing",
         };
         let message = format!(
-            "{says}, and {address} can be reached from other machines; add the same long secret on every node, or certfile, keyfile and cafile"
+            "{says}, and {address} is reachable from other hosts. \
+             Hint: set the same long secret on every node, or set certfile, keyfile and cafile"
         );
         reader.problem("raft.password", message);
     }

@@ -15,8 +15,8 @@ pub fn start_race(settings: &Settings, version: u32) -> Option<String> {
         .into_iter()
         .find(|fixed| fixed / 10_000 == version / 10_000 && version < *fixed)?;
     Some(format!(
-        "PostgreSQL {} may acknowledge commits right after a start without waiting for a standby, in spite of \
-         synchronous_mode; upgrade to {}",
+        "PostgreSQL {} may acknowledge commits immediately after startup without waiting for a standby, despite synchronous_mode. \
+         Hint: upgrade to {}",
         shown(version),
         shown(fixed)
     ))
@@ -39,8 +39,8 @@ mod tests {
         let quorum = settings(SyncMode::Quorum);
         assert_eq!(
             start_race(&quorum, 150_012).unwrap(),
-            "PostgreSQL 15.12 may acknowledge commits right after a start without waiting for a standby, in spite of \
-             synchronous_mode; upgrade to 15.13"
+            "PostgreSQL 15.12 may acknowledge commits immediately after startup without waiting for a standby, despite \
+             synchronous_mode. Hint: upgrade to 15.13"
         );
         for good in [130_021, 140_018, 150_013, 150_018, 160_009, 170_005, 180_000] {
             assert_eq!(start_race(&quorum, good), None, "{good}");

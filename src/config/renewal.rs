@@ -36,7 +36,7 @@ impl Renewal {
             Ok(loaded) => self.take(loaded),
             Err(problems) => {
                 for problem in problems {
-                    tracing::error!("not reloaded: {problem}");
+                    tracing::error!("could not reload the configuration file: {problem}");
                 }
             }
         }
@@ -66,11 +66,11 @@ impl Renewal {
         let new = reread(&old, loaded.config);
         if !new.needs_restart.is_empty() {
             let keys = new.needs_restart.join(", ");
-            tracing::warn!("reloaded; a change of {keys} takes effect at the next start of the daemon only");
+            tracing::warn!("configuration file reloaded; changes to {keys} require a restart of the daemon");
         } else if new.config == *old {
-            tracing::info!("reloaded; the node file has not changed");
+            tracing::info!("configuration file is unchanged after reload");
         } else {
-            tracing::info!("reloaded the node file");
+            tracing::info!("reloaded the configuration file");
         }
         self.publish.send_replace(Arc::new(new.config));
     }

@@ -47,7 +47,7 @@ fn surveyed(json_text: &str) -> Result<Reader, Vec<Problem>> {
     let place = Place::of("dynamic configuration");
     let wrong = |message: String| vec![place.problem("", message)];
     let json: serde_json::Value =
-        serde_json::from_str(json_text).map_err(|error| wrong(format!("is not JSON: {error}")))?;
+        serde_json::from_str(json_text).map_err(|error| wrong(format!("is not valid JSON: {error}")))?;
     if !json.is_object() {
         return Err(wrong("must be a JSON object such as {\"ttl\": 2}".to_owned()));
     }
@@ -73,13 +73,13 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
     if reader.problems.is_empty() && report_interval_ms == 0 {
         reader.problem(
             "bootstrap.dcs.report_interval",
-            "must be more than nothing, such as 200ms",
+            "must be greater than zero, such as 200ms",
         );
     }
     if ttl_ms > MAX_TTL_MS {
         reader.problem(
             "bootstrap.dcs.ttl",
-            format!("{} is more than 300 s", units::show_ms(ttl_ms)),
+            format!("{} exceeds the maximum of 300 s", units::show_ms(ttl_ms)),
         );
     } else if reader.problems.is_empty() && ttl_ms <= ttl_floor_ms(0, report_interval_ms) {
         let least = units::show_ms(ttl_floor_ms(0, report_interval_ms));
@@ -143,7 +143,7 @@ fn check_synchronous(reader: &mut Reader, settings: &Settings) {
     let (fence_ms, least_ms) = (settings.fence_after_ms, 2 * settings.report_interval_ms);
     if reader.problems.is_empty() && (is_on || reader.has(FENCE)) && fence_ms != 0 && fence_ms < least_ms {
         let message = format!(
-            "{} is too short; it must be at least two report_interval, {}, or 0 to wait for the end of the lease",
+            "{} is too short; it must be at least twice report_interval ({}), or 0 to wait for the lease to expire",
             units::show_ms(fence_ms),
             units::show_ms(least_ms)
         );
@@ -157,12 +157,13 @@ fn check_synchronous(reader: &mut Reader, settings: &Settings) {
         && !waits_for_standbys(text)
     {
         let message = format!(
-            "{text} lets commits be acknowledged that no standby has on disk, in spite of synchronous_mode; write on"
+            "{text} allows commits to be acknowledged before a standby has flushed them, despite synchronous_mode. \
+             Hint: set it to on"
         );
         reader.warn("bootstrap.dcs.postgresql.parameters.synchronous_commit", message);
     }
     if parameters.contains_key("synchronous_standby_names") {
-        let message = "has no effect: it follows the synchronous set";
+        let message = "has no effect: Matriarch manages it while synchronous_mode is enabled";
         reader.warn(
             "bootstrap.dcs.postgresql.parameters.synchronous_standby_names",
             message,
@@ -280,9 +281,9 @@ mod tests {
         assert_eq!(
             errors(json),
             [
-                "dynamic configuration: loop_wait: must be one value, not a list",
-                "dynamic configuration: ttl: 400 s is more than 300 s",
-                "dynamic configuration: slots.a: \"phys\" is not a type of slots; write physical or logical",
+                "dynamic configuration: loop_wait: must be a single value, not a list",
+                "dynamic configuration: ttl: 400 s exceeds the maximum of 300 s",
+                "dynamic configuration: slots.a: \"phys\" is not a valid slot type. Hint: use physical or logical",
                 "dynamic configuration: synchronous_mode: \"most\" is not one of: off, on, quorum",
             ]
         );
@@ -347,8 +348,8 @@ mod tests {
         assert_eq!(
             errors(bad),
             [
-                "dynamic configuration: postgresql.before_stop: \"/bin/it's\" is not a command: a quote in it is not closed",
-                "dynamic configuration: postgresql.basebackup: the option \"pgdata\" is set by us; remove it",
+                "dynamic configuration: postgresql.before_stop: \"/bin/it's\" is not a valid command: it has an unterminated quote",
+                "dynamic configuration: postgresql.basebackup: option \"pgdata\" is reserved by Matriarch. Hint: remove it",
             ]
         );
     }
@@ -361,15 +362,15 @@ mod tests {
             (r#"{"ttl": 5, "lop_wait": 2, "app": {"x": 1}}"#, None),
             (
                 r#"{"tttl": 5}"#,
-                Some("tttl: is an unknown key and has no effect; the nearest known key is \"ttl\""),
+                Some("tttl: is an unknown key and has no effect. Hint: did you mean \"ttl\"?"),
             ),
             (
                 r#"{"postgresq": {"use_slots": true}}"#,
-                Some("the nearest known key is \"postgresql\""),
+                Some("did you mean \"postgresql\"?"),
             ),
             (
                 r#"{"postgresql": {"use_slot": true}}"#,
-                Some("the nearest known key is \"use_slots\""),
+                Some("did you mean \"use_slots\"?"),
             ),
             (
                 r#"{"colour": "red"}"#,
@@ -407,8 +408,8 @@ mod tests {
 
     #[test]
     fn fence_after_must_be_at_least_two_report_intervals() {
-        let said = "dynamic configuration: fence_after: 500 ms is too short; it must be at least two report_interval, \
-                    600 ms, or 0 to wait for the end of the lease";
+        let said = "dynamic configuration: fence_after: 500 ms is too short; it must be at least twice report_interval (600 ms), \
+         or 0 to wait for the lease to expire";
         assert_eq!(
             errors(r#"{"report_interval": "300ms", "synchronous_mode": "on"}"#),
             [said]

@@ -65,7 +65,7 @@ pub(super) fn secrets(root: &mut Node, env: &BTreeMap<String, String>) -> Vec<Pr
             other => {
                 let why = other
                     .err()
-                    .map_or("it is empty".to_owned(), |problem| problem.message);
+                    .map_or("the file is empty".to_owned(), |problem| problem.message);
                 let hint = match file.is_relative() {
                     true => " (a bare name is a systemd credential, which only the service can read)",
                     false => "",
@@ -168,7 +168,7 @@ fn list(path: &Path) -> Result<Vec<PathBuf>, Problem> {
         .collect();
     files.sort();
     if files.is_empty() {
-        return Err(unreadable(path, "the directory holds no *.yml or *.yaml file"));
+        return Err(unreadable(path, "the directory contains no *.yml or *.yaml file"));
     }
     Ok(files)
 }
@@ -176,7 +176,7 @@ fn list(path: &Path) -> Result<Vec<PathBuf>, Problem> {
 pub(super) fn text(file: &Path) -> Result<String, Problem> {
     let size = file.metadata().map_err(|error| unreadable(file, error))?.len();
     if size > MAX_FILE_BYTES {
-        return Err(unreadable(file, "it is too large for a configuration"));
+        return Err(unreadable(file, "the file is too large"));
     }
     let bytes = std::fs::read(file).map_err(|error| unreadable(file, error))?;
     String::from_utf8(bytes).map_err(|error| {
@@ -184,7 +184,7 @@ pub(super) fn text(file: &Path) -> Result<String, Problem> {
         let line = readable.filter(|byte| **byte == b'\n').count() + 1;
         Problem {
             line: Some(line),
-            ..unreadable(file, "this line is not UTF-8; save the file in that encoding")
+            ..unreadable(file, "this line is not valid UTF-8. Hint: save the file as UTF-8")
         }
     })
 }
@@ -222,11 +222,11 @@ fn variables(written: &mut Document, prefix: &str, env: &BTreeMap<String, String
             Some(store) if stores_told.contains(&store) => continue,
             Some(store) => {
                 stores_told.push(store);
-                "is no longer needed: the nodes agree among themselves".to_owned()
+                "is no longer needed: Matriarch uses built-in Raft instead of an external DCS".to_owned()
             }
             None => match nearest(name, known.keys().map(String::as_str)) {
                 Some(near) => {
-                    format!("is unknown and has no effect; the nearest known one is {prefix}{near}")
+                    format!("is unknown and has no effect. Hint: did you mean {prefix}{near}?")
                 }
                 None => "is unknown and has no effect".to_owned(),
             },

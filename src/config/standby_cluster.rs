@@ -38,7 +38,7 @@ pub(super) fn standby_cluster(reader: &mut Reader) -> Option<StandbyCluster> {
     if parsed == Some(None) {
         reader.problem(
             &format!("{AT}.port"),
-            "is not a port; write one number for all hosts, such as 5432",
+            "is not a valid port. Hint: specify a single port number for all hosts, such as 5432",
         );
     }
     // Without a host, a port alone means this machine.
@@ -46,7 +46,7 @@ pub(super) fn standby_cluster(reader: &mut Reader) -> Option<StandbyCluster> {
     if host.as_deref().is_some_and(units::is_wildcard) {
         reader.problem(
             &format!("{AT}.host"),
-            "cannot be connected to; write the other primary's address",
+            "cannot be a wildcard address. Hint: use the address of the remote primary",
         );
     }
     Some(StandbyCluster {
@@ -89,7 +89,9 @@ mod tests {
         }
         let why = settings(r#"{"standby_cluster": {"host": "a", "port": "x"}}"#).unwrap_err();
         assert!(
-            why[0].to_string().contains("standby_cluster.port: is not a port"),
+            why[0]
+                .to_string()
+                .contains("standby_cluster.port: is not a valid port"),
             "{why:?}"
         );
     }

@@ -149,8 +149,8 @@ fn variables_overrule_the_file() {
     assert_eq!(
         loaded.warnings,
         [
-            "environment variable PATRONI_ETCD3_HOSTS: is no longer needed: the nodes agree among themselves",
-            "environment variable PATRONI_SCOP: is unknown and has no effect; the nearest known one is PATRONI_SCOPE",
+            "environment variable PATRONI_ETCD3_HOSTS: is no longer needed: Matriarch uses built-in Raft instead of an external DCS",
+            "environment variable PATRONI_SCOP: is unknown and has no effect. Hint: did you mean PATRONI_SCOPE?",
         ]
     );
 }

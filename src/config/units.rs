@@ -91,13 +91,18 @@ pub(crate) fn show_ms(ms: u64) -> String {
 
 /// Parses `host:port` or `[v6]:port`; a host alone gets `default_port`.
 pub(crate) fn address(text: &str, default_port: Option<u16>) -> Result<(String, u16), Invalid> {
-    let example = |host: &str| format!("write host:port, such as {host}:{}", default_port.unwrap_or(5432));
+    let example = |host: &str| {
+        format!(
+            "Hint: use host:port, such as {host}:{}",
+            default_port.unwrap_or(5432)
+        )
+    };
     let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((host, "")) => (host, None),
         Some((host, rest)) => (host, rest.strip_prefix(':')),
         None if text.matches(':').count() > 1 => {
             return Err(Invalid(format!(
-                "\"{text}\" looks like an IPv6 address; write [address]:port"
+                "\"{text}\" looks like an IPv6 address. Hint: use [address]:port"
             )));
         }
         None => text
@@ -106,16 +111,16 @@ pub(crate) fn address(text: &str, default_port: Option<u16>) -> Result<(String, 
     };
     if host.is_empty() || host.contains(|c: char| c.is_whitespace() || matches!(c, '/' | '@' | '\'')) {
         return Err(Invalid(format!(
-            "\"{text}\" has no host name or address; {}",
+            "\"{text}\" has no host name or address. {}",
             example("10.0.0.1")
         )));
     }
     match (port.map(str::parse::<u16>), default_port) {
         (Some(Ok(port)), _) if port > 0 => Ok((host.to_owned(), port)),
         (None, Some(port)) => Ok((host.to_owned(), port)),
-        (None, None) => Err(Invalid(format!("\"{text}\" has no port; {}", example(host)))),
+        (None, None) => Err(Invalid(format!("\"{text}\" has no port. {}", example(host)))),
         _ => Err(Invalid(format!(
-            "\"{text}\" has no port between 1 and 65535; {}",
+            "\"{text}\" has an invalid port (must be between 1 and 65535). {}",
             example(host)
         ))),
     }

@@ -90,7 +90,7 @@ impl<'a> Builder<'a> {
                 Event::StreamEnd => break,
                 Event::StreamStart | Event::DocumentEnd => {}
                 Event::DocumentStart(..) if root.is_some() => {
-                    return Err(self.problem(line(&span), "holds more than one document; keep one"));
+                    return Err(self.problem(line(&span), "contains more than one YAML document"));
                 }
                 Event::DocumentStart(..) => {
                     let (event, span) = self.event()?;
@@ -158,7 +158,7 @@ impl<'a> Builder<'a> {
     fn count(&mut self, values: usize, depth: usize, span: &Span) -> Result<(), Problem> {
         self.values += values;
         if depth > MAX_DEPTH || self.values > MAX_VALUES {
-            let message = "is nested too deeply or too large for a configuration";
+            let message = "is nested too deeply or is too large";
             return Err(self.problem(line(span), message));
         }
         Ok(())
@@ -190,7 +190,7 @@ impl<'a> Builder<'a> {
                 _ if key_line.is_some_and(|line| yaml_errors::is_template(self.text, line)) => {
                     return Err(self.problem(key_line, yaml_errors::TEMPLATE));
                 }
-                _ => return Err(self.problem(key_line, "has a key that is not a text")),
+                _ => return Err(self.problem(key_line, "has a key that is not a string")),
             };
             let (event, span) = self.event()?;
             let mut value = self.node(event, &span, depth + 1)?;
@@ -200,7 +200,7 @@ impl<'a> Builder<'a> {
                 merged.push(value);
             } else if let Some((_, slot)) = entries.iter_mut().find(|(name, _)| *name == key) {
                 *slot = value;
-                let message = "is written twice in the same section; the last one counts";
+                let message = "appears more than once in the same section; the last value is used";
                 self.warnings.push(self.place(key_line).problem(&key, message));
             } else {
                 entries.push((key, value));
@@ -209,7 +209,8 @@ impl<'a> Builder<'a> {
         for source in merged {
             let line = source.place.line;
             if !merge(&mut entries, source) {
-                let message = "has a `<<` that names no section; write `<<: *name` and `&name` behind the section's key";
+                let message = "has a merge key (`<<`) that does not refer to a mapping. \
+                    Hint: use `<<: *name`, and put `&name` after the key of the section to merge";
                 return Err(self.problem(line, message));
             }
         }
@@ -301,14 +302,14 @@ mod tests {
     #[test]
     fn yaml_errors_are_reported_with_their_line() {
         let message = json("scope: a\n  name: b\n");
-        assert!(message.starts_with("test:2: is not YAML: "), "{message}");
+        assert!(message.starts_with("test:2: is not valid YAML: "), "{message}");
         assert_eq!(
             json("- a\n"),
             "test:1: is not a mapping of keys such as `scope:` and `name:`"
         );
         assert_eq!(
             json("a: 1\n---\nb: 1\n"),
-            "test:2: holds more than one document; keep one"
+            "test:2: contains more than one YAML document"
         );
         assert_eq!(json("# nothing\n"), "{}");
     }
@@ -334,29 +335,30 @@ mod tests {
         for (text, said) in [
             (
                 "a:\n  b: 1\n\tc: 2\n",
-                "3: is not YAML: the line is indented with a tab; use spaces",
+                "3: is not valid YAML: the line is indented with a tab. Hint: use spaces",
             ),
             (
                 "a:\n\tb: 1\n",
-                "2: is not YAML: the line is indented with a tab; use spaces",
+                "2: is not valid YAML: the line is indented with a tab. Hint: use spaces",
             ),
             (
                 "listen: *:5432\n",
-                "1: is not YAML: no anchor (&name) before this line has the name behind *; a value that begins with * needs quotes",
+                "1: is not valid YAML: an alias (*name) refers to an undefined anchor (&name). Hint: quote a value that begins with *",
             ),
             (
                 "a: %m\n",
-                "1: is not YAML: a value that begins with % needs quotes",
+                "1: is not valid YAML: a value that begins with % must be quoted",
             ),
             (
                 "a: b: c\n",
-                "1: is not YAML: a key stands where none can be; correct the indentation, or put a value that contains `: ` in quotes",
+                "1: is not valid YAML: a key is not allowed here. Hint: correct the indentation, or quote a value that contains `: `",
             ),
             ("scope: {{ cluster }}\n", TEMPLATE),
             ("a: 1\n{% if x %}\nb: 1\n{% endif %}\n", TEMPLATE),
             (
                 "a: &a 1\nb:\n  <<: *a\n",
-                "3: has a `<<` that names no section; write `<<: *name` and `&name` behind the section's key",
+                "3: has a merge key (`<<`) that does not refer to a mapping. Hint: use `<<: *name`, and put `&name` after the key \
+                 of the section to merge",
             ),
         ] {
             let found = json(text);
@@ -386,7 +388,7 @@ mod tests {
         assert_eq!(document.root.json().to_string(), r#"{"a":2}"#);
         assert_eq!(
             document.warnings.first().unwrap().to_string(),
-            "test:2: a: is written twice in the same section; the last one counts"
+            "test:2: a: appears more than once in the same section; the last value is used"
         );
     }
 }

@@ -4,7 +4,7 @@ use serde_saphyr::granit_parser::{ErrorKind, ScanError};
 
 /// What is wrong with a template that nobody has filled in.
 pub(super) const TEMPLATE: &str =
-    "is a template whose {{ }} or {% %} is not filled in yet; give the file that the template makes";
+    "is an unrendered template: it contains {{ }} or {% %}. Hint: use the rendered file";
 
 /// The line of the mistake, and what is wrong there.
 pub(super) fn explained(text: &str, error: &ScanError) -> (usize, String) {
@@ -19,24 +19,24 @@ pub(super) fn explained(text: &str, error: &ScanError) -> (usize, String) {
         | ErrorKind::TabInPlainScalar => (
             // The parser names the line where the value before the tab begins.
             indented_with_tab(text, at).unwrap_or(at),
-            "the line is indented with a tab; use spaces".to_owned(),
+            "the line is indented with a tab. Hint: use spaces".to_owned(),
         ),
         ErrorKind::UnknownAnchor => (
             at,
-            "no anchor (&name) before this line has the name behind *; a value that begins with * needs quotes"
+            "an alias (*name) refers to an undefined anchor (&name). Hint: quote a value that begins with *"
                 .to_owned(),
         ),
         ErrorKind::UnexpectedCharacter {
             character: character @ ('%' | '@' | '`'),
-        } => (at, format!("a value that begins with {character} needs quotes")),
+        } => (at, format!("a value that begins with {character} must be quoted")),
         ErrorKind::MappingValueNotAllowed => (
             at,
-            "a key stands where none can be; correct the indentation, or put a value that contains `: ` in quotes"
+            "a key is not allowed here. Hint: correct the indentation, or quote a value that contains `: `"
                 .to_owned(),
         ),
         _ => (at, error.info()),
     };
-    (line, format!("is not YAML: {why}"))
+    (line, format!("is not valid YAML: {why}"))
 }
 
 /// Whether a line has the marks of a template of Jinja, as Ansible uses them.

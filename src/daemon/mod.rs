@@ -83,13 +83,13 @@ pub enum DaemonError {
     #[error(transparent)]
     Node(#[from] NodeError),
     /// The daemon has to be started again, to join the Raft group under a new id or after a recovery.
-    #[error("the daemon has to be restarted to rejoin the Raft group")]
+    #[error("the daemon must be restarted to rejoin the Raft group")]
     Restart,
     /// A thread on which the lease depends has ended.
-    #[error("a thread that the lease depends on ended: {0}")]
+    #[error("a thread required for lease renewal exited: {0}")]
     Thread(tokio::task::JoinError),
     /// Signals cannot be received.
-    #[error("signals: {0}")]
+    #[error("could not install signal handlers: {0}")]
     Signals(std::io::Error),
 }
 
@@ -161,7 +161,7 @@ pub async fn run(config: Config, journal: Logging, threads: Threads) -> Result<(
     if let Some(guard) = guard
         && let Err(why) = guard.quit().await
     {
-        tracing::info!("the guard stays: {why}");
+        tracing::info!("leaving the guard running: {why}");
     }
     let _ = close.send(());
     let _ = tokio::time::timeout(CLOSE_DEADLINE, door.closed()).await;
@@ -190,8 +190,8 @@ fn prepare(dir: &std::path::Path) -> std::io::Result<()> {
     }
     if nix::unistd::geteuid().is_root() && !only_root_can_change(&dir.join("ledger")) {
         tracing::warn!(
-            "raft.data_dir: a user other than root can replace files of this daemon, which runs as root; let root own {} and \
-             every directory above it",
+            "raft.data_dir: the daemon runs as root, but another user can replace its files. Hint: make root the owner of {} and \
+             all of its parent directories",
             dir.display()
         );
     }
@@ -259,10 +259,10 @@ async fn adopt(
     let dir = section.data_dir.display();
     guard.adopt(pid, section.data_dir.clone()).await.map_err(|why| {
         DaemonError::Node(NodeError::Unfit(Unfit::Misplaced(format!(
-            "postgresql.data_dir: the PostgreSQL that runs in {dir} cannot be taken over: {why}; stop it first"
+            "postgresql.data_dir: could not take over the PostgreSQL server running in {dir}: {why}. Hint: stop it first"
         ))))
     })?;
-    tracing::info!("taking over the PostgreSQL that runs in {dir} (postmaster {pid}) without a restart");
+    tracing::info!("taking over the PostgreSQL server running in {dir} (postmaster {pid}) without a restart");
     Ok(())
 }
 
@@ -549,7 +549,7 @@ async fn dismiss(keeper: Option<JoinHandle<()>>, end: watch::Sender<bool>, pause
     } else {
         end.send_replace(true);
         if tokio::time::timeout(PROXY_DEADLINE, keeper).await.is_err() {
-            tracing::warn!("the proxy is not known to have ended");
+            tracing::warn!("timed out waiting for the proxy to stop");
         }
     }
 }

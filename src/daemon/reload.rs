@@ -27,21 +27,23 @@ impl Reload {
     async fn change(&self, config: &Config) {
         let (journal, log) = (self.journal.clone(), config.log.clone());
         match tokio::task::spawn_blocking(move || journal.reload(&log)).await {
-            Ok(Err(why)) => tracing::error!("not reloaded: {why}"),
-            _ => tracing::debug!("the log was opened again"),
+            Ok(Err(why)) => tracing::error!("could not reload the logging configuration: {why}"),
+            _ => tracing::debug!("reopened the log"),
         }
         if let Err(why) = self.rest.reload(crate::daemon::api_options(config)).await {
-            tracing::error!("not reloaded, the REST API stays as it was: {why}");
+            tracing::error!("could not reload the REST API configuration, keeping the previous one: {why}");
         }
         match self
             .group
             .reload_credentials(crate::daemon::passwords(&config.raft))
         {
-            Ok(Some(serial)) => tracing::info!(
-                "raft.certfile: the certificate with the serial number {serial} is shown from now on"
-            ),
+            Ok(Some(serial)) => {
+                tracing::info!("raft.certfile: now using the certificate with serial number {serial}")
+            }
             Ok(None) => {}
-            Err(why) => tracing::error!("not reloaded, the old credentials stay in force: {why}"),
+            Err(why) => {
+                tracing::error!("could not reload the Raft credentials, keeping the previous ones: {why}")
+            }
         }
     }
 }

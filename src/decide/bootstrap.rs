@@ -57,14 +57,17 @@ pub(super) fn bootstrap(view: &View<'_>) -> Option<Verdict> {
 pub fn bootstrap_without(view: &View<'_>, without: &[String]) -> Verdict {
     if let Some(id) = view.state.system_id {
         return Verdict::Wait(format!(
-            "the database cluster exists, its system identifier is {id}"
+            "the database cluster already exists (system identifier {id})"
         ));
     }
     let (missing, candidates) = (missing(view), candidates(view));
     let restores = candidates.iter().any(|one| one.offer.restores);
     let called = |one: &&Candidate<'_>| without.iter().any(|given| one.is_called(view, given));
     if let Some(one) = candidates.iter().filter(|one| one.serves).find(called) {
-        return Verdict::Wait(format!("{} runs a primary: stop its PostgreSQL first", one.name));
+        return Verdict::Wait(format!(
+            "{} is running a primary. Hint: stop its PostgreSQL first",
+            one.name
+        ));
     }
     let is_missing = |given: &String| missing.iter().any(|one| one.matches_name(given));
     // What a member has is replaced by what another one restores.
@@ -77,7 +80,7 @@ pub fn bootstrap_without(view: &View<'_>, without: &[String]) -> Verdict {
         .find(|given| !is_missing(given) && !is_replaced(given))
     {
         return Verdict::Wait(format!(
-            "{stranger} is not missing: either it is heard, or no node file names it"
+            "{stranger} is not missing: it is either reachable or not listed in any configuration file"
         ));
     }
     bootstrap_under_way(view)
@@ -102,19 +105,19 @@ fn choose(view: &View<'_>, without: &[String]) -> Option<Verdict> {
     existing.dedup();
     if existing.len() > 1 {
         return stand(
-            "members bring data of different database clusters; move all but one data directory away",
+            "members have data of different database clusters. Hint: move away the data directories that are not wanted",
         );
     }
     let mut missing = missing(view);
     missing.retain(|one| !without.iter().any(|given| one.matches_name(given)));
     if !missing.is_empty() && without.is_empty() && view.now.since(view.lead_since) < ALL_PRESENT_MS {
-        return stand("waiting a moment for the other members, one may bring data");
+        return stand("waiting for the other members, which may hold data");
     }
     let mut serving = candidates.iter().filter(|one| one.serves);
     match (serving.next(), serving.next()) {
         (Some(one), Some(other)) => {
             return stand(format!(
-                "{} and {} both run a primary of the same database; stop the one that is not wanted",
+                "{} and {} are both running a primary of the same database cluster. Hint: stop one of them",
                 one.name, other.name
             ));
         }
@@ -131,7 +134,7 @@ fn choose(view: &View<'_>, without: &[String]) -> Option<Verdict> {
         && !candidates.iter().any(Candidate::is_primary)
     {
         return stand(format!(
-            "{} holds a standby's data; start the node of its primary first, or promote it by hand before it joins",
+            "{} holds a standby's data. Hint: start the node of its primary first, or promote it manually before it joins",
             standby.name
         ));
     }
@@ -167,8 +170,8 @@ fn await_consent(restorer: &MemberName, candidates: &[Candidate<'_>]) -> Option<
     };
     let words: String = holders.iter().map(|name| format!(" --without {name}")).collect();
     stand(format!(
-        "{restorer} would restore a backup (bootstrap.method), and {} {verb} data: `matriarch bootstrap{words}` goes on, and \
-         replaces {them} data by copies of what is restored",
+        "{restorer} would restore a backup (bootstrap.method), but {} {verb} data. Hint: `matriarch bootstrap{words}` proceeds \
+         and replaces {them} data with the restored data",
         holders.join(" and ")
     ))
 }
@@ -208,12 +211,13 @@ fn propose_bootstrap(
         .find(|one| place(one.offer.end) > place(offer.end));
     if let Some(ahead) = ahead {
         return stand(format!(
-            "{} holds later data than {name}, which was the primary; promote that by hand, or move away what is not wanted",
+            "{} holds newer data than the former primary {name}. Hint: promote it manually, or move away the data directory \
+             that is not wanted",
             ahead.name
         ));
     }
     let reason = match offer.existing {
-        Some(id) => format!("{name} brings database cluster {id}"),
+        Some(id) => format!("adopting database cluster {id} from {name}"),
         None if offer.restores => format!("{name} restores the database cluster from a backup"),
         None => format!("{name} creates the database cluster"),
     };
@@ -287,8 +291,7 @@ fn await_missing(missing: &[Missing]) -> Option<Verdict> {
         _ => ("them", "which may hold data"),
     };
     stand(format!(
-        "waiting for {}, {may}: start {them}; if there is nothing to keep, `matriarch bootstrap{words}` goes on without \
-         {them}",
+        "waiting for {}, {may}. Hint: start {them}; if there is no data to keep, `matriarch bootstrap{words}` proceeds without {them}",
         shown.join(" and ")
     ))
 }
@@ -305,8 +308,8 @@ fn unread(view: &View<'_>) -> Option<Verdict> {
     let name = report.member();
     stand(match (holds, why) {
         (true, why) => format!(
-            "{name} holds data and cannot bring it yet: {}",
-            why.unwrap_or("its PostgreSQL has not answered")
+            "{name} holds data that cannot be adopted yet: {}",
+            why.unwrap_or("its PostgreSQL has not responded")
         ),
         (false, Some(why)) => format!("{name} may hold data: {why}"),
         (false, None) => format!("waiting for {name}, whose data directory is being read"),
@@ -328,6 +331,9 @@ fn bootstrap_under_way(view: &View<'_>) -> Option<Verdict> {
         return stand(format!("{name} {does}"));
     }
     let over = view.failover_at();
-    (view.now < over)
-        .then(|| Verdict::Wait(format!("{name} was creating the database cluster and is silent")))
+    (view.now < over).then(|| {
+        Verdict::Wait(format!(
+            "{name} became unreachable while creating the database cluster"
+        ))
+    })
 }

@@ -151,7 +151,7 @@ fn check_eligibility<'a>(
         return Err(refusal!("it is a witness and holds no data"));
     }
     if view.state.is_removed(name) {
-        return Err(refusal!("it is being taken out of the cluster"));
+        return Err(refusal!("it is being removed from the cluster"));
     }
     let tags = &member.info.tags;
     if tags.nofailover || tags.failover_priority <= 0 {
@@ -171,9 +171,12 @@ fn check_eligibility<'a>(
     {
         return Err(refusal!("{why}"));
     }
-    let heard = view.fresh(name).ok_or_else(|| refusal!("it is silent"))?;
+    if let Some(why) = super::collation::mismatch(view.state, name).filter(|_| checks == Checks::All) {
+        return Err(refusal!("{why}"));
+    }
+    let heard = view.fresh(name).ok_or_else(|| refusal!("it is unreachable"))?;
     if heard.report.info.incarnation != member.info.incarnation {
-        return Err(refusal!("its copy of the data is new"));
+        return Err(refusal!("its data directory is new and not registered yet"));
     }
     if let Some(why) = &heard.report.unpromotable {
         return Err(refusal!("{why}"));
@@ -190,20 +193,22 @@ fn check_standby(view: &View<'_>, heard: &ReceivedReport) -> Result<Candidate, R
         .report
         .postgres
         .as_ref()
-        .ok_or_else(|| refusal!("it reports no PostgreSQL"))?;
+        .ok_or_else(|| refusal!("it has not reported the state of PostgreSQL"))?;
     if postgres.state != PostgresState::Running || postgres.role != Role::Replica {
         return Err(refusal!(
-            "its PostgreSQL is no running standby but {}",
+            "it is not a running standby (state: {})",
             postgres.state.word()
         ));
     }
     if postgres.timeline != view.state.timeline() {
         return Err(match (postgres.timeline, view.state.timeline()) {
-            (Some(its), Some(ours)) => refusal!("it is on timeline {its}, the cluster is on {ours}"),
+            (Some(its), Some(ours)) => {
+                refusal!("it is on timeline {its}, but the cluster is on timeline {ours}")
+            }
             _ => refusal!("its timeline is not known yet"),
         });
     }
-    let reached = last_lsn(postgres).ok_or_else(|| refusal!("its position is not known yet"))?;
+    let reached = last_lsn(postgres).ok_or_else(|| refusal!("its WAL position is not known yet"))?;
     let has_streamed = postgres.streamed_in.is_some();
     Ok(Candidate {
         name: heard.report.member().clone(),

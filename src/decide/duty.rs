@@ -142,7 +142,7 @@ pub fn duty(state: &State, local: &Local<'_>, now: Moment) -> Duty {
     }
     let decided = duty_by_primacy(state, local, now);
     if local.hands_off && is_forbidden_in_pause(&decided, local) {
-        return Duty::Wait("the cluster is paused: PostgreSQL is left to its operators".to_owned());
+        return Duty::Wait("the cluster is paused; PostgreSQL is not managed".to_owned());
     }
     decided
 }
@@ -198,10 +198,10 @@ fn duty_by_primacy(state: &State, local: &Local<'_>, now: Moment) -> Duty {
 fn duty_before_bootstrap(local: &Local<'_>) -> Duty {
     match local.process {
         Process::Up(_) if local.guest => {
-            Duty::Wait("PostgreSQL goes on as it is until the cluster has formed".to_owned())
+            Duty::Wait("PostgreSQL is left running until the cluster has formed".to_owned())
         }
-        Process::Up(_) => Duty::Fence("no primary was ever agreed in this cluster".to_owned()),
-        _ => Duty::Wait("waiting for the cluster to choose who creates the database cluster".to_owned()),
+        Process::Up(_) => Duty::Fence("this cluster has never elected a primary".to_owned()),
+        _ => Duty::Wait("waiting for a member to be chosen to create the database cluster".to_owned()),
     }
 }
 
@@ -225,16 +225,18 @@ fn duty_of_holder(
         }
         (Process::Up(_), Some(running)) if running == epoch && leased => Duty::Serve(epoch),
         (Process::Up(_), Some(running)) if running == epoch => {
-            Duty::Fence("its lease is running out".to_owned())
+            Duty::Fence("its lease is expiring".to_owned())
         }
-        (Process::Up(_), Some(running)) => Duty::Fence(format!("it runs in epoch {running}, not {epoch}")),
+        (Process::Up(_), Some(running)) => Duty::Fence(format!(
+            "it was started in epoch {running}, but the current epoch is {epoch}"
+        )),
         (Process::Up(Some(Role::Primary)), None) if !(local.guest && origin == Origin::Bootstrap) => {
-            Duty::Fence("it is a primary of no epoch".to_owned())
+            Duty::Fence("it is running as a primary without an epoch".to_owned())
         }
-        (Process::Ending, _) => Duty::Wait("PostgreSQL is going down".to_owned()),
+        (Process::Ending, _) => Duty::Wait("PostgreSQL is shutting down".to_owned()),
         _ if local.used >= epoch => duty_in_used_epoch(state, local, epoch),
-        _ if *local.data == Data::Unknown => Duty::Wait("looking at the data directory".to_owned()),
-        (Process::Up(None), _) => Duty::Wait("waiting for PostgreSQL to say what it is".to_owned()),
+        _ if *local.data == Data::Unknown => Duty::Wait("inspecting the data directory".to_owned()),
+        (Process::Up(None), _) => Duty::Wait("waiting for PostgreSQL to report its role".to_owned()),
         _ if leased => Duty::BecomePrimary {
             epoch,
             origin,
@@ -260,12 +262,12 @@ fn duty_in_standby_cluster(
     }
     let me = || local.me.clone();
     match (local.process, local.data) {
-        (Process::Ending, _) => Duty::Wait("PostgreSQL is going down".to_owned()),
+        (Process::Ending, _) => Duty::Wait("PostgreSQL is shutting down".to_owned()),
         _ if local.used >= epoch => duty_in_used_epoch(state, local, epoch),
-        _ if origin != Origin::Standby => Duty::Wait("it is to lead a standby cluster".to_owned()),
-        (_, Data::Unknown) => Duty::Wait("looking at the data directory".to_owned()),
+        _ if origin != Origin::Standby => Duty::Wait("waiting to become the standby leader".to_owned()),
+        (_, Data::Unknown) => Duty::Wait("inspecting the data directory".to_owned()),
         (Process::Down, _) if !local.follows_elsewhere => Duty::StandbyWithoutUpstream,
-        _ if !local.follows_elsewhere => Duty::Wait("it is to be promoted".to_owned()),
+        _ if !local.follows_elsewhere => Duty::Wait("waiting to be promoted".to_owned()),
         (_, Data::Absent) => Duty::Clone(me(), "there is no data yet".to_owned()),
         (_, Data::Broken(why)) => Duty::Clone(me(), why.clone()),
         (_, Data::Present { system_id: found, .. }) if state.system_id.is_some_and(|ours| ours != *found) => {
@@ -292,25 +294,23 @@ fn duty_while_fencing(
     epoch: Epoch,
 ) -> Duty {
     if local.runs_primary() {
-        return Duty::Fence(format!("epoch {last} is over"));
+        return Duty::Fence(format!("epoch {last} has ended"));
     }
     if local.runs_adopted_primary() {
-        return Duty::Wait("the primary that was here before goes on as it is".to_owned());
+        return Duty::Wait("the existing primary is left running".to_owned());
     }
     match (local.process, local.data) {
-        (_, Data::Unknown) => Duty::Wait("looking at the data directory".to_owned()),
-        (_, Data::Absent | Data::Broken(_)) => {
-            Duty::Wait("there is no primary to copy the data from".to_owned())
-        }
-        (Process::Ending, _) => Duty::Wait("PostgreSQL is going down".to_owned()),
-        (Process::Up(None), _) => Duty::Wait("waiting for PostgreSQL to say what it is".to_owned()),
+        (_, Data::Unknown) => Duty::Wait("inspecting the data directory".to_owned()),
+        (_, Data::Absent | Data::Broken(_)) => Duty::Wait("there is no primary to clone from".to_owned()),
+        (Process::Ending, _) => Duty::Wait("PostgreSQL is shutting down".to_owned()),
+        (Process::Up(None), _) => Duty::Wait("waiting for PostgreSQL to report its role".to_owned()),
         _ if local.promised != (epoch, true) => Duty::Promise(epoch),
         (Process::Down, _) if holder == local.me && state.is_confirmed() => {
-            Duty::Wait("it may be started again as primary, or follow another".to_owned())
+            Duty::Wait("waiting to be restarted as the primary or as a standby".to_owned())
         }
         (Process::Down, _) => Duty::StandbyWithoutUpstream,
         _ => Duty::Wait(format!(
-            "it promised to stream from nothing older than epoch {epoch}"
+            "it has confirmed the fence and does not stream from an epoch before {epoch}"
         )),
     }
 }
@@ -318,10 +318,10 @@ fn duty_while_fencing(
 /// This node promised a newer epoch than the agreed one, so it follows nobody.
 fn duty_after_promise(local: &Local<'_>, primary: &MemberName, epoch: Epoch) -> Duty {
     if local.runs_primary() {
-        return Duty::Fence(format!("epoch {epoch} of {primary} is over"));
+        return Duty::Fence(format!("epoch {epoch} of {primary} has ended"));
     }
     Duty::Wait(format!(
-        "it promised not to stream from an epoch below {}, and has not heard of more than {epoch} yet",
+        "it has confirmed the fence for epoch {}, but the latest epoch known to it is {epoch}",
         local.promised.0
     ))
 }
@@ -346,14 +346,14 @@ fn duty_of_other(state: &State, local: &Local<'_>, primary: &MemberName) -> Duty
     }
     if local.runs_adopted_primary() {
         return Duty::Wait(format!(
-            "{primary} is the primary; the one that was here before goes on as it is"
+            "{primary} is the primary; the existing primary on this node is left running"
         ));
     }
     let Some(system_id) = state.system_id else {
         return Duty::Wait(format!("waiting for {primary} to create the database cluster"));
     };
     let end = match local.data {
-        Data::Unknown => return Duty::Wait("looking at the data directory".to_owned()),
+        Data::Unknown => return Duty::Wait("inspecting the data directory".to_owned()),
         Data::Absent => return Duty::Clone(primary.clone(), "there is no data yet".to_owned()),
         Data::Broken(why) => return Duty::Clone(primary.clone(), why.clone()),
         Data::Present { system_id: found, .. } if state.is_superseded(*found) => {
@@ -362,17 +362,17 @@ fn duty_of_other(state: &State, local: &Local<'_>, primary: &MemberName) -> Duty
         }
         Data::Present { system_id: found, .. } if *found != system_id => {
             return Duty::Wait(format!(
-                "its data belongs to database cluster {found}, this is {system_id}"
+                "its data belongs to database cluster {found}, not {system_id}"
             ));
         }
         Data::Present { end, .. } => *end,
     };
     if local.process == Process::Ending {
-        return Duty::Wait("PostgreSQL is going down".to_owned());
+        return Duty::Wait("PostgreSQL is shutting down".to_owned());
     }
     if local.guest && local.process == Process::Up(None) {
         // It may be a primary.
-        return Duty::Wait("waiting for PostgreSQL to say what it is".to_owned());
+        return Duty::Wait("waiting for PostgreSQL to report its role".to_owned());
     }
     // The cluster that is followed may be on a newer timeline than what is agreed here.
     let is_newer =
@@ -392,10 +392,10 @@ fn duty_of_other(state: &State, local: &Local<'_>, primary: &MemberName) -> Duty
             },
         )
     }) {
-        None if local.process == Process::Down => Duty::Wait("reading where its log ends".to_owned()),
+        None if local.process == Process::Down => Duty::Wait("reading the end of its WAL".to_owned()),
         None | Some(Rejoin::Follow) => Duty::Follow(primary.clone()),
         Some(Rejoin::Ahead(why)) => Duty::Wait(why),
-        Some(Rejoin::Unsure) => Duty::Wait(format!("waiting to hear where the log of {primary} ends")),
+        Some(Rejoin::Unsure) => Duty::Wait(format!("waiting for {primary} to report the end of its WAL")),
         // A former primary that starts as a standby before pg_rewind hides its diverged end from it. But if the
         // promotion fails, its data may be the best, and only a running standby can be promoted.
         Some(Rejoin::Wait)

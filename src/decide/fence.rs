@@ -55,11 +55,11 @@ pub(super) fn fence(view: &View<'_>) -> Option<Verdict> {
     may_begin(view).then_some(())?;
     let why = match view.ended() {
         Some((_, _, why)) if is_sooner(view) => {
-            format!("{name} ended its epoch ({why}) and has much to redo before it could go on")
+            format!("{name} ended its epoch ({why}) and needs a long crash recovery")
         }
-        Some((_, _, why)) => format!("{name} ended its epoch ({why}) and cannot be started again"),
-        None if refuses_connections(view, name, epoch) => format!("{name} refuses every connection"),
-        None => format!("{name} is silent"),
+        Some((_, _, why)) => format!("{name} ended its epoch ({why}) and cannot be restarted"),
+        None if refuses_connections(view, name, epoch) => format!("primary {name} refuses all connections"),
+        None => format!("primary {name} is unreachable"),
     };
     // While a promotion is unconfirmed the former primary stays down; the fence makes it start as a standby.
     let could_start = |member: &Member| {
@@ -73,7 +73,7 @@ pub(super) fn fence(view: &View<'_>) -> Option<Verdict> {
     let next = view.state.epoch.next();
     propose(
         Act::Fence { epoch: next },
-        format!("{why}; epoch {epoch} ends by the promise of the others"),
+        format!("{why}; fencing epoch {epoch} before failover"),
     )
 }
 
@@ -83,11 +83,12 @@ pub(super) fn unprovable(view: &View<'_>) -> Option<Verdict> {
         return None;
     }
     if let Some(why) = withheld(view).filter(|_| is_provable(view)) {
-        return stand(format!("{name} is gone; {why}"));
+        return stand(format!("primary {name} is unavailable; {why}"));
     }
     let missing = missing(view, |name, copy| running_copy(view, name, copy));
     stand(format!(
-        "{name} is gone; to know what was acknowledged, one more of these must be heard: {missing}"
+        "failover is blocked: primary {name} is unavailable, and acknowledged commits could be lost. Hint: make one more of \
+         these available: {missing}"
     ))
 }
 
@@ -232,7 +233,8 @@ fn may_lead<'a>(view: &'a View<'_>, member: &Member) -> Option<&'a ReceivedRepor
         && !view.state.is_removed(name)
         && !tags.nofailover
         && tags.failover_priority > 0
-        && last_free_disk(view, name).is_none();
+        && last_free_disk(view, name).is_none()
+        && (!view.state.collation_mismatches.contains_key(name) || switchover::preferred(view) == Some(name));
     let counts = may && is_in_a_quorum(view, name, member.info.incarnation);
     view.fresh(name)
         .filter(|heard| counts && heard.report.unpromotable.is_none())
@@ -254,7 +256,7 @@ fn missing(view: &View<'_>, heard: impl Fn(&MemberName, Option<Incarnation>) -> 
     let names = unmet.map(|quorum| quorum.lacks(&heard)).unwrap_or_default();
     let names: Vec<&str> = names.iter().map(MemberName::as_str).collect();
     if names.is_empty() {
-        "any member that may be promoted".to_owned()
+        "any member that can be promoted".to_owned()
     } else {
         names.join(", ")
     }
@@ -310,7 +312,7 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
     if let Some(best) = best.min_by_key(|candidate| Some(&candidate.member.info.name) != preferred) {
         let name = &best.member.info.name;
         let reason = format!(
-            "{name} has everything that was acknowledged, up to {}",
+            "{name} has all acknowledged commits, with WAL up to {}",
             best.end.lsn
         );
         let candidate = Candidate {
@@ -330,16 +332,17 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
     {
         if should_await_promises(view) {
             return stand(format!(
-                "{holder} has everything and much to redo; the promises of the others are awaited"
+                "{holder} has all commits but needs a long crash recovery; waiting for the standbys to confirm the fence"
             ));
         }
-        let reason = "no other that has everything that was acknowledged can be promoted".to_owned();
+        let reason = "no other member that has all acknowledged commits can be promoted".to_owned();
         return restart(view, holder, reason);
     }
     let name = &first.member.info.name;
-    stand(withheld(view).unwrap_or_else(|| {
-        format!("{name} has everything that was acknowledged, but it cannot be promoted now")
-    }))
+    stand(
+        withheld(view)
+            .unwrap_or_else(|| format!("{name} has all acknowledged commits but cannot be promoted now")),
+    )
 }
 
 /// Whether the copies whose logs are no longer than this one share a copy with every set that could have
@@ -382,7 +385,7 @@ pub(super) fn holder_returned(view: &View<'_>) -> Option<Verdict> {
     restart(
         view,
         holder,
-        format!("{holder} is back, and too few of the others promised"),
+        format!("former primary {holder} is reachable, and too few standbys have confirmed the fence"),
     )
 }
 
@@ -426,6 +429,6 @@ pub(super) fn proof_wanting(view: &View<'_>) -> Option<Verdict> {
         promised(view, name, copy, epoch) && is_intact(name)
     });
     stand(format!(
-        "epoch {epoch} is being promised; wanted is the word of one more of {missing}"
+        "failover is waiting for one more of these to confirm the fence for epoch {epoch}: {missing}"
     ))
 }

@@ -30,14 +30,15 @@ pub(super) fn lost_right(view: &View<'_>) -> Option<Verdict> {
                 .get(&member.info.name)
                 .is_none_or(|heard| view.now.since(heard.followed_at) >= UNFIT_AFTER_MS)
     })?;
-    let why = format!("it has not followed the primary of epoch {epoch} since ten seconds or more");
+    let why =
+        format!("it has been lagging or not replicating from the primary of epoch {epoch} for at least 10 s");
     let name = member.info.name.clone();
     propose(
         Act::SetFitness {
             member: name.clone(),
             fitness: Fitness::Unfit(why),
         },
-        format!("{name} does not follow"),
+        format!("{name} is lagging or not replicating"),
     )
 }
 
@@ -57,6 +58,6 @@ pub(super) fn regained_right(view: &View<'_>) -> Option<Verdict> {
             member: name.clone(),
             fitness: Fitness::Fit,
         },
-        format!("{name} follows closely"),
+        format!("{name} has caught up"),
     )
 }

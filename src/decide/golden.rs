@@ -55,6 +55,9 @@ pub(crate) fn act_text(act: &Act) -> String {
             Some(WalStatus::Diverged(_)) => format!("{member} has diverged"),
         },
         Act::SetFitness { member, fitness } => format!("{member} is {fitness:?}"),
+        Act::SetCollationMismatch { member, collation } => {
+            format!("the differing collation of {member} is {collation:?}")
+        }
         Act::Configure { config, ttl_ms, .. } => format!("configure {config}, ttl {ttl_ms} ms"),
         Act::SetTtl { ttl_ms } => format!("leases of {ttl_ms} ms"),
         Act::TtlSettled { ttl_ms } => format!("the ttl of {ttl_ms} ms is settled"),

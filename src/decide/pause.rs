@@ -18,10 +18,10 @@ pub(super) fn resumed(view: &View<'_>) -> Option<Verdict> {
     let over = view.ended().is_some() || view.state.system_id.is_none();
     let (why, proved) = match view.holding() {
         Some(heard) => (
-            format!("the deadline of {} stands again", heard.report.member()),
+            format!("{} enforces its lease again", heard.report.member()),
             rearmed(heard),
         ),
-        None => ("the primary's epoch is over".to_owned(), over),
+        None => ("the primary's epoch has ended".to_owned(), over),
     };
     proved.then_some(())?;
     propose(Act::Resumed { since }, why)
@@ -35,7 +35,7 @@ pub(super) fn resuming(view: &View<'_>) -> Option<Verdict> {
         .holding()
         .filter(|_| ending && fence::unavailable_holder(view).is_none())?;
     stand(format!(
-        "{} has not said since the pause that its deadline stands again",
+        "{} has not confirmed since the pause that it enforces its lease",
         heard.report.member()
     ))
 }
@@ -53,6 +53,6 @@ pub(super) fn paused(view: &View<'_>) -> Option<Verdict> {
         view.ended().is_none() && view.holding().is_some() && fence::unavailable_holder(view).is_none();
     (!is_well).then_some(())?;
     stand(format!(
-        "{holder} is not serving, and the cluster is paused: nothing is done about it"
+        "primary {holder} is unavailable; automatic failover is disabled because the cluster is paused"
     ))
 }

@@ -50,7 +50,7 @@ pub fn rejoin(state: &State, past: &OwnWal<'_>) -> Rejoin {
     match fork_of(state, local.timeline) {
         Fork::Current => ahead_or_follow(past),
         Fork::At { next, switch } if local.lsn > switch => Rejoin::Rewind(format!(
-            "its log on timeline {} ends at {}, after timeline {next} forked off at {switch}",
+            "its WAL on timeline {} ends at {}, after timeline {next} forked off at {switch}",
             local.timeline, local.lsn
         )),
         Fork::At { .. } => Rejoin::Follow,
@@ -65,7 +65,7 @@ pub fn rejoin(state: &State, past: &OwnWal<'_>) -> Rejoin {
 fn ahead_or_follow(past: &OwnWal<'_>) -> Rejoin {
     match past.primary {
         Some((position, true)) if past.end.lsn > position => Rejoin::Ahead(format!(
-            "its log ends at {}, beyond the primary's at {position} on the same timeline",
+            "its WAL ends at {}, ahead of the primary's position {position} on the same timeline",
             past.end.lsn
         )),
         Some((position, false)) if past.end.lsn > position => Rejoin::Unsure,
@@ -85,12 +85,12 @@ pub(super) fn foreign_reason(state: &State, past: &OwnWal<'_>) -> Option<String>
         && (fork.parent, fork.switch) != (agreed.parent, agreed.switch)
     {
         return Some(format!(
-            "its timeline {timeline} forked off {} at {}, the cluster's off {} at {}",
+            "its timeline {timeline} forked off timeline {} at {}, but the cluster's forked off timeline {} at {}",
             fork.parent, fork.switch, agreed.parent, agreed.switch
         ));
     }
     let unseen = past.reached.is_some_and(|reached| reached < timeline) && agreed.member != *past.me;
-    unseen.then(|| format!("it came to timeline {timeline} without following this cluster's primary"))
+    unseen.then(|| format!("it reached timeline {timeline} without replicating from this cluster's primary"))
 }
 
 enum Fork {

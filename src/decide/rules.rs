@@ -8,7 +8,8 @@ use super::candidate::{Candidate, candidates, check_inherited, named, preference
 use super::lease::PATRONI_LEAST_TTL_MS;
 use super::view::{ReceivedReport, View};
 use super::{
-    archive, bootstrap, fence, followers, pause, redo, standby_cluster, switchover, sync, upkeep, wal_check,
+    archive, bootstrap, collation, fence, followers, pause, redo, standby_cluster, switchover, sync, upkeep,
+    wal_check,
 };
 use crate::cluster::{
     Act, Epoch, MemberName, Moment, PostgresState, Role, State, SyncMode, Timeline, WalEnd,
@@ -40,7 +41,7 @@ pub struct Rule {
 }
 
 /// The name of the rule that applies when nothing is to be done.
-pub const HEALTHY: &str = "healthy";
+pub const HEALTHY: &str = "primary-running";
 /// The name of the rule that carries out a switchover.
 pub const SWITCHOVER: &str = "switchover";
 
@@ -48,202 +49,220 @@ pub const SWITCHOVER: &str = "switchover";
 pub const RULES: &[Rule] = &[
     Rule {
         name: "register",
-        description: "A member that says something new of itself is recorded.",
+        description: "Records a new member, or a change in a member's registration.",
         evaluate: upkeep::register,
     },
     Rule {
-        name: "alone",
-        description: "Somebody changed the primary's settings, and it acknowledged commits alone: only it may be elected until standbys have them.",
+        name: "unreplicated-commits",
+        description: "The primary acknowledged commits without its standbys after its settings were changed externally: only it \
+            may be elected until standbys have these commits.",
         evaluate: sync::alone,
     },
     Rule {
         name: "settle-ttl",
-        description: "When every lease of an older, longer ttl has run out, waits shrink to the ttl in force.",
+        description: "All leases with an earlier, longer ttl have expired: failover waits only for the current ttl.",
         evaluate: upkeep::settle_ttl,
     },
     Rule {
         name: "lengthen-ttl",
-        description: "Members run late: leases become longer before one is lost.",
+        description: "Members report scheduling delays: increase the ttl before a lease expires.",
         evaluate: upkeep::lengthen_ttl,
     },
     Rule {
         name: "shorten-ttl",
-        description: "Members have run in time for a minute: leases become shorter, down to the configured ttl.",
+        description: "Members have reported no scheduling delays for a minute: decrease the ttl, down to the configured value.",
         evaluate: upkeep::shorten_ttl,
     },
     Rule {
         name: "initialized",
-        description: "The database cluster exists: its system identifier is fixed for ever.",
+        description: "The database cluster has been initialized: record its system identifier.",
         evaluate: upkeep::initialized,
     },
     Rule {
         name: "promoted",
-        description: "The new primary has reached its timeline: the fork goes to the history.",
+        description: "The new primary has reached its timeline: record the timeline switch in the history.",
         evaluate: upkeep::promoted,
     },
     Rule {
         name: "lost-wal",
-        description: "The stopped primary lacks WAL that it is known to have written: its copy no longer counts.",
+        description: "The stopped primary lacks WAL that it is known to have written: exclude its copy of the data from elections.",
         evaluate: wal_check::lost,
     },
     Rule {
         name: "compare-wal",
-        description: "A standby's WAL was compared with the primary's: it may follow, or it is kept for an operator.",
+        description: "A standby's WAL was compared with the primary's: let it stream, or keep its diverged data for an operator.",
         evaluate: wal_check::compare,
     },
     Rule {
         name: "sync-settled",
-        description: "The primary proved that the newest synchronous set has everything: elections need to hear that one only.",
+        description: "The primary confirmed that the newest synchronous set has all acknowledged commits: elections need only that set.",
         evaluate: sync::settled,
     },
     Rule {
         name: "resumed",
-        description: "After a pause the primary's deadline stands again: time counts as proof from here on.",
+        description: "After a pause, the primary enforces its lease again: lease expiry permits a failover from now on.",
         evaluate: pause::resumed,
     },
     Rule {
-        name: "called-off",
-        description: "A switchover or failover that was begun has not come about for long: it is forgotten.",
+        name: "switchover-timeout",
+        description: "A switchover or manual failover has not completed in time: cancel it.",
         evaluate: switchover::stale,
     },
     Rule {
         name: "standby-cluster",
-        description: "The cluster is to follow another one, or no longer: its primary stops first and then leads as a standby, or the standby leader is promoted.",
+        description: "standby_cluster was set or removed: stop the primary and make it the standby leader, or promote the \
+            standby leader.",
         evaluate: standby_cluster::standby,
     },
     Rule {
         name: "bootstrap",
-        description: "Without a database cluster a primary that runs goes first, then the furthest data, then an empty directory; but for the first, all must be heard.",
+        description: "No database cluster is recorded: adopt a running primary, else the most advanced data, else initialize an \
+            empty directory. Without a running primary, all members must be reachable.",
         evaluate: bootstrap::bootstrap,
     },
     Rule {
         name: SWITCHOVER,
-        description: "The primary stopped for a switchover: promote the candidate that has all it wrote, or start it again.",
+        description: "The primary stopped for a switchover: promote the candidate if it has received all WAL, else restart the primary.",
         evaluate: switchover::switchover,
     },
     Rule {
         name: "manual failover",
-        description: "An operator named who takes over: the same, or after every lease; what may be lost needs an explicit word.",
+        description: "An operator named a candidate: promote it after the primary has stopped or its lease has expired. \
+            Possible data loss must be accepted explicitly.",
         evaluate: switchover::failover,
     },
     Rule {
-        name: "restart-asked",
-        description: "The primary ended its epoch because an operator wants its PostgreSQL restarted: start it again.",
+        name: "restart-requested",
+        description: "The primary ended its epoch because an operator requested a restart: start it again.",
         evaluate: restart_asked,
     },
     Rule {
         name: "paused",
-        description: "The primary does not serve, and the cluster is paused: nothing moves by itself.",
+        description: "The primary is unavailable and the cluster is paused: no automatic failover.",
         evaluate: pause::paused,
     },
     Rule {
-        name: "has-every-byte",
-        description: "The primary ended its epoch and a standby that followed it has all it wrote: promote that one, nothing is lost.",
+        name: "promote-caught-up",
+        description: "The primary ended its epoch, and a standby has received all of its WAL: promote that standby without data loss.",
         evaluate: has_every_byte,
     },
     Rule {
         name: "restart-in-place",
-        description: "The primary ended its epoch and is there, and no standby that has everything acknowledged would be ready sooner: start it again.",
+        description: "The primary ended its epoch, its node is reachable, and no standby with all acknowledged commits would be \
+            ready sooner: restart it.",
         evaluate: restart_in_place,
     },
     Rule {
-        name: "best-standby",
-        description: "The primary ended its epoch and cannot be started again: promote the best standby.",
+        name: "promote-best-standby",
+        description: "The primary ended its epoch and cannot be restarted: promote the best standby.",
         evaluate: best_standby,
     },
     Rule {
-        name: "proven",
-        description: "Fenced: the copies that promised share one with every set that could acknowledge: elect the furthest.",
+        name: "promote-after-fence",
+        description: "The members that confirmed the fence include one of every set that could acknowledge commits: promote the \
+            most advanced.",
         evaluate: fence::proven,
     },
     Rule {
-        name: "holder-returned",
-        description: "Fenced: the last primary is there and the proof is not: start it again, it has everything.",
+        name: "restart-former-primary",
+        description: "Too few standbys confirmed the fence, and the former primary is reachable: restart it, because it has all commits.",
         evaluate: fence::holder_returned,
     },
     Rule {
-        name: "proof-wanting",
-        description: "Fenced: wait for the promises that are missing.",
+        name: "await-standbys",
+        description: "Too few members have confirmed the fence: wait for more.",
         evaluate: fence::proof_wanting,
     },
     Rule {
         name: "sync-set",
-        description: "Other standbys than before can acknowledge: elections respect the new set first, then PostgreSQL does.",
+        description: "The synchronous standbys must change: record the new set for elections first, then configure PostgreSQL.",
         evaluate: sync::changed,
     },
     Rule {
-        name: "take-out",
-        description: "An operator took a member out, and no commit waits for it any more: it is forgotten.",
+        name: "remove-member",
+        description: "An operator removed a member, and it is no longer in a synchronous set: complete the removal.",
         evaluate: upkeep::take_out,
     },
     Rule {
-        name: "lost-right",
-        description: "A standby that has not followed a healthy primary for ten seconds may not be promoted.",
+        name: "standby-unfit",
+        description: "A standby has been unreachable, lagging or not replicating from a running primary for 10 s: exclude it \
+            from promotion.",
         evaluate: followers::lost_right,
     },
     Rule {
-        name: "regained-right",
-        description: "A standby that follows closely again may be promoted again.",
+        name: "standby-fit",
+        description: "A standby has caught up with the primary: make it eligible for promotion again.",
         evaluate: followers::regained_right,
     },
     Rule {
-        name: "rising",
-        description: "The primary was heard, but has not begun its epoch yet: wait, and if it lasts let another node lead, whose answers may reach it.",
+        name: "compare-collations",
+        description: "A standby whose collations sort differently from the primary's is recorded, and is not promoted automatically.",
+        evaluate: collation::compare,
+    },
+    Rule {
+        name: "await-promotion",
+        description: "The elected primary is reachable but has not started its epoch: wait, then transfer Raft leadership in \
+            case it cannot receive this leader's responses.",
         evaluate: rising,
     },
     Rule {
-        name: "scheduled",
-        description: "The time of a scheduled switchover has come: it begins, or is forgotten where it cannot.",
+        name: "scheduled-switchover",
+        description: "A scheduled switchover is due: start it, or cancel it if it is not possible.",
         evaluate: switchover::due,
     },
     Rule {
         name: "timeline-collision",
-        description: "The WAL archive holds another server's timeline under the primary's number: switch over to begin a fresh one.",
+        description: "The WAL archive holds another server's timeline with the primary's timeline ID: switch over to start a \
+            new timeline.",
         evaluate: archive::collision,
     },
     Rule {
         name: "resuming",
-        description: "The pause is over, and the primary has not said yet that its deadline stands again: wait, and if it lasts let another node lead, whom it may hear.",
+        description: "The pause has ended, but the primary has not confirmed that it enforces its lease again: wait, then \
+            transfer Raft leadership.",
         evaluate: pause::resuming,
     },
     Rule {
         name: HEALTHY,
-        description: "The primary renews its lease: nothing moves.",
+        description: "The primary is renewing its lease: no action.",
         evaluate: healthy,
     },
     Rule {
         name: "fence",
-        description: "The primary is gone and the standbys can prove what was acknowledged: fence its epoch, wait for no lease.",
+        description: "The primary is unavailable, and enough standbys are reachable to find all acknowledged commits: fence its \
+            epoch without waiting for lease expiry.",
         evaluate: fence::fence,
     },
     Rule {
-        name: "unprovable",
-        description: "Commits wait for standbys, and too few copies are heard to know what was acknowledged: promote nobody.",
+        name: "failover-blocked",
+        description: "Replication is synchronous, and too few members are reachable to find all acknowledged commits: do not fail over.",
         evaluate: fence::unprovable,
     },
     Rule {
-        name: "deadline-unknown",
-        description: "The primary is not heard, and since the pause no deadline of it is known to stand: wait, and if it lasts let another node lead, who may hear it.",
+        name: "lease-unknown",
+        description: "The primary is unreachable and has not confirmed since the pause that it enforces its lease: wait, then \
+            transfer Raft leadership.",
         evaluate: deadline_unknown,
     },
     Rule {
-        name: "lease-running",
-        description: "The primary is silent, but a lease it was granted may still be running: wait.",
+        name: "await-lease-expiry",
+        description: "The primary is unreachable, but its lease may still be valid: wait.",
         evaluate: lease_running,
     },
     Rule {
-        name: "await-former",
-        description: "After a cold start the former primary is awaited for primary_start_timeout.",
+        name: "await-former-primary",
+        description: "After a cold start, wait up to primary_start_timeout for the former primary.",
         evaluate: await_former,
     },
     Rule {
-        name: "unaware",
-        description: "The best standby was elected under this lead already and does not know of it: wait, and if it lasts let another node lead, whom it may hear.",
+        name: "await-candidate",
+        description: "This Raft leader has already elected the best standby, which has not learned of it: wait, then transfer \
+            Raft leadership.",
         evaluate: unaware,
     },
     Rule {
-        name: "lease-over",
-        description: "Every lease of the silent primary is over: promote the best standby.",
+        name: "promote-after-lease",
+        description: "The primary is unreachable and its lease has expired: promote the best standby.",
         evaluate: lease_over,
     },
 ];
@@ -261,8 +280,11 @@ pub fn plan(view: &View<'_>) -> (&'static str, Verdict) {
             })
         })
         .unwrap_or((
-            "nobody",
-            Verdict::Wait("nobody may be promoted; see the reason of each member".to_owned()),
+            "no-candidate",
+            Verdict::Wait(
+                "no member can be promoted. Hint: `matriarch explain` shows the reason for each member"
+                    .to_owned(),
+            ),
         ))
 }
 
@@ -281,7 +303,9 @@ pub fn needs_upgrade(state: &State, act: &Act) -> Option<String> {
         .values()
         .find(|member| member.info.level < act.level())?;
     let name = &behind.info.name;
-    Some(format!("{name} must be upgraded before this can be decided"))
+    Some(format!(
+        "this change requires a newer version of Matriarch on {name}"
+    ))
 }
 
 pub(super) fn stand(reason: impl Into<String>) -> Option<Verdict> {
@@ -341,7 +365,7 @@ fn restart_asked(view: &View<'_>) -> Option<Verdict> {
         member: holder.clone(),
         epoch: view.state.epoch.next(),
     };
-    propose(act, format!("an operator asked {holder} for it"))
+    propose(act, format!("an operator requested a restart of {holder}"))
 }
 
 fn has_every_byte(view: &View<'_>) -> Option<Verdict> {
@@ -373,13 +397,13 @@ fn has_every_byte(view: &View<'_>) -> Option<Verdict> {
             false => "whose failover_priority is higher",
         };
         return stand(format!(
-            "{} ended its epoch ({why}); waiting a moment for what {} has received, {merit}",
+            "{} ended its epoch ({why}); waiting for the final WAL position of {}, {merit}",
             heard.report.member(),
             preferred.name
         ));
     }
     let reason = format!(
-        "{} ended its epoch ({why}) at {}; {} has received {}",
+        "{} ended its epoch ({why}) at {}; {} has received WAL up to {}",
         heard.report.member(),
         end.lsn,
         candidate.name,
@@ -415,13 +439,13 @@ fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
         // the log; the next rules may promote a standby. One that has every acknowledged commit may be far behind.
         let nobody = candidates(view).is_empty() && fence::fence(view).is_none();
         return nobody.then(|| {
-            let others = withheld(view).unwrap_or_else(|| "nobody else can".to_owned());
+            let others = withheld(view).unwrap_or_else(|| "no other member can be promoted".to_owned());
             Verdict::Wait(format!("{name} ended its epoch ({why}); {trouble}; {others}"))
         });
     }
     if awaits_final_positions(view, heard.ended_at.unwrap_or(heard.at), |other| *other != name) {
         return stand(format!(
-            "{name} ended its epoch ({why}); waiting a moment for what the standbys have received"
+            "{name} ended its epoch ({why}); waiting for the final WAL positions of the standbys"
         ));
     }
     // What no standby has was acknowledged to no client, so the rule `fence` may elect one that is ready sooner.
@@ -434,10 +458,10 @@ fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
     let has_all = |c: &Candidate| end.is_some_and(|end| c.last_lsn >= end.lsn);
     let others = match candidates(view).into_iter().find(has_all) {
         Some(complete) if stays_after_crash(view, heard, &complete) => {
-            "with so long a ttl a crashed primary stays where it is"
+            "with a ttl of 20 s or more, a crashed primary is restarted in place"
         }
-        Some(_) => "a standby that has received all of it has more to replay",
-        None => "no standby has received all of it",
+        Some(_) => "a restart is faster than WAL replay on the standby that has received all WAL",
+        None => "no standby has received all WAL",
     };
     let reason = format!("{name} ended its epoch ({why}) at {held}; {others}");
     propose(
@@ -482,7 +506,7 @@ fn best_standby(view: &View<'_>) -> Option<Verdict> {
         let since = view.lead_since.max(heard.ended_at.unwrap_or(heard.at));
         if view.now.since(since) < timeout_ms {
             return stand(format!(
-                "{name} was not promoted ({why}) and starts as a standby; {} lacks what it has, so it is awaited",
+                "{name} was not promoted ({why}) and is starting as a standby; waiting for it, because it has more WAL than {}",
                 best.name
             ));
         }
@@ -491,7 +515,7 @@ fn best_standby(view: &View<'_>) -> Option<Verdict> {
         let waited = view.now.since(view.lead_since.max(heard.at));
         if waited < timeout_ms {
             return stand(format!(
-                "{name} ended its epoch ({why}) and is away; {} lacks what it wrote last, so it is awaited",
+                "{name} ended its epoch ({why}) and is unreachable; waiting for it, because {} may lack its latest WAL",
                 best.name
             ));
         }
@@ -500,7 +524,7 @@ fn best_standby(view: &View<'_>) -> Option<Verdict> {
         && awaits_final_positions(view, heard.ended_at.unwrap_or(heard.at), |other| other != name)
     {
         return stand(format!(
-            "{name} ended its epoch ({why}); waiting a moment for what the standbys have received"
+            "{name} ended its epoch ({why}); waiting for the final WAL positions of the standbys"
         ));
     }
     let missing = end.map_or("an unknown number of".to_owned(), |end| {
@@ -509,7 +533,7 @@ fn best_standby(view: &View<'_>) -> Option<Verdict> {
     promote(
         view,
         &best,
-        format!("{name} ended its epoch ({why}) and does not come back; {missing} bytes are lost"),
+        format!("{name} ended its epoch ({why}) and has not recovered; {missing} bytes of WAL are lost"),
     )
 }
 
@@ -534,13 +558,13 @@ fn rising(view: &View<'_>) -> Option<Verdict> {
     let long = view.now.since(view.held_since.max(view.lead_since)) >= PROMOTION_WAIT_MS;
     (waits && long && view.state.system_id.is_some() && fence::unavailable_holder(view).is_none())
         .then_some(())?;
-    stand(format!("{name} has not begun epoch {epoch} yet"))
+    stand(format!("{name} has not started epoch {epoch} yet"))
 }
 
 fn healthy(view: &View<'_>) -> Option<Verdict> {
     let heard = view.holding()?;
     fence::unavailable_holder(view).is_none().then_some(())?;
-    stand(format!("{} renews its lease", heard.report.member()))
+    stand(format!("{} is renewing its lease", heard.report.member()))
 }
 
 /// No timeout ends this wait, and another voter may hear the primary: if it lasts, that one gets to lead. Operators'
@@ -553,7 +577,9 @@ fn deadline_unknown(view: &View<'_>) -> Option<Verdict> {
 }
 
 fn no_deadline(name: &MemberName) -> String {
-    format!("{name} is silent, and since the pause no deadline of it is known to stand: it is awaited")
+    format!(
+        "primary {name} is unreachable and has not confirmed since the pause that it enforces its lease; waiting for it"
+    )
 }
 
 fn lease_running(view: &View<'_>) -> Option<Verdict> {
@@ -566,7 +592,7 @@ fn lease_running(view: &View<'_>) -> Option<Verdict> {
     }
     let left = over.since(view.now);
     stand(format!(
-        "{name} is silent; its lease for epoch {epoch} may run for another {left} ms"
+        "primary {name} is unreachable; its lease for epoch {epoch} may be valid for another {left} ms"
     ))
 }
 
@@ -593,7 +619,7 @@ fn await_former(view: &View<'_>) -> Option<Verdict> {
         .plus(view.settings.primary_start_timeout_s * 1_000);
     (view.now < until).then_some(())?;
     stand(format!(
-        "{name} is away and no standby has followed it since its own start: it is awaited"
+        "waiting for primary {name}: it is unreachable, and no standby has streamed from it since the standby started"
     ))
 }
 
@@ -603,7 +629,9 @@ fn unaware(view: &View<'_>) -> Option<Verdict> {
     let (name, best) = silent_and_best(view)?;
     let elected_here = !view.state.is_confirmed() && view.held_since > view.lead_since;
     (best.name == *name && elected_here).then_some(())?;
-    stand(format!("{name} was elected and does not know of it"))
+    stand(format!(
+        "{name} was elected primary but has not learned of its election"
+    ))
 }
 
 /// In asynchronous mode, the silent holder and the best candidate.
@@ -618,7 +646,7 @@ fn lease_over(view: &View<'_>) -> Option<Verdict> {
     let (name, best) = silent_and_best(view)?;
     let (_, epoch) = view.state.primacy.held()?;
     let reason = format!(
-        "{name} is silent and every lease for epoch {epoch} is over; {} has {}",
+        "primary {name} is unreachable and its lease for epoch {epoch} has expired; {} has WAL up to {}",
         best.name, best.last_lsn
     );
     promote(view, &best, reason)

@@ -12,7 +12,7 @@ use std::fmt::Write;
 fn the_rule_table_matches_the_recorded_one() {
     let mut text = String::new();
     for rule in RULES {
-        writeln!(text, "{:<17} {}", rule.name, rule.description).unwrap();
+        writeln!(text, "{:<22} {}", rule.name, rule.description).unwrap();
     }
     recorded(&testdata("rules.txt"), &text);
 }
@@ -23,7 +23,7 @@ fn recorded_scenarios_match_and_cover_every_rule() {
     let silent: Vec<_> = RULES
         .iter()
         .map(|rule| rule.name)
-        .chain(["nobody"])
+        .chain(["no-candidate"])
         .filter(|name| !fired.contains(name))
         .collect();
     assert!(silent.is_empty(), "no situation for {silent:?}");
@@ -166,6 +166,7 @@ fn is_allowed(scenario: &Scenario, act: &Act) -> Result<(), TestCaseError> {
         | Act::RemoveMember { .. }
         | Act::Readmit { .. }
         | Act::Invite { .. }
+        | Act::SetCollationMismatch { .. }
         | Act::Procedure { .. }
         | Act::ChangeVersion { .. } => {
             prop_assert!(false, "only people ask for that")
@@ -224,5 +225,5 @@ fn nothing_is_decided_that_a_member_could_not_apply() {
         &scenario.view(),
         Verdict::Propose(Act::TtlSettled { ttl_ms: 2_000 }, String::new()),
     );
-    assert!(matches!(verdict, Verdict::Wait(why) if why.contains("must be upgraded")));
+    assert!(matches!(verdict, Verdict::Wait(why) if why.contains("requires a newer version")));
 }

@@ -121,7 +121,9 @@ impl Scenario {
         };
         for (number, name) in names.iter().enumerate() {
             let info = member_info(name, number);
-            let fitness = Fitness::Unfit("its copy of the data has not followed the primary yet".to_owned());
+            let fitness = Fitness::Unfit(
+                "it has not caught up with the primary since it joined or was reinitialized".to_owned(),
+            );
             let mut report = Report::first(info.clone());
             report.postgres = Some(PostgresReport::default());
             report.empty = true;
@@ -282,7 +284,7 @@ impl Scenario {
                     member: member.clone(),
                     incarnation: None,
                     epoch,
-                    rule: "lease-over".to_owned(),
+                    rule: "promote-after-lease".to_owned(),
                     at_ms: 0,
                 });
             }

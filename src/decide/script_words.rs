@@ -40,6 +40,14 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
                 ..Default::default()
             });
         }
+        "collation" => {
+            let measurements =
+                std::sync::Arc::make_mut(report.monitoring.measurements.get_or_insert_default());
+            measurements.collations = (value != "unknown").then(|| crate::cluster::Collations {
+                orders: [("en_US".to_owned(), value.to_owned())].into(),
+                ..Default::default()
+            });
+        }
         "awaits-lease" => report.awaits_lease = true,
         "unread" => report.empty = false,
         "addr" => value.clone_into(&mut report.info.raft_addr),

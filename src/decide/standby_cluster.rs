@@ -63,13 +63,13 @@ fn begin(view: &View<'_>, holder: &MemberName, origin: Origin) -> Option<Verdict
         return lead(
             view,
             holder,
-            format!("{holder} stopped as primary at {at}: this cluster follows another from now on"),
+            format!("primary {holder} stopped at {at}; this cluster is now a standby cluster"),
         );
     }
     let postgres = view.holding()?.report.postgres.as_ref()?;
     if view.state.system_id.is_none() && origin == Origin::Bootstrap && postgres.role == Role::Primary {
         return stand(format!(
-            "{holder} runs a primary, and standby_cluster is set: stop that PostgreSQL, or remove the section"
+            "{holder} is running a primary, but standby_cluster is set. Hint: stop its PostgreSQL, or remove standby_cluster"
         ));
     }
     // It was to become primary, and has not begun.
@@ -78,7 +78,7 @@ fn begin(view: &View<'_>, holder: &MemberName, origin: Origin) -> Option<Verdict
         PostgresState::Stopping => false,
         _ => postgres.role != Role::Primary,
     };
-    let reason = format!("{holder} follows the primary of another cluster");
+    let reason = format!("{holder} replicates from the primary of another cluster");
     waits.then(|| lead(view, holder, reason)).flatten()
 }
 
@@ -91,7 +91,7 @@ fn go_on(view: &View<'_>) -> Option<Verdict> {
         return lead(
             view,
             &target.name,
-            format!("from {holder} to {}, as asked", begun.to),
+            format!("from {holder} to {}, as requested", begun.to),
         );
     }
     let is_begun = view.now.since(view.held_since.max(view.lead_since)) >= PROMOTION_WAIT_MS;
@@ -107,7 +107,7 @@ fn go_on(view: &View<'_>) -> Option<Verdict> {
             view,
             &next.name,
             format!(
-                "the PostgreSQL of {holder} does not run, and {} streams",
+                "PostgreSQL is not running on {holder}, and {} can take over",
                 next.name
             ),
         );
@@ -137,7 +137,7 @@ fn go_on(view: &View<'_>) -> Option<Verdict> {
     propose(
         Act::Followed(followed),
         format!(
-            "the other cluster went on to timeline {} at {}",
+            "the upstream cluster switched to timeline {} at {}",
             fork.timeline, fork.switch
         ),
     )
@@ -161,11 +161,11 @@ fn end(view: &View<'_>, holder: &MemberName) -> Option<Verdict> {
     });
     let Some(next) = own.or_else(|| candidate::candidates(view).into_iter().next()) else {
         return stand(format!(
-            "this cluster follows no other any more: {holder} is promoted once its PostgreSQL runs"
+            "standby_cluster was removed; {holder} will be promoted once its PostgreSQL is running"
         ));
     };
     let reason = format!(
-        "this cluster follows no other any more; {} has {}",
+        "standby_cluster was removed; {} has WAL up to {}",
         next.name, next.last_lsn
     );
     promote(view, &next, reason)

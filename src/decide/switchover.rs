@@ -38,7 +38,7 @@ pub const CANDIDATE_WAIT_MS: u64 = 2_000;
 /// Longest usual time between the making of a report and its arrival, ms. The age of its probe does not include it.
 const REPORT_DELAY_MS: u64 = 300;
 /// Such a candidate would miss the shutdown checkpoint record.
-const NO_STREAM: &str = "it does not stream from the primary";
+const NO_STREAM: &str = "it is not streaming from the primary";
 /// How long a switchover may take, from checkpoint and stop to the new primary.
 const TIMEOUT_MS: u64 = 300_000;
 
@@ -70,14 +70,14 @@ fn after_epoch_end(view: &View<'_>, asked: &Switchover, begun: &SwitchoverUnderW
         && target.last_lsn >= end.lsn
     {
         let reason = format!(
-            "{holder} stopped for it at {}; {to} has received {}",
+            "{holder} stopped at {}; {to} has received WAL up to {}",
             end.lsn, target.last_lsn
         );
         return promote(view, target, reason);
     }
     if awaits_candidate(view, heard, to) {
         return stand(format!(
-            "{holder} stopped for {to}, which has not received everything yet"
+            "{holder} has stopped; waiting for {to} to receive all WAL"
         ));
     }
     let there = view.fresh(holder).is_some() && heard.report.unpromotable.is_none();
@@ -100,7 +100,7 @@ fn after_epoch_end(view: &View<'_>, asked: &Switchover, begun: &SwitchoverUnderW
         return stand(format!("{holder} is reading the end of its WAL"));
     }
     let trouble = match target {
-        Ok(target) => format!("it has received {} only", target.last_lsn),
+        Ok(target) => format!("it has received WAL only up to {}", target.last_lsn),
         Err(refusal) => refusal.message,
     };
     let act = Act::Restart {
@@ -109,7 +109,7 @@ fn after_epoch_end(view: &View<'_>, asked: &Switchover, begun: &SwitchoverUnderW
     };
     propose(
         act,
-        format!("the {} to {to} is called off: {trouble}", asked.word()),
+        format!("the {} to {to} was canceled: {trouble}", asked.word()),
     )
 }
 
@@ -118,7 +118,7 @@ fn loss_reason(holder: &MemberName, why: &str, end: Option<WalEnd>, target: &Can
         target.last_lsn.behind(end.lsn).to_string()
     });
     format!(
-        "{holder} ended its epoch ({why}); {missing} bytes are lost with {}, as asked",
+        "{holder} ended its epoch ({why}); promoting {} as requested loses {missing} bytes of WAL",
         target.name
     )
 }
@@ -150,18 +150,18 @@ fn after_lease_end(view: &View<'_>, asked: &Switchover, begun: &SwitchoverUnderW
     (asked.accept_loss || !view.state.sync.is_on()).then_some(())?;
     let target = candidate::named(view, &begun.to).ok()?;
     let over = match view.now >= view.failover_at() {
-        true => format!("every lease for epoch {} is over", begun.epoch),
+        true => format!("the lease for epoch {} has expired", begun.epoch),
         false => format!(
-            "the primary of epoch {} is gone, by an operator's word",
+            "an operator confirmed that the primary of epoch {} is down",
             begun.epoch
         ),
     };
     let loss = if asked.accept_loss {
-        "; acknowledged rows may be lost, as asked"
+        "; an operator accepted the possible loss of acknowledged commits"
     } else {
         ""
     };
-    let reason = format!("{over}; {} has {}{loss}", target.name, target.last_lsn);
+    let reason = format!("{over}; {} has WAL up to {}{loss}", target.name, target.last_lsn);
     promote(view, &target, reason)
 }
 
@@ -187,11 +187,11 @@ pub(super) fn due(view: &View<'_>) -> Option<Verdict> {
     (view.wall_ms >= at.ms).then_some(())?;
     let late_ms = view.wall_ms - at.ms;
     if late_ms > view.settings.loop_wait_s.saturating_mul(1_500) {
-        return cancel(asked, format!("its time, {}, has passed", at.iso));
+        return cancel(asked, format!("its scheduled time {} has passed", at.iso));
     }
     let (holder, epoch) = view.state.primacy.held()?;
     if asked.from.as_ref().is_some_and(|from| from != holder) {
-        return cancel(asked, format!("{holder} is the primary by now"));
+        return cancel(asked, format!("the primary has changed to {holder}"));
     }
     healthy_epoch(view)?;
     match choose_candidate(view, asked.to.as_ref()) {
@@ -235,7 +235,7 @@ pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<Memb
         return ready.min_by_key(Result::is_err).unwrap_or_else(|| {
             let mut members = view.state.members.keys();
             Err(NotReady {
-                why: "nobody can take over".to_owned(),
+                why: "no member can be promoted".to_owned(),
                 is_temporary: members.any(|name| candidate::is_nearly_ready(view, name)),
                 lacks_slots: false,
             })
@@ -245,7 +245,7 @@ pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<Memb
     match why {
         None => check_slots(view, to),
         Some(why) => Err(NotReady {
-            why: format!("{to} cannot take over: {why}"),
+            why: format!("{to} cannot be promoted: {why}"),
             is_temporary: candidate::is_nearly_ready(view, to),
             lacks_slots: false,
         }),
@@ -279,7 +279,7 @@ fn cancel(asked: &Switchover, why: String) -> Option<Verdict> {
     let word = asked.word();
     propose(
         Act::CancelSwitchover { asked: asked.asked },
-        format!("the {word} is called off: {why}"),
+        format!("the {word} was canceled: {why}"),
     )
 }
 
@@ -293,7 +293,7 @@ pub(super) fn stale(view: &View<'_>) -> Option<Verdict> {
     (view.now.since(view.switchover_since) > TIMEOUT_MS).then_some(())?;
     cancel(
         asked,
-        format!("it did not come about within {} s", TIMEOUT_MS / 1_000),
+        format!("it did not complete within {} s", TIMEOUT_MS / 1_000),
     )
 }
 
@@ -301,7 +301,7 @@ pub(super) fn stale(view: &View<'_>) -> Option<Verdict> {
 pub fn data_loss_risk(view: &View<'_>, to: &MemberName) -> Option<String> {
     let target = candidate::named(view, to).ok()?;
     if let Err(why) = candidate::check_inherited(view, &target) {
-        return Some(format!("{to} cannot take over yet: {why}"));
+        return Some(format!("{to} cannot be promoted yet: {why}"));
     }
     if let Some(epoch) = healthy_epoch(view) {
         // No primary writes while it catches up, so it must be close and streaming.
@@ -310,11 +310,12 @@ pub fn data_loss_risk(view: &View<'_>, to: &MemberName) -> Option<String> {
             .err()
             .map(|refusal| refusal.message)
             .or_else(|| cut_off.then(|| NO_STREAM.to_owned()));
-        return why.map(|why| format!("{to} cannot take over yet: {why}"));
+        return why.map(|why| format!("{to} cannot be promoted yet: {why}"));
     }
     let silent = view.ended().is_none() && view.holding().is_none() && view.state.primacy.held().is_some();
     if silent && view.state.pause.is_unbounded() && !view.state.sync.is_on() {
-        let why = "the primary is silent, and since the pause it has no deadline, so it may still be writing";
+        let why = "the primary is unreachable and has not confirmed since the pause that it enforces its lease, so it may still \
+            accept writes";
         return Some(why.to_owned());
     }
     let complete = view
@@ -324,6 +325,7 @@ pub fn data_loss_risk(view: &View<'_>, to: &MemberName) -> Option<String> {
     if complete || !view.state.sync.is_on() {
         return None;
     }
-    fence::missing_members(view)
-        .map(|missing| format!("to know what was acknowledged, one more of these must be heard: {missing}"))
+    fence::missing_members(view).map(|missing| {
+        format!("one more of these must be available to find all acknowledged commits: {missing}")
+    })
 }

@@ -18,7 +18,7 @@
 //!
 //! If somebody changed the primary's settings, it may have acknowledged commits alone. That is first recorded as a
 //! quorum of the primary only, which every election must meet. Then `synchronous_standby_names` is corrected, and the
-//! standbys count again after the proof (`alone`). The same happens if another server streams under a standby's name;
+//! standbys count again after the proof (`unreplicated-commits`). The same happens if another server streams under a standby's name;
 //! that standby is left out for as long as the primary reports it.
 //!
 //! A standby that is gone is dropped after `synchronous_standby_timeout`; until then commits may wait for it. Without
@@ -112,7 +112,7 @@ pub(super) fn settled(view: &View<'_>) -> Option<Verdict> {
     let members = view.state.sync.current().map(describe).unwrap_or_default();
     propose(
         Act::SettleQuorum { epoch, serial },
-        format!("{name} proved it: {members}"),
+        format!("{name} confirmed the synchronous set: {members}"),
     )
 }
 
@@ -142,10 +142,10 @@ fn describe(quorum: &Quorum) -> String {
     let members: Vec<&str> = quorum.members.keys().map(MemberName::as_str).collect();
     match (quorum.is_blocked(), quorum.count) {
         (true, _) => {
-            "nobody is there to acknowledge, and synchronous_mode_strict forbids to go on alone".to_owned()
+            "no synchronous standby is available; commits are blocked by synchronous_mode_strict".to_owned()
         }
-        (_, 0) => format!("{} acknowledges alone", quorum.primary),
-        (_, count) => format!("{count} of {} acknowledge", members.join(", ")),
+        (_, 0) => format!("{} commits without a synchronous standby", quorum.primary),
+        (_, count) => format!("commits wait for {count} of {}", members.join(", ")),
     }
 }
 
@@ -295,6 +295,11 @@ fn choose_quorum(
         })
         .collect();
     let most = settings.synchronous_node_count.max(1);
+    // A standby that is not promoted automatically counts only where the others are too few: an election could need its WAL.
+    let sorts_alike = |member: &Member| !view.state.collation_mismatches.contains_key(&member.info.name);
+    if found.iter().filter(|(member, ..)| sorts_alike(member)).count() >= most as usize {
+        found.retain(|(member, ..)| sorts_alike(member));
+    }
     if settings.synchronous_mode == SyncMode::On {
         found.sort_by_key(|(member, _, counts, at)| {
             let name = member.info.name.clone();

@@ -46,7 +46,7 @@ pub(super) fn take_out(view: &View<'_>) -> Option<Verdict> {
     let mut leaving = view.state.removed.keys();
     let name = leaving.find(|name| view.state.member(name).is_some() && !counts(name))?;
     let act = Act::Forget { member: name.clone() };
-    propose(act, format!("{name} was taken out by an operator"))
+    propose(act, format!("{name} was removed by an operator"))
 }
 
 pub(super) fn settle_ttl(view: &View<'_>) -> Option<Verdict> {
@@ -55,7 +55,7 @@ pub(super) fn settle_ttl(view: &View<'_>) -> Option<Verdict> {
     (wait > ttl && view.now >= lease::move_at(since, None, wait)).then_some(())?;
     propose(
         Act::TtlSettled { ttl_ms: ttl },
-        format!("led for {wait} ms with the ttl at {ttl} ms"),
+        format!("all leases of {wait} ms have expired; the ttl is {ttl} ms"),
     )
 }
 
@@ -63,9 +63,8 @@ pub(super) fn settle_ttl(view: &View<'_>) -> Option<Verdict> {
 pub(super) fn lengthen_ttl(view: &View<'_>) -> Option<Verdict> {
     let (ttl_ms, wanted) = (view.state.ttl_ms, view.required_ttl_ms());
     (view.state.epoch > Epoch(0) && ttl_ms < wanted).then_some(())?;
-    let reason = format!(
-        "members run late, and a lease of {ttl_ms} ms may be lost by that alone; it lasts {wanted} ms now"
-    );
+    let reason =
+        format!("members report scheduling delays; increasing the ttl from {ttl_ms} ms to {wanted} ms");
     propose(Act::SetTtl { ttl_ms: wanted }, reason)
 }
 
@@ -77,7 +76,7 @@ pub(super) fn shorten_ttl(view: &View<'_>) -> Option<Verdict> {
     (wanted < ttl_ms && is_calm).then_some(())?;
     let ttl_ms = wanted.max(ttl_ms / 2);
     let reason = format!(
-        "members have run in time for {} s; a lease lasts {ttl_ms} ms again",
+        "no scheduling delays for {} s; decreasing the ttl to {ttl_ms} ms",
         CALM_MS / 1_000
     );
     propose(Act::SetTtl { ttl_ms }, reason)

@@ -126,7 +126,7 @@ pub(super) fn compare(view: &View<'_>) -> Option<Verdict> {
                 format!("{name} has WAL that the primary lacks; its data is kept")
             }
             Some(_) => format!("{name} connected to the primary before its WAL was compared"),
-            None => format!("the WAL of {name} agrees with the primary's"),
+            None => format!("the WAL of {name} is consistent with the primary's"),
         };
         record(member, after, reason)
     })
@@ -259,7 +259,7 @@ fn await_comparison(view: &View<'_>, is_restart: bool) -> Option<Verdict> {
         }
         let end = end.filter(|_| is_cold)?;
         let reason = format!(
-            "{name} has not reported the end of its WAL; that of {holder} is {}",
+            "{name} has not reported the end of its WAL; that of {holder} ends at {}",
             end.lsn
         );
         record(member, Some(WalStatus::Unchecked(end)), reason)

@@ -182,7 +182,7 @@ impl GuardLoop {
     fn sweep_finished(&mut self, now: Moment, fenced: Option<Epoch>) {
         if let Some(epoch) = fenced {
             say(format_args!(
-                "epoch {epoch} is fenced: the lease was not renewed and nothing of PostgreSQL is left"
+                "epoch {epoch} is fenced: the lease was not renewed, and all PostgreSQL processes have exited"
             ));
         }
         self.inspected_at = now;

@@ -83,9 +83,9 @@ impl Launched {
         report.read_exact(&mut bytes).ok()?;
         let [step, code @ ..] = bytes;
         let doing = match step {
-            b'u' => "change to the user of its data directory",
-            b'd' => "enter its data directory",
-            b'p' => "outlive its guard, which was ending,",
+            b'u' => "switch to the owner of the data directory",
+            b'd' => "change to the data directory",
+            b'p' => "attach to its guard",
             _ => "be executed",
         };
         let why = Errno::from_raw(i32::from_le_bytes(code)).desc();

@@ -78,12 +78,12 @@ impl Link {
             self.state.send_modify(|state| state.connected = false);
             match over {
                 EndReason::Finished => return,
-                EndReason::Broken(error) => warn!("the connection to the guard broke: {error}"),
+                EndReason::Broken(error) => warn!("lost the connection to the guard: {error}"),
             }
             line = loop {
                 match self.connect().await {
                     Ok(line) => break line,
-                    Err(error) => warn!("no guard, PostgreSQL cannot be kept: {error}"),
+                    Err(error) => warn!("cannot manage PostgreSQL without a guard: {error}"),
                 }
                 if !self.refuse_calls_for(Duration::from_millis(RETRY_MS)).await {
                     return;
@@ -185,8 +185,8 @@ impl Link {
         let (greeting, memory) = greet(&stream).await.map_err(|error| self.unusable(&error))?;
         if greeting.protocol != PROTOCOL {
             return Err(GuardError::Unusable(format!(
-                "the guard (pid {}) speaks protocol {}, this program {PROTOCOL}: stop PostgreSQL with the version \
-                 that started it, or run that version",
+                "the guard (pid {}) uses protocol version {}, but this binary uses version {PROTOCOL}. Hint: stop PostgreSQL with \
+                 the Matriarch version that started it, or run that version",
                 greeting.pid, greeting.protocol
             )));
         }
@@ -226,14 +226,14 @@ impl Link {
         }
         let spawned = helper::spawn(exe, &arguments).await;
         if spawned.map_err(|why| GuardError::Unusable(why.to_string()))? {
-            info!("a guard was started for {}", dir.display());
+            info!("started a guard for {}", dir.display());
         }
         Ok(())
     }
 
     fn unusable(&self, error: &io::Error) -> GuardError {
         GuardError::Unusable(format!(
-            "the guard of {} cannot be used: {error}",
+            "could not use the guard in {}: {error}",
             self.options.dir.display()
         ))
     }
@@ -245,7 +245,8 @@ async fn greet(stream: &UnixStream) -> io::Result<(Greeting, OwnedFd)> {
     let receive = || crate::sys::receive_with_fd(stream.as_fd(), &mut bytes);
     let (length, memory) = stream.async_io(Interest::READABLE, receive).await?;
     let greeting = bytes.get(..length).and_then(Greeting::decode);
-    let greeting = greeting.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "it is no guard"))?;
-    let memory = memory.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "it sent no lease page"))?;
+    let greeting =
+        greeting.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "invalid greeting message"))?;
+    let memory = memory.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "no lease page received"))?;
     Ok((greeting, memory))
 }

@@ -57,11 +57,11 @@ impl FenceNotifier {
         self.pending = None;
         let Some(messenger) = &self.messenger else { return };
         say(format_args!(
-            "the daemon does not take the news: telling the peers that epoch {epoch} is over"
+            "the daemon is not responding; notifying the peers that epoch {epoch} has ended"
         ));
         if let Err(error) = send(messenger, epoch, position, inherited) {
             say(format_args!(
-                "{} could not be started: {error}",
+                "could not start {}: {error}",
                 messenger.program.display()
             ));
         }
@@ -88,7 +88,7 @@ fn send(messenger: &Messenger, epoch: Epoch, position: Lsn, inherited: &Inherite
             sys::default_signals();
             sys::close_on_exec_from(3);
             let Err(errno) = nix::unistd::execve(&program, &args, &env);
-            say(format_args!("the messenger could not be executed: {errno}"));
+            say(format_args!("could not execute the fence notifier: {errno}"));
             sys::exit_now(127)
         }
     }

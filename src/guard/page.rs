@@ -65,13 +65,13 @@ impl Page {
         if words.magic.load(SeqCst) != MAGIC || words.version.load(SeqCst) != VERSION {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "this is no lease page of version 1",
+                "invalid lease page: expected format version 1",
             ));
         }
         if boot != boot_id()? {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "the lease page is of another boot",
+                "the lease page is from a different system boot",
             ));
         }
         Ok(page)

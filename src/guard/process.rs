@@ -29,7 +29,12 @@ pub fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
         guard_loop.run();
         ExitCode::SUCCESS
     };
-    let report = |error| say(format_args!("cannot guard from {}: {error}", dir.display()));
+    let report = |error| {
+        say(format_args!(
+            "could not run in directory {}: {error}",
+            dir.display()
+        ))
+    };
     run_detached(|| set_up(options), serve, report)
 }
 

@@ -116,10 +116,13 @@ impl ProcessGroup {
         }
         self.lock_data_dir(Some(dir))?;
         // The process is opened before it is checked, so that the checked process is the adopted one.
-        let process =
-            sys::open_process(pid).map_err(|error| Refusal::Failed(format!("process {pid}: {error}")))?;
+        let process = sys::open_process(pid)
+            .map_err(|error| Refusal::Failed(format!("could not open process {pid}: {error}")))?;
         if !self.scanner.would_match(pid, &self.filter) || has_ended(&process) {
-            let why = format!("process {pid} is no PostgreSQL of {}", dir.display());
+            let why = format!(
+                "process {pid} is not a PostgreSQL process of data directory {}",
+                dir.display()
+            );
             return Err(Refusal::Failed(why));
         }
         self.adopted = Some(process);
@@ -272,7 +275,7 @@ impl ProcessGroup {
     pub(super) fn start(&mut self, plan: &Launch, inherited: &Inherited) -> Result<Launched, Refusal> {
         self.filter.program = locate(&plan.spec.program);
         let program = plan.spec.program.display();
-        let failed = |error| Refusal::Failed(format!("{program} could not be started: {error}"));
+        let failed = |error| Refusal::Failed(format!("could not start {program}: {error}"));
         let launched = launch(plan, inherited).map_err(failed)?;
         self.postmaster = Some(launched.pid);
         self.adopted = None;
@@ -286,8 +289,8 @@ impl ProcessGroup {
 
     /// Sends a signal to the postmaster.
     pub(super) fn signal(&self, signal: i32) -> Result<(), Refusal> {
-        let signal =
-            Signal::try_from(signal).map_err(|_| Refusal::Failed(format!("{signal} is no signal")))?;
+        let signal = Signal::try_from(signal)
+            .map_err(|_| Refusal::Failed(format!("invalid signal number {signal}")))?;
         let pid = self.postmaster.ok_or(Refusal::NotRunning)?;
         self.signal_postmaster(pid, signal)
             .map_err(|error| Refusal::Failed(error.to_string()))

@@ -84,13 +84,15 @@ pub enum WatchdogState {
 #[serde(rename_all = "snake_case")]
 pub enum WatchdogFault {
     /// The device cannot be opened; the errno.
-    #[error("it cannot be opened: {}", describe(*.0))]
+    #[error("the device could not be opened: {}", describe(*.0))]
     Open(i32),
     /// The device is no watchdog; the errno.
-    #[error("it is no watchdog: {}", describe(*.0))]
+    #[error("the device is not a watchdog: {}", describe(*.0))]
     NoWatchdog(i32),
     /// The device has a fixed timeout that does not fit the lease.
-    #[error("it keeps a timeout of {timeout_s} s, which does not fit a ttl of {ttl_ms} ms")]
+    #[error(
+        "the device has a fixed timeout of {timeout_s} s, which is incompatible with a ttl of {ttl_ms} ms"
+    )]
     Timeout {
         /// The device's timeout in seconds.
         timeout_s: u32,
@@ -98,10 +100,10 @@ pub enum WatchdogFault {
         ttl_ms: u64,
     },
     /// The lease, of this many milliseconds, is too short for a timeout in whole seconds.
-    #[error("a ttl of {0} ms leaves no room for a timeout of one second")]
+    #[error("a ttl of {0} ms is too short for the minimum watchdog timeout of 1 s")]
     TtlTooShort(u64),
     /// Writing to the device failed; the errno.
-    #[error("it does not take its food: {}", describe(*.0))]
+    #[error("a keepalive could not be sent: {}", describe(*.0))]
     Feed(i32),
 }
 
@@ -136,13 +138,13 @@ pub struct GuardState {
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
     /// Nothing was done. The background task is reconnecting: retry after the next change of state.
-    #[error("no guard is connected")]
+    #[error("not connected to the guard")]
     Absent,
     /// The request may or may not have been carried out: check the state after the reconnection.
-    #[error("the connection to the guard broke before it answered")]
+    #[error("lost the connection to the guard before it responded")]
     Lost,
     /// The request may or may not have been carried out, and the guard does not answer.
-    #[error("the guard did not answer `{what}` within {ms} ms")]
+    #[error("the guard did not respond to `{what}` within {ms} ms")]
     TimedOut {
         /// The request.
         what: &'static str,
@@ -150,13 +152,13 @@ pub enum GuardError {
         ms: u64,
     },
     /// The guard refused the request; nothing was done.
-    #[error("the guard refused: {0}")]
+    #[error("the guard rejected the request: {0}")]
     Refused(String),
     /// The epoch is over on this node: its fence has begun.
-    #[error("the fence of epoch {0} has begun, it cannot be armed again")]
+    #[error("cannot arm the lease of epoch {0}: fencing has already begun")]
     Fenced(Epoch),
     /// The deadline does not fit into the lease page, which is a bug of the caller.
-    #[error("{0} ms is no moment of this machine's boot-time clock")]
+    #[error("{0} ms is out of range for the boot-time clock")]
     Deadline(u64),
     /// No guard can be started or used: an operator must intervene.
     #[error("{0}")]

@@ -95,7 +95,7 @@ impl Watchdog {
         let why = match self.state() {
             WatchdogState::Armed { .. } => return None,
             WatchdogState::Unusable(fault) => fault.to_string(),
-            WatchdogState::Off => "it is not armed".to_owned(),
+            WatchdogState::Off => "not armed".to_owned(),
         };
         Some(format!("watchdog {}: {why}", order.device.display()))
     }
@@ -156,7 +156,7 @@ impl Watchdog {
         match armed {
             Ok(open) => {
                 say(format_args!(
-                    "watchdog {} is armed: the machine is reset when it is not fed for {} s",
+                    "watchdog {} is armed: the machine is reset after {} s without a keepalive",
                     order.device.display(),
                     open.timeout_s
                 ));
@@ -185,7 +185,7 @@ impl Watchdog {
         if let Some(fault) = fault
             && self.fault.is_none()
         {
-            say(format_args!("the watchdog: {fault}"));
+            say(format_args!("watchdog: {fault}"));
         }
         self.fault = fault;
     }
@@ -388,7 +388,7 @@ mod tests {
         );
         assert_eq!(
             WatchdogFault::NoWatchdog(libc::ENOTTY).to_string(),
-            "it is no watchdog: Not a typewriter"
+            "the device is not a watchdog: Not a typewriter"
         );
     }
 

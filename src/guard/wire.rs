@@ -121,13 +121,13 @@ pub(super) enum Refusal {
     /// The request may succeed when the work in progress has ended.
     #[error("a start, a fence or the cleanup after an exit is in progress")]
     Busy,
-    #[error("postmaster {0} runs already")]
+    #[error("postmaster {0} is already running")]
     Running(i32),
-    #[error("no postmaster runs under this guard")]
+    #[error("no postmaster is running under this guard")]
     NotRunning,
     #[error("PostgreSQL is running or a lease is armed")]
     InUse,
-    #[error("the lease ended before the start")]
+    #[error("the lease expired before PostgreSQL was started")]
     LeaseEnded,
     #[error("no deadline is armed for epoch {0}")]
     NotArmed(Epoch),

@@ -59,7 +59,7 @@ pub(crate) async fn connect(dir: &Path, names: Names) -> io::Result<UnixStream> 
     if !is_ours(stream.peer_cred()?.uid()) {
         return Err(io::Error::new(
             ErrorKind::PermissionDenied,
-            "it is another user's process",
+            "the process belongs to another user",
         ));
     }
     Ok(stream)
@@ -79,14 +79,14 @@ pub(crate) enum SpawnError {
     #[error("the {0} was started, but was not ready within {limit} s", limit = READY_TIMEOUT.as_secs())]
     Timeout(String),
     /// The binary is missing or not executable.
-    #[error("{} could not be executed as {what}: {source}", exe.display())]
+    #[error("could not execute {} as {what}: {source}", exe.display())]
     Exec {
         exe: PathBuf,
         what: String,
         source: io::Error,
     },
     /// It has reported an error.
-    #[error("the {0} did not start ({1}); see its standard error for the reason")]
+    #[error("the {0} did not start ({1}). Hint: see its standard error for the reason")]
     Failed(String, ExitStatus),
 }
 

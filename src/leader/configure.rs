@@ -11,8 +11,8 @@ use crate::procedure::{site_switch, upgrade};
 const CONFIG_CHANGED: &str = "Config modification aborted due to concurrent changes";
 
 /// Where a change would give a second site a primary.
-const ENDS_STANDBY_CLUSTER: &str = "without standby_cluster this cluster gets a primary, and the one that it follows may still have \
-    one: `matriarch promote-cluster` asks for the proof that it has not; nothing was changed";
+const ENDS_STANDBY_CLUSTER: &str = "cannot remove standby_cluster: this would promote the cluster while the upstream cluster \
+    may still have a primary. Hint: use `matriarch promote-cluster`";
 
 /// Decides on the change in this state. A change without effect is answered with the present configuration, and one that adds
 /// `standby_cluster` starts a site switch.
@@ -143,7 +143,7 @@ mod tests {
     fn no_op_and_invalid_changes_are_not_proposed() {
         let kept = RequestResult::json(crate::cluster::ResultCode::Done, r#"{"ttl":20,"loop_wait":2}"#);
         assert_eq!(answered(r#"{"ttl":"20","foo":null}"#, false), (None, kept));
-        let why = "dynamic configuration: ttl: 400 s is more than 300 s";
+        let why = "dynamic configuration: ttl: 400 s exceeds the maximum of 300 s";
         assert_eq!(
             answered(r#"{"ttl":400}"#, false),
             (
@@ -151,7 +151,8 @@ mod tests {
                 RequestResult::text(crate::cluster::ResultCode::Unsuitable, why)
             )
         );
-        let why = "dynamic configuration: tttl: is an unknown key and has no effect; the nearest known key is \"ttl\"";
+        let why =
+            "dynamic configuration: tttl: is an unknown key and has no effect. Hint: did you mean \"ttl\"?";
         assert_eq!(
             answered(r#"{"tttl":5}"#, false),
             (

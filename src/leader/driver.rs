@@ -99,7 +99,7 @@ pub async fn run(
                 }
                 Action::Transfer { to, why } => {
                     if group.hand_over(to).await.is_ok() {
-                        tracing::info!(to, "handed Raft's lead to another node, {why}");
+                        tracing::info!(to, "transferred Raft leadership to another node, {why}");
                     }
                 }
             }
@@ -166,17 +166,19 @@ async fn propose(group: &Group, reports: &MemberReports, state: &State, command:
         Ok(bytes) => match envelope::open::<Outcome>(Kind::Outcome, &bytes) {
             Ok(Outcome::Applied(_)) => {}
             Ok(outcome) => {
-                tracing::info!(rule = %command.rule, "not carried out: {outcome:?}");
+                tracing::info!(rule = %command.rule, "proposal was not applied: {outcome:?}");
                 reports.release(state.epoch);
                 // The state that caused the refusal has been applied by then; without a pause the loop would spin.
                 tokio::time::sleep(AFTER_REFUSAL).await;
             }
             Err(why) => {
-                tracing::error!(rule = %command.rule, "the answer to a proposal is unreadable: {why}")
+                tracing::error!(rule = %command.rule, "could not decode the result of a proposal: {why}")
             }
         },
         // It may still be committed, so the lease stays withheld until the epoch or the leadership changes.
-        Err(why) => tracing::warn!(rule = %command.rule, "proposal: {why}"),
+        Err(why) => {
+            tracing::warn!(rule = %command.rule, "could not confirm that a proposal was committed: {why}")
+        }
     }
 }
 

@@ -53,7 +53,7 @@ impl ForwardedRequests {
     /// Starts the order unless it was started before, and returns its outcome or `UnderWay`.
     pub(super) async fn receive(&self, errand: ForwardedRequest) -> PeerReply {
         let Some(mut done) = self.begun(errand) else {
-            let why = "the daemon was restarted meanwhile, it is unknown whether anything was done";
+            let why = "the daemon was restarted; the outcome of the request is unknown";
             return PeerReply::Done(RequestResult::text(ResultCode::Unknown, why));
         };
         match tokio::time::timeout(ANSWER_WITHIN, done.when(Option::is_some)).await {
@@ -97,11 +97,13 @@ impl ClusterRequests {
         };
         if found.info.raft_addr.is_empty() {
             let url = &found.info.api_url;
-            let why = format!("{member} listens for no peers (raft.self_addr): ask it itself, at {url}");
+            let why = format!(
+                "cannot forward the request: {member} has no raft.self_addr. Hint: send the request directly to {url}"
+            );
             return RequestResult::text(ResultCode::WrongNode, why);
         }
         let Ok(ticket) = getrandom::u64() else {
-            return refusal!(Unavailable, "this system has no random numbers yet").into();
+            return refusal!(Unavailable, "could not generate a random request ID").into();
         };
         let id = found.info.raft_id;
         let mut begins = true;
@@ -122,10 +124,14 @@ impl ClusterRequests {
                         continue;
                     }
                     _ if begins => {
-                        return refusal!(Unavailable, "{member} is still starting; nothing was done").into();
+                        return refusal!(
+                            Unavailable,
+                            "{member} is still starting; the request was not executed"
+                        )
+                        .into();
                     }
                     _ => {
-                        let why = format!("{member} was restarted, it is unknown whether anything was done");
+                        let why = format!("{member} was restarted; the outcome of the request is unknown");
                         return RequestResult::text(ResultCode::Unknown, why);
                     }
                 },
@@ -136,10 +142,10 @@ impl ClusterRequests {
             };
             if clock::now().since(heard) > SILENCE_MS {
                 let (status, known) = match begins {
-                    true => (ResultCode::Unavailable, "nothing was done"),
-                    false => (ResultCode::Unknown, "it is unknown whether anything was done"),
+                    true => (ResultCode::Unavailable, "the request was not executed"),
+                    false => (ResultCode::Unknown, "the outcome of the request is unknown"),
                 };
-                return RequestResult::text(status, format!("{member} does not answer, {known}: {why}"));
+                return RequestResult::text(status, format!("{member} is unreachable, and {known}: {why}"));
             }
             tokio::time::sleep(RETRY_EVERY).await;
         }

@@ -3,7 +3,7 @@
 //! ```text
 //! order -> Dismiss   agreed: the member joins no new quorum
 //!       -> Resync, Settle (decide/sync.rs)   no commit waits for its copy any more
-//!       -> Forget (rule take-out)   no longer a member: its slot on the primary is dropped
+//!       -> Forget (rule remove-member)  no longer a member: its slot on the primary is dropped
 //!       -> removed from Raft's membership (see_off)   no longer a voter
 //!       -> its messages are refused (PeerService) and its daemon exits; `Readmit` lets it join under a new Raft id
 //! ```
@@ -81,41 +81,42 @@ pub(super) fn remove(state: &State, votes: &Votes, member: &str, force: bool) ->
     let Some(found) = state.member(&name) else {
         if state.invited.contains(&name) {
             return dismiss(
-                format!("the invitation of {name} is withdrawn by an operator"),
-                format!("{name} may not join any more"),
+                format!("an operator withdrew the invitation of {name}"),
+                format!("{name} is no longer allowed to join"),
             );
         }
         return match state.is_removed(&name) {
-            true => Ok(unchanged(format!("{name} was taken out before"))),
+            true => Ok(unchanged(format!("{name} has already been removed"))),
             false => Err(refusal!(NotFound, "no member is named {name}")),
         };
     };
     if state.is_removed(&name) {
-        return Ok(unchanged(format!("{name} is being taken out")));
+        return Ok(unchanged(format!("{name} is already being removed")));
     }
     if state.primacy.last().is_some_and(|(holder, _)| *holder == name) {
         return Err(refusal!(
-            "{name} is the primary; move primacy to another member first (matriarch switchover)"
+            "cannot remove {name}: it is the primary. Hint: run `matriarch switchover` first"
         ));
     }
     let after = votes.without(found.info.raft_id).spare();
     if after < 0 {
         return Err(refusal!(
-            "without {name} too few voters answer to decide anything; start the others first"
+            "cannot remove {name}: the remaining reachable voters would not form a majority. Hint: start the other members first"
         ));
     }
     if after == 0 && votes.spare() > 0 && !force {
         return Err(refusal!(
-            "without {name} the cluster could not lose another voter; start or add one first, or ask again with force"
+            "cannot remove {name}: the cluster would not tolerate the loss of another voter. Hint: start or add a member first, \
+             or use --force"
         ));
     }
     if last_copy(state, found) && !force {
         return Err(refusal!(
-            "{name} is the only replica that may be promoted; ask again with force if that is meant"
+            "cannot remove {name}: it is the only standby that can be promoted. Hint: use --force to remove it anyway"
         ));
     }
-    let text = format!("{name} is taken out; `matriarch member add {name}` lets it join again");
-    dismiss(format!("{name} is taken out by an operator"), text)
+    let text = format!("{name} was removed. Hint: `matriarch member add {name}` allows it to join again");
+    dismiss(format!("an operator requested the removal of {name}"), text)
 }
 
 fn unchanged(text: String) -> Decision {
@@ -144,20 +145,20 @@ pub(super) fn add(state: &State, member: &str) -> Decision {
     let name = MemberName::from(member);
     if !state.is_removed(&name) {
         if state.member(&name).is_some() {
-            return unchanged(format!("{name} is a member"));
+            return unchanged(format!("{name} is already a member"));
         }
         let text =
-            format!("{name} may join: start it with raft.partner_addrs naming a member of this cluster");
+            format!("{name} may join. Hint: start it with a member of this cluster in raft.partner_addrs");
         if state.invited.contains(&name) {
             return unchanged(text);
         }
-        let reason = format!("{name} is invited by an operator");
+        let reason = format!("an operator invited {name}");
         return Decision::done(Act::Invite { member: name }, "member-add", reason, text);
     }
-    let reason = format!("{name} is let in by an operator");
+    let reason = format!("an operator readmitted {name}");
     let text = match state.member(&name) {
-        Some(_) => format!("{name} was still being taken out, and stays a member"),
-        None => format!("{name} may join again; start it, if it does not run"),
+        Some(_) => format!("the removal of {name} was canceled; it remains a member"),
+        None => format!("{name} may join again. Hint: start it if it is not running"),
     };
     Decision::done(Act::Readmit { member: name }, "member-add", reason, text)
 }
@@ -169,7 +170,7 @@ pub(super) fn refusal(state: &State, name: &str, id: u64, in_raft: impl Fn(u64) 
         let is_over = state.is_retired(id) && !in_raft(id);
         return is_over.then(|| {
             format!(
-                "{name} was taken out of the cluster, and let in since: start it again, and it joins anew"
+                "{name} was removed from the cluster and later readmitted. Hint: restart it to join as a new member"
             )
         });
     };
@@ -178,8 +179,7 @@ pub(super) fn refusal(state: &State, name: &str, id: u64, in_raft: impl Fn(u64) 
     let is_removed_node = id == 0 || id == old || state.is_retired(id);
     (is_removed_node && !leaving).then(|| {
         format!(
-            "{name} was taken out of the cluster; `matriarch member add {name}`, asked of one of its members, lets it \
-             join again"
+            "{name} was removed from the cluster. Hint: to let it join again, run `matriarch member add {name}` on a current member"
         )
     })
 }
@@ -223,9 +223,9 @@ async fn remove_voter(group: &Group, gone: &Peer) {
         group.remove(id).await
     };
     match done {
-        Ok(()) if leads => tracing::info!("handed Raft's lead over to leave the group"),
-        Ok(()) => tracing::info!("{name} is no member of the Raft group any more"),
-        Err(why) => tracing::warn!("{name} cannot leave the Raft group yet: {why}"),
+        Ok(()) if leads => tracing::info!("transferred Raft leadership in order to leave the group"),
+        Ok(()) => tracing::info!("removed {name} from the Raft group"),
+        Err(why) => tracing::warn!("could not remove {name} from the Raft group yet: {why}"),
     }
 }
 
@@ -265,10 +265,13 @@ mod tests {
     fn removing_the_primary_or_breaking_the_majority_is_refused() {
         let all = votes(&[(1, true), (2, true), (3, true)], 0);
         let (status, text, _) = answer(remove(&state(), &all, "a", true));
-        assert!(status == 412 && text.starts_with("a is the primary"), "{text}");
+        assert!(status == 412 && text.contains("a: it is the primary"), "{text}");
         let dead = votes(&[(1, true), (2, true), (3, false)], 0);
         let (status, text, _) = answer(remove(&state(), &dead, "b", true));
-        assert!(status == 412 && text.contains("too few voters"), "{text}");
+        assert!(
+            status == 412 && text.contains("would not form a majority"),
+            "{text}"
+        );
         let (status, _, proposed) = answer(remove(&state(), &dead, "c", false));
         assert_eq!((status, proposed), (200, true), "a dead voter may always go");
         assert_eq!(answer(remove(&state(), &all, "x", false)).0, 404);
@@ -278,10 +281,7 @@ mod tests {
     fn a_removal_that_reduces_fault_tolerance_requires_force() {
         let all = votes(&[(1, true), (2, true), (3, true)], 0);
         let (status, text, _) = answer(remove(&state(), &all, "c", false));
-        assert!(
-            status == 412 && text.contains("could not lose another voter"),
-            "{text}"
-        );
+        assert!(status == 412 && text.contains("loss of another voter"), "{text}");
         assert!(answer(remove(&state(), &all, "c", true)).2);
         let spare = votes(&[(1, true), (2, true), (3, true)], 1);
         assert!(
@@ -313,7 +313,7 @@ mod tests {
         state.retired.insert(3);
         let (status, text, proposed) = answer(Ok(add(&state, "c")));
         assert!(
-            status == 200 && proposed && text.ends_with("stays a member"),
+            status == 200 && proposed && text.ends_with("remains a member"),
             "{text}"
         );
         state.removed.clear();
@@ -327,7 +327,7 @@ mod tests {
         assert_eq!(refusal(&state, "c", 3, |_| false), None, "it is leaving");
         state.members.remove(&MemberName::from("c"));
         assert_eq!(refusal(&state, "c", 3, |_| true), None, "it still has its vote");
-        assert!(refusal(&state, "c", 3, |_| false).is_some_and(|why| why.contains("let in since")));
+        assert!(refusal(&state, "c", 3, |_| false).is_some_and(|why| why.contains("later readmitted")));
         assert_eq!(refusal(&state, "c", 0, |_| false), None, "it asks to join");
         assert_eq!(refusal(&state, "c", 9, |_| false), None, "it has joined");
     }

@@ -33,14 +33,14 @@ impl NodeRequests {
         let (answer, answered) = oneshot::channel();
         let is_long = matches!(order, NodeRequest::Restart { .. } | NodeRequest::CompareVersions);
         if self.0.try_send(PendingRequest { order, answer }).is_err() {
-            return refusal!(Unavailable, "this node is busy or stopping, try again").into();
+            return refusal!(Unavailable, "this node is busy or stopping. Hint: try again").into();
         }
         let said = match is_long {
             true => Ok(answered.await),
             false => tokio::time::timeout(ANSWERED, answered).await,
         };
         let said = said.ok().and_then(Result::ok);
-        let silent = "this node did not answer, it is unknown whether anything was done";
+        let silent = "this node did not respond; the outcome of the request is unknown";
         said.unwrap_or_else(|| RequestResult::text(ResultCode::Unknown, silent))
     }
 }

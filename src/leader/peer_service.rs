@@ -180,7 +180,7 @@ impl Inbox for PeerService {
                     self.receive(*report, clock::now()).await
                 }
                 Ok(PeerMessage::Report(report)) => {
-                    tracing::warn!(peer = %from.name, "refused a report in the name of {}", report.member());
+                    tracing::warn!(peer = %from.name, "rejected a report sent on behalf of {}", report.member());
                     PeerReply::NotLeader
                 }
                 Ok(PeerMessage::RequestReport) => {
@@ -191,7 +191,7 @@ impl Inbox for PeerService {
                     let reply = self.execute(&order).await;
                     if let (PeerReply::Done(done), false) = (&reply, *order == ClusterRequest::ReadRevision) {
                         tracing::info!(
-                            "order passed on by {}: {}: {}",
+                            "request forwarded by {}: {}: {}",
                             from.name,
                             describe(&order),
                             done.status.word()
@@ -204,7 +204,7 @@ impl Inbox for PeerService {
                         if errand.begins
                             && !matches!(errand.order, crate::cluster::NodeRequest::ReadDifference { .. })
                         {
-                            tracing::info!("order passed on by {}: {:?}", from.name, errand.order);
+                            tracing::info!("request forwarded by {}: {:?}", from.name, errand.order);
                         }
                         errands.receive(*errand).await
                     }
@@ -214,7 +214,7 @@ impl Inbox for PeerService {
                     PeerReply::ReportAge(self.reports.silence_ms(&member, clock::now()))
                 }
                 Err(why) => {
-                    tracing::warn!(peer = %from.name, "refused a message: {why}");
+                    tracing::warn!(peer = %from.name, "rejected a peer message: {why}");
                     PeerReply::NotLeader
                 }
             };

@@ -113,7 +113,7 @@ impl TestLeader {
 #[test]
 fn the_leader_is_idle_only_while_no_member_is_close_to_its_report_timeout() {
     let mut leader = TestLeader::open();
-    assert_eq!(leader.rule(), "healthy");
+    assert_eq!(leader.rule(), "primary-running");
     let pause = |leader: &TestLeader| {
         let judgement = leader.judge().unwrap();
         (judgement.calm, judgement.changes_in_ms)
@@ -168,7 +168,7 @@ fn an_evaluation_that_is_not_acted_on_does_not_withhold_the_lease() {
     let look = leader
         .reports
         .judge(&agreed, scenario.now, scenario.wall_ms, false);
-    assert_ne!(look.unwrap().rule, "healthy");
+    assert_ne!(look.unwrap().rule, "primary-running");
     assert!(leader.grant("a", FIRST).is_some());
 }
 
@@ -232,11 +232,11 @@ fn an_ended_epoch_is_never_leased_again() {
 fn a_failover_decision_withholds_the_lease_until_it_is_known_to_have_failed() {
     let mut leader = TestLeader::open();
     leader.expire_lease_of_a();
-    assert_eq!(leader.rule(), "lease-over");
+    assert_eq!(leader.rule(), "promote-after-lease");
     leader.hear("a", |_| {});
     assert_eq!(
         leader.rule(),
-        "healthy",
+        "primary-running",
         "the holder is back, but the proposal is on its way"
     );
     assert_eq!(leader.grant("a", FIRST), None);
@@ -249,13 +249,13 @@ fn a_failover_decision_withholds_the_lease_until_it_is_known_to_have_failed() {
 #[test]
 fn a_decision_that_keeps_the_primary_does_not_withhold_the_lease() {
     let mut leader = TestLeader::open();
-    assert_eq!(leader.rule(), "healthy");
+    assert_eq!(leader.rule(), "primary-running");
     assert!(leader.grant("a", FIRST).is_some());
     leader.hear("b", |report| report.info.api_url.push('/'));
     assert_eq!(leader.rule(), "register");
     assert!(leader.grant("a", FIRST).is_some());
     leader.advance(700);
-    assert_eq!(leader.rule(), "lease-running");
+    assert_eq!(leader.rule(), "await-lease-expiry");
     assert!(leader.grant("a", FIRST).is_some());
 }
 
@@ -263,7 +263,7 @@ fn a_decision_that_keeps_the_primary_does_not_withhold_the_lease() {
 fn a_new_term_or_epoch_stops_withholding_the_lease() {
     let mut leader = TestLeader::open();
     leader.expire_lease_of_a();
-    assert_eq!(leader.rule(), "lease-over");
+    assert_eq!(leader.rule(), "promote-after-lease");
     leader.reports.note_lead(Some(VOTE), leader.scenario.now);
     assert_eq!(leader.grant("a", FIRST), None, "the same reign goes on");
     leader.reports.note_lead(Some(LATER), leader.scenario.now);
@@ -308,14 +308,14 @@ fn a_new_holder_gets_a_full_lease_period_even_before_the_state_is_observed() {
     leader.apply_verdict(judgement);
     assert_eq!(
         leader.rule(),
-        "lease-running",
+        "await-lease-expiry",
         "b has not even heard that it was chosen"
     );
     leader.advance(2_119);
     leader.hear("c", |_| {});
-    assert_eq!(leader.rule(), "lease-running");
+    assert_eq!(leader.rule(), "await-lease-expiry");
     leader.advance(1);
-    assert_eq!(leader.rule(), "lease-over");
+    assert_eq!(leader.rule(), "promote-after-lease");
 }
 
 #[test]
@@ -324,7 +324,7 @@ fn a_lowered_ttl_counts_from_when_it_was_first_seen() {
     leader.scenario.state.ttl_ms = 30_000;
     leader.scenario.state.wait_ttl_ms = 30_000;
     leader.scenario.state.revision = Revision(1);
-    assert_eq!(leader.rule(), "healthy");
+    assert_eq!(leader.rule(), "primary-running");
     leader.advance(60_000);
     leader.scenario.state.ttl_ms = 2_000;
     leader.scenario.state.revision = Revision(2);
@@ -343,14 +343,14 @@ fn only_a_grant_for_the_current_epoch_postpones_failover() {
     assert!(leader.grant("a", FIRST).is_some());
     leader.expire_lease_of_a();
     leader.advance(0);
-    assert_eq!(leader.rule(), "lease-over", "2120 ms after the grant");
+    assert_eq!(leader.rule(), "promote-after-lease", "2120 ms after the grant");
 
     let mut leader = TestLeader::open();
     leader.advance(2_000);
     assert!(leader.grant("a", FIRST).is_some());
     leader.advance(2_119);
     leader.hear("b", |_| {});
-    assert_eq!(leader.rule(), "lease-running");
+    assert_eq!(leader.rule(), "await-lease-expiry");
 }
 
 #[test]
@@ -449,7 +449,7 @@ fn each_epoch_end_is_timestamped_by_its_first_report() {
     assert_eq!(ended_at(&leader), Some(said));
     leader.advance(300);
     let judgement = leader.judge().unwrap();
-    assert_eq!(judgement.rule, "has-every-byte");
+    assert_eq!(judgement.rule, "promote-caught-up");
     leader.scenario.state.epoch = Epoch(2);
     leader.end(Epoch(2));
     assert_eq!(ended_at(&leader), Some(leader.scenario.now));
@@ -506,9 +506,9 @@ fn a_new_leader_initially_assumes_that_all_standbys_are_streaming() {
             report.postgres.as_mut().unwrap().streamed_in = None
         });
     }
-    assert_eq!(leader.rule(), "lost-right");
+    assert_eq!(leader.rule(), "standby-unfit");
     leader.reports.note_lead(Some(LATER), leader.scenario.now);
-    assert_eq!(leader.rule(), "healthy");
+    assert_eq!(leader.rule(), "primary-running");
 }
 
 #[test]
@@ -516,7 +516,7 @@ fn the_status_names_the_rule_and_why_each_member_is_ineligible() {
     let leader = TestLeader::open();
     leader.judge();
     let standing = leader.reports.standing();
-    assert_eq!(standing.rule, "healthy");
+    assert_eq!(standing.rule, "primary-running");
     let whys: Vec<_> = standing
         .candidates
         .iter()

@@ -138,7 +138,7 @@ impl ClusterRequests {
             if clock::now() >= until {
                 return RequestResult::text(
                     ResultCode::Accepted,
-                    format!("a new group is founded; {}", done.text),
+                    format!("a new Raft group was created; {}", done.text),
                 );
             }
             tokio::time::sleep(POLL_EVERY).await;
@@ -174,7 +174,7 @@ impl ClusterRequests {
                 return done;
             }
             if clock::now() >= until {
-                return refusal!(Unavailable, "no node leads the cluster, nothing was changed").into();
+                return refusal!(Unavailable, "no Raft leader is reachable; nothing was changed").into();
             }
             tokio::time::sleep(POLL_EVERY).await;
         }
@@ -258,7 +258,13 @@ impl ClusterRequests {
                 Err(done) => return Some(done),
             }
         }
-        Some(refusal!(Conflict, "something else was changed at the same time").into())
+        Some(
+            refusal!(
+                Conflict,
+                "the request conflicted with concurrent changes. Hint: try again"
+            )
+            .into(),
+        )
     }
 
     /// How long it may take until a member reports a probe that is newer than an order, ms.
@@ -295,7 +301,7 @@ impl ClusterRequests {
             decision.unwrap_or_else(|| {
                 Err(refusal!(
                     Unavailable,
-                    "this node has only begun to lead, try again"
+                    "this node has only just become the Raft leader. Hint: try again"
                 ))
             })
         };
@@ -348,7 +354,10 @@ fn bootstrap(view: &View<'_>, without: &[String]) -> Result<Decision, Refusal> {
         Verdict::Propose(act, text) => {
             let reason = match without {
                 [] => text.clone(),
-                _ => format!("{text}; an operator goes on without {}", without.join(" and ")),
+                _ => format!(
+                    "{text}; an operator chose to proceed without {}",
+                    without.join(" and ")
+                ),
             };
             Ok(Decision::done(act, "bootstrap", reason, text))
         }
@@ -357,7 +366,7 @@ fn bootstrap(view: &View<'_>, without: &[String]) -> Result<Decision, Refusal> {
 }
 
 fn unknown(why: &dyn std::fmt::Display) -> RequestResult {
-    refusal!(Unknown, "it is unknown whether anything was changed: {why}").into()
+    refusal!(Unknown, "the outcome of the request is unknown: {why}").into()
 }
 
 /// What an order changes: a concurrent change of the same scope is a conflict.

@@ -109,7 +109,7 @@ async fn a_request_that_may_have_reached_the_leader_is_not_retried() {
     assert_eq!(done.http_status(), 503, "{}", done.text);
     assert!(
         done.text
-            .starts_with("it is unknown whether anything was changed: peer"),
+            .starts_with("the outcome of the request is unknown: peer"),
         "{}",
         done.text
     );

@@ -73,20 +73,20 @@ fn describe(asked: &Switchover) -> String {
     let name =
         |name: &Option<MemberName>, none: &str| name.as_ref().map_or(none.to_owned(), ToString::to_string);
     let (from, to) = (
-        name(&asked.from, "whoever is primary"),
-        name(&asked.to, "the best"),
+        name(&asked.from, "the current primary"),
+        name(&asked.to, "the best candidate"),
     );
     let at = asked
         .at
         .as_ref()
         .map_or(String::new(), |at| format!(", scheduled for {}", at.iso));
     let loss = if asked.accept_loss {
-        "; acknowledged rows may be lost"
+        "; acknowledged commits may be lost"
     } else {
         ""
     };
     format!(
-        "an operator asked for a {} from {from} to {to}{at}{loss}",
+        "an operator requested a {} from {from} to {to}{at}{loss}",
         asked.word()
     )
 }
@@ -142,7 +142,7 @@ pub fn check_request(view: &View<'_>, order: &SwitchoverRequest) -> Result<Switc
         .filter(|asked| asked.under_way.is_some())
         && !(failover && view.holding().is_none())
     {
-        return Err(refusal!(Conflict, "a {} is under way already", present.word()));
+        return Err(refusal!(Conflict, "a {} is already in progress", present.word()));
     }
     if !failover {
         admit(view.state, Activity::Switchover, None)?;
@@ -245,8 +245,8 @@ fn begin_now(
                 return Err(Refusal {
                     status: if is_temporary { ResultCode::NotCaughtUp } else { ResultCode::DataLoss },
                     message: format!(
-                        "failover is not possible without the risk to lose what was acknowledged: {why}; \
-                         if that may be lost, repeat the request with \"accept_data_loss\": true"
+                        "failover could lose acknowledged commits: {why}. Hint: to accept the loss, repeat the request with \
+                         \"accept_data_loss\": true"
                     ),
                 });
             }

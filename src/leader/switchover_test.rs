@@ -80,19 +80,19 @@ fn a_switchover_is_checked_in_patronis_order() {
             "a",
             "b",
             "",
-            "202 to b: an operator asked for a switchover from a to b",
+            "202 to b: an operator requested a switchover from a to b",
         ),
         (
             "a",
             "",
             "",
-            "202 to b: an operator asked for a switchover from a to the best",
+            "202 to b: an operator requested a switchover from a to the best candidate",
         ),
         (
             "a",
             "",
             FUTURE,
-            "202 Switchover scheduled: an operator asked for a switchover from a to the best, scheduled for \
+            "202 Switchover scheduled: an operator requested a switchover from a to the best candidate, scheduled for \
              2099-01-01T00:00:00+00:00",
         ),
         ("a", "z", FUTURE, "412 candidate does not exists"),
@@ -152,7 +152,7 @@ fn a_candidate_that_only_reconnects_is_awaited() {
     let cut = scenario_with(&["b: cut"]);
     let answer = failover(&cut, "b", false);
     assert!(
-        answer.contains("it does not stream") && answer.contains("in a moment"),
+        answer.contains("it is not streaming") && answer.contains("in a moment"),
         "{answer}"
     );
     assert!(failover(&cut, "b", true).starts_with("202 to b"));
@@ -170,11 +170,11 @@ fn a_failover_needs_a_candidate_and_confirmation_of_possible_data_loss() {
     let from_leader = order(true, "a", "c", "", false);
     assert_eq!(
         answer(&scenario, &from_leader),
-        "202 to c: an operator asked for a switchover from a to c"
+        "202 to c: an operator requested a switchover from a to c"
     );
     assert_eq!(
         failover(&scenario, "c", false),
-        "202 to c: an operator asked for a failover from whoever is primary to c"
+        "202 to c: an operator requested a failover from the current primary to c"
     );
     // By the rules no other member can be promoted; by name one can.
     let unfit = scenario_with(&["a: age=60000", "b: unfit=\"it was away\"", "c: nofailover"]);
@@ -204,7 +204,7 @@ fn only_one_switchover_can_be_pending_at_a_time() {
     scenario.state.switchover = Some(asked.clone());
     assert_eq!(
         switchover(&scenario, "a", "c", ""),
-        "409 a switchover is under way already"
+        "409 a switchover is already in progress"
     );
     assert!(
         matches!(cancel(&scenario.state), Err(refusal) if refusal.status == crate::cluster::ResultCode::NotFound)
@@ -232,7 +232,7 @@ fn in_a_pause() {
         (
             "b",
             "",
-            "202 to b: an operator asked for a switchover from a to b",
+            "202 to b: an operator requested a switchover from a to b",
         ),
     ] {
         assert_eq!(switchover(&scenario, "a", candidate, at), answer);

@@ -145,7 +145,7 @@ mod tests {
         assert!(
             error
                 .to_string()
-                .starts_with("log.dir: /dev/null/logs/patroni.log cannot be written: ")
+                .starts_with("log.dir: could not write to /dev/null/logs/patroni.log: ")
         );
     }
 }

@@ -12,6 +12,7 @@
 //! The file in `log.dir` is called `patroni.log`, because log collectors set up for Patroni look for that name.
 
 mod file;
+pub mod journal;
 mod layer;
 mod style;
 mod writer;
@@ -31,7 +32,7 @@ const FLUSH: Duration = Duration::from_secs(2);
 
 /// The log file cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[error("log.dir: {path} cannot be written: {source}", path = path.display())]
+#[error("log.dir: could not write to {path}: {source}", path = path.display())]
 pub struct LogError {
     /// The file.
     pub path: PathBuf,

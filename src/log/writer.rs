@@ -2,6 +2,7 @@
 
 use super::LogError;
 use super::file::LogFile;
+use super::journal;
 use super::layer::Record;
 use super::style::Style;
 use crate::config::Log;
@@ -26,6 +27,7 @@ pub(super) fn start(log: &Log, commands: Receiver<Command>) -> Result<Arc<Atomic
     let mut writer = Writer {
         file: open(log)?,
         style: Style::new(log),
+        is_journal: journal::is_stderr(),
         dropped: dropped.clone(),
     };
     // Without the thread there is no log in which to report that.
@@ -43,6 +45,7 @@ struct Writer {
     /// `None`: standard error.
     file: Option<LogFile>,
     style: Style,
+    is_journal: bool,
     dropped: Arc<AtomicU64>,
 }
 
@@ -74,7 +77,7 @@ impl Writer {
                 level: Level::WARN,
                 name: "matriarch.log".to_owned(),
                 message: format!(
-                    "{dropped} lines of the log were lost: they came faster than they could be written"
+                    "dropped {dropped} log messages: they were produced faster than they could be written"
                 ),
                 fields: Vec::new(),
                 ..record.clone()
@@ -89,6 +92,9 @@ impl Writer {
         line.push('\n');
         let written = match &mut self.file {
             Some(file) => file.write(line.as_bytes()),
+            None if self.is_journal => {
+                std::io::stderr().write_all(journal::prefixed(record.level, &line).as_bytes())
+            }
             None => std::io::stderr().write_all(line.as_bytes()),
         };
         if written.is_err() {

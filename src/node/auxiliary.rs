@@ -248,14 +248,18 @@ impl Auxiliary {
                     let words = self.ops.why_not_started();
                     return Err(transient!(
                         "the auxiliary instance exited: {}",
-                        words.as_deref().unwrap_or("see its log")
+                        words.as_deref().unwrap_or("see its server log")
                     ));
                 }
                 tokio::time::sleep(POLL).await;
             }
         };
         let waited = tokio::time::timeout(START, up).await;
-        waited.unwrap_or_else(|_| Err(transient!("the auxiliary instance does not answer")))
+        waited.unwrap_or_else(|_| {
+            Err(transient!(
+                "the auxiliary instance did not accept connections in time"
+            ))
+        })
     }
 
     /// Stops it cleanly.

@@ -31,7 +31,7 @@ impl Callbacks {
         let (ops, words) = (ops.clone(), [action.to_owned(), role.word().to_owned()]);
         let task = workers.spawn(async move {
             if let Err(why) = ops.scripts().run_callback(&line, words, BOUND).await {
-                tracing::warn!("callback {action}: {why}");
+                tracing::warn!("callback {action} failed: {why}");
             }
         });
         let place = if action == "on_reload" {

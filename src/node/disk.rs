@@ -2,9 +2,10 @@
 //! write.
 
 use super::core::{DiskCheck, DiskUse};
-use crate::cluster::{Failure, transient};
+use crate::cluster::{Failure, Usage, transient};
 use crate::postgres::{self, Tablespace};
 use nix::sys::statvfs::{FsFlags, statvfs};
+use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -24,7 +25,7 @@ const BACKLOG: u64 = 1_024 * MIB;
 /// Checks each directory, or its nearest existing parent; returns the first error.
 fn judge(dirs: &[PathBuf], need: DiskUse) -> Result<(), Failure> {
     dirs.iter().try_for_each(|dir| {
-        one(nearest(dir), need).map_err(|why| transient!("the disk of {} {why}", dir.display()))
+        one(nearest(dir), need).map_err(|why| transient!("the file system of {} {why}", dir.display()))
     })
 }
 
@@ -72,11 +73,32 @@ fn has_tablespaces(found: &[Tablespace]) -> Result<(), Failure> {
         };
         if missing {
             return Err(transient!(
-                "the tablespace {place} is not there; mount its disk, or copy this node anew (`matriarch reinit`)"
+                "tablespace {place} is missing. Hint: mount its volume, or reinitialize this member with `matriarch reinit`"
             ));
         }
         Ok(())
     })
+}
+
+/// The space of each file system that holds one of these directories, by the first of them. Blocks while a disk does not answer.
+pub fn usage(dirs: &[PathBuf]) -> Result<BTreeMap<String, Usage>, Failure> {
+    let (mut seen, mut all) = (Vec::new(), BTreeMap::new());
+    for dir in dirs {
+        let stat = statvfs(nearest(dir))
+            .map_err(|why| transient!("could not read the free space of {}: {why}", dir.display()))?;
+        let identity = (stat.filesystem_id(), stat.blocks());
+        if !seen.contains(&identity) {
+            seen.push(identity);
+            // As in `df`, the blocks that are reserved for root count as neither used nor available.
+            let used = stat
+                .blocks()
+                .saturating_sub(stat.blocks_free())
+                .saturating_mul(stat.fragment_size());
+            let limit = used.saturating_add(stat.blocks_available().saturating_mul(stat.fragment_size()));
+            all.insert(dir.display().to_string(), Usage { used, limit });
+        }
+    }
+    Ok(all)
 }
 
 fn nearest(dir: &Path) -> &Path {
@@ -84,7 +106,7 @@ fn nearest(dir: &Path) -> &Path {
 }
 
 fn one(dir: &Path, need: DiskUse) -> Result<(), Failure> {
-    let stat = statvfs(dir).map_err(|why| transient!("cannot be looked at: {}", io::Error::from(why)))?;
+    let stat = statvfs(dir).map_err(|why| transient!("could not be examined: {}", io::Error::from(why)))?;
     // Space for the data's owner; root could also use the reserved blocks.
     let left = match stat.blocks() {
         // The file system does not count its blocks.
@@ -98,7 +120,7 @@ fn one(dir: &Path, need: DiskUse) -> Result<(), Failure> {
     write(dir).map_err(|why| match why.kind() {
         io::ErrorKind::StorageFull => full(left),
         io::ErrorKind::ReadOnlyFilesystem => Failure::permanent(READ_ONLY),
-        _ => transient!("cannot be written: {why}"),
+        _ => transient!("is not writable: {why}"),
     })
 }
 
@@ -183,7 +205,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let found = [(1, dir.path().display().to_string())];
         let why = has_tablespaces(&found).unwrap_err().to_string();
-        assert!(why.contains("is not there; mount its disk"), "{why}");
+        assert!(why.contains("is missing. Hint: mount its volume"), "{why}");
         std::fs::create_dir(dir.path().join("PG_15_202209061")).unwrap();
         assert_eq!(has_tablespaces(&found), Ok(()));
     }

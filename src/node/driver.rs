@@ -13,6 +13,7 @@ use super::facts::{self, ExtraFacts};
 use super::gap::Gap;
 use super::held_lease::HeldLease;
 use super::ledger::{self, Ledger, LedgerError};
+use super::monitor::Monitor;
 use super::operations::{self, Successors};
 use super::postgres_ops::PostgresOps;
 use super::remote::RemotePoller;
@@ -22,11 +23,12 @@ use super::{disk, probe, reachability};
 use crate::certificates::Certificates;
 use crate::clock;
 use crate::cluster::{
-    self, Facts, Moment, NodeRequest, PostgresState, ProxyStatus, Report, Settings, State, VipStatus,
+    self, Code, Condition, Facts, Moment, Monitoring, NodeRequest, PostgresState, ProxyStatus, Report,
+    Settings, State, VipStatus,
 };
 use crate::config::{Config, Effective, Renewal, VipRole};
 use crate::decide::remote::RemoteServer;
-use crate::guard::{GuardState, Signal};
+use crate::guard::{GuardState, Signal, WatchdogState};
 use crate::leader::MemberReports;
 use crate::leader::node_requests::PendingRequest;
 use crate::postgres::Postgres;
@@ -160,6 +162,7 @@ pub struct Driver {
     jobs: [Option<Job>; 4],
     callbacks: Callbacks,
     archive: ArchiveTask,
+    monitor: Monitor,
     /// Requests that are not answered yet.
     tickets: BTreeMap<u64, oneshot::Sender<cluster::RequestResult>>,
     /// PostgreSQL's settings on this node, and the dynamic configuration from which they follow.
@@ -212,6 +215,7 @@ impl Driver {
             jobs: Default::default(),
             callbacks: Callbacks::default(),
             archive: ArchiveTask::start(&Handle::current(), &parts.config.raft.data_dir),
+            monitor: Monitor::start(&Handle::current()),
             tickets: BTreeMap::new(),
             effective: (Arc::default(), Arc::default()),
             gap: Gap::default(),
@@ -372,12 +376,28 @@ impl Driver {
         let status = parts.group.status();
         let status = status.latest();
         let ops = parts.ops.as_ref();
-        let mut warnings = parts.certificates.latest().warnings.clone();
-        warnings.extend(ops.map(|ops| ops.filter.complaints.latest()).unwrap_or_default());
         let archive = self.archive.status();
-        warnings.extend(archive.warnings);
-        let conflict = status.conflict.as_ref();
-        warnings.extend(conflict.map(|it| super::group_conflict::describe(it, &parts.config, &state)));
+        let conflict = status
+            .conflict
+            .as_ref()
+            .map(|it| super::group_conflict::describe(it, &parts.config, &state));
+        let mut conditions = conditions(parts, &guard);
+        conditions.extend(
+            archive
+                .warnings
+                .iter()
+                .map(|text| Condition::new(Code::ArchiveIncomplete, text)),
+        );
+        conditions.extend(conflict.map(|text| Condition::new(Code::RaftGroupConflict, text)));
+        let monitoring = Monitoring {
+            conditions,
+            measurements: self.monitor.latest(guard.postmaster, now),
+            vip: parts
+                .config
+                .vip
+                .as_ref()
+                .map(|vip| (vip.address, parts.hold.latest() == Hold::Here)),
+        };
         let running = self.jobs[0].as_ref();
         Observation {
             now,
@@ -402,7 +422,7 @@ impl Driver {
             remote: self.inputs.remote.latest_and_update(),
             progress: running.and_then(|job| job.progress.latest()),
             vip: vip_status(parts, now),
-            warnings,
+            monitoring,
             state,
         }
     }
@@ -471,7 +491,9 @@ impl Driver {
                 self.workers.spawn_blocking(move || {
                     ops.filter.came_up();
                     if let Err(why) = ops.postgres.data().save_configuration(&text) {
-                        tracing::warn!("the dynamic configuration is not kept beside the data: {why}");
+                        tracing::warn!(
+                            "could not save the dynamic configuration in the data directory: {why}"
+                        );
                     }
                     let _ = results.blocking_send(Event::ConfigurationSaved);
                 });
@@ -528,6 +550,7 @@ impl Driver {
         }
         parts.report.send_replace(report.clone());
         self.archive.show(parts.ops.as_ref(), seen, &report);
+        self.monitor.show(parts.ops.as_ref(), seen);
         if urgent {
             parts.urgent.send_modify(|count| *count = count.wrapping_add(1));
         }
@@ -570,9 +593,43 @@ impl Driver {
         if let Some(ops) = &self.parts.ops
             && let Err(why) = ops.guard.release().await
         {
-            tracing::warn!("the guard goes on watching PostgreSQL: {why}");
+            tracing::warn!("could not release PostgreSQL from supervision by the guard: {why}");
         }
     }
+}
+
+/// The problems of the certificates, the settings and the helper processes.
+fn conditions(parts: &NodeParts, guard: &GuardState) -> Vec<Condition> {
+    let certificates = parts.certificates.latest();
+    let mut found: Vec<_> = certificates
+        .warnings
+        .iter()
+        .map(|text| Condition::new(Code::CertificateExpiring, text))
+        .collect();
+    if parts.config.proxy.is_some() && !parts.proxy_lives.latest() {
+        found.push(Condition::new(Code::ProxyDown, "its proxy is not running"));
+    }
+    let Some(ops) = &parts.ops else { return found };
+    found.extend(
+        ops.filter
+            .complaints
+            .latest()
+            .iter()
+            .map(|text| Condition::new(Code::SettingRejected, text)),
+    );
+    if !guard.connected {
+        found.push(Condition::new(
+            Code::GuardDown,
+            "its guard process is not running",
+        ));
+    }
+    if let WatchdogState::Unusable(why) = &guard.watchdog {
+        found.push(Condition::new(
+            Code::WatchdogFailed,
+            format!("the watchdog cannot be used: {why}"),
+        ));
+    }
+    found
 }
 
 fn server_seen(ops: &PostgresOps, archive: Option<cluster::ArchiveReport>) -> ServerObservation {

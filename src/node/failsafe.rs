@@ -60,7 +60,9 @@ pub async fn run(
                     .to_owned()
             }
             Ok(()) => String::new(),
-            Err(why) => format!("no voter answers, and failsafe mode does not help: {why}"),
+            Err(why) => {
+                format!("no Raft voter is reachable, and failsafe mode cannot extend the lease: {why}")
+            }
         };
         if last_told != told {
             tracing::warn!("{told}");
@@ -121,6 +123,6 @@ async fn ask_one(
         Ok(Ok(answer)) if answer.status == 200 => Ok(()),
         Ok(Ok(answer)) => Err(transient!("{name}: {} {}", answer.status, answer.text)),
         Ok(Err(why)) => Err(transient!("{name}: {why}")),
-        Err(_) => Err(transient!("{name} does not answer")),
+        Err(_) => Err(transient!("{name} did not respond in time")),
     }
 }

@@ -75,10 +75,10 @@ impl FenceNotice {
         report.epoch_claim = EpochClaim::Ended {
             epoch: self.epoch,
             end,
-            why: "its guard ended PostgreSQL, the daemon does not answer".to_owned(),
+            why: "the guard stopped PostgreSQL because the daemon is not responding".to_owned(),
         };
         // Otherwise the leader would have this node start PostgreSQL again.
-        report.unpromotable = Some("its daemon does not answer".to_owned());
+        report.unpromotable = Some("its daemon is not responding".to_owned());
         report.postgres = Some(PostgresReport {
             state: PostgresState::Crashed,
             role: Role::Demoted,

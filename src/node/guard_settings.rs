@@ -42,7 +42,7 @@ impl GuardSettings {
             if state.connected && given.as_ref() != Some(&orders) {
                 match self.guard.order(orders.1.clone(), orders.2.clone()).await {
                     Ok(()) => given = Some(orders),
-                    Err(why) => tracing::warn!("the guard did not take its orders: {why}"),
+                    Err(why) => tracing::warn!("could not send settings to the guard: {why}"),
                 }
             }
             if let WatchdogState::Unusable(why) = state.watchdog
@@ -50,7 +50,7 @@ impl GuardSettings {
             {
                 let device = self.config.latest().watchdog.device.clone();
                 let device = device.display();
-                tracing::warn!("the watchdog {device} does not protect this node: {why}");
+                tracing::warn!("watchdog {device} is not protecting this node: {why}");
             }
             told = state.watchdog;
             tokio::select! {

@@ -29,7 +29,7 @@ impl Enforcer for &Option<Guard> {
     fn arm(&mut self, epoch: Epoch, until: Moment) -> bool {
         let armed = self.as_ref().map(|guard| guard.arm(epoch, until));
         if let Some(Err(why)) = &armed {
-            tracing::warn!("the guard did not take the deadline of epoch {epoch}: {why}");
+            tracing::warn!("could not set the guard's lease deadline for epoch {epoch}: {why}");
         }
         matches!(armed, Some(Ok(())))
     }
@@ -90,7 +90,10 @@ impl HeldLease {
         let mut inner = self.lock();
         inner.vouched = false;
         if inner.lease.accept(grant, sent_at, &mut &self.guard) {
-            tracing::info!("the primary of epoch {} has a deadline again", grant.epoch);
+            tracing::info!(
+                "the lease deadline of the primary of epoch {} is enforced again",
+                grant.epoch
+            );
         }
     }
 
@@ -104,7 +107,9 @@ impl HeldLease {
     /// Removes the deadline of a running lease, because the cluster is paused.
     pub fn loosen(&self, epoch: Epoch, now: Moment) {
         if self.lock().lease.loosen(epoch, now, &mut &self.guard) {
-            tracing::info!("paused: the primary of epoch {epoch} has no deadline any more");
+            tracing::info!(
+                "cluster is paused: the lease deadline of the primary of epoch {epoch} is suspended"
+            );
         }
     }
 

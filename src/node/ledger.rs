@@ -94,7 +94,7 @@ pub enum LedgerError {
     },
     /// The content is invalid.
     #[error(
-        "{path} is damaged ({why}); stop this node, remove its Raft directory and start it: it joins again"
+        "{path} is damaged: {why}. Hint: stop this node, remove its Raft directory, and start it to rejoin the cluster"
     )]
     Damaged {
         /// The file.
@@ -103,7 +103,7 @@ pub enum LedgerError {
         why: String,
     },
     /// The thread that writes it was lost.
-    #[error("the ledger was not written: {0}")]
+    #[error("could not write the ledger: {0}")]
     Lost(String),
 }
 
@@ -124,7 +124,7 @@ impl Ledger {
                     why: why.to_string(),
                 })?;
                 if facts.version != VERSION {
-                    let why = format!("version {}, this program knows {VERSION}", facts.version);
+                    let why = format!("unsupported format version {}, expected {VERSION}", facts.version);
                     return Err(LedgerError::Damaged { path, why });
                 }
                 Ok((ledger, facts))

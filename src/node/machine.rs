@@ -60,7 +60,7 @@ impl Replica {
 impl Machine for Replica {
     fn apply(&mut self, lead: Lead, bytes: &[u8]) -> Result<Vec<u8>, Halt> {
         let command: Command = envelope::open(Kind::Command, bytes).map_err(|why| Halt {
-            why: format!("a log entry: {why}"),
+            why: format!("could not decode a Raft log entry: {why}"),
         })?;
         let config = self.state.config.clone();
         let outcome = apply(
@@ -81,7 +81,7 @@ impl Machine for Replica {
 
     fn restore(&mut self, bytes: &[u8]) -> Result<(), Halt> {
         self.state = envelope::open(Kind::State, bytes).map_err(|why| Halt {
-            why: format!("a snapshot: {why}"),
+            why: format!("could not decode a Raft snapshot: {why}"),
         })?;
         self.publish(true);
         Ok(())

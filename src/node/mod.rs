@@ -31,6 +31,7 @@ pub mod lateness;
 pub mod ledger;
 mod local_settings;
 pub mod machine;
+mod monitor;
 mod operations;
 mod postgres_ops;
 mod probe;

@@ -70,7 +70,7 @@ impl PostgresOps {
         let old_data = postgres.old_data();
         tokio::task::spawn_blocking(move || {
             if let Err(why) = old_data.finish_removals() {
-                tracing::warn!("old data could not be removed: {why}");
+                tracing::warn!("could not remove old data: {why}");
             }
         });
         Ok(Self {
@@ -109,7 +109,8 @@ impl PostgresOps {
         );
         if let Some(configured) = configured.as_ref().filter(|configured| **configured != used) {
             tracing::warn!(
-                "postgresql.bin_dir: the data is of another version than {}; {} is used, name that",
+                "postgresql.bin_dir: the binaries in {} do not match the version of the data directory; using {} instead. Hint: \
+                 update postgresql.bin_dir",
                 configured.display(),
                 used.display()
             );
@@ -185,7 +186,10 @@ impl PostgresOps {
             }
         }
         for name in &effective.dropped {
-            tracing::warn!("parameter {name} is unknown to PostgreSQL {} and left out", major);
+            tracing::warn!(
+                "ignoring parameter {name}, which PostgreSQL {} does not recognize",
+                major
+            );
         }
         let recovery = match recovery {
             Some(recovery) => recovery,
@@ -261,7 +265,7 @@ impl PostgresOps {
             Vec::new()
         };
         for (name, value) in &raised {
-            tracing::info!("{name} is {value} until the primary has less, too");
+            tracing::info!("keeping {name} at {value} until it is lowered on the primary");
         }
         effective.command_line.extend(self.fixed.iter().cloned());
         let spec = postmaster.start_spec(&effective.command_line);
@@ -325,7 +329,7 @@ impl PostgresOps {
             Ok(Ok(_)) => self
                 .watchdog_trouble(true)
                 .map_or(Ok(()), |why| Err(Failure::Transient(why))),
-            _ => Err(transient!("the guard did not take the deadline in time")),
+            _ => Err(transient!("the guard did not accept the lease deadline in time")),
         }
     }
 

@@ -86,7 +86,7 @@ impl RemotePoller {
             let role = if next.is_primary {
                 "the primary"
             } else {
-                "a standby; no primary answers"
+                "a standby; no primary is reachable"
             };
             tracing::info!("following {} of the upstream cluster ({role})", next.endpoint);
         }
@@ -109,7 +109,7 @@ impl RemotePoller {
             match answer {
                 Ok(server) => answers.push(server),
                 // The WAL receiver logs the same error.
-                Err(why) => tracing::debug!("a server of the upstream cluster does not answer: {why}"),
+                Err(why) => tracing::debug!("could not query a server of the upstream cluster: {why}"),
             }
         }
         answers

@@ -68,9 +68,14 @@ pub(super) async fn reload(
         }
         Err(problems) => {
             for problem in &problems {
-                tracing::error!("not reloaded: {problem}");
+                tracing::error!("could not reload the configuration: {problem}");
             }
-            refusal!(NotReloaded, "not reloaded: {}", problems.join("; ")).into()
+            refusal!(
+                NotReloaded,
+                "could not reload the configuration: {}",
+                problems.join("; ")
+            )
+            .into()
         }
     }
 }

@@ -174,7 +174,7 @@ impl SettingsFilter {
             if let Some(value) = altered.get(&one.name).filter(|_| runs) {
                 trial.parameters.remove(&one.name);
                 told.push(format!(
-                    "{} = '{value}', as ALTER SYSTEM has set it, would keep PostgreSQL from starting: {}",
+                    "{} = '{value}', set by ALTER SYSTEM, would prevent PostgreSQL from starting: {}",
                     one.name, one.why
                 ));
                 waits.insert(one.name.clone());
@@ -187,17 +187,17 @@ impl SettingsFilter {
             let now = match before {
                 Some(before) => {
                     trial.parameters.insert(one.name.clone(), before.clone());
-                    format!("it stays {before}, with which PostgreSQL last ran")
+                    format!("keeping the last working value {before}")
                 }
                 None => {
                     trial.parameters.remove(&one.name);
-                    "it is left out".to_owned()
+                    "ignoring the setting".to_owned()
                 }
             };
             let line = match altered.get(&one.name) {
                 None => format!("postgresql.parameters.{}: {now}: {}", one.name, one.why),
                 Some(value) => format!(
-                    "{} = '{value}', as ALTER SYSTEM had set it, is taken back, {now}: {}",
+                    "{} = '{value}', set by ALTER SYSTEM, was reverted; {now}: {}",
                     one.name, one.why
                 ),
             };
@@ -209,7 +209,7 @@ impl SettingsFilter {
         };
         match self.postgres.start_check().vet(&given.parameters).await {
             Ok(found) => found.iter().for_each(|one| refuse(one, &mut trial, last)),
-            Err(why) => tracing::warn!("the parameters could not be checked: {why}"),
+            Err(why) => tracing::warn!("could not validate the parameters: {why}"),
         }
         for (name, (value, why)) in &last.failed {
             let (name, why) = (name.clone(), why.clone());
@@ -240,8 +240,8 @@ impl SettingsFilter {
                 let good = self.postgres.conf().good_hba().filter(|_| theirs);
                 for (key, why) in [("pg_hba", found.hba), ("pg_ident", found.ident)] {
                     let stays = match &good {
-                        Some(good) if key == "pg_hba" => format!("{} is used instead", good.display()),
-                        _ => "the file that was there before stays".to_owned(),
+                        Some(good) if key == "pg_hba" => format!("using {} instead", good.display()),
+                        _ => "keeping the previous file".to_owned(),
                     };
                     told.extend(why.map(|why| format!("postgresql.{key}: {stays}: {why}")));
                 }
@@ -252,12 +252,12 @@ impl SettingsFilter {
             Err(why) if has_failed => told.push(
                 vetted
                     .start_error
-                    .insert(format!("PostgreSQL does not start: {why}"))
+                    .insert(format!("PostgreSQL cannot start: {why}"))
                     .clone(),
             ),
             // Without data there is nothing to try the settings on.
             Err(why) if self.postgres.data().has_control_file() => {
-                tracing::warn!("a start could not be tried: {why}")
+                tracing::warn!("could not test whether PostgreSQL starts with these settings: {why}")
             }
             Err(_) => {}
         }
@@ -295,12 +295,12 @@ impl SettingsFilter {
         let own = own.clone();
         let known = vetted.included.take();
         let work = move || {
-            let unsaid = postgres::RUN_DIRS
+            let suppressed = postgres::RUN_DIRS
                 .into_iter()
                 .filter(|name| !given.contains_key(*name));
             // Not every version knows all of them. A directory that is missed here makes the start fail with its name.
             let read = |name: &str| Some((name.to_owned(), postgres.conf().value(name).ok()??));
-            let included = known.unwrap_or_else(|| unsaid.filter_map(read).collect());
+            let included = known.unwrap_or_else(|| suppressed.filter_map(read).collect());
             let mut all = included.clone();
             all.extend(given);
             postgres.postmaster().make_run_dirs(&all, &own).map(|()| included)
@@ -378,7 +378,7 @@ impl SettingsFilter {
         after: &Effective,
     ) -> Vec<String> {
         let sentence = |one: &Refused| format!("postgresql.parameters.{}: {}", one.name, one.why);
-        let unsure = |why: PostgresError| tracing::warn!("a change could not be tried: {why}");
+        let unsure = |why: PostgresError| tracing::warn!("could not validate a configuration change: {why}");
         if !fresh.is_empty() {
             match self.postgres.start_check().vet(fresh).await {
                 Ok(refused) if refused.is_empty() => {}

@@ -20,7 +20,7 @@ const MOUNTS: &str = "/proc/self/mountinfo";
 pub(super) enum VolumeError {
     /// A volume that held data is missing.
     #[error(
-        "the volume {mount_point} is not mounted, and it held data of this node. Hint: mount it; if it is gone for good, remove \
+        "volume {mount_point}, which held data of this node, is not mounted. Hint: mount it; if it is permanently lost, remove \
          {record}"
     )]
     NotMounted { mount_point: PathBuf, record: PathBuf },

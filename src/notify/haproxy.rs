@@ -104,7 +104,7 @@ impl HaproxyClient {
             .collect();
         if !missing.is_empty() {
             self.warnings.warn(format!(
-                "notify.haproxy: {}: {} has no server {}; its servers must have the members' names",
+                "notify.haproxy: {}: backend {} has no server {}. Hint: name the HAProxy servers after the members",
                 self.address,
                 self.backend,
                 missing.join(", ")
@@ -121,7 +121,10 @@ impl HaproxyClient {
         if !answer.trim().is_empty() {
             return Err(io::Error::other(format!("{server}: {}", answer.trim())));
         }
-        tracing::info!("told HAProxy at {} that {server} is {word}", self.address);
+        tracing::info!(
+            "notified HAProxy at {} that server {server} is {word}",
+            self.address
+        );
         Ok(())
     }
 

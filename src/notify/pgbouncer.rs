@@ -166,7 +166,7 @@ impl PgbouncerClient {
                 let over = self.state.next_command(&status, false, clock::now()).is_some();
                 if over || stopped.latest() {
                     tracing::info!(
-                        "clients of pgBouncer at {} did not end their transactions in time",
+                        "could not pause pgBouncer at {}: its clients did not finish their transactions in time",
                         self.address
                     );
                     // The console is still busy with `PAUSE`.
@@ -176,7 +176,9 @@ impl PgbouncerClient {
         };
         match outcome {
             Ok(()) => tracing::info!("paused pgBouncer at {} for the switchover", self.address),
-            Err(refusal) => tracing::debug!("PAUSE: {refusal}: another node's daemon was first"),
+            Err(refusal) => {
+                tracing::debug!("PAUSE: {refusal}; assuming that another node has already paused pgBouncer")
+            }
         }
         self.console = Some(console);
         Ok(())
@@ -185,7 +187,9 @@ impl PgbouncerClient {
     async fn resume(&mut self) -> io::Result<()> {
         match self.execute(&self.statements_for("RESUME")).await? {
             Ok(()) => tracing::info!("resumed pgBouncer at {}", self.address),
-            Err(refusal) => tracing::debug!("RESUME: {refusal}: somebody else has done it"),
+            Err(refusal) => {
+                tracing::debug!("RESUME: {refusal}; assuming that pgBouncer has already been resumed")
+            }
         }
         self.state.paused_at = None;
         match std::fs::remove_file(&self.pause_marker) {
@@ -198,13 +202,14 @@ impl PgbouncerClient {
         if let Some(file) = &self.section.hosts_file {
             let text = hosts(&self.section.databases, at);
             if std::fs::read_to_string(file).ok().as_deref() != Some(&text) {
-                replace(file, &text)
-                    .map_err(|error| io::Error::other(format!("hosts_file {}: {error}", file.display())))?;
+                replace(file, &text).map_err(|error| {
+                    io::Error::other(format!("could not write hosts_file {}: {error}", file.display()))
+                })?;
             }
             self.execute(&["RELOAD".to_owned()])
                 .await?
                 .map_err(io::Error::other)?;
-            tracing::info!("pgBouncer at {} goes to {at} now", self.address);
+            tracing::info!("pgBouncer at {} now connects to {at}", self.address);
         }
         self.state.host = Some(at.clone());
         Ok(())

@@ -65,16 +65,15 @@ pub(super) fn programs(setting: Option<&Path>, names: &Names) -> Result<(PathBuf
             None => dir.to_owned(),
             Some(program) => {
                 return Err(PostgresError::Misconfigured(format!(
-                    "postgresql.bin_dir: there is no {}; name the directory with all of PostgreSQL's programs, and what \
-                     has another name in postgresql.bin_name",
+                    "postgresql.bin_dir: could not find {}. Hint: specify the directory that contains all PostgreSQL binaries, and \
+                     list renamed binaries in postgresql.bin_name",
                     program_path(dir, names, program).display()
                 )));
             }
         },
         None => search(names).ok_or_else(|| {
             PostgresError::Misconfigured(format!(
-                "no directory in PATH, /usr/lib/postgresql/*/bin or /usr/pgsql-*/bin holds all of {}; \
-                 set postgresql.bin_dir",
+                "no directory in PATH, /usr/lib/postgresql/*/bin or /usr/pgsql-*/bin contains all of {}. Hint: set postgresql.bin_dir",
                 PROGRAMS.join(", ")
             ))
         })?,
@@ -82,7 +81,7 @@ pub(super) fn programs(setting: Option<&Path>, names: &Names) -> Result<(PathBuf
     let version = version(&program_path(&dir, names, "postgres"))?;
     if !MAJORS.contains(&version.major) {
         return Err(PostgresError::Misconfigured(format!(
-            "postgresql.bin_dir: {} holds PostgreSQL {}; versions {} to {} are supported",
+            "postgresql.bin_dir: {} contains PostgreSQL {}; versions {} to {} are supported",
             dir.display(),
             version.text,
             MAJORS.start(),
@@ -194,7 +193,7 @@ fn ask_version(program: &Path) -> Result<Version, PostgresError> {
     let text = String::from_utf8_lossy(&output.stdout);
     Version::parse(&text).ok_or_else(|| {
         PostgresError::Misconfigured(format!(
-            "{} --version prints '{}'; that is no PostgreSQL",
+            "{} is not a PostgreSQL binary: --version printed '{}'",
             program.display(),
             text.trim()
         ))
@@ -225,7 +224,7 @@ fn owner_by(data_dir: &Path, here: Option<fs::Metadata>) -> Result<Option<Owner>
     if us != 0 {
         return match here {
             Some(meta) if meta.uid() != us => Err(PostgresError::Misconfigured(format!(
-                "postgresql.data_dir: {shown} belongs to {}; run as that user or as root",
+                "postgresql.data_dir: {shown} is owned by {}. Hint: run Matriarch as that user or as root",
                 user_name(meta.uid())
             ))),
             _ => Ok(None),
@@ -234,8 +233,8 @@ fn owner_by(data_dir: &Path, here: Option<fs::Metadata>) -> Result<Option<Owner>
     if let Some(meta) = here {
         if meta.uid() == 0 {
             return Err(PostgresError::Misconfigured(format!(
-                "postgresql.data_dir: {shown} belongs to root, and PostgreSQL does not run as root; \
-                 give it to the user PostgreSQL shall run as"
+                "postgresql.data_dir: {shown} is owned by root, and PostgreSQL cannot run as root. Hint: change its owner to the \
+                 user that PostgreSQL should run as"
             )));
         }
         return Ok(Some(owner_of(&meta)));
@@ -254,8 +253,8 @@ fn owner_by(data_dir: &Path, here: Option<fs::Metadata>) -> Result<Option<Owner>
             gid: user.gid.as_raw(),
         })),
         _ => Err(PostgresError::Misconfigured(format!(
-            "postgresql.data_dir: {shown} is absent and there is no user postgres; create the directory and give it to \
-             the user PostgreSQL shall run as"
+            "postgresql.data_dir: {shown} does not exist, and there is no user postgres. Hint: create the directory, owned by the \
+             user that PostgreSQL should run as"
         ))),
     }
 }
@@ -293,7 +292,9 @@ mod tests {
         assert_eq!(version.num, 150_018);
         let refused = programs(Some(dir.path()), &Names::new()).unwrap_err();
         assert!(
-            refused.to_string().contains("/postgres; name the directory"),
+            refused
+                .to_string()
+                .contains("/postgres. Hint: specify the directory"),
             "{refused}"
         );
     }

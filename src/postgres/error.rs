@@ -10,7 +10,7 @@ pub enum PostgresError {
     #[error("{0}")]
     Misconfigured(String),
     /// A file system operation failed; a retry may succeed.
-    #[error("{}: cannot {what}: {source}", path.display())]
+    #[error("{}: could not {what}: {source}", path.display())]
     File {
         /// The operation.
         what: &'static str,
@@ -28,7 +28,7 @@ pub enum PostgresError {
         why: String,
     },
     /// An operation exceeded its deadline.
-    #[error("{what} took longer than {seconds} s")]
+    #[error("{what} timed out after {seconds} s")]
     Late {
         /// The operation.
         what: String,
@@ -36,7 +36,7 @@ pub enum PostgresError {
         seconds: u64,
     },
     /// No connection to the local server is possible; it may be starting.
-    #[error("no connection to the local PostgreSQL at {at}: {why}")]
+    #[error("could not connect to the local PostgreSQL server at {at}: {why}")]
     Unreachable {
         /// The address.
         at: String,
@@ -44,7 +44,7 @@ pub enum PostgresError {
         why: String,
     },
     /// The local server rejects the login: an operator must change a password or a rule in pg_hba.conf.
-    #[error("the local PostgreSQL at {at} refuses our log-in: {why}")]
+    #[error("could not log in to the local PostgreSQL server at {at}: {why}")]
     LogIn {
         /// The address.
         at: String,
@@ -52,7 +52,7 @@ pub enum PostgresError {
         why: String,
     },
     /// The local server rejected a statement.
-    #[error("PostgreSQL refused to {what}: {why}")]
+    #[error("could not {what}: {why}")]
     Refused {
         /// What the statement was for.
         what: &'static str,

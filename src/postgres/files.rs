@@ -36,9 +36,11 @@ pub(super) fn chown(path: &Path, owner: Option<Owner>) -> Result<(), PostgresErr
     if fs::symlink_metadata(path).is_ok_and(|meta| meta.uid() == owner.uid) {
         return Ok(());
     }
-    let failed = PostgresError::file("give it to the owner of the data directory", path);
+    let failed = PostgresError::file("change its owner to the owner of the data directory", path);
     if !only_root_can_change(path) {
-        let why = io::Error::other("it is not the owner's, and stands in a directory that others can change");
+        let why = io::Error::other(
+            "it is owned by another user and is in a directory that users other than root can modify",
+        );
         return Err(failed(why));
     }
     std::os::unix::fs::lchown(path, Some(owner.uid), Some(owner.gid)).map_err(failed)
@@ -48,7 +50,7 @@ pub(super) fn chown(path: &Path, owner: Option<Owner>) -> Result<(), PostgresErr
 pub(super) fn sync_dir(path: &Path) -> Result<(), PostgresError> {
     access(path, || File::open(path))
         .and_then(|dir| dir.sync_all())
-        .map_err(PostgresError::file("flush the directory", path))
+        .map_err(PostgresError::file("fsync the directory", path))
 }
 
 /// Flushes the parent directory of `path`, which makes its entry durable.
@@ -229,7 +231,8 @@ impl Drop for Temporary {
 
 /// Creates a symbolic link at `path` that belongs to the owner.
 pub(super) fn link(to: &Path, path: &Path) -> Result<(), PostgresError> {
-    access(path, || std::os::unix::fs::symlink(to, path)).map_err(PostgresError::file("make the link", path))
+    access(path, || std::os::unix::fs::symlink(to, path))
+        .map_err(PostgresError::file("create the symbolic link", path))
 }
 
 /// Renames a file or directory and flushes the target's parent directory.
@@ -255,7 +258,7 @@ pub(super) fn move_all(names: &[String], from: &Path, to: &Path) -> Result<(), P
 pub(super) fn copy_mode(from: &Path, to: &Path) -> Result<(), PostgresError> {
     fs::metadata(from)
         .and_then(|meta| access(to, || fs::set_permissions(to, meta.permissions())))
-        .map_err(PostgresError::file("set the mode of the directory", to))
+        .map_err(PostgresError::file("set the permissions of the directory", to))
 }
 
 /// Resolves a path that may be a symbolic link, even a dangling one.
@@ -283,7 +286,7 @@ pub(super) fn make_dir(path: &Path, mode: u32, owner: Option<Owner>) -> Result<(
     access(path, || {
         fs::set_permissions(path, fs::Permissions::from_mode(mode))
     })
-    .map_err(PostgresError::file("set the mode of the directory", path))?;
+    .map_err(PostgresError::file("set the permissions of the directory", path))?;
     sync_parent(path)
 }
 

@@ -80,6 +80,7 @@ pub use slots::members::Slots;
 pub use slots::permanent::{LogicalSlotState, SlotFiles, SlotPlace, SlotPlaces};
 pub use sql::connections::Connections;
 pub use sql::drain::SCAN_APPLICATION;
+pub use sql::measure::{Activity, ConfigurationFiles};
 pub use sql::probe::{InForce, Probe, ProbedSlot};
 pub use sql::proof::Proof;
 pub(crate) use sql::routes::connect_as;

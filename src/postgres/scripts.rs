@@ -13,19 +13,19 @@ use tokio::process::Command;
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
     /// The command line is empty or has an unclosed quote; a retry is useless.
-    #[error("'{0}' is no command")]
+    #[error("invalid command line '{0}'")]
     Syntax(String),
     /// The program could not be started or awaited.
-    #[error("{0} cannot be run: {1}")]
+    #[error("could not run {0}: {1}")]
     Run(String, #[source] std::io::Error),
     /// The program reported a failure; a retry may succeed.
-    #[error("{0} ended with {1}")]
+    #[error("{0} failed with {1}")]
     Failed(String, ExitStatus),
     /// The program was killed after this many seconds; a retry may succeed.
-    #[error("{0} took longer than {1} s")]
+    #[error("{0} timed out after {1} s")]
     Timeout(String, u64),
     /// The program succeeded, but did not create a usable data directory.
-    #[error("it ended well, but {0}")]
+    #[error("the command succeeded, but {0}")]
     NoData(String),
     /// An operation before or after the program failed.
     #[error(transparent)]

@@ -47,8 +47,8 @@ impl AuthRequests {
                 self.head.clear();
             } else if let Some(code) = self.head.get(5..HEAD) {
                 if code == PASSWORD || code == MD5 {
-                    let why = "the server asks for a password in a form that others could use, and nothing proves that it is \
-                               the server: use scram-sha-256, or sslmode verify-full";
+                    let why = "the server requested cleartext or MD5 password authentication, but its identity is not \
+                        verified. Hint: use scram-sha-256, or set sslmode to verify-full";
                     return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
                 }
                 self.is_over = code == OK;

@@ -111,7 +111,8 @@ impl Authentication<'_> {
         let Some(role_record) = self.connection.role_record.take() else {
             // The client would bind its answer to our certificate, and the server would reject that as an attack.
             if self.client.stream.is_encrypted() && matches!(self.auth_request().await?, Some((SASL, _))) {
-                let why = "the proxy refuses encrypted log-ins by SCRAM: no server answers it as postgresql.authentication.superuser";
+                let why = "the proxy is refusing SCRAM logins over TLS: it could not query any server as \
+                    postgresql.authentication.superuser";
                 self.proxy.note_once(why.to_owned());
                 return Err(no_primary());
             }

@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProxyError {
     /// A port cannot be opened; a retry may succeed.
-    #[error("the proxy cannot listen on {0}: {1}")]
+    #[error("the proxy could not listen on {0}: {1}")]
     Listen(String, #[source] io::Error),
     /// A file cannot be used; a retry is useless until it changes.
     #[error("{}: {why}", path.display())]
     File { path: PathBuf, why: String },
     /// The same for the CA of the servers.
-    #[error("the proxy could not load the CA of the servers (sslrootcert): {0}")]
+    #[error("the proxy could not load the server CA file (sslrootcert): {0}")]
     ServerCa(String),
     /// The proxy process did not start.
     #[error(transparent)]
@@ -25,7 +25,8 @@ pub(crate) enum ProxyError {
     Connection(#[from] io::Error),
     /// A retry is useless until the running proxy process has ended.
     #[error(
-        "the proxy that runs here speaks another protocol than {PROTOCOL}: end it, and another is started"
+        "the running proxy process does not use control protocol version {PROTOCOL}. Hint: terminate it; a new one is \
+         started automatically"
     )]
     Protocol,
 }

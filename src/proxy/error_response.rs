@@ -46,15 +46,15 @@ impl Refusal {
 
     fn message(self) -> &'static str {
         match self {
-            Self::NoPrimary => "there is no primary that accepts connections at the moment",
-            Self::NoReplica => "there is no server for readers at the moment",
+            Self::NoPrimary => "no primary is currently accepting connections",
+            Self::NoReplica => "no server is currently available for read-only connections",
             Self::TooMany => "sorry, too many clients already at this proxy",
             Self::TooManyFromAddress => "sorry, too many clients already from this address",
-            Self::TooManyLogins => "sorry, too many clients are logging in at this proxy",
+            Self::TooManyLogins => "sorry, too many logins in progress at this proxy",
             Self::UnsupportedVersion => "unsupported frontend protocol",
             Self::InvalidLayout => "invalid startup packet layout: expected terminator as last byte",
-            Self::Superuser => "the proxy lets superusers in from its own machine only",
-            Self::Replication => "the proxy lets replication connections in from its own machine only",
+            Self::Superuser => "the proxy accepts superuser connections only from the local host",
+            Self::Replication => "the proxy accepts replication connections only from the local host",
             Self::EarlyData => "received unencrypted data after SSL request",
             Self::Deposed => "terminating connection because its server is no longer the primary",
             Self::Stopping => "terminating connection because the proxy is shutting down",
@@ -63,19 +63,21 @@ impl Refusal {
 
     fn hint(self) -> Option<&'static str> {
         match self {
-            Self::NoPrimary | Self::NoReplica => Some("Connect again: the cluster may be electing one."),
+            Self::NoPrimary | Self::NoReplica => Some("Retry the connection; a failover may be in progress."),
             Self::Deposed | Self::Stopping => {
-                Some("Connect again; a transaction that was open has to be repeated.")
+                Some("Reconnect, and retry any transaction that was in progress.")
             }
             Self::TooMany => Some("The limit is proxy.max_connections."),
-            Self::TooManyLogins => Some("Their servers, or whoever checks their passwords, are slow."),
+            Self::TooManyLogins => {
+                Some("The database servers or their authentication service may be responding slowly.")
+            }
             Self::TooManyFromAddress => Some("The limit is proxy.max_connections_per_client."),
-            Self::UnsupportedVersion => Some("Protocol version 3 is needed."),
+            Self::UnsupportedVersion => Some("Use protocol version 3."),
             Self::Superuser => Some(
-                "Behind it pg_hba.conf sees the proxy's address. Connect to PostgreSQL's own port, or set proxy.allow_superusers.",
+                "pg_hba.conf sees only the proxy's address. Connect directly to the PostgreSQL port, or set proxy.allow_superusers.",
             ),
             Self::Replication => Some(
-                "Behind it pg_hba.conf sees the proxy's address. Connect to PostgreSQL's own port, or set proxy.allow_replication.",
+                "pg_hba.conf sees only the proxy's address. Connect directly to the PostgreSQL port, or set proxy.allow_replication.",
             ),
             Self::InvalidLayout | Self::EarlyData => None,
         }

@@ -359,7 +359,7 @@ async fn is_allowed(
 fn note(proxy: &ProxyState, session: &SessionState, why: &LoginError) {
     let user = session.user().unwrap_or_default();
     proxy.note_once(format!(
-        "a session of {user} could not be taken to the new primary: {why}"
+        "could not move a session of user {user} to the new primary: {why}"
     ));
 }
 
@@ -433,7 +433,7 @@ async fn has_same_settings(
     let (user, database) = server::identity(session.state.startup()).ok_or(None)?;
     let role = proxy.superuser.role(proxy, endpoint, user, database).await;
     if role.ok_or(None)?.settings != session.identity.settings {
-        let what = "what ALTER ROLE or ALTER DATABASE sets for it";
+        let what = "the configuration set by ALTER ROLE or ALTER DATABASE";
         return Err(Some(LoginError::Differs(what.to_owned())));
     }
     Ok(())

@@ -30,7 +30,12 @@ pub fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
     };
     let prepare = || ControlSocket::open(&dir, NAMES).and_then(|socket| set_up().map(|()| socket));
     let serve = |socket| serve(socket).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
-    let report = |error| eprintln!("matriarch proxy: cannot serve from {}: {error}", dir.display());
+    let report = |error| {
+        eprintln!(
+            "matriarch proxy: could not start in directory {}: {error}",
+            dir.display()
+        )
+    };
     run_detached(prepare, serve, report)
 }
 

@@ -321,7 +321,11 @@ pub(crate) async fn connect_tls(
     let servers = proxy.tls.latest().servers.clone();
     let securing = servers.secure(stream, &endpoint.host, encrypted);
     let secured = tokio::time::timeout(CONNECT_TIMEOUT, securing).await?;
-    secured.inspect_err(|why| proxy.note_once(format!("the proxy cannot encrypt towards {endpoint}: {why}")))
+    secured.inspect_err(|why| {
+        proxy.note_once(format!(
+            "the proxy could not establish a TLS connection to {endpoint}: {why}"
+        ))
+    })
 }
 
 /// Connects to a server within a time limit.

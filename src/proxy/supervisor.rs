@@ -118,7 +118,7 @@ impl ProxySupervisor {
             Err(_) => {
                 let arguments = [OsStr::new("proxy"), OsStr::new("--dir"), self.dir.as_os_str()];
                 if helper::spawn(&self.exe, &arguments).await? {
-                    tracing::info!("a proxy was started");
+                    tracing::info!("started the proxy process");
                 }
                 Some(helper::connect(&self.dir, NAMES).await?)
             }
@@ -163,7 +163,7 @@ impl ProxySupervisor {
                 Ok(()) = certificates.changed() => {}
                 Ok(()) = stop.changed() => {}
                 () = tokio::time::sleep(silence), if lives.latest() => {
-                    tracing::warn!("the proxy says nothing any more");
+                    tracing::warn!("the proxy process is not responding");
                     lives.send_replace(false);
                 }
                 event = connection.receive() => {
@@ -173,7 +173,7 @@ impl ProxySupervisor {
                         Event::Note(note) => tracing::warn!("{note}"),
                         Event::Listening => {
                             sent.listens = true;
-                            tracing::info!("the proxy listens");
+                            tracing::info!("the proxy is listening");
                         }
                         Event::Greeting { .. } => {}
                     }
@@ -209,11 +209,10 @@ impl ProxySupervisor {
                 .and_then(|options| options.certificate.as_ref());
             if let Some(now) = options.certificate.as_ref().filter(|now| before != Some(now)) {
                 let file = now.certfile.display();
-                tracing::info!("clients of the proxy see the certificate {file}");
+                tracing::info!("the proxy presents certificate {file} to clients");
                 if options.sslmode.is_none() && options.sslrootcert.is_none() {
                     tracing::warn!(
-                        "the proxy does not verify the certificates of servers, because the node file names no CA for them. \
-                         Hint: set proxy.sslrootcert"
+                        "the proxy does not verify server certificates, because no CA is configured for them. Hint: set proxy.sslrootcert"
                     );
                 }
             }
@@ -243,7 +242,7 @@ impl ProxySupervisor {
         connection.send(&Request::Stop(DRAIN_MS), SEND).await?;
         let ended = async { while connection.receive::<Event>().await.is_ok() {} };
         if tokio::time::timeout(STOP_TIMEOUT, ended).await.is_err() {
-            tracing::warn!("the proxy was told to end and has not");
+            tracing::warn!("the proxy process did not exit in time after the stop request");
         }
         Ok(())
     }

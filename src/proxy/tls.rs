@@ -154,14 +154,11 @@ impl ServerTls {
             return Ok(stream.into());
         }
         let Some(connector) = &self.connector else {
-            return Err(io::Error::other(
-                "the CA of the servers (sslrootcert) is not loaded",
-            ));
+            return Err(io::Error::other("the server CA file (sslrootcert) is not loaded"));
         };
         stream.write_all(&super::first_packet::SSL_REQUEST).await?;
         if stream.read_u8().await? != b'S' {
-            let why =
-                "the server does not accept TLS. Hint: enable ssl there, or set proxy.sslmode to disable";
+            let why = "the server does not accept TLS. Hint: enable ssl on the server, or set proxy.sslmode to disable";
             return Err(io::Error::other(why));
         }
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
@@ -205,10 +202,10 @@ impl TlsFiles {
             Some(Ok(clients)) => tls.clients = Some(clients),
             Some(Err(why)) => {
                 let then = match tls.clients {
-                    Some(_) => "the certificate from before stays in use",
-                    None => "encrypted sessions pass through, and none of them is moved to a new primary",
+                    Some(_) => "the previous certificate remains in use",
+                    None => "TLS sessions are passed through and cannot be moved to a new primary",
                 };
-                notes.push(format!("the proxy cannot use its certificate: {why}; {then}"));
+                notes.push(format!("the proxy could not load its certificate: {why}; {then}"));
             }
         }
         proxy.tls.send_replace(Arc::new(tls));

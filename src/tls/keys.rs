@@ -17,9 +17,9 @@ const OLD_ENCRYPTION: &str = "Proc-Type: 4,ENCRYPTED";
 pub(crate) fn private_key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>, Invalid> {
     let text = std::fs::read_to_string(path).map_err(Invalid::new)?;
     if text.contains(OLD_ENCRYPTION) {
-        let hint = "convert it with: openssl pkcs8 -topk8 -v2 aes256 -in OLD -out NEW";
+        let hint = "Hint: convert it with `openssl pkcs8 -topk8 -v2 aes256 -in OLD -out NEW`";
         return Err(Invalid(format!(
-            "it is encrypted in the old way, which is not understood; {hint}"
+            "the key uses legacy PEM encryption, which is not supported. {hint}"
         )));
     }
     let (begin, end) = (
@@ -34,12 +34,12 @@ pub(crate) fn private_key(path: &Path, password: Option<&Secret>) -> Result<Priv
         return PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(Invalid::new);
     };
     let Some(password) = password else {
-        return Err(Invalid::new("it is encrypted; set keyfile_password"));
+        return Err(Invalid::new("the key is encrypted. Hint: set keyfile_password"));
     };
     let (_, encrypted) = Document::from_pem(section).map_err(Invalid::new)?;
     let encrypted = EncryptedPrivateKeyInfoRef::try_from(encrypted.as_bytes()).map_err(Invalid::new)?;
     let decrypted = encrypted.decrypt(password.reveal()).map_err(|_| {
-        Invalid::new("keyfile_password does not open it, or its encryption is not understood")
+        Invalid::new("could not decrypt the key: keyfile_password is wrong, or the encryption algorithm is not supported")
     })?;
     Ok(PrivatePkcs8KeyDer::from(decrypted.as_bytes().to_vec()).into())
 }
@@ -85,8 +85,11 @@ mod tests {
             Ok(PrivateKeyDer::Pkcs8(_))
         ));
         let told = |path, password| private_key(path, password).unwrap_err().0;
-        assert_eq!(told(&encrypted, None), "it is encrypted; set keyfile_password");
-        assert!(told(&encrypted, Some(&grey)).starts_with("keyfile_password does not open it"));
+        assert_eq!(
+            told(&encrypted, None),
+            "the key is encrypted. Hint: set keyfile_password"
+        );
+        assert!(told(&encrypted, Some(&grey)).starts_with("could not decrypt the key"));
         assert!(told(&old, Some(&pink)).contains("openssl pkcs8 -topk8"));
         assert!(told(&at("missing"), None).contains("No such file"));
     }

@@ -35,7 +35,7 @@ pub async fn announce(vip: &Vip, link: &Link) -> io::Result<()> {
         // way.
         (Err(error), IpAddr::V6(_)) if error.kind() == io::ErrorKind::PermissionDenied => {
             Err(io::Error::other(
-                "the right CAP_NET_RAW is needed; without it neighbours find out by themselves after some seconds",
+                "CAP_NET_RAW is required; without it, other hosts take several seconds to update their neighbor caches",
             ))
         }
         (sent, _) => sent,

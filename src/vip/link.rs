@@ -15,13 +15,13 @@ use tokio::task::JoinSet;
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     /// No netlink socket.
-    #[error("vip: netlink: {0}")]
+    #[error("vip: could not open a netlink socket: {0}")]
     Socket(std::io::Error),
     /// There is no such interface.
-    #[error("vip.interface: there is no interface {0} on this machine")]
+    #[error("vip.interface: interface {0} does not exist on this host")]
     Missing(String),
     /// The kernel refused; without CAP_NET_ADMIN it always does.
-    #[error("vip: {interface}: {what}: {reason} (the right CAP_NET_ADMIN is needed)")]
+    #[error("vip: could not {what} on interface {interface}: {reason}. Hint: this requires CAP_NET_ADMIN")]
     Refused {
         /// The interface.
         interface: String,
@@ -114,7 +114,7 @@ impl Link {
         request
             .execute()
             .await
-            .map_err(self.refused("adding the address"))?;
+            .map_err(self.refused("add the virtual IP"))?;
         Ok(!is_there)
     }
 
@@ -124,7 +124,7 @@ impl Link {
         let any = !found.is_empty();
         for message in found {
             let removed = self.handle.address().del(message).execute().await;
-            removed.map_err(self.refused("removing the address"))?;
+            removed.map_err(self.refused("remove the virtual IP"))?;
         }
         Ok(any)
     }
@@ -141,11 +141,7 @@ impl Link {
             IpAddr::V4(_) => AddressFamily::Inet,
             IpAddr::V6(_) => AddressFamily::Inet6,
         };
-        while let Some(message) = all
-            .try_next()
-            .await
-            .map_err(self.refused("reading the addresses"))?
-        {
+        while let Some(message) = all.try_next().await.map_err(self.refused("list the addresses"))? {
             let same = |attribute: &AddressAttribute| matches!(attribute, AddressAttribute::Address(address) | AddressAttribute::Local(address) if *address == vip.address);
             if message.header.index == self.index
                 && message.header.family == wanted

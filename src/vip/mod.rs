@@ -326,9 +326,11 @@ impl VipManager {
         };
         let (address, interface) = (vip.address, &vip.interface);
         match (wanted, changed, self.held) {
-            (true, true, _) => tracing::info!("{address} is here now, on {interface}"),
-            (false, true, None) => tracing::warn!("{address} was left on {interface}: removed"),
-            (false, true, _) => tracing::info!("{address} is no longer here"),
+            (true, true, _) => tracing::info!("added virtual IP {address} to interface {interface}"),
+            (false, true, None) => {
+                tracing::warn!("removed leftover virtual IP {address} from interface {interface}")
+            }
+            (false, true, _) => tracing::info!("removed virtual IP {address}"),
             (_, false, _) => {}
         }
         if wanted && (changed || self.held != Some(true)) {
@@ -351,7 +353,7 @@ impl VipManager {
             && let Err(error) = announce::announce(&self.vip, link).await
         {
             self.last_warning.warn(format!(
-                "vip: {} could not be announced: {error}",
+                "vip: could not announce virtual IP {}: {error}",
                 self.vip.address
             ));
         }

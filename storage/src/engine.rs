@@ -45,11 +45,11 @@ pub(crate) fn open(log: &Path, options: &Options) -> Result<(sled::Db, File), St
                 tries += 1;
                 std::thread::sleep(UNLOCK_PAUSE);
             }
-            Err(error) => return Err(StorageError::sled(&path, "open the log", &error)),
+            Err(error) => return Err(StorageError::sled(&path, "open the Raft log", &error)),
         }
     };
     let file = File::options().write(true).open(&path);
-    let file = file.map_err(|error| StorageError::io(&path, "open the log", &error))?;
+    let file = file.map_err(|error| StorageError::io(&path, "open the Raft log", &error))?;
     // sled syncs neither the small files it writes while opening nor any directory entry.
     files::sync_files(log)?;
     Ok((db, file))
@@ -86,17 +86,18 @@ pub(crate) fn trial_open(dir: &Path, log: &Path, options: &Options) -> Result<()
     std::thread::Builder::new()
         .name("storage-rehearsal".to_owned())
         .spawn(inspect)
-        .map_err(|error| StorageError::io(dir, "start the rehearsal thread", &error))?;
+        .map_err(|error| StorageError::io(dir, "start the store verification thread", &error))?;
     let outcome = outcome.recv_timeout(TRIAL_DEADLINE);
     files::remove_dir(&copy)?;
     match outcome {
         Ok(result) => result,
-        Err(RecvTimeoutError::Disconnected) => {
-            Err(StorageError::corrupt(&database, "sled cannot make sense of it"))
-        }
+        Err(RecvTimeoutError::Disconnected) => Err(StorageError::corrupt(
+            &database,
+            "the storage engine (sled) could not parse it",
+        )),
         Err(RecvTimeoutError::Timeout) => Err(StorageError::corrupt(
             &database,
-            "sled does not finish reading it",
+            "the storage engine (sled) timed out reading it",
         )),
     }
 }
@@ -109,9 +110,12 @@ fn inspect(dir: &Path, copy: &Path, database: &Path, options: &Options) -> Resul
     let failed = |error: &sled::Error| match error {
         // A full disk is no damage, and no reason to give the store up.
         sled::Error::Io(error) if error.kind() == std::io::ErrorKind::StorageFull => {
-            StorageError::io(copy, "write a trial copy of the log", error)
+            StorageError::io(copy, "write a temporary copy of the Raft log", error)
         }
-        _ => StorageError::corrupt(database, format!("sled cannot open it: {error}")),
+        _ => StorageError::corrupt(
+            database,
+            format!("the storage engine (sled) could not open it: {error}"),
+        ),
     };
     let db = config.open().map_err(|error| failed(&error))?;
     let meta = db.open_tree("meta").map_err(|error| failed(&error))?;
@@ -133,7 +137,7 @@ thread_local! {
 }
 
 fn unreadable(database: &Path) -> StorageError {
-    StorageError::corrupt(database, "sled cannot make sense of it")
+    StorageError::corrupt(database, "the storage engine (sled) could not parse it")
 }
 
 /// Installs a panic hook for the inspection thread, because sled panics on some damage. Where panics unwind, the thread
@@ -147,7 +151,7 @@ fn install_panic_hook() {
             let Ok(Some(subject)) = SUBJECT.try_with(RefCell::take) else {
                 return before(panic);
             };
-            tracing::debug!(%panic, "the rehearsal of opening the store ended early");
+            tracing::debug!(%panic, "the store verification thread panicked");
             if cfg!(panic = "abort") {
                 let _ = files::remove_dir(&subject.copy);
                 eprintln!("{}", unreadable(&subject.database));

@@ -55,7 +55,7 @@ impl Entries {
             return Ok(found);
         }
         for item in self.tree.range(from.to_be_bytes()..to.to_be_bytes()) {
-            let (key, value) = item.map_err(|error| self.failed("read the log", &error))?;
+            let (key, value) = item.map_err(|error| self.failed("read the Raft log", &error))?;
             let Some(index) = head_index(&key) else { continue };
             if found
                 .last()
@@ -76,7 +76,7 @@ impl Entries {
     /// Returns the last entry.
     pub(crate) fn last(&self) -> Result<Option<Entry>, StorageError> {
         for item in self.tree.iter().rev() {
-            let (key, value) = item.map_err(|error| self.failed("read the end of the log", &error))?;
+            let (key, value) = item.map_err(|error| self.failed("read the end of the Raft log", &error))?;
             if let Some(index) = head_index(&key) {
                 return Ok(Some((index, self.assemble(index, &value)?)));
             }
@@ -102,13 +102,13 @@ impl Entries {
     pub(crate) fn check(&self, floor: u64) -> Result<(), StorageError> {
         let mut expected = (floor > 0).then_some(floor);
         for item in self.tree.range(floor.to_be_bytes()..) {
-            let (key, value) = item.map_err(|error| self.failed("read the log", &error))?;
+            let (key, value) = item.map_err(|error| self.failed("read the Raft log", &error))?;
             let Some(index) = head_index(&key) else { continue };
             if expected.is_some_and(|expected| expected != index) {
                 let expected = expected.unwrap_or_default();
                 return Err(StorageError::corrupt(
                     &self.path,
-                    format!("the log goes on with entry {index} where entry {expected} should be"),
+                    format!("found Raft log entry {index} where entry {expected} was expected"),
                 ));
             }
             self.assemble(index, &value)?;
@@ -120,7 +120,7 @@ impl Entries {
     fn remove(&self, keys: impl Iterator<Item = sled::Result<IVec>>) -> Result<(), StorageError> {
         for key in keys {
             let removed = key.and_then(|key| self.tree.remove(key));
-            removed.map_err(|error| self.failed("shorten the log", &error))?;
+            removed.map_err(|error| self.failed("truncate the Raft log", &error))?;
         }
         Ok(())
     }
@@ -129,11 +129,11 @@ impl Entries {
         let stored = self.tree.insert(key, envelope::seal(key, payload));
         stored
             .map(drop)
-            .map_err(|error| self.failed("append to the log", &error))
+            .map_err(|error| self.failed("append to the Raft log", &error))
     }
 
     fn assemble(&self, index: u64, head: &[u8]) -> Result<Vec<u8>, StorageError> {
-        let what = format!("log entry {index}");
+        let what = format!("Raft log entry {index}");
         let payload = envelope::open(&index.to_be_bytes(), head, &self.path, &what)?;
         let Some((pieces, first)) = payload.split_first_chunk::<4>() else {
             return Err(StorageError::corrupt(&self.path, format!("{what} is too short")));
@@ -144,11 +144,11 @@ impl Entries {
             let piece = self
                 .tree
                 .get(key)
-                .map_err(|error| self.failed("read the log", &error))?;
+                .map_err(|error| self.failed("read the Raft log", &error))?;
             let Some(piece) = piece else {
                 return Err(StorageError::corrupt(
                     &self.path,
-                    format!("{what} lacks its piece {number}"),
+                    format!("chunk {number} of {what} is missing"),
                 ));
             };
             bytes.extend_from_slice(envelope::open(&key, &piece, &self.path, &what)?);

@@ -49,7 +49,7 @@ pub(crate) fn open<'a>(
         .split_first_chunk::<4>()
         .ok_or_else(|| damaged("is too short"))?;
     if *magic != MAGIC {
-        return Err(damaged("does not begin with Matriarch's mark"));
+        return Err(damaged("has an invalid magic number"));
     }
     if u32::from_le_bytes(*crc) != checksum(name, *version, payload) {
         return Err(damaged("does not match its checksum"));

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
     /// Stored data is damaged or missing.
-    #[error("{} is damaged: {what}; it was left as it is, restore it or empty the Raft directory and let this node join again", path.display())]
+    #[error("{} is corrupt: {what}; it was not modified. Hint: restore it, or empty the Raft directory so that this node \
+        joins again", path.display())]
     Corrupt {
         /// The file or directory.
         path: PathBuf,
@@ -17,7 +18,8 @@ pub enum StorageError {
         what: String,
     },
     /// The data was written by a later release.
-    #[error("{} has format {found}, this release knows formats up to {known}: start the release that wrote it", path.display())]
+    #[error("{} has format version {found}, but this release supports only versions up to {known}. Hint: run the release \
+        that wrote it", path.display())]
     NewerFormat {
         /// The file.
         path: PathBuf,
@@ -27,7 +29,7 @@ pub enum StorageError {
         known: u16,
     },
     /// The store belongs to another cluster.
-    #[error("{} belongs to cluster \"{found}\", not to \"{expected}\": correct `scope` or `raft.data_dir`", path.display())]
+    #[error("{} belongs to cluster \"{found}\", not to \"{expected}\". Hint: correct `scope` or `raft.data_dir`", path.display())]
     OtherCluster {
         /// The identity file.
         path: PathBuf,
@@ -37,7 +39,7 @@ pub enum StorageError {
         expected: String,
     },
     /// Another process, or another handle of this one, has the store open.
-    #[error("{} is in use by another process: stop it or use another `raft.data_dir`", path.display())]
+    #[error("{} is in use by another process. Hint: stop that process, or use another `raft.data_dir`", path.display())]
     Locked {
         /// The lock file.
         path: PathBuf,
@@ -51,9 +53,7 @@ pub enum StorageError {
         what: String,
     },
     /// A metadata value exceeds the size limit.
-    #[error(
-        "a value of {size} bytes for {key} is larger than the {limit} bytes the store keeps beside its log"
-    )]
+    #[error("a value of {size} bytes for {key} exceeds the metadata size limit of {limit} bytes")]
     TooLarge {
         /// The key of the value.
         key: &'static str,
@@ -63,7 +63,7 @@ pub enum StorageError {
         limit: usize,
     },
     /// The store has been closed.
-    #[error("the store is closed")]
+    #[error("the Raft store is closed")]
     Closed,
 }
 
@@ -71,7 +71,7 @@ impl StorageError {
     pub(crate) fn io(path: &Path, what: &str, error: &std::io::Error) -> Self {
         Self::Io {
             path: path.to_owned(),
-            what: format!("cannot {what}: {error}"),
+            what: format!("could not {what}: {error}"),
         }
     }
 
@@ -86,7 +86,7 @@ impl StorageError {
     pub(crate) fn sled(path: &Path, what: &str, error: &sled::Error) -> Self {
         match error {
             sled::Error::Io(error) => Self::io(path, what, error),
-            other => Self::corrupt(path, format!("cannot {what}: {other}")),
+            other => Self::corrupt(path, format!("could not {what}: {other}")),
         }
     }
 }

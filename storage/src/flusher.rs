@@ -125,7 +125,7 @@ fn run(mut disk: Disk, requests: &Receiver<Request>, failed: &OnceLock<StorageEr
     if failed.get().is_none() {
         // Syncs what `put_lazy` wrote since the last sync.
         if let Err(error) = disk.sync_watched() {
-            tracing::error!(%error, "the store could not be synced while closing");
+            tracing::error!(%error, "could not sync the Raft store while closing it");
         }
     }
 }
@@ -135,7 +135,7 @@ fn run(mut disk: Disk, requests: &Receiver<Request>, failed: &OnceLock<StorageEr
 fn fail(failed: &OnceLock<StorageError>, error: &StorageError) {
     let fatal = !matches!(error, StorageError::TooLarge { .. });
     if fatal && failed.set(error.clone()).is_ok() {
-        tracing::error!(%error, "the store cannot be written any more");
+        tracing::error!(%error, "the Raft store is no longer writable");
     }
 }
 

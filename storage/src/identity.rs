@@ -12,7 +12,7 @@ pub(crate) fn check(dir: &Path, cluster: &str) -> Result<bool, StorageError> {
     let Some(sealed) = files::read(&path)? else {
         return Ok(false);
     };
-    let payload = envelope::open(NAME, &sealed, &path, "the identity")?;
+    let payload = envelope::open(NAME, &sealed, &path, "the identity record")?;
     let found = String::from_utf8_lossy(payload);
     if found != cluster {
         return Err(StorageError::OtherCluster {

@@ -64,7 +64,7 @@ impl Facts {
         let Some((floor, pointer)) = bytes.split_first_chunk::<8>() else {
             return Err(StorageError::corrupt(
                 &self.path,
-                "the purged pointer is too short",
+                "the purge position record is too short",
             ));
         };
         Ok(Some((u64::from_le_bytes(*floor), pointer.to_vec())))
@@ -82,7 +82,7 @@ impl Facts {
         let stored = self.tree.insert(name, envelope::seal(name.as_bytes(), value));
         stored
             .map(drop)
-            .map_err(|error| StorageError::sled(&self.path, "store a fact", &error))
+            .map_err(|error| StorageError::sled(&self.path, "write metadata", &error))
     }
 
     fn load(&self, key: Meta) -> Result<Option<Vec<u8>>, StorageError> {
@@ -90,7 +90,7 @@ impl Facts {
         let stored = self
             .tree
             .get(name)
-            .map_err(|error| StorageError::sled(&self.path, "read a fact", &error))?;
+            .map_err(|error| StorageError::sled(&self.path, "read metadata", &error))?;
         let open = |sealed: sled::IVec| {
             envelope::open(name.as_bytes(), &sealed, &self.path, name).map(<[u8]>::to_vec)
         };

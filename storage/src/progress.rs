@@ -66,7 +66,7 @@ impl Progress {
         let stored = self.meta.insert(NAME, sealed);
         stored
             .map(drop)
-            .map_err(|error| StorageError::sled(&self.path, "count the sync", &error))
+            .map_err(|error| StorageError::sled(&self.path, "update the sync counter", &error))
     }
 
     /// Writes the count to the file; called after a successful sync.
@@ -87,12 +87,12 @@ pub(crate) fn count_in_file(dir: &Path) -> Result<Option<u64>, StorageError> {
 fn count_in_database(meta: &sled::Tree, path: &Path) -> Result<u64, StorageError> {
     let stored = meta
         .get(NAME)
-        .map_err(|error| StorageError::sled(path, "read the count of syncs", &error))?;
+        .map_err(|error| StorageError::sled(path, "read the sync counter", &error))?;
     stored.map_or(Ok(0), |bytes| parse(&bytes, path))
 }
 
 fn parse(bytes: &[u8], path: &Path) -> Result<u64, StorageError> {
-    let payload = envelope::open(NAME, bytes, path, "the count of syncs")?;
+    let payload = envelope::open(NAME, bytes, path, "the sync counter")?;
     let count = payload.try_into().map(u64::from_le_bytes);
-    count.map_err(|_| StorageError::corrupt(path, "the count of syncs has a wrong length"))
+    count.map_err(|_| StorageError::corrupt(path, "the sync counter has an invalid length"))
 }

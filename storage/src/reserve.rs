@@ -71,7 +71,7 @@ impl Reserve {
             )?)
         };
         if let Err(error) = allocate() {
-            tracing::debug!(%error, "could not allocate space for the log");
+            tracing::debug!(%error, "could not allocate space for the Raft log");
         }
     }
 

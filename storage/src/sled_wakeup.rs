@@ -40,7 +40,7 @@ impl WakeupThread {
         std::thread::Builder::new()
             .name("storage-nudge".to_owned())
             .spawn(watch)
-            .map_err(|error| StorageError::io(path, "start the nudging thread", &error))?;
+            .map_err(|error| StorageError::io(path, "start the storage wakeup thread", &error))?;
         Ok(Self { phase, _alive: alive })
     }
 

@@ -238,11 +238,11 @@ fn lock(path: &Path) -> Result<Flock<File>, StorageError> {
         .truncate(false)
         .write(true)
         .open(path)
-        .map_err(|error| StorageError::io(path, "open the lock", &error))?;
+        .map_err(|error| StorageError::io(path, "open the lock file", &error))?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| match error {
         nix::errno::Errno::EWOULDBLOCK => StorageError::Locked {
             path: path.to_owned(),
         },
-        other => StorageError::io(path, "take the lock", &other.into()),
+        other => StorageError::io(path, "acquire the lock", &other.into()),
     })
 }

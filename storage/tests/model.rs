@@ -223,7 +223,7 @@ fn acknowledgements_are_ordered_and_the_store_survives_a_bad_request() {
     let error = store.put(Meta::Node, vec![0; 9000]).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "a value of 9000 bytes for node is larger than the 8192 bytes the store keeps beside its log"
+        "a value of 9000 bytes for node exceeds the metadata size limit of 8192 bytes"
     );
     store.put(Meta::Node, vec![0; 8192]).unwrap();
 }

@@ -13,7 +13,7 @@ use crate::chaos::schedule::{self, Entry};
 use crate::chaos::testbed::{NODES, Testbed, seconds};
 use crate::chaos::upgrade::Upgrader;
 use crate::chaos::verdict::{self, Mode, UndoneFault, Verdict};
-use crate::chaos::watch::{Sample, Watch};
+use crate::chaos::watch::{self, Sample, Watch};
 use matriarch::clock::boot_ns;
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
@@ -145,6 +145,7 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
     if let Some(production) = &mut testbed.production {
         production.start(&testbed.cluster).await?;
     }
+    let false_alarms = watch::lasting_conditions(&testbed.cluster, Duration::from_secs(HEALTH_S)).await;
     let load = Load::start(&testbed.cluster).await?;
     let watch = Watch::start(&testbed.cluster);
     let mut workload = testbed
@@ -216,6 +217,23 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
     let mut gaps: Vec<(u64, u64)> = acknowledged.windows(2).map(|pair| (pair[0], pair[1])).collect();
     gaps.sort_by_key(|(from, to)| std::cmp::Reverse(to - from));
     gaps.truncate(200);
+    let (periods, unreported) = watch::false_health(&samples, &gaps);
+    verdict.count(
+        "faults of 10 s against which the health status was checked",
+        periods,
+    );
+    verdict.blame("the health status was wrong", &unreported);
+    verdict.blame("a sound cluster raised a condition", &false_alarms);
+    // Faults may leave true conditions, such as a gap in the archive.
+    let remaining = watch::lasting_conditions(&testbed.cluster, Duration::from_secs(10)).await;
+    verdict.count(
+        "conditions after the last fault",
+        if remaining.is_empty() {
+            "none".to_owned()
+        } else {
+            remaining.join("; ")
+        },
+    );
     Ok(Run {
         seed: plan.seed,
         mode: plan.mode,

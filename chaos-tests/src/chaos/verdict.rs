@@ -122,7 +122,7 @@ impl Verdict {
                         | Fault::SyncDaemon
                 );
                 let is_out = healed.injected.fault == Fault::KillInMembership
-                    && why.contains("was taken out of the cluster");
+                    && why.contains("was removed from the cluster");
                 is_out && healed.injected.nodes.contains(node)
                     || takes_disk
                         && healed.injected.nodes.contains(node)

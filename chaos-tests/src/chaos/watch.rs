@@ -35,6 +35,8 @@ pub struct Sample {
     pub node: usize,
     /// What was seen.
     pub look: ClientView,
+    /// Whether its `GET /status` was `ok`.
+    pub claims_health: bool,
 }
 
 /// The watch while it goes on.
@@ -54,7 +56,16 @@ impl Watch {
                 loop {
                     let at = boot_ns();
                     let look = look(&api).await;
-                    samples.lock().unwrap().push(Sample { at, node, look });
+                    let claims_health = api
+                        .conditions()
+                        .await
+                        .is_some_and(|conditions| conditions.is_empty());
+                    samples.lock().unwrap().push(Sample {
+                        at,
+                        node,
+                        look,
+                        claims_health,
+                    });
                     tokio::time::sleep(PERIOD).await;
                 }
             })
@@ -96,5 +107,85 @@ async fn look(api: &RestApi) -> ClientView {
         ClientView::Streaming
     } else {
         ClientView::Other
+    }
+}
+
+/// A fault that has lasted this long must be reported, ns.
+const REPORTED_AFTER: u64 = 10_000_000_000;
+/// A claim of health counts only if the fault went on for this long after the request was sent, ns.
+const ANSWER_TIME: u64 = 1_000_000_000;
+
+/// Checks that no node claimed health after ten seconds in which no commit was acknowledged, or in which one member neither served nor
+/// streamed. `gaps` are the intervals between acknowledgements. Returns the number of such periods, and the violations.
+pub fn false_health(samples: &[Sample], gaps: &[(u64, u64)]) -> (usize, Vec<String>) {
+    let mut periods: Vec<_> = gaps
+        .iter()
+        .map(|gap| (*gap, "no commit was acknowledged".to_owned()))
+        .collect();
+    for node in 0..=samples.iter().map(|sample| sample.node).max().unwrap_or(0) {
+        let own: Vec<_> = samples.iter().filter(|sample| sample.node == node).collect();
+        let works = |sample: &&Sample| matches!(sample.look, ClientView::Serving | ClientView::Streaming);
+        let faulty = own
+            .split(works)
+            .filter_map(|run| Some((run.first()?.at, run.last()?.at)));
+        periods
+            .extend(faulty.map(|period| (period, format!("node{} neither served nor streamed", node + 1))));
+    }
+    periods.retain(|((from, to), _)| to - from > REPORTED_AFTER + ANSWER_TIME);
+    let violations = periods.iter().filter_map(|((from, to), what)| {
+        let is_false = |sample: &&Sample| {
+            sample.claims_health && (from + REPORTED_AFTER..to - ANSWER_TIME).contains(&sample.at)
+        };
+        let claim = samples.iter().find(is_false)?;
+        Some(format!(
+            "node{} reported a healthy cluster after {} s in which {what}",
+            claim.node + 1,
+            (claim.at - from) / 1_000_000_000
+        ))
+    });
+    (periods.len(), violations.collect())
+}
+
+/// Waits until every node reports a healthy cluster; returns the conditions that remain after `patience`.
+pub async fn lasting_conditions(cluster: &TestCluster, patience: Duration) -> Vec<String> {
+    let end = tokio::time::Instant::now() + patience;
+    loop {
+        let mut found = std::collections::BTreeSet::new();
+        for node in &cluster.nodes {
+            match node.rest.conditions().await {
+                Some(conditions) => {
+                    found.extend(conditions.iter().map(|it| format!("[{}] {it}", it.code.as_str())))
+                }
+                None => drop(found.insert(format!("{} does not answer", node.name))),
+            }
+        }
+        if found.is_empty() || tokio::time::Instant::now() > end {
+            return found.into_iter().collect();
+        }
+        tokio::time::sleep(PERIOD).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn health_must_not_be_claimed_after_ten_seconds_of_a_fault() {
+        let violations = |healthy_until: u64, look, gaps: &[(u64, u64)]| {
+            let sample = |second: u64| Sample {
+                at: second * 1_000_000_000,
+                node: 0,
+                look,
+                claims_health: second <= healthy_until,
+            };
+            false_health(&(0..20).map(sample).collect::<Vec<_>>(), gaps)
+                .1
+                .len()
+        };
+        assert_eq!(violations(20, ClientView::Serving, &[]), 0);
+        assert_eq!(violations(9, ClientView::Other, &[]), 0);
+        assert_eq!(violations(10, ClientView::Other, &[]), 1);
+        assert_eq!(violations(20, ClientView::Serving, &[(0, 15_000_000_000)]), 1);
     }
 }

@@ -118,7 +118,7 @@ fn see(world: &World, n: usize) -> Observation {
         lease: daemon.map(|daemon| daemon.lease.seen()).unwrap_or_default(),
         progress: None,
         vip: VipStatus::No,
-        warnings: Vec::new(),
+        monitoring: Default::default(),
         state,
     }
 }

@@ -153,7 +153,7 @@ pub fn hear_one(world: &World, n: usize, state: &State, judgement: &mut Evaluati
     let Some(epoch) = state
         .primacy
         .fencing()
-        .filter(|_| judgement.rule == "proof-wanting")
+        .filter(|_| judgement.rule == "await-standbys")
     else {
         return;
     };

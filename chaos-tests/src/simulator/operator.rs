@@ -259,7 +259,7 @@ pub fn check_unmoved(world: &mut World, n: usize, before: &State, command: &Comm
         .as_ref()
         .is_some_and(|asked| asked.under_way.is_some());
     let under_way = before.primacy.fencing().is_some()
-        || ["restart-asked", "standby-cluster"].contains(&command.rule.as_str());
+        || ["restart-requested", "standby-cluster"].contains(&command.rule.as_str());
     if moves && before.pause.is_on() && !ordered && !under_way {
         world.break_promise(format!("P7: {n} applied {:?} in a pause", command.act));
     }

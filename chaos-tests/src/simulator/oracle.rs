@@ -196,7 +196,12 @@ pub fn gate_opens(world: &mut World, n: usize, epoch: Epoch) {
         .epochs
         .range(last.next()..=epoch.max(last.next()))
         .any(|(of, (rule, sync))| {
-            let unproved = ["lease-over", "best-standby", "long-ago", "manual failover"];
+            let unproved = [
+                "promote-after-lease",
+                "promote-best-standby",
+                "long-ago",
+                "manual failover",
+            ];
             // A standby cluster is synchronous from its first commit on.
             let sync = *sync || world.site.is_some() && world.mode != SyncMode::Off;
             !sync && unproved.contains(&rule.as_str()) || world.oracle.lossy.contains(of)

@@ -389,7 +389,7 @@ async fn a_server_on_another_port_is_refused_and_left_running() {
         .until("the daemon refuses", 20, async || {
             cluster.nodes[0]
                 .log()
-                .contains("listens on port 5999 and postgresql.listen says")
+                .contains("listens on port 5999 and postgresql.listen specifies")
         })
         .await;
     assert_eq!(

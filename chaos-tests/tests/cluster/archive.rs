@@ -92,7 +92,12 @@ impl Archive {
                 &["-XAt", "-h", &dir.to_string(), "-U", "postgres", "-c", sql],
             )
         };
-        ask("DO $$ BEGIN WHILE pg_is_in_recovery() LOOP PERFORM pg_sleep(0.02); END LOOP; END $$");
+        // Without a snapshot that is held while waiting, which would conflict with the replay.
+        let has_ended = (0..FORM_S * 10).any(|_| {
+            std::thread::sleep(std::time::Duration::from_millis(100));
+            ask("SELECT pg_is_in_recovery()").trim() == "f"
+        });
+        assert!(has_ended, "the recovery does not end");
         let rows = ask("SELECT count(*) FROM rows");
         plain::stop(&data);
         std::fs::remove_dir_all(&data).unwrap();

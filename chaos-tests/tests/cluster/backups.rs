@@ -136,7 +136,7 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
     assert!(
         cluster.nodes[anew]
             .log()
-            .contains("the replica method broken made no copy")
+            .contains("replica creation method broken failed")
     );
 
     // The mistake, and the moment before it.
@@ -183,7 +183,9 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
     };
     cluster
         .until("the nodes ask for a new group", FORM_S, async || {
-            reason().await.contains("begins a new one from the best data")
+            reason()
+                .await
+                .contains("creates a new one from the most advanced data")
         })
         .await;
     let file = cluster.nodes[primary].file();

@@ -124,7 +124,7 @@ async fn a_foreign_server_on_the_port_is_reported_and_not_modified() {
         )
     };
     let pid = std::fs::read_to_string(other.join("postmaster.pid")).unwrap();
-    let taken = format!("is taken by process {} (", pid.lines().next().unwrap());
+    let taken = format!("is in use by process {} (", pid.lines().next().unwrap());
     const ROLES: &str =
         "SELECT string_agg(rolname || coalesce(rolpassword, ''), ' ' ORDER BY rolname) FROM pg_authid";
     let before = ask(ROLES);

@@ -91,7 +91,7 @@ async fn one_node_cannot_bootstrap_and_two_of_three_need_operator_confirmation()
         .await;
     let words = ["bootstrap", "--without", &absent];
     let (done, said) = matriarch(&cluster, 2, &words, "another\n").await;
-    assert!(!done && said.contains("not the name of the cluster"), "{said}");
+    assert!(!done && said.contains("cluster name does not match"), "{said}");
     for node in [1, 2] {
         let made = cluster.nodes[node].data_dir().join("PG_VERSION").exists();
         assert!(!made, "a database was made although the third may have one");

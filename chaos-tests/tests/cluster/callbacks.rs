@@ -249,7 +249,7 @@ async fn a_failing_post_bootstrap_script_aborts_the_bootstrap_and_a_retry_succee
     assert_eq!(cluster.nodes[primary].postgres.sql(made).await.unwrap(), "1");
     let complaints = cluster.nodes.iter().map(|node| {
         node.log()
-            .matches("bootstrap.post_bootstrap: sh ended with exit status: 1")
+            .matches("bootstrap.post_bootstrap: sh failed with exit status: 1")
             .count()
     });
     assert_eq!(complaints.sum::<usize>(), 1, "one clear line");

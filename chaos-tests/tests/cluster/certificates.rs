@@ -82,7 +82,7 @@ async fn expiring_certificates_cause_a_warning_and_renewed_ones_are_reloaded() {
             !matriarch(&list).await.1.contains("expires in")
         })
         .await;
-    let shown = "raft.certfile: the certificate with the serial number";
+    let shown = "raft.certfile: now using the certificate with serial number";
     cluster
         .until("every node shows its new one", RETURN_S, async || {
             cluster.nodes.iter().all(|node| node.log().contains(shown))

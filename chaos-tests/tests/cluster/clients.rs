@@ -360,7 +360,7 @@ async fn verifies_servers(more: &str) {
         let is_logged = async || cluster.nodes[0].log().contains(text);
         cluster.until(text, FORM_S, is_logged).await;
     };
-    logged("clients of the proxy see the certificate").await;
+    logged("the proxy presents certificate").await;
     if more.is_empty() {
         let plain = async || logs_in(at, "sslmode=disable").await;
         cluster.until("a client without TLS logs in", FORM_S, plain).await;

@@ -175,7 +175,11 @@ async fn the_daemon_stops_postgresql_itself_when_the_guard_is_stalled() {
         .await;
     crowd.await_flow(&cluster).await;
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
-    assert!(cluster.nodes[old].log().contains("the guard stands still"));
+    assert!(
+        cluster.nodes[old]
+            .log()
+            .contains("the guard process is unresponsive")
+    );
     processes::thaw(guard);
     cluster.await_streaming(old, RETURN_S).await;
     crowd.judge(&cluster).await.0.demand_sound();

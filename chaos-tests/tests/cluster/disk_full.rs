@@ -1,6 +1,7 @@
 //! A disk that takes no more: another node serves, and the node comes back by itself once there is room.
 
 use crate::{Clients, FAILOVER_S, RETURN_S};
+use matriarch::cluster::{Code, Condition};
 use matriarch_chaos::{Options, TestCluster, disk};
 
 /// The promise: within this time another node accepts rows.
@@ -21,11 +22,19 @@ async fn with_disks(mode: Option<&'static str>) -> Option<TestCluster> {
 }
 
 async fn trouble_of(cluster: &TestCluster, node: usize, asked: usize) -> Option<String> {
-    let document = cluster.nodes[asked].rest.get_json("/cluster").await?;
-    let members = document.get("members")?.as_array()?.iter();
-    let name = &cluster.nodes[node].name;
-    let member = members.clone().find(|member| member["name"] == name.as_str())?;
-    member.get("trouble")?.as_str().map(str::to_owned)
+    let conditions = cluster.nodes[asked].rest.conditions().await?;
+    let is_its = |condition: &Condition| {
+        let is_trouble = matches!(condition.code, Code::PostgresDown | Code::NotPromotable);
+        is_trouble
+            && condition
+                .member
+                .as_ref()
+                .is_some_and(|name| name.0 == cluster.nodes[node].name)
+    };
+    conditions
+        .into_iter()
+        .find(is_its)
+        .map(|condition| condition.to_string())
 }
 
 /// Everybody says why the node is out, and it starts nothing meanwhile.

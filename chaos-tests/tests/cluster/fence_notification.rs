@@ -36,7 +36,7 @@ async fn moved_by_the_word(cluster: &TestCluster, crowd: &Clients, old: usize) -
     );
     let rule = newest_rule(cluster, new).await;
     println!("another primary by the rule {rule}");
-    ["has-every-byte", "best-standby"].contains(&rule.as_str())
+    ["promote-caught-up", "promote-best-standby"].contains(&rule.as_str())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

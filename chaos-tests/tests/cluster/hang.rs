@@ -64,7 +64,7 @@ async fn a_hang(mode: Option<&'static str>) -> Verdict {
     assert!(
         cluster.nodes[old]
             .log()
-            .contains("PostgreSQL has not answered for"),
+            .contains("PostgreSQL has not responded for"),
         "it was replaced for another reason"
     );
     verdict

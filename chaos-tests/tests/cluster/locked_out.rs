@@ -44,7 +44,7 @@ async fn failover_works_while_postgresql_refuses_new_logins() {
         .await
         .unwrap_or_default()
         .1;
-    assert!(explained.contains("refuses our log-in"), "{explained}");
+    assert!(explained.contains("could not log in to the local"), "{explained}");
     cluster.nodes[old].kill_whole();
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
     crowd.await_flow(&cluster).await;

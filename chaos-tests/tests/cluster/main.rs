@@ -24,6 +24,7 @@ mod failsafe;
 mod fence_notification;
 mod frozen;
 mod hang;
+mod health;
 mod identity;
 mod init_certificates;
 mod interrupted_copies;

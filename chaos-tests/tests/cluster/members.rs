@@ -106,7 +106,7 @@ async fn a_cluster_grows_from_three_to_five_and_a_member_is_removed_and_added_ag
     let (name, own) = (cluster.nodes[gone].name.clone(), cluster.nodes[now].name.clone());
     let (done, said) = member(&cluster.nodes[gone], &format!("remove {own} --force")).await;
     assert!(
-        !done && said.contains(&format!("{own} is the primary; move primacy")),
+        !done && said.contains(&format!("cannot remove {own}: it is the primary")),
         "{said}"
     );
     let (done, said) = member(&cluster.nodes[now], &format!("remove {name} --force")).await;
@@ -121,7 +121,7 @@ async fn a_cluster_grows_from_three_to_five_and_a_member_is_removed_and_added_ag
         .until("its refusal", 20, async || {
             cluster.nodes[gone]
                 .log()
-                .contains("not admitted to the group yet")
+                .contains("not yet admitted to the Raft group")
                 && matches!(cluster.nodes[gone].rest.get("/replica").await, Some((503, _)))
         })
         .await;
@@ -152,7 +152,7 @@ async fn is_taken_out(cluster: &mut TestCluster, primary: usize, gone: usize) {
         .await;
     cluster.nodes[gone].reap();
     let log = cluster.nodes[gone].log();
-    for sentence in ["was taken out of the cluster", "stopping the standby"] {
+    for sentence in ["was removed from the cluster", "stopping the standby"] {
         assert!(
             log.contains(sentence),
             "{sentence}\n{}",
@@ -195,7 +195,7 @@ async fn a_standby_removed_while_its_daemon_was_down_stops_when_the_daemon_resta
         })
         .await;
     cluster.nodes[gone].reap();
-    assert!(cluster.nodes[gone].log().contains("let in since: start it again"));
+    assert!(cluster.nodes[gone].log().contains("later readmitted"));
     cluster.nodes[gone].start();
     cluster.await_whole(FORM_S).await;
     cluster
@@ -293,9 +293,12 @@ async fn recovery_from_a_lost_majority_keeps_the_rows_and_refuses_the_old_member
     let file = cluster.nodes[survivor].file().display().to_string();
     let (done, said) = matriarch(&["recover", &file]).await;
     assert!(!done, "nobody typed the name: {said}");
-    assert!(said.contains("Be sure that the other nodes are down"), "{said}");
+    assert!(said.contains("Make sure that the other nodes are down"), "{said}");
     let (done, said) = matriarch(&["recover", &file, "--force"]).await;
-    assert!(done && said.contains("is the only voter of cluster"), "{said}");
+    assert!(
+        done && said.contains("is now the only voter of cluster"),
+        "{said}"
+    );
     cluster.nodes[survivor].start();
     cluster.await_primary(FORM_S, |i| i == survivor).await;
     cluster

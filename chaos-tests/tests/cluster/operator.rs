@@ -223,7 +223,7 @@ async fn a_script_changes_settings() {
     let wrong = ctl.run("edit-config -s ttl=-1 --force").await;
     assert!(wrong.code == 1 && wrong.text.contains("ttl"), "{}", wrong.text);
     let wrong = ctl.run("edit-config -s tttl=5 --force").await;
-    let nearest = "the nearest known key is \"ttl\"";
+    let nearest = "did you mean \"ttl\"";
     assert!(wrong.code == 1 && wrong.text.contains(nearest), "{}", wrong.text);
     assert_eq!(ctl.well("show-config").await, shown);
     cluster
@@ -263,7 +263,7 @@ async fn edit_config_refuses_a_concurrent_change_and_saves_the_edited_file() {
     let kept = shown
         .text
         .lines()
-        .find_map(|line| line.strip_prefix("note: what you wrote is kept in "));
+        .find_map(|line| line.strip_prefix("note: your edits were saved in "));
     let kept = PathBuf::from(kept.unwrap());
     assert!(std::fs::read_to_string(&kept).unwrap().contains("\nttl: 3\n"));
     std::fs::remove_file(kept).unwrap();

@@ -88,7 +88,7 @@ async fn sessions_survive_daemon_restarts_while_paused() {
     await_flag(&cluster, false).await;
     cluster
         .until("the deadline", 20, async || {
-            cluster.nodes[primary].log().contains("has a deadline again")
+            cluster.nodes[primary].log().contains("is enforced again")
         })
         .await;
     let after: Vec<Option<i32>> = cluster
@@ -214,7 +214,7 @@ async fn failover_from_a_lost_primary_while_paused_requires_operator_confirmatio
     await_flag(&cluster, true).await;
     cluster.nodes[old].kill_whole();
     let line = format!(
-        "{} is not serving, and the cluster is paused",
+        "{} is unavailable; automatic failover is disabled",
         cluster.nodes[old].name
     );
     cluster
@@ -230,7 +230,7 @@ async fn failover_from_a_lost_primary_while_paused_requires_operator_confirmatio
     let (status, text) = cluster.nodes[to].rest.order("POST", "/failover", &body).await;
     assert_eq!(status, 412, "{text}");
     assert!(
-        text.contains("it may still be writing") && text.contains("accept_data_loss"),
+        text.contains("it may still accept writes") && text.contains("accept_data_loss"),
         "{text}"
     );
     let body = format!(r#"{{"candidate": "{name}", "accept_data_loss": true}}"#);

@@ -175,7 +175,7 @@ async fn a_primary_that_crashes_three_times_is_replaced_although_it_has_more_wal
     cluster
         .until("everybody is told why", 20, async || {
             let cluster = cluster.nodes[new].rest.get("/cluster").await;
-            cluster.is_some_and(|(_, text)| text.contains("has ended by itself 3 times within a minute"))
+            cluster.is_some_and(|(_, text)| text.contains("exited unexpectedly 3 times within a minute"))
         })
         .await;
     // It is left alone for a while first.

@@ -83,7 +83,7 @@ async fn systemd_is_notified_of_state_changes_and_the_log_file_records_the_shutd
             .all(|line| line["shard"] == 7 && line["levelname"].is_string()),
         "{log}"
     );
-    assert!(log.contains("stopping: PostgreSQL first"), "{log}");
+    assert!(log.contains("stopping PostgreSQL first"), "{log}");
 }
 
 /// Everything that any process of the cluster shows in the list of processes, until the flag is set.

@@ -277,7 +277,7 @@ async fn no_member_of_a_standby_cluster_is_promoted_without_the_wal_that_the_tok
         second
             .latest(leader, "/cluster")
             .await
-            .matches("streaming")
+            .matches("\"streaming\"")
             .count()
             == 3
     };
@@ -303,7 +303,7 @@ async fn no_member_of_a_standby_cluster_is_promoted_without_the_wal_that_the_tok
             .unwrap_or_default()
             .1;
         let is_blocked =
-            explained.contains("must have the WAL up to") && explained.contains("nobody may be promoted");
+            explained.contains("must have the WAL up to") && explained.contains("no member can be promoted");
         is_blocked || second.primary().await.is_some()
     };
     second.until("the lease has expired", FAILOVER_S, decided).await;

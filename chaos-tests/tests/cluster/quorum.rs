@@ -48,17 +48,19 @@ async fn two_of_three_are_lost_and_the_primary_stops_accepting_writes_in_time() 
 async fn nobody_is_called_the_leader(cluster: &TestCluster, last: usize, lost: &[usize]) {
     let name = |node: usize| cluster.nodes[node].name.clone();
     let sentence = format!(
-        "1 of 3 voters is here: nobody can write; start {} or {}",
-        name(lost[0]),
-        name(lost[1])
+        "only 1 of 3 voters can be reached from {}, so no node can accept writes",
+        name(last)
     );
     let file = cluster.nodes[last].file().display().to_string();
     let shown = async |command: &str| matriarch(&["-c", &file, command]).await.1;
     cluster
         .until("the list says who is missing", 20, async || {
             let list = shown("list").await;
-            list.contains(&sentence)
-                && !list.contains("| Leader")
+            list.contains(&format!(
+                "{sentence}. Hint: start 1 of {}, {}",
+                name(lost[0]),
+                name(lost[1])
+            )) && !list.contains("| Leader")
                 && list.matches("| unreachable").count() == 2
         })
         .await;

@@ -12,10 +12,11 @@ async fn await_warning(cluster: &TestCluster, node: &Node, words: &str) {
     let what = format!("the list says of {}: {words}", node.name);
     cluster
         .until(&what, RETURN_S, async || {
-            let cluster = node.rest.get_json("/cluster").await.unwrap_or_default();
-            let members = cluster["members"].as_array().cloned().unwrap_or_default();
-            let own = members.iter().find(|member| member["name"] == *node.name);
-            own.is_some_and(|member| member["warnings"].to_string().contains(words))
+            let conditions = node.rest.conditions().await.unwrap_or_default();
+            conditions
+                .iter()
+                .map(ToString::to_string)
+                .any(|text| text.starts_with(&node.name) && text.contains(words))
         })
         .await;
 }
@@ -43,7 +44,7 @@ async fn settings_that_prevent_startup_are_refused_and_keep_no_server_down() {
         ),
         (
             r#"{"postgresql": {"parameters": {"shared_buffers": "8000GB"}}}"#.to_owned(),
-            "more than the memory of this machine",
+            "exceeds the memory of this machine",
         ),
     ] {
         for node in [primary, cluster.others(primary)[1]] {
@@ -69,7 +70,7 @@ async fn settings_that_prevent_startup_are_refused_and_keep_no_server_down() {
     let words = "postgresql.pg_hba: line 2, 'host all all all sram': invalid authentication method";
     let (status, text) = standby.rest.order("POST", "/reload", "").await;
     assert!(
-        status == 202 && text.starts_with("not reloaded: ") && text.contains(words),
+        status == 202 && text.starts_with("could not reload the configuration: ") && text.contains(words),
         "{status} {text}"
     );
     let (code, text) = matriarch(&["check", file.to_str().unwrap()]).await;
@@ -96,12 +97,7 @@ async fn settings_that_prevent_startup_are_refused_and_keep_no_server_down() {
             now.is_some_and(|now| now != started) && standby.rest.is_streaming().await
         })
         .await;
-    await_warning(
-        &cluster,
-        standby,
-        "'nolib', as ALTER SYSTEM had set it, is taken back",
-    )
-    .await;
+    await_warning(&cluster, standby, "'nolib', set by ALTER SYSTEM, was reverted").await;
 }
 
 /// Only a start shows that there are no huge pages; where a machine has some, the test has nothing to say.

@@ -216,7 +216,7 @@ async fn a_rolling_restart_is_one_switchover() {
         cluster
             .nodes
             .iter()
-            .any(|node| node.log().contains("asks for a restart"))
+            .any(|node| node.log().contains("restart of PostgreSQL requested"))
     };
     cluster
         .until("the first member restarts", RETURN_S, has_begun)

@@ -110,7 +110,7 @@ async fn a_request_for_another_node_is_forwarded_to_it() {
         .order("POST", "/members/nobody/restart", "{}")
         .await;
     assert!(status == 404 && said.contains("nobody"), "{status} {said}");
-    let passed_on = format!("order passed on by {}", cluster.nodes[primary].name);
+    let passed_on = format!("request forwarded by {}", cluster.nodes[primary].name);
     assert!(cluster.nodes[other].log().contains(&passed_on));
 }
 
@@ -167,7 +167,7 @@ async fn the_peers_password_is_changed_while_the_cluster_runs() {
     let primary = cluster.await_whole(FORM_S).await;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     let reloads = |cluster: &TestCluster, count: usize| {
-        let has = |node: &Node| node.log().matches("reloaded the node file").count() == count;
+        let has = |node: &Node| node.log().matches("reloaded the configuration file").count() == count;
         cluster.nodes.iter().all(has)
     };
     for (at, password) in ["[cluster-secret, another]", "another"].into_iter().enumerate() {
@@ -205,7 +205,7 @@ async fn a_certificate_alone_does_not_grant_membership() {
         })
         .await;
     cluster.nodes[3].start();
-    let refused = "node4 is no member of this cluster";
+    let refused = "node4 is not a member of this cluster";
     cluster
         .until("the refusal", FORM_S, async || {
             (0..3).any(|node| cluster.nodes[node].log().contains(refused))
@@ -266,7 +266,7 @@ async fn the_proxy_respects_pg_hba_and_stalled_logins_do_not_exhaust_connections
     let ending = tokio::time::timeout(Duration::from_secs(FORM_S), stream.read_to_end(&mut said)).await;
     ending.expect("an end").unwrap();
     assert!(
-        String::from_utf8_lossy(&said).contains("superusers"),
+        String::from_utf8_lossy(&said).contains("superuser connections"),
         "{}",
         String::from_utf8_lossy(&said)
     );

@@ -78,7 +78,7 @@ async fn node_local_parameters_in_the_dynamic_configuration_are_accepted_and_ign
     await_setting(&cluster, "hot_standby", "on").await;
     await_setting(&cluster, "port", &port).await;
     await_pending(&cluster, |_| false).await;
-    let line = "postgresql.parameters.port has no effect: it comes from the node file";
+    let line = "postgresql.parameters.port has no effect: it is derived from the node's configuration file";
     cluster
         .until(line, 20, async || cluster.nodes[primary].log().contains(line))
         .await;
@@ -182,7 +182,9 @@ async fn a_node_file_is_reloaded_and_a_replica_is_reinitialized() {
     std::fs::write(node.file(), "scope: [\n").unwrap();
     let (status, text) = asked(&cluster, replica, "POST", "/reload", "").await;
     assert!(
-        status == 202 && text.starts_with("not reloaded: ") && text.contains("is not YAML"),
+        status == 202
+            && text.starts_with("could not reload the configuration: ")
+            && text.contains("is not valid YAML"),
         "{status} {text}"
     );
     assert_eq!(node.postgres.sql("SHOW work_mem").await.as_deref(), Ok("6MB"));
@@ -220,7 +222,7 @@ async fn a_node_file_is_reloaded_and_a_replica_is_reinitialized() {
             now.is_some() && now != before && node.rest.is_streaming().await
         })
         .await;
-    assert!(node.log().contains("an operator asked for a new copy"));
+    assert!(node.log().contains("an operator requested reinitialization"));
 }
 
 /// Each through another node, at once and again and again: who is told 200 has changed it, who is told 409 has not.

@@ -50,7 +50,7 @@ pub(super) async fn await_copies(cluster: &TestCluster, primary: usize) {
             }
         }
         let document = cluster.latest(primary, "/cluster").await;
-        document.matches("\"streaming\"").count() == 2 && !document.contains("would lose")
+        document.matches("\"streaming\"").count() == 2 && !document.contains("slot-missing")
     };
     cluster.until("the copies are usable", FORM_S, has_copies).await;
 }
@@ -203,7 +203,7 @@ async fn a_switchover_waits_until_the_candidate_has_the_logical_slot() {
         sql(old, take).await;
         // A standby that is restarting for the slot reports nothing about it.
         let document = cluster.latest(old, "/cluster").await;
-        document.matches("\"streaming\"").count() == 2 && !document.contains("would lose")
+        document.matches("\"streaming\"").count() == 2 && !document.contains("slot-missing")
     };
     cluster.until("the copy is usable", FORM_S, has_copy).await;
     sql(old, "INSERT INTO changes VALUES (2)").await;

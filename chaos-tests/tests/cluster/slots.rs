@@ -193,7 +193,7 @@ async fn permanent_slots_survive_a_switchover_and_are_dropped_when_unconfigured(
     )
     .await;
     let new = cluster.others(old)[0];
-    let complete = |text: &str| !text.contains("were not complete on this standby");
+    let complete = |text: &str| !text.contains("were incomplete on this standby");
     cluster.switch_over(old, new).await;
     cluster.await_whole(FORM_S).await;
     assert!(
@@ -324,7 +324,7 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
                         .rest
                         .get("/cluster")
                         .await
-                        .is_some_and(|(_, text)| !text.contains("would lose"))
+                        .is_some_and(|(_, text)| !text.contains("slot-missing"))
             })
             .await;
         cluster.await_whole(FORM_S).await;

@@ -85,6 +85,8 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
         "{code} {why}"
     );
 
+    crate::health::await_healthy(&second, leader).await;
+
     // Both sites have a node1: no commit there may wait for one here.
     let names = sql("SELECT string_agg(application_name, ' ') FROM pg_stat_replication").await;
     assert!(names.ends_with(" (far)"), "{names}");

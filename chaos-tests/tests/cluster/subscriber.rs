@@ -62,7 +62,7 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
     sql(&subscriber, 0, &subscribe).await;
 
     everywhere(&cluster).await;
-    let lacks = async || cluster.latest(primary, "/cluster").await.contains("would lose");
+    let lacks = async || cluster.latest(primary, "/cluster").await.contains("slot-missing");
     cluster
         .until("no standby says that it lacks the slot", RETURN_S, async || {
             !lacks().await

@@ -191,8 +191,11 @@ async fn a_stalled_standby_that_is_not_the_candidate_does_not_delay_a_switchover
     cluster.nodes[bystander].postgres.discard_receiver(frozen);
     assert_eq!(cluster.await_whole(RETURN_S).await, to);
     let log = cluster.nodes[old].log_since(begun);
-    assert!(log.contains("its stream is ended"), "it was not held up: {log}");
-    for word in ["stopping at once", "rewinding", "copying the data"] {
+    assert!(
+        log.contains("terminating WAL sender"),
+        "it was not held up: {log}"
+    );
+    for word in ["using immediate shutdown", "rewinding", "copying the data"] {
         assert!(!log.contains(word), "{word}: {log}");
     }
     let (verdict, writes) = crowd.judge(&cluster).await;

@@ -196,7 +196,7 @@ async fn alter_system_overrides_of_synchronous_replication_are_reverted_without_
 
 /// Whether those who led since the logs were this long have said both, in this order; the primary has heard of it by then.
 fn was_alone_and_proved_more(cluster: &TestCluster, logs: &[usize]) -> bool {
-    let (alone, proved) = ("rule=alone", "rule=sync-settled");
+    let (alone, proved) = ("rule=unreplicated-commits", "rule=sync-settled");
     let said = cluster
         .nodes
         .iter()
@@ -230,7 +230,7 @@ async fn daemon_downtime_within_the_lease_does_not_affect_clients_in_quorum_mode
     cluster
         .until("the leader notices the silence", 20, async || {
             let explained = cluster.nodes[other].rest.get("/explain").await;
-            explained.is_some_and(|(_, text)| text.contains("is silent"))
+            explained.is_some_and(|(_, text)| text.contains("is unreachable"))
         })
         .await;
     crowd.writer.await_flow(&cluster, 100, 20).await;

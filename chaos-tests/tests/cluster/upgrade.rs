@@ -228,8 +228,8 @@ async fn major_upgrade_cutover_and_rollback() {
         "SET SESSION AUTHORIZATION app; SET application_name = matriarch; ALTER TABLE forced ADD more int",
     )
     .await;
-    assert!(disguised.is_err_and(|why| why.contains("a major upgrade is under way")));
-    assert!(refused.contains("a major upgrade is under way"), "{refused}");
+    assert!(disguised.is_err_and(|why| why.contains("a major upgrade is in progress")));
+    assert!(refused.contains("a major upgrade is in progress"), "{refused}");
     sql("CREATE TEMP TABLE passing (id int)").await.unwrap();
     sql("UPDATE keyless SET word = 'c' WHERE word = 'a'")
         .await
@@ -253,7 +253,7 @@ async fn major_upgrade_cutover_and_rollback() {
         .unwrap();
     sql("CREATE DATABASE late").await.unwrap();
     let (_, refused) = operator.try_say("cutover --force").await;
-    assert!(refused.contains("the database late was created"), "{refused}");
+    assert!(refused.contains("database late was created"), "{refused}");
     sql("DROP DATABASE late").await.unwrap();
     let hba = cluster.nodes[primary].data_dir().join("pg_hba.conf");
     let rules = std::fs::read_to_string(&hba).unwrap();
@@ -398,7 +398,7 @@ async fn rollback_is_possible_again_after_a_failover() {
     );
     plain::run("psql", &["-d", &second, "-c", "UPDATE parent SET r = 'b'"]);
     operator
-        .is_refused("rollback --force --verify", "public.parent has other rows")
+        .is_refused("rollback --force --verify", "the rows of public.parent differ")
         .await;
 
     cluster.nodes[lost].kill_whole();
@@ -489,7 +489,7 @@ async fn an_in_place_upgrade_copies_no_tables_to_the_standbys() {
     cluster.until("the attempt has ended", RETURN_S, has_ended).await;
     assert!(!cluster.nodes[1].dir.join("raft/second").exists());
     std::fs::create_dir(&foreign).unwrap();
-    operator.is_refused(&start, "the upgrade needs that name").await;
+    operator.is_refused(&start, "the upgrade needs that path").await;
     std::fs::remove_dir(&foreign).unwrap();
     let said = operator.say(&start).await;
     println!("{said}");

@@ -35,7 +35,7 @@ async fn a_standby_whose_wal_was_removed_is_reinitialized_and_logs_the_reason() 
     assert!(
         cluster.nodes[away]
             .log()
-            .contains("this standby cannot go on: it needs the log from")
+            .contains("this standby cannot continue replication: it needs WAL from")
     );
     let rows = cluster.nodes[away]
         .postgres

@@ -340,7 +340,7 @@ async fn a_cluster_with_tablespaces_and_a_separate_wal_directory_is_reinitialize
     let mut standby = site.server(1);
     let why = standby.copy(&primary).await.unwrap_err().to_string();
     assert!(
-        why.contains("is in use by the PostgreSQL of") && why.contains("tablespace-mapping"),
+        why.contains("is in use by the PostgreSQL server in") && why.contains("tablespace-mapping"),
         "{why}"
     );
     let usual = standby.setup.clone();

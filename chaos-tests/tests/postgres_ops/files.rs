@@ -169,10 +169,10 @@ fn binaries_run_as_the_data_directory_owner() {
     std::fs::create_dir(&setup.data_dir).unwrap();
     let empty = Postgres::new(setup.clone()).unwrap();
     let why = empty.data().check_owner().unwrap_err().to_string();
-    assert!(why.contains("belongs to root"), "{why}");
+    assert!(why.contains("is owned by root"), "{why}");
     std::fs::write(setup.data_dir.join("PG_VERSION"), "15").unwrap();
     let why = Postgres::new(setup.clone()).err().unwrap().to_string();
-    assert!(why.contains("belongs to root"), "{why}");
+    assert!(why.contains("is owned by root"), "{why}");
     setup.data_dir = "/matriarch-absent/data".into();
     assert_eq!(
         Postgres::new(setup).unwrap().postmaster().start_spec(&[]).user,

@@ -282,8 +282,8 @@ async fn a_session_that_cannot_be_moved_reports_the_reason() {
     let mut session = Session::open(&server, "scram").await;
     let wrong = Credentials::Password("wrong".to_owned());
     for (from, credentials, expected) in [
-        (SCRAM, Credentials::None, "the server wants a SCRAM password"),
-        (CLEAR, Credentials::None, "the server wants a password"),
+        (SCRAM, Credentials::None, "the server requires a SCRAM password"),
+        (CLEAR, Credentials::None, "the server requires a password"),
         (SCRAM, wrong.clone(), "(28P01)"),
         (CLEAR, wrong, "(28P01)"),
         (NOBODY, secret(), "(28000)"),

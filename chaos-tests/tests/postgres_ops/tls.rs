@@ -134,7 +134,10 @@ async fn a_server_requiring_client_certificates_can_be_managed_and_cloned() {
     wrong.setup.superuser.key_password = Some("another".to_owned());
     let session = Session::new(&Postgres::new(wrong.setup.clone()).unwrap());
     let why = probed(&session).await.unwrap_err().to_string();
-    assert!(why.contains("sealed.key: sslpassword does not open it"), "{why}");
+    assert!(
+        why.contains("sealed.key: could not decrypt the key: sslpassword is wrong"),
+        "{why}"
+    );
     // The key opens for the programs and the stream, and its password is on no command line and in no public file.
     let mut standby = node(&site, 1, Some((&identity, "require")));
     standby.copy(&primary).await.unwrap();

@@ -39,10 +39,12 @@ async fn the_web_ui_shows_the_primary_and_follows_a_failover() {
     let mut page = Browser::open(&program, &format!("http://{ip}:{port}/ui"));
     let primary = format!("node{}", old + 1);
     let headline = "document.getElementById('headline').textContent";
-    let is = |name: &str| format!("{headline} === '{name} is the primary.'");
+    let is = |name: &str| format!("{headline} === 'Healthy: {name} accepts writes.'");
     page.until("the primary's name", PATIENCE_S, &is(&primary));
     let streaming = "[...document.querySelectorAll('#members .state')].filter(e => e.textContent === 'streaming').length === 2";
     page.until("two replicas that stream", PATIENCE_S, streaming);
+    let usage = "[...document.querySelectorAll('#members .usage')].every(e => /connections\\n.* free/.test(e.textContent))";
+    page.until("connections and disk space", PATIENCE_S, usage);
     // The lines move: every member's has points, and more of them after a while.
     let lines = "[...document.querySelectorAll('svg.lag .line')].every(e => e.getAttribute('d').split('L').length > 8)";
     page.until("three moving lines", PATIENCE_S, lines);
@@ -65,13 +67,16 @@ async fn the_web_ui_shows_the_primary_and_follows_a_failover() {
     page.until(
         "another primary",
         PATIENCE_S,
-        &format!("/^node. is the primary\\.$/.test({headline}) && !{headline}.startsWith('{primary}')"),
+        &format!("/^Degraded: node. accepts writes/.test({headline}) && !{headline}.includes('{primary}')"),
     );
     page.until(
         "the lost member's row",
         PATIENCE_S,
         &format!("document.querySelector('tr.absent th a').textContent === '{primary}'"),
     );
+    let amber =
+        "document.querySelector('.verdict.warn #conditions').textContent.includes('member-unreachable')";
+    page.until("the condition, in amber", PATIENCE_S, amber);
     let newest = "Number(/epoch (\\d+)/.exec(document.querySelector('#history li.now').textContent)[1])";
     page.until("the change in the history", PATIENCE_S, &format!("{newest} > 1"));
     keep("failover.png", &page.look(1200, false));

@@ -136,28 +136,32 @@ fn passwords(settings: &Settings) -> Vec<String> {
 pub(crate) enum Refusal {
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    #[error("it sent something that is not our handshake: {0}")]
+    #[error("invalid handshake: {0}")]
     Malformed(String),
-    #[error("it belongs to cluster {0:?}")]
+    #[error("the peer belongs to cluster {0:?}")]
     Cluster(String),
-    #[error("it speaks protocols {0} to {1}, this program {first} to {last}", first = PROTOCOL.0, last = PROTOCOL.1)]
+    #[error(
+        "the peer supports protocol versions {0} to {1}, but this node supports {first} to {last}",
+        first = PROTOCOL.0,
+        last = PROTOCOL.1
+    )]
     Protocol(u16, u16),
-    #[error("its id {id} is not the one of {addr}")]
+    #[error("peer id {id} does not match address {addr}")]
     ForgedId { id: u64, addr: String },
-    #[error("it calls itself {name:?} but its certificate is made out to {certified:?}")]
+    #[error("the peer identifies itself as {name:?}, but its certificate is issued to {certified:?}")]
     Name { name: String, certified: Vec<String> },
     #[error("{0}")]
     NotMember(String),
-    #[error("it does not know the password")]
+    #[error("password authentication failed. Hint: check raft.password on both nodes")]
     Password,
     #[error("{0}")]
     Rejected(&'static str),
-    #[error("it belongs to Raft group {theirs}, this node to Raft group {mine}")]
+    #[error("the peer belongs to Raft group {theirs}, but this node belongs to Raft group {mine}")]
     Foreign {
         mine: GroupIdentity,
         theirs: GroupIdentity,
     },
-    #[error("this node's id was replaced by a newer one")]
+    #[error("this node's Raft id was replaced by a newer one")]
     Replaced,
 }
 
@@ -266,10 +270,14 @@ pub(crate) async fn call(
     }
     let remembered = match verdict.accepted {
         Acceptance::Yes => 0,
-        Acceptance::OtherId => return Err(Refusal::Rejected("another id lives at that address now")),
+        Acceptance::OtherId => {
+            return Err(Refusal::Rejected(
+                "the node at that address now has a different Raft id",
+            ));
+        }
         Acceptance::Replaced => return Err(Refusal::Replaced),
         Acceptance::Behind(remembered) => remembered,
-        Acceptance::NotReady => return Err(Refusal::Rejected("it has not joined a group yet")),
+        Acceptance::NotReady => return Err(Refusal::Rejected("the peer has not joined a Raft group yet")),
         Acceptance::Foreign => {
             let (mine, theirs) = (me.foundation, welcome.foundation);
             return Err(Refusal::Foreign { mine, theirs });
@@ -356,13 +364,17 @@ pub(crate) async fn answer(
     frames.write(&sealed(&verdict)?).await?;
     match accepted {
         Acceptance::Yes | Acceptance::Behind(_) => {}
-        Acceptance::OtherId => return Err(Refusal::Rejected("it asked for an id that does not live here")),
-        Acceptance::Replaced => {
+        Acceptance::OtherId => {
             return Err(Refusal::Rejected(
-                "its id was replaced by a newer one of its address",
+                "the peer requested a Raft id that is not this node's",
             ));
         }
-        Acceptance::NotReady => return Err(Refusal::Rejected("this node has not joined a group yet")),
+        Acceptance::Replaced => {
+            return Err(Refusal::Rejected(
+                "the peer's Raft id was replaced by a newer one for the same address",
+            ));
+        }
+        Acceptance::NotReady => return Err(Refusal::Rejected("this node has not joined a Raft group yet")),
         Acceptance::Foreign => {
             let (mine, theirs) = (me.foundation, hello.foundation);
             return Err(Refusal::Foreign { mine, theirs });
@@ -469,7 +481,7 @@ struct Transcript<'a> {
 impl Transcript<'_> {
     fn keyed(&self, key: &[u8], role: Role) -> Result<Hmac<Sha256>, Refusal> {
         let mut mac = Hmac::<Sha256>::new_from_slice(key)
-            .map_err(|e| Refusal::Malformed(format!("this cannot be a key: {e}")))?;
+            .map_err(|e| Refusal::Malformed(format!("invalid HMAC key: {e}")))?;
         mac.update(match role {
             Role::Caller => b"matriarch caller",
             Role::Called => b"matriarch called",

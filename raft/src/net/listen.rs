@@ -45,8 +45,8 @@ pub(crate) async fn listen(node: Arc<Node>, listener: TcpListener) {
         let (tcp, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(e) => {
-                if let Some(unsaid) = node.throttle.admit("accept") {
-                    tracing::warn!(unsaid, "the peer port cannot accept: {e}");
+                if let Some(suppressed) = node.throttle.admit("accept") {
+                    tracing::warn!(suppressed, "could not accept a connection on the peer port: {e}");
                 }
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
@@ -55,8 +55,8 @@ pub(crate) async fn listen(node: Arc<Node>, listener: TcpListener) {
         let has_room = connections.len() < CONNECTIONS;
         let entered = has_room.then(|| handshakes.enter(from.ip(), Instant::now()));
         let Some((number, evicted)) = entered.flatten() else {
-            if let Some(unsaid) = node.throttle.admit("too many") {
-                tracing::warn!(%from, unsaid, "too many connections on the peer port, closing this one");
+            if let Some(suppressed) = node.throttle.admit("too many") {
+                tracing::warn!(%from, suppressed, "too many connections on the peer port; closing the new connection");
             }
             continue;
         };
@@ -76,7 +76,11 @@ pub(crate) async fn listen(node: Arc<Node>, listener: TcpListener) {
                     }
                 }
                 Ok(Err(refusal)) => log_refusal(&node, from.ip(), &refusal.to_string()),
-                Err(_) => log_refusal(&node, from.ip(), &format!("no handshake within {HANDSHAKE:?}")),
+                Err(_) => log_refusal(
+                    &node,
+                    from.ip(),
+                    &format!("handshake timed out after {HANDSHAKE:?}"),
+                ),
             }
         });
     }
@@ -157,8 +161,8 @@ pub fn network(address: IpAddr) -> IpAddr {
 fn log_refusal(node: &Node, from: IpAddr, why: &str) {
     // Throttled by address, not by reason: the reason may contain text of the caller, who could flood the log with new
     // ones.
-    if let Some(unsaid) = node.throttle.admit(&format!("refused {from}")) {
-        tracing::warn!(%from, unsaid, "refused a connection to the peer port: {why}");
+    if let Some(suppressed) = node.throttle.admit(&format!("refused {from}")) {
+        tracing::warn!(%from, suppressed, "refused a connection to the peer port: {why}");
     }
 }
 
@@ -203,8 +207,12 @@ async fn serve(node: &Arc<Node>, session: &mut Session, frames: &mut auth::Frame
         let request = match open(&body) {
             Ok(request) => request,
             Err(e) => {
-                if let Some(unsaid) = node.throttle.admit(&format!("request {}", session.peer.addr)) {
-                    tracing::warn!(peer = session.peer.addr, unsaid, "unreadable request: {e}");
+                if let Some(suppressed) = node.throttle.admit(&format!("request {}", session.peer.addr)) {
+                    tracing::warn!(
+                        peer = session.peer.addr,
+                        suppressed,
+                        "could not decode a peer request: {e}"
+                    );
                 }
                 return false;
             }

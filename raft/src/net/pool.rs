@@ -120,8 +120,8 @@ impl Dialer {
         let refuses = matches!(&called, Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused);
         self.note_refusal(to, refuses);
         let tcp = called
-            .map_err(|_| format!("{addr} does not accept a connection within {:?}", self.connect))?
-            .map_err(|e| format!("{addr} cannot be connected: {e}"))?;
+            .map_err(|_| format!("could not connect to {addr}: timed out after {:?}", self.connect))?
+            .map_err(|e| format!("could not connect to {addr}: {e}"))?;
         tcp.set_nodelay(true).map_err(|e| e.to_string())?;
         let user_timeout_ms = match lane {
             Lane::Report => USER_TIMEOUT_MS.0,
@@ -134,7 +134,7 @@ impl Dialer {
             // The number may have advanced during the handshake, so it is compared again.
             Ok(Ok((_, greeting))) if self.sequence.check(greeting.remembered) => {
                 (self.on_exclusion)(Exclusion::Reverted { at: addr.to_owned() });
-                Err("its Raft store was restored from an older copy".to_owned())
+                Err("this node's Raft store was restored from an older copy".to_owned())
             }
             Ok(Ok((frames, greeting))) => {
                 (self.introduce)(Peer {
@@ -148,8 +148,8 @@ impl Dialer {
                 if let Some(exclusion) = Exclusion::proved_by(&refusal, addr) {
                     (self.on_exclusion)(exclusion);
                 }
-                if let Some(unsaid) = self.throttle.admit(&format!("{addr} {refusal}")) {
-                    tracing::warn!(peer = addr, unsaid, "peer refused: {refusal}");
+                if let Some(suppressed) = self.throttle.admit(&format!("{addr} {refusal}")) {
+                    tracing::warn!(peer = addr, suppressed, "peer handshake failed: {refusal}");
                 }
                 Err(format!("{addr}: {refusal}"))
             }
@@ -192,7 +192,7 @@ impl Pool {
     ) -> Result<Response, CallError> {
         if self.dialer.sequence.is_reverted() {
             return Err(CallError::NotSent(
-                "its Raft store was restored from an older copy".to_owned(),
+                "this node's Raft store was restored from an older copy".to_owned(),
             ));
         }
         let bytes = self.sealed(request)?;
@@ -213,7 +213,7 @@ impl Pool {
             if self.lane == Lane::Heartbeat {
                 self.keep(exchange);
             }
-            return Err(lost(format!("no answer within {deadline:?}")));
+            return Err(lost(format!("no response within {deadline:?}")));
         };
         let answer = answer.map_err(|e| lost(e.to_string()))?;
         let response = open(&answer).map_err(|e| lost(e.to_string()))?;
@@ -253,7 +253,7 @@ impl Pool {
         let bytes = seal(request).map_err(|e| CallError::NotSent(e.to_string()))?;
         match bytes.len() > self.lane.frame_limit() {
             true => Err(CallError::NotSent(format!(
-                "{} bytes are too large for one frame",
+                "a request of {} bytes exceeds the frame size limit",
                 bytes.len()
             ))),
             false => Ok(bytes),
@@ -263,7 +263,10 @@ impl Pool {
     async fn connected(self: &Arc<Self>, until: Instant) -> Result<Frames, CallError> {
         match timeout_at(until, self.checkout()).await {
             Ok(frames) => frames.map_err(CallError::NotSent),
-            Err(_) => Err(CallError::NotSent(format!("{} is not connected yet", self.addr))),
+            Err(_) => Err(CallError::NotSent(format!(
+                "the connection to {} is not established yet",
+                self.addr
+            ))),
         }
     }
 

@@ -92,7 +92,7 @@ fn unreachable(why: impl ToString) -> Failure {
 fn unexpected(response: Response) -> Failure {
     match response {
         Response::Refused(why) => unreachable(why),
-        other => unreachable(format!("the peer answered something else: {other:?}")),
+        other => unreachable(format!("unexpected response from the peer: {other:?}")),
     }
 }
 
@@ -251,7 +251,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
             .map_err(unreachable)?
         {
             Response::Transfer { accepted: true } => Ok(Ok(())),
-            Response::Transfer { accepted: false } => Err(unreachable("the peer declined the leadership")),
+            Response::Transfer { accepted: false } => {
+                Err(unreachable("the peer declined the leadership transfer"))
+            }
             other => Err(unexpected(other)),
         }
     }

@@ -113,6 +113,6 @@ impl Frames {
 fn too_large(length: usize, limit: usize) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
-        format!("a frame of {length} bytes exceeds the limit of {limit}"),
+        format!("a frame of {length} bytes exceeds the limit of {limit} bytes"),
     )
 }

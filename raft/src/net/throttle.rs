@@ -28,13 +28,13 @@ impl Throttle {
             return None;
         }
         match logged.get_mut(cause) {
-            Some((at, unsaid)) if now.duration_since(*at) < INTERVAL => {
-                *unsaid += 1;
+            Some((at, suppressed)) if now.duration_since(*at) < INTERVAL => {
+                *suppressed += 1;
                 None
             }
-            Some((at, unsaid)) => {
+            Some((at, suppressed)) => {
                 *at = now;
-                Some(std::mem::take(unsaid))
+                Some(std::mem::take(suppressed))
             }
             None => {
                 logged.insert(cause.to_owned(), (now, 0));

@@ -35,8 +35,9 @@ impl Tls {
     pub(crate) fn new(settings: &Settings) -> Result<Tls, StartError> {
         match &settings.tls {
             Some(files) => Tls::load(files, &settings.name),
-            None => Tls::self_signed()
-                .map_err(|e| StartError::Settings(format!("no certificate can be made: {e}"))),
+            None => Tls::self_signed().map_err(|e| {
+                StartError::Settings(format!("could not generate a self-signed certificate: {e}"))
+            }),
         }
     }
 
@@ -73,13 +74,13 @@ impl Tls {
         for authority in &authorities {
             roots
                 .add(authority.clone())
-                .map_err(|e| bad(&files.cafile, format!("is not an authority: {e}")))?;
+                .map_err(|e| bad(&files.cafile, format!("invalid CA certificate: {e}")))?;
         }
         let key = PrivateKeyDer::from_pem_file(&files.keyfile)
-            .map_err(|e| bad(&files.keyfile, format!("holds no readable private key: {e}")))?;
+            .map_err(|e| bad(&files.keyfile, format!("could not read the private key: {e}")))?;
         let names = chain.first().map(names_of).unwrap_or_default();
         if !names.iter().any(|n| n == name) {
-            let why = format!("is made out to {names:?}, but this member is called {name:?}");
+            let why = format!("the certificate is issued to {names:?}, but the member name is {name:?}");
             return Err(bad(&files.certfile, why));
         }
         let serial = chain.first().map(serial_of);
@@ -103,7 +104,12 @@ impl Tls {
             .map_err(|e| bad(&files.certfile, e.to_string()))?
             .with_client_cert_verifier(clients)
             .with_single_cert(chain.clone(), key.clone_key())
-            .map_err(|e| bad(&files.keyfile, format!("does not fit the certificate: {e}")))?;
+            .map_err(|e| {
+                bad(
+                    &files.keyfile,
+                    format!("the private key does not match the certificate: {e}"),
+                )
+            })?;
         // Session tickets would arrive unrequested and make an idle connection readable.
         server.send_tls13_tickets = 0;
         let verifier = rustls::client::WebPkiServerVerifier::builder_with_provider(roots, provider.clone())
@@ -118,7 +124,12 @@ impl Tls {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verify::AuthorityOnly::new(verifier)))
             .with_client_auth_cert(chain, key)
-            .map_err(|e| bad(&files.keyfile, format!("does not fit the certificate: {e}")))?;
+            .map_err(|e| {
+                bad(
+                    &files.keyfile,
+                    format!("the private key does not match the certificate: {e}"),
+                )
+            })?;
         Ok(Tls {
             acceptor: Arc::new(server).into(),
             connector: Arc::new(client).into(),
@@ -178,7 +189,12 @@ fn address(bytes: &[u8]) -> Option<String> {
 fn revoked(file: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, StartError> {
     CertificateRevocationListDer::pem_file_iter(file)
         .and_then(Iterator::collect)
-        .map_err(|e| bad(file, format!("is no list of revoked certificates: {e}")))
+        .map_err(|e| {
+            bad(
+                file,
+                format!("could not read the certificate revocation list: {e}"),
+            )
+        })
 }
 
 fn serial_of(certificate: &CertificateDer<'_>) -> String {
@@ -188,11 +204,11 @@ fn serial_of(certificate: &CertificateDer<'_>) -> String {
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, StartError> {
-    let unreadable = |e: rustls::pki_types::pem::Error| bad(file, format!("cannot be read: {e}"));
+    let unreadable = |e: rustls::pki_types::pem::Error| bad(file, format!("could not read the file: {e}"));
     let found: Result<Vec<_>, _> = CertificateDer::pem_file_iter(file).map_err(unreadable)?.collect();
     let found = found.map_err(unreadable)?;
     if found.is_empty() {
-        return Err(bad(file, "holds no certificate".to_owned()));
+        return Err(bad(file, "the file contains no certificate".to_owned()));
     }
     Ok(found)
 }
@@ -200,7 +216,7 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, StartError>
 fn refused(files: &TlsFiles, error: &VerifierBuilderError) -> StartError {
     match (error, &files.crlfile) {
         (VerifierBuilderError::InvalidCrl(_), Some(crlfile)) => {
-            let hint = "it must be a version 2 list, which openssl makes with crlnumber in its configuration";
+            let hint = "the CRL must be version 2. Hint: set crlnumber in the OpenSSL configuration and generate it again";
             bad(crlfile, format!("{error}; {hint}"))
         }
         _ => bad(&files.cafile, error.to_string()),

@@ -63,7 +63,10 @@ impl LogStore {
 fn decode(index: u64, bytes: &[u8]) -> io::Result<Entry> {
     let entry = open::<EntryBytes>(bytes)?.into_entry()?;
     if entry.log_id.index != index {
-        let why = format!("entry {index} of the log says it is entry {}", entry.log_id.index);
+        let why = format!(
+            "the Raft log entry stored at index {index} has index {}",
+            entry.log_id.index
+        );
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
     Ok(entry)

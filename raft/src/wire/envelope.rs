@@ -28,12 +28,12 @@ pub(crate) trait Sealed: Serialize + DeserializeOwned {
 /// The error of decoding an envelope.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum EnvelopeError {
-    #[error("the value is damaged: {0}")]
+    #[error("the value is corrupt: {0}")]
     Damaged(String),
     #[error("the value is of kind {found}, expected {expected}")]
     Kind { found: u8, expected: u8 },
     #[error(
-        "the value is of version {found}, this program reads version {known}: it was written by a newer one"
+        "format version {found} was written by a newer release and is not supported (this release reads version {known})"
     )]
     Version { found: u8, known: u8 },
     #[error(
@@ -57,7 +57,7 @@ fn config() -> impl bincode::config::Config {
 pub(crate) fn seal<T: Sealed>(value: &T) -> Result<Vec<u8>, EnvelopeError> {
     let mut bytes = vec![MAGIC[0], MAGIC[1], T::KIND, T::VERSION];
     bincode::serde::encode_into_std_write(value, &mut bytes, config())
-        .map_err(|e| EnvelopeError::Damaged(format!("it cannot be encoded: {e}")))?;
+        .map_err(|e| EnvelopeError::Damaged(format!("could not encode it: {e}")))?;
     bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
     Ok(bytes)
 }
@@ -76,7 +76,7 @@ pub(crate) fn open<T: Sealed>(bytes: &[u8]) -> Result<T, EnvelopeError> {
         return Err(damaged("it is too short"));
     };
     if [*m, *r] != MAGIC {
-        return Err(damaged("it does not begin with MR"));
+        return Err(damaged("invalid magic number"));
     }
     if *kind != T::KIND {
         return Err(EnvelopeError::Kind {
@@ -97,9 +97,9 @@ pub(crate) fn open<T: Sealed>(bytes: &[u8]) -> Result<T, EnvelopeError> {
         });
     }
     let (value, used) = bincode::serde::decode_from_slice(payload, config())
-        .map_err(|e| EnvelopeError::Damaged(format!("it cannot be decoded: {e}")))?;
+        .map_err(|e| EnvelopeError::Damaged(format!("could not decode it: {e}")))?;
     if used != payload.len() {
-        return Err(damaged("bytes are left over at its end"));
+        return Err(damaged("it has trailing bytes"));
     }
     Ok(value)
 }

@@ -126,8 +126,12 @@ impl TryFrom<MembershipBytes> for Membership {
             )
         };
         let members: BTreeMap<u64, Member> = bytes.members.into_iter().map(member).collect();
-        Membership::new(voters, members)
-            .map_err(|e| std::io::Error::new(std::io::ErrorKind::InvalidData, format!("membership: {e}")))
+        Membership::new(voters, members).map_err(|e| {
+            std::io::Error::new(
+                std::io::ErrorKind::InvalidData,
+                format!("invalid Raft membership: {e}"),
+            )
+        })
     }
 }
 

@@ -1,9 +1,9 @@
-// Draws what /ui/events says. Everything that comes from the cluster goes in as text, never as markup.
+// Displays the events of /ui/events. Data from the cluster is inserted as text, never as markup.
 "use strict";
 
 const WINDOW_MS = 120000; // what a line shows
-const LEAST_BYTES = 65536; // the smallest full scale: nobody should see a mountain in a few bytes
-const PATIENCE_MS = 4000; // without a word for so long the page is called old
+const LEAST_BYTES = 65536; // the smallest full scale: a few bytes must not look like a peak
+const PATIENCE_MS = 4000; // after this long without an event the page is marked as outdated
 const RETRY_MS = 2000;
 
 const at = (id) => document.getElementById(id);
@@ -12,6 +12,7 @@ const lines = new Map(); // member -> [{t, value}]
 const rows = new Map(); // member -> its cells
 let heardAt = 0;
 let shown = "";
+let shownConditions = "";
 
 function make(tag, name, text) {
   const node = document.createElement(tag);
@@ -53,20 +54,31 @@ function position(lsn) {
   return parts ? parseInt(parts[1], 16) * 4294967296 + parseInt(parts[2], 16) : null;
 }
 
-function headline(explain, cluster) {
-  const primary = explain.primary && explain.primary.name;
-  const row = cluster.members.find((member) => member.name === primary);
-  const standing = explain.standing;
-  say(at("reason"), standing && !explain.trouble ? `${standing.rule}: ${standing.reason}` : "");
-  if (explain.trouble) return ["bad", `${explain.trouble}.`];
-  if (!primary) return ["bad", "Nobody may write."];
-  if (!row) return ["bad", `${primary} is the primary and is not heard of.`];
-  if (row.state !== "running") return ["warn", `${primary} is the primary: ${row.state}.`];
-  const { activity } = explain.members.find((member) => member.name === primary) || {};
-  if (activity) return ["warn", `${primary} is the primary: ${activity}.`];
-  if (cluster.pause) return ["warn", `${primary} is the primary. The cluster is paused.`];
-  if (explain.procedures) return ["", `${primary} is the primary. In progress: ${explain.procedures.join("; ")}.`];
-  return ["", `${primary} is the primary.`];
+const MOODS = { ok: "", unknown: "warn", warning: "warn", critical: "bad" };
+
+function showHealth(status, explain) {
+  const words = { ok: "Healthy", unknown: "Health unknown", warning: "Degraded", critical: "Critical" };
+  const line = `${words[status.status]}: ${status.writes.summary}.`;
+  at("verdict").className = `verdict ${MOODS[status.status]}`;
+  say(at("headline"), line);
+  document.title = `${status.scope}: ${line}`;
+  const progress = (explain.procedures || []).map((procedure) => ` In progress: ${procedure}.`).join("");
+  say(at("reason"), `Failover: ${status.failover.summary}.${progress}`);
+  say(at("archive"), status.archive);
+  say(at("vip"), status.vip || "not configured");
+  const text = JSON.stringify(status.conditions);
+  if (text === shownConditions) return;
+  shownConditions = text;
+  const items = status.conditions.map((condition) => {
+    const item = make("li");
+    item.append(
+      make("b", "", condition.code),
+      make("span", "", ` ${condition.member ? `${condition.member}: ` : ""}${condition.message}`),
+      make("span", "note", `Hint: ${condition.hint}`),
+    );
+    return item;
+  });
+  at("conditions").replaceChildren(...items);
 }
 
 function showAgreement(explain, cluster) {
@@ -78,12 +90,12 @@ function showAgreement(explain, cluster) {
     say(at("lease"), `${seconds(left)} left`);
     say(at("lease-note"), `of ${seconds(ttl)}; clients may ${explain.lease.gate_open ? "" : "not yet "}write`);
   } else if (explain.trouble && !cluster.pause) {
-    say(at("lease"), "over");
-    say(at("lease-note"), `nobody renews it; ttl ${seconds(ttl)}`);
+    say(at("lease"), "expired");
+    say(at("lease-note"), `no majority to renew it; ttl ${seconds(ttl)}`);
   } else if (primary && primary.name !== explain.name && primary.seen_ms !== undefined) {
     left = Math.max(0, ttl - primary.seen_ms);
-    say(at("lease"), left > 0 ? `${seconds(left)} at most` : "over");
-    say(at("lease-note"), `${primary.name} was heard ${seconds(primary.seen_ms)} ago; ttl ${seconds(ttl)}`);
+    say(at("lease"), left > 0 ? `${seconds(left)} at most` : "expired");
+    say(at("lease-note"), `${primary.name} last reported ${seconds(primary.seen_ms)} ago; ttl ${seconds(ttl)}`);
   } else {
     say(at("lease"), "none");
     say(at("lease-note"), `ttl ${seconds(ttl)}`);
@@ -91,7 +103,7 @@ function showAgreement(explain, cluster) {
   at("lease-bar").style.width = `${Math.min(100, (100 * left) / ttl)}%`;
 
   const raft = explain.raft;
-  say(at("raft"), raft.leader || "nobody");
+  say(at("raft"), raft.leader || "none");
   const contact = raft.leading ? "this node" : `answered ${seconds(explain.leader_contact_ms)} ago`;
   say(at("raft-note"), `term ${raft.term}, ${raft.voters.length} voters, ${contact}`);
 
@@ -101,8 +113,8 @@ function showAgreement(explain, cluster) {
   say(
     at("sync-note"),
     !newest
-      ? "commits wait for nobody"
-      : `${sync.mode}: ${newest.members.join(", ") || "nobody"}${sync.settled ? "" : "; not settled"}`,
+      ? "commits do not wait for standbys"
+      : `${sync.mode}: ${newest.members.join(", ") || "no standby"}${sync.settled ? "" : "; change in progress"}`,
   );
   at("sync").classList.toggle("warn", Boolean(sync && !sync.settled));
 
@@ -111,7 +123,7 @@ function showAgreement(explain, cluster) {
   const planned = cluster.scheduled_switchover;
   say(
     at("pause-note"),
-    cluster.pause ? "nobody takes over" : planned ? `switchover at ${planned.at}` : "failover is automatic",
+    cluster.pause ? "no automatic failover" : planned ? `switchover at ${planned.at}` : "failover is automatic",
   );
 }
 
@@ -135,14 +147,15 @@ function newRow(member) {
   };
   row.append(name);
   const state = cell("");
-  state.append(make("span", "state"), make("span", "note"));
+  const usage = make("span", "note usage");
+  state.append(make("span", "state"), make("span", "note"), usage);
   const timeline = cell("number", "Timeline");
   const received = cell("number", "Receive lag");
   const replayed = cell("number", "Replay lag");
   cell("spark").append(spark);
-  const may = cell("verdict-cell", "May take over");
+  const may = cell("verdict-cell", "Promotable");
   may.append(make("span", "yes-no"), make("span", "note"));
-  return { row, link, role: name.lastChild, state, timeline, received, replayed, spark, may };
+  return { row, link, role: name.lastChild, state, usage, timeline, received, replayed, spark, may };
 }
 
 // A link to the same page of another node, if its address is one of the web.
@@ -169,7 +182,7 @@ function showMember(member, listed, primary, now) {
   cells.role.classList.toggle("primary", isPrimary);
   cells.row.classList.toggle("absent", !member.present);
 
-  const state = listed ? listed.state : member.witness && member.present ? "voting" : "not heard of";
+  const state = listed ? listed.state : member.witness && member.present ? "voting" : "unreachable";
   const [word, note] = cells.state.children;
   say(word, state);
   word.classList.toggle("bad", !member.present || state === "crashed");
@@ -278,7 +291,7 @@ function showHistory(list) {
       time.dateTime = event.at;
       const body = make("div");
       body.append(
-        make("b", "", event.member ? `${event.member}, epoch ${event.epoch}` : `nobody, epoch ${event.epoch}`),
+        make("b", "", event.member ? `${event.member}, epoch ${event.epoch}` : `no primary, epoch ${event.epoch}`),
         make("span", "quiet", `  ${event.rule}`),
         make("span", "note", event.reason),
       );
@@ -296,18 +309,23 @@ function show(word) {
     say(at("scope"), word.starting.patroni.scope);
     return;
   }
-  const { explain, cluster } = word;
-  const [mood, line] = headline(explain, cluster);
-  at("verdict").className = `verdict ${mood}`;
-  say(at("headline"), line);
+  const { explain, cluster, status } = word;
+  showHealth(status, explain);
   say(at("scope"), explain.scope);
-  document.title = `${explain.scope}: ${line}`;
   const count = explain.members.length;
   const members = `${count} member${count === 1 ? "" : "s"}`;
-  say(at("about"), `${members}, epoch ${explain.epoch}. You are asking ${explain.name}.`);
+  say(at("about"), `${members}, epoch ${explain.epoch}. As known to ${explain.name}.`);
   say(at("version"), `Matriarch ${word.version}`);
   showAgreement(explain, cluster);
   showMembers(explain, cluster, heardAt);
+  for (const member of status.members) {
+    const { connections, disk } = member;
+    const usage = [
+      connections && `${connections.used} of ${connections.limit} connections`,
+      disk && `${bytes(disk.limit - disk.used)} free`,
+    ];
+    if (rows.has(member.name)) say(rows.get(member.name).usage, usage.filter(Boolean).join("\n"));
+  }
   showHistory(explain.events);
   draw();
 }
@@ -316,7 +334,7 @@ function tellLink() {
   const age = performance.now() - heardAt;
   const lost = heardAt > 0 && age > PATIENCE_MS;
   at("link").className = `link ${lost ? "lost" : heardAt > 0 ? "live" : ""}`;
-  say(at("link-text"), lost ? `no word for ${seconds(age)}` : heardAt > 0 ? "live" : "connecting");
+  say(at("link-text"), lost ? `no update for ${seconds(age)}` : heardAt > 0 ? "live" : "connecting");
   document.querySelector("main").classList.toggle("stale", lost);
 }
 

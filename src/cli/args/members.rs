@@ -49,9 +49,7 @@ impl MemberSelection<'_> {
                 return Err(refused!("No {} among provided members", self.shown(role)));
             }
             for unknown_name in unknown {
-                console.note(&format!(
-                    "note: {unknown_name} is passed over, no member of this name fits"
-                ));
+                console.note(&format!("note: skipping {unknown_name}: no matching member"));
             }
         } else if !self.replicas_by_name {
             return Ok(members);

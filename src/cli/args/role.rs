@@ -7,17 +7,17 @@ use std::fmt;
 /// Which members are meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Role {
-    /// Whoever leads
+    /// The primary or the standby leader
     Leader,
     /// The primary
     Primary,
     /// The leader of a standby cluster
     StandbyLeader,
-    /// Everybody but the leader
+    /// Any member except the leader
     Replica,
-    /// The same
+    /// Same as replica
     Standby,
-    /// Everybody
+    /// Any member
     Any,
 }
 

@@ -34,7 +34,7 @@ fn parse_in(text: &str, now: &Zoned) -> Result<Option<String>, CliError> {
     }
     let moment = read(text, now).ok_or_else(|| {
         refused!(
-            "Unable to parse scheduled timestamp ({text}): write one such as 2030-01-31T22:15 or 2030-01-31T22:15+01:00"
+            "Unable to parse scheduled timestamp ({text}). Hint: use a format such as 2030-01-31T22:15 or 2030-01-31T22:15+01:00"
         )
     })?;
     Ok(Some(iso(&moment)))

@@ -27,10 +27,10 @@ const STORES: [&str; 7] = [
 /// Options of every command that asks a cluster.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Target {
-    /// Node file; its `restapi`, `raft`, `ctl` and `scope` say whom to ask
+    /// Configuration file; its `restapi`, `raft`, `ctl` and `scope` keys identify the cluster
     #[arg(short, long, value_name = "FILE", value_hint = clap::ValueHint::FilePath, help_heading = "Cluster")]
     config_file: Option<PathBuf>,
-    /// REST address of any node, or several with commas between
+    /// REST API address of any node, or a comma-separated list of addresses
     #[arg(
         short = 'd',
         long = "url",
@@ -40,10 +40,10 @@ pub struct Target {
         help_heading = "Cluster"
     )]
     url: Option<String>,
-    /// Accept any certificate
+    /// Do not verify TLS certificates
     #[arg(short = 'k', long, help_heading = "Cluster")]
     insecure: bool,
-    /// Authorities that may have signed the nodes' certificates (PEM)
+    /// CA certificates used to verify the nodes' certificates (PEM)
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath, help_heading = "Cluster")]
     cacert: Option<PathBuf>,
 }
@@ -135,8 +135,8 @@ impl Target {
         if address.urls.is_empty() {
             address.urls = machine.urls();
             if machine.is_locked && self.url.is_none() {
-                let remedy = "which says how the nodes are reached; ask as root or as the user of the daemon";
-                notes.push(format!("note: this user may not read {NODE_FILE}, {remedy}"));
+                let remedy = "which contains the node addresses. Hint: run this command as root or as the daemon's user";
+                notes.push(format!("note: no permission to read {NODE_FILE}, {remedy}"));
             }
         }
         let variable = env.get("DCS_URL").filter(|url| !url.is_empty());
@@ -144,7 +144,7 @@ impl Target {
             let (stores, nodes): (Vec<&str>, Vec<&str>) =
                 urls.split(',').map(str::trim).partition(|url| is_store(url));
             for store in stores {
-                let what = "there is no such store here, the nodes themselves are asked";
+                let what = "Matriarch uses no external DCS; connecting to the nodes directly";
                 notes.push(format!("note: {} is ignored: {what}", without_login(store)));
             }
             if !nodes.is_empty() {
@@ -260,7 +260,7 @@ mod tests {
         let target = Target::default();
         let (address, notes) = target.resolve_in(&env, &unreadable).unwrap();
         assert!(
-            notes.iter().any(|note| note.contains("may not read")),
+            notes.iter().any(|note| note.contains("no permission to read")),
             "{notes:?}"
         );
         assert_eq!(

@@ -10,10 +10,10 @@ const OFTEN_S: f64 = 2.0;
 /// Options of a command that can be watched.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct WatchOptions {
-    /// Look again after this many seconds, for ever
+    /// Repeat the command at this interval, in seconds
     #[arg(short, long, value_name = "SECONDS", value_parser = seconds)]
     watch: Option<f64>,
-    /// The same every 2 seconds
+    /// Repeat the command every 2 seconds
     #[arg(short = 'W')]
     watch_often: bool,
 }
@@ -29,8 +29,6 @@ impl WatchOptions {
 fn seconds(text: &str) -> Result<f64, Invalid> {
     match text.parse::<f64>() {
         Ok(value) if (0.1..=86_400.0).contains(&value) => Ok(value),
-        _ => Err(Invalid::new(
-            "a number of seconds is needed, from 0.1 to 86400 (a day)",
-        )),
+        _ => Err(Invalid::new("must be a number of seconds between 0.1 and 86400")),
     }
 }

@@ -13,15 +13,15 @@ use std::time::Duration;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Begin although a node is missing, or every Raft directory is lost.
+/// Force the bootstrap when a node is missing or all Raft data directories are lost.
 #[derive(Args, Debug)]
 pub struct Bootstrap {
     /// Name of the cluster
     cluster: Option<String>,
-    /// A node that is not waited for, by name or address; whatever data it has is not used
+    /// Do not wait for this node (name or address); any data on it is ignored
     #[arg(long, value_name = "NODE")]
     without: Vec<String>,
-    /// Ask nothing
+    /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
 }
@@ -37,12 +37,12 @@ impl Bootstrap {
         let explained = cluster.get("/explain").await?.document;
         if let Some(id) = explained.get("system_id").and_then(Value::as_str) {
             return Err(refused!(
-                "Cluster {name} has a database, its system identifier is {id}; there is nothing to begin"
+                "cannot bootstrap cluster {name}: it is already initialized with system identifier {id}"
             ));
         }
         let standing = explained.get("standing").unwrap_or(&Value::Null);
         let reason = match text(standing, "reason") {
-            "" => "the nodes have only begun to look for each other; ask again in some seconds",
+            "" => "the nodes are still discovering each other. Hint: retry in a few seconds",
             reason => reason,
         };
         console.say(&format!("Cluster {name}: {reason}"))?;
@@ -53,24 +53,19 @@ impl Bootstrap {
         if !self.force {
             if anew {
                 console.say(
-                    "This founds a new Raft group. A node that still has the Raft directory of the old one is given up, and \
-                     what only that one has is lost.",
+                    "This creates a new Raft group. Any node that still has the Raft data directory of the old group is \
+                     excluded, and data that exists only on that node is lost.",
                 )?;
             }
             if !self.without.is_empty() {
                 console.say(&format!(
-                    "The data of {} is not waited for. Whatever it has and the others lack is lost.",
+                    "The bootstrap will not wait for {}. Any data that exists only there is lost.",
                     self.without.join(" and ")
                 ))?;
             }
-            let typed = console.ask(
-                &format!("Type the name of the cluster to go on ({name})"),
-                Some(""),
-            )?;
+            let typed = console.ask(&format!("Type the cluster name to confirm ({name})"), Some(""))?;
             if typed != name {
-                return Err(refused!(
-                    "Nothing was changed: that is not the name of the cluster."
-                ));
+                return Err(refused!("The cluster name does not match; nothing was changed."));
             }
         }
         let body = json!({"without": self.without});

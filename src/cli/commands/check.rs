@@ -19,12 +19,12 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// Say all that is wrong with a node file, and with this machine for it.
+/// Validate a configuration file and check that this host can run it.
 #[derive(Args, Debug)]
 pub struct Check {
-    /// The node file, or a directory of them; without it the environment says everything
+    /// Configuration file or directory; if omitted, only environment variables are used
     file: Option<PathBuf>,
-    /// Print the file, merged with the environment, if a node could start with it; secrets are shown as stars
+    /// Print the configuration, merged with the environment, if it is valid; secrets are masked
     #[arg(short, long)]
     print: bool,
 }
@@ -120,7 +120,7 @@ fn machine(findings: &mut Findings, config: &Config) {
     if !crate::sys::permits_real_time() {
         findings
             .notes
-            .push(format!("as this user, {}", crate::sys::NO_REAL_TIME));
+            .push(format!("for the current user, {}", crate::sys::NO_REAL_TIME));
     }
     let mut listeners = Vec::new();
     let peers = config.raft.bind_addr.as_ref().unwrap_or(&config.raft.self_addr);
@@ -133,7 +133,7 @@ fn machine(findings: &mut Findings, config: &Config) {
     findings.notes.extend(limit);
     if let Some((section, postgres)) = config.postgresql.as_ref().zip(postgres) {
         if section.bin_dir.is_none() {
-            let note = "postgresql.bin_dir is not set: the programs are looked for in PATH";
+            let note = "postgresql.bin_dir is not set: searching PATH for the PostgreSQL binaries";
             findings.notes.push(note.to_owned());
         }
         match postgres {
@@ -196,16 +196,18 @@ fn watchdog(findings: &mut Findings, config: &Config) {
         _ if config.postgresql.is_none() => return,
         Ok(()) => return,
         Err(errno) => format!(
-            "watchdog.device: {} cannot be used: {}",
+            "watchdog.device: cannot use {}: {}",
             device.display(),
             errno.desc()
         ),
     };
     match config.watchdog.mode {
         WatchdogMode::Off => {}
-        WatchdogMode::Automatic => findings.notes.push(format!("{why}; this node runs without it")),
+        WatchdogMode::Automatic => findings
+            .notes
+            .push(format!("{why}; this node will run without a watchdog")),
         WatchdogMode::Required => findings.warnings.push(format!(
-            "{why}; as it is required, this node would never be primary"
+            "{why}; watchdog.mode is required, so this node cannot become primary"
         )),
     }
 }
@@ -220,19 +222,19 @@ fn secrets(findings: &mut Findings, file: &Path, secrets: &[(String, Vec<Secret>
     if !secrets.is_empty() && is_world_readable(file) {
         let path = file.display();
         findings.warnings.push(format!(
-            "{path} holds passwords and can be read by every user: chmod o-rwx {path}"
+            "{path} contains passwords and is world-readable. Hint: chmod o-rwx {path}"
         ));
     }
     for (key, values) in secrets {
         let says = if values.iter().any(|secret| secret.reveal() == config::STARS) {
-            "is nothing but stars, as what --print shows"
+            "is the masked value printed by --print"
         } else if values.iter().any(Secret::is_example) {
-            "still says change-me, as the example does"
+            "is still a change-me placeholder"
         } else {
             continue;
         };
         findings.warnings.push(format!(
-            "{key}: {says}; write a secret of your own, the same on every node"
+            "{key}: {says}. Hint: set your own secret, identical on every node"
         ));
     }
 }
@@ -247,17 +249,17 @@ fn tls_files(findings: &mut Findings, config: &Config, postgres: Option<&Postgre
         let file = path.display();
         if *content == PemContent::PrivateKey && is_world_readable(path) {
             findings.warnings.push(format!(
-                "{key}: {file} is a private key and can be read by every user: chmod o-rwx {file}"
+                "{key}: {file} is a private key and is world-readable. Hint: chmod o-rwx {file}"
             ));
         }
         if let Err(error) = std::fs::File::open(path) {
             findings
                 .errors
-                .push(format!("{key}: {file} cannot be read: {error}"));
+                .push(format!("{key}: could not read {file}: {error}"));
         } else if *content == PemContent::Certificate && known.all.iter().all(|one| one.key != *key) {
             findings
                 .errors
-                .push(format!("{key}: {file} holds no certificate (PEM)"));
+                .push(format!("{key}: {file} contains no PEM certificate"));
         }
     }
     if findings.errors.len() == before {
@@ -278,13 +280,13 @@ fn ports(findings: &mut Findings, key: &str, address: &str) {
     match TcpListener::bind(address) {
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
             findings.notes.push(format!(
-                "{key}: {address} is in use; that is right only if this node is running"
+                "{key}: {address} is in use; this is expected only if this node is already running"
             ));
         }
         Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
             findings
                 .notes
-                .push(format!("{key}: {address} is not an address of this machine"));
+                .push(format!("{key}: {address} is not an address of this host"));
         }
         // Names that do not resolve here and privileged ports are checked when the node starts.
         _ => {}
@@ -327,9 +329,9 @@ mod tests {
         let (text, code) = checked(dir.path(), "database: postgres");
         assert_eq!(
             text,
-            "warning: DIR/node.yml:3: raft.partner_addrs: names no other node: nothing can take over from this one\n\
-             warning: DIR/node.yml holds passwords and can be read by every user: chmod o-rwx DIR/node.yml\n\
-             note: postgresql.bin_dir is not set: the programs are looked for in PATH\n\
+            "warning: DIR/node.yml:3: raft.partner_addrs: lists no other node, so failover is not possible\n\
+             warning: DIR/node.yml contains passwords and is world-readable. Hint: chmod o-rwx DIR/node.yml\n\
+             note: postgresql.bin_dir is not set: searching PATH for the PostgreSQL binaries\n\
              configuration is valid\n"
         );
         assert_eq!(code, 0);
@@ -383,7 +385,7 @@ mod tests {
         std::fs::write(&file, document.replace("DIR", dir.path().to_str().unwrap())).unwrap();
         let (said, _) = check(&file, &BTreeMap::new());
         assert!(
-            said.contains("superuser.password: is nothing but stars, as what --print shows"),
+            said.contains("superuser.password: is the masked value printed by --print"),
             "{said}"
         );
         std::fs::write(&file, "scope: a\n").unwrap();
@@ -402,13 +404,13 @@ mod tests {
         };
         fake_binaries(&bin, "15.18");
         fake_data(dir.path(), "9");
-        expect("error: postgresql.data_dir: DIR/data was made by PostgreSQL 9");
+        expect("error: postgresql.data_dir: DIR/data was initialized by PostgreSQL 9");
         if nix::unistd::geteuid().is_root() {
             std::os::unix::fs::chown(dir.path().join("data"), Some(0), None).unwrap();
-            expect("error: postgresql.data_dir: DIR/data belongs to root");
+            expect("error: postgresql.data_dir: DIR/data is owned by root");
         }
         std::fs::remove_file(bin.join("pg_rewind")).unwrap();
-        expect("error: postgresql.bin_dir: there is no DIR/bin/pg_rewind");
+        expect("error: postgresql.bin_dir: could not find DIR/bin/pg_rewind");
     }
 
     /// Fills a directory with scripts that report this version of PostgreSQL.
@@ -460,7 +462,11 @@ mod tests {
         ] {
             std::fs::write(&file, format!("{base}{section}\n")).unwrap();
             let (text, _) = check(&file, &BTreeMap::new());
-            assert_eq!(text.contains("holds passwords"), is_warned, "{section}: {text}");
+            assert_eq!(
+                text.contains("contains passwords"),
+                is_warned,
+                "{section}: {text}"
+            );
         }
     }
 
@@ -495,7 +501,7 @@ mod tests {
         let (said, code) = check(&file, &BTreeMap::new());
         for key in ["raft.password", "postgresql.authentication.replication.password"] {
             assert!(
-                said.contains(&format!("warning: {key}: still says change-me")),
+                said.contains(&format!("warning: {key}: is still a change-me")),
                 "{said}"
             );
         }

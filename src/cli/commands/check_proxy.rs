@@ -28,8 +28,8 @@ fn short(most: usize, hard: u64) -> Option<String> {
     (hard < needed).then(|| {
         let room = hard.saturating_sub(BESIDES) / EACH;
         format!(
-            "proxy.max_connections: {most} clients take {needed} file descriptors, and started from here a process may have \
-             {hard} (`ulimit -Hn`), enough for {room}; the limit of a service is LimitNOFILE in its unit"
+            "proxy.max_connections: {most} clients need {needed} file descriptors, but the current hard limit is {hard} \
+             (`ulimit -Hn`), enough for {room} clients. Hint: for a systemd service, set LimitNOFILE in its unit"
         )
     })
 }

@@ -27,7 +27,7 @@ pub(super) fn start(findings: &mut Findings, config: &Config, section: &Postgres
     match block_on(work) {
         Ok(errors) => findings.errors.extend(errors),
         Err(why) => findings.notes.push(format!(
-            "postgresql: a start with these settings could not be tried: {why}"
+            "postgresql: could not run a trial start with these settings: {why}"
         )),
     }
 }

@@ -8,15 +8,15 @@ use axum::http::Method;
 use clap::Args;
 use serde_json::json;
 
-/// Have a whole cluster follow the primary of another one.
+/// Demote a cluster to a standby cluster.
 #[derive(Args, Debug)]
 pub struct DemoteCluster {
     /// Name of the cluster
     cluster: Option<String>,
-    /// Address of the other cluster's primary; several, with commas between them, are tried in turn
+    /// Host of the upstream cluster's primary, or a comma-separated list of hosts to try
     #[arg(long)]
     host: Option<String>,
-    /// Its port
+    /// Port of the upstream cluster's primary
     #[arg(long)]
     port: Option<u16>,
     /// Command that fetches the other cluster's WAL from an archive
@@ -25,7 +25,7 @@ pub struct DemoteCluster {
     /// Replication slot to use on the other cluster's primary
     #[arg(long)]
     primary_slot_name: Option<String>,
-    /// Ask nothing
+    /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
 }

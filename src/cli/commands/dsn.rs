@@ -5,7 +5,7 @@ use crate::cli::cluster::{Cluster, Member};
 use crate::cli::{CliError, CommandStatus, Console, Target, refused};
 use clap::Args;
 
-/// Say where a member's PostgreSQL is; the leader's when nothing else is asked for.
+/// Print the connection string of a member (default: the leader).
 #[derive(Args, Debug)]
 pub struct Dsn {
     /// Name of the cluster
@@ -17,10 +17,10 @@ pub struct Dsn {
 /// One member, by its role or by its name.
 #[derive(Args, Debug)]
 pub(crate) struct MemberChoice {
-    /// A member of this role
+    /// Select a member with this role
     #[arg(short, long, value_enum, ignore_case = true)]
     pub(crate) role: Option<Role>,
-    /// The member of this name
+    /// Select the member with this name
     #[arg(short, long, value_name = "NAME")]
     pub(crate) member: Option<String>,
 }

@@ -14,12 +14,12 @@ use tempfile::TempPath;
 /// Unchanged lines around each change of the difference.
 const CONTEXT: usize = 3;
 
-/// Change the settings that all members share.
+/// Edit the dynamic configuration.
 #[derive(Args, Debug)]
 pub struct EditConfig {
     /// Name of the cluster
     cluster: Option<String>,
-    /// Show no difference
+    /// Do not show the diff
     #[arg(short, long)]
     quiet: bool,
     /// Set a key, such as ttl=30 or postgresql.use_slots=true; null removes it. May be repeated
@@ -28,13 +28,13 @@ pub struct EditConfig {
     /// Set a server parameter, such as max_connections=200. May be repeated
     #[arg(short, long, value_name = "NAME=YAML")]
     pg: Vec<String>,
-    /// Merge a YAML file into the settings, or standard input with -
+    /// Merge a YAML file into the configuration; use - for standard input
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     apply: Option<PathBuf>,
-    /// Put a YAML file in place of all settings, or standard input with -
+    /// Replace the entire configuration with a YAML file; use - for standard input
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     replace: Option<PathBuf>,
-    /// Ask nothing
+    /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
 }
@@ -72,7 +72,7 @@ impl EditConfig {
         }
         if let Err(error) = self.send(&cluster, tag.as_deref(), before, after).await {
             if let Some(Ok(draft)) = draft.map(TempPath::keep) {
-                console.note(&format!("note: what you wrote is kept in {}", draft.display()));
+                console.note(&format!("note: your edits were saved in {}", draft.display()));
             }
             return Err(error);
         }
@@ -135,7 +135,7 @@ impl EditConfig {
                 status: 409, text, ..
             } => Err(refused!("{text}")),
             ApiResponse { status, text, .. } => Err(refused!(
-                "the settings were not changed, status code={status}, ({text})"
+                "could not change the configuration, status code={status}, ({text})"
             )),
         }
     }
@@ -148,7 +148,7 @@ async fn settings(cluster: &mut Cluster) -> Result<(Map<String, Value>, Option<S
         Value::Object(map) => Ok((map, answer.tag)),
         _ => Err(CliError::Answer {
             url: answer.url,
-            what: "settings",
+            what: "a configuration",
         }),
     }
 }

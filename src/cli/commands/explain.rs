@@ -2,7 +2,7 @@
 
 use super::explain_sync;
 use crate::cli::client::{Answer, Client};
-use crate::cli::document::{array, flag, number, text};
+use crate::cli::document::{array, conditions, flag, number, text};
 use crate::cli::error::{CliError, Style};
 use crate::cli::output::table::Table;
 use crate::cli::{CommandStatus, Console, Target};
@@ -20,10 +20,10 @@ const OLD_MS: u64 = 1_000;
 /// The recommended ttl, for the hint about a longer one.
 const SHORT_TTL_MS: u64 = 2_000;
 
-/// Say which rule holds now, and who may be promoted.
+/// Show the current failover decision, and which members can be promoted.
 #[derive(Args, Debug)]
 pub struct Explain {
-    /// Show the document instead
+    /// Print the JSON document of GET /explain
     #[arg(long)]
     json: bool,
 }
@@ -92,7 +92,7 @@ impl Explanation<'_> {
             .unwrap_or("no data yet");
         let _ = writeln!(
             output,
-            "{} ({id}), epoch {}, revision {}, as {} knows it\n",
+            "{} ({id}), epoch {}, revision {}, as known to {}\n",
             self.style.bold(&format!("Cluster {}", text(here, "scope"))),
             number(here, "epoch"),
             number(here, "revision"),
@@ -122,10 +122,10 @@ impl Explanation<'_> {
         let _ = write!(
             output,
             "\n{}\n{}",
-            self.style.bold("Who may be promoted"),
+            self.style.bold("Failover candidates"),
             self.members().render()
         );
-        output.push_str(&self.warnings());
+        output.push_str(&self.conditions());
         output.push_str(&self.changes());
         output
     }
@@ -148,23 +148,23 @@ impl Explanation<'_> {
 
     fn lease(&self) -> String {
         let lease = match &self.holder {
-            None => return "nobody has one".to_owned(),
+            None => return "none".to_owned(),
             Some(Err(reason)) => {
                 return self
                     .style
-                    .warning(&format!("unknown, the primary does not say: {reason}"));
+                    .warning(&format!("unknown; the primary did not respond: {reason}"));
             }
             Some(Ok(document)) => document.get("lease"),
         };
         let Some(lease) = lease.filter(|lease| flag(lease, "held")) else {
             return self
                 .style
-                .warning("the primary has none now, so it accepts no writes");
+                .warning("the primary has no lease, so it accepts no writes");
         };
         let gate = if flag(lease, "gate_open") {
-            "clients may write"
+            "accepting writes"
         } else {
-            "clients may not write yet"
+            "not accepting writes yet"
         };
         format!("{} left, {gate}", seconds(number(lease, "remaining_ms")))
     }
@@ -179,7 +179,7 @@ impl Explanation<'_> {
                 let is_own = text(standing, "rule") == "no-group";
                 match number(self.here, "leader_contact_ms") {
                     heard if heard > OLD_MS && !is_own => {
-                        let old = format!("{rule}; that was {} ago", seconds(heard));
+                        let old = format!("{rule} (as of {} ago)", seconds(heard));
                         self.style.warning(&old)
                     }
                     _ => rule,
@@ -187,14 +187,14 @@ impl Explanation<'_> {
             }
             None => self
                 .style
-                .warning("unknown, the Raft leader has not told this node"),
+                .warning("unknown; the Raft leader has not responded to this node"),
         }
     }
 
     fn since(&self) -> String {
         match array(self.here, "events").last() {
             Some(event) => change(event),
-            None => "nothing has been decided yet".to_owned(),
+            None => "no primary has been chosen yet".to_owned(),
         }
     }
 
@@ -205,35 +205,39 @@ impl Explanation<'_> {
         let heard = seconds(number(self.here, "leader_contact_ms"));
         match raft.get("leader").and_then(Value::as_str) {
             Some(leader) if flag(raft, "leading") => format!("{leader} (this node) leads {rest}"),
-            Some(leader) => format!("{leader} leads {rest}; it answered this node {heard} ago"),
+            Some(leader) => format!("{leader} leads {rest}; last contact {heard} ago"),
             None => self
                 .style
-                .warning(&format!("no leader {rest}; last heard of one {heard} ago")),
+                .warning(&format!("no leader {rest}; last contact {heard} ago")),
         }
     }
 
     fn ttl(&self) -> String {
         let (ttl, wait) = (number(self.here, "ttl_ms"), number(self.here, "wait_ttl_ms"));
         let mut line = format!(
-            "{}: a primary whose node dies is replaced after about {}",
+            "{}: the lease of a failed primary expires within {}",
             seconds(ttl),
             seconds(ttl.max(wait) + AFTER_TTL_MS)
         );
         if wait > ttl {
-            let _ = write!(line, ", as a lease of {} may still run", seconds(wait));
+            let _ = write!(
+                line,
+                ", because an earlier lease of {} may still be valid",
+                seconds(wait)
+            );
         }
         let configured = number(self.here, "configured_ttl_ms");
         if configured > 0 && ttl > configured {
             let _ = write!(
                 line,
-                "; longer than the configured {} because members run late",
+                "; longer than the configured {} because the members are overloaded",
                 seconds(configured)
             );
         } else if ttl > SHORT_TTL_MS {
             let short = SHORT_TTL_MS / 1_000;
             let _ = write!(
                 line,
-                "; `ttl: {short}` makes that {}",
+                "; `ttl: {short}` would reduce that to {}",
                 seconds(SHORT_TTL_MS + AFTER_TTL_MS)
             );
         }
@@ -241,7 +245,7 @@ impl Explanation<'_> {
     }
 
     fn members(&self) -> Table {
-        let headings = ["Member", "Promotable", "Why", "Last report"];
+        let headings = ["Member", "Promotable", "Details", "Last report"];
         let primary = self
             .here
             .get("primary")
@@ -265,16 +269,10 @@ impl Explanation<'_> {
         }
     }
 
-    /// Warnings of all members: what works now and will fail later.
-    fn warnings(&self) -> String {
-        let mut output = String::new();
-        for member in array(self.here, "members") {
-            for warning in array(member, "warnings").iter().filter_map(Value::as_str) {
-                let line = format!("{}: {warning}", text(member, "name"));
-                let _ = writeln!(output, "{}", self.style.warning(&line));
-            }
-        }
-        output
+    fn conditions(&self) -> String {
+        conditions(self.here)
+            .map(|condition| self.style.warning(&condition.to_string()) + "\n")
+            .collect()
     }
 
     fn changes(&self) -> String {
@@ -284,7 +282,7 @@ impl Explanation<'_> {
         }
         let newest = events.iter().rev().take(CHANGES);
         newest.fold(
-            format!("\n{}\n", self.style.bold("Latest changes of primacy")),
+            format!("\n{}\n", self.style.bold("Recent changes of the primary")),
             |output, event| output + "  " + &change(event) + "\n",
         )
     }
@@ -300,7 +298,7 @@ fn verdict(member: &Value, is_primary: bool) -> (&'static str, String) {
         match member.get("may_promote").and_then(Value::as_bool) {
             Some(true) => ("yes", String::new()),
             Some(false) => ("no", text(member, "why_not").to_owned()),
-            None if flag(member, "fit") => ("unknown", "the Raft leader has not said".to_owned()),
+            None if flag(member, "fit") => ("unknown", "not reported by the Raft leader".to_owned()),
             None => ("no", text(member, "unfit_reason").to_owned()),
         }
     };
@@ -331,11 +329,14 @@ fn verdict(member: &Value, is_primary: bool) -> (&'static str, String) {
 }
 
 fn change(event: &Value) -> String {
-    let who = event.get("member").and_then(Value::as_str).unwrap_or("nobody");
+    let who = event
+        .get("member")
+        .and_then(Value::as_str)
+        .unwrap_or("no primary");
     // Whole seconds; `history` has the rest.
     let at = text(event, "at").get(..19).unwrap_or_default().replace('T', " ");
     format!(
-        "{at} UTC, epoch {}: {who} by {}: {}",
+        "{at} UTC, epoch {}: {who} (rule {}): {}",
         number(event, "epoch"),
         text(event, "rule"),
         text(event, "reason")

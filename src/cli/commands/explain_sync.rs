@@ -9,22 +9,26 @@ pub(super) fn acknowledging(sync: &Value, style: Style) -> String {
     let quorums = array(sync, "quorums");
     let Some(current) = quorums.last() else {
         let mode = text(sync, "mode");
-        return style.warning(&format!("synchronous_mode is {mode}, but it is not in force yet"));
+        return style.warning(&format!(
+            "synchronous_mode is {mode}, but it is not in effect yet"
+        ));
     };
     let primary = text(current, "primary");
     let who = match (number(current, "count"), number(current, "need")) {
         (0, _) => style.warning(&format!(
-            "{primary} acknowledges alone, so nobody else may be promoted"
+            "{primary} has no synchronous standby, so no other member can be promoted"
         )),
-        (_, 0) => style.warning("no standby is there, and synchronous_mode_strict holds every commit"),
+        (_, 0) => {
+            style.warning("no synchronous standby is available; synchronous_mode_strict blocks all commits")
+        }
         (count, _) => format!(
-            "a commit is acknowledged once {primary} and {} have it on disk",
+            "a commit is acknowledged once {primary} and {} have flushed it",
             some_of(count, current)
         ),
     };
     let changing = match (text(sync, "mode"), flag(sync, "settled")) {
-        ("off", _) => "; it is being switched off",
-        (_, false) => "; a change is under way",
+        ("off", _) => "; synchronous replication is being disabled",
+        (_, false) => "; the synchronous set is being changed",
         _ => "",
     };
     format!("{who}{changing}")
@@ -42,17 +46,23 @@ fn one(quorum: &Value, holder: &str, style: Style) -> String {
     let (primary, need) = (text(quorum, "primary"), number(quorum, "need"));
     let others = some_of(need, quorum);
     let whom = match (need, number(quorum, "count"), primary == holder) {
-        (0, ..) => return "anybody may be promoted, as nothing can have been acknowledged".to_owned(),
-        (_, 0, _) => return style.warning(&format!("only {primary} has every commit")),
-        (.., true) => format!("if {primary} is lost, {others} must be heard"),
-        (.., false) => format!("{primary}, or else {others}, must be heard"),
+        (0, ..) => {
+            return "any member can be promoted, because no commit can have been acknowledged".to_owned();
+        }
+        (_, 0, _) => {
+            return style.warning(&format!(
+                "only {primary} is known to have all acknowledged commits"
+            ));
+        }
+        (.., true) => format!("if {primary} fails, {others} must be reachable"),
+        (.., false) => format!("either {primary} or {others} must be reachable"),
     };
     if flag(quorum, "met") {
-        return format!("{whom}; enough are here");
+        return format!("{whom}; currently satisfied");
     }
     let missing = array(quorum, "missing").iter().filter_map(Value::as_str);
     let missing: Vec<&str> = missing.filter(|name| *name != holder).collect();
-    style.warning(&format!("{whom}; not here: {}", missing.join(", ")))
+    style.warning(&format!("{whom}; unreachable: {}", missing.join(", ")))
 }
 
 /// `count` of a quorum's members, in words.

@@ -4,18 +4,18 @@ use super::switchover::{Kind, Switchover};
 use crate::cli::{CliError, CommandStatus, Console, Target};
 use clap::Args;
 
-/// Fail over to a replica, also without a healthy primary.
+/// Fail over to a replica, even if there is no healthy primary.
 #[derive(Args, Debug)]
 pub struct Failover {
     /// Name of the cluster
     cluster: Option<String>,
-    /// Who takes over
+    /// Member to promote
     #[arg(long, value_name = "NAME")]
     candidate: Option<String>,
-    /// Also where acknowledged commits may be lost by it
+    /// Fail over even if acknowledged commits may be lost
     #[arg(long)]
     accept_data_loss: bool,
-    /// Ask nothing
+    /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
 }

@@ -9,16 +9,16 @@ use crate::vip;
 use clap::Args;
 use std::path::PathBuf;
 
-/// Tell the voters that an epoch of this node is over.
+/// Notify the voters that this node's epoch has ended.
 #[derive(Args, Debug)]
 pub struct SendFenceNotice {
-    /// The epoch
+    /// Epoch that has ended
     epoch: u64,
-    /// A position near the end of the log
+    /// LSN near the end of WAL
     near: Lsn,
-    /// Who this node is and whom to tell, as the daemon left it
+    /// Identity of this node and the peers to notify, as recorded by the daemon
     note: String,
-    /// The node file, as the daemon was given it
+    /// Configuration file that the daemon was started with
     file: PathBuf,
 }
 
@@ -31,7 +31,7 @@ impl SendFenceNotice {
         let at_primary = |vip: &&vip::Vip| vip.role == vip::VipRole::Primary;
         if let Some(vip) = loaded.config.vip.as_ref().filter(at_primary) {
             match block_on(async { Ok(vip::drop_now(vip).await) })? {
-                Ok(true) => eprintln!("matriarch fence-notice: {} is no longer here", vip.address),
+                Ok(true) => eprintln!("matriarch fence-notice: removed virtual IP {}", vip.address),
                 Ok(false) => {}
                 Err(error) => eprintln!("matriarch fence-notice: {error}"),
             }
@@ -46,7 +46,7 @@ impl SendFenceNotice {
         let voters = notice.note.peers.len();
         let heard = block_on(async { notice.speak().await.map_err(|why| refused!("{why}")) })?;
         eprintln!(
-            "matriarch fence-notice: epoch {} is over, {heard} of {voters} voters heard it",
+            "matriarch fence-notice: epoch {} has ended; notified {heard} of {voters} voters",
             self.epoch
         );
         Ok(())

@@ -8,24 +8,24 @@ use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use clap::Args;
 
-/// Forget a planned restart or switchover.
+/// Cancel a scheduled restart or switchover.
 #[derive(Args, Debug)]
 #[command(override_usage = usage("matriarch"))]
 pub struct Flush {
-    /// Name of the cluster, names of members, and last what is to be forgotten: `restart` or `switchover`
-    #[arg(required = true, num_args = 2.., value_name = "CLUSTER [MEMBER]... TARGET")]
+    /// Cluster name, optional member names, and what to cancel: `restart` or `switchover`
+    #[arg(required = true, num_args = 1.., value_name = "[CLUSTER] [MEMBER]... TARGET")]
     words: Vec<String>,
-    /// Only members of this role
+    /// Select only members with this role
     #[arg(short, long, value_enum, ignore_case = true)]
     role: Option<Role>,
-    /// Ask nothing
+    /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
 }
 
 /// Written by hand, because clap cannot express that the last word selects the target.
 pub(crate) fn usage(program: &str) -> String {
-    format!("{program} flush [OPTIONS] CLUSTER [MEMBER]... <restart|switchover>")
+    format!("{program} flush [OPTIONS] [CLUSTER] [MEMBER]... <restart|switchover>")
 }
 
 impl Flush {
@@ -37,13 +37,13 @@ impl Flush {
         let last = self.words.pop().unwrap_or_default();
         if !matches!(last.as_str(), "restart" | "switchover") {
             return Err(CliError::Usage(format!(
-                "'{last}' is neither restart nor switchover, which stands last"
+                "invalid target '{last}': the last argument must be restart or switchover"
             )));
         }
         let mut names = self.words.into_iter();
         let name = names.next();
-        let members: Vec<String> = names.collect();
-        let cluster = Cluster::find(target, name.as_deref(), console).await?;
+        let mut members: Vec<String> = names.collect();
+        let cluster = Cluster::find_with_members(target, name.as_deref(), &mut members, console).await?;
         if last == "switchover" {
             return switchover(&cluster, console).await;
         }

@@ -7,7 +7,7 @@ use clap_complete::Shell;
 /// Print completions for a shell, such as: matriarch completions bash > /etc/bash_completion.d/matriarch
 #[derive(Args, Debug)]
 pub struct Completions {
-    /// Which shell
+    /// Shell to generate completions for
     #[arg(value_enum)]
     shell: Shell,
 }
@@ -15,7 +15,7 @@ pub struct Completions {
 /// Print the manual page, such as: matriarch man > /usr/local/share/man/man1/matriarch.1
 #[derive(Args, Debug)]
 pub struct Man {
-    /// The page of this command instead, such as: switchover, or: member add
+    /// Print the page of this command, such as `switchover` or `member add`
     command: Vec<String>,
 }
 
@@ -61,7 +61,7 @@ impl Man {
         for name in &self.command {
             found = found
                 .find_subcommand(name)
-                .ok_or_else(|| CliError::Usage(format!("there is no command {}", self.command.join(" "))))?;
+                .ok_or_else(|| CliError::Usage(format!("unknown command: {}", self.command.join(" "))))?;
         }
         let name = |between: &str| {
             [&[program.to_owned()], self.command.as_slice()]

@@ -5,12 +5,12 @@ use crate::cli::{CliError, Cluster, CommandStatus, Console, Target};
 use clap::Args;
 use serde_json::Value;
 
-/// Show the timelines that ended, and why.
+/// Show the timeline history of failovers and switchovers.
 #[derive(Args, Debug)]
 pub struct History {
     /// Name of the cluster
     cluster: Option<String>,
-    /// How to show it
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     format: Format,
 }
@@ -25,7 +25,7 @@ impl History {
         let answer = cluster.get("/history").await?;
         let rows = answer.document.as_array().ok_or(CliError::Answer {
             url: answer.url,
-            what: "a history",
+            what: "a timeline history",
         })?;
         console.print(&history_sheet(rows).render(self.format))?;
         Ok(CommandStatus::Success)

@@ -5,7 +5,7 @@ use crate::cli::client::Client;
 use crate::cli::document::{array, text};
 use crate::cli::error::{self, CliError};
 use crate::cli::output::console::{Console, local_time};
-use crate::cli::output::member_table::Members;
+use crate::cli::output::member_table::{self, Members};
 use crate::cli::{Cluster, CommandStatus, Format, Target};
 use clap::Args;
 use serde_json::Value;
@@ -14,15 +14,15 @@ use tokio::time::sleep;
 /// Show the members of the cluster.
 #[derive(Args, Debug)]
 pub struct List {
-    /// Names of clusters; the one that answers when left out
+    /// Cluster names; by default that of the node file
     cluster: Vec<String>,
-    /// Show every column, and witnesses too
+    /// Show all columns, and witnesses
     #[arg(short, long)]
     extended: bool,
-    /// Say the time first
+    /// Print a timestamp first
     #[arg(short, long)]
     timestamp: bool,
-    /// How to show it
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     format: Format,
     #[command(flatten)]
@@ -32,10 +32,10 @@ pub struct List {
     tree: bool,
 }
 
-/// Show who follows whom.
+/// Show the replication topology.
 #[derive(Args, Debug)]
 pub struct Topology {
-    /// Names of clusters; the one that answers when left out
+    /// Cluster names; by default that of the node file
     cluster: Vec<String>,
     #[command(flatten)]
     watching: WatchOptions,
@@ -68,15 +68,19 @@ impl List {
         let address = target.resolve(console)?;
         let mut client = Client::new(&address);
         let Some(period) = self.watching.period() else {
-            let text = self.text(&mut client, address.scope.as_deref()).await?;
+            let (text, notes) = self.text(&mut client, address.scope.as_deref()).await?;
             console.print(&text)?;
+            notes.iter().for_each(|note| console.note(note));
             return Ok(CommandStatus::Success);
         };
         loop {
             let text = self.text(&mut client, address.scope.as_deref()).await;
             console.clear()?;
             match text {
-                Ok(text) => console.print(&text)?,
+                Ok((text, notes)) => {
+                    console.print(&text)?;
+                    notes.iter().for_each(|note| console.note(note));
+                }
                 // `--watch` continues after an error, to show the cluster's return.
                 Err(error) => error::print_error(console.notes, &error),
             }
@@ -84,7 +88,12 @@ impl List {
         }
     }
 
-    async fn text(&self, client: &mut Client, scope: Option<&str>) -> Result<String, CliError> {
+    /// The tables, and the notes for standard error.
+    async fn text(
+        &self,
+        client: &mut Client,
+        scope: Option<&str>,
+    ) -> Result<(String, Vec<String>), CliError> {
         let cluster = Cluster::of_client(client.clone()).await?;
         *client = cluster.client().clone();
         let explained = if self.extended {
@@ -100,6 +109,10 @@ impl List {
         if wanted.is_empty() {
             wanted.push(scope.unwrap_or(answering));
         }
+        let has_notes = self.format == Format::Pretty && wanted.contains(&answering);
+        let notes = member_table::notes(cluster.document())
+            .filter(|_| has_notes)
+            .collect();
         let mut shown = String::new();
         if self.timestamp {
             shown.push_str(&(local_time(0) + "\n"));
@@ -117,20 +130,7 @@ impl List {
             } else {
                 members.render(system_id, self.extended, self.format)
             });
-            if known && self.format == Format::Pretty && cluster.leader().is_none() {
-                let explained = client.get("/explain").await;
-                shown.push_str(&explained.map_or_else(|_| String::new(), |it| why_no_primary(&it.document)));
-            }
         }
-        Ok(shown)
+        Ok((shown, notes))
     }
-}
-
-/// Why no node creates or takes over a database yet, and what the user can do.
-fn why_no_primary(explained: &Value) -> String {
-    let standing = explained.get("standing").filter(|standing| standing.is_object());
-    let standing = standing.filter(|_| explained.get("system_id").is_some_and(Value::is_null));
-    standing.map_or_else(String::new, |standing| {
-        format!(" Nobody is primary: {}\n", text(standing, "reason"))
-    })
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 /// Silence after which the time is shown in seconds instead of milliseconds.
 const AWAY_MS: u64 = 10_000;
 
-/// Show, add and remove members of the group.
+/// List, add and remove members of the Raft group.
 #[derive(Args, Debug)]
 pub struct MemberCommand {
     #[command(subcommand)]
@@ -20,24 +20,24 @@ pub struct MemberCommand {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show who votes, who learns, and when each was last heard
+    /// List voters and learners with the time since their last report
     List {
         /// Name of the cluster
         cluster: Option<String>,
-        /// How to show it
+        /// Output format
         #[arg(short, long, value_enum, default_value_t)]
         format: Format,
     },
-    /// Let a member that was removed join again
+    /// Allow a removed member to rejoin
     Add {
-        /// Its name
+        /// Name of the member
         name: String,
     },
-    /// Take a member out: its vote, its replication slot, its place in the synchronous set
+    /// Remove a member from the Raft group and the synchronous set, and drop its replication slot
     Remove {
-        /// Its name
+        /// Name of the member
         name: String,
-        /// Also when no further loss would be survived; asks nothing
+        /// Remove it even if the cluster could not tolerate another failure; do not ask for confirmation
         #[arg(long)]
         force: bool,
     },
@@ -60,7 +60,7 @@ impl MemberCommand {
                         .filter_map(Value::as_str)
                     {
                         console.say(&format!(
-                            " Removed: {name} (`matriarch member add {name}` lets it join again)"
+                            " Removed: {name} (`matriarch member add {name}` allows it to rejoin)"
                         ))?;
                     }
                 }
@@ -71,7 +71,7 @@ impl MemberCommand {
                 ask(target, console, Method::POST, &body).await
             }
             Action::Remove { name, force } => {
-                let question = format!("Do you want to take {name} out of the cluster?");
+                let question = format!("Are you sure you want to remove {name} from the cluster?");
                 if !force && !console.confirm(&question)? {
                     console.say("Nothing was changed.")?;
                     return Ok(CommandStatus::Refused);

@@ -17,15 +17,15 @@ use std::path::{Path, PathBuf};
 /// Longest line in the list of keys, characters.
 const WIDTH: usize = 100;
 
-/// Say what becomes of a node file of Patroni, and make one for Matriarch of it
+/// Convert a Patroni configuration file and report how each key is handled
 #[derive(Args, Debug)]
 pub struct Migrate {
-    /// The file of Patroni
+    /// Patroni configuration file
     file: PathBuf,
-    /// Write the new file here, which must not be there yet; otherwise it is printed
+    /// Write the result to this file, which must not exist (default: standard output)
     #[arg(short, long)]
     output: Option<PathBuf>,
-    /// Peer address of another node, host:port; once for each
+    /// Raft address of another node; repeat for each node
     #[arg(long = "partner", value_name = "HOST:PORT")]
     partners: Vec<String>,
     /// Change ttl to this many seconds
@@ -51,10 +51,7 @@ impl Migrate {
             Some(output) => {
                 let reader = Reader::of(&self.file, done.data_dir.as_deref());
                 let next = write(output, &done.text, &reader)?;
-                console.print(&format!(
-                    "{report}\n{} is written. Next: {next}\n",
-                    output.display()
-                ))?;
+                console.print(&format!("{report}\nWrote {}. Next: {next}\n", output.display()))?;
             }
         }
         Ok(u8::from(!done.refused.is_empty()))
@@ -150,7 +147,7 @@ fn commented(report: &str) -> String {
 
 /// The report, section by section; empty sections are left out.
 fn report(file: &Path, done: &Migration) -> String {
-    let mut text = format!("What becomes of {}\n", file.display());
+    let mut text = format!("Migration report for {}\n", file.display());
     // The heading already names the file.
     let short = |problem: &Problem| match problem.line {
         Some(line) if Path::new(&problem.source_name) == file => Problem {
@@ -162,19 +159,19 @@ fn report(file: &Path, done: &Migration) -> String {
         _ => problem.to_string(),
     };
     let plain = |problems: &[Problem]| problems.iter().map(short).collect::<Vec<_>>();
-    let obeyed = format!("Obeyed as written ({} keys)", done.obeyed.len());
+    let obeyed = format!("Supported unchanged ({} keys)", done.obeyed.len());
     section(&mut text, &obeyed, &wrapped(&done.obeyed));
     section(
         &mut text,
-        "Without effect, may stay or go",
+        "Ignored (can be kept or removed)",
         &plain(&done.without_effect),
     );
     section(
         &mut text,
-        "Refused: a node does not start before this is changed",
+        "Rejected (must be fixed before the node can start)",
         &plain(&done.refused),
     );
-    section(&mut text, "Good to know", &done.notes);
+    section(&mut text, "Notes", &done.notes);
     section(&mut text, "Added", done.added.as_slice());
     section(&mut text, "To do", &done.to_do);
     text
@@ -368,8 +365,8 @@ mod tests {
         );
         let notes = done.notes.join("\n");
         assert!(
-            notes.contains("begins with the dynamic configuration in")
-                && notes.contains("not taken over: slots.My Slot"),
+            notes.contains("initial dynamic configuration is taken from")
+                && notes.contains("not imported: slots.My Slot"),
             "{notes}"
         );
         assert!(!notes.contains("30"), "{notes}");

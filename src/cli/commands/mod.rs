@@ -32,6 +32,7 @@ pub(super) mod restart;
 pub(super) mod run;
 pub(super) mod show_config;
 pub(super) mod site_switch;
+pub(super) mod status;
 pub(super) mod switchover;
 pub(super) mod upgrade;
 pub(super) mod version;

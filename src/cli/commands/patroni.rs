@@ -13,24 +13,24 @@ const OWN: [&str; 1] = ["fence-notice"];
 #[derive(Debug, Parser)]
 #[command(name = "patroni", version = CONTRACT)]
 struct Patroni {
-    /// The node file, or a directory of them; without it the environment says everything
+    /// Configuration file or directory; if omitted, only environment variables are used
     file: Option<PathBuf>,
-    /// Say all that is wrong with the configuration, and start nothing
+    /// Validate the configuration and exit
     #[arg(long)]
     validate_config: bool,
-    /// Accepted: a port in use is no error
+    /// Accepted for compatibility; a port in use is never an error
     #[arg(short, long, requires = "validate_config")]
     ignore_listen_port: bool,
-    /// Print what was checked, merged with the environment, if it is valid; secrets are shown as stars
+    /// Print the configuration, merged with the environment, if it is valid; secrets are masked
     #[arg(short, long, requires = "validate_config")]
     print: bool,
 }
 
-/// Run a node that votes and holds no data, whatever its file says of PostgreSQL.
+/// Run a witness, which votes but holds no data; the `postgresql` section is ignored.
 #[derive(Debug, Parser)]
 #[command(name = "patroni_raft_controller", version = CONTRACT)]
 struct Controller {
-    /// The node file, or a directory of them; without it the environment says everything
+    /// Configuration file or directory; if omitted, only environment variables are used
     file: Option<PathBuf>,
 }
 

@@ -14,12 +14,12 @@ use tokio::time::sleep;
 /// Interval between two checks of `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Switch automatic failover off or on again.
+/// Pause or resume automatic failover.
 #[derive(Args, Debug)]
 pub struct Pause {
     /// Name of the cluster
     cluster: Option<String>,
-    /// Wait until every member has heard of it
+    /// Wait until every member has applied the change
     #[arg(long)]
     wait: bool,
 }

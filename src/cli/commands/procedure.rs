@@ -34,18 +34,18 @@ pub struct ProcedureCommand {
 enum Action {
     /// Show the running and the most recent procedures
     List {
-        /// Print the document of GET /procedures
+        /// Print the JSON response of GET /procedures
         #[arg(long)]
         json: bool,
     },
     /// Show the progress of a procedure until it ends or waits for an operator
     Watch {
-        /// Its id; default: the newest running procedure, else the newest one
+        /// Procedure ID (default: the newest running procedure, otherwise the newest one)
         id: Option<u64>,
     },
     /// Cancel a procedure, and wait for its cleanup
     Cancel {
-        /// Its id
+        /// Procedure ID
         id: u64,
         /// Do not ask for confirmation
         #[arg(long)]
@@ -68,7 +68,7 @@ impl ProcedureCommand {
                 .filter(|status| id.is_none_or(|id| status.id.0 == id));
             let missing = || {
                 CliError::Refused(
-                    "no such procedure. Hint: `matriarch procedure list` shows the ids".to_owned(),
+                    "no such procedure. Hint: `matriarch procedure list` shows the IDs".to_owned(),
                 )
             };
             matching
@@ -164,7 +164,7 @@ pub(super) async fn run(
                 .to_owned(),
         )
     })?;
-    console.say(&format!("Procedure {id} continues if this command is interrupted; `matriarch procedure watch {id}` attaches again."))?;
+    console.say(&format!("Procedure {id} continues if this command is interrupted; reattach with `matriarch procedure watch {id}`."))?;
     watch(cluster, step, is_enough, console).await
 }
 

@@ -6,18 +6,18 @@ use axum::http::Method;
 use clap::Args;
 use serde_json::{Value, json};
 
-/// Have a cluster follow no other one any more: it gets a primary.
+/// Promote a standby cluster, making its leader a primary.
 #[derive(Args, Debug)]
 pub struct PromoteCluster {
     /// Name of the cluster
     cluster: Option<String>,
-    /// What `demote-cluster` printed at the other site
+    /// Token printed by `demote-cluster` at the other site
     #[arg(long)]
     token: Option<String>,
-    /// The other site is lost: it has no primary, and gets none before it is demoted
+    /// Promote without a token; you must ensure that the other site has no primary and starts none until it is demoted
     #[arg(long, conflicts_with = "token")]
     without_token: bool,
-    /// Ask nothing
+    /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
 }
@@ -41,7 +41,8 @@ impl PromoteCluster {
             None if self.without_token && self.force => json!({"without_token": true}),
             None if self.force => {
                 return Err(refused!(
-                    "--token is missing: `demote-cluster` prints it at the other site; if that site is lost, say --without-token"
+                    "--token is required. Hint: `demote-cluster` prints it at the other site; if that site is lost, use \
+                     --without-token"
                 ));
             }
             None => consent(&cluster, self.without_token, console)?,
@@ -53,14 +54,15 @@ impl PromoteCluster {
 /// Asks for the token, or for a person's word in its place.
 fn consent(cluster: &Cluster, is_lost: bool, console: &mut Console<'_>) -> Result<Value, CliError> {
     if !is_lost {
-        let question = "Token that `demote-cluster` printed at the other site (none if that site is lost)";
+        let question =
+            "Token that `demote-cluster` printed at the other site (leave empty if that site is lost)";
         let token = console.ask(question, Some(""))?;
         if !token.is_empty() {
             return Ok(json!({"token": token}));
         }
     }
-    let question = "If the other site has a primary, clients write to both, and one site's data will be lost. Type the name of \
-        this cluster if you are sure that it has none";
+    let question = "If the other site has a primary, both sites will accept writes, and one site's writes will be lost. \
+        Type the name of this cluster to confirm that the other site has no primary";
     if console.ask(question, None)? != cluster.name() {
         return Err(refused!("Aborted cluster promotion"));
     }

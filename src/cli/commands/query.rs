@@ -14,30 +14,30 @@ use serde_json::{Map, Value, json};
 use std::path::PathBuf;
 use tokio::time::sleep;
 
-/// Run SQL on a member. `-c` and `-d` of the cluster stand before the command.
+/// Run SQL on a member. The cluster options `-c` and `-d` must precede the command.
 #[derive(Args, Debug)]
 pub struct Query {
     /// Name of the cluster
     cluster: Option<String>,
-    /// How to show it
+    /// Output format
     #[arg(long, value_enum, default_value_t = Format::Tsv)]
     format: Format,
-    /// Read the SQL from a file, or from standard input with -
+    /// Read the SQL from a file; use - for standard input
     #[arg(short, long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     file: Option<PathBuf>,
-    /// The SQL
+    /// SQL to run
     #[arg(short, long, value_name = "SQL")]
     command: Option<String>,
-    /// The user; PGUSER or whoever is logged in when left out
+    /// Database user (default: PGUSER, or the operating system user)
     #[arg(short = 'U', long, value_name = "NAME")]
     username: Option<String>,
-    /// Ask for the password; PGPASSWORD and the password file are used when left out
+    /// Prompt for the password instead of using PGPASSWORD or the password file
     #[arg(long)]
     password: bool,
-    /// The database; PGDATABASE or the user's name when left out
+    /// Database name (default: PGDATABASE, or the user name)
     #[arg(short, long, value_name = "NAME")]
     dbname: Option<String>,
-    /// What stands between columns of tab-separated output
+    /// Column delimiter for the tsv format
     #[arg(long, value_name = "TEXT", default_value = "\t", hide_default_value = true)]
     delimiter: String,
     #[command(flatten)]

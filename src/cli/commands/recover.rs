@@ -18,15 +18,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Go on with this node alone, when the majority is lost for good.
+/// Recover the cluster from this node alone after a permanent loss of the majority.
 #[derive(Args, Debug)]
 pub struct Recover {
-    /// The node file of the survivor, whose daemon is stopped or has printed this command
+    /// Configuration file of the surviving node; its daemon must be stopped, unless it logged this command
     file: PathBuf,
-    /// Ask nothing
+    /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
-    /// Go on although writes that were acknowledged to clients may be missing here
+    /// Proceed even if this node may lack acknowledged commits
     #[arg(long)]
     accept_data_loss: bool,
 }
@@ -52,12 +52,14 @@ impl Recover {
             Err(error) => return Err(CliError::from(DaemonError::from(error))),
         };
         console.say(&format!(
-            "{me} is the only voter of cluster {} now. Start its daemon unless that is running: it becomes primary, if it holds data.",
+            "{me} is now the only voter of cluster {}. Start its daemon if it is not running; the node becomes primary if \
+             it holds data.",
             settings.cluster
         ))?;
         for addr in &recovered.given_up {
             console.say(&format!(
-                "The node at {addr} was given up. If it still has its old raft.data_dir, move that away before it starts again."
+                "The node at {addr} was removed from the Raft group. If it still has its old raft.data_dir, move that \
+                 directory away before starting the node again."
             ))?;
         }
         Ok(CommandStatus::Success)
@@ -73,29 +75,24 @@ impl Recover {
         found: &Recovered,
         bytes: &[u8],
     ) -> Result<Vec<u8>, CliError> {
-        let mut state: State =
-            envelope::open(Kind::State, bytes).map_err(|why| refused!("the agreed state: {why}"))?;
+        let mut state: State = envelope::open(Kind::State, bytes)
+            .map_err(|why| refused!("could not decode the cluster state: {why}"))?;
         let lost = state.lost_with_others(me);
         let text = warning(cluster, me, &state, found, lost.as_deref());
         console.print(&text)?;
         if lost.is_some() && !self.accept_data_loss {
             return Err(refused!(
-                "Nothing was changed: say --accept-data-loss if that is accepted."
+                "Nothing was changed. Hint: use --accept-data-loss to accept the loss."
             ));
         }
         if !self.force {
-            let typed = console.ask(
-                &format!("Type the name of the cluster to go on ({cluster})"),
-                Some(""),
-            );
+            let typed = console.ask(&format!("Type the cluster name to confirm ({cluster})"), Some(""));
             if typed? != cluster {
-                return Err(refused!(
-                    "Nothing was changed: that is not the name of the cluster."
-                ));
+                return Err(refused!("The cluster name does not match; nothing was changed."));
             }
         }
         let wait = lease::move_at(crate::cluster::Moment(0), None, state.wait_ttl_ms).0;
-        let line = format!("Waiting {wait} ms, until every lease that the others granted is over.");
+        let line = format!("Waiting {wait} ms for all leases granted by other nodes to expire.");
         console.say(&line)?;
         std::thread::sleep(Duration::from_millis(wait));
         state.survive(me, clock::wall_ms());
@@ -106,28 +103,28 @@ impl Recover {
 /// What the operator must make sure of, and what is lost.
 fn warning(cluster: &str, me: &MemberName, state: &State, found: &Recovered, lost: Option<&str>) -> String {
     let primary = match state.primacy.last() {
-        Some((holder, _)) if holder == me => "this node was the last primary that it knows of".to_owned(),
-        Some((holder, _)) => format!("the last primary that it knows of is {holder}"),
-        None => "it knows of no primary".to_owned(),
+        Some((holder, _)) if holder == me => "This node is the last known primary".to_owned(),
+        Some((holder, _)) => format!("The last known primary is {holder}"),
+        None => "No primary is known".to_owned(),
     };
     let loss = match lost {
         Some(why) => format!("WRITES MAY BE LOST: {why}."),
-        None => "Writes that only the others have are lost; in asynchronous mode that includes whatever the old primary had \
-                 not sent yet."
+        None => "Writes that exist only on other nodes are lost; in asynchronous mode this includes any WAL that the old \
+        primary had not yet sent."
             .to_owned(),
     };
     let paused = match state.pause {
         Pause::Off => "",
         _ => {
-            "The cluster is paused: a primary elsewhere does not stop by itself, however long one waits. The pause ends here.\n"
+            "The cluster is paused: a primary on another node will never stop by itself. This command ends the pause.\n"
         }
     };
     format!(
-        "This makes {me} alone the whole of cluster {cluster}, and gives up: {}.\n\
-         {primary}; its log ends at entry {}.\n\
-         Be sure that the other nodes are down and stay down, PostgreSQL included. As long as two of them run they may still \
-         have a primary of their own: then there are two, and this command cannot know.\n\
-         What the others agreed on and this node has not heard of is lost.\n{paused}{loss}\n",
+        "This makes {me} the only member of cluster {cluster} and removes: {}.\n\
+         {primary}; the local Raft log ends at entry {}.\n\
+         Make sure that the other nodes are down and stay down, including PostgreSQL. If two of them are running, they may still \
+             have their own primary; this command cannot detect such a split brain.\n\
+         Raft log entries that this node has not received are lost.\n{paused}{loss}\n",
         found.given_up.join(", "),
         found.last_log,
     )

@@ -24,28 +24,29 @@ const IDLE_POLLS: u32 = 5;
 /// Reinitialize replicas, or rebuild a standby cluster by naming its leader.
 #[derive(Args, Debug)]
 pub struct Reinit {
-    /// Name of the cluster
-    cluster: String,
+    /// Name of the cluster; may be omitted if the configuration file has it
+    cluster: Option<String>,
     /// Names of members
     member: Vec<String>,
-    /// Ask nothing, and stop whatever a member is busy with
+    /// Do not ask for confirmation, and cancel any operation in progress on the member
     #[arg(long)]
     force: bool,
-    /// Wait until the new copies are complete
+    /// Wait until reinitialization is complete
     #[arg(long)]
     wait: bool,
-    /// Copy from the leader, not from a replica
+    /// Clone from the leader, not from a replica
     #[arg(long)]
     from_leader: bool,
 }
 
 impl Reinit {
     pub(crate) async fn execute(
-        self,
+        mut self,
         target: &Target,
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
-        let cluster = Cluster::find(target, Some(&self.cluster), console).await?;
+        let cluster =
+            Cluster::find_with_members(target, self.cluster.as_deref(), &mut self.member, console).await?;
         let selection = MemberSelection {
             names: &self.member,
             role: None,
@@ -106,10 +107,7 @@ impl Reinit {
                 reply.status, reply.text
             ))?;
             let is_busy = reply.text.ends_with("already in progress");
-            if force
-                || !is_busy
-                || !console.confirm("Do you want to stop that and reinitialize all the same?")?
-            {
+            if force || !is_busy || !console.confirm("Do you want to cancel it and reinitialize anyway?")? {
                 return Ok(CommandStatus::Refused);
             }
             force = true;
@@ -141,7 +139,7 @@ async fn wait(cluster: &Cluster, begun: Vec<Member>, console: &mut Console<'_>) 
                 }
                 Ok(state) if state != COPYING && idle + 1 >= IDLE_POLLS => {
                     let line = format!(
-                        "Failed: reinitialize for member {}, it is now: {state}",
+                        "Failed: reinitialize for member {}, current state: {state}",
                         member.name
                     );
                     spinner.suspend(|| console.say(&line))?;

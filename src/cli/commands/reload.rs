@@ -13,28 +13,29 @@ use clap::Args;
 /// Default of `loop_wait`, seconds.
 pub(super) const LOOP_WAIT_S: u64 = 10;
 
-/// Have members read their node files again.
+/// Reload the configuration files of members.
 #[derive(Args, Debug)]
 pub struct Reload {
-    /// Name of the cluster
-    cluster: String,
-    /// Names of members; all of them when left out
+    /// Name of the cluster; may be omitted if the configuration file has it
+    cluster: Option<String>,
+    /// Names of members (default: all)
     member: Vec<String>,
-    /// Only members of this role
+    /// Select only members with this role
     #[arg(short, long, value_enum, ignore_case = true)]
     role: Option<Role>,
-    /// Ask nothing
+    /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
 }
 
 impl Reload {
     pub(crate) async fn execute(
-        self,
+        mut self,
         target: &Target,
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
-        let mut cluster = Cluster::find(target, Some(&self.cluster), console).await?;
+        let mut cluster =
+            Cluster::find_with_members(target, self.cluster.as_deref(), &mut self.member, console).await?;
         let selection = MemberSelection {
             names: &self.member,
             role: self.role,

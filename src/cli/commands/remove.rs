@@ -6,12 +6,12 @@ use clap::Args;
 
 const PHRASE: &str = "Yes I am aware";
 
-/// Say how a cluster is removed (its nodes keep its state, so that nothing is removed from here).
+/// Show how to remove a cluster (its state is stored on its nodes, so this command removes nothing).
 #[derive(Args, Debug)]
 pub struct Remove {
     /// Name of the cluster
     cluster: String,
-    /// How to show it
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     format: Format,
 }
@@ -31,20 +31,20 @@ impl Remove {
             return Err(refused!("Cluster names specified do not match"));
         }
         let question = format!(
-            "Everything the nodes agree on for {} would be lost; type \"{PHRASE}\"",
+            "Removing cluster {} would discard all of its Raft state; please type \"{PHRASE}\"",
             self.cluster
         );
         if console.ask(&question, None)? != PHRASE {
             return Err(refused!("You did not exactly type \"{PHRASE}\""));
         }
         if let Some(leader) = cluster.leader() {
-            let question = "The cluster has a leader; type its name to go on";
+            let question = "The cluster has a leader; type its name to continue";
             if console.ask(question, None)? != leader.name {
                 return Err(refused!("You did not specify the current leader of the cluster"));
             }
         }
         Err(refused!(
-            "Cluster {} runs and is left as it is: its state is kept by its nodes and nowhere else. To remove it, stop \
+            "cannot remove running cluster {}: its state is stored only on its nodes. Hint: stop \
              matriarch on every node, then remove each node's raft.data_dir, and its data_dir once the data is no \
              longer needed",
             self.cluster
@@ -54,8 +54,8 @@ impl Remove {
 
 fn nobody(failures: &[String]) -> CliError {
     refused!(
-        "no node answers ({}), and nothing is stored outside of the nodes: a cluster that is stopped on every node is \
-         removed by removing each node's raft.data_dir, and its data_dir once the data is no longer needed",
+        "could not reach any node ({}); the cluster state is stored only on the nodes. Hint: once matriarch is stopped on \
+         every node, remove each node's raft.data_dir, and its data_dir once the data is no longer needed",
         failures.join("; ")
     )
 }

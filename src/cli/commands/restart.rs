@@ -21,44 +21,44 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Restart PostgreSQL on members.
 #[derive(Args, Debug)]
 pub struct Restart {
-    /// Name of the cluster
-    #[arg(required_unless_present = "rolling")]
+    /// Name of the cluster; may be omitted if the configuration file has it
     cluster: Option<String>,
-    /// Names of members; all of them when left out
+    /// Names of members (default: all)
     member: Vec<String>,
-    /// Only members of this role
+    /// Select only members with this role
     #[arg(short, long, value_enum, ignore_case = true)]
     role: Option<Role>,
-    /// Only one of them, any
+    /// Restart only one of the selected members, chosen at random
     #[arg(long)]
     any: bool,
-    /// When, such as 2030-01-31T22:15 (local time) or with a zone; `now` is at once
+    /// Scheduled time, such as 2030-01-31T22:15 (local time unless an offset is given), or `now`
     #[arg(long, value_name = "TIME")]
     scheduled: Option<String>,
-    /// Only where PostgreSQL is older than this
+    /// Restart only members whose PostgreSQL version is older than this
     #[arg(long, value_name = "X.Y")]
     pg_version: Option<String>,
-    /// Only where a setting waits for a restart
+    /// Restart only members with a pending restart
     #[arg(long)]
     pending: bool,
-    /// Replicas first, then a switchover, then the former primary: clients behind the proxy notice one switchover
+    /// Restart the replicas, switch over, then restart the former primary; proxy clients see only one switchover
     #[arg(long, conflicts_with_all = ["scheduled", "any"])]
     rolling: bool,
-    /// How long a restart may take until another member takes over, such as 30s
+    /// Fail over if the restart takes longer than this, such as 30s
     #[arg(long, value_name = "TIME")]
     timeout: Option<String>,
-    /// Ask nothing
+    /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
 }
 
 impl Restart {
     pub(crate) async fn execute(
-        self,
+        mut self,
         target: &Target,
         console: &mut Console<'_>,
     ) -> Result<CommandStatus, CliError> {
-        let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
+        let mut cluster =
+            Cluster::find_with_members(target, self.cluster.as_deref(), &mut self.member, console).await?;
         let selection = MemberSelection {
             names: &self.member,
             role: self.role,
@@ -71,7 +71,7 @@ impl Restart {
         if self.pending && (!self.rolling || self.any) {
             members.retain(|member| member.pending_restart);
             if members.is_empty() {
-                console.note("note: no setting waits for a restart on any of them");
+                console.note("note: no selected member has a pending restart");
                 return Ok(CommandStatus::Success);
             }
         }
@@ -86,7 +86,7 @@ impl Restart {
             Some(version) => version.clone(),
             None if !prompts => String::new(),
             None => console.ask(
-                "Restart only where PostgreSQL is older than (e.g. 15.4)",
+                "Restart only if the PostgreSQL version is older than (e.g. 15.4)",
                 Some(""),
             )?,
         };
@@ -121,7 +121,7 @@ impl Restart {
             if may_be_down && !names.is_empty() {
                 let (names, away) = (names.join(", "), &member.name);
                 console.say(&format!(
-                    "Not restarted: {names}, because {away} did not come back as it should"
+                    "Not restarted: {names}, because {away} may not have restarted successfully"
                 ))?;
                 break;
             }
@@ -183,7 +183,9 @@ pub(super) fn answered(
         }
         Err(RequestError::NotReached(why)) => ("Failed", CommandStatus::Refused, why),
     };
-    console.say(&format!("{word}: {action} for member {name}, no answer ({why})"))?;
+    console.say(&format!(
+        "{word}: {action} for member {name}, no response ({why})"
+    ))?;
     Ok(Err(status))
 }
 

@@ -21,9 +21,9 @@ const RESTART_PAUSE: Duration = Duration::from_millis(300);
 /// Run this node's daemon until SIGTERM.
 #[derive(Args, Debug)]
 pub struct Run {
-    /// The node file, or a directory of them; without it the environment says everything
+    /// Configuration file or directory; if omitted, only environment variables are used
     file: Option<PathBuf>,
-    /// Vote only, whatever the file says of PostgreSQL
+    /// Run as a witness, ignoring the `postgresql` section
     #[arg(long, hide = true)]
     witness: bool,
 }

@@ -4,7 +4,7 @@ use crate::cli::output::yaml;
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target};
 use clap::Args;
 
-/// Show the settings that all members share.
+/// Show the dynamic configuration.
 #[derive(Args, Debug)]
 pub struct ShowConfig {
     /// Name of the cluster

@@ -39,16 +39,16 @@ impl Kind {
 pub struct Switchover {
     /// Name of the cluster
     pub(super) cluster: Option<String>,
-    /// Who hands over; the present leader when left out
+    /// Member to demote (default: the current leader)
     #[arg(long, visible_alias = "primary", value_name = "NAME")]
     pub(super) leader: Option<String>,
-    /// Who takes over; the best replica when left out
+    /// Member to promote (default: the best replica)
     #[arg(long, value_name = "NAME")]
     pub(super) candidate: Option<String>,
-    /// When, such as 2030-01-31T22:15 (local time) or with a zone; `now` is at once
+    /// Scheduled time, such as 2030-01-31T22:15 (local time unless an offset is given), or `now`
     #[arg(long, value_name = "TIME")]
     pub(super) scheduled: Option<String>,
-    /// Ask nothing
+    /// Do not ask for confirmation
     #[arg(long)]
     pub(super) force: bool,
     #[arg(skip = Kind::Switchover)]
@@ -94,7 +94,7 @@ impl Switchover {
                 reply.status, reply.text
             ))?;
             if risks_loss(&reply) {
-                console.note("note: with --accept-data-loss the loss is accepted");
+                console.note("note: use `failover --accept-data-loss` to accept the loss");
             }
             return Ok(CommandStatus::Refused);
         }

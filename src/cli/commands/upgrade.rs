@@ -28,25 +28,25 @@ pub struct UpgradeCommand {
 enum Action {
     /// Report what prevents an upgrade; changes nothing
     Check {
-        /// The major version
+        /// Target major version
         #[arg(long, value_name = "VERSION")]
         to: u32,
-        /// For an upgrade in place
+        /// Check for an in-place upgrade
         #[arg(long)]
         in_place: bool,
     },
-    /// Give every node a target instance of the new version, which replicates from the current one
+    /// Create a target instance of the new version on every node, replicating from the current version
     Start {
-        /// The major version
+        /// Target major version
         #[arg(long, value_name = "VERSION")]
         to: u32,
-        /// TCP port of the target instances; the one after the primary's when left out
+        /// TCP port of the target instances (default: the primary's port plus 1)
         #[arg(long)]
         port: Option<u16>,
-        /// Do not wait until they are ready
+        /// Do not wait until the target instances are ready
         #[arg(long)]
         no_wait: bool,
-        /// Without target instances: stop the primary, upgrade with hard links, start; there is no rollback
+        /// Upgrade in place: stop the primary, upgrade with hard links, and restart; no rollback is possible
         #[arg(long, conflicts_with = "port")]
         in_place: bool,
         /// Do not ask for confirmation
@@ -55,11 +55,11 @@ enum Action {
     },
     /// Show the progress
     Status {
-        /// Compare all rows of both versions, too
+        /// Also compare all rows of both versions
         #[arg(long)]
         verify: bool,
     },
-    /// Have the new version take over; clients wait for about a second
+    /// Cut over to the new version; clients are paused for about a second
     #[command(alias = "switch")]
     Cutover {
         /// Compare all rows first
@@ -69,7 +69,7 @@ enum Action {
         #[arg(long)]
         force: bool,
     },
-    /// Have the old version take over again, with every row written since
+    /// Roll back to the old version, keeping all rows written since the cutover
     #[command(alias = "back")]
     Rollback {
         /// Compare all rows first

@@ -7,12 +7,12 @@ use crate::cli::{CliError, Cluster, Console, Target};
 use clap::Args;
 use serde_json::Value;
 
-/// Say the version of this program, or what runs on the members of a cluster.
+/// Show the version of this program, or the versions running on members.
 #[derive(Args, Debug)]
 pub struct Version {
     /// Name of the cluster
     cluster: Option<String>,
-    /// Names of members; all of them when left out
+    /// Names of members (default: all)
     member: Vec<String>,
 }
 

@@ -2,7 +2,8 @@
 
 use super::rows::{Column, Format, ResultTable};
 use super::yaml;
-use crate::cli::document::{array, flag, text};
+use crate::cli::document::{array, conditions, flag, text};
+use crate::cluster::{Code, Condition};
 use crate::config::{POSTGRES_PORT, host_port};
 use crate::leader::title;
 use serde_json::Value;
@@ -10,8 +11,6 @@ use std::collections::BTreeSet;
 
 /// Longest reason for a pending restart that the table shows, characters.
 const LONGEST_REASON: usize = 50;
-/// Silence after which a member has probably gone for good: from then on the footer says how to remove it.
-const GONE_S: u64 = 600;
 
 /// Input of the table for one cluster.
 pub(crate) struct Members<'a> {
@@ -129,7 +128,7 @@ impl Members<'_> {
         let state = if flag(member, "present") {
             "voting"
         } else {
-            "silent"
+            "unreachable"
         };
         let known = [self.name, text(member, "name"), "", "Witness", state];
         for (cell, value) in row.iter_mut().zip(known) {
@@ -140,40 +139,6 @@ impl Members<'_> {
 
     fn footer(&self) -> String {
         let mut text_below = String::new();
-        let trouble = self.cluster.get("trouble").and_then(Value::as_str);
-        if let Some(why) = trouble {
-            text_below.push_str(&format!(" {why}\n"));
-        }
-        if let Some(ttl_ms) = self.cluster.get("longer_ttl_ms").and_then(Value::as_u64) {
-            let whole = ttl_ms / 1_000;
-            text_below.push_str(&format!(
-                " Members run late: leases last {whole} s for now, and a lost primary is replaced that much later\n"
-            ));
-        }
-        for member in array(self.cluster, "unreachable") {
-            let Some(silent_s) = member.get("silent_s").and_then(Value::as_u64) else {
-                continue;
-            };
-            let name = text(member, "name");
-            text_below.push_str(&format!(" {name}: no report for {}", span(silent_s)));
-            if silent_s >= GONE_S && trouble.is_none() {
-                text_below.push_str(&format!(
-                    "; `matriarch member remove {name}` takes it out for good"
-                ));
-            }
-            text_below.push('\n');
-        }
-        for member in array(self.cluster, "members") {
-            if let Some(why) = member.get("trouble").and_then(Value::as_str) {
-                text_below.push_str(&format!(" {}: {why}\n", text(member, "name")));
-            }
-        }
-        let witnesses = self.witnesses.iter().filter(|member| flag(member, "witness"));
-        for member in array(self.cluster, "members").iter().chain(witnesses) {
-            for warning in array(member, "warnings").iter().filter_map(Value::as_str) {
-                text_below.push_str(&format!(" {}: {warning}\n", text(member, "name")));
-            }
-        }
         if flag(self.cluster, "pause") {
             text_below.push_str(" Maintenance mode: on\n");
         }
@@ -196,14 +161,14 @@ impl Members<'_> {
     }
 }
 
-/// A duration in its largest fitting unit.
-fn span(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7_200 => format!("{} min", seconds / 60),
-        7_200..172_800 => format!("{} h", seconds / 3_600),
-        _ => format!("{} days", seconds / 86_400),
-    }
+/// The conditions of a `/cluster` document, one line each. They are not part of the table, in which scripts count words like
+/// `streaming`.
+pub(crate) fn notes(cluster: &Value) -> impl Iterator<Item = String> {
+    // Patroni's table has its own places for these two.
+    let is_news = |condition: &Condition| !matches!(condition.code, Code::Paused | Code::RestartPending);
+    conditions(cluster)
+        .filter(is_news)
+        .map(|condition| format!(" {condition}"))
 }
 
 fn leads(member: &Value) -> bool {

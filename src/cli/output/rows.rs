@@ -12,13 +12,13 @@ pub enum Format {
     /// A table
     #[default]
     Pretty,
-    /// Tab-separated values with a heading
+    /// Tab-separated values with a header
     Tsv,
     /// JSON on one line
     Json,
     /// YAML
     Yaml,
-    /// The same
+    /// Same as yaml
     Yml,
 }
 

@@ -216,14 +216,14 @@ impl Core {
             Verdict::Wait(reason) => {
                 // The remaining lease time in the reason changes each time, so only the rule is compared.
                 let line = match rule {
-                    "lease-running" => rule.to_owned(),
+                    "await-lease-expiry" => rule.to_owned(),
                     _ => format!("{rule}: {reason}"),
                 };
                 let is_due = match rule {
                     "bootstrap" => self.throttle.should_remind(&line, now),
                     _ => self.throttle.should_log(&line, now),
                 };
-                is_due.then(|| format!("standing: {line}"))
+                is_due.then(|| format!("no action: {line}"))
             }
         };
         let proposes = matches!(judgement.verdict, Verdict::Propose(..));
@@ -270,7 +270,7 @@ impl Core {
         }
         let to = self.reachability.successor(silent_holder)?;
         self.reachability = ReachabilityCheck::default();
-        let why = format!("which hears {holder}");
+        let why = format!("which can reach {holder}");
         Some(Action::Transfer { to, why })
     }
 
@@ -283,7 +283,7 @@ impl Core {
             self.stuck_since = None;
             let place = self.turn.checked_rem(seen.caught_up.len()).unwrap_or(0);
             self.turn = self.turn.wrapping_add(1);
-            let why = "which may hear what this one does not".to_owned();
+            let why = "which may reach members that this node cannot".to_owned();
             return seen
                 .caught_up
                 .get(place)
@@ -299,7 +299,7 @@ impl Core {
             .first()
             .filter(|_| is_due && holder == Some(seen.me))?;
         self.transferred_at = seen.now;
-        let why = "because this one has the primary".to_owned();
+        let why = "because this node runs the primary".to_owned();
         Some(Action::Transfer { to, why })
     }
 }
@@ -319,7 +319,13 @@ fn eligible_voters(seen: &LeaderObservation<'_>, holder: &MemberName) -> Vec<u64
 fn is_stuck(rule: &str) -> bool {
     matches!(
         rule,
-        "unprovable" | "proof-wanting" | "nobody" | "rising" | "resuming" | "deadline-unknown" | "unaware"
+        "failover-blocked"
+            | "await-standbys"
+            | "no-candidate"
+            | "await-promotion"
+            | "resuming"
+            | "lease-unknown"
+            | "await-candidate"
     )
 }
 

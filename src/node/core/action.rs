@@ -105,6 +105,6 @@ pub enum Unfit {
     #[error("{0}")]
     Misplaced(String),
     /// Raft stopped on this node.
-    #[error("raft stopped on this node: {0}")]
+    #[error("Raft stopped on this node: {0}")]
     Raft(String),
 }

@@ -34,10 +34,13 @@ impl Core {
             Step::AbandonEpoch(epoch) => {
                 self.record(|facts| facts.used = epoch);
                 self.server.begin(epoch);
-                self.server.trouble = Some(format!("was no match for epoch {epoch}"));
-                self.record_running(Operation::Fence("it was no match for its epoch".to_owned()), seen);
+                self.server.trouble = Some(format!("was not in the state required for epoch {epoch}"));
+                self.record_running(
+                    Operation::Fence("it is not in the state required for its epoch".to_owned()),
+                    seen,
+                );
             }
-            Step::End(epoch) => self.server.end(epoch, "its PostgreSQL does not run"),
+            Step::End(epoch) => self.server.end(epoch, "PostgreSQL is not running"),
             Step::TakeOwnership => self.record(|facts| facts.guest = false),
             Step::Blocked(why) => self.server.trouble = Some(why),
         }
@@ -122,14 +125,15 @@ impl Core {
             Operation::Prepare { before, .. } => {
                 if let Before::Switchover(word, to) = before {
                     self.actions
-                        .info(format!("a {word} to {to} begins: writing a checkpoint"));
+                        .info(format!("starting {word} to {to}: writing a checkpoint"));
                 }
             }
             Operation::Fence(why) => {
                 if self.ledger.doing.is_some() {
                     self.data = DataDirStatus::default();
                 }
-                self.actions.warn(format!("stopping PostgreSQL at once: {why}"));
+                self.actions
+                    .warn(format!("stopping PostgreSQL immediately: {why}"));
                 self.callbacks.expect_stop(false);
                 self.server.trouble = Some(format!("was stopped because {why}"));
             }
@@ -144,7 +148,7 @@ impl Core {
             }
             Operation::ChangeVersion { .. } => {
                 self.actions
-                    .info("the other version is about to take over: clients wait");
+                    .info("starting the cutover to the other major version; clients must wait");
                 self.server.trouble = Some("was stopped for the upgrade".to_owned());
                 self.abort(Slot::Proof);
                 self.callbacks.expect_stop(false);
@@ -238,7 +242,7 @@ impl Core {
             }
             Stop::Restart(epoch) => {
                 self.actions.info("stopping PostgreSQL for the restart");
-                self.server.trouble = Some("was stopped for a restart that was asked for".to_owned());
+                self.server.trouble = Some("was stopped for a requested restart".to_owned());
                 self.abort(Slot::Proof);
                 if let Some(again) = &mut self.requests.again {
                     again.ending = Some(*epoch);
@@ -246,7 +250,7 @@ impl Core {
             }
             Stop::Demoted => {
                 self.actions
-                    .info("stopping PostgreSQL: this cluster is to follow another one");
+                    .info("stopping PostgreSQL: this cluster is being demoted to a standby cluster");
                 self.server.trouble = Some("was stopped to follow the primary of another cluster".to_owned());
                 self.abort(Slot::Proof);
                 self.finish_in_pause();
@@ -254,9 +258,9 @@ impl Core {
             }
             Stop::Begun => {
                 self.actions.warn(
-                "PostgreSQL was told to stop by somebody else and lets no client in: the stop is finished now",
+                "PostgreSQL received an external shutdown request and is rejecting connections; completing the shutdown",
             );
-                self.server.trouble = Some("was told to stop by somebody else than its daemon".to_owned());
+                self.server.trouble = Some("was stopped by an external shutdown request".to_owned());
                 self.abort(Slot::Proof);
             }
         }

@@ -40,9 +40,9 @@ impl DataDirStatus {
         (self.end, self.last_read, self.redo) = (None, None, None);
         (self.foreign, self.founding) = (None, founding);
         let unfinished = match ledger.doing {
-            Some(DataOperation::Bootstrap) => Some("the creation of the database cluster was interrupted"),
-            Some(DataOperation::Clone) => Some("a copy was interrupted"),
-            Some(DataOperation::Rewind) => Some("a rewind was interrupted"),
+            Some(DataOperation::Bootstrap) => Some("bootstrap was interrupted"),
+            Some(DataOperation::Clone) => Some("cloning was interrupted"),
+            Some(DataOperation::Rewind) => Some("pg_rewind was interrupted"),
             None => None,
         };
         self.data = match found {

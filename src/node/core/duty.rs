@@ -72,14 +72,14 @@ impl Core {
                 .primacy
                 .held()
                 .is_none()
-                .then(|| Duty::Wait("its data is from before a major upgrade".to_owned())),
+                .then(|| Duty::Wait("its data directory predates a major upgrade".to_owned())),
         }
     }
 
     /// Why this node's primary must stop although it has its lease.
     fn why_to_stop(&self, seen: &Observation) -> Option<String> {
         if let Some(ms) = self.hangs_ms(seen) {
-            return Some(format!("PostgreSQL has not answered for {} s", ms / 1_000));
+            return Some(format!("PostgreSQL has not responded for {} s", ms / 1_000));
         }
         // It steps down for a full disk only if another member can take over.
         let full = self.health.lasting_fault().filter(|_| seen.has_successor());
@@ -107,14 +107,14 @@ impl Core {
             && self.server.running.is_none()
         {
             return Err(Unfit::Misplaced(format!(
-                "Can't start; there is already a node named '{me}' running at {other}; give this one another name"
+                "Can't start; there is already a node named '{me}' running at {other}. Hint: set a unique name in the node file"
             )));
         }
         let other = state.namesake(me).filter(|_| state.member(me).is_none());
         if let Some(other) = other {
             return Err(Unfit::Misplaced(format!(
-                "Can't start; there is a member named '{other}', and PostgreSQL does not tell '{me}' from it; give this one \
-             another name"
+                "cannot start: PostgreSQL cannot distinguish the name '{me}' from that of member '{other}'. Hint: set a \
+                 different name in the node file"
             )));
         }
         let guest = self.hosts_guest(seen) && self.process(seen) == Process::Up(Some(Role::Primary));
@@ -122,8 +122,8 @@ impl Core {
         match primary.filter(|holder| guest && state.system_id.is_some() && *holder != me) {
             None => Ok(()),
             Some(primary) => Err(Unfit::Misplaced(format!(
-                "postgresql.data_dir: a primary runs in {}, but the primary of this cluster is {primary}; stop the one that \
-             is not wanted, and move its directory away",
+                "postgresql.data_dir: a primary is running in {}, but the primary of this cluster is {primary}. Hint: stop the \
+                 unwanted server and move its data directory away",
                 data_dir(seen)
             ))),
         }
@@ -138,8 +138,8 @@ impl Core {
         && !(seen.state.is_superseded(found) && (self.exchange_duty(seen).is_some() || !seen.was_primary()))
         {
             return Some(format!(
-                "postgresql.data_dir: {} holds database cluster {found}, this cluster's is {agreed}; move the directory away \
-             or correct the setting",
+                "postgresql.data_dir: {} has system identifier {found}, but this cluster has {agreed}. Hint: move the directory \
+                 away or correct the setting",
                 data_dir(seen)
             ));
         }
@@ -157,9 +157,9 @@ fn before_the_group_is_heard(local: &Local<'_>, seen: &Observation) -> Duty {
     let is_stray =
         local.running.is_none() && local.process == Process::Up(Some(Role::Primary)) && !local.guest;
     match (is_over, is_stray) {
-        (true, _) => Duty::Fence("its lease is running out and the group was not heard".to_owned()),
-        (_, true) => Duty::Fence("it is a primary of no epoch".to_owned()),
-        _ => Duty::Wait("waiting to hear from the group".to_owned()),
+        (true, _) => Duty::Fence("its lease is expiring and the Raft group is unreachable".to_owned()),
+        (_, true) => Duty::Fence("it is running as a primary without an epoch".to_owned()),
+        _ => Duty::Wait("waiting for contact with the Raft group".to_owned()),
     }
 }
 

@@ -65,11 +65,14 @@ impl Core {
         if now.since(seen.answer.at) < HEARD_MS {
             return Err(refusal!(
                 Conflict,
-                "the voters answer here, and leases come from them"
+                "the Raft voters are reachable from this member, so failsafe mode does not apply"
             ));
         }
         if ttl_ms > seen.state.wait_ttl_ms {
-            return Err(refusal!(Conflict, "no lease lasts {ttl_ms} ms"));
+            return Err(refusal!(
+                Conflict,
+                "the requested lease of {ttl_ms} ms exceeds the cluster's ttl"
+            ));
         }
         let known = self.ledger.kept.filter(|(of, _)| *of == epoch).map(|(_, at)| at);
         let limit = seen.settings.maximum_lag_on_failover;
@@ -82,7 +85,7 @@ impl Core {
         }
         if !self.replication.pledge.is_for(epoch, now) {
             self.actions.info(format!(
-                "no voter answers: failsafe mode keeps {primary} the primary"
+                "no Raft voter is reachable; failsafe mode keeps {primary} as the primary"
             ));
         }
         let until = lease::move_at(now, None, ttl_ms).max(self.replication.pledge.until);
@@ -97,7 +100,7 @@ impl Core {
         let probe = seen.probe()?;
         let behind = probe.received.max(probe.replayed)?.behind(kept);
         let is_far = probe.in_recovery && behind > seen.settings.maximum_lag_on_failover;
-        is_far.then(|| format!("it lacks {behind} bytes that the primary wrote while no voter answered"))
+        is_far.then(|| format!("it lacks {behind} bytes of WAL that the primary wrote in failsafe mode"))
     }
 
     /// Forgets a promise that has run out.

@@ -84,7 +84,7 @@ impl Core {
             OperationResult::Declined(epoch, why) => self.on_declined(epoch, why, seen),
             OperationResult::NotPromoted(epoch, why) => {
                 self.actions
-                    .error(format!("did not become primary of epoch {epoch}: {why}"));
+                    .error(format!("could not become primary of epoch {epoch}: {why}"));
                 self.health.doubt(seen.now);
                 if !matches!(operation, Operation::Promote { .. }) {
                     let due = self.callbacks.failed_start();
@@ -189,7 +189,7 @@ impl Core {
         if matches!(operation, Operation::Resume { .. }) {
             self.record(|facts| facts.guest = false);
             self.actions.info(format!(
-                "primary of epoch {epoch}: goes on under the restarted daemon"
+                "primary of epoch {epoch}: continuing after a restart of the daemon"
             ));
             return;
         }
@@ -252,7 +252,7 @@ impl Core {
                 let idle = self.under_way.is_idle();
                 if self.replication.proved(*synced, &seen.state, idle) {
                     self.actions.info(format!(
-                        "primary of epoch {}: its standbys have everything, clients may come",
+                        "primary of epoch {}: synchronous standbys caught up; accepting connections",
                         synced.epoch
                     ));
                 }

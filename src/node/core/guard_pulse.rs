@@ -44,7 +44,7 @@ impl GuardPulse {
             return false;
         };
         if self.killing.is_none() {
-            actions.error("the guard stands still: stopping PostgreSQL without it");
+            actions.error("the guard process is unresponsive; stopping PostgreSQL without it");
         }
         let known = self.killing.filter(|(of, _)| *of == pid);
         let since = known.map_or(now, |(_, since)| since);

@@ -131,7 +131,10 @@ impl Health {
         }
         if let Some(since) = self.checking {
             if now.since(since) > HUNG_MS {
-                self.disk = Some(Err(transient!("the disk of {} does not answer", dir.display())));
+                self.disk = Some(Err(transient!(
+                    "the file system of {} is not responding",
+                    dir.display()
+                )));
             }
             return None;
         }
@@ -182,7 +185,7 @@ impl Health {
         let spared_ms = if fenced { ELECTED_MS } else { SPARED_MS };
         let hung = self.hung.filter(|at| now.since(*at) < spared_ms);
         self.stuck(now)
-            .or_else(|| hung.map(|_| "its PostgreSQL did not answer".to_owned()))
+            .or_else(|| hung.map(|_| "PostgreSQL was unresponsive".to_owned()))
     }
 
     /// Why this node may not even start PostgreSQL.
@@ -195,7 +198,7 @@ impl Health {
         let spared_ms = (FIRST_MS << further.min(10)).min(SPARED_MS);
         (now.since(*last) < spared_ms).then(|| {
             format!(
-                "its PostgreSQL has ended by itself {} times within a minute, at last it {}",
+                "PostgreSQL exited unexpectedly {} times within a minute (last exit: {})",
                 self.ends.len(),
                 self.last_end
             )
@@ -235,7 +238,7 @@ mod tests {
         let why = health.unfit(at(2_100), false).unwrap();
         assert_eq!(
             why,
-            "its PostgreSQL has ended by itself 3 times within a minute, at last it was killed by signal 6"
+            "PostgreSQL exited unexpectedly 3 times within a minute (last exit: was killed by signal 6)"
         );
         assert_eq!(
             health.unfit(at(2_000 + FIRST_MS + 100), false),
@@ -330,7 +333,7 @@ mod tests {
         assert_eq!(health.look(Path::new("/srv/pg"), at(HUNG_MS + 1)), None);
         assert_eq!(
             health.unfit(at(HUNG_MS + 1), false).as_deref(),
-            Some("the disk of /srv/pg does not answer")
+            Some("the file system of /srv/pg is not responding")
         );
         health.checked(Ok(()), at(20_000));
         assert_eq!(health.unfit(at(20_000), false), None);

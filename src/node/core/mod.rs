@@ -269,7 +269,7 @@ impl Core {
                 self.under_way.main = None;
                 self.server.running = None;
                 self.replication.configured = None;
-                self.server.ended = Some((epoch, "the guard did not take its deadline".to_owned()));
+                self.server.ended = Some((epoch, "the guard did not accept the lease deadline".to_owned()));
             }
             Event::DiskChecked(check) => {
                 self.health.tablespaces = check.tablespaces;
@@ -290,12 +290,12 @@ impl Core {
             Event::Request(order, ticket) => self.take_request(&order, ticket, seen),
             Event::Stop if seen.state.pause.is_on() => {
                 self.actions
-                    .info("stopping: the cluster is paused, PostgreSQL stays as it is");
+                    .info("shutting down; PostgreSQL is left as it is because the cluster is paused");
                 self.actions.push(Action::Release);
                 self.actions.push(Action::Exit(Ok(())));
             }
             Event::Stop => {
-                self.actions.info("stopping: PostgreSQL first");
+                self.actions.info("shutting down; stopping PostgreSQL first");
                 self.leaving = Some(None);
             }
         }
@@ -399,7 +399,8 @@ impl Core {
         if self.divergence().is_none()
             && let Some(why) = self.standby.look(seen, &mut self.data)
         {
-            self.actions.warn(format!("this standby cannot go on: {why}"));
+            self.actions
+                .warn(format!("this standby cannot continue replication: {why}"));
         }
         self.standby.archive.look(seen, self.data.redo);
         self.slots.look(seen);
@@ -469,13 +470,14 @@ impl Core {
                 }
                 Finding::PromiseVoid => {
                     self.actions.warn(
-                        "somebody changed primary_conninfo while an epoch is fenced: the stream is ended again",
+                        "primary_conninfo was changed externally while an epoch is being fenced; stopping replication again",
                     );
                     self.replication.promise = None;
                 }
                 Finding::Changed(names) => {
                     self.actions.warn(format!(
-                        "somebody changed {names}: set again; use edit-config to change a setting"
+                        "external change of {names} detected; restoring the configured values. Hint: use `matriarch edit-config` \
+                         to change a setting"
                     ));
                     self.replication.configured = None;
                 }

@@ -56,7 +56,7 @@ impl Core {
         }
         if self.server.has_leftovers(seen.now) {
             return begin(Operation::Fence(
-                "processes of an ended PostgreSQL are left".to_owned(),
+                "processes of a terminated PostgreSQL server are still running".to_owned(),
             ));
         }
         if self.is_leaving() && self.process(seen) != Process::Down {
@@ -135,9 +135,8 @@ impl Core {
         };
         if stale {
             let line = format!(
-                "{} is given up: the duty is now {:?}",
-                operation.kind(),
-                self.duty
+                "canceling operation {}: it is no longer required",
+                operation.kind()
             );
             if matches!(operation, Operation::Clone { .. } | Operation::Rewind { .. }) {
                 // What the operation has left behind is judged by the ledger, not by earlier inspections.
@@ -293,7 +292,7 @@ impl Core {
         let reserved = seen.state.primacy.origin().and_then(|(_, timeline)| timeline);
         let found = seen.probe().map(|probe| probe.timeline);
         let why = match (self.process(seen), found) {
-            _ if self.ledger.doing.is_some() => "its creation was interrupted".to_owned(),
+            _ if self.ledger.doing.is_some() => "its bootstrap was interrupted".to_owned(),
             (Process::Up(Some(Role::Primary)), Some(found)) if reserved.is_none() || found == reserved => {
                 let timeline = reserved;
                 return Some(Operation::Resume { epoch, timeline });
@@ -529,7 +528,7 @@ impl Core {
             // Data that briefly ran as a standby has the diverged records in its WAL only, not in its data files: pg_rewind then
             // finds nothing to do, and PostgreSQL would replay them again.
             return Some(Step::RequireReinit(format!(
-                "pg_rewind found nothing to do, but {why}"
+                "pg_rewind reported that no rewind is required, but {why}"
             )));
         }
         let (copy, why) = (self.new_copy(seen), why.to_owned());

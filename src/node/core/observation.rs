@@ -2,8 +2,8 @@
 
 use super::answer::LeaderAnswer;
 use crate::cluster::{
-    AgedReport, Endpoint, Epoch, Lsn, MemberName, Moment, Role, Settings, StandbyCluster, State, Timeline,
-    VipStatus,
+    AgedReport, Endpoint, Epoch, Lsn, MemberName, Moment, Monitoring, Role, Settings, StandbyCluster, State,
+    Timeline, VipStatus,
 };
 use crate::config::{Config, Effective};
 use crate::decide::duty::Process;
@@ -57,8 +57,8 @@ pub struct Observation {
     pub progress: Option<String>,
     /// Status of the proxies' virtual IP address.
     pub vip: VipStatus,
-    /// Problems that need an operator although this node works.
-    pub warnings: Vec<String>,
+    /// The conditions and measurements of the tasks beside the node loop.
+    pub monitoring: Monitoring,
 }
 
 /// The Raft group as far as decisions depend on it.

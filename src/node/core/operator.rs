@@ -35,9 +35,10 @@ impl Core {
             | NodeRequest::Reload
             | NodeRequest::CheckUpgrade { .. }
             | NodeRequest::ReadDifference { .. }
-            | NodeRequest::CompareVersions => {
-                RequestResult::text(ResultCode::Failed, "not a request to the node's core")
-            }
+            | NodeRequest::CompareVersions => RequestResult::text(
+                ResultCode::Failed,
+                "internal error: this request is not handled by the node loop",
+            ),
         };
         self.actions.push(Action::Answer {
             ticket,
@@ -116,7 +117,8 @@ impl Core {
     }
 
     fn begin_restart(&mut self, timeout_s: Option<u64>, ticket: Option<u64>, seen: &Observation) {
-        self.actions.info("an operator asks for a restart of PostgreSQL");
+        self.actions
+            .info("restart of PostgreSQL requested by an operator");
         self.server.prepared = None;
         self.callbacks.expect_stop(true);
         // A primary that a pause has left down starts in its next epoch, as after any other stop.
@@ -231,11 +233,11 @@ impl Core {
         if let Some(why) = why {
             return RequestResult::text(ResultCode::Unavailable, why);
         }
-        self.actions.info("an operator asks for a new copy of the data");
+        self.actions.info("reinitialization requested by an operator");
         if self.under_way.main().is_some_and(Operation::may_abort) {
             self.abort(Slot::Main);
         }
-        self.end_restart(Some("a new copy of the data was asked for".to_owned()));
+        self.end_restart(Some("reinitialization was requested".to_owned()));
         self.retries.forget_clones();
         self.requests.fresh_copy = true;
         self.requests.rebuilds = seen.elsewhere().is_some();
@@ -247,7 +249,7 @@ impl Core {
     /// Gives the data up for the copy that an operator has asked for.
     pub(super) fn mark_for_reinit(&mut self) {
         if self.requests.fresh_copy {
-            self.data.data = Data::Broken("an operator asked for a new copy".to_owned());
+            self.data.data = Data::Broken("an operator requested reinitialization".to_owned());
         }
     }
 

@@ -3,7 +3,7 @@
 //! ```text
 //!  checked with every probe          if it differs
 //!  synchronous_standby_names         on the primary: commits since then may be on its disk only. First that is agreed
-//!  synchronous_commit                (rule `alone`), then the setting is restored, then standbys count after a proof
+//!  synchronous_commit                (rule `unreplicated-commits`), then the setting is restored, then standbys count after a proof
 //!  the names of the WAL senders      the same, if another server uses a synchronous standby's name (`impostors`)
 //!  primary_conninfo                  restored; a standby that promised to end its stream fulfils the promise again
 //!  restart_after_crash               restored
@@ -229,7 +229,8 @@ fn unsafe_writes(seen: &Observation, found: &InForce) -> Option<String> {
         .collect();
     (!off.is_empty()).then(|| {
         format!(
-            "{} is off: a power failure can damage this copy of the data; ALTER SYSTEM RESET puts it right",
+            "{} is off: a power failure can corrupt this data directory. Hint: use ALTER SYSTEM RESET to restore the configured \
+             value",
             off.join(" and ")
         )
     })

@@ -4,8 +4,8 @@ use super::Core;
 use super::observation::Observation;
 use super::operation::{Operation, Stop};
 use crate::cluster::{
-    BootstrapOffer, EpochClaim, Lsn, MemberInfo, PostgresReport, PostgresState, Rebuild, Report, Revision,
-    Role, Sender, WalEnd, WalSender, command,
+    BootstrapOffer, Code, Condition, EpochClaim, Lsn, MemberInfo, PostgresReport, PostgresState, Rebuild,
+    Report, Revision, Role, Sender, WalEnd, WalSender, command,
 };
 use crate::config::{self, Config};
 use crate::decide::duty::{Data, Duty, Process};
@@ -49,7 +49,27 @@ impl Core {
             .or_else(|| self.why_without_data(seen));
         let offer = self.offer(seen);
         let impostors = self.read_back.impostors();
-        let of_impostors = impostors.iter().map(super::impostors::warning);
+        let own = (self
+            .slots
+            .problems()
+            .iter()
+            .cloned()
+            .map(|text| (Code::SlotUnusable, text)))
+        .chain(
+            self.divergence_warning(seen)
+                .map(|text| (Code::UpstreamNotFollowed, text)),
+        )
+        .chain(self.damage_warning(seen).map(|text| (Code::WalDamaged, text)))
+        .chain(locked_out(seen).map(|text| (Code::LoginRejected, text)))
+        .chain(
+            impostors
+                .iter()
+                .map(|name| (Code::DuplicateStandbyName, super::impostors::warning(name))),
+        );
+        let mut monitoring = seen.monitoring.clone();
+        monitoring
+            .conditions
+            .extend(own.map(|(code, text)| Condition::new(code, text)));
         Report {
             promise: self.replication.promise,
             again: self.requests.restarts_after(),
@@ -74,15 +94,7 @@ impl Core {
             archive: seen.server.archive,
             proxy: config.proxy_address(),
             vip_status: seen.vip,
-            warnings: seen
-                .warnings
-                .iter()
-                .chain(self.slots.problems())
-                .cloned()
-                .chain(self.divergence_warning(seen))
-                .chain(self.damage_warning(seen))
-                .chain(of_impostors)
-                .collect(),
+            monitoring,
             rebuild: self.rebuild_phase(seen),
             lacking_slots: self.slots.lacking(seen).into_iter().collect(),
             logical_slots: super::slots::definitions(seen),
@@ -152,7 +164,7 @@ impl Core {
             .data
             .system_id()
             .filter(|found| seen.state.is_superseded(*found));
-        let late = late.map(|_| "its data is from before a major upgrade".to_owned());
+        let late = late.map(|_| "its data directory predates a major upgrade".to_owned());
         unfit
             .or_else(|| seen.server.barred.clone())
             .or(late)
@@ -168,7 +180,7 @@ impl Core {
 
     fn with_start_error(&self, seen: &Observation, why: String) -> String {
         match self.why_not_started(seen) {
-            Some(words) if !why.contains(words) => format!("{why}; PostgreSQL says: {words}"),
+            Some(words) if !why.contains(words) => format!("{why}; PostgreSQL reported: {words}"),
             _ => why,
         }
     }
@@ -177,8 +189,8 @@ impl Core {
     /// decide.
     fn why_without_data(&self, seen: &Observation) -> Option<String> {
         let gone = match &self.data.data {
-            Data::Absent => Some("its data is gone".to_owned()),
-            Data::Broken(why) => Some(format!("its data is broken: {why}")),
+            Data::Absent => Some("its data directory is missing or empty".to_owned()),
+            Data::Broken(why) => Some(format!("its data directory is unusable: {why}")),
             Data::Unknown => self.data.unavailable.clone(),
             Data::Present { .. } => None,
         };
@@ -208,7 +220,7 @@ impl Core {
         // The epoch was used and PostgreSQL does not run: it is over, even if a restarted daemon no longer knows how it ended.
         let known = self.server.ended.as_ref().filter(|(ended, _)| *ended >= epoch);
         let why = known
-            .map_or("its PostgreSQL does not run", |(_, why)| why)
+            .map_or("PostgreSQL is not running", |(_, why)| why)
             .to_owned();
         match self.process(seen) {
             // The claim includes the end of the WAL, so it waits until that is read.

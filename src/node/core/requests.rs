@@ -141,7 +141,7 @@ impl Requests {
         let why_not = if another {
             Some("PostgreSQL was restarted meanwhile")
         } else if wall_ms > due.saturating_add(window_ms) {
-            Some("its time has passed")
+            Some("the scheduled time has passed")
         } else {
             None
         };

@@ -109,6 +109,6 @@ impl Standby {
         let has = probe.received.unwrap_or_default().max(replayed);
         // It requests the whole segment in which it continues, and `oldest` is the beginning of a segment.
         (has < oldest)
-            .then(|| format!("it needs the log from {has} on, and the log of {holder} begins at {oldest}"))
+            .then(|| format!("it needs WAL from {has}, but the oldest WAL on {holder} is at {oldest}"))
     }
 }

@@ -79,7 +79,7 @@ impl Fixture {
             },
             progress: None,
             vip: VipStatus::No,
-            warnings: Vec::new(),
+            monitoring: Default::default(),
         };
         let mut ledger = Facts::default();
         (ledger.used, ledger.system_id) = (Epoch(1), Some(7));

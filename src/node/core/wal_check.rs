@@ -138,7 +138,7 @@ impl Core {
                 self.actions.warn("PostgreSQL stopped before its WAL was verified against the primary's, so it counts as diverged");
             }
             self.actions
-                .error(format!("this copy of the data has diverged: {DIVERGED}"));
+                .error(format!("this data directory has diverged: {DIVERGED}"));
         }
         if self.wal.diverged {
             self.replication.promise = None;
@@ -155,7 +155,8 @@ impl Core {
                 end.lsn, end.timeline, reached.lsn, reached.timeline
             );
             self.actions.error(format!(
-                "this copy of the data is not started: {why}. Hint: check whether an old snapshot was restored or the disk is damaged"
+                "cannot start PostgreSQL on this data directory: {why}. Hint: check whether an old snapshot was restored or the \
+                 disk is damaged"
             ));
             self.data.data = Data::Broken(why);
             self.replication.promise = None;
@@ -250,7 +251,7 @@ impl Core {
     pub(super) fn fetch_wal_again(&self, seen: &Observation) -> Option<Operation> {
         let is_due = self.cannot_replay(seen) && self.wal_status(seen).is_none() && !seen.state.pause.is_on();
         let (replayed, _) = self.wal.stalled.filter(|_| is_due)?;
-        let why = format!("the WAL that it received after {replayed} is damaged, and is fetched again");
+        let why = format!("the WAL that it received after {replayed} is damaged and will be fetched again");
         Some(Operation::Stop(Stop::Standby { why: Some(why) }))
     }
 

@@ -56,7 +56,7 @@ async fn restore(
     progress: watch::Sender<Option<String>>,
 ) -> Result<(), Failure> {
     let failed = |why: &dyn std::fmt::Display| transient!("bootstrap.{}: {why}", backup.name);
-    progress.send_replace(Some(format!("by {}", backup.name)));
+    progress.send_replace(Some(format!("using {}", backup.name)));
     let restored = ops.postgres.new_data().restored_by(&backup.command).await;
     restored.map_err(|why| failed(&why))?;
     let mut parameters = backup.recovery_conf.clone();
@@ -75,8 +75,8 @@ async fn check_timeline(ops: &PostgresOps, others: Option<Timeline>) -> Result<(
     let found = blocking(move || data.control()).await?.timeline;
     match others.filter(|others| *others >= found) {
         Some(others) => Err(transient!(
-            "the recovery ended on timeline {found}, and another member has data on timeline {others}: move that data away, or \
-             let restore_command find the timelines in the archive"
+            "recovery ended on timeline {found}, but another member has data on timeline {others}. Hint: move that data away, or \
+             make the timeline history files in the archive available to restore_command"
         )),
         None => Ok(()),
     }

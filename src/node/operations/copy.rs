@@ -23,7 +23,7 @@ pub(super) async fn copy(
     for (name, command) in usable(ops.settings.replica_methods(&from.methods), from) {
         let copied = match (&command, &from.at) {
             (Some(command), at) => {
-                progress.send_replace(Some(format!("by {name}")));
+                progress.send_replace(Some(format!("using {name}")));
                 by_command(ops, command, at.as_ref(), from.system_id).await
             }
             (None, Some(at)) => base_backup(ops, at, from, &progress).await,
@@ -32,13 +32,13 @@ pub(super) async fn copy(
         match copied {
             Ok(()) => return finish(ops),
             Err(why) => {
-                tracing::warn!("the replica method {name} made no copy: {why}");
+                tracing::warn!("replica creation method {name} failed: {why}");
                 failures.push((name, why));
             }
         }
     }
     Err(match failures.as_slice() {
-        [] => transient!("no replica method works without a primary"),
+        [] => transient!("no configured replica creation method works without a primary"),
         [(_, why)] => why.clone(),
         all => Failure::Transient(
             all.iter()
@@ -101,10 +101,11 @@ async fn base_backup(
             let aside = aside.display();
             if !from.may_remove {
                 return Err(permanent!(
-                    "{why}; there is no room for the old data in {aside} beside the new: `matriarch reinit` removes it first"
+                    "{why}; not enough disk space for both the old data in {aside} and the new copy. Hint: run `matriarch \
+                     reinit`, which removes the old data first"
                 ));
             }
-            tracing::warn!("there is no room for a second copy: the old data in {aside} is removed first");
+            tracing::warn!("not enough disk space for a second copy; removing the old data in {aside} first");
             let old_data = ops.postgres.old_data();
             blocking(move || old_data.hollow()).await?;
             new_data.base_backup(at, &from.spaces, progress.clone()).await?;
@@ -131,7 +132,7 @@ fn finish(ops: &PostgresOps) -> Result<(), Failure> {
     let old_data = ops.postgres.old_data();
     tokio::task::spawn_blocking(move || {
         if let Err(why) = old_data.discard_all() {
-            tracing::warn!("the old data could not be removed: {why}");
+            tracing::warn!("could not remove the old data directory: {why}");
         }
     });
     Ok(())

@@ -42,7 +42,7 @@ pub(in crate::node) async fn finish_stop(ops: &PostgresOps, patience: Duration) 
         return Ok(());
     }
     tracing::warn!(
-        "a fast stop of PostgreSQL took longer than {} s, stopping at once",
+        "fast shutdown of PostgreSQL took longer than {} s; using immediate shutdown",
         patience.as_secs()
     );
     fence(ops).await

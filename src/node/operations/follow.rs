@@ -51,7 +51,7 @@ pub(super) async fn promise(
         let probe = until(
             ops,
             &mut StartDeadline::until(bound),
-            "the end of the stream",
+            "the WAL receiver to stop",
             ended,
         )
         .await?;
@@ -64,10 +64,10 @@ pub(super) async fn promise(
         let after = ops.session.probe().await?;
         let still = ops.session.receives_nothing().await?;
         if !still || after.received > received {
-            return Err(transient!("its stream went on after it was ended"));
+            return Err(transient!("WAL streaming continued after it was stopped"));
         }
     }
-    let end = end.ok_or_else(|| transient!("the end of its log could not be read"))?;
+    let end = end.ok_or_else(|| transient!("could not determine the end of WAL"))?;
     let flushed = received.unwrap_or_default();
     let is_damaged = ops.postgres.wal().is_damaged(end, flushed).await?;
     if is_damaged {
@@ -90,7 +90,7 @@ pub(super) async fn received_nothing(ops: &PostgresOps, bound: Moment) -> Result
     let mut quiet = 0;
     while quiet < 2 {
         if clock::now() >= bound {
-            return Err(transient!("waited in vain for the end of the stream"));
+            return Err(transient!("timed out waiting for the WAL receiver to stop"));
         }
         let nothing = ops.session.receives_nothing().await?;
         quiet = if nothing { quiet + 1 } else { 0 };

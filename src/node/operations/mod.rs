@@ -250,7 +250,7 @@ async fn until(
     ready: impl Fn(&Probe) -> bool,
 ) -> Result<Probe, Failure> {
     let (server, mut watch) = (ops.postgres.postmaster(), ops.guard.watch());
-    let mut last = "it lets nobody in yet".to_owned();
+    let mut last = "the server is not accepting connections yet".to_owned();
     let mut asked_at = clock::now();
     loop {
         let guard = watch.latest_and_update();
@@ -261,24 +261,26 @@ async fn until(
             }
             let exit = guard.last_exit.map(|exit| exit.to_string()).unwrap_or_default();
             return Err(transient!(
-                "PostgreSQL ended while waiting for {what}: {exit}; see its log"
+                "PostgreSQL terminated while waiting for {what}: {exit}. Hint: see the server log"
             ));
         };
         let status = server.status(postmaster).await;
         let now = clock::now();
         if status == Some(ServerStatus::Stopping) {
-            return Err(transient!("PostgreSQL was told to stop while waiting for {what}"));
+            return Err(transient!(
+                "PostgreSQL received a shutdown request while waiting for {what}"
+            ));
         }
         if ServerStatus::invites(status, now.since(asked_at)) {
             asked_at = now;
             match ops.session.probe().await {
                 Ok(probe) if ready(&probe) => return Ok(probe),
-                Ok(_) => last = "it answered, but is not there yet".to_owned(),
+                Ok(_) => last = "the server accepts connections but has not reached that state".to_owned(),
                 Err(why) => last = why.to_string(),
             }
         }
         if patience.is_over(now, || Progress::of(postmaster)) {
-            return Err(transient!("waited in vain for {what}: {last}"));
+            return Err(transient!("timed out waiting for {what}: {last}"));
         }
         tokio::time::sleep(ASK_EVERY).await;
     }

@@ -329,7 +329,9 @@ pub(super) async fn copy(
         None => BTreeMap::new(),
     };
     if states.is_empty() && stranded.is_empty() {
-        return Err(transient!("the primary has no such slot yet"));
+        return Err(transient!(
+            "the replication slot does not exist on the primary yet"
+        ));
     }
     demote::stop(ops, STOP).await?;
     let files = SlotFiles(ops.postgres.clone());

@@ -84,10 +84,10 @@ async fn drop_incomplete(ops: &PostgresOps, mut names: Vec<String>) {
     }
     let shown = names.join(", ");
     tracing::error!(
-        "the replication slots {shown} were not complete on this standby and are dropped; their consumers must be resynchronized"
+        "dropping replication slots {shown}, which were incomplete on this standby; their consumers must be resynchronized"
     );
     if let Err(why) = ops.session.slots().drop_permanent(&names).await {
-        tracing::error!("the replication slots {shown} could not be dropped, do not use them: {why}");
+        tracing::error!("could not drop replication slots {shown}, which must not be used: {why}");
     }
 }
 
@@ -121,8 +121,7 @@ async fn end_recovery(
         return Ok(());
     }
     Err(transient!(
-        "it was promoted to timeline {:?} instead of {target}",
-        probe.timeline
+        "PostgreSQL is not on the reserved timeline {target} after promotion"
     ))
 }
 

@@ -96,7 +96,9 @@ pub(super) async fn again(
         && let Some(refused) = ops.filter.find_refused(ops.effective(&wanted.settings)).await
     {
         return Err(match standby_answers(ops, wanted, timeout_s).await {
-            Err(why) => transient!("{refused}; without that, {why}"),
+            Err(why) => {
+                transient!("{refused}; a second start without the rejected settings also failed: {why}")
+            }
             Ok(_) => Failure::Permanent(refused),
         });
     }
@@ -110,7 +112,10 @@ async fn standby_answers(
 ) -> Result<OperationResult, Failure> {
     let mut patience = StartDeadline::until(clock::now().plus(timeout_s.saturating_mul(1_000)));
     let started = follow::start(ops, wanted).await?;
-    until(ops, &mut patience, "the standby", |probe| probe.in_recovery).await?;
+    until(ops, &mut patience, "the standby to start", |probe| {
+        probe.in_recovery
+    })
+    .await?;
     Ok(started)
 }
 
@@ -126,7 +131,7 @@ pub(super) async fn raise(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<O
     let Some((name, bound)) = low else {
         return Ok(OperationResult::Succeeded);
     };
-    tracing::warn!("starting the standby again: its {name} is lower than the primary's {bound}");
+    tracing::warn!("standby restart is required: its {name} is lower than the primary's value {bound}");
     let _ = demote::stop(ops, STOP).await;
     follow::start(ops, wanted).await
 }

@@ -22,7 +22,7 @@ pub(super) async fn keep_discarded_wal(ops: &PostgresOps, history: &ClusterHisto
     let kept = match ops.discarded_wal().keep(history).await {
         Ok(Some(kept)) => kept,
         Ok(None) => return,
-        Err(why) => return tracing::error!("could not keep the WAL that is discarded: {why}"),
+        Err(why) => return tracing::error!("could not save a copy of the WAL being discarded: {why}"),
     };
     let (commits, (segments, of)) = (kept.commits, kept.segments);
     let range = match kept.departure {

@@ -57,7 +57,8 @@ impl StartDeadline {
             before => {
                 if before.is_none() {
                     tracing::warn!(
-                        "PostgreSQL takes longer than it may, but it gets on and nobody else can take over: it is awaited"
+                        "PostgreSQL has exceeded its startup timeout; continuing to wait because it is making progress and no \
+                         other member can take over"
                     );
                 }
                 self.seen = Some((found, now));

@@ -68,10 +68,10 @@ fn initial_configuration(postgres: &Postgres, dcs: &str) -> Result<String, Postg
     let kept = postgres.data().saved_configuration()?;
     let found = config::founding(dcs, kept.as_deref(), &in_force);
     if found.kept {
-        tracing::info!("the dynamic configuration is the one that Patroni kept in patroni.dynamic.json");
+        tracing::info!("using the dynamic configuration that Patroni saved in patroni.dynamic.json");
     }
     for why in &found.left_out {
-        tracing::warn!("patroni.dynamic.json in the data directory: not taken over: {why}");
+        tracing::warn!("could not import from patroni.dynamic.json in the data directory: {why}");
     }
     Ok(found.text)
 }
@@ -158,7 +158,7 @@ async fn take_slots(ops: &PostgresOps, gone: &[MemberName]) -> Result<(), Failur
         tokio::time::sleep(SLOT_PAUSE).await;
     }
     Err(transient!(
-        "a member that was taken out holds its replication slot"
+        "the replication slot of a removed member is still active"
     ))
 }
 
@@ -181,7 +181,7 @@ pub(super) async fn prepare(ops: &PostgresOps, before: Before) -> Result<(), Fai
         Before::Switchover(_, to) => {
             if let Err(why) = ops.session.await_stream(&to).await {
                 // Whether it has received all WAL is checked after this server has stopped, as always.
-                tracing::warn!("{to} does not stream now: {why}");
+                tracing::warn!("{to} is not streaming: {why}");
             }
         }
         Before::ChangeVersion(change) => upgrade::cutover::prepare(ops, &change).await?,

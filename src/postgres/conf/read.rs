@@ -46,7 +46,7 @@ impl ConfFiles {
         }
         let shown = theirs.parent().unwrap_or(&theirs).display().to_string();
         Err(PostgresError::Misconfigured(format!(
-            "postgresql.config_dir: the PostgreSQL of {} reads {}, not {}; set postgresql.config_dir: {shown}",
+            "postgresql.config_dir: the PostgreSQL server in {} reads {}, not {}. Hint: set postgresql.config_dir: {shown}",
             self.postgres.data_dir().display(),
             theirs.display(),
             ours.display()

@@ -44,7 +44,7 @@ impl StartCheck {
         let mut refused: Vec<Refused> = invalid_names
             .map(|name| Refused {
                 name: name.clone(),
-                why: "it is no parameter name; one looks like work_mem".to_owned(),
+                why: "invalid parameter name".to_owned(),
             })
             .collect();
         // The server checks names first and values in the next run; each run finds at least one more error or is the last.
@@ -100,7 +100,7 @@ impl StartCheck {
 fn exceeds_memory(wanted: u64, there: u64) -> Option<String> {
     (wanted > there).then(|| {
         let (wanted, there) = (wanted >> 20, there >> 20);
-        format!("{wanted} MB are more than the memory of this machine, {there} MB")
+        format!("{wanted} MB exceeds the memory of this machine ({there} MB)")
     })
 }
 

@@ -152,7 +152,7 @@ pub(super) fn check_names<'a>(mut names: impl Iterator<Item = &'a String>) -> Re
     match names.find(|name| !syntax::is_name(name)) {
         None => Ok(()),
         Some(name) => Err(PostgresError::Misconfigured(format!(
-            "postgresql.parameters: '{}' is no parameter name; one looks like work_mem",
+            "postgresql.parameters: invalid parameter name '{}'",
             name.escape_default()
         ))),
     }

@@ -29,7 +29,7 @@ impl NewData {
         let target = self.staging_dir();
         if files::names(dir)?.is_some_and(|names| names.iter().any(|name| !is_ours(name))) {
             return Err(PostgresError::Misconfigured(format!(
-                "{} is not empty; move it aside first",
+                "{} is not empty. Hint: move it aside first",
                 dir.display()
             )));
         }

@@ -51,7 +51,7 @@ impl PgData {
         }
         if !dir.is_dir() {
             return Ok(DataDir::NotOurs(format!(
-                "postgresql.data_dir: {shown} is not a directory; remove it"
+                "postgresql.data_dir: {shown} is not a directory. Hint: remove it"
             )));
         }
         let mut names = files::names(&dir)?.unwrap_or_default();
@@ -68,8 +68,8 @@ impl PgData {
                     DataDir::Incomplete(format!("{shown} has no PG_VERSION"))
                 } else {
                     DataDir::NotOurs(format!(
-                        "postgresql.data_dir: {shown} holds files that are not a PostgreSQL database cluster; empty it or \
-                     name another directory"
+                        "postgresql.data_dir: {shown} contains files that are not a PostgreSQL database cluster. Hint: empty it or \
+                         specify another directory"
                     ))
                 },
             );
@@ -77,8 +77,8 @@ impl PgData {
         let (theirs, ours) = (version.trim(), self.postgres.version().major);
         if theirs != ours.to_string() {
             return Ok(DataDir::NotOurs(format!(
-                "postgresql.data_dir: {shown} was made by PostgreSQL {theirs}, the programs in {} are of {ours}; set \
-                 postgresql.bin_dir to those of {theirs}",
+                "postgresql.data_dir: {shown} was initialized by PostgreSQL {theirs}, but the binaries in {} are version {ours}. \
+                 Hint: set postgresql.bin_dir to the binaries of version {theirs}",
                 self.postgres.programs().dir.display()
             )));
         }

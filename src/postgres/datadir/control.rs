@@ -89,8 +89,8 @@ fn field<T: FromStr>(fields: &BTreeMap<&str, &str>, key: &str) -> Result<T, Post
     let failed = |why| Program::failed("pg_controldata", why);
     let value = fields
         .get(key)
-        .ok_or_else(|| failed(format!("it printed no '{key}'")))?;
+        .ok_or_else(|| failed(format!("'{key}' is missing from its output")))?;
     value
         .parse()
-        .map_err(|_| failed(format!("it printed '{value}' as '{key}'")))
+        .map_err(|_| failed(format!("invalid value '{value}' for '{key}' in its output")))
 }

@@ -64,7 +64,9 @@ impl NewData {
     async fn look(&self) -> Result<Control, CommandError> {
         match self.postgres.inspect().await? {
             DataDir::Present(control) => Ok(control),
-            DataDir::Absent | DataDir::Empty => Err(CommandError::NoData("left no data".to_owned())),
+            DataDir::Absent | DataDir::Empty => Err(CommandError::NoData(
+                "the data directory is missing or empty".to_owned(),
+            )),
             DataDir::Incomplete(why) | DataDir::NotOurs(why) => Err(CommandError::NoData(why)),
         }
     }

@@ -270,11 +270,11 @@ impl ExternalDirs {
         let shown = place.display();
         let (what, option) = match part.oid() {
             Some(_) => (
-                format!("the tablespace {shown}"),
+                format!("tablespace directory {shown}"),
                 format!("postgresql.basebackup: [tablespace-mapping: '{shown}=/another/place']"),
             ),
             None => (
-                format!("the log's directory {shown}"),
+                format!("WAL directory {shown}"),
                 "postgresql.basebackup: [waldir: /another/place]".to_owned(),
             ),
         };
@@ -282,18 +282,18 @@ impl ExternalDirs {
         let setup = self.postgres.setup();
         if place.starts_with(&setup.data_dir) || place.starts_with(setup.real_data_dir()) {
             return refused(format!(
-                "would lie inside the data directory, which cannot be copied so; set {option}"
+                "cannot be cloned to a location inside the data directory. Hint: set {option}"
             ));
         }
         if let Some(other) = self.other_server_using(place) {
             return refused(format!(
-                "is in use by the PostgreSQL of {} on this machine; set {option}",
+                "is in use by the PostgreSQL server in {} on this machine. Hint: set {option}",
                 other.display()
             ));
         }
         if let Some(name) = self.contents(part, place)?.first() {
             return refused(format!(
-                "holds {name}, which no data directory of this node leads to; remove it if nobody needs it"
+                "contains {name}, which no data directory of this node references. Hint: remove it if it is no longer needed"
             ));
         }
         Ok(self.node_dir(place, NEW))

@@ -73,7 +73,7 @@ impl NewData {
             DataDir::Present(control) => Ok(control.system_id),
             other => Err(Program::failed(
                 "initdb",
-                format!("it ended well, but left {other:?}"),
+                format!("it exited successfully, but the data directory is not usable (state: {other:?})"),
             )),
         }
     }

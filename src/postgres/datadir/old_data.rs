@@ -62,7 +62,7 @@ impl OldData {
         let mut numbers = self.numbers(MOVED)?.into_iter();
         let Some(number) = numbers.rfind(|number| self.path(MOVED, *number) == path) else {
             return Err(PostgresError::Misconfigured(format!(
-                "{} was not put aside from {} and is not removed",
+                "cannot remove {}: it is not an old data directory moved aside from {}",
                 path.display(),
                 self.postgres.data_dir().display()
             )));

@@ -57,7 +57,7 @@ impl Postgres {
                 .split_once(RESTORED)
                 .and_then(|(_, rest)| rest.split_once('"'));
             if let Some((segment, _)) = restored {
-                progress.send_replace(Some(format!("(log {segment})")));
+                progress.send_replace(Some(format!("(WAL segment {segment})")));
             }
             // The role usually exists already.
             if let Some((_, why)) = line.split_once("ERROR:  ")

@@ -26,7 +26,9 @@ impl Postgres {
     pub async fn rewind(&self, from: &Endpoint) -> Result<(), PostgresError> {
         Rewind { postgres: self, from }.run().await?;
         if let Err(why) = self.write_record(from).await {
-            tracing::info!("the rewound data can be read once the primary has written something: {why}");
+            tracing::info!(
+                "the rewound standby will accept connections only after the primary writes more WAL: {why}"
+            );
         }
         Ok(())
     }
@@ -36,7 +38,7 @@ impl Postgres {
     async fn write_record(&self, primary: &Endpoint) -> Result<(), PostgresError> {
         const WRITE: &str = "SELECT pg_catalog.txid_current()";
         let connecting = connect_to_member(self.setup(), primary);
-        query(connecting, STATEMENT_TIMEOUT, "write a record", WRITE, &[]).await?;
+        query(connecting, STATEMENT_TIMEOUT, "write a WAL record", WRITE, &[]).await?;
         Ok(())
     }
 }
@@ -61,7 +63,7 @@ impl Rewind<'_> {
         let aside = files::with_suffix(dir, ".rewinding");
         if !files::exists(dir) {
             return Err(PostgresError::Misconfigured(format!(
-                "there is no {} to rewind",
+                "cannot rewind: {} does not exist",
                 dir.display()
             )));
         }

@@ -104,7 +104,7 @@ impl Postmaster {
         if tokio::time::timeout(REAPED_WITHIN, reaped).await.is_err() {
             // This happens in a container whose first process reaps no orphans. The postmaster is dead and the guard has
             // killed what it left behind, so its lock files are obsolete.
-            tracing::warn!("nobody reaps the dead postmaster {pid}; its lock files are removed");
+            tracing::warn!("no process has reaped the dead postmaster {pid}; removing its lock files");
             self.remove_lock_files(pid);
         }
     }

@@ -24,14 +24,15 @@ fn taken(addresses: &str, port: u16, socket_dir: Option<&Path>, data_dir: &Path)
         let place = std::fs::read_link(format!("/proc/{pid}/cwd")).ok();
         place.is_some_and(|place| data_dir.canonicalize().is_ok_and(|dir| dir == place))
     };
-    let message =
-        |what: String, who: String| format!("{what} is taken by {who}; stop it or change postgresql.listen");
+    let message = |what: String, who: String| {
+        format!("{what} is in use by {who}. Hint: stop that process or change postgresql.listen")
+    };
     let socket = socket_dir.map(|dir| dir.join(format!(".s.PGSQL.{port}")));
     if let Some(socket) = socket
         && let Some(pid) = locked_by(&socket)
         && !is_ours(pid)
     {
-        return Some(message(format!("the socket {}", socket.display()), process(pid)));
+        return Some(message(format!("socket {}", socket.display()), process(pid)));
     }
     let inodes = listening(&wanted(addresses), port);
     if inodes.is_empty() {
@@ -42,7 +43,7 @@ fn taken(addresses: &str, port: u16, socket_dir: Option<&Path>, data_dir: &Path)
     let other = owners.iter().copied().find(|pid| !is_ours(*pid));
     match (other, owners.is_empty()) {
         (Some(pid), _) => Some(message(what, process(pid))),
-        (None, true) => Some(message(what, "a process that only root can see".to_owned())),
+        (None, true) => Some(message(what, "a process visible only to root".to_owned())),
         (None, false) => None,
     }
 }
@@ -150,7 +151,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let found = |addresses: &str| taken(addresses, port, None, dir.path());
-        let me = format!("port {port} is taken by process {} (", std::process::id());
+        let me = format!("port {port} is in use by process {} (", std::process::id());
         for addresses in ["127.0.0.1", "*", "10.0.0.1, localhost"] {
             let said = found(addresses).unwrap();
             assert!(
@@ -164,7 +165,7 @@ mod tests {
         let lock = dir.path().join(format!(".s.PGSQL.{port}.lock"));
         std::fs::write(&lock, format!("{}\n/data\n", std::process::id())).unwrap();
         let said = taken("127.0.0.2", port, Some(dir.path()), dir.path()).unwrap();
-        assert!(said.starts_with("the socket "), "{said}");
+        assert!(said.starts_with("socket "), "{said}");
     }
 
     #[test]

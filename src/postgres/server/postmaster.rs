@@ -66,27 +66,27 @@ impl Postmaster {
         let dir = self.postgres.data_dir();
         let refused = |why: String| {
             PostgresError::Misconfigured(format!(
-                "postgresql.data_dir: a PostgreSQL that Matriarch did not start runs in {}, {why}",
+                "postgresql.data_dir: a PostgreSQL server not started by Matriarch is running in {}, {why}",
                 dir.display()
             ))
         };
         let text = files::read(&dir.join("postmaster.pid"))?.unwrap_or_default();
         let Some(found) = PidFile::parse(&text) else {
             return Err(refused(
-                "and its postmaster.pid names no server; stop it first".to_owned(),
+                "and its postmaster.pid is invalid. Hint: stop it first".to_owned(),
             ));
         };
         if !is_same_path(&found.data_dir, dir) {
             let other = found.data_dir.display();
             return Err(refused(format!(
-                "but its data directory is {other}; stop it first, or name that directory"
+                "but its data directory is {other}. Hint: stop it first, or specify that directory"
             )));
         }
         let (theirs, ours) = (found.port, self.postgres.setup().port);
         if theirs != ours {
             return Err(refused(format!(
-                "but it listens on port {theirs} and postgresql.listen says {ours}; correct the one, or stop the other \
-                 first"
+                "but it listens on port {theirs} and postgresql.listen specifies port {ours}. Hint: correct postgresql.listen, or \
+                 stop the server first"
             )));
         }
         self.postgres.conf().check_place()?;

@@ -45,7 +45,10 @@ impl Session {
     /// # Errors
     /// The server does not answer within one second.
     pub async fn unwanted_receiver(&self) -> Result<Option<i32>, PostgresError> {
-        Ok(self.pids("show its WAL receiver", UNWANTED_RECEIVER).await?.pop())
+        Ok(self
+            .pids("query the WAL receiver", UNWANTED_RECEIVER)
+            .await?
+            .pop())
     }
 
     async fn pids(&self, what: &'static str, sql: &str) -> Result<Vec<i32>, PostgresError> {

@@ -41,10 +41,10 @@ impl Postmaster {
                     false => files::make_dir_as_owner(&dir, mode),
                 };
                 match made {
-                    Ok(()) => tracing::info!("{name}: {} was missing and is made", dir.display()),
+                    Ok(()) => tracing::info!("{name}: created missing directory {}", dir.display()),
                     Err(why) if name == SOCKETS => {
                         return Err(PostgresError::Misconfigured(format!(
-                            "{name}: {why}; make it for the user PostgreSQL runs as, or name another directory"
+                            "{name}: {why}. Hint: create the directory, owned by the user that PostgreSQL runs as, or specify another one"
                         )));
                     }
                     Err(why) => tracing::warn!("{name}: {why}"),

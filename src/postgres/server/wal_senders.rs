@@ -49,7 +49,7 @@ impl Postmaster {
         }
         for pid in stalled {
             tracing::warn!(
-                "a standby does not take the last of the log, its stream is ended (process {pid})"
+                "terminating WAL sender {pid}: its standby is not receiving the remaining WAL during shutdown"
             );
             // It may have exited in the meantime.
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);

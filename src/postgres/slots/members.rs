@@ -59,7 +59,7 @@ impl Slots {
             }
             Ok(())
         };
-        with_timeout("the creation of replication slots", STATEMENT_TIMEOUT, work).await
+        with_timeout("creating replication slots", STATEMENT_TIMEOUT, work).await
     }
 
     /// Advances members' slots that are not in use to these positions.
@@ -123,7 +123,7 @@ impl Slots {
         const LEFT: &str = "SELECT FROM pg_catalog.pg_replication_slots \
              WHERE slot_name = ANY($1::text[]::name[]) AND slot_type = 'physical'";
         let names = names(members);
-        let what = "end a replication connection";
+        let what = "terminate a replication connection";
         self.connections.rows(what, END, &[&names]).await?;
         self.remove(members, &[]).await?;
         let what = "count the replication slots";

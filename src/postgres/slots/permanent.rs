@@ -28,8 +28,8 @@ const COMPLETE: &str = "matriarch.complete";
 const ORIGIN: &str = "matriarch_slot_";
 
 /// The purposes of statements, for error messages.
-const SHOW: &str = "show its replication slots";
-const KEEP_RECORD: &str = "keep the record of logical replication slots";
+const SHOW: &str = "list the replication slots";
+const KEEP_RECORD: &str = "update the record of logical replication slots";
 
 /// Reads the slots named in `$1` for [`places`]. Older versions lack some of the columns.
 const PLACES: &str = r#"SELECT slot_name::text, coalesce(wal_status, 'lost') = 'lost', restart_lsn::text,
@@ -151,7 +151,7 @@ impl Slots {
     /// Writes the running transactions to the WAL of a primary; PostgreSQL 16 and newer.
     pub async fn log_standby_snapshot(&self) -> Result<(), PostgresError> {
         const LOG: &str = "SELECT pg_catalog.pg_log_standby_snapshot()";
-        let what = "log the running transactions";
+        let what = "log a standby snapshot";
         self.connections.rows(what, LOG, &[]).await.map(drop)
     }
 
@@ -182,7 +182,7 @@ impl Slots {
         if names.is_empty() {
             return Ok(());
         }
-        let what = "drop a replication slot that is not among `slots` any more";
+        let what = "drop a replication slot that was removed from `slots`";
         self.connections.rows(what, DROP, &[&names]).await.map(drop)
     }
 
@@ -217,8 +217,8 @@ impl Slots {
         let left: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
         if !left.is_empty() {
             tracing::warn!(
-                "dropping the logical replication slots {}, which this standby has kept from its time as primary; slots: and \
-                 ignore_slots: protect a slot",
+                "dropping logical replication slots {}, left over from when this standby was primary. Hint: to keep a slot, list \
+                 it in slots or ignore_slots",
                 left.join(", ")
             );
         }
@@ -249,9 +249,9 @@ impl Slots {
              WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_stat_activity WHERE backend_type = 'slotsync worker')";
         let work = async {
             let live = self.connections.connect_new().await?;
-            live.client.run("synchronize its replication slots", SYNC).await
+            live.client.run("synchronize replication slots", SYNC).await
         };
-        with_timeout("the synchronization of slots", STATEMENT_TIMEOUT, work).await
+        with_timeout("synchronizing replication slots", STATEMENT_TIMEOUT, work).await
     }
 }
 
@@ -259,7 +259,7 @@ impl Postgres {
     /// Where these slots of the primary at this address stand.
     pub async fn places_on(&self, primary: &Endpoint, names: &[String]) -> Result<SlotPlaces, PostgresError> {
         let connecting = connect_to_member(self.setup(), primary);
-        let what = "show the replication slots of the primary";
+        let what = "list the replication slots of the primary";
         let rows = query(connecting, STATEMENT_TIMEOUT, what, PLACES, &[&names]).await?;
         Ok(places(&rows))
     }
@@ -274,7 +274,7 @@ impl Postgres {
              FROM pg_catalog.pg_replication_slots WHERE slot_name = ANY($1::text[]::name[]) AND slot_type = 'logical' \
              AND NOT pg_catalog.pg_is_in_recovery()";
         let connecting = connect_to_member(self.setup(), primary);
-        let what = "show the files of its replication slots";
+        let what = "read the replication slot state files of the primary";
         let rows = query(connecting, STATEMENT_TIMEOUT, what, READ, &[&names]).await?;
         let file = |row: &Row| (row.get(0), without_synced(row.get(1)));
         Ok(rows.iter().map(file).collect())

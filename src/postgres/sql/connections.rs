@@ -112,7 +112,10 @@ impl Connections {
 
     async fn log_in_to(&self, database: &str) -> Result<Connection, PostgresError> {
         let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut last = (String::new(), "the server listens nowhere".to_owned());
+        let mut last = (
+            String::new(),
+            "the server has no listen address or socket".to_owned(),
+        );
         for route in &routes {
             match route.to_database(database).connect(&self.data_dir).await {
                 Ok(connection) => return Ok(connection),
@@ -154,7 +157,9 @@ impl Connections {
             }
         }
         Err(failed.map(|(_, why)| why).unwrap_or_else(|| {
-            PostgresError::Misconfigured("postgresql.listen: the server listens nowhere".to_owned())
+            PostgresError::Misconfigured(
+                "postgresql.listen: the server has no listen address or socket".to_owned(),
+            )
         }))
     }
 }

@@ -182,7 +182,7 @@ fn service_section(role: Remote, key_password: &str) -> Result<String, PostgresE
     // libpq reads a line literally, without trailing blanks.
     if key_password.contains('\n') || key_password.trim_end() != key_password {
         return Err(PostgresError::Misconfigured(format!(
-            "postgresql.authentication.{name}.sslpassword ends with a blank or contains a line break; use one without"
+            "postgresql.authentication.{name}.sslpassword must not end with whitespace or contain a line break"
         )));
     }
     Ok(format!("[{name}]\nsslpassword={key_password}\n"))
@@ -200,13 +200,13 @@ fn make_private(path: &Path) -> Result<(), PostgresError> {
     // The file already belongs to the owner.
     let _as_owner = files::as_owner();
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))
-        .map_err(PostgresError::file("set the mode of the file", path))
+        .map_err(PostgresError::file("set the permissions of the file", path))
 }
 
 fn pgpass_entry(user: &str, password: &str) -> Result<String, PostgresError> {
     if user.contains('\n') || password.contains('\n') {
         return Err(PostgresError::Misconfigured(format!(
-            "postgresql.authentication: the name or password of '{}' contains a line break; use one without",
+            "postgresql.authentication: the user name and password of '{}' must not contain a line break",
             user.escape_default()
         )));
     }

@@ -42,7 +42,7 @@ impl Session {
             let (live, begun) = (live?, clock::now());
             let mut deadline = DrainDeadline::new(begun);
             loop {
-                let what = "count its active clients";
+                let what = "count the active sessions";
                 let at_work: i64 = live
                     .client
                     .value(what, BUSY_CLIENTS, &[&SCAN_APPLICATION])
@@ -54,13 +54,13 @@ impl Session {
                     return Ok(());
                 }
                 if deadline.has_passed(at_work, now) {
-                    tracing::info!("{at_work} transactions are broken off: they did not end in time");
+                    tracing::info!("aborting {at_work} transactions that did not finish in time");
                     return Ok(());
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        with_timeout("the end of transactions under way", DRAIN_TIMEOUT, work).await
+        with_timeout("waiting for open transactions to finish", DRAIN_TIMEOUT, work).await
     }
 }
 

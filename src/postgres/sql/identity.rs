@@ -59,11 +59,11 @@ impl OtherServer {
     /// A message for the operator that says what to do.
     pub(crate) fn text(&self, data_dir: &Path) -> String {
         let who = self.0.map_or(
-            "another PostgreSQL".to_owned(),
+            "another PostgreSQL server".to_owned(),
             crate::postgres::server::port_owner::process,
         );
         format!(
-            "{who} answers there, not the PostgreSQL of {}; stop it or change postgresql.listen",
+            "the connection reached {who}, not the PostgreSQL server in {}. Hint: stop it or change postgresql.listen",
             data_dir.display()
         )
     }

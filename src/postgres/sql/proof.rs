@@ -44,7 +44,7 @@ impl Session {
     /// ever.
     pub async fn prove(&self, proof: &Proof) -> Result<(), PostgresError> {
         with_timeout(
-            "the proof of the synchronous standbys",
+            "waiting for confirmation from the synchronous standbys",
             ATTEMPT_TIMEOUT,
             proof.attempt(&self.connections),
         )
@@ -58,9 +58,9 @@ impl Session {
              pg_catalog.pg_stat_get_activity(NULL) WHERE backend_type = 'walreceiver')";
         let work = async {
             let live = self.connections.connect().await?.client;
-            live.value("show its WAL receiver", SQL, &[]).await
+            live.value("query the WAL receiver", SQL, &[]).await
         };
-        with_timeout("a look at the receiver", LOOK_TIMEOUT, work).await
+        with_timeout("querying the WAL receiver", LOOK_TIMEOUT, work).await
     }
 }
 
@@ -70,7 +70,10 @@ impl Proof {
         const FLUSHED: &str = "SELECT pg_catalog.pg_current_wal_flush_lsn()::text";
         let live = loop {
             let live = connections.connect().await?;
-            let names: String = live.client.value("show a parameter", NAMES, &[]).await?;
+            let names: String = live
+                .client
+                .value("read synchronous_standby_names", NAMES, &[])
+                .await?;
             if names == self.names && (!live.is_spare || is_answered(connections).await) {
                 break live.client;
             }
@@ -80,19 +83,19 @@ impl Proof {
             return Ok(());
         }
         if self.first {
-            live.run("write a checkpoint", "CHECKPOINT").await?;
+            live.run("perform a checkpoint", "CHECKPOINT").await?;
         }
         end_streams(&live, &self.dropped).await?;
         let mark = "SET synchronous_commit = local; \
              SELECT pg_catalog.pg_logical_emit_message(true, 'matriarch', 'synchronous standbys')";
-        live.run("write a record", mark).await?;
-        let position: String = live.value("report its WAL position", FLUSHED, &[]).await?;
-        let mark = parse_lsn("report its WAL position", &position)?;
+        live.run("write a WAL record", mark).await?;
+        let position: String = live.value("read the current WAL position", FLUSHED, &[]).await?;
+        let mark = parse_lsn("read the current WAL position", &position)?;
         const HAVE: &str = "SELECT count(DISTINCT lower(application_name)) FROM pg_catalog.pg_stat_replication \
              WHERE lower(application_name) = ANY($1) AND state = 'streaming' AND flush_lsn >= $2::text::pg_lsn";
         let members: Vec<String> = self.members.iter().map(|name| name.to_lowercase()).collect();
         loop {
-            let what = "show the positions of its standbys";
+            let what = "read the WAL positions of the standbys";
             let have: i64 = live.value(what, HAVE, &[&members, &mark.to_string()]).await?;
             if have >= i64::from(self.count) {
                 return Ok(());
@@ -121,10 +124,10 @@ async fn end_streams(live: &Connection, names: &[String]) -> Result<(), Postgres
     let rows = live
         .query(END, &[&names])
         .await
-        .map_err(refused("end a stream"))?;
+        .map_err(refused("terminate a WAL sender"))?;
     let pids: Result<Vec<i32>, _> = rows.iter().map(|row| row.try_get(0)).collect();
-    let pids = pids.map_err(refused("end a stream"))?;
-    while live.value::<i64>("list its WAL senders", LEFT, &[&pids]).await? != 0 {
+    let pids = pids.map_err(refused("terminate a WAL sender"))?;
+    while live.value::<i64>("list the WAL senders", LEFT, &[&pids]).await? != 0 {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())

@@ -26,7 +26,7 @@ impl Postgres {
         let commands = ["IDENTIFY_SYSTEM", "SHOW transaction_read_only"];
         let lines = self.replication_commands(&endpoint, &commands).await?;
         let (system_id, end, is_primary) = identified(&lines)
-            .ok_or_else(|| Program::failed("psql", format!("unexpected answer: {}", lines.join(" "))))?;
+            .ok_or_else(|| Program::failed("psql", format!("unexpected output: {}", lines.join(" "))))?;
         let history = match known.filter(|known| known.end.timeline == end.timeline) {
             Some(known) => known.history.clone(),
             None if end.timeline == Timeline(1) => Vec::new(),
@@ -46,6 +46,17 @@ impl Postgres {
             end,
             history,
         })
+    }
+
+    /// Checks that this node can open a replication connection to the server at `endpoint`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::identify_remote`].
+    pub async fn check_replication_login(&self, endpoint: &Endpoint) -> Result<(), PostgresError> {
+        self.replication_commands(endpoint, &["IDENTIFY_SYSTEM"])
+            .await
+            .map(drop)
     }
 
     /// The lines that these commands print.

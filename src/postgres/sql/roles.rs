@@ -28,7 +28,9 @@ impl Postgres {
         let work = async {
             let live = session.connections.connect().await?;
             let client = &live.client;
-            client.run("keep passwords out of its log", QUIET).await?;
+            client
+                .run("disable logging of statements that contain passwords", QUIET)
+                .await?;
             ensure(client, superuser, "SUPERUSER LOGIN", new).await?;
             if replication.username != superuser.username {
                 ensure(client, replication, "REPLICATION LOGIN", new).await?;
@@ -40,12 +42,12 @@ impl Postgres {
                 let role = escape_identifier(&rewind.username);
                 for function in REWIND_FUNCTIONS {
                     let grant = format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {role}");
-                    client.run("let the rewind role read files", &grant).await?;
+                    client.run("grant privileges to the rewind role", &grant).await?;
                 }
             }
             Ok(())
         };
-        with_timeout("the creation of roles", DEADLINE, work).await
+        with_timeout("creating roles", DEADLINE, work).await
     }
 }
 

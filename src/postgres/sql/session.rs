@@ -76,11 +76,11 @@ impl Session {
                 Some(live) => live,
                 None => self.connections.connect().await?,
             };
-            let answer = live.probe().await.map_err(refused("answer a probe"))?;
+            let answer = live.probe().await.map_err(refused("probe the server"))?;
             *self.kept.lock().await = Some(live);
             Ok(answer)
         };
-        with_timeout("a probe of the local PostgreSQL", timeout, work).await
+        with_timeout("probing the local PostgreSQL server", timeout, work).await
     }
 
     /// Promotes the standby, without waiting until recovery has ended.
@@ -93,7 +93,7 @@ impl Session {
     /// the settings that were written, unless somebody else changed them.
     pub async fn reload(&self) -> Result<(), PostgresError> {
         const AT: &str = "SELECT pg_catalog.pg_conf_load_time()::text";
-        let what = "reload its configuration";
+        let what = "reload the server configuration";
         let work = async {
             let mut kept = self.kept.lock().await;
             let mut live = self.take(&mut kept).await?;
@@ -126,9 +126,9 @@ impl Session {
     pub async fn checkpoint(&self) -> Result<(), PostgresError> {
         let work = async {
             let live = self.connections.connect_for(Purpose::Long).await?;
-            live.client.run("write a checkpoint", "CHECKPOINT").await
+            live.client.run("perform a checkpoint", "CHECKPOINT").await
         };
-        with_timeout("a checkpoint", CHECKPOINT_TIMEOUT, work).await
+        with_timeout("the checkpoint", CHECKPOINT_TIMEOUT, work).await
     }
 
     /// Waits until this member streams from the local server, for one second at most.
@@ -137,13 +137,18 @@ impl Session {
              WHERE lower(application_name) = lower($1) AND state = 'streaming')";
         let work = async {
             let live = self.connections.connect().await?;
-            let (what, name) = ("list its WAL senders", member.as_str());
+            let (what, name) = ("list the WAL senders", member.as_str());
             while !live.client.value::<bool>(what, STREAMS, &[&name]).await? {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(())
         };
-        with_timeout("the stream of the next primary", STREAM_TIMEOUT, work).await
+        with_timeout(
+            "waiting for the next primary to start streaming",
+            STREAM_TIMEOUT,
+            work,
+        )
+        .await
     }
 
     /// The values of these numeric parameters; those that the server does not know are left out.
@@ -151,7 +156,7 @@ impl Session {
         const VALUES: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE name = ANY($1::text[])";
         let rows = self
             .connections
-            .rows("show its parameters", VALUES, &[&names])
+            .rows("read the server parameters", VALUES, &[&names])
             .await?;
         let pair = |row: &Row| Some((row.get(0), row.try_get::<_, &str>(1).ok()?.parse().ok()?));
         Ok(rows.iter().filter_map(pair).collect())

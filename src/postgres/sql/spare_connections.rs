@@ -90,14 +90,30 @@ impl Connections {
         }
     }
 
+    /// The spare connection for long statements, or a new one if there is none. Periodic statements then cause no logins.
+    pub(super) async fn spare_or_new(&self) -> Result<Arc<Connection>, PostgresError> {
+        match self
+            .with_spares(|spares| spares.long.clone())
+            .filter(|connection| !connection.is_closed())
+        {
+            Some(spare) => Ok(spare),
+            None => Ok(self.connect_for(Purpose::Long).await?.client),
+        }
+    }
+
     /// Opens new connections in place of the older spare ones, and records whether the login works. Call it from time to
     /// time while the server is healthy.
     pub async fn renew_spares(&self) {
         loop {
-            match with_timeout("a log-in", STATEMENT_TIMEOUT, self.log_in()).await {
+            match with_timeout("logging in", STATEMENT_TIMEOUT, self.log_in()).await {
                 Ok(live) => {
                     // If the setting fails, the server may close the connection; the next call replaces it.
-                    let _ = with_timeout("a setting", STATEMENT_TIMEOUT, disable_idle_timeout(&live)).await;
+                    let _ = with_timeout(
+                        "disabling idle_session_timeout",
+                        STATEMENT_TIMEOUT,
+                        disable_idle_timeout(&live),
+                    )
+                    .await;
                     if self.with_spares(|spares| spares.add(live.client)) {
                         return;
                     }
@@ -127,8 +143,10 @@ impl Connections {
             news
         });
         match refused {
-            Some(why) if news => tracing::error!("{why}; its open connections are used as long as they last"),
-            None if news => tracing::info!("the local PostgreSQL lets us log in again"),
+            Some(why) if news => {
+                tracing::error!("{why}; using the existing connections while they remain open")
+            }
+            None if news => tracing::info!("login to the local PostgreSQL server succeeds again"),
             _ => {}
         }
         answer

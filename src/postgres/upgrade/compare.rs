@@ -29,14 +29,14 @@ impl Contents {
         let (mut count, mut differ) = (0, Vec::new());
         for (_, database) in self.databases().await? {
             let both = [self.reader(&database).await?, second.reader(&database).await?];
-            for table in self.column(&database, "list its tables", TABLES).await? {
+            for table in self.column(&database, "list the tables", TABLES).await? {
                 count += 1;
                 if is_same(&both, &table).await? {
                     continue;
                 }
                 match self.snapshots(second, &database, &table).await {
                     Ok(both) if is_same(&both, &table).await? => {}
-                    Ok(_) => differ.push(format!("{database}: {table} has other rows")),
+                    Ok(_) => differ.push(format!("{database}: the rows of {table} differ")),
                     Err(why) => differ.push(format!("{database}: {table} could not be compared: {why}")),
                 }
             }
@@ -50,7 +50,7 @@ impl Contents {
             reader.run("prepare the comparison", SETTINGS).await?;
             Ok(reader)
         };
-        with_timeout("a connection for the comparison", super::SHORT, work).await
+        with_timeout("connecting for the comparison", super::SHORT, work).await
     }
 
     /// A connection to each server whose snapshots have the same commits to this table.
@@ -70,15 +70,15 @@ impl Contents {
             // The lock ends with its connection.
             let work = async {
                 let holder = holder;
-                holder.run("hold its writers", &lock).await?;
+                holder.run("lock a table against writes", &lock).await?;
                 replication.await_copy(HELD).await?;
                 for reader in &both {
                     let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT";
                     reader.run("take a snapshot", begin).await?;
                 }
-                holder.run("release its writers", "ROLLBACK").await
+                holder.run("release a table lock", "ROLLBACK").await
             };
-            match with_timeout("a moment without writers", HELD, work).await {
+            match with_timeout("taking matching snapshots of a table", HELD, work).await {
                 Err(_) if attempts < ATTEMPTS => tokio::time::sleep(HELD).await,
                 taken => return taken.map(|()| both),
             }
@@ -93,8 +93,8 @@ async fn is_same([first, second]: &[Arc<Connection>; 2], table: &str) -> Result<
     );
     let work = async {
         let sums = tokio::try_join!(first.query_one(&sql, &[]), second.query_one(&sql, &[]));
-        let (first, second) = sums.map_err(refused("sum up a table"))?;
+        let (first, second) = sums.map_err(refused("compute a table checksum"))?;
         Ok(first.get::<_, &str>(0) == second.get::<_, &str>(0))
     };
-    with_timeout("the sum of a table", 24 * LONG, work).await
+    with_timeout("computing a table checksum", 24 * LONG, work).await
 }

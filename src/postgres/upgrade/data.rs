@@ -30,7 +30,10 @@ impl Contents {
     pub async fn locale_options(&self) -> Result<Vec<String>, PostgresError> {
         const SQL: &str = "SELECT pg_encoding_to_char(encoding), datcollate, datctype, to_jsonb(d)->>'datlocprovider', \
              coalesce(to_jsonb(d)->>'datlocale', to_jsonb(d)->>'daticulocale') FROM pg_database d WHERE datname = 'template0'";
-        let rows = self.session.run_sql(None, "show its locale", SQL, SHORT).await?;
+        let rows = self
+            .session
+            .run_sql(None, "read the locale settings", SQL, SHORT)
+            .await?;
         let row = rows.into_iter().next().unwrap_or_default();
         let [encoding, collate, ctype, provider, locale] = row.as_slice() else {
             return Ok(Vec::new());
@@ -100,8 +103,8 @@ impl UpgradeData {
     pub fn programs_of(&self, major: u32) -> Result<PathBuf, PostgresError> {
         binaries::programs_of(major, &self.postgres.programs().dir, &self.postgres.setup().bin_names).ok_or_else(|| {
             PostgresError::Misconfigured(format!(
-                "the programs of PostgreSQL {major} are not installed: they are looked for in /usr/lib/postgresql/{major}/bin, \
-                 /usr/pgsql-{major}/bin and beside {}",
+                "could not find the PostgreSQL {major} binaries in /usr/lib/postgresql/{major}/bin, in /usr/pgsql-{major}/bin or \
+                 next to {}. Hint: install PostgreSQL {major}",
                 self.postgres.programs().dir.display()
             ))
         })
@@ -163,7 +166,7 @@ impl UpgradeData {
                 .filter(|line| !line.is_empty())
                 .collect();
             if let Some(end) = lines.rchunks(20).next() {
-                tracing::warn!("pg_upgrade's own log ends with: {}", end.join("; "));
+                tracing::warn!("last lines of the pg_upgrade log: {}", end.join("; "));
             }
             return Err(Program::failed(
                 "pg_upgrade",
@@ -177,7 +180,7 @@ impl UpgradeData {
                 files::remove_file(&dir.join(name))?;
             }
             let synced = std::fs::File::open(&dir).and_then(|dir| Ok(nix::unistd::syncfs(dir)?));
-            synced.map_err(PostgresError::file("flush its file system", &dir))
+            synced.map_err(PostgresError::file("sync the file system", &dir))
         })
         .await
     }
@@ -230,7 +233,7 @@ impl UpgradeData {
         let until = clock::now().plus(10_000);
         while let Some(pid) = postmaster.running()? {
             if clock::now() > until {
-                let what = format!("the end of the server in {}", dir.display());
+                let what = format!("waiting for the server in {} to stop", dir.display());
                 return Err(PostgresError::Late { what, seconds: 10 });
             }
             let _ = kill(Pid::from_raw(pid), Signal::SIGQUIT);

@@ -135,7 +135,7 @@ impl Contents {
         let sql = GLOBALS
             .replace("OPTIONS", options)
             .replace("PARAMETERS", parameters);
-        let rows = self.session.run_sql(None, "list its roles", &sql, SHORT).await?;
+        let rows = self.session.run_sql(None, "list the roles", &sql, SHORT).await?;
         let global = |row: Vec<String>| {
             let [name, create, set, remove] = <[String; 4]>::try_from(row).ok()?;
             Some((name, Global { create, set, remove }))
@@ -146,7 +146,7 @@ impl Contents {
     /// The names of the roles by their OIDs, which pg_upgrade preserves.
     async fn role_names(&self) -> Result<BTreeMap<String, String>, PostgresError> {
         let sql = "SELECT oid::text, quote_ident(rolname) FROM pg_authid WHERE rolname !~ '^pg_'";
-        let rows = self.session.run_sql(None, "list its roles", sql, SHORT).await?;
+        let rows = self.session.run_sql(None, "list the roles", sql, SHORT).await?;
         Ok(rows
             .into_iter()
             .filter_map(|row| <[String; 2]>::try_from(row).ok().map(Into::into))
@@ -155,12 +155,8 @@ impl Contents {
 
     /// Gives the server the roles of another one; `older` is the lower of their major versions.
     pub async fn adopt_globals(&self, other: &Self, older: u32) -> Result<(), PostgresError> {
-        let (present, wanted, ours, theirs) = tokio::try_join!(
-            self.globals(older),
-            other.globals(older),
-            self.role_names(),
-            other.role_names()
-        )?;
+        let (present, wanted) = tokio::try_join!(self.globals(older), other.globals(older))?;
+        let (ours, theirs) = tokio::try_join!(self.role_names(), other.role_names())?;
         let refuse = |why| {
             Err(PostgresError::Refused {
                 what: "copy the roles",
@@ -186,11 +182,11 @@ impl Contents {
             let quiet = "BEGIN; SET LOCAL log_statement = none; SET LOCAL log_min_error_statement = panic; \
                          SET LOCAL log_min_duration_statement = -1; SET LOCAL log_min_duration_sample = -1";
             for step in [quiet, &steps.join("; "), "COMMIT"] {
-                live.client.run("take over the roles", step).await?;
+                live.client.run("apply the role changes", step).await?;
             }
             Ok(())
         };
-        with_timeout("the roles of the other version", SHORT, work).await?;
+        with_timeout("copying roles to the other version", SHORT, work).await?;
         match wanted.other_privilege(&self.globals(older).await?) {
             Some(privilege) => refuse(format!(
                 "{privilege} would exist in only one version. Hint: grant it as a superuser, or cancel the upgrade"

@@ -35,7 +35,7 @@ impl Contents {
         let mut all = HashSet::new();
         for (_, name) in self.databases().await? {
             all.extend(
-                self.column(&name, "list the files of its tables", SQL)
+                self.column(&name, "list the relation files", SQL)
                     .await?
                     .into_iter()
                     .map(PathBuf::from),
@@ -55,7 +55,7 @@ impl UpgradeData {
         );
         if control.state != "shut down" {
             return Err(PostgresError::Misconfigured(
-                "the primary has not stopped cleanly".to_owned(),
+                "the primary was not shut down cleanly".to_owned(),
             ));
         }
         // The record of the checkpoint may reach into the next segment.
@@ -77,7 +77,7 @@ impl UpgradeData {
             }
         };
         files::make_private_dir(to, self.postgres.owner())?;
-        as_owner("link the data there", to, || {
+        as_owner("create hard links to the data", to, || {
             for (path, meta) in walk(from, &is_needed)? {
                 let (old, new) = (from.join(&path), to.join(&path));
                 match relation(&path) {
@@ -242,7 +242,7 @@ impl Assembly {
     pub fn link(self, first: &Postgres) -> Result<(), PostgresError> {
         let control = first.data().control()?;
         let is_same = self.checkpoint() == Some((control.timeline, control.checkpoint));
-        as_owner("link the tables there", &self.dir, || {
+        as_owner("create hard links to the relation files", &self.dir, || {
             let manifest = self.manifest.filter(|_| is_same);
             let tables = manifest
                 .ok_or_else(|| {
@@ -267,7 +267,7 @@ impl Assembly {
             }
             if let Some(table) = missing.iter().next() {
                 return Err(io::Error::other(format!(
-                    "this standby has no {}",
+                    "file {} is missing on this standby",
                     table.display()
                 )));
             }
@@ -295,7 +295,7 @@ fn below(dir: &Path, path: &Path) -> io::Result<PathBuf> {
     match path.components().all(|part| matches!(part, Component::Normal(_))) {
         true => Ok(dir.join(path)),
         false => Err(io::Error::other(format!(
-            "{} is not in a data directory",
+            "path {} is outside the data directory",
             path.display()
         ))),
     }

@@ -97,7 +97,7 @@ impl Contents {
              ORDER BY datname = current_database(), oid";
         let rows = self
             .session
-            .run_sql(None, "list its databases", SQL, SHORT)
+            .run_sql(None, "list the databases", SQL, SHORT)
             .await?;
         let database = |row: Vec<String>| {
             let mut row = row.into_iter();
@@ -112,8 +112,8 @@ impl Contents {
              DO $d$ DECLARE view text; BEGIN FOR view IN SELECT c.oid::regclass FROM pg_class c WHERE relkind = 'm' \
              AND relispopulated ORDER BY c.oid LOOP \
              BEGIN EXECUTE 'REFRESH MATERIALIZED VIEW ' || view; \
-             EXCEPTION WHEN OTHERS THEN RAISE WARNING '% is not refreshed: %', view, SQLERRM; END; END LOOP; END $d$";
-        let what = "refresh its materialized views";
+             EXCEPTION WHEN OTHERS THEN RAISE WARNING 'could not refresh %: %', view, SQLERRM; END; END LOOP; END $d$";
+        let what = "refresh the materialized views";
         self.session.run_in_each(databases, what, SQL, LONG).await
     }
 
@@ -123,9 +123,9 @@ impl Contents {
         const STEPS: &str = "SELECT format('SET search_path = public; ANALYZE %s', oid::regclass) FROM pg_class \
              WHERE relkind IN ('r', 'p', 'm') AND relpersistence <> 't' AND NOT relispartition ORDER BY oid < 16384, relpages";
         for (_, name) in databases {
-            let steps = self.column(name, "list its tables", STEPS).await?;
+            let steps = self.column(name, "list the tables", STEPS).await?;
             let connection = with_timeout(
-                "a connection for ANALYZE",
+                "connecting for ANALYZE",
                 SHORT,
                 self.session.connections.connect_to(name),
             )
@@ -146,7 +146,7 @@ impl Contents {
         const OUTDATED: &str = "SELECT format('ALTER EXTENSION %I UPDATE', name) FROM pg_available_extensions \
              WHERE installed_version <> default_version";
         for (_, name) in databases {
-            for update in self.column(name, "list its extensions", OUTDATED).await? {
+            for update in self.column(name, "list the extensions", OUTDATED).await? {
                 if let Err(why) = self
                     .session
                     .run_sql(Some(name), "update an extension", &update, LONG)
@@ -177,7 +177,7 @@ impl Contents {
              FOR part IN SELECT oid::regclass FROM pg_class WHERE relkind = 'r' AND oid >= 16384 AND {which} LOOP \
              EXECUTE format('TRUNCATE ONLY %s CASCADE', part); COMMIT; END LOOP; END $d$"
         );
-        let what = "empty its tables";
+        let what = "truncate the tables";
         self.session.run_in_each(databases, what, &sql, LONG).await
     }
 

@@ -56,26 +56,29 @@ const OF_SERVER: [Check; 12] = [
         weight: Severity::Block,
         in_place: true,
         query: "SELECT name FROM pg_settings WHERE name = 'restore_command' AND setting <> '' AND setting NOT LIKE '%pgbackrest%'",
-        sentence: "{} would bring the old version's timelines to the standbys of the new one: remove it until the new version has an \
-            archive of its own",
+        sentence: "{} would restore timelines of the old version on standbys of the new version. Hint: remove it until the new \
+         version has its own WAL archive",
     },
     Check {
         weight: Severity::Note,
         in_place: true,
         query: "SELECT current_setting(name) FROM pg_settings WHERE name = 'recovery_min_apply_delay' AND setting <> '0'",
-        sentence: "it replays with a delay of {}; with the new version it begins at the present, and in place it is copied anew",
+        sentence: "recovery_min_apply_delay is {}; after the upgrade this standby starts from the current state, and an in-place \
+         upgrade reinitializes it",
     },
     Check {
         weight: Severity::Note,
         in_place: true,
         query: "SELECT setting FROM pg_settings WHERE name = 'data_directory_mode' AND setting <> '0700'",
-        sentence: "the data directory has mode {}, the new one 0700: `chmod -R g+rX` it afterwards, and restart",
+        sentence: "the data directory has mode {}, but the new one will have mode 0700. Hint: run `chmod -R g+rX` on it \
+         afterwards, and restart",
     },
     Check {
         weight: Severity::Block,
         in_place: false,
         query: "SELECT setting FROM pg_settings WHERE name = 'wal_level' AND setting <> 'logical'",
-        sentence: "wal_level is {}: `matriarch edit-config -s postgresql.parameters.wal_level=logical`, then `matriarch restart --rolling`",
+        sentence: "wal_level is {}, but must be logical. Hint: run `matriarch edit-config -s \
+         postgresql.parameters.wal_level=logical`, then `matriarch restart --rolling`",
     },
     Check {
         weight: Severity::Block,
@@ -83,13 +86,13 @@ const OF_SERVER: [Check; 12] = [
         query: "SELECT format('%s to %s', name, used + needed) FROM (SELECT count(*) FROM pg_database WHERE datallowconn) d (needed), \
             (VALUES ('max_replication_slots', (SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'physical')), \
             ('max_wal_senders', (SELECT count(*) FROM pg_stat_replication))) s (name, used) WHERE current_setting(name)::int < used + needed",
-        sentence: "every database needs a stream of its own: raise {}",
+        sentence: "each database needs its own replication slot and WAL sender. Hint: raise {}",
     },
     Check {
         weight: Severity::Block,
         in_place: false,
         query: "SELECT count(*) - 1 FROM pg_database WHERE datallowconn HAVING count(*) > 61",
-        sentence: "a target instance follows at most 60 databases, and there are {}: use --in-place",
+        sentence: "a target instance can replicate at most 60 databases, but there are {}. Hint: use --in-place",
     },
     Check {
         weight: Severity::Block,
@@ -101,26 +104,27 @@ const OF_SERVER: [Check; 12] = [
         weight: Severity::Block,
         in_place: true,
         query: "SELECT datname FROM pg_database WHERE NOT datallowconn AND datname <> 'template0'",
-        sentence: "pg_upgrade cannot read the databases {}: ALTER DATABASE ... ALLOW_CONNECTIONS true",
+        sentence: "pg_upgrade cannot connect to databases {}. Hint: run ALTER DATABASE ... ALLOW_CONNECTIONS true",
     },
     Check {
         weight: Severity::Stop,
         in_place: true,
         query: "SELECT gid FROM pg_prepared_xacts",
-        sentence: "prepared transactions wait ({}): commit them or roll them back",
+        sentence: "there are prepared transactions ({}). Hint: commit them or roll them back",
     },
     Check {
         weight: Severity::Stop,
         in_place: true,
         query: "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary \
             AND slot_name NOT LIKE 'matriarch\\_upgrade\\_%'",
-        sentence: "the subscribers of the logical replication slots {} would miss rows: drop the slots, and create them again afterwards",
+        sentence: "the subscribers of the logical replication slots {} would miss rows. Hint: drop the slots, and re-create them \
+         afterwards",
     },
     Check {
         weight: Severity::Note,
         in_place: true,
         query: "SELECT setting FROM pg_settings WHERE name = 'archive_mode' AND setting <> 'off'",
-        sentence: "archive_mode is {}: the new version needs a place of its own in the archive, and a full backup",
+        sentence: "archive_mode is {}: the new version needs its own archive location and a new full backup",
     },
 ];
 
@@ -130,14 +134,15 @@ const OF_DATABASE: [Check; 8] = [
         weight: Severity::Stop,
         in_place: false,
         query: "SELECT count(*) FROM pg_largeobject_metadata HAVING count(*) > 0",
-        sentence: "{} large objects, which logical replication does not carry over: move them into a bytea column, or use --in-place",
+        sentence: "{} large objects, which logical replication does not replicate. Hint: move them into a bytea column, or use \
+         --in-place",
     },
     Check {
         weight: Severity::Block,
         in_place: true,
         query: "SELECT subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database() \
             AND subname <> 'matriarch_upgrade'",
-        sentence: "subscriptions of its own ({}): drop them, and create them again afterwards",
+        sentence: "subscriptions ({}). Hint: drop them, and re-create them afterwards",
     },
     Check {
         weight: Severity::Block,
@@ -145,13 +150,14 @@ const OF_DATABASE: [Check; 8] = [
         query: "SELECT format('%s.%I', attrelid::regclass, attname) FROM pg_attribute JOIN pg_class c ON c.oid = attrelid \
             WHERE c.oid >= 16384 AND relkind IN ('r', 'm') AND atttypid = ANY ('{regcollation, regconfig, regdictionary, regnamespace, \
             regoper, regoperator, regproc, regprocedure}'::regtype[])",
-        sentence: "columns of a reg* type that pg_upgrade refuses ({}): change them to text",
+        sentence: "columns of a reg* type that pg_upgrade does not support ({}). Hint: change them to text",
     },
     Check {
         weight: Severity::Block,
         in_place: false,
         query: "SELECT format('%I on %s', tgname, tgrelid::regclass) FROM pg_trigger WHERE tgenabled IN ('A', 'R')",
-        sentence: "triggers that fire for replicated rows, too, and would act twice ({}): ALTER TABLE ... ENABLE TRIGGER changes that",
+        sentence: "triggers that also fire for replicated rows and would run twice ({}). Hint: change them with ALTER TABLE ... \
+         ENABLE TRIGGER",
     },
     Check {
         weight: Severity::Block,
@@ -162,20 +168,20 @@ const OF_DATABASE: [Check; 8] = [
             AND (relreplident <> 'd' OR NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary AND i.indimmediate)) \
             AND CASE WHEN t.typbasetype <> 0 THEN t.typbasetype WHEN t.typcategory = 'A' THEN t.typelem ELSE t.oid END \
             = ANY ('{json, xml, point, line, lseg, box, path, polygon, circle, jsonpath, txid_snapshot}'::regtype[]::oid[])",
-        sentence: "tables without a primary key whose rows cannot be compared (json, xml, point and the like): {}; add a key, or use \
-            --in-place",
+        sentence: "tables without a primary key whose column types have no equality operator (such as json, xml or point): {}. \
+         Hint: add a primary key, or use --in-place",
     },
     Check {
         weight: Severity::Note,
         in_place: false,
         query: "SELECT oid::regclass FROM pg_class WHERE relpersistence = 'u' AND relkind IN ('r', 'p')",
-        sentence: "unlogged tables, which are empty afterwards: {}",
+        sentence: "unlogged tables, which will be empty after the upgrade: {}",
     },
     Check {
         weight: Severity::Note,
         in_place: false,
         query: "SELECT oid::regclass FROM pg_class WHERE relkind = 'm'",
-        sentence: "materialized views, which are refreshed before the switch: {}",
+        sentence: "materialized views, which are refreshed before the cutover: {}",
     },
     Check {
         weight: Severity::Note,
@@ -183,7 +189,7 @@ const OF_DATABASE: [Check; 8] = [
         query: "SELECT c.oid::regclass FROM pg_class c WHERE relkind IN ('r', 'p') AND c.oid >= 16384 AND relpersistence = 'p' \
             AND relreplident = 'd' AND relnamespace::regnamespace::text NOT IN ('information_schema', 'matriarch_upgrade') \
             AND NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary AND i.indimmediate)",
-        sentence: "tables without a primary key, on which UPDATE and DELETE are slower meanwhile: {}",
+        sentence: "tables without a primary key, on which UPDATE and DELETE are slower during the upgrade: {}",
     },
 ];
 
@@ -216,26 +222,27 @@ impl Contents {
             .session
             .run_sql(
                 None,
-                "list its settings",
+                "read the server parameters",
                 "SELECT DISTINCT lower(name) FROM pg_file_settings",
                 SHORT,
             )
             .await?;
         for name in set.concat().iter().filter(|name| is_unknown_to(name, to)) {
             found.notes.push(format!(
-                "PostgreSQL {to} has no setting {name}, and runs without it"
+                "PostgreSQL {to} has no parameter {name}; it will be omitted"
             ));
         }
         for (_, name) in &databases {
-            found
-                .libraries
-                .extend(self.column(name, "list its libraries", LIBRARIES).await?);
+            found.libraries.extend(
+                self.column(name, "list the required libraries", LIBRARIES)
+                    .await?,
+            );
             found.extensions.extend(
-                self.column(name, "list its extensions", "SELECT extname FROM pg_extension")
+                self.column(name, "list the extensions", "SELECT extname FROM pg_extension")
                     .await?,
             );
             found.upgrade_ms += self
-                .column(name, "count its objects", UPGRADE_MS)
+                .column(name, "count the database objects", UPGRADE_MS)
                 .await?
                 .concat()
                 .parse()
@@ -276,11 +283,11 @@ impl Contents {
             let sql = format!("SELECT {}", names.join(", "));
             let row = self
                 .session
-                .run_sql(database, "show its objects", &sql, SHORT)
+                .run_sql(database, "run the upgrade checks", &sql, SHORT)
                 .await?
                 .concat();
             let subject = database
-                .map(|name| format!("the database {name} has "))
+                .map(|name| format!("database {name} has "))
                 .unwrap_or_default();
             for (check, names) in checks.iter().zip(row).filter(|(_, names)| !names.is_empty()) {
                 found.push(format!("{subject}{}", check.sentence.replace("{}", &names)));
@@ -296,18 +303,20 @@ impl UpgradeData {
         let dir = self.postgres.setup().real_data_dir();
         if files::cannot_be_renamed(&dir) {
             found.blocks.push(format!(
-                "{} is a mount point or its parent is not writable: the new version needs its data on the same file system, beside it",
+                "{} is a mount point or its parent is not writable: the new data directory must be created next to it, on the same \
+                 file system",
                 dir.display()
             ));
         }
         for (_, place) in tablespaces(&dir) {
             found.blocks.push(format!(
-                "there is a tablespace in {place}: move its tables to pg_default, and drop it"
+                "the tablespace in {place} cannot be upgraded. Hint: move its tables to pg_default, and drop it"
             ));
         }
         if let Ok(place) = std::fs::read_link(dir.join("pg_wal")) {
             found.notes.push(format!(
-                "the new version has its WAL in the data directory, not in {}: move it there afterwards, one stopped node at a time",
+                "the new version will keep its WAL in the data directory, not in {}. Hint: move it there afterwards, stopping one \
+                 node at a time",
                 place.display()
             ));
         }
@@ -322,7 +331,7 @@ impl UpgradeData {
             if !programs.path(name).is_file() {
                 found
                     .blocks
-                    .push(format!("there is no {name} in {}", programs.dir.display()));
+                    .push(format!("could not find {name} in {}", programs.dir.display()));
             }
         }
         let places = programs
@@ -334,7 +343,7 @@ impl UpgradeData {
             .unwrap_or_default();
         let Some((share, lib)) = places.trim().split_once('\n') else {
             found.notes.push(format!(
-                "there is no pg_config in {}, so extensions are not checked",
+                "could not find pg_config in {}, so extensions are not checked",
                 programs.dir.display()
             ));
             return Ok(());

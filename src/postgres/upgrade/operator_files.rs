@@ -114,7 +114,7 @@ impl OperatorFiles {
             .filter(|setting| is_unknown_to(&setting.name, major) && !is_rewritten(&setting.file));
         let sentence = |Setting { file, name, .. }| {
             format!(
-                "{}: PostgreSQL {major} does not know {name}; remove that line",
+                "{}: PostgreSQL {major} does not recognize parameter {name}. Hint: remove that line",
                 file.display()
             )
         };
@@ -127,7 +127,7 @@ impl OperatorFiles {
         let gone = words.find(|word| ["clientcert=0", "clientcert=1", "clientcert=no-verify"].contains(word));
         let gone = gone.map(|word| {
             format!(
-                "{}: PostgreSQL {major} does not know {word}; write clientcert=verify-ca, or nothing",
+                "{}: PostgreSQL {major} does not support {word}. Hint: use clientcert=verify-ca, or remove the option",
                 hba.display()
             )
         });
@@ -143,7 +143,7 @@ impl OperatorFiles {
             if !PRODUCED.split_whitespace().any(|produced| produced == plain) {
                 // One that PostgreSQL's user cannot read is of no use to the server, and must not keep it from starting.
                 if let Err(why) = self.carry(&self.0.data_dir().join(&name), &to.join(&name), takes) {
-                    tracing::warn!("{name} does not go along to the other version: {why}");
+                    tracing::warn!("could not copy {name} to the data directory of the other version: {why}");
                 }
             }
         }

@@ -13,8 +13,8 @@ BEGIN
       WHERE left(coalesce(schema_name, ''), 3) <> 'pg_' AND command_tag NOT IN ('REFRESH MATERIALIZED VIEW', 'REINDEX') LIMIT 1;
   END IF;
   IF what IS NOT NULL THEN
-    RAISE EXCEPTION 'a major upgrade is under way, so % cannot be changed now', what
-      USING ERRCODE = 'object_not_in_prerequisite_state', HINT = 'matriarch upgrade finish ends it.';
+    RAISE EXCEPTION 'cannot change % while a major upgrade is in progress', what
+      USING ERRCODE = 'object_not_in_prerequisite_state', HINT = 'Schema changes are allowed again after "matriarch upgrade finish".';
   END IF;
 END
 $f$;

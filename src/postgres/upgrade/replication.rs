@@ -19,7 +19,7 @@ const ALLOW: &str = concat!(include_str!("schema.sql"), include_str!("allow.sql"
 const SLOTS: &str = "slot_name LIKE 'matriarch\\_upgrade\\_%'";
 
 /// The purpose of a statement, for error messages.
-const POSITION: &str = "report its WAL position";
+const POSITION: &str = "read the current WAL position";
 
 /// The positions of sequences: qualified name, last value, and whether that was given out.
 type Sequences = Vec<[String; 3]>;
@@ -81,7 +81,7 @@ impl Replication {
     /// Whether an upgrade has left something in the database that this daemon uses; then it has in the others, too.
     pub async fn is_published(&self) -> Result<bool, PostgresError> {
         let sql = format!("SELECT FROM pg_publication WHERE pubname = '{NAME}'");
-        let rows = self.rows(None, "list its publications", &sql).await?;
+        let rows = self.rows(None, "list the publications", &sql).await?;
         Ok(!rows.is_empty())
     }
 
@@ -89,7 +89,7 @@ impl Replication {
     pub async fn unpublish(&self) -> Result<(), PostgresError> {
         self.drop_upgrade_slots().await?;
         let databases = self.session.contents().databases().await?;
-        let what = "end the upgrade in a database";
+        let what = "remove the upgrade objects from a database";
         self.session.run_in_each(&databases, what, ALLOW, 3 * SHORT).await
     }
 
@@ -112,7 +112,7 @@ impl Replication {
     pub async fn upgrade_slots(&self) -> Result<usize, PostgresError> {
         let sql =
             format!("SELECT FROM pg_replication_slots WHERE {SLOTS} AND wal_status IS DISTINCT FROM 'lost'");
-        Ok(self.rows(None, "list its slots", &sql).await?.len())
+        Ok(self.rows(None, "list the replication slots", &sql).await?.len())
     }
 
     /// Drops the slots of a copy that follows no more.
@@ -132,7 +132,7 @@ impl Replication {
         );
         let remove =
             format!("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE {which}");
-        let what = "drop the slots of the upgrade";
+        let what = "drop the replication slots of the upgrade";
         self.rows(None, what, &end).await?;
         let mut attempts = 0;
         loop {
@@ -159,7 +159,9 @@ impl Replication {
     /// Completes the present WAL segment.
     pub async fn finish_segment(&self) -> Result<(), PostgresError> {
         const SQL: &str = "SELECT pg_logical_emit_message(false, 'matriarch', ''); SELECT pg_switch_wal()";
-        self.rows(None, "complete a WAL segment", SQL).await.map(drop)
+        self.rows(None, "switch to a new WAL segment", SQL)
+            .await
+            .map(drop)
     }
 
     /// Has this server follow another one by logical replication. `conninfo` connects to the other, without a database.
@@ -169,7 +171,7 @@ impl Replication {
         conninfo: &str,
         from: Begin,
     ) -> Result<(), PostgresError> {
-        let what = "follow by logical replication";
+        let what = "set up logical replication";
         // Without it the tables' owners write, whom row-level security may refuse that.
         const OWNER: &str = "SELECT CASE WHEN current_setting('server_version_num')::int >= 160000 THEN ', run_as_owner = true' END";
         let owner = self.rows(None, what, OWNER).await?.concat().concat();
@@ -203,7 +205,7 @@ impl Replication {
     /// How many databases have a subscription, and in how many it is enabled.
     pub async fn subscriptions(&self) -> Result<(usize, usize), PostgresError> {
         let sql = format!("SELECT subenabled FROM pg_subscription WHERE subname = '{NAME}'");
-        let rows = self.rows(None, "list its subscriptions", &sql).await?;
+        let rows = self.rows(None, "list the subscriptions", &sql).await?;
         let enabled = rows.iter().flatten().filter(|enabled| *enabled == "t");
         Ok((rows.len(), enabled.count()))
     }
@@ -216,7 +218,7 @@ impl Replication {
             states.extend(
                 self.session
                     .contents()
-                    .column(name, "say which tables are copied", SQL)
+                    .column(name, "read the table synchronization state", SQL)
                     .await?,
             );
         }
@@ -227,13 +229,13 @@ impl Replication {
     pub async fn enable_subscriptions(&self, databases: &[Database], on: bool) -> Result<(), PostgresError> {
         let word = if on { "ENABLE" } else { "DISABLE" };
         let sql = format!("ALTER SUBSCRIPTION {NAME} {word}");
-        let what = "pause logical replication, or go on with it";
+        let what = "pause or resume logical replication";
         self.session.run_in_each(databases, what, &sql, SHORT).await
     }
 
     async fn unsubscribe(&self, database: &str) -> Result<(), PostgresError> {
         // Not in one transaction, and without a word to the other server, which may be gone.
-        let what = "end logical replication";
+        let what = "stop logical replication";
         let exists = subscription();
         if self.rows(Some(database), what, &exists).await?.is_empty() {
             return Ok(());
@@ -261,7 +263,9 @@ impl Replication {
             "SELECT max(pg_wal_lsn_diff(pg_current_wal_lsn(), confirmed_flush_lsn))::bigint FROM pg_replication_slots \
              WHERE {SLOTS} HAVING bool_and(active)"
         );
-        let rows = self.rows(None, "say how far the copy is", &sql).await?;
+        let rows = self
+            .rows(None, "read the logical replication progress", &sql)
+            .await?;
         let lag = rows.first().and_then(|row| row.first()?.parse::<i64>().ok());
         Ok(lag.map(|lag| u64::try_from(lag).unwrap_or(0)))
     }
@@ -270,7 +274,7 @@ impl Replication {
     pub async fn end_clients(&self) -> Result<u64, PostgresError> {
         const SQL: &str = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity \
              WHERE backend_type IN ('client backend', 'autovacuum worker') AND application_name NOT LIKE 'matriarch%'";
-        let rows = self.rows(None, "end its sessions", SQL).await?;
+        let rows = self.rows(None, "terminate client sessions", SQL).await?;
         Ok(rows
             .first()
             .and_then(|row| row.first()?.parse().ok())
@@ -284,7 +288,7 @@ impl Replication {
             // An asynchronous commit may not be written yet: one that is flushed now brings it along.
             let flush = "SET synchronous_commit = local; SET default_transaction_read_only = off; \
                          SELECT pg_logical_emit_message(true, 'matriarch', '')";
-            live.run("flush its WAL", flush).await?;
+            live.run("flush WAL", flush).await?;
             let end: String = live
                 .value(POSITION, "SELECT pg_current_wal_lsn()::text", &[])
                 .await?;
@@ -292,12 +296,20 @@ impl Replication {
                 "SELECT coalesce(bool_and(active AND confirmed_flush_lsn >= '{end}'), false) FROM pg_replication_slots \
                  WHERE {SLOTS}"
             );
-            while !live.value::<bool>("say how far the copy is", &sql, &[]).await? {
+            while !live
+                .value::<bool>("read the logical replication progress", &sql, &[])
+                .await?
+            {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
             parse_lsn(POSITION, &end)
         };
-        with_timeout("the copy's confirmation of the last rows", timeout, work).await
+        with_timeout(
+            "waiting for the subscriber to confirm the last changes",
+            timeout,
+            work,
+        )
+        .await
     }
 
     /// Waits until so many of these standbys have flushed all that the local server has written by now.
@@ -322,14 +334,14 @@ impl Replication {
                  AND application_name = ANY (ARRAY[{names}]::text[])"
             );
             while !live
-                .value::<bool>("say how far its standbys are", &sql, &[])
+                .value::<bool>("read the WAL positions of the standbys", &sql, &[])
                 .await?
             {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
             Ok(())
         };
-        with_timeout("the standbys of the target instance", timeout, work).await
+        with_timeout("waiting for the standbys of the target instance", timeout, work).await
     }
 
     /// Where the sequences of these databases stand.
@@ -337,7 +349,7 @@ impl Replication {
         // What was set and not given out yet only the sequence itself says.
         const SQL: &str =
             "SELECT format('%I.%I', schemaname, sequencename), last_value, 't' FROM pg_sequences";
-        let what = "show its sequences";
+        let what = "read the sequence values";
         let mut found = BTreeMap::new();
         for (_, name) in databases {
             let rows = self.rows(Some(name), what, SQL).await?;
@@ -383,7 +395,7 @@ impl Replication {
             let sql = format!(
                 "SELECT count(setval(name::regclass, value::bigint, called::bool)) FROM (VALUES {values}) AS s (name, value, called)"
             );
-            self.rows(Some(database), "set its sequences", &sql).await?;
+            self.rows(Some(database), "set the sequence values", &sql).await?;
         }
         Ok(())
     }

@@ -69,7 +69,7 @@ impl Wal {
             self.postgres
                 .blocking(move |_| files::rename(&ready, &done))
                 .await?;
-            tracing::info!("archived {name}, which was left from this member's time as primary");
+            tracing::info!("archived {name}, left over from when this member was primary");
         }
         Ok(())
     }

@@ -99,7 +99,7 @@ impl Archiver {
         (timeline, position): (Timeline, Lsn),
         peers: Vec<(Endpoint, Lsn)>,
     ) -> Result<Option<(Server, Retention)>, PostgresError> {
-        let what = "report on its archiver";
+        let what = "read the archiver status";
         let query = async {
             let live = match self.connection.take().filter(|live| !live.client.is_closed()) {
                 Some(live) => live,
@@ -113,7 +113,7 @@ impl Archiver {
             self.connection = Some(live);
             Ok(row)
         };
-        let row = with_timeout("a query of the archiver", STATEMENT_TIMEOUT, query).await?;
+        let row = with_timeout("reading the archiver status", STATEMENT_TIMEOUT, query).await?;
         let text = |name: &str| row.try_get::<_, Option<String>>(name).map_err(refused(what));
         let number = |name: &str| {
             let number = row.try_get::<_, i64>(name).map_err(refused(what));
@@ -269,7 +269,7 @@ impl Archiver {
                 live.value::<Option<Vec<u8>>>("read a WAL file", READ, &[&path, &size.cast_signed()])
                     .await
             };
-            match with_timeout("the copy of a WAL file", FETCH_TIMEOUT.1, read).await {
+            match with_timeout("copying a WAL file", FETCH_TIMEOUT.1, read).await {
                 Ok(Some(bytes)) if is_whole(file, &bytes, size) => {
                     if self.install(file, name, bytes).await? {
                         tracing::info!("copied {name} from {peer} for the WAL archive");
@@ -420,7 +420,8 @@ impl Postgres {
     fn free_wal_bytes(&self) -> Result<u64, PostgresError> {
         let dir = self.wal().dir();
         let stat = nix::sys::statvfs::statvfs(&dir);
-        let stat = stat.map_err(|why| PostgresError::file("read the free space of", &dir)(why.into()))?;
+        let stat =
+            stat.map_err(|why| PostgresError::file("determine the free disk space", &dir)(why.into()))?;
         Ok(stat.blocks_available().saturating_mul(stat.fragment_size()))
     }
 

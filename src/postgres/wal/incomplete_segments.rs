@@ -56,7 +56,7 @@ impl Wal {
         let half = self.half_segments()?;
         for path in &half {
             tracing::warn!(
-                "{} holds less than the timeline before it, and nothing else: removed",
+                "removing incomplete WAL segment {}: it contains only part of the same segment of the parent timeline",
                 path.display()
             );
             files::remove_file(path)?;

@@ -118,7 +118,7 @@ pub fn request(view: &View<'_>, order: &UpgradeRequest) -> Result<Proposal, Refu
         UpgradeRequest::Abandon(epoch, why) if upgrade.phase == Cutover(*epoch) => abandon(upgrade, why),
         _ => {
             return Err(refusal!(
-                "the upgrade has moved on to phase {}",
+                "the upgrade is already in phase {}",
                 phase(upgrade).name
             ));
         }
@@ -181,7 +181,7 @@ fn start(view: &View<'_>, to: u32, port: Option<u16>, in_place: bool) -> Result<
     };
     if needed > 0 && primary.raft_addr.is_empty() {
         return Err(refusal!(
-            "the standbys fetch the new catalogs from the primary's peer port, but it has no raft.self_addr"
+            "cannot upgrade in place: the primary has no raft.self_addr, from which the standbys would fetch the new catalogs"
         ));
     }
     let is_streaming = |name: &&MemberName| {

@@ -5,13 +5,13 @@ use super::marks::Fixed;
 /// The error for a commit that may not be on any standby, so that neither success nor failure can be reported.
 pub fn unknown_commit() -> Vec<u8> {
     unknown(
-        "The wait for a synchronous standby was cancelled, and no standby has confirmed the transaction since.",
+        "The wait for a synchronous standby was canceled, and no standby has confirmed the transaction since.",
     )
 }
 
 /// The error for a session that ends before its server's answer could be forwarded.
 pub fn unanswered() -> Vec<u8> {
-    unknown("The session ended before the primary's answer could be told.")
+    unknown("The session ended before the primary's response could be delivered.")
 }
 
 fn unknown(detail: &str) -> Vec<u8> {
@@ -19,7 +19,7 @@ fn unknown(detail: &str) -> Vec<u8> {
         "40003",
         "terminating connection because it is not known whether the transaction was committed",
         Some(detail),
-        Some("Connect again and look whether the transaction took effect before repeating it."),
+        Some("Reconnect and check whether the transaction was committed before retrying it."),
     )
 }
 
@@ -27,9 +27,11 @@ fn unknown(detail: &str) -> Vec<u8> {
 pub fn moved_away(why: Fixed) -> Vec<u8> {
     fatal_error(
         "57P01",
-        "terminating connection because another server becomes the primary",
-        Some(&format!("The session could not be taken along: {why}.")),
-        Some("Connect again."),
+        "terminating connection because another server is becoming the primary",
+        Some(&format!(
+            "The session could not be moved to the new primary: {why}."
+        )),
+        Some("Reconnect to the database."),
     )
 }
 

@@ -9,7 +9,7 @@ const LONGEST: u32 = 0x3fff_ffff;
 
 /// The bytes violate PostgreSQL's protocol. The rest of the stream cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("these bytes are no message of PostgreSQL's protocol")]
+#[error("invalid protocol message")]
 pub struct ProtocolViolation;
 
 /// The next part of a stream.

@@ -37,13 +37,13 @@ const MOST: usize = 1 << 20;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LoginError {
     /// The server requires credentials that the proxy does not have.
-    #[error("the server wants {0}, and the proxy has none of this user")]
+    #[error("the server requires {0}, which the proxy cannot provide for this user")]
     Secret(&'static str),
     /// The server did not prove that it knows the password, or violated SCRAM.
-    #[error("the log-in failed: {0}")]
+    #[error("authentication failed: {0}")]
     Scram(String),
     /// The server refused the log-in.
-    #[error("the server refused: {message} ({code})")]
+    #[error("the server rejected the session: {message} ({code})")]
     Refused {
         /// The SQLSTATE.
         code: String,
@@ -51,7 +51,7 @@ pub enum LoginError {
         message: String,
     },
     /// The server differs from the previous one.
-    #[error("{0} is not the same on the new server")]
+    #[error("{0} differs on the new server")]
     Differs(String),
     /// The session has state that cannot be restored.
     #[error("{0}")]
@@ -60,7 +60,7 @@ pub enum LoginError {
     #[error("the new server does not accept writes")]
     Standby,
     /// The server violated PostgreSQL's protocol or sent an unexpected message.
-    #[error("the server's answer was not understood")]
+    #[error("invalid or unexpected message from the server")]
     ProtocolViolation,
 }
 
@@ -280,10 +280,14 @@ impl Login {
         let user = self.session.user().unwrap_or_default();
         match u32::from_be_bytes(*code) {
             0 if self.proven => self.admitted = true,
-            0 => return Err(LoginError::Scram("the server skipped its proof".to_owned())),
+            0 => {
+                return Err(LoginError::Scram(
+                    "the server did not complete the SCRAM exchange".to_owned(),
+                ));
+            }
             3 | 5 if self.untrusted => {
                 return Err(LoginError::Secret(
-                    "a password in a form that others could use, and has not proven who it is (proxy.sslmode: verify-full)",
+                    "a cleartext or MD5 password over an unverified connection (proxy.sslmode is not verify-full)",
                 ));
             }
             3 => {
@@ -297,7 +301,7 @@ impl Login {
                 let hash = match &self.credentials {
                     Credentials::Password(password) => md5_hash(user.as_bytes(), password.as_bytes(), salt),
                     Credentials::Md5(hash) => salted(hash, salt),
-                    _ => return Err(LoginError::Secret("an md5 password")),
+                    _ => return Err(LoginError::Secret("an MD5 password")),
                 };
                 push_message(out, b'p', &[hash.as_bytes(), &[0]]);
             }
@@ -313,7 +317,7 @@ impl Login {
                             .hear(rest)
                             .map_err(|_| LoginError::ProtocolViolation)?,
                     ) {
-                        return Err(LoginError::Secret("another password than at the log-in"));
+                        return Err(LoginError::Secret("a password other than the one used at login"));
                     }
                     push_message(out, b'p', &[scram_client.prove(Some(key)).as_bytes()]);
                 }
@@ -324,13 +328,17 @@ impl Login {
                     Scram::Password(mut scram) => scram.finish(rest).map_err(failed)?,
                     Scram::Key(scram_client) if scram_client.is_proven_by(rest) => {}
                     Scram::Key(_) => {
-                        let why = "the server did not prove that it knows the password";
+                        let why = "the server's SCRAM signature is invalid";
                         return Err(LoginError::Scram(why.to_owned()));
                     }
                 }
                 self.proven = true;
             }
-            _ => return Err(LoginError::Secret("Kerberos, SSPI or another way of its own")),
+            _ => {
+                return Err(LoginError::Secret(
+                    "Kerberos, SSPI or another unsupported authentication method",
+                ));
+            }
         }
         Ok(())
     }

@@ -4,25 +4,25 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fixed {
     /// Its state was not tracked: it is a reader's session, or the proxy could not read its role before the log-in.
-    #[error("its state was not followed")]
+    #[error("its state was not tracked")]
     NotFollowed,
     /// It is in a transaction or waits for an answer.
-    #[error("it is at work")]
+    #[error("it has a query or transaction in progress")]
     Busy,
     /// Requests and answers did not match, or it uses the replication protocol.
-    #[error("its conversation was not understood")]
+    #[error("its protocol messages could not be tracked")]
     Lost,
     /// Its SQL cannot be parsed reliably, because of the encoding or the way of quoting.
-    #[error("its SQL cannot be read with certainty")]
+    #[error("its SQL could not be parsed reliably")]
     Unreadable,
     /// It used a procedure, a DO block or a function that is not known to leave no state.
-    #[error("it called a function or procedure that may have left something in the session")]
+    #[error("it called a function or procedure that may have changed session state")]
     Calls,
     /// LOAD.
     #[error("it loaded a library")]
     Loaded,
     /// LISTEN.
-    #[error("it listens for notifications")]
+    #[error("it is listening for notifications")]
     Listens,
     /// A temporary table, view or sequence.
     #[error("it has temporary tables")]
@@ -37,28 +37,28 @@ pub enum Fixed {
     #[error("it changed its role")]
     Role,
     /// A setting whose value is not known.
-    #[error("it changed settings in a way that cannot be repeated")]
+    #[error("it changed parameters in a way that cannot be restored")]
     Settings,
     /// A setting that no server lists: one with a computed name, or the seed of `random()`.
-    #[error("it changed a setting that PostgreSQL does not show")]
+    #[error("it changed a parameter whose value cannot be read back")]
     Hidden,
     /// A user-defined object of its database may have left state ([`super::Effects`]).
     #[error("a function, view or other object in its database can change session state")]
     Implicit,
     /// It used a custom parameter, and the old server has not reported the value.
-    #[error("it set a custom parameter, and the old server could not be asked for its value")]
+    #[error("it set a custom parameter whose value could not be read from the old server")]
     Custom,
     /// `proxy.move_sessions` does not allow the move.
     #[error("proxy.move_sessions does not allow it")]
     Disabled,
     /// PREPARE, or a DEALLOCATE whose effect is not known.
-    #[error("it has prepared statements that cannot be repeated")]
+    #[error("it has prepared statements that cannot be restored")]
     Statements,
     /// currval or lastval.
-    #[error("it asked for the value that a sequence had in this session")]
+    #[error("it called currval() or lastval()")]
     Sequence,
     /// It has more statements or settings than the proxy keeps.
-    #[error("it has more prepared statements or settings than are kept")]
+    #[error("it has more prepared statements or parameter settings than the proxy can track")]
     TooMuch,
 }
 

@@ -52,10 +52,10 @@ impl std::fmt::Debug for Credentials {
 #[derive(Debug, thiserror::Error)]
 pub enum UserlistError {
     /// The line cannot be parsed.
-    #[error("line {0}: \"user\" \"password\" is expected, with the quotation marks")]
+    #[error("line {0}: expected \"user\" \"password\", including the double quotes")]
     Syntax(usize),
     /// An earlier line has the same user.
-    #[error("line {0}: the user \"{1}\" is there twice")]
+    #[error("line {0}: duplicate entry for user \"{1}\"")]
     Duplicate(usize, String),
 }
 
@@ -147,7 +147,7 @@ mod tests {
             ("\"\" \"x\"", "line 1: "),
             (
                 "\"a\" \"b\"\n\"a\" \"c\"",
-                "line 2: the user \"a\" is there twice",
+                "line 2: duplicate entry for user \"a\"",
             ),
         ] {
             let error = Userlist::parse(text).unwrap_err().to_string();

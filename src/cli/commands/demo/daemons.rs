@@ -74,7 +74,7 @@ impl Daemons {
                     return Err(refused!("{} did not start ({how}):\n{words}", process.node.name));
                 }
                 events.push(format!(
-                    "the daemon of {} has died ({how}); restart in 3 s",
+                    "the daemon of {} exited ({how}); restarting it in 3 s",
                     process.node.name
                 ));
             }
@@ -83,7 +83,7 @@ impl Daemons {
                 .is_some_and(|at| clock::now().since(at) >= RESTART_AFTER_MS)
             {
                 process.start()?;
-                events.push(format!("the daemon of {} is started again", process.node.name));
+                events.push(format!("the daemon of {} was restarted", process.node.name));
             }
         }
         Ok(events)
@@ -127,7 +127,7 @@ impl Daemons {
                 break;
             }
             if clock::now().since(begun) > KILL_DEADLINE_MS {
-                print_error(&format!("these processes do not end: {left:?}"));
+                print_error(&format!("could not terminate the processes with IDs {left:?}"));
                 break;
             }
             left.iter().for_each(|pid| send(*pid, Signal::SIGKILL));
@@ -150,7 +150,7 @@ impl DaemonProcess {
 
     fn start(&mut self) -> Result<(), CliError> {
         let refused =
-            |error: std::io::Error| refused!("the daemon of {} cannot be started: {error}", self.node.name);
+            |error: std::io::Error| refused!("could not start the daemon of {}: {error}", self.node.name);
         let log = OpenOptions::new()
             .create(true)
             .append(true)

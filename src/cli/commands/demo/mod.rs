@@ -35,7 +35,7 @@ const TICK: Duration = Duration::from_millis(250);
 /// Time within which three empty nodes must have formed a cluster.
 const FORMING_DEADLINE_MS: u64 = 120_000;
 
-/// Start three nodes on this machine and watch them heal
+/// Run a three-node demo cluster on this host to try out failover
 #[derive(Args, Debug)]
 pub struct Demo {
     /// Loopback address on which the three nodes listen
@@ -65,7 +65,7 @@ async fn run(address: Ipv4Addr) -> Result<(), CliError> {
     workspace.remove();
     if outcome.is_ok() {
         say(&format!(
-            "All processes have ended and {} is removed.",
+            "Stopped all processes and removed {}.",
             workspace.dir.display()
         ));
     }
@@ -120,7 +120,7 @@ fn check_progress(begun: Moment, daemons: &Daemons) -> Result<(), CliError> {
         return Ok(());
     }
     Err(refused!(
-        "the three nodes have not become a cluster within {} s; their last words:\n{}",
+        "the three nodes did not form a cluster within {} s; last log lines:\n{}",
         FORMING_DEADLINE_MS / 1000,
         daemons.log_tail()
     ))
@@ -135,7 +135,8 @@ struct StopSignals {
 
 impl StopSignals {
     fn listen() -> Result<Self, CliError> {
-        let listen = |kind| signal(kind).map_err(|error| refused!("signals cannot be received: {error}"));
+        let listen =
+            |kind| signal(kind).map_err(|error| refused!("could not install signal handlers: {error}"));
         Ok(Self {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,

@@ -57,11 +57,11 @@ impl Screen {
             .unwrap_or_default();
         say(&format!(
             "
-Three nodes stream. A client commits a row every few milliseconds into table demo.
+The three-node cluster is running. A client commits a row every few milliseconds into table demo.
 
-Connect (goes wherever writes are accepted):
+Connect to the current primary:
   psql \"postgresql://postgres:{secret}@{}/postgres?target_session_attrs=read-write\"
-Look at it in a browser:
+View the cluster in a browser:
   {rest}/ui
 Or from another terminal:
   {exe} -c {file} list
@@ -70,12 +70,12 @@ Or from another terminal:
 Logs:
   {}/node*/matriarch.log
 
-Kill what you like, from another terminal; the lines below always name the present processes.
-  The primary's PostgreSQL killed: writes go on within about half a second.
-  Its daemon killed or stopped:    its guard ends PostgreSQL when the lease of 2 s runs out, another node takes over.
-                                   The demo starts a dead daemon again after 3 s, as systemd would.
-  Its whole node killed:           the same, and the node returns as a replica.
-  A replica killed:                the writing client notices nothing.
+Simulate failures from another terminal; the commands below always show the current process IDs.
+  Kill the primary's PostgreSQL: writes resume within about half a second.
+  Kill or stop its daemon:       the guard stops PostgreSQL when the 2 s lease expires, and another node is promoted.
+                                 The demo restarts a killed daemon after 3 s, as systemd would.
+  Kill its whole node:           another node is promoted, and the old primary rejoins as a replica.
+  Kill a replica:                writes are not affected.
 Ctrl-C stops everything and removes {}.
 ",
             hosts.join(","),
@@ -118,7 +118,7 @@ Ctrl-C stops everything and removes {}.
         {
             self.interruptions = frame.writes.interruptions;
             self.event(format!(
-                "writes had stopped for {} s and go on at {node}",
+                "writes were interrupted for {} s and resumed on {node}",
                 seconds(*ms)
             ));
         }
@@ -227,7 +227,7 @@ fn suggestions(primary: Pids, replica: Pids) -> Vec<String> {
         let known: Option<Vec<String>> = pids.iter().map(|pid| pid.map(|pid| pid.to_string())).collect();
         lines.push(match known {
             Some(pids) => format!("  {:<34} # {why}", format!("{what} {}", pids.join(" "))),
-            None => format!("  {:<34} # {why}: not all of it runs now", ""),
+            None => format!("  {:<34} # {why}: not all processes are running", ""),
         });
     };
     let Pids {
@@ -238,7 +238,11 @@ fn suggestions(primary: Pids, replica: Pids) -> Vec<String> {
     suggest("kill -9", &[postmaster], "the primary's PostgreSQL");
     suggest("kill -9", &[daemon], "its daemon");
     suggest("kill -9", &[daemon, guard, postmaster], "its whole node");
-    suggest("kill -STOP", &[daemon], "its daemon hangs; kill -CONT wakes it");
+    suggest(
+        "kill -STOP",
+        &[daemon],
+        "freeze its daemon; resume it with kill -CONT",
+    );
     suggest(
         "kill -9",
         &[replica.daemon, replica.guard, replica.postmaster],
@@ -265,7 +269,7 @@ fn writes_line(stats: &WriteStats) -> String {
             )
         }
         _ => format!(
-            "  {} rows committed, now at {node}; last interruption: {last_interruption}",
+            "  {} rows committed, now on {node}; last interruption: {last_interruption}",
             stats.rows
         ),
     }

@@ -75,7 +75,7 @@ impl Workspace {
     pub(crate) fn remove(&self) {
         crate::postgres::free_memory_below(&self.dir);
         if let Err(error) = std::fs::remove_dir_all(&self.dir) {
-            print_error(&format!("{} could not be removed: {error}", self.dir.display()));
+            print_error(&format!("could not remove {}: {error}", self.dir.display()));
         }
     }
 
@@ -91,7 +91,7 @@ impl Workspace {
             return Ok(());
         }
         Err(refused!(
-            "the demo needs the ports 8008-8010, 5532-5534 and 2222-2224; in use: {} \
+            "the demo needs ports 8008-8010, 5532-5534 and 2222-2224; in use: {} \
              (is another demo running?)",
             taken.join(", ")
         ))
@@ -201,7 +201,8 @@ fn owner_of_data() -> Result<Option<User>, CliError> {
     match User::from_name("postgres") {
         Ok(Some(user)) => Ok(Some(user)),
         Ok(None) | Err(_) => Err(refused!(
-            "there is no user postgres: install PostgreSQL first (on Debian and Ubuntu: apt-get install postgresql)"
+            "operating system user postgres does not exist. Hint: install PostgreSQL first (on Debian and Ubuntu: apt-get \
+             install postgresql)"
         )),
     }
 }
@@ -213,16 +214,16 @@ fn make_dir(dir: &Path, owner: Option<&User>) -> Result<(), CliError> {
         .map_err(|error| cannot("create", dir, &error))?;
     // The umask restricts the mode above, and the user postgres must reach its data.
     std::fs::set_permissions(dir, Permissions::from_mode(0o755))
-        .map_err(|error| cannot("open", dir, &error))?;
+        .map_err(|error| cannot("set permissions of", dir, &error))?;
     if let Some(user) = owner {
         chown(dir, Some(user.uid), Some(user.gid))
-            .map_err(|error| cannot("give to user postgres", dir, &error.into()))?;
+            .map_err(|error| cannot("change the owner of", dir, &error.into()))?;
     }
     Ok(())
 }
 
 fn cannot(what: &str, path: &Path, error: &std::io::Error) -> CliError {
-    refused!("cannot {what} {}: {error}", path.display())
+    refused!("could not {what} {}: {error}", path.display())
 }
 
 #[cfg(test)]

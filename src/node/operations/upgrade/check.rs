@@ -88,7 +88,7 @@ pub(super) async fn try_rules(target: &Target) -> Result<(), Failure> {
         }
         Ok(None) => {}
         // A parameter that it refuses is left out at its start.
-        Err(why) => tracing::warn!("pg_hba.conf could not be tried with PostgreSQL {to}: {why}"),
+        Err(why) => tracing::warn!("could not validate pg_hba.conf with PostgreSQL {to}: {why}"),
     }
     Ok(())
 }
@@ -99,16 +99,20 @@ pub(super) fn is_occupied(config: &Config, section: &PostgresConfig) -> Option<S
     let places = [TARGET, COPY].map(|suffix| Place::data_dir(section, suffix));
     let found = places.iter().find(|place| place.exists() && !is_ours(place))?;
     Some(format!(
-        "{} exists, and the upgrade needs that name: move it away",
+        "{} already exists, and the upgrade needs that path. Hint: move it away",
         found.display()
     ))
 }
 
 fn lacks_room(dir: &Path, needed: u64, in_place: bool) -> Option<String> {
     let free = disk::free_in(dir).filter(|free| *free < needed)?;
-    let advice = if in_place { "" } else { "; --in-place needs little" };
+    let advice = if in_place {
+        ""
+    } else {
+        ". Hint: --in-place needs much less space"
+    };
     Some(format!(
-        "the new version needs {} MiB beside {}, {} MiB are free{advice}",
+        "not enough disk space: the new version needs {} MiB next to {}, but {} MiB are free{advice}",
         needed >> 20,
         dir.display(),
         free >> 20
@@ -119,7 +123,12 @@ fn lacks_memory() -> Option<String> {
     let all = std::fs::read_to_string("/proc/meminfo").ok()?;
     let line = all.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
     let free_mib = line.split_whitespace().next()?.parse::<u64>().ok()? >> 10;
-    (free_mib < MEMORY_MIB).then(|| format!("the target instance needs {MEMORY_MIB} MiB of memory, {free_mib} MiB are available; --in-place needs none"))
+    (free_mib < MEMORY_MIB).then(|| {
+        format!(
+            "not enough memory: the target instance needs {MEMORY_MIB} MiB, but {free_mib} MiB \
+     are available. Hint: --in-place does not run a target instance"
+        )
+    })
 }
 
 /// Why the daemon could not log in to target instances, which do not use `trust` authentication.

@@ -69,7 +69,7 @@ pub(super) async fn clean_up(
         }
         replication.unsubscribe_all().await?;
         replication.unpublish().await?;
-        tracing::info!("the upgrade has ended: the schema may be changed again");
+        tracing::info!("the upgrade has ended; schema changes are allowed again");
     }
     disposed?;
     let main = UpgradeData::of(&ops.postgres);
@@ -94,7 +94,7 @@ pub(super) async fn dispose(
         Disposal::Keep(why) => return Err(why),
         Disposal::Retire => {
             tracing::info!(
-                "the data of the other version is kept for a day, in {}",
+                "the data directory of the other version is kept for one day in {}",
                 main.retired_dir().display()
             );
             let data = target.postgres()?;

@@ -115,8 +115,8 @@ async fn carry_globals(
     let databases = old.contents().databases().await?;
     if let Some((_, name)) = databases.iter().find(|database| is_new(database)) {
         return Err(permanent!(
-            "the database {name} was created after the upgrade began, and would be lost: drop it, or `matriarch upgrade finish` and \
-             begin again"
+            "database {name} was created after the upgrade began and would be lost. Hint: drop it, or run `matriarch upgrade \
+             finish` and start the upgrade again"
         ));
     }
     if old.replication().upgrade_slots().await? < databases.len() {

@@ -40,7 +40,8 @@ pub(super) struct Offer {
 impl Target {
     /// Does what can be done while the primary serves.
     pub(super) async fn prepare_in_place(&self, slot: &mut Option<Auxiliary>) -> Result<(), Failure> {
-        self.handle.say("step 1 of 4: preparing, while clients write");
+        self.handle
+            .say("step 1 of 4: preparing (writes are still accepted)");
         self.check().await?;
         self.discard(slot).await?;
         self.create_empty().await
@@ -125,7 +126,7 @@ impl Target {
             () = self.hold_on(source) => return Err(transient!("linking the tables timed out after {LINKS_S} s")),
         }
         self.record_copy(Stage::Linked, Some(source.copy))?;
-        self.handle.say("its tables are linked");
+        self.handle.say("table files are linked");
         self.announce().await
     }
 
@@ -145,7 +146,7 @@ impl Target {
         let done = self.handle.orders()?.pass_on(source.member.as_str(), order).await;
         if done.status != ResultCode::Done || done.text.is_empty() {
             return Err(transient!(
-                "{} does not send the new catalogs: {}",
+                "could not fetch the new catalogs from {}: {}",
                 source.member,
                 done.text
             ));
@@ -180,7 +181,7 @@ impl Target {
     /// On the primary of the new version: does what pg_upgrade leaves to do.
     pub(super) async fn analyze(&self) -> Result<(), Failure> {
         self.handle
-            .say("step 4 of 4: collecting statistics, while clients write");
+            .say("step 4 of 4: collecting statistics (writes are accepted)");
         let contents = self.session.contents();
         let databases = contents.databases().await?;
         contents.update_extensions(&databases).await?;

@@ -1,0 +1,207 @@
+//! `status`: the result of the health model on one screen, with the exit code of a Nagios plugin.
+
+use crate::cli::args::watch::WatchOptions;
+use crate::cli::client::Client;
+use crate::cli::document::{array, text};
+use crate::cli::error::{CliError, Style};
+use crate::cli::output::table::Table;
+use crate::cli::{Console, Target};
+use crate::cluster::Severity;
+use crate::health::{Health, MemberHealth, size};
+use clap::Args;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::fmt::Write;
+use tokio::task::JoinSet;
+
+/// Show the health of the cluster.
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Exit status: 0 if the cluster is healthy, 1 on a warning, 2 if it is critical, 3 if its health is unknown."
+)]
+pub struct Status {
+    /// Name of the cluster; by default that of the node file
+    cluster: Option<String>,
+    /// Print the JSON document of GET /status
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    watching: WatchOptions,
+}
+
+impl Status {
+    /// Returns the exit code. Every failure to get an answer is `unknown`.
+    pub(crate) async fn execute(self, target: &Target, console: &mut Console<'_>) -> Result<u8, CliError> {
+        let mut client = None;
+        loop {
+            let (status, output) = match self.fetch(&mut client, target, console).await {
+                Ok((health, document)) if self.json => (health.status, crate::api::dumps(&document) + "\n"),
+                Ok((health, _)) => (health.status, render(&health, console.style())),
+                Err(why) if self.json => (
+                    Severity::Unknown,
+                    format!("{}\n", json!({"status": "unknown", "error": why.to_string()})),
+                ),
+                Err(why) => (Severity::Unknown, format!("UNKNOWN: {why}\n")),
+            };
+            let Some(period) = self.watching.period() else {
+                // A closed pipe must not turn the result into a success.
+                let _ = console.print(&output);
+                return Ok(status.exit_code());
+            };
+            console.clear()?;
+            console.print(&output)?;
+            tokio::time::sleep(period).await;
+        }
+    }
+
+    /// The answer of a node that is in contact with the Raft leader, or else of the first node that answers.
+    async fn fetch(
+        &self,
+        client: &mut Option<Client>,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<(Health, Value), CliError> {
+        let address = target.resolve(console)?;
+        let client = client.get_or_insert_with(|| Client::new(&address));
+        let answer = client.get("/status").await?;
+        let parsed = |document: Value| Some((Health::deserialize(&document).ok()?, document));
+        let first = parsed(answer.document).ok_or(CliError::Answer {
+            url: answer.url,
+            what: "a health report",
+        })?;
+        let scope = &first.0.scope;
+        if let Some(wanted) = self
+            .cluster
+            .as_ref()
+            .or(address.scope.as_ref())
+            .filter(|wanted| *wanted != scope)
+        {
+            return Err(CliError::Refused(format!(
+                "the responding nodes belong to cluster {scope}, not {wanted}"
+            )));
+        }
+        let members = client.get("/explain").await?.document;
+        let mut others = JoinSet::new();
+        for url in array(&members, "members")
+            .iter()
+            .map(|member| text(member, "api_url").to_owned())
+        {
+            client.add_node(&url);
+            if !first.0.is_current {
+                let client = client.clone();
+                others.spawn(async move { client.get_from(&url, "/status").await });
+            }
+        }
+        while let Some(result) = others.join_next().await {
+            let other = result.ok().and_then(Result::ok).and_then(parsed);
+            if let Some(other) = other.filter(|(other, _)| other.is_current && other.scope == *scope) {
+                return Ok(other);
+            }
+        }
+        Ok(first)
+    }
+}
+
+/// The first line is complete by itself, because monitoring systems show only that one.
+pub(crate) fn render(health: &Health, style: Style) -> String {
+    let label = |severity: Severity, width: usize| {
+        let text = format!("{:<width$}", severity.as_str().to_uppercase());
+        match severity {
+            Severity::Ok => style.added(&text),
+            Severity::Critical => style.removed(&text),
+            Severity::Warning | Severity::Unknown => style.warning(&text),
+        }
+    };
+    let mut codes: Vec<_> = health
+        .conditions
+        .iter()
+        .map(|condition| condition.code.as_str())
+        .collect();
+    codes.dedup();
+    let verdict = if codes.is_empty() {
+        " is healthy".to_owned()
+    } else {
+        format!(": {}", codes.join(", "))
+    };
+    let mut output = format!(
+        "{}: cluster {}{verdict}\n\n",
+        label(health.status, 0),
+        health.scope
+    );
+    let answers = [
+        ("Writes", &health.writes),
+        ("Failover", &health.failover),
+        ("Durability", &health.durability),
+        ("Resources", &health.resources),
+    ];
+    for (name, answer) in answers {
+        let _ = writeln!(
+            output,
+            "{name:<11} {} {}",
+            label(answer.status, 9),
+            answer.summary
+        );
+    }
+    for (name, line) in [
+        ("Archive", Some(&health.archive)),
+        ("Virtual IP", health.vip.as_ref()),
+    ] {
+        output.extend(line.map(|line| format!("{name:<21} {line}\n")));
+    }
+    let headings = [
+        "Member",
+        "Role",
+        "State",
+        "Replay lag",
+        "Connections",
+        "Disk free",
+        "Loss survived",
+    ];
+    let table = Table {
+        title: Some(format!("As known to {}", health.name)),
+        columns: headings
+            .iter()
+            .enumerate()
+            .map(|(at, name)| ((*name).to_owned(), (3..6).contains(&at)))
+            .collect(),
+        rows: health.members.iter().map(row).collect(),
+    };
+    let _ = write!(output, "\n{}", table.render());
+    for alike in health.conditions.chunk_by(|one, next| one.hint == next.hint) {
+        for condition in alike {
+            let member = condition
+                .member
+                .as_ref()
+                .map_or_else(String::new, |member| format!("{member}: "));
+            let (severity, code) = (label(condition.severity, 0), condition.code.as_str());
+            let _ = write!(output, "\n{severity} [{code}] {member}{}", condition.message);
+        }
+        output.extend(
+            alike
+                .first()
+                .map(|condition| format!("\n  Hint: {}", condition.hint)),
+        );
+    }
+    if !health.conditions.is_empty() {
+        output.push_str("\n\nThe runbook (docs/runbook.md) has a section for each code in brackets.\n");
+    }
+    output
+}
+
+fn row(member: &MemberHealth) -> Vec<String> {
+    let known = [
+        member.lag.map(size),
+        member
+            .connections
+            .map(|usage| format!("{} of {}", usage.used, usage.limit)),
+        member.disk.map(|usage| size(usage.free())),
+        member
+            .loss_is_survived
+            .map(|is| if is { "yes" } else { "no" }.to_owned()),
+    ];
+    let always = [member.name.to_string(), member.role.clone(), member.state.clone()];
+    always
+        .into_iter()
+        .chain(known.map(Option::unwrap_or_default))
+        .collect()
+}

@@ -1,0 +1,204 @@
+//! Conditions: the problems that `matriarch status` reports. Each code has a section of its name in `docs/runbook.md`.
+
+use super::ids::MemberName;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// How serious a condition is, least first. The order and the exit codes are those of Nagios plugins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// There is no condition.
+    Ok,
+    /// Evidence is missing.
+    Unknown,
+    /// The cluster works, but an operator should act.
+    Warning,
+    /// Clients are affected, or acknowledged commits are at risk.
+    Critical,
+}
+
+impl Severity {
+    /// The name in JSON and in metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Unknown => "unknown",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+
+    /// The exit code of `matriarch status`, and the value of `matriarch_health_status`.
+    pub fn exit_code(self) -> u8 {
+        match self {
+            Self::Ok => 0,
+            Self::Warning => 1,
+            Self::Critical => 2,
+            Self::Unknown => 3,
+        }
+    }
+}
+
+/// The question that a condition answers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Topic {
+    /// Can clients write now?
+    Writes,
+    /// Which further failure would the cluster survive?
+    Failover,
+    /// Is every acknowledged commit as durable as configured, and archived?
+    Durability,
+    /// What is running out, or differs between members?
+    Resources,
+    /// Evidence for all four is missing.
+    All,
+}
+
+macro_rules! codes {
+    ($($variant:ident $name:literal $topic:ident $severity:ident $hint:literal;)*) => {
+        /// The stable identifier of a kind of condition.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        pub enum Code {
+            $(#[doc = $name] #[serde(rename = $name)] $variant,)*
+            /// A code of a newer version.
+            #[serde(other, rename = "other")]
+            Other,
+        }
+
+        impl Code {
+            /// Every code that this version raises.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// Its name, topic, usual severity and usual remedy.
+            fn row(self) -> (&'static str, Topic, Severity, &'static str) {
+                match self {
+                    $(Self::$variant => ($name, Topic::$topic, Severity::$severity, $hint),)*
+                    Self::Other => ("other", Topic::Resources, Severity::Warning, "update Matriarch on this node"),
+                }
+            }
+        }
+    };
+}
+
+codes! {
+    NoLeaderContact "no-leader-contact" All Unknown "ask another node, and check the network between the nodes";
+    NotMeasured "not-measured" All Unknown "if this persists, check the member's log and load";
+    NoMajority "no-majority" Writes Critical "start the unreachable nodes";
+    NoPrimary "no-primary" Writes Critical "run `matriarch explain`";
+    CommitsBlocked "commits-blocked" Writes Critical "check the synchronous standbys and the primary's disk";
+    ConnectionsExhausted "connections-exhausted" Writes Critical "close idle sessions, or raise max_connections";
+    ReadOnly "read-only" Writes Critical "reset default_transaction_read_only, and reload PostgreSQL";
+    UpstreamNotFollowed "upstream-not-followed" Writes Critical "check the upstream cluster, and the PostgreSQL log of the standby leader";
+    VipUnassigned "vip-unassigned" Writes Critical "check the logs of the members, and vip.interface";
+    ProxyDown "proxy-down" Writes Warning "check the member's log, and whether another process uses the proxy's ports";
+    MemberUnreachable "member-unreachable" Failover Warning "start it; if it is lost permanently, run `matriarch member remove`";
+    PostgresDown "postgres-down" Failover Warning "check the member's log";
+    NotPromotable "not-promotable" Failover Warning "run `matriarch explain`";
+    NoFailureTolerance "no-failure-tolerance" Failover Warning "resolve the other conditions, or add a member";
+    Paused "paused" Failover Warning "run `matriarch resume` after the maintenance";
+    LoginRejected "login-rejected" Failover Critical "correct postgresql.authentication.superuser or pg_hba.conf, and run `matriarch reload`";
+    ReplicationLoginFailed "replication-login-failed" Failover Critical "correct postgresql.authentication.replication or pg_hba.conf, and run `matriarch reload`";
+    GuardDown "guard-down" Failover Critical "check the member's log, and restart its daemon";
+    WatchdogFailed "watchdog-failed" Failover Warning "check watchdog.device and its permissions";
+    LeaseExtended "lease-extended" Failover Warning "reduce the CPU load, or give the daemon CAP_SYS_NICE";
+    RaftGroupConflict "raft-group-conflict" Failover Critical "run `matriarch explain`";
+    CommitsNotReplicated "commits-not-replicated" Durability Critical "bring a standby back, or correct the setting";
+    SynchronousStandbyMissing "synchronous-standby-missing" Durability Warning "check why the standby does not keep up";
+    WeakSynchronousCommit "weak-synchronous-commit" Durability Warning "reset synchronous_commit there, unless these commits may be lost";
+    UnsafeWrites "unsafe-writes" Durability Critical "turn the parameter on, and reload PostgreSQL";
+    DuplicateStandbyName "duplicate-standby-name" Durability Critical "stop the other server, or change its application_name";
+    WalDamaged "wal-damaged" Durability Critical "start the former primary";
+    NotStreaming "not-streaming" Durability Warning "check the member's PostgreSQL log";
+    ReplicationLag "replication-lag" Durability Warning "check the network, the standby's disk, and queries that delay replay";
+    ReplayPaused "replay-paused" Durability Warning "run SELECT pg_wal_replay_resume() there";
+    ArchiveFailing "archive-failing" Durability Critical "check archive_command and the primary's PostgreSQL log";
+    ArchiveIncomplete "archive-incomplete" Durability Critical "check the archive, and take a base backup";
+    SlotUnusable "slot-unusable" Durability Warning "drop the slot, and resynchronize its consumer";
+    SlotMissing "slot-missing" Durability Warning "let the slot's consumer advance";
+    SlotInactive "slot-inactive" Resources Warning "start the slot's consumer, or drop the slot";
+    DiskSpaceLow "disk-space-low" Resources Warning "free or add space; never remove files from pg_wal";
+    ConnectionsLow "connections-low" Resources Warning "close idle sessions, or raise the limit";
+    XidAge "xid-age" Resources Warning "end old transactions, drop unused slots, and run VACUUM";
+    CertificateExpiring "certificate-expiring" Resources Warning "replace the certificate";
+    VersionMismatch "version-mismatch" Resources Warning "finish the update on all members";
+    CollationMismatch "collation-mismatch" Resources Warning "install the primary's versions of the C library, the locales and ICU there";
+    CollationVersionChanged "collation-version-changed" Resources Warning "once all members have the same libraries, run REINDEX and refresh the collation version";
+    HbaMismatch "hba-mismatch" Resources Warning "set postgresql.pg_hba in the dynamic configuration only";
+    HbaInvalid "hba-invalid" Resources Critical "correct the file before PostgreSQL is restarted";
+    SettingOverridden "setting-overridden" Resources Warning "remove it there, or from the dynamic configuration";
+    SettingRejected "setting-rejected" Resources Warning "correct the setting";
+    RestartPending "restart-pending" Resources Warning "run `matriarch restart --rolling --pending`";
+}
+
+impl Code {
+    /// The name in JSON, in metrics and in the runbook.
+    pub fn as_str(self) -> &'static str {
+        self.row().0
+    }
+
+    /// The question that it answers.
+    pub fn topic(self) -> Topic {
+        self.row().1
+    }
+}
+
+/// One problem of the cluster or of a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Condition {
+    /// Its kind.
+    pub code: Code,
+    /// How serious it is.
+    pub severity: Severity,
+    /// The member that it concerns; `None` for the whole cluster.
+    pub member: Option<MemberName>,
+    /// What is wrong.
+    pub message: String,
+    /// What to do.
+    pub hint: String,
+}
+
+impl Condition {
+    /// A condition with the usual severity of its code. If `text` ends with a hint, that replaces the usual one.
+    pub fn new(code: Code, text: impl AsRef<str>) -> Self {
+        let (_, _, severity, usual) = code.row();
+        let (message, hint) = text
+            .as_ref()
+            .split_once(". Hint: ")
+            .unwrap_or((text.as_ref(), usual));
+        Self {
+            code,
+            severity,
+            member: None,
+            message: message.to_owned(),
+            hint: hint.to_owned(),
+        }
+    }
+
+    /// The same condition for this member.
+    #[must_use]
+    pub fn on(self, member: &MemberName) -> Self {
+        Self {
+            member: Some(member.clone()),
+            ..self
+        }
+    }
+
+    /// The same condition, critical if `is_critical`.
+    #[must_use]
+    pub fn critical_if(mut self, is_critical: bool) -> Self {
+        if is_critical {
+            self.severity = Severity::Critical;
+        }
+        self
+    }
+}
+
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(member) = &self.member {
+            write!(f, "{member}: ")?;
+        }
+        write!(f, "{}. Hint: {}", self.message, self.hint)
+    }
+}

@@ -1,0 +1,119 @@
+//! What a member reports for the health model. Apart from the collations, no failover depends on it.
+
+use super::condition::Condition;
+use super::ids::MemberName;
+use core::net::IpAddr;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The part of a report that serves the health model.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Monitoring {
+    /// The problems that the daemon has met in its own work.
+    pub conditions: Vec<Condition>,
+    /// `None` if there are no recent ones.
+    pub measurements: Option<Arc<Measurements>>,
+    /// The configured virtual IP, and whether it is on this machine.
+    pub vip: Option<(IpAddr, bool)>,
+}
+
+/// Values that a node measures periodically.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Measurements {
+    /// The version of Matriarch.
+    pub version: String,
+    /// The space in bytes of each file system that the node writes to, by one of its directories.
+    pub volumes: BTreeMap<String, Usage>,
+    /// `None` while the running server has not answered.
+    pub server: Option<ServerMeasurements>,
+    /// `None` until the databases of the running server have been read.
+    pub collations: Option<Collations>,
+    /// The members to which a replication connection fails, with the error; `None` until all were tried.
+    pub replication_errors: Option<BTreeMap<MemberName, String>>,
+    /// Why a measurement has failed.
+    pub error: Option<String>,
+}
+
+/// How much of a limited resource is in use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Usage {
+    /// The amount in use.
+    pub used: u64,
+    /// The limit.
+    pub limit: u64,
+}
+
+impl Usage {
+    /// The amount that is left.
+    pub fn free(self) -> u64 {
+        self.limit.saturating_sub(self.used)
+    }
+
+    /// The share in use, rounded down; 0 without a limit.
+    pub fn percent(self) -> u64 {
+        self.used.saturating_mul(100).checked_div(self.limit).unwrap_or(0)
+    }
+}
+
+/// Values of a running PostgreSQL.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServerMeasurements {
+    /// Client sessions; the limit excludes the reserved connections.
+    pub connections: Usage,
+    /// WAL senders.
+    pub wal_senders: Usage,
+    /// Replication slots.
+    pub slots: Usage,
+    /// The highest age of a transaction ID or multixact ID in any database.
+    pub xid_age: u64,
+    /// How long a commit has been seen waiting for standbys or for the disk, milliseconds.
+    pub commit_wait_ms: u64,
+    /// `None` while `archive_mode` is off.
+    pub archiver: Option<ArchiverStatus>,
+    /// Slots whose WAL was removed.
+    pub lost_slots: Vec<String>,
+    /// The inactive slot that retains the most WAL, with the bytes.
+    pub inactive_slot: Option<(String, u64)>,
+    /// Where `synchronous_commit` is set to a value that does not wait for standbys, such as `role app (local)`; a few at most.
+    pub weak_commits: Vec<String>,
+    /// Those of `fsync` and `full_page_writes` that are off.
+    pub unsafe_writes: Vec<String>,
+    /// `default_transaction_read_only` is on for the whole server.
+    pub is_read_only: bool,
+    /// A digest of the pg_hba.conf rules that apply to clients.
+    pub hba_digest: String,
+    /// The first invalid line of pg_hba.conf.
+    pub hba_error: Option<String>,
+    /// Keys of the dynamic configuration that have another value here, each with the place of that value; a few at most.
+    pub overridden: Vec<String>,
+}
+
+/// The state of the WAL archiver.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ArchiverStatus {
+    /// The number of files that wait to be archived.
+    pub pending: u64,
+    /// How long the same file has been seen at the head of that queue, milliseconds.
+    pub stalled_ms: u64,
+    /// The file of the last attempt, if that failed.
+    pub failed: Option<String>,
+    /// The last file that was archived since the statistics were reset.
+    pub last: Option<String>,
+}
+
+/// The collations on which the databases and their indexes depend.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Collations {
+    /// For each, a digest of the order in which it sorts a fixed list of strings.
+    pub orders: BTreeMap<String, String>,
+    /// Describes one whose library has another version than the catalog has recorded.
+    pub changed_version: Option<String>,
+    /// Why a database could not be read; the other fields are then incomplete.
+    pub error: Option<String>,
+}

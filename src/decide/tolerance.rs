@@ -1,0 +1,109 @@
+//! Predicts what the loss of a member would lead to, by running the rules on a copy of the state in which it has stopped reporting.
+//!
+//! The other members are assumed to do their duty: a standby promises when it is fenced, and keeps the WAL that it has reported.
+
+use super::rules::{Verdict, plan};
+use super::view::{ReceivedReport, View, last_lsn};
+use crate::cluster::apply::apply;
+use crate::cluster::{
+    Command, MemberName, Moment, PostgresState, Promise, Quorum, Report, Role, Settings, State, Vote, WalEnd,
+};
+use std::collections::BTreeMap;
+
+/// The time at which the member is lost.
+const LOST_AT: Moment = Moment(1 << 40);
+/// Upper bound of the decisions that one loss causes.
+const MOST_STEPS: usize = 32;
+
+/// Why the cluster would stop accepting writes without `lost`; `None` if it would go on. `reports` are those of the reachable
+/// members. A Raft majority is assumed.
+pub fn outage_without(
+    lost: &MemberName,
+    state: &State,
+    settings: &Settings,
+    reports: &BTreeMap<&MemberName, &Report>,
+) -> Option<String> {
+    let mut state = State {
+        switchover: None,
+        events: Vec::new(),
+        ..state.clone()
+    };
+    // Every lease has expired, and every wait for the lost member has ended.
+    let now = LOST_AT.plus(2 * state.wait_ttl_ms + settings.synchronous_standby_timeout_ms + 60_000);
+    let received = |(name, report): (&&MemberName, &&Report)| {
+        let at = if *name == lost { LOST_AT } else { now };
+        let report = (*report).clone();
+        (
+            (*name).clone(),
+            ReceivedReport {
+                report,
+                at,
+                followed_at: at,
+                streamed_at: at,
+                ended_at: None,
+            },
+        )
+    };
+    let mut heard: BTreeMap<_, _> = reports.iter().map(received).collect();
+    let epoch = state.epoch;
+    for _ in 0..MOST_STEPS {
+        let view = View {
+            now,
+            state: &state,
+            settings,
+            heard: &heard,
+            lead_since: LOST_AT,
+            last_grant: Some(LOST_AT),
+            held_since: LOST_AT,
+            ttl_since: LOST_AT,
+            late_at: now,
+            sync_since: LOST_AT,
+            switchover_since: now,
+            wall_ms: 0,
+            partners: &[],
+        };
+        let (act, reason) = match plan(&view).1 {
+            Verdict::Propose(act, reason) => (act, reason),
+            Verdict::Wait(_) if state.primacy.holder().is_some_and(|holder| holder != lost) => break,
+            Verdict::Wait(_) if state.pause.is_on() => {
+                return Some("automatic failover is paused".to_owned());
+            }
+            Verdict::Wait(_) => return Some("no standby could be promoted automatically".to_owned()),
+        };
+        let vote = Vote { term: 0, node: 0 };
+        apply(
+            &mut state,
+            &Command {
+                expected: None,
+                vote,
+                rule: String::new(),
+                reason,
+                at_ms: 0,
+                act,
+            },
+            vote,
+        );
+        match state.primacy.fencing() {
+            Some(fence) => heard.values_mut().for_each(|heard| {
+                heard.report.promise = wal_end(&heard.report).map(|end| Promise::new(fence, end));
+            }),
+            None if state.epoch != epoch => break,
+            None => {}
+        }
+    }
+    if state.primacy.holder().is_none_or(|holder| holder == lost) {
+        return Some("no standby could be promoted automatically".to_owned());
+    }
+    let is_blocked = state.sync.current().is_some_and(Quorum::is_blocked);
+    is_blocked.then(|| "commits would wait for a standby, because synchronous_mode_strict is on".to_owned())
+}
+
+/// The end of a running standby's WAL.
+fn wal_end(report: &Report) -> Option<WalEnd> {
+    let postgres = report.postgres.as_ref()?;
+    (postgres.role == Role::Replica && postgres.state == PostgresState::Running).then_some(())?;
+    Some(WalEnd {
+        timeline: postgres.timeline?,
+        lsn: last_lsn(postgres)?,
+    })
+}

@@ -1,0 +1,52 @@
+//! The conditions of a node that the Raft leader does not answer.
+
+use crate::cluster::{Code, Condition, Facts, Moment};
+
+pub(super) fn check(facts: &Facts, now: Moment, found: &mut Vec<Condition>) {
+    found.push(lost_contact(facts, now).unwrap_or_else(|| no_contact(facts)));
+    // The only verdicts that a node reaches by itself.
+    let own = facts
+        .standing
+        .iter()
+        .filter(|standing| ["no-group", "group-conflict"].contains(&standing.rule.as_str()));
+    found.extend(own.map(|standing| {
+        Condition::new(
+            Code::NoPrimary,
+            format!("no node is primary: {}", standing.reason),
+        )
+    }));
+}
+
+/// The condition of a node that has had no answer for longer than a lease; `None` until then.
+pub fn lost_contact(facts: &Facts, now: Moment) -> Option<Condition> {
+    if facts.is_fresh(now) || now.since(facts.begun) < Facts::patience_ms(&facts.settings) {
+        return None;
+    }
+    let (voters, unreachable) = (facts.raft.voter_ids.len(), &facts.raft.silent_voters);
+    let reachable = voters.saturating_sub(unreachable.len());
+    let missing = (voters / 2 + 1).saturating_sub(reachable);
+    // A node without a vote learns of the other members only through the leader.
+    if missing == 0 || !facts.raft.voter_ids.contains(&facts.raft.id) {
+        return (facts.last_seen > Moment(0)).then(|| no_contact(facts));
+    }
+    let effect = match facts.state.pause.is_on() || facts.settings.failsafe_mode {
+        true => "no failover or configuration change is possible",
+        false => "no node can accept writes",
+    };
+    Some(Condition::new(
+        Code::NoMajority,
+        format!(
+            "only {reachable} of {voters} voters can be reached from {}, so {effect}. Hint: start {missing} of {}, or repair the network",
+            facts.me,
+            unreachable.join(", ")
+        ),
+    ))
+}
+
+fn no_contact(facts: &Facts) -> Condition {
+    let text = format!(
+        "{} has no contact with the Raft leader, so the state of the other members is unknown",
+        facts.me
+    );
+    Condition::new(Code::NoLeaderContact, text)
+}

@@ -1,0 +1,204 @@
+//! Is every acknowledged commit as durable as configured, and archived? Is every standby and slot still usable?
+
+use super::{Evidence, list, running, server, size};
+use crate::cluster::{ArchiverStatus, Code, Condition, PostgresReport, Report, SyncMode};
+use crate::decide::sync::may_acknowledge;
+
+/// Lag from which a standby is reported, unless `maximum_lag_on_failover` is higher, bytes.
+const LAG: u64 = 100 << 20;
+/// How long a file must have waited before a failure of `archive_command` is reported, ms: PostgreSQL retries twice at once.
+const FAILING_MS: u64 = 4_000;
+/// The same without a failure, ms. A command that hangs or is not found is not counted in `pg_stat_archiver`.
+const STALLED_MS: u64 = 30_000;
+/// WAL that an inactive slot may retain before it is reported, bytes.
+const RETAINED: u64 = 1 << 30;
+
+pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
+    let Some(leader) = evidence.leader().filter(|leader| running(leader).is_some()) else {
+        return;
+    };
+    let mut own = Vec::new();
+    if !evidence.facts.state.primacy.is_standby() {
+        check_quorum(evidence, leader, &mut own);
+        own.extend(
+            archiver(evidence)
+                .and_then(archive_failure)
+                .map(|text| Condition::new(Code::ArchiveFailing, text)),
+        );
+    }
+    if let Some(server) = server(leader) {
+        // The daemon has its own condition for permanent logical slots.
+        let lost = server
+            .lost_slots
+            .iter()
+            .filter(|slot| !leader.unusable_slots.contains(slot));
+        own.extend(lost.map(|slot| {
+            Condition::new(
+                Code::SlotUnusable,
+                format!("replication slot {slot} is invalidated"),
+            )
+        }));
+        let inactive = server
+            .inactive_slot
+            .iter()
+            .filter(|(_, bytes)| *bytes >= RETAINED);
+        own.extend(inactive.map(|(slot, bytes)| {
+            Condition::new(
+                Code::SlotInactive,
+                format!("inactive replication slot {slot} retains {} of WAL", size(*bytes)),
+            )
+        }));
+    }
+    found.extend(own.into_iter().map(|condition| condition.on(leader.member())));
+    for (report, postgres) in evidence.standbys() {
+        let lacking = report.lacking_slots.iter().map(|slot| {
+            Condition::new(
+                Code::SlotMissing,
+                format!(
+                    "it has no usable copy of logical replication slot {slot}, which its promotion would lose"
+                ),
+            )
+        });
+        let all = standby_problem(evidence, report, postgres)
+            .into_iter()
+            .chain(lacking);
+        found.extend(all.map(|condition| condition.on(report.member())));
+    }
+}
+
+fn check_quorum(evidence: &Evidence<'_>, leader: &Report, found: &mut Vec<Condition>) {
+    let (state, settings) = (&evidence.facts.state, &evidence.facts.settings);
+    // A single node has no standby to wait for.
+    if settings.synchronous_mode == SyncMode::Off || state.members.len() == 1 {
+        return;
+    }
+    let (count, wanted) = (
+        state.sync.current().map_or(0, |quorum| quorum.count),
+        settings.synchronous_node_count,
+    );
+    let mut add = |code, text: String| found.push(Condition::new(code, text));
+    match &leader.alone {
+        Some(why) => add(
+            Code::CommitsNotReplicated,
+            format!("commits wait for no standby: {why}"),
+        ),
+        None if count == 0 => add(
+            Code::CommitsNotReplicated,
+            "commits wait for no standby, because none is ready. Hint: bring a standby back".to_owned(),
+        ),
+        None if count < wanted
+            && !state
+                .sync
+                .current()
+                .is_some_and(crate::cluster::Quorum::is_blocked) =>
+        {
+            add(
+                Code::SynchronousStandbyMissing,
+                format!(
+                    "commits wait for {count} of the {wanted} standbys that synchronous_node_count requires"
+                ),
+            );
+        }
+        None => {}
+    }
+    if let Some(server) = server(leader).filter(|server| !server.weak_commits.is_empty()) {
+        let places = list(&server.weak_commits);
+        add(
+            Code::WeakSynchronousCommit,
+            format!(
+                "a failover can lose acknowledged commits, because synchronous_commit is set for {places}"
+            ),
+        );
+    }
+}
+
+/// The most fundamental problem of a running standby.
+fn standby_problem(evidence: &Evidence<'_>, report: &Report, postgres: &PostgresReport) -> Option<Condition> {
+    let (state, settings) = (&evidence.facts.state, &evidence.facts.settings);
+    let (name, tags) = (report.member(), &report.info.tags);
+    // A standby that is never promoted may delay its replay on purpose.
+    let reached = if tags.nofailover {
+        postgres.received.max(postgres.replayed)
+    } else {
+        postgres.replayed
+    };
+    let lag = reached
+        .zip(evidence.position())
+        .map_or(0, |(reached, end)| reached.behind(end));
+    let should_count = settings.synchronous_mode == SyncMode::Quorum
+        && !state.primacy.is_standby()
+        && state.member(name).is_some_and(may_acknowledge)
+        && !state.collation_mismatches.contains_key(name)
+        && !state.is_removed(name);
+    let counts = state
+        .sync
+        .current()
+        .is_some_and(|quorum| quorum.members.contains_key(name));
+    Some(if !postgres.is_streaming() && !tags.nostream {
+        Condition::new(Code::NotStreaming, "it is not streaming from the primary")
+    } else if postgres.replay_paused {
+        Condition::new(Code::ReplayPaused, "WAL replay is paused")
+    } else if lag > LAG.max(settings.maximum_lag_on_failover) {
+        Condition::new(
+            Code::ReplicationLag,
+            format!("it is {} behind the primary", size(lag)),
+        )
+    } else if should_count && !counts && !tags.nostream && tags.replicatefrom.is_none() {
+        Condition::new(
+            Code::SynchronousStandbyMissing,
+            "it is not a synchronous standby, because it has not caught up or its stream is stalled",
+        )
+    } else {
+        return None;
+    })
+}
+
+fn archiver<'a>(evidence: &Evidence<'a>) -> Option<&'a ArchiverStatus> {
+    server(evidence.leader()?)?.archiver.as_ref()
+}
+
+fn archive_failure(archiver: &ArchiverStatus) -> Option<String> {
+    let pending = archiver.pending;
+    match &archiver.failed {
+        Some(file) if archiver.stalled_ms >= FAILING_MS => Some(format!(
+            "archive_command fails for {file}; files waiting: {pending}"
+        )),
+        _ if archiver.stalled_ms >= STALLED_MS => Some(format!(
+            "no WAL file has been archived for {} s; files waiting: {pending}",
+            archiver.stalled_ms / 1_000
+        )),
+        _ => None,
+    }
+}
+
+pub(super) fn archive_summary(evidence: &Evidence<'_>) -> String {
+    let Some(server) = evidence.leader().and_then(server) else {
+        return "unknown".to_owned();
+    };
+    match &server.archiver {
+        None => "archive_mode is off".to_owned(),
+        Some(_) if evidence.facts.state.primacy.is_standby() => "not checked in a standby cluster".to_owned(),
+        Some(archiver) => archive_failure(archiver).unwrap_or_else(|| {
+            format!(
+                "last archived: {}; files waiting: {}",
+                archiver.last.as_deref().unwrap_or("none"),
+                archiver.pending
+            )
+        }),
+    }
+}
+
+pub(super) fn summary(evidence: &Evidence<'_>) -> String {
+    let state = &evidence.facts.state;
+    match state.sync.current() {
+        _ if state.primacy.is_standby() => "this cluster acknowledges no commits".to_owned(),
+        None => "asynchronous replication: a failover can lose the latest commits".to_owned(),
+        Some(quorum) if quorum.is_blocked() => "no commit is acknowledged until a standby streams".to_owned(),
+        Some(quorum) if quorum.count == 0 => format!("commits are acknowledged by {} alone", quorum.primary),
+        Some(quorum) => format!(
+            "commits wait for {} of: {}",
+            quorum.count,
+            list(quorum.members.keys())
+        ),
+    }
+}

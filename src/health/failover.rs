@@ -1,0 +1,155 @@
+//! Which further failure would the cluster survive?
+
+use super::{Evidence, list, measurements, running};
+use crate::cluster::{Code, Condition, Fitness, MemberName, Report, Severity, Topic};
+use crate::decide::slots::is_promotable;
+use crate::decide::tolerance::outage_without;
+use std::collections::BTreeMap;
+
+/// For each reachable member, why its loss would cause an outage, or `None`.
+pub(super) type Outages = BTreeMap<MemberName, Option<String>>;
+
+pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
+    let (facts, state) = (evidence.facts, &evidence.facts.state);
+    for name in state
+        .members
+        .keys()
+        .filter(|name| !evidence.reports.contains_key(name))
+    {
+        let last = facts.members.iter().find(|aged| aged.report.member() == name);
+        let text = match last.map(|aged| aged.age_ms + evidence.now.since(facts.members_at)) {
+            Some(age_ms) => format!("unreachable for {}", duration(age_ms / 1_000)),
+            None => "unreachable".to_owned(),
+        };
+        let hint = format!("start it; if it is lost permanently, run `matriarch member remove {name}`");
+        found.push(Condition::new(Code::MemberUnreachable, format!("{text}. Hint: {hint}")).on(name));
+    }
+    if state.pause.is_on() {
+        found.push(Condition::new(
+            Code::Paused,
+            "the cluster is paused, so there is no automatic failover",
+        ));
+    }
+    if state.ttl_ms > facts.settings.ttl_ms {
+        let text = format!(
+            "the members are overloaded, so the lease was extended to {} s, and a failover may take that long",
+            state.ttl_ms / 1_000
+        );
+        found.push(Condition::new(Code::LeaseExtended, text));
+    }
+}
+
+/// Predicts the loss of each member. There is no prediction while one of its assumptions is known to be false.
+pub(super) fn predict(evidence: &Evidence<'_>, found: &mut Vec<Condition>) -> Outages {
+    let state = &evidence.facts.state;
+    if !evidence.is_current || found.iter().any(prevents_prediction) {
+        return Outages::new();
+    }
+    let outages: Outages = evidence
+        .reports
+        .keys()
+        .map(|name| ((*name).clone(), outage(evidence, name)))
+        .collect();
+    let mut by_reason: BTreeMap<&String, Vec<&str>> = BTreeMap::new();
+    for (name, why) in outages
+        .iter()
+        .filter_map(|(name, why)| Some((name, why.as_ref()?)))
+    {
+        by_reason.entry(why).or_default().push(name.as_str());
+    }
+    // A single node promises no failover, and a pause has its own condition.
+    if state.members.len() > 1 && !state.pause.is_on() {
+        found.extend(by_reason.into_iter().map(|(why, names)| {
+            Condition::new(
+                Code::NoFailureTolerance,
+                format!("the loss of {} would cause an outage: {why}", names.join(" or ")),
+            )
+        }));
+    }
+    outages
+}
+
+fn prevents_prediction(condition: &Condition) -> bool {
+    condition.code == Code::NoPrimary
+        || condition.code.topic() == Topic::Failover && condition.severity == Severity::Critical
+}
+
+fn outage(evidence: &Evidence<'_>, lost: &MemberName) -> Option<String> {
+    let facts = evidence.facts;
+    let votes =
+        |report: &&&Report| report.member() != lost && facts.raft.voter_ids.contains(&report.info.raft_id);
+    if 2 * evidence.reports.values().filter(votes).count() <= facts.raft.voter_ids.len() {
+        return Some("the remaining voters would not be a majority".to_owned());
+    }
+    outage_without(lost, &facts.state, &facts.settings, &evidence.reports)
+}
+
+pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut Vec<Condition>) {
+    let Some(postgres) = &report.postgres else { return };
+    let mut add = |code, text: String| found.push(Condition::new(code, text));
+    if running(report).is_none() {
+        let why = report.unpromotable.as_ref().or(report.activity.as_ref());
+        let why = why.map_or_else(String::new, |why| format!(": {why}"));
+        return add(
+            Code::PostgresDown,
+            format!("PostgreSQL is not available ({}){why}", postgres.state.word()),
+        );
+    }
+    let member = evidence.facts.state.member(report.member());
+    let unfit = member
+        .filter(|member| is_promotable(member))
+        .and_then(|member| match &member.fitness {
+            Fitness::Unfit(why) if evidence.is_current && !evidence.is_leader(report) => Some(why),
+            _ => None,
+        });
+    match report.unpromotable.as_ref().or(unfit) {
+        Some(why) if evidence.is_leader(report) => add(
+            Code::NotPromotable,
+            format!("could not be started as primary again: {why}"),
+        ),
+        Some(why) => add(Code::NotPromotable, format!("cannot be promoted: {why}")),
+        None => {}
+    }
+    let errors = measurements(report).and_then(|all| all.replication_errors.as_ref());
+    let is_up = |name: &MemberName| {
+        evidence
+            .reports
+            .get(name)
+            .and_then(|other| running(other))
+            .is_some()
+    };
+    if let Some((to, error)) = errors.into_iter().flatten().find(|(to, _)| is_up(to)) {
+        add(
+            Code::ReplicationLoginFailed,
+            format!(
+                "could not open a replication connection to {to}, which it needs after a failover or restart: {error}"
+            ),
+        );
+    }
+}
+
+pub(super) fn summary(outages: &Outages, found: &[Condition]) -> String {
+    let fatal: Vec<_> = outages
+        .iter()
+        .filter(|(_, why)| why.is_some())
+        .map(|(name, _)| name)
+        .collect();
+    match found.iter().find(|condition| prevents_prediction(condition)) {
+        Some(condition) => format!(
+            "cannot be relied on until {} is resolved",
+            condition.code.as_str()
+        ),
+        None if fatal.is_empty() => "survives the loss of any one member".to_owned(),
+        None => format!("would not survive the loss of: {}", list(fatal)),
+    }
+}
+
+/// A duration in its largest fitting unit.
+fn duration(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7_200 => format!("{} min", seconds / 60),
+        7_200..172_800 => format!("{} h", seconds / 3_600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}

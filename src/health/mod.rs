@@ -1,0 +1,287 @@
+//! The health model: one pure function from what a node knows to a list of conditions. `matriarch status`, `list`, `explain`, the REST
+//! API, the web page and the metrics only display its result. `docs/design.md`, section 10, has the rules.
+//!
+//! A new condition is a row in [`crate::cluster::condition`], a check in the file of its topic, and a section in `docs/runbook.md`.
+
+mod contact;
+mod durability;
+mod failover;
+mod resources;
+#[cfg(test)]
+mod tests;
+mod writes;
+
+pub use contact::lost_contact;
+
+use crate::cluster::{
+    Code, Condition, Facts, Measurements, MemberName, Moment, PostgresReport, PostgresState, Report,
+    ServerMeasurements, Severity, Topic, Usage,
+};
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// The health of a cluster as one node knows it; the document of `GET /status`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Health {
+    /// The name of the cluster.
+    pub scope: String,
+    /// The node that answers.
+    pub name: MemberName,
+    /// The highest severity of the conditions.
+    pub status: Severity,
+    /// Whether the node is in contact with the Raft leader; otherwise it knows only itself.
+    pub is_current: bool,
+    /// Can clients write now?
+    pub writes: Answer,
+    /// Which further failure would the cluster survive?
+    pub failover: Answer,
+    /// Is every acknowledged commit as durable as configured, and archived?
+    pub durability: Answer,
+    /// What is running out, or differs between members?
+    pub resources: Answer,
+    /// The state of WAL archiving, for display.
+    pub archive: String,
+    /// The virtual IP and its holder, for display; `None` if no reachable member has one configured.
+    pub vip: Option<String>,
+    /// All members, by name.
+    pub members: Vec<MemberHealth>,
+    /// What is wrong, most serious first.
+    pub conditions: Vec<Condition>,
+}
+
+/// The answer to one of the four questions.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Answer {
+    /// The highest severity of the conditions that concern it.
+    pub status: Severity,
+    /// One line for display.
+    pub summary: String,
+}
+
+/// One member; values that are not known are `None`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MemberHealth {
+    /// Its name.
+    pub name: MemberName,
+    /// `primary`, `standby leader`, `sync standby`, `standby` or `witness`.
+    pub role: String,
+    /// The state as in `matriarch list`.
+    pub state: String,
+    /// Bytes of the primary's WAL that it has not replayed.
+    pub lag: Option<u64>,
+    /// Client connections.
+    pub connections: Option<Usage>,
+    /// The space of its fullest file system, bytes.
+    pub disk: Option<Usage>,
+    /// Whether the cluster would keep working without it.
+    pub loss_is_survived: Option<bool>,
+}
+
+/// Assesses the cluster. The result is `Ok` only on recent evidence from every member.
+pub fn assess(facts: &Facts, now: Moment) -> Health {
+    let evidence = Evidence::new(facts, now);
+    let mut found = Vec::new();
+    if evidence.is_current {
+        writes::check(&evidence, &mut found);
+        failover::check(&evidence, &mut found);
+        durability::check(&evidence, &mut found);
+    } else {
+        contact::check(facts, now, &mut found);
+    }
+    for (name, report) in &evidence.reports {
+        let mut own = report.monitoring.conditions.clone();
+        own.extend(missing_measurement(report));
+        failover::check_member(&evidence, report, &mut own);
+        resources::check_member(&evidence, report, &mut own);
+        found.extend(own.into_iter().map(|condition| condition.on(name)));
+    }
+    let outages = failover::predict(&evidence, &mut found);
+    found.sort_by_key(|condition| (Reverse(condition.severity), condition.code));
+    let worst = |concerns: &dyn Fn(Topic) -> bool| {
+        let relevant = found.iter().filter(|condition| concerns(condition.code.topic()));
+        relevant
+            .map(|condition| condition.severity)
+            .max()
+            .unwrap_or(Severity::Ok)
+    };
+    let answer = |topic: Topic, summary: String| Answer {
+        status: worst(&|of| of == topic || of == Topic::All),
+        summary: if evidence.is_current {
+            summary
+        } else {
+            "no contact with the Raft leader".to_owned()
+        },
+    };
+    let members = facts.state.members.keys();
+    Health {
+        scope: facts.scope.clone(),
+        name: facts.me.clone(),
+        status: worst(&|_| true),
+        is_current: evidence.is_current,
+        writes: answer(Topic::Writes, writes::summary(&evidence, &found)),
+        failover: answer(Topic::Failover, failover::summary(&outages, &found)),
+        durability: answer(Topic::Durability, durability::summary(&evidence)),
+        resources: answer(Topic::Resources, resources::summary(&found)),
+        archive: durability::archive_summary(&evidence),
+        vip: writes::vip_summary(&evidence),
+        members: members
+            .map(|name| evidence.member(name, outages.get(name)))
+            .collect(),
+        conditions: found,
+    }
+}
+
+/// The facts, and those reports that are recent enough to prove something.
+struct Evidence<'a> {
+    facts: &'a Facts,
+    now: Moment,
+    is_current: bool,
+    reports: BTreeMap<&'a MemberName, &'a Report>,
+}
+
+impl<'a> Evidence<'a> {
+    fn new(facts: &'a Facts, now: Moment) -> Self {
+        // Independent of `ttl`: a long lease does not make an old report true.
+        let limit_ms = Facts::SILENT_MS.max(3 * facts.settings.report_interval_ms);
+        let is_current = facts.last_seen > Moment(0) && now.since(facts.last_seen) < limit_ms;
+        let recent = facts.members.iter().filter(|aged| {
+            let (name, report) = (aged.report.member(), &aged.report);
+            match *name == facts.me {
+                true => now.since(report.sent_at) < limit_ms,
+                false => {
+                    is_current
+                        && aged.age_ms + now.since(facts.members_at) < limit_ms
+                        && facts.state.member(name).is_some()
+                }
+            }
+        });
+        let reports = recent.map(|aged| (aged.report.member(), &aged.report)).collect();
+        Self {
+            facts,
+            now,
+            is_current,
+            reports,
+        }
+    }
+
+    /// The report of the primary, or of the standby leader.
+    fn leader(&self) -> Option<&'a Report> {
+        let holder = self.facts.state.primacy.holder().filter(|_| self.is_current)?;
+        self.reports.get(holder).copied()
+    }
+
+    fn is_leader(&self, report: &Report) -> bool {
+        self.leader()
+            .is_some_and(|leader| leader.member() == report.member())
+    }
+
+    /// The running standbys of the leader.
+    fn standbys(&self) -> impl Iterator<Item = (&'a Report, &'a PostgresReport)> {
+        let others = self.reports.values().filter(|report| !self.is_leader(report));
+        others.filter_map(|report| Some((*report, running(report)?)))
+    }
+
+    /// The end of the leader's WAL.
+    fn position(&self) -> Option<crate::cluster::Lsn> {
+        let postgres = running(self.leader()?)?;
+        postgres.location.or(postgres.received.max(postgres.replayed))
+    }
+
+    fn member(&self, name: &MemberName, outage: Option<&Option<String>>) -> MemberHealth {
+        let (state, report) = (&self.facts.state, self.reports.get(name).copied());
+        let info = state.member(name).map(|member| &member.info);
+        let is_holder = state.primacy.holder() == Some(name);
+        let role = match info {
+            Some(info) if info.postgres.is_none() => "witness",
+            _ if is_holder && state.primacy.is_standby() => "standby leader",
+            _ if is_holder => "primary",
+            Some(info) if state.sync.acknowledges(name, info.incarnation) => "sync standby",
+            _ => "standby",
+        };
+        let postgres = report.and_then(running);
+        let word = match (
+            report,
+            postgres.and_then(|postgres| postgres.replication_state.as_deref()),
+        ) {
+            (_, Some(replication)) => replication,
+            (Some(report), None) => report
+                .postgres
+                .as_ref()
+                .map_or("running", |postgres| postgres.state.word()),
+            (None, None) if self.is_current => "unreachable",
+            (None, None) => "unknown",
+        };
+        let replayed = postgres
+            .and_then(|postgres| postgres.replayed)
+            .filter(|_| !is_holder);
+        let volumes = report
+            .and_then(measurements)
+            .into_iter()
+            .flat_map(|all| all.volumes.values());
+        MemberHealth {
+            name: name.clone(),
+            role: role.to_owned(),
+            state: word.to_owned(),
+            lag: replayed
+                .zip(self.position())
+                .map(|(replayed, end)| replayed.behind(end)),
+            connections: report.and_then(server).map(|server| server.connections),
+            disk: volumes.copied().max_by_key(|usage| usage.percent()),
+            loss_is_survived: outage.map(Option::is_none),
+        }
+    }
+}
+
+/// The member's PostgreSQL, if it answers.
+fn running(report: &Report) -> Option<&PostgresReport> {
+    report
+        .postgres
+        .as_ref()
+        .filter(|postgres| postgres.state == PostgresState::Running)
+}
+
+fn measurements(report: &Report) -> Option<&Measurements> {
+    report.monitoring.measurements.as_deref()
+}
+
+fn server(report: &Report) -> Option<&ServerMeasurements> {
+    running(report).and(measurements(report))?.server.as_ref()
+}
+
+/// The first measurement that a member should have and has not.
+fn missing_measurement(report: &Report) -> Option<Condition> {
+    let text = match measurements(report) {
+        None => "it has reported no recent measurements".to_owned(),
+        Some(Measurements {
+            error: Some(error), ..
+        }) => error.clone(),
+        Some(_) if running(report).is_none() => return None,
+        Some(Measurements {
+            server: Some(_),
+            replication_errors: Some(_),
+            collations: Some(collations),
+            ..
+        }) => collations.error.clone()?,
+        Some(_) => "its PostgreSQL has not been checked since its start".to_owned(),
+    };
+    Some(Condition::new(Code::NotMeasured, text))
+}
+
+/// `a, b, c`.
+fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    items
+        .into_iter()
+        .map(|item| item.to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+/// A size in the units of `pg_size_pretty`.
+pub fn size(bytes: u64) -> String {
+    let units = [(40, "TB"), (30, "GB"), (20, "MB"), (10, "kB")];
+    match units.into_iter().find(|(shift, _)| bytes >> shift >= 10) {
+        Some((shift, unit)) => format!("{} {unit}", bytes >> shift),
+        None => format!("{bytes} bytes"),
+    }
+}

@@ -1,0 +1,154 @@
+//! What is running out, or differs between members?
+
+use super::{Evidence, list, measurements, running, server, size};
+use crate::cluster::{Code, Condition, Report, ServerMeasurements, Topic, Usage};
+
+/// The share of a disk or of the connections from which it is reported, percent.
+const LOW_PERCENT: u64 = 90;
+/// The share of a disk from which that is critical, percent.
+const CRITICAL_PERCENT: u64 = 97;
+/// Ages of transaction IDs that are a warning and critical. PostgreSQL stops assigning IDs shortly before 2^31.
+const XID_AGES: (u64, u64) = (1_000_000_000, 1_800_000_000);
+
+pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut Vec<Condition>) {
+    let all = measurements(report);
+    for (dir, space) in all
+        .iter()
+        .flat_map(|all| &all.volumes)
+        .filter(|(_, space)| space.percent() >= LOW_PERCENT)
+    {
+        let text = format!(
+            "the file system of {dir} is {}% full, with {} free",
+            space.percent(),
+            size(space.free())
+        );
+        found.push(Condition::new(Code::DiskSpaceLow, text).critical_if(space.percent() >= CRITICAL_PERCENT));
+    }
+    if let Some(postgres) = running(report).filter(|postgres| !postgres.pending_restart.is_empty()) {
+        let names = list(postgres.pending_restart.iter().map(|(name, ..)| name));
+        found.push(Condition::new(
+            Code::RestartPending,
+            format!("changed parameters require a restart: {names}"),
+        ));
+    }
+    if let Some(collation) = evidence.facts.state.collation_mismatches.get(report.member()) {
+        let text = format!(
+            "collation {collation} sorts differently than on the primary, so this member is not promoted automatically"
+        );
+        found.push(Condition::new(Code::CollationMismatch, text));
+    }
+    let changed = all.and_then(|all| all.collations.as_ref()?.changed_version.as_ref());
+    found.extend(changed.map(|text| Condition::new(Code::CollationVersionChanged, text)));
+    if let Some(server) = server(report) {
+        check_server(server, evidence.is_leader(report), found);
+    }
+    if let Some(leader) = evidence.leader() {
+        compare(report, leader, found);
+    }
+}
+
+fn check_server(server: &ServerMeasurements, is_leader: bool, found: &mut Vec<Condition>) {
+    let mut add = |code, text: String| found.push(Condition::new(code, text));
+    let in_use = |what, Usage { used, limit }| format!("{used} of {limit} {what} are in use");
+    // A primary without a free connection has a condition of its own.
+    if server.connections.percent() >= LOW_PERCENT && !(is_leader && server.connections.free() == 0) {
+        add(
+            Code::ConnectionsLow,
+            in_use("connections for clients (max_connections)", server.connections),
+        );
+    }
+    for (what, usage) in [
+        ("WAL senders (max_wal_senders)", server.wal_senders),
+        ("replication slots (max_replication_slots)", server.slots),
+    ] {
+        if usage.percent() >= 100 {
+            add(
+                Code::ConnectionsLow,
+                format!("{}. Hint: raise the limit", in_use(what, usage)),
+            );
+        }
+    }
+    if !server.unsafe_writes.is_empty() {
+        add(
+            Code::UnsafeWrites,
+            format!(
+                "a power failure can corrupt its data, because these are off: {}",
+                list(&server.unsafe_writes)
+            ),
+        );
+    }
+    if let Some(error) = &server.hba_error {
+        add(
+            Code::HbaInvalid,
+            format!("PostgreSQL could not start with its pg_hba.conf: {error}"),
+        );
+    }
+    if !server.overridden.is_empty() {
+        add(
+            Code::SettingOverridden,
+            format!(
+                "the dynamic configuration has no effect on: {}",
+                list(&server.overridden)
+            ),
+        );
+    }
+    // The standbys have the same ages.
+    if is_leader && server.xid_age >= XID_AGES.0 {
+        let text = format!(
+            "the oldest transaction or multixact ID has age {}; writes stop at about 2100000000",
+            server.xid_age
+        );
+        found.push(Condition::new(Code::XidAge, text).critical_if(server.xid_age >= XID_AGES.1));
+    }
+}
+
+/// What differs between a member and the leader.
+fn compare(report: &Report, leader: &Report, found: &mut Vec<Condition>) {
+    let name = leader.member();
+    let ours = |report| Some(format!("Matriarch {}", measurements(report)?.version));
+    let postgres = |report| {
+        running(report).map(|it| {
+            format!(
+                "PostgreSQL {}.{}",
+                it.server_version / 10_000,
+                it.server_version % 10_000
+            )
+        })
+    };
+    for (own, other) in [
+        ours(report).zip(ours(leader)),
+        postgres(report).zip(postgres(leader)),
+    ]
+    .into_iter()
+    .flatten()
+    {
+        if own != other {
+            found.push(Condition::new(
+                Code::VersionMismatch,
+                format!("it runs {own}, but {name} runs {other}"),
+            ));
+        }
+    }
+    if server(report)
+        .zip(server(leader))
+        .is_some_and(|(own, other)| own.hba_digest != other.hba_digest)
+    {
+        let text = format!(
+            "its pg_hba.conf has other rules for clients than that of {name}, so a failover changes who can connect"
+        );
+        found.push(Condition::new(Code::HbaMismatch, text));
+    }
+}
+
+pub(super) fn summary(found: &[Condition]) -> String {
+    let mut codes: Vec<_> = found
+        .iter()
+        .map(|condition| condition.code)
+        .filter(|code| code.topic() == Topic::Resources)
+        .collect();
+    codes.dedup();
+    match codes.is_empty() {
+        true => "no shortages or differences between members found".to_owned(),
+        false => list(codes.iter().map(|code| code.as_str())),
+    }
+}

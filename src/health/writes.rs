@@ -1,0 +1,141 @@
+//! Can clients write now? In a standby cluster: does it follow the upstream cluster?
+
+use super::{Evidence, list, running, server};
+use crate::cluster::{Code, Condition, MemberName, Quorum, Severity, Topic};
+use core::net::IpAddr;
+
+/// A commit that has waited this long is blocked, ms: a lost synchronous standby is dropped sooner.
+const BLOCKED_MS: u64 = 4_000;
+
+pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
+    let (facts, state) = (evidence.facts, &evidence.facts.state);
+    let is_standby = state.primacy.is_standby();
+    let leader = evidence.leader().filter(|leader| match is_standby {
+        true => running(leader).is_some(),
+        false => leader.gate() == Some(state.epoch),
+    });
+    let Some(leader) = leader else {
+        return found.push(Condition::new(Code::NoPrimary, why_no_primary(evidence)));
+    };
+    let mut add = |code, text: String| found.push(Condition::new(code, text).on(leader.member()));
+    if is_standby {
+        let has_host = facts
+            .settings
+            .standby_cluster
+            .as_ref()
+            .is_some_and(|upstream| upstream.host.is_some());
+        let is_explained = leader
+            .monitoring
+            .conditions
+            .iter()
+            .any(|own| own.code == Code::UpstreamNotFollowed);
+        if has_host && !is_explained && !running(leader).is_some_and(|postgres| postgres.is_streaming()) {
+            add(
+                Code::UpstreamNotFollowed,
+                "the standby leader is not streaming from the upstream cluster".to_owned(),
+            );
+        }
+    } else if state.sync.current().is_some_and(Quorum::is_blocked) {
+        add(Code::CommitsBlocked, "commits wait because synchronous_mode_strict is on and no standby is streaming. Hint: bring a standby back".to_owned());
+    } else if let Some(server) = server(leader) {
+        if server.commit_wait_ms >= BLOCKED_MS {
+            add(
+                Code::CommitsBlocked,
+                format!(
+                    "a commit has been waiting for {} s",
+                    server.commit_wait_ms / 1_000
+                ),
+            );
+        }
+        if server.is_read_only {
+            add(Code::ReadOnly, "default_transaction_read_only is on".to_owned());
+        }
+        if server.connections.free() == 0 {
+            let limit = server.connections.limit;
+            add(
+                Code::ConnectionsExhausted,
+                format!("all {limit} connections for clients are in use, so new ones are rejected"),
+            );
+        }
+    }
+    if let Some((address, holders)) = vip(evidence).filter(|(_, holders)| holders.len() != 1 && !is_standby) {
+        let place = if holders.is_empty() {
+            "no reachable member".to_owned()
+        } else {
+            list(holders)
+        };
+        found.push(Condition::new(
+            Code::VipUnassigned,
+            format!("virtual IP {address} is on {place}"),
+        ));
+    }
+}
+
+fn why_no_primary(evidence: &Evidence<'_>) -> String {
+    let facts = evidence.facts;
+    let what = if facts.state.primacy.is_standby() {
+        "no standby leader is running"
+    } else {
+        "no node accepts writes"
+    };
+    let why = match (evidence.leader(), facts.state.primacy.holder(), &facts.standing) {
+        (Some(leader), ..) if running(leader).is_some() && !facts.state.sync.is_settled() => {
+            format!("{} is waiting for its synchronous standbys", leader.member())
+        }
+        (Some(leader), _, Some(standing)) if standing.rule == crate::decide::rules::HEALTHY => {
+            let state = leader
+                .postgres
+                .as_ref()
+                .map_or("unknown", |postgres| postgres.state.word());
+            let activity = leader.activity.as_deref().unwrap_or(state);
+            format!(
+                "{} has not begun to accept clients (PostgreSQL: {activity})",
+                leader.member()
+            )
+        }
+        (.., Some(standing)) => standing.reason.clone(),
+        (.., None) => "the Raft leader has not decided yet".to_owned(),
+    };
+    format!("{what}: {why}")
+}
+
+/// The virtual IP, and the reachable members that have it.
+fn vip<'a>(evidence: &Evidence<'a>) -> Option<(IpAddr, Vec<&'a MemberName>)> {
+    let all = || {
+        evidence
+            .reports
+            .iter()
+            .filter_map(|(name, report)| Some((*name, report.monitoring.vip?)))
+    };
+    let (_, (address, _)) = all().next()?;
+    Some((
+        address,
+        all()
+            .filter(|(_, vip)| *vip == (address, true))
+            .map(|(name, _)| name)
+            .collect(),
+    ))
+}
+
+pub(super) fn vip_summary(evidence: &Evidence<'_>) -> Option<String> {
+    vip(evidence).map(|(address, holders)| match holders.is_empty() {
+        true => format!("{address} is on no reachable member"),
+        false => format!("{address} is on {}", list(holders)),
+    })
+}
+
+pub(super) fn summary(evidence: &Evidence<'_>, found: &[Condition]) -> String {
+    let is_outage = |condition: &&Condition| {
+        condition.code.topic() == Topic::Writes && condition.severity == Severity::Critical
+    };
+    match (found.iter().find(is_outage), evidence.leader()) {
+        (None, Some(leader)) if evidence.facts.state.primacy.is_standby() => {
+            format!(
+                "read-only standby cluster; {} follows the upstream cluster",
+                leader.member()
+            )
+        }
+        (None, Some(leader)) => format!("{} accepts writes", leader.member()),
+        (outage, _) => outage.map_or_else(String::new, |outage| outage.message.clone()),
+    }
+}

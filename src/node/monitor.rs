@@ -1,0 +1,332 @@
+//! The task that takes a node's measurements for the health model. The node loop never waits for it, and a result that is too old is
+//! not reported.
+
+use super::core::Observation;
+use super::disk;
+use super::postgres_ops::PostgresOps;
+use crate::clock;
+use crate::cluster::{
+    Collations, Endpoint, Measurements, MemberName, Moment, PostgresState, ServerMeasurements, Settings,
+    waits_for_standbys,
+};
+use crate::config::{Config, PostgresConfig, overridden_settings};
+use crate::decide::slots::is_promotable;
+use crate::postgres::{self, ConfigurationFiles, PostgresError, Probe};
+use matriarch_raft::{Awaited, Latest};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+/// The pause between two rounds of each kind of measurement.
+const PAUSE: Duration = Duration::from_secs(2);
+/// The age after which measurements are not reported, ms.
+const VALID_MS: u64 = 10_000;
+/// The interval of reading the configuration files and of testing replication logins, if nothing is known to have changed, ms.
+const SLOW_MS: u64 = 30_000;
+/// The interval of reading the collations, ms: at least the first, and the second for each database.
+const COLLATIONS_MS: (u64, u64) = (60_000, 3_000);
+/// The interval of repeating a check that has failed, ms. Each attempt adds a line to a server's log.
+const RETRY_MS: u64 = 6_000;
+
+/// What the measurements need from the node loop.
+#[derive(Clone)]
+struct Input {
+    config: Arc<Config>,
+    settings: Arc<Settings>,
+    /// The running server.
+    server: Option<(PostgresOps, Arc<Probe>)>,
+    /// Its postmaster; a change begins all measurements again.
+    postmaster: Option<i32>,
+    /// The running members that this one may have to stream from.
+    peers: Vec<(MemberName, Endpoint)>,
+}
+
+#[derive(Clone, Default)]
+struct Output {
+    measurements: Arc<Measurements>,
+    postmaster: Option<i32>,
+    at: Moment,
+    /// See [`postgres::Activity`].
+    generation: String,
+}
+
+/// The handle of the task; dropping it ends the task.
+pub(super) struct Monitor {
+    input: watch::Sender<Option<Input>>,
+    output: watch::Receiver<Output>,
+    task: JoinHandle<()>,
+}
+
+impl Drop for Monitor {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Monitor {
+    pub(super) fn start(runtime: &Handle) -> Self {
+        let (input, inputs) = watch::channel(None);
+        let (publish, output) = watch::channel(Output::default());
+        Self {
+            input,
+            output,
+            task: runtime.spawn(run(inputs, publish)),
+        }
+    }
+
+    /// Passes on what the node loop has observed.
+    pub(super) fn show(&self, ops: Option<&PostgresOps>, seen: &Observation) {
+        let probe = seen
+            .probe()
+            .filter(|probe| probe.system_id.is_some() && probe.system_id == seen.state.system_id);
+        let postmaster = probe.and(seen.guard.postmaster);
+        let others = seen
+            .answer
+            .digest
+            .iter()
+            .filter(|aged| aged.age_ms < VALID_MS && *aged.report.member() != seen.config.name);
+        let peers = others.filter_map(|aged| {
+            let member = seen.state.member(aged.report.member())?;
+            let is_source = is_promotable(member) || seen.state.primacy.holder() == Some(&member.info.name);
+            let runs = aged.report.postgres.as_ref()?.state == PostgresState::Running;
+            (is_source && runs && !seen.config.tags.nostream)
+                .then_some((member.info.name.clone(), member.info.postgres.clone()?))
+        });
+        let next = Input {
+            config: seen.config.clone(),
+            settings: seen.settings.clone(),
+            server: ops.cloned().zip(probe.cloned()),
+            postmaster,
+            peers: peers.collect(),
+        };
+        self.input.send_if_modified(|input| {
+            input
+                .replace(next)
+                .is_none_or(|before| before.postmaster != postmaster)
+        });
+    }
+
+    /// The measurements, unless they are too old or of another postmaster.
+    pub(super) fn latest(&self, postmaster: Option<i32>, now: Moment) -> Option<Arc<Measurements>> {
+        let output = self.output.latest();
+        let is_this = output.postmaster.is_none() || output.postmaster == postmaster;
+        (is_this && output.at > Moment(0) && now.since(output.at) < VALID_MS).then_some(output.measurements)
+    }
+}
+
+async fn run(mut inputs: watch::Receiver<Option<Input>>, output: watch::Sender<Output>) {
+    loop {
+        let postmaster = inputs.latest_and_update().and_then(|input| input.postmaster);
+        output.send_replace(Output {
+            postmaster,
+            ..Output::default()
+        });
+        let task = Task {
+            inputs: inputs.clone(),
+            output: &output,
+        };
+        tokio::select! {
+            _ = async { tokio::join!(task.measure(), task.test_logins(), task.read_collations()) } => {}
+            changed = inputs.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// The measurements of one postmaster. Each method runs until it is dropped.
+struct Task<'a> {
+    inputs: watch::Receiver<Option<Input>>,
+    output: &'a watch::Sender<Output>,
+}
+
+impl Task<'_> {
+    fn publish(&self, change: impl FnOnce(&mut Measurements)) {
+        self.output
+            .send_modify(|output| change(Arc::make_mut(&mut output.measurements)));
+    }
+
+    async fn measure(&self) {
+        let mut memory = ServerMemory::default();
+        while let Some(input) = self.inputs.latest() {
+            let config = input.config.clone();
+            let volumes = tokio::task::spawn_blocking(move || disk::usage(&directories(&config)))
+                .await
+                .unwrap_or_else(|why| Err(why.into()));
+            let server = match (&input.server, &input.config.postgresql) {
+                (Some((ops, probe)), Some(section)) => {
+                    Some(memory.measure(ops, probe, section, &input.settings).await)
+                }
+                _ => None,
+            };
+            let server_error = server
+                .as_ref()
+                .and_then(|server| server.as_ref().err().map(ToString::to_string));
+            self.publish(|all| {
+                all.error = server_error.or(volumes.as_ref().err().map(ToString::to_string));
+                env!("CARGO_PKG_VERSION").clone_into(&mut all.version);
+                (all.volumes, all.server) = (volumes.unwrap_or_default(), server.and_then(Result::ok));
+            });
+            self.output.send_modify(|output| {
+                (output.at, output.generation) = (clock::now(), memory.generation.clone())
+            });
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Tests a replication connection to each peer. A failure is reported when it repeats: the peer may have been stopping.
+    async fn test_logins(&self) {
+        let (mut tested, mut due, mut failed) = (None, Moment(0), BTreeMap::new());
+        loop {
+            sleep(PAUSE).await;
+            let Some(Input {
+                server: Some((ops, _)),
+                peers,
+                ..
+            }) = self.inputs.latest()
+            else {
+                return;
+            };
+            let situation = Some((self.output.latest().generation, peers.clone()));
+            if situation == tested && clock::now() < due {
+                continue;
+            }
+            let mut errors = BTreeMap::new();
+            for (name, endpoint) in peers {
+                if let Err(why) = Box::pin(ops.postgres.check_replication_login(&endpoint)).await {
+                    errors.insert(name, why.to_string().replace("psql failed: psql: error: ", ""));
+                }
+            }
+            let is_confirmed = errors.keys().all(|name| failed.contains_key(name));
+            if is_confirmed {
+                self.publish(|all| all.replication_errors = Some(errors.clone()));
+            }
+            due = clock::now().plus(if errors.is_empty() { SLOW_MS } else { RETRY_MS });
+            (tested, failed) = (situation.filter(|_| is_confirmed), errors);
+        }
+    }
+
+    async fn read_collations(&self) {
+        let (mut read, mut due) = (Vec::new(), Moment(0));
+        loop {
+            sleep(PAUSE).await;
+            let Some(Input {
+                server: Some((ops, probe)),
+                ..
+            }) = self.inputs.latest()
+            else {
+                return;
+            };
+            // `measure` reports a server that does not answer.
+            let Ok(databases) = ops.session.database_names().await else {
+                continue;
+            };
+            if databases == read && clock::now() < due {
+                continue;
+            }
+            let mut found = Collations::default();
+            for database in &databases {
+                if let Err(why) = ops
+                    .session
+                    .add_collations(database, probe.server_version / 10_000, &mut found)
+                    .await
+                {
+                    found.error.get_or_insert(format!(
+                        "could not check the collations of database {database}: {why}"
+                    ));
+                }
+            }
+            let least_ms = if found.error.is_some() {
+                RETRY_MS
+            } else {
+                COLLATIONS_MS.0
+            };
+            due = clock::now().plus(least_ms.max(COLLATIONS_MS.1 * databases.len() as u64));
+            read = databases;
+            self.publish(|all| all.collations = Some(found));
+        }
+    }
+}
+
+/// What is kept between two measurements of a server.
+#[derive(Default)]
+struct ServerMemory {
+    commits: Waits,
+    archive: Waits,
+    generation: String,
+    files: ConfigurationFiles,
+    files_due: Moment,
+}
+
+impl ServerMemory {
+    async fn measure(
+        &mut self,
+        ops: &PostgresOps,
+        probe: &Probe,
+        section: &PostgresConfig,
+        settings: &Settings,
+    ) -> Result<ServerMeasurements, PostgresError> {
+        let activity = ops.session.activity().await?;
+        let now = clock::now();
+        if activity.generation != self.generation || now >= self.files_due {
+            self.files = ops.session.configuration_files().await?;
+            (self.generation, self.files_due) = (activity.generation, now.plus(SLOW_MS));
+        }
+        let (mut server, in_force) = (activity.server, &probe.in_force);
+        server.commit_wait_ms = self.commits.longest_ms(activity.commit_waits, now);
+        if let Some(archiver) = &mut server.archiver {
+            archiver.stalled_ms = self.archive.longest_ms(activity.archive_waits, now);
+        }
+        if !waits_for_standbys(&in_force.commits) {
+            server
+                .weak_commits
+                .insert(0, format!("the whole server ({})", in_force.commits));
+        }
+        let off = [
+            ("fsync", in_force.fsync),
+            ("full_page_writes", in_force.full_pages),
+        ]
+        .into_iter()
+        .filter(|(_, is_on)| !is_on);
+        Ok(ServerMeasurements {
+            unsafe_writes: off.map(|(name, _)| name.to_owned()).collect(),
+            is_read_only: self.files.is_read_only,
+            hba_digest: self.files.hba_digest.clone(),
+            hba_error: self.files.hba_error.clone(),
+            overridden: overridden_settings(section, settings, &self.files.altered)
+                .take(5)
+                .collect(),
+            ..server
+        })
+    }
+}
+
+/// When each of the current waits was first seen. PostgreSQL does not record when a wait began.
+#[derive(Default)]
+struct Waits(BTreeMap<String, Moment>);
+
+impl Waits {
+    fn longest_ms(&mut self, current: Vec<String>, now: Moment) -> u64 {
+        let since = |wait: String| {
+            let at = self.0.get(&wait).copied().unwrap_or(now);
+            (wait, at)
+        };
+        self.0 = current.into_iter().map(since).collect();
+        self.0.values().map(|at| now.since(*at)).max().unwrap_or(0)
+    }
+}
+
+/// The directories that this node writes to.
+fn directories(config: &Config) -> Vec<std::path::PathBuf> {
+    let data = config.postgresql.iter().flat_map(|section| {
+        let tablespaces = postgres::tablespaces(&section.data_dir)
+            .into_iter()
+            .map(|(_, location)| location.into());
+        [section.data_dir.clone(), section.data_dir.join("pg_wal")]
+            .into_iter()
+            .chain(tablespaces)
+    });
+    data.chain([config.raft.data_dir.clone()]).collect()
+}

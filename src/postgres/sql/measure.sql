@@ -1,0 +1,25 @@
+-- Values that change at any time. The `_waits` arrays identify what is waiting now; the caller measures how long the same entries stay.
+WITH activity AS (SELECT * FROM pg_stat_activity WHERE backend_type = 'client backend'),
+  queue AS (SELECT name FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready' AND NOT pg_is_in_recovery())
+SELECT json_build_object(
+  'connections', json_build_object('used', (SELECT count(*) FROM activity), 'limit', greatest(0, current_setting('max_connections')::int
+    - current_setting('superuser_reserved_connections')::int - coalesce(current_setting('reserved_connections', true)::int, 0))),
+  'wal_senders', json_build_object('used', (SELECT count(*) FROM pg_stat_replication), 'limit', current_setting('max_wal_senders')::int),
+  'slots', json_build_object('used', (SELECT count(*) FROM pg_replication_slots), 'limit', current_setting('max_replication_slots')::int),
+  'xid_age', (SELECT greatest(0, max(age(datfrozenxid)), max(mxid_age(datminmxid))) FROM pg_database WHERE datconnlimit <> -2),
+  'archiver', (SELECT json_build_object('pending', (SELECT count(*) FROM queue), 'last', last_archived_wal,
+      'failed', CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity') THEN last_failed_wal END)
+    FROM pg_stat_archiver WHERE current_setting('archive_mode') <> 'off'),
+  'lost_slots', ARRAY(SELECT slot_name FROM pg_replication_slots s
+    WHERE wal_status = 'lost' OR to_jsonb(s) ->> 'invalidation_reason' IS NOT NULL ORDER BY 1 LIMIT 5),
+  'inactive_slot', (SELECT json_build_array(slot_name, greatest(0,
+      CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END - restart_lsn)::bigint)
+    FROM pg_replication_slots WHERE NOT active AND restart_lsn IS NOT NULL ORDER BY restart_lsn LIMIT 1),
+  'weak_commits', ARRAY(SELECT format('%s (%s)', coalesce(nullif(concat_ws(' in ', 'role ' || rolname, 'database ' || datname), ''), 'all roles'), value)
+    FROM pg_db_role_setting CROSS JOIN unnest(setconfig) AS item CROSS JOIN lower(split_part(item, '=', 2)) AS value
+      LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase
+    WHERE split_part(item, '=', 1) = 'synchronous_commit' AND value NOT IN ('on', 'remote_apply', 'true', 'yes', '1') ORDER BY 1 LIMIT 5),
+  'commit_waits', ARRAY(SELECT DISTINCT CASE WHEN wait_event = 'SyncRep' THEN concat(pid, query_start) ELSE pg_current_wal_flush_lsn()::text END
+    FROM activity WHERE lower(wait_event) IN ('syncrep', 'walwrite', 'walsync') AND NOT pg_is_in_recovery()),
+  'archive_waits', ARRAY(SELECT concat(name, last_archived_wal) FROM queue, pg_stat_archiver ORDER BY name LIMIT 1),
+  'generation', concat(pg_conf_load_time(), (SELECT sum(xmin::text::bigint) FROM pg_authid WHERE rolreplication)))
