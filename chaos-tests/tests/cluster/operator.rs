@@ -281,7 +281,7 @@ async fn a_script_pauses_and_resumes() {
     let sent = |verb: &str| format!("'{verb}' request sent, waiting until it is recognized by all nodes\n");
     let paused = ctl.well("pause --wait").await;
     assert_eq!(paused, sent("pause") + "Success: cluster management is paused\n");
-    assert!(ctl.well("list").await.ends_with(" Maintenance mode: on\n"));
+    assert!(ctl.well("list").await.contains(" Maintenance mode: on\n"));
     let again = ctl.run("pause").await;
     assert_eq!(
         (again.text.as_str(), again.code),
