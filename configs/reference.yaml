@@ -70,8 +70,8 @@ proxy:
 vip:
   # Virtual IP address with its prefix length. No virtual IP is managed without this section. A change requires a restart of the daemon.
   address: 10.0.0.100/24
-  # Network interface to which the virtual IP is assigned. A change requires a restart of the daemon.
-  interface: eth0
+  # Network interface to which the virtual IP is assigned. Default: the interface whose network contains the virtual IP. A change requires a restart of the daemon.
+  #interface: eth0
   # Which node holds the virtual IP: the primary, while it accepts writes; or one node with a running built-in proxy, regardless of its role. The same on every node. A change requires a restart of the daemon.
   role: primary
 
@@ -225,7 +225,7 @@ postgresql:
       username: rewind
   # Server parameters for this node. Parameters that must be the same on all nodes (max_connections, ...) belong in bootstrap.dcs.
   #parameters: {shared_buffers: 4GB}
-  # Complete contents of pg_hba.conf, which Matriarch then generates. If not set, the file is not modified.
+  # Complete contents of pg_hba.conf, which Matriarch then generates. The address {members} stands for the addresses of all members. Rules that would lock out the daemon or replication are refused. If not set, the file is not modified.
   #pg_hba: ["host all all 10.0.0.0/24 scram-sha-256"]
   # Complete contents of pg_ident.conf, which Matriarch then generates. If not set, the file is not modified.
   #pg_ident: ["map os-user db-user"]
@@ -309,7 +309,7 @@ bootstrap:
     synchronous_standby_timeout: 1
     # In a synchronous mode, how long the primary may be unreachable before it is fenced: its standbys stop streaming from it, and one of them is promoted. Must be at least twice report_interval; 0 means waiting for the lease to expire.
     fence_after: 500ms
-    # Whether a fenced primary may still serve reads while the new primary accepts connections. allow: it may; wait: the new primary waits until the old lease has expired.
+    # Whether an unreachable former primary may still serve reads while the new primary accepts connections. allow: it may; wait: the new primary waits until the old lease has expired.
     stale_reads: allow
     postgresql:
       # Whether a former primary rejoins with pg_rewind, where possible, instead of a new base backup.

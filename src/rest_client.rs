@@ -13,7 +13,6 @@ use hyper::Request;
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use rustls_pki_types::ServerName;
 use serde_json::Value;
 use std::ffi::CString;
@@ -180,14 +179,13 @@ async fn own_socket(url: &str, trust: &Trust) -> Option<UnixStream> {
 
 /// This machine's addresses other than loopback.
 pub(crate) fn addresses() -> Vec<IpAddr> {
-    let address = |interface: InterfaceAddress| {
-        let address = interface.address?;
-        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
-        let v6 = address.as_sockaddr_in6().map(|v6| v6.ip());
-        v4.or_else(|| v6.filter(|ip| !ip.is_unicast_link_local()).map(IpAddr::V6))
-    };
-    let found = getifaddrs().into_iter().flatten().filter_map(address);
-    found.filter(|ip| !ip.is_loopback()).collect()
+    let found = crate::sys::local_networks()
+        .into_iter()
+        .flatten()
+        .map(|(_, network)| network.addr());
+    found
+        .filter(|ip| !ip.is_loopback() && !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()))
+        .collect()
 }
 
 /// Whether an address leads to this machine. A name that cannot be resolved leads nowhere else.

@@ -473,6 +473,36 @@ pub fn hand_down_capabilities(command: &mut std::process::Command) {
     unsafe { command.pre_exec(raise) };
 }
 
+/// Permanently removes the capabilities that only the daemon and the guard need from the calling thread, and from the threads that it
+/// starts afterwards. `CAP_NET_BIND_SERVICE` stays, for ports below 1024.
+pub fn drop_daemon_capabilities() -> io::Result<()> {
+    /// `CAP_NET_ADMIN`, `CAP_NET_RAW`, `CAP_IPC_LOCK` and `CAP_SYS_NICE`.
+    const DROPPED: u32 = 1 << 12 | 1 << 13 | 1 << 14 | 1 << 23;
+    // `_LINUX_CAPABILITY_VERSION_3`, and 0 for the calling thread.
+    let mut header: [u32; 2] = [0x2008_0522, 0];
+    // The effective, permitted and inheritable sets, for capabilities 0 to 31 and 32 to 63.
+    let mut sets = [[0_u32; 3]; 2];
+    // SAFETY: both arrays have the layout that capget(2) specifies for this version, and outlive the call.
+    Errno::result(unsafe { libc::syscall(libc::SYS_capget, header.as_mut_ptr(), sets.as_mut_ptr()) })?;
+    sets[0] = sets[0].map(|set| set & !DROPPED);
+    // SAFETY: as above.
+    Errno::result(unsafe { libc::syscall(libc::SYS_capset, header.as_mut_ptr(), sets.as_ptr()) })?;
+    Ok(())
+}
+
+/// The addresses of this host with their prefix lengths, each with the name of its interface.
+pub fn local_networks() -> io::Result<Vec<(String, ipnet::IpNet)>> {
+    let ip = |address: nix::sys::socket::SockaddrStorage| -> Option<std::net::IpAddr> {
+        let v4 = address.as_sockaddr_in().map(|address| address.ip().into());
+        v4.or(address.as_sockaddr_in6().map(|address| address.ip().into()))
+    };
+    let networks = nix::ifaddrs::getifaddrs()?.filter_map(|entry| {
+        let network = ipnet::IpNet::with_netmask(ip(entry.address?)?, ip(entry.netmask?)?).ok()?;
+        Some((entry.interface_name, network))
+    });
+    Ok(networks.collect())
+}
+
 /// Somebody as the file system sees him.
 #[derive(Debug)]
 pub struct FileUser {

@@ -68,12 +68,8 @@ postgresql:
     ssl: 'on'
     ssl_cert_file: /etc/matriarch/node.crt
     ssl_key_file: /etc/matriarch/node.key
-  pg_hba:
+  pg_hba:                       # {members} stands for the addresses of all current members
     - local all all peer
-    - hostssl all all 10.0.0.11/32 scram-sha-256
-    - hostssl replication replicator 10.0.0.11/32 scram-sha-256
-    - hostssl all all 10.0.0.12/32 scram-sha-256
-    - hostssl replication replicator 10.0.0.12/32 scram-sha-256
-    - hostssl all all 10.0.0.13/32 scram-sha-256
-    - hostssl replication replicator 10.0.0.13/32 scram-sha-256
+    - hostssl all all {members} scram-sha-256
+    - hostssl replication replicator {members} scram-sha-256
     - hostssl all all samenet scram-sha-256

@@ -5,7 +5,7 @@
 //! Its old id is never used again, because it is unknown what the node has forgotten.
 //!
 //! A node whose store was reverted (`sequence`), or whose vacant group gives way (`group_conflict`), does the same with another
-//! note, and asks to be started again at once.
+//! note, and asks to be started again at once. So does a node whose address has changed, with the note of a removed one.
 //!
 //! A node of a group that was given up (`recover`), or whose log contradicts the leader's (`fork`), stops too, but keeps
 //! its store: only the operator can know that its content is not needed.
@@ -63,12 +63,12 @@ pub(crate) fn exclude(settings: &Settings, place: &Place, exclusion: &Exclusion)
         return;
     }
     let dir = &settings.data_dir;
-    let rejoin = |why: String| match leave_note(dir, REJOIN, &why) {
+    let rejoin = |note: &str, why: String| match leave_note(dir, note, &why) {
         Ok(()) => {
             place.restarts.store(true, Ordering::SeqCst);
-            format!("{why}; this node restarts and joins as a learner with a new Raft id")
+            format!("{why}. The daemon now restarts and rejoins the cluster automatically")
         }
-        Err(e) => format!("{why}; could not write file {}: {e}", dir.join(REJOIN).display()),
+        Err(e) => format!("{why}; could not write file {}: {e}", dir.join(note).display()),
     };
     let why = match exclusion {
         Exclusion::Removed(_) if me.id == 0 => return,
@@ -94,13 +94,23 @@ pub(crate) fn exclude(settings: &Settings, place: &Place, exclusion: &Exclusion)
             }
             why
         }
-        Exclusion::Reverted { at } => rejoin(format!(
-            "Raft directory {} was restored from an older copy: {at} has seen a later state of it",
-            dir.display()
-        )),
-        Exclusion::Vacant { at } => rejoin(format!(
-            "{at} belongs to another Raft group of this cluster, and this node's group holds no data"
-        )),
+        Exclusion::Reverted { at } => rejoin(
+            REJOIN,
+            format!(
+                "Raft directory {} was restored from an older copy: {at} has seen a later state of it",
+                dir.display()
+            ),
+        ),
+        Exclusion::Vacant { at } => rejoin(
+            REJOIN,
+            format!(
+                "{at} belongs to another Raft group of this cluster, and this node's group holds no data"
+            ),
+        ),
+        Exclusion::Moved { from } => rejoin(
+            NOTE,
+            format!("raft.self_addr was changed from {from} to {}", settings.self_addr),
+        ),
         Exclusion::Recovering => {
             place.restarts.store(true, Ordering::SeqCst);
             "releasing the Raft directory for `matriarch recover`; this node restarts afterwards".to_owned()

@@ -65,6 +65,7 @@ use tokio::time::{Instant, sleep};
 use crate::discovery::{EmptyNode, Outcome};
 use crate::group_conflict::{self, Answers, Finding};
 use crate::machine::Machine;
+use crate::net::pool::Exclusion;
 use crate::net::raft::Network;
 use crate::node::Node;
 use crate::rebootstrap;
@@ -104,6 +105,9 @@ impl StoredState {
 
 /// Determines this node's identity, then starts openraft. Runs in the background.
 pub(crate) async fn enter(node: Arc<Node>, machine: Box<dyn Machine>, known: StoredState) {
+    if known.record.addr != node.settings.self_addr {
+        return relocate(&node, &known.record).await;
+    }
     if known.in_group() && !may_start(&node).await {
         return;
     }
@@ -120,6 +124,44 @@ pub(crate) async fn enter(node: Arc<Node>, machine: Box<dyn Machine>, known: Sto
     if let Err(e) = entered {
         node.place
             .set_fatal(format!("this node cannot participate in the Raft group: {e}"));
+    }
+}
+
+/// Waits until a member whose address has changed can give up its id, which contains the address, and then has it restarted.
+///
+/// That is safe only if the other voters are a working majority: otherwise the old vote and log may still be needed. An admission
+/// proves it, because it is committed. The admitted id is never started, and the next admission at this address replaces it.
+async fn relocate(node: &Arc<Node>, record: &NodeBytes) {
+    let (old, new) = (&record.addr, &node.settings.self_addr);
+    let waiting = format!(
+        "raft.self_addr was changed from {old} to {new}; waiting for a majority of the other voters to accept that. Hint: start \
+         them, or restore the previous address; only one member can be moved at a time"
+    );
+    let begun = Instant::now();
+    while node.place.fatal.get().is_none() {
+        let leader = ask_partners(node)
+            .await
+            .into_values()
+            .find_map(|state| match state {
+                FormationState::Member { leader, group, .. } if group.foundation == record.foundation => {
+                    leader
+                }
+                _ => None,
+            });
+        if let Some(leader) = leader.filter(|leader| leader != old)
+            && ask_admission(node, leader, record.incarnation).await.is_some()
+        {
+            return node
+                .place
+                .exclude(&node.settings, &Exclusion::Moved { from: old.clone() });
+        }
+        if begun.elapsed() > SHOW_AFTER {
+            rebootstrap::publish(node, Some(waiting.clone()));
+            if let Some(suppressed) = node.throttle.admit("relocate") {
+                tracing::warn!(suppressed, "{waiting}");
+            }
+        }
+        sleep(ROUND.1).await;
     }
 }
 
@@ -234,8 +276,8 @@ async fn form(
     put(node, Meta::Node, &record).await?;
     put(node, Meta::Formation, &formation).await?;
     tracing::info!(
-        "forming Raft group {:?} with identity {foundation}",
-        formation.founders
+        "creating a Raft group of {} (group ID {foundation})",
+        formation.founders.join(", ")
     );
     found(node, machine, formation, &record).await
 }

@@ -177,6 +177,15 @@ impl Group {
         join::remove(self.leading()?, id).await.map_err(not_leading)
     }
 
+    /// Returns the voters that would result from [`Group::remove`] on the leader `by`. Meaningful only on the current leader.
+    pub fn voters_after_removal(&self, by: u64, id: u64) -> std::collections::BTreeSet<u64> {
+        self.node
+            .raft
+            .get()
+            .map(|raft| join::voters_after_removal(raft, by, id))
+            .unwrap_or_default()
+    }
+
     /// Returns this node's Raft id; 0 until an empty node has received one.
     pub fn id(&self) -> u64 {
         self.node.place.identity().id

@@ -90,8 +90,18 @@ pub(crate) async fn reconcile(node: Arc<Node>) {
                 is_caught_up(raft, id) && node.inbox.admits(&node.peer(id, member)).is_ok()
             });
             if let Some(step) = step {
-                match timeout(COMMIT, raft.change_membership(step.clone(), false)).await {
-                    Ok(Ok(_)) => tracing::info!("changed the Raft membership: {step:?}"),
+                match timeout(COMMIT, raft.change_membership(step, false)).await {
+                    Ok(Ok(_)) => {
+                        let now = metrics(raft).membership_config;
+                        let voters: Vec<String> = now
+                            .voter_ids()
+                            .filter_map(|id| Some(now.get_node(&id)?.addr.clone()))
+                            .collect();
+                        tracing::info!(
+                            "changed the Raft membership; the voters are {}",
+                            voters.join(", ")
+                        );
+                    }
                     Ok(Err(e)) => tracing::debug!("could not change the Raft membership: {e}"),
                     Err(_) => {
                         tracing::debug!("timed out waiting for a quorum to acknowledge the membership change")
@@ -219,11 +229,20 @@ fn voters_without(
     voters
 }
 
+/// Returns the voters that would result if the leader `by` removed `id` now.
+pub(crate) fn voters_after_removal(raft: &Raft, by: u64, id: u64) -> BTreeSet<u64> {
+    let membership = metrics(raft).membership_config;
+    match membership.voter_ids().any(|voter| voter == id) {
+        true => voters_without(&membership, by, id, |id, _| is_caught_up(raft, id)),
+        false => membership.voter_ids().collect(),
+    }
+}
+
 /// Removes a member permanently.
 pub(crate) async fn remove(raft: &Raft, id: u64) -> Result<(), String> {
     let membership = metrics(raft).membership_config;
     if membership.voter_ids().any(|voter| voter == id) {
-        let voters = voters_without(&membership, *raft.node_id(), id, |id, _| is_caught_up(raft, id));
+        let voters = voters_after_removal(raft, *raft.node_id(), id);
         // A demoted voter stays a learner.
         change(raft, ChangeMembers::ReplaceAllVoters(voters), true).await?;
     }

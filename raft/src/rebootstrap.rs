@@ -43,10 +43,12 @@ impl Search {
 
 /// Publishes why this node is still looking for its group; `None` after it found one.
 pub(crate) fn publish_waiting(node: &Node, answers: Option<&BTreeMap<String, FormationState>>) {
-    if node
-        .search
-        .set_waiting(answers.map(|answers| reason(node, answers)))
-    {
+    publish(node, answers.map(|answers| reason(node, answers)));
+}
+
+/// Publishes why this node is waiting.
+pub(crate) fn publish(node: &Node, why: Option<String>) {
+    if node.search.set_waiting(why) {
         node.place.changed.notify_one();
     }
 }

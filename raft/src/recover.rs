@@ -93,7 +93,7 @@ pub fn recover(
         .ok_or_else(|| unusable("this node has never been a member of a Raft group".to_owned()))?;
     if record.addr != settings.self_addr {
         let why = format!(
-            "it belongs to {}, but raft.self_addr is {}",
+            "it belongs to {}, but raft.self_addr is {}. Hint: restore the previous address",
             record.addr, settings.self_addr
         );
         return Err(unusable(why));

@@ -41,12 +41,14 @@ pub(crate) async fn start(
         dir: settings.data_dir.clone(),
         why,
     };
-    let known = known(store.as_ref(), &settings).map_err(|e| unusable(e.to_string()))?;
-    if known.record.addr != settings.self_addr {
-        return Err(unusable(format!(
-            "it belongs to {}, but raft.self_addr is {}. Hint: restore the previous address, or use an empty raft.data_dir",
-            known.record.addr, settings.self_addr
-        )));
+    let mut known = known(store.as_ref(), &settings).map_err(|e| unusable(e.to_string()))?;
+    if known.record.addr.is_empty() != settings.self_addr.is_empty() {
+        return Err(unusable(
+            "raft.self_addr was added or removed since it was created. Hint: undo that change, or use an empty raft.data_dir".to_owned()
+        ));
+    }
+    if !known.in_group() {
+        known.record.addr.clone_from(&settings.self_addr);
     }
     if settings.self_addr.is_empty() {
         let node = Arc::new(assemble(settings, inbox, store, &known.record, Arc::default())?);

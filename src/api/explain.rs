@@ -156,8 +156,8 @@ fn report_document((report, age_ms): (&Report, u64)) -> Value {
         "activity": report.activity,
         "tenure": match &report.epoch_claim {
             EpochClaim::None => None,
-            EpochClaim::Holding { epoch } => Some(format!("holds epoch {epoch}")),
-            EpochClaim::Ended { epoch, why, .. } => Some(format!("ended epoch {epoch}: {why}")),
+            EpochClaim::Holding { epoch } => Some(format!("is the primary (epoch {epoch})")),
+            EpochClaim::Ended { epoch, why, .. } => Some(format!("has stopped as primary (epoch {epoch}): {why}")),
         },
     })
 }

@@ -258,6 +258,7 @@ fn measurements() -> Measurements {
         ..ServerMeasurements::default()
     };
     Measurements {
+        outdated: Vec::new(),
         version: "0.1.0".to_owned(),
         volumes: [(
             "/srv/pg".to_owned(),

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 /// appears with its first count. Any other rule is exported once it has promoted.
 pub(super) const PROMOTING: [&str; 6] = [
     "switchover",
-    "manual failover",
+    "manual-failover",
     "promote-caught-up",
     "promote-best-standby",
     "promote-after-fence",
@@ -80,7 +80,7 @@ fn primacy(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     let left_ms = if held { facts.lease.until.since(now) } else { 0 };
     out.gauge(
         "matriarch_epoch",
-        "Current epoch of the cluster.",
+        "Current epoch of the cluster, a counter that increases whenever a primary is elected or restarted.",
         facts.state.epoch.0,
     );
     out.gauge(
@@ -237,7 +237,7 @@ fn guard_metrics(out: &mut MetricsWriter, guard: &GuardStatus) {
     );
     out.gauge(
         "matriarch_guard_fenced_epoch",
-        "Latest epoch in which the guard of this node fenced the primary, 0 if none.",
+        "Latest epoch in which the guard of this node stopped the primary because its lease expired, 0 if none.",
         guard.fenced.map_or(0, |epoch| epoch.0),
     );
     out.flag(

@@ -118,7 +118,11 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
         }),
         ("DELETE", "members") => (Required, |body| {
             let (member, force) = (member_name(body)?, is_true(body, "force"));
-            Ok(Cluster(ClusterRequest::Remove { member, force }))
+            Ok(Cluster(ClusterRequest::Remove {
+                member,
+                force,
+                dry_run: is_true(body, "dry_run"),
+            }))
         }),
         ("POST", "failsafe") => (Required, |body| {
             Ok(Node(NodeRequest::KeepPrimary {

@@ -224,6 +224,13 @@ fn register(state: &mut State, info: &MemberInfo) -> Result<(), Refusal> {
             info.name
         ));
     }
+    // The member has a new address. Raft replaces a voter only by one with the same address, so the old one must be removed.
+    let moved = state.members.get(&info.name).map(|old| &old.info);
+    if let Some(old) =
+        moved.filter(|old| !old.raft_addr.is_empty() && old.raft_addr != info.raft_addr && old.raft_id != 0)
+    {
+        state.retired.insert(old.raft_id);
+    }
     let fitness = match state.members.get(&info.name) {
         Some(old) if old.info.incarnation == info.incarnation => old.fitness.clone(),
         _ => Fitness::Unfit(

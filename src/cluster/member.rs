@@ -105,6 +105,36 @@ impl MemberInfo {
     }
 }
 
+/// The addresses from which a member connects to the others.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberHosts {
+    /// Its name.
+    pub name: MemberName,
+    /// The hosts of its PostgreSQL and its peer port.
+    pub hosts: Vec<String>,
+    /// Whether it runs PostgreSQL.
+    pub has_data: bool,
+}
+
+impl From<&MemberInfo> for MemberHosts {
+    fn from(info: &MemberInfo) -> Self {
+        let peer = info
+            .raft_addr
+            .rsplit_once(':')
+            .map(|(host, _)| host.trim_matches(['[', ']']));
+        let server = info.postgres.as_ref().map(|endpoint| endpoint.host.as_str());
+        Self {
+            name: info.name.clone(),
+            hosts: server
+                .into_iter()
+                .chain(peer.filter(|peer| Some(*peer) != server))
+                .map(str::to_owned)
+                .collect(),
+            has_data: server.is_some(),
+        }
+    }
+}
+
 /// A member in the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {

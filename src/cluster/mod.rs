@@ -44,7 +44,7 @@ pub use ids::{Epoch, Incarnation, MemberName, Moment, Revision};
 pub use local_observations::{
     CertificateStatus, GuardStatus, LocalObservations, ProxyStatus, UNMOVED, WatchdogStatus,
 };
-pub use member::{Endpoint, Fitness, Member, MemberInfo, Tags};
+pub use member::{Endpoint, Fitness, Member, MemberHosts, MemberInfo, Tags};
 pub use monitoring::{ArchiverStatus, Collations, Measurements, Monitoring, ServerMeasurements, Usage};
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};

@@ -19,12 +19,23 @@ pub struct Monitoring {
     pub vip: Option<(IpAddr, bool)>,
 }
 
+impl Monitoring {
+    /// Whether a process of the node is known not to run the installed binary.
+    pub fn is_outdated(&self) -> bool {
+        self.measurements
+            .as_ref()
+            .is_some_and(|all| !all.outdated.is_empty())
+    }
+}
+
 /// Values that a node measures periodically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Measurements {
     /// The version of Matriarch.
     pub version: String,
+    /// Those of `daemon`, `guard` and `proxy` that do not run the installed binary.
+    pub outdated: Vec<String>,
     /// The space in bytes of each file system that the node writes to, by one of its directories.
     pub volumes: BTreeMap<String, Usage>,
     /// `None` while the running server has not answered.
@@ -82,7 +93,7 @@ pub struct ServerMeasurements {
     pub weak_commits: Vec<String>,
     /// Those of `fsync` and `full_page_writes` that are off.
     pub unsafe_writes: Vec<String>,
-    /// `default_transaction_read_only` is on for the whole server.
+    /// `default_transaction_read_only` is on for the whole server, all roles or all databases.
     pub is_read_only: bool,
     /// A digest of the pg_hba.conf rules that apply to clients.
     pub hba_digest: String,

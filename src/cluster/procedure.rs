@@ -96,6 +96,9 @@ pub enum RestartPhase {
         member: MemberName,
         /// `pg_postmaster_start_time()` of the server that is to be replaced.
         started: String,
+        /// Whether its daemon, guard and proxy are also restarted, from the installed binary.
+        #[serde(default)]
+        replace_binary: bool,
     },
     /// Checks the result.
     Verify,

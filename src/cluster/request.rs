@@ -30,6 +30,9 @@ pub enum ClusterRequest {
         member: String,
         /// Also if the cluster could not survive another failure afterwards.
         force: bool,
+        /// Only check the request, and describe its effect on the votes.
+        #[serde(default)]
+        dry_run: bool,
     },
     /// Allows a removed member to join again.
     Add {

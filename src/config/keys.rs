@@ -191,7 +191,7 @@ pub(crate) const KEYS: &[Key] = &[
     used("proxy.authentication.password", Secret, Optional("a-secret"), "Password of this role."),
     // ---- vip
     used("vip.address", Text, Required("10.0.0.100/24"), "Virtual IP address with its prefix length. No virtual IP is managed without this section.").fixed(),
-    used("vip.interface", Text, Required("eth0"), "Network interface to which the virtual IP is assigned.").fixed(),
+    used("vip.interface", Text, Optional("eth0"), "Network interface to which the virtual IP is assigned. Default: the interface whose network contains the virtual IP.").fixed(),
     used("vip.role", Choice(&["primary", "proxy"]), Default("primary"), "Which node holds the virtual IP: the primary, while it accepts writes; or one node with a running built-in proxy, regardless of its role. The same on every node.").fixed(),
     // ---- notify
     used("notify.haproxy.socket", List, Required("/run/haproxy/admin.sock"), "HAProxy's runtime socket (`stats socket ... level admin`): a path or host:port, or a list of them. Servers are marked up or down through it when the primary changes. Without this section, HAProxy relies on its health checks.").fixed(),
@@ -272,7 +272,7 @@ pub(crate) const KEYS: &[Key] = &[
     other("postgresql.replication.username", Text, OldName("postgresql.authentication.replication")),
     other("postgresql.replication.password", Secret, OldName("postgresql.authentication.replication")),
     used("postgresql.parameters", Table, Optional("{shared_buffers: 4GB}"), "Server parameters for this node. Parameters that must be the same on all nodes (max_connections, ...) belong in bootstrap.dcs."),
-    used("postgresql.pg_hba", List, Optional("[\"host all all 10.0.0.0/24 scram-sha-256\"]"), "Complete contents of pg_hba.conf, which Matriarch then generates. If not set, the file is not modified."),
+    used("postgresql.pg_hba", List, Optional("[\"host all all 10.0.0.0/24 scram-sha-256\"]"), "Complete contents of pg_hba.conf, which Matriarch then generates. The address {members} stands for the addresses of all members. Rules that would lock out the daemon or replication are refused. If not set, the file is not modified."),
     used("postgresql.pg_ident", List, Optional("[\"map os-user db-user\"]"), "Complete contents of pg_ident.conf, which Matriarch then generates. If not set, the file is not modified."),
     used("postgresql.recovery_conf", Table, Optional("{restore_command: cp /archive/%f %p}"), "Recovery parameters for a standby. Recovery targets and connection settings are managed by Matriarch."),
     used("postgresql.basebackup", Options, Optional("[checkpoint: fast, max-rate: 100M]"), "Options for pg_basebackup."),
@@ -320,7 +320,7 @@ pub(crate) const KEYS: &[Key] = &[
     used("bootstrap.dcs.maximum_lag_on_syncnode", Bytes, Default("-1"), "A synchronous standby that lags by more than this is replaced. Replay lag is used if bootstrap.dcs.postgresql.parameters sets synchronous_commit: remote_apply. Bytes; -1 means no limit."),
     used("bootstrap.dcs.synchronous_standby_timeout", Seconds, Default("1"), "How long an unresponsive synchronous standby may block commits. Seconds."),
     used("bootstrap.dcs.fence_after", Duration, Default("500ms"), "In a synchronous mode, how long the primary may be unreachable before it is fenced: its standbys stop streaming from it, and one of them is promoted. Must be at least twice report_interval; 0 means waiting for the lease to expire."),
-    used("bootstrap.dcs.stale_reads", Choice(&["allow", "wait"]), Default("allow"), "Whether a fenced primary may still serve reads while the new primary accepts connections. allow: it may; wait: the new primary waits until the old lease has expired."),
+    used("bootstrap.dcs.stale_reads", Choice(&["allow", "wait"]), Default("allow"), "Whether an unreachable former primary may still serve reads while the new primary accepts connections. allow: it may; wait: the new primary waits until the old lease has expired."),
     other("bootstrap.dcs.sync_standby_timeout", Seconds, OldName("bootstrap.dcs.synchronous_standby_timeout")),
     other("bootstrap.dcs.master_start_timeout", Seconds, OldName("bootstrap.dcs.primary_start_timeout")),
     other("bootstrap.dcs.master_stop_timeout", Seconds, OldName("bootstrap.dcs.primary_stop_timeout")),

@@ -64,6 +64,7 @@ mod secret;
 mod settings;
 mod sources;
 mod standby_cluster;
+mod template;
 #[cfg(test)]
 mod tests;
 mod units;
@@ -95,6 +96,7 @@ pub use renewal::Renewal;
 pub use reread::{ReloadedConfig, reread};
 pub use secret::Secret;
 pub use settings::{mistyped, settings};
+pub use template::NodeTemplate;
 pub use units::join as host_port;
 
 use std::collections::BTreeMap;

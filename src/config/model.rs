@@ -339,8 +339,8 @@ pub struct Vip {
     pub address: IpAddr,
     /// Length of the network prefix.
     pub prefix: u8,
-    /// The interface that gets the address.
-    pub interface: String,
+    /// The interface that gets the address; `None` chooses the one whose network contains it.
+    pub interface: Option<String>,
     /// Which node has the address.
     pub role: VipRole,
 }

@@ -363,7 +363,7 @@ fn vip(reader: &mut Reader) -> Option<Vip> {
         reader.problem("vip.role", message);
     }
     let written = reader.required("vip.address");
-    let interface = reader.required("vip.interface");
+    let interface = reader.text("vip.interface");
     let parsed = written.split_once('/').and_then(|(address, prefix)| {
         let address: IpAddr = address.trim().parse().ok()?;
         let longest = if address.is_ipv4() { 32 } else { 128 };
@@ -375,13 +375,30 @@ fn vip(reader: &mut Reader) -> Option<Vip> {
         reader.problem("vip.address", format!("\"{written}\" {example}"));
     }
     // The kernel's limit: IFNAMSIZ without the terminating zero.
-    if interface.len() > 15 {
+    if let Some(interface) = interface.as_ref().filter(|name| name.len() > 15) {
         reader.problem(
             "vip.interface",
             format!("\"{interface}\" is too long for an interface name (maximum 15 bytes)"),
         );
     }
     let (address, prefix) = parsed?;
+    // The daemon removes the virtual IP from every node but one.
+    let is_vip =
+        |text: &str| super::units::address(text, Some(0)).is_ok_and(|(host, _)| host.parse() == Ok(address));
+    let uses_vip = |key: &&str| reader.root().at(key).is_some_and(|node| node.words().any(is_vip));
+    if let Some(key) = [
+        "raft.self_addr",
+        "raft.partner_addrs",
+        "postgresql.connect_address",
+    ]
+    .into_iter()
+    .find(uses_vip)
+    {
+        reader.problem(
+            "vip.address",
+            format!("{address} is the address of a node in {key}. Hint: choose an unused address"),
+        );
+    }
     Some(Vip {
         address,
         prefix,

@@ -126,6 +126,11 @@ impl Node {
         }
     }
 
+    /// Whether it is an unquoted scalar.
+    pub(crate) fn is_plain(&self) -> bool {
+        matches!(self.value, Value::Scalar { plain: true, .. })
+    }
+
     pub(crate) fn is_null(&self) -> bool {
         matches!(self.value, Value::Null)
     }

@@ -32,7 +32,7 @@ use crate::node::ledger::{self, Ledger, LedgerError};
 use crate::node::machine::Replica;
 use crate::node::reporter::Reporter;
 use crate::node::vip_lease::VipLease;
-use crate::node::{Driver, NodeError, NodeParts, PostgresOps, failsafe};
+use crate::node::{Driver, LoopExit, NodeError, NodeParts, PostgresOps, failsafe};
 use crate::notify;
 use crate::postgres::{PostgresError, only_root_can_change};
 use crate::proxy::ProxySupervisor;
@@ -82,12 +82,15 @@ pub enum DaemonError {
     /// The node loop ended by itself.
     #[error(transparent)]
     Node(#[from] NodeError),
-    /// The daemon has to be started again, to join the Raft group under a new id or after a recovery.
-    #[error("the daemon must be restarted to rejoin the Raft group")]
+    /// The daemon has to be started again, to run a new binary or to rejoin the Raft group.
+    #[error("the daemon must be restarted")]
     Restart,
     /// A thread on which the lease depends has ended.
     #[error("a thread required for lease renewal exited: {0}")]
     Thread(tokio::task::JoinError),
+    /// The path of this program is unknown.
+    #[error("could not locate the matriarch binary: {0}")]
+    Binary(std::io::Error),
     /// Signals cannot be received.
     #[error("could not install signal handlers: {0}")]
     Signals(std::io::Error),
@@ -115,6 +118,7 @@ pub struct Threads {
 /// Runs until SIGTERM or SIGINT, or until this node must not continue.
 pub async fn run(config: Config, journal: Logging, threads: Threads) -> Result<(), DaemonError> {
     let config = Arc::new(config);
+    binary()?;
     let dir = config.raft.data_dir.clone();
     prepare(&dir).map_err(|source| DaemonError::Directory {
         path: dir.clone(),
@@ -212,6 +216,12 @@ fn open_ledger(dir: &std::path::Path) -> Result<(Ledger, ledger::Facts), DaemonE
     Ok((file, facts))
 }
 
+fn binary() -> Result<PathBuf, DaemonError> {
+    Ok(crate::helper::installed_binary()
+        .map_err(DaemonError::Binary)?
+        .to_owned())
+}
+
 async fn attach_guard(
     config: &Config,
     (file, ledger): (&Ledger, &mut ledger::Facts),
@@ -219,14 +229,10 @@ async fn attach_guard(
     let Some(section) = &config.postgresql else {
         return Ok(None);
     };
-    let exe = std::env::current_exe().map_err(|source| DaemonError::Directory {
-        path: "matriarch".into(),
-        source,
-    })?;
     let options = GuardOptions {
         dir: config.raft.data_dir.clone(),
         data_dir: Some(section.data_dir.clone()),
-        exe,
+        exe: binary()?,
     };
     let guard = Guard::attach(options).await?;
     // A running PostgreSQL is adopted if this node never belonged to a cluster; otherwise a guard that died has left it, and
@@ -337,6 +343,7 @@ async fn live(
     facts: watch::Sender<Option<Arc<Facts>>>,
     controls: Controls,
 ) -> Result<(), DaemonError> {
+    let exe = binary()?;
     let (state, state_seen) = watch::channel(Arc::new(State::default()));
     let (settings, settings_seen) = watch::channel(Arc::new(Settings::default()));
     let (poke, poked) = watch::channel(0);
@@ -436,10 +443,11 @@ async fn live(
     };
     let failsafe = failsafe::run(facts.subscribe(), held_lease.clone(), renewal.clone());
     let (end_proxy, proxy_ends) = watch::channel(false);
-    let exe = std::env::current_exe().ok();
-    let keeper = exe.clone().map(|exe| ProxySupervisor {
+    let (pid, proxy_pid) = watch::channel(None);
+    let keeper = ProxySupervisor {
         dir: config.raft.data_dir.clone(),
-        exe,
+        exe: exe.clone(),
+        pid,
         config: renewal.watch(),
         facts: facts.subscribe(),
         postgres: ops.as_ref().map(|ops| ops.postgres.clone()),
@@ -448,11 +456,11 @@ async fn live(
         tally,
         lives,
         stop: proxy_ends,
-    });
-    let keeper = keeper.map(|keeper| tokio::spawn(keeper.run()));
+    };
+    let keeper = tokio::spawn(keeper.run());
     let conflicts = log_conflicts(group.status(), config.clone(), state_seen.clone());
     let me = config.name.clone();
-    let charge = ops.as_ref().zip(exe).map(|(ops, exe)| GuardSettings {
+    let charge = ops.as_ref().map(|ops| GuardSettings {
         guard: ops.guard.clone(),
         config: renewal.watch(),
         exe,
@@ -478,6 +486,7 @@ async fn live(
         orders: asked,
         proxy,
         proxy_lives,
+        proxy_pid,
         hold: hold_seen,
         vip_lease,
         certificates: certificates_seen,
@@ -508,7 +517,7 @@ async fn live(
     let signals = tokio::spawn(await_signals(stop, renewal)?);
     systemd::ready();
     let outcome = node.spawn(driver.run(stopped)).await;
-    let restarts = group.wants_restart();
+    let restarts = group.wants_restart() || matches!(outcome, Ok(Ok(LoopExit::Restart)));
     if !restarts {
         systemd::stopping();
         signals.abort();
@@ -538,12 +547,12 @@ async fn live(
             Err(DaemonError::Restart)
         };
     }
-    outcome.map_err(DaemonError::Thread)?.map_err(DaemonError::from)
+    outcome.map_err(DaemonError::Thread)??;
+    Ok(())
 }
 
 /// Ends the proxy with the daemon. During a pause PostgreSQL keeps running, and so do the proxy and its clients.
-async fn dismiss(keeper: Option<JoinHandle<()>>, end: watch::Sender<bool>, paused: bool) {
-    let Some(keeper) = keeper else { return };
+async fn dismiss(keeper: JoinHandle<()>, end: watch::Sender<bool>, paused: bool) {
     if paused {
         keeper.abort();
     } else {

@@ -569,8 +569,8 @@ impl Backlog {
         });
         let collision = self.collides.then(|| {
             format!(
-                "WAL archiving is suspended: the archive holds timeline {} of another server. A switchover to a fresh timeline \
-                 follows as soon as a standby is ready. Hint: take a base backup after it",
+                "WAL archiving is suspended: the archive holds timeline {} of another server. A switchover to a new timeline \
+                 follows automatically when a standby is ready. Hint: take a base backup after the switchover",
                 self.timeline
             )
         });

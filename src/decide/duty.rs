@@ -228,10 +228,10 @@ fn duty_of_holder(
             Duty::Fence("its lease is expiring".to_owned())
         }
         (Process::Up(_), Some(running)) => Duty::Fence(format!(
-            "it was started in epoch {running}, but the current epoch is {epoch}"
+            "another election took place since it became primary (epoch {running}, now {epoch})"
         )),
         (Process::Up(Some(Role::Primary)), None) if !(local.guest && origin == Origin::Bootstrap) => {
-            Duty::Fence("it is running as a primary without an epoch".to_owned())
+            Duty::Fence("it is running as a primary, but this member was not elected".to_owned())
         }
         (Process::Ending, _) => Duty::Wait("PostgreSQL is shutting down".to_owned()),
         _ if local.used >= epoch => duty_in_used_epoch(state, local, epoch),
@@ -294,7 +294,7 @@ fn duty_while_fencing(
     epoch: Epoch,
 ) -> Duty {
     if local.runs_primary() {
-        return Duty::Fence(format!("epoch {last} has ended"));
+        return Duty::Fence(format!("it is no longer the elected primary (epoch {last})"));
     }
     if local.runs_adopted_primary() {
         return Duty::Wait("the existing primary is left running".to_owned());
@@ -310,7 +310,7 @@ fn duty_while_fencing(
         }
         (Process::Down, _) => Duty::StandbyWithoutUpstream,
         _ => Duty::Wait(format!(
-            "it has confirmed the fence and does not stream from an epoch before {epoch}"
+            "it has stopped streaming from the former primary for a failover (epoch {epoch})"
         )),
     }
 }
@@ -318,10 +318,10 @@ fn duty_while_fencing(
 /// This node promised a newer epoch than the agreed one, so it follows nobody.
 fn duty_after_promise(local: &Local<'_>, primary: &MemberName, epoch: Epoch) -> Duty {
     if local.runs_primary() {
-        return Duty::Fence(format!("epoch {epoch} of {primary} has ended"));
+        return Duty::Fence(format!("{primary} is no longer the primary (epoch {epoch})"));
     }
     Duty::Wait(format!(
-        "it has confirmed the fence for epoch {}, but the latest epoch known to it is {epoch}",
+        "it has stopped streaming for a failover (epoch {}), and knows of no later primary (epoch {epoch})",
         local.promised.0
     ))
 }

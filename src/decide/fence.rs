@@ -55,9 +55,9 @@ pub(super) fn fence(view: &View<'_>) -> Option<Verdict> {
     may_begin(view).then_some(())?;
     let why = match view.ended() {
         Some((_, _, why)) if is_sooner(view) => {
-            format!("{name} ended its epoch ({why}) and needs a long crash recovery")
+            format!("{name} stopped ({why}) and needs a long crash recovery")
         }
-        Some((_, _, why)) => format!("{name} ended its epoch ({why}) and cannot be restarted"),
+        Some((_, _, why)) => format!("{name} stopped ({why}) and cannot be restarted"),
         None if refuses_connections(view, name, epoch) => format!("primary {name} refuses all connections"),
         None => format!("primary {name} is unreachable"),
     };
@@ -73,7 +73,7 @@ pub(super) fn fence(view: &View<'_>) -> Option<Verdict> {
     let next = view.state.epoch.next();
     propose(
         Act::Fence { epoch: next },
-        format!("{why}; fencing epoch {epoch} before failover"),
+        format!("{why}; disconnecting its standbys before the failover (epoch {epoch})"),
     )
 }
 
@@ -332,7 +332,7 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
     {
         if should_await_promises(view) {
             return stand(format!(
-                "{holder} has all commits but needs a long crash recovery; waiting for the standbys to confirm the fence"
+                "{holder} has all commits but needs a long crash recovery; waiting for the standbys to stop streaming from it"
             ));
         }
         let reason = "no other member that has all acknowledged commits can be promoted".to_owned();
@@ -385,7 +385,7 @@ pub(super) fn holder_returned(view: &View<'_>) -> Option<Verdict> {
     restart(
         view,
         holder,
-        format!("former primary {holder} is reachable, and too few standbys have confirmed the fence"),
+        format!("former primary {holder} is reachable, and too few standbys are available for a failover"),
     )
 }
 
@@ -429,6 +429,6 @@ pub(super) fn proof_wanting(view: &View<'_>) -> Option<Verdict> {
         promised(view, name, copy, epoch) && is_intact(name)
     });
     stand(format!(
-        "failover is waiting for one more of these to confirm the fence for epoch {epoch}: {missing}"
+        "failover (epoch {epoch}) is waiting for one more of these to stop streaming and report its WAL position: {missing}"
     ))
 }

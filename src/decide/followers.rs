@@ -31,7 +31,7 @@ pub(super) fn lost_right(view: &View<'_>) -> Option<Verdict> {
                 .is_none_or(|heard| view.now.since(heard.followed_at) >= UNFIT_AFTER_MS)
     })?;
     let why =
-        format!("it has been lagging or not replicating from the primary of epoch {epoch} for at least 10 s");
+        format!("it has been lagging or not replicating from the primary (epoch {epoch}) for at least 10 s");
     let name = member.info.name.clone();
     propose(
         Act::SetFitness {

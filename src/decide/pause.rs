@@ -21,7 +21,7 @@ pub(super) fn resumed(view: &View<'_>) -> Option<Verdict> {
             format!("{} enforces its lease again", heard.report.member()),
             rearmed(heard),
         ),
-        None => ("the primary's epoch has ended".to_owned(), over),
+        None => ("the primary has stopped".to_owned(), over),
     };
     proved.then_some(())?;
     propose(Act::Resumed { since }, why)

@@ -90,7 +90,7 @@ pub const RULES: &[Rule] = &[
     },
     Rule {
         name: "compare-wal",
-        description: "A standby's WAL was compared with the primary's: let it stream, or keep its diverged data for an operator.",
+        description: "A standby's WAL was compared with the primary's: if they match, let it stream; otherwise leave its data unchanged until an operator decides.",
         evaluate: wal_check::compare,
     },
     Rule {
@@ -126,14 +126,14 @@ pub const RULES: &[Rule] = &[
         evaluate: switchover::switchover,
     },
     Rule {
-        name: "manual failover",
+        name: "manual-failover",
         description: "An operator named a candidate: promote it after the primary has stopped or its lease has expired. \
             Possible data loss must be accepted explicitly.",
         evaluate: switchover::failover,
     },
     Rule {
         name: "restart-requested",
-        description: "The primary ended its epoch because an operator requested a restart: start it again.",
+        description: "The primary stopped because an operator requested a restart: start it again.",
         evaluate: restart_asked,
     },
     Rule {
@@ -143,34 +143,34 @@ pub const RULES: &[Rule] = &[
     },
     Rule {
         name: "promote-caught-up",
-        description: "The primary ended its epoch, and a standby has received all of its WAL: promote that standby without data loss.",
+        description: "The primary stopped, and a standby has received all of its WAL: promote that standby without data loss.",
         evaluate: has_every_byte,
     },
     Rule {
         name: "restart-in-place",
-        description: "The primary ended its epoch, its node is reachable, and no standby with all acknowledged commits would be \
+        description: "The primary stopped, its node is reachable, and no standby with all acknowledged commits would be \
             ready sooner: restart it.",
         evaluate: restart_in_place,
     },
     Rule {
         name: "promote-best-standby",
-        description: "The primary ended its epoch and cannot be restarted: promote the best standby.",
+        description: "The primary stopped and cannot be restarted: promote the best standby.",
         evaluate: best_standby,
     },
     Rule {
         name: "promote-after-fence",
-        description: "The members that confirmed the fence include one of every set that could acknowledge commits: promote the \
+        description: "The standbys that stopped streaming from the failed primary together have every acknowledged commit: promote the \
             most advanced.",
         evaluate: fence::proven,
     },
     Rule {
         name: "restart-former-primary",
-        description: "Too few standbys confirmed the fence, and the former primary is reachable: restart it, because it has all commits.",
+        description: "Too few standbys are available for a failover, and the former primary is reachable: restart it, because it has all commits.",
         evaluate: fence::holder_returned,
     },
     Rule {
         name: "await-standbys",
-        description: "Too few members have confirmed the fence: wait for more.",
+        description: "Too few standbys have stopped streaming from the failed primary and reported their WAL positions: wait for more.",
         evaluate: fence::proof_wanting,
     },
     Rule {
@@ -201,7 +201,7 @@ pub const RULES: &[Rule] = &[
     },
     Rule {
         name: "await-promotion",
-        description: "The elected primary is reachable but has not started its epoch: wait, then transfer Raft leadership in \
+        description: "The elected primary is reachable but has not started as primary: wait, then transfer Raft leadership in \
             case it cannot receive this leader's responses.",
         evaluate: rising,
     },
@@ -397,13 +397,13 @@ fn has_every_byte(view: &View<'_>) -> Option<Verdict> {
             false => "whose failover_priority is higher",
         };
         return stand(format!(
-            "{} ended its epoch ({why}); waiting for the final WAL position of {}, {merit}",
+            "{} stopped ({why}); waiting for the final WAL position of {}, {merit}",
             heard.report.member(),
             preferred.name
         ));
     }
     let reason = format!(
-        "{} ended its epoch ({why}) at {}; {} has received WAL up to {}",
+        "{} stopped ({why}) with WAL up to {}; {} has received WAL up to {}",
         heard.report.member(),
         end.lsn,
         candidate.name,
@@ -440,12 +440,12 @@ fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
         let nobody = candidates(view).is_empty() && fence::fence(view).is_none();
         return nobody.then(|| {
             let others = withheld(view).unwrap_or_else(|| "no other member can be promoted".to_owned());
-            Verdict::Wait(format!("{name} ended its epoch ({why}); {trouble}; {others}"))
+            Verdict::Wait(format!("{name} stopped ({why}); {trouble}; {others}"))
         });
     }
     if awaits_final_positions(view, heard.ended_at.unwrap_or(heard.at), |other| *other != name) {
         return stand(format!(
-            "{name} ended its epoch ({why}); waiting for the final WAL positions of the standbys"
+            "{name} stopped ({why}); waiting for the final WAL positions of the standbys"
         ));
     }
     // What no standby has was acknowledged to no client, so the rule `fence` may elect one that is ready sooner.
@@ -460,10 +460,12 @@ fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
         Some(complete) if stays_after_crash(view, heard, &complete) => {
             "with a ttl of 20 s or more, a crashed primary is restarted in place"
         }
-        Some(_) => "a restart is faster than WAL replay on the standby that has received all WAL",
+        Some(_) => {
+            "restarting it is faster than promoting a standby, which would first have to replay much WAL"
+        }
         None => "no standby has received all WAL",
     };
-    let reason = format!("{name} ended its epoch ({why}) at {held}; {others}");
+    let reason = format!("{name} stopped ({why}) with WAL up to {held}; {others}");
     propose(
         Act::Restart {
             member: name,
@@ -515,7 +517,7 @@ fn best_standby(view: &View<'_>) -> Option<Verdict> {
         let waited = view.now.since(view.lead_since.max(heard.at));
         if waited < timeout_ms {
             return stand(format!(
-                "{name} ended its epoch ({why}) and is unreachable; waiting for it, because {} may lack its latest WAL",
+                "{name} stopped ({why}) and is unreachable; waiting for it, because {} may lack its latest WAL",
                 best.name
             ));
         }
@@ -524,7 +526,7 @@ fn best_standby(view: &View<'_>) -> Option<Verdict> {
         && awaits_final_positions(view, heard.ended_at.unwrap_or(heard.at), |other| other != name)
     {
         return stand(format!(
-            "{name} ended its epoch ({why}); waiting for the final WAL positions of the standbys"
+            "{name} stopped ({why}); waiting for the final WAL positions of the standbys"
         ));
     }
     let missing = end.map_or("an unknown number of".to_owned(), |end| {
@@ -533,7 +535,7 @@ fn best_standby(view: &View<'_>) -> Option<Verdict> {
     promote(
         view,
         &best,
-        format!("{name} ended its epoch ({why}) and has not recovered; {missing} bytes of WAL are lost"),
+        format!("{name} stopped ({why}) and has not recovered; {missing} bytes of WAL are lost"),
     )
 }
 
@@ -558,7 +560,9 @@ fn rising(view: &View<'_>) -> Option<Verdict> {
     let long = view.now.since(view.held_since.max(view.lead_since)) >= PROMOTION_WAIT_MS;
     (waits && long && view.state.system_id.is_some() && fence::unavailable_holder(view).is_none())
         .then_some(())?;
-    stand(format!("{name} has not started epoch {epoch} yet"))
+    stand(format!(
+        "{name} was elected (epoch {epoch}) but has not started as primary yet"
+    ))
 }
 
 fn healthy(view: &View<'_>) -> Option<Verdict> {
@@ -592,7 +596,7 @@ fn lease_running(view: &View<'_>) -> Option<Verdict> {
     }
     let left = over.since(view.now);
     stand(format!(
-        "primary {name} is unreachable; its lease for epoch {epoch} may be valid for another {left} ms"
+        "primary {name} is unreachable; its lease (epoch {epoch}) may be valid for another {left} ms"
     ))
 }
 
@@ -646,7 +650,7 @@ fn lease_over(view: &View<'_>) -> Option<Verdict> {
     let (name, best) = silent_and_best(view)?;
     let (_, epoch) = view.state.primacy.held()?;
     let reason = format!(
-        "primary {name} is unreachable and its lease for epoch {epoch} has expired; {} has WAL up to {}",
+        "primary {name} is unreachable and its lease (epoch {epoch}) has expired; {} has WAL up to {}",
         best.name, best.last_lsn
     );
     promote(view, &best, reason)

@@ -48,6 +48,11 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
                 ..Default::default()
             });
         }
+        "outdated" => {
+            let measurements =
+                std::sync::Arc::make_mut(report.monitoring.measurements.get_or_insert_default());
+            measurements.outdated = vec![value.to_owned()];
+        }
         "awaits-lease" => report.awaits_lease = true,
         "unread" => report.empty = false,
         "addr" => value.clone_into(&mut report.info.raft_addr),

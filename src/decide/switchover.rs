@@ -42,7 +42,7 @@ const NO_STREAM: &str = "it is not streaming from the primary";
 /// How long a switchover may take, from checkpoint and stop to the new primary.
 const TIMEOUT_MS: u64 = 300_000;
 
-/// Two functions, because the history names the two rules `switchover` and `manual failover`.
+/// Two functions, because the history names the two rules `switchover` and `manual-failover`.
 pub(super) fn switchover(view: &View<'_>) -> Option<Verdict> {
     let (asked, begun) = under_way(view).filter(|(asked, _)| !asked.failover)?;
     after_epoch_end(view, asked, begun)
@@ -118,7 +118,7 @@ fn loss_reason(holder: &MemberName, why: &str, end: Option<WalEnd>, target: &Can
         target.last_lsn.behind(end.lsn).to_string()
     });
     format!(
-        "{holder} ended its epoch ({why}); promoting {} as requested loses {missing} bytes of WAL",
+        "{holder} stopped ({why}); promoting {} as requested loses {missing} bytes of WAL",
         target.name
     )
 }
@@ -150,9 +150,9 @@ fn after_lease_end(view: &View<'_>, asked: &Switchover, begun: &SwitchoverUnderW
     (asked.accept_loss || !view.state.sync.is_on()).then_some(())?;
     let target = candidate::named(view, &begun.to).ok()?;
     let over = match view.now >= view.failover_at() {
-        true => format!("the lease for epoch {} has expired", begun.epoch),
+        true => format!("the primary's lease (epoch {}) has expired", begun.epoch),
         false => format!(
-            "an operator confirmed that the primary of epoch {} is down",
+            "an operator confirmed that the primary (epoch {}) is down",
             begun.epoch
         ),
     };

@@ -288,7 +288,7 @@ fn await_furthest(view: &View<'_>, act: &Act) -> Option<Verdict> {
         (may && Some(end.timeline) == view.state.timeline() && end.lsn > offered).then_some((name, end))
     })?;
     stand(format!(
-        "waiting for {name} to start: its WAL ends at {}, that of {winner} at {offered}",
+        "waiting for {name} to start, because it has more WAL (up to {}) than {winner} (up to {offered})",
         end.lsn
     ))
 }

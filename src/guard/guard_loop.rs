@@ -182,7 +182,7 @@ impl GuardLoop {
     fn sweep_finished(&mut self, now: Moment, fenced: Option<Epoch>) {
         if let Some(epoch) = fenced {
             say(format_args!(
-                "epoch {epoch} is fenced: the lease was not renewed, and all PostgreSQL processes have exited"
+                "the primary (epoch {epoch}) was stopped because its lease was not renewed; all PostgreSQL processes have exited"
             ));
         }
         self.inspected_at = now;

@@ -57,7 +57,7 @@ impl FenceNotifier {
         self.pending = None;
         let Some(messenger) = &self.messenger else { return };
         say(format_args!(
-            "the daemon is not responding; notifying the peers that epoch {epoch} has ended"
+            "the daemon is not responding; notifying the peers that the primary (epoch {epoch}) was stopped"
         ));
         if let Err(error) = send(messenger, epoch, position, inherited) {
             say(format_args!(

@@ -119,7 +119,7 @@ pub(super) struct Answer {
 #[serde(rename_all = "snake_case")]
 pub(super) enum Refusal {
     /// The request may succeed when the work in progress has ended.
-    #[error("a start, a fence or the cleanup after an exit is in progress")]
+    #[error("the guard is still starting or stopping PostgreSQL; the request will be retried")]
     Busy,
     #[error("postmaster {0} is already running")]
     Running(i32),

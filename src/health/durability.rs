@@ -35,7 +35,7 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
         own.extend(lost.map(|slot| {
             Condition::new(
                 Code::SlotUnusable,
-                format!("replication slot {slot} is invalidated"),
+                format!("replication slot {slot} is invalidated. Hint: drop the slot, and resynchronize its consumer"),
             )
         }));
         let inactive = server

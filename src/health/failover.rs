@@ -21,8 +21,7 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
             Some(age_ms) => format!("unreachable for {}", duration(age_ms / 1_000)),
             None => "unreachable".to_owned(),
         };
-        let hint = format!("start it; if it is lost permanently, run `matriarch member remove {name}`");
-        found.push(Condition::new(Code::MemberUnreachable, format!("{text}. Hint: {hint}")).on(name));
+        found.push(Condition::new(Code::MemberUnreachable, text).on(name));
     }
     if state.pause.is_on() {
         found.push(Condition::new(
@@ -139,8 +138,8 @@ pub(super) fn summary(outages: &Outages, found: &[Condition]) -> String {
             "cannot be relied on until {} is resolved",
             condition.code.as_str()
         ),
-        None if fatal.is_empty() => "survives the loss of any one member".to_owned(),
-        None => format!("would not survive the loss of: {}", list(fatal)),
+        None if fatal.is_empty() => "remains available if any one member fails".to_owned(),
+        None => format!("would be unavailable after a failure of: {}", list(fatal)),
     }
 }
 

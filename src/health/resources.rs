@@ -31,6 +31,18 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
             format!("changed parameters require a restart: {names}"),
         ));
     }
+    if let Some(all) = all.filter(|all| !all.outdated.is_empty()) {
+        let hint = if report.postgres.is_none() {
+            ". Hint: run `systemctl restart matriarch` there"
+        } else {
+            ""
+        };
+        let text = format!(
+            "the Matriarch binary was replaced, but these processes still run the old one: {}{hint}",
+            list(&all.outdated)
+        );
+        found.push(Condition::new(Code::BinaryOutdated, text));
+    }
     if let Some(collation) = evidence.facts.state.collation_mismatches.get(report.member()) {
         let text = format!(
             "collation {collation} sorts differently than on the primary, so this member is not promoted automatically"

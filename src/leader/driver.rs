@@ -166,7 +166,11 @@ async fn propose(group: &Group, reports: &MemberReports, state: &State, command:
         Ok(bytes) => match envelope::open::<Outcome>(Kind::Outcome, &bytes) {
             Ok(Outcome::Applied(_)) => {}
             Ok(outcome) => {
-                tracing::info!(rule = %command.rule, "proposal was not applied: {outcome:?}");
+                let why = match outcome {
+                    Outcome::Refused(why) => why,
+                    _ => "the cluster state changed in the meantime".to_owned(),
+                };
+                tracing::info!(rule = %command.rule, "the decision was not applied: {why}");
                 reports.release(state.epoch);
                 // The state that caused the refusal has been applied by then; without a pause the loop would spin.
                 tokio::time::sleep(AFTER_REFUSAL).await;

@@ -11,6 +11,7 @@
 use super::requests::Decision;
 use crate::cluster::{Act, Member, MemberName, Refusal, RequestResult, ResultCode, State, refusal};
 use matriarch_raft::{Awaited, Group, Latest, Peer, Status};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -20,57 +21,95 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Delay before the next attempt.
 const TRY_AGAIN: Duration = Duration::from_millis(200);
 
-/// Raft's membership as the leader sees it.
+/// The voters before and after a removal. Each id has whether the voter responds and has nearly the whole log.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Votes {
-    /// Each voter's id, and whether it responds and has nearly the whole log; the leader itself does.
-    pub(super) voters: Vec<(u64, bool)>,
-    /// Number of learners, each of which could become a voter.
-    pub(super) learners: usize,
+    before: BTreeMap<u64, bool>,
+    after: BTreeMap<u64, bool>,
 }
 
 impl Votes {
-    pub(super) fn of(status: &Status) -> Self {
-        let caught_up = |id: u64| id == status.id || status.peers_level.contains(&(id, true));
-        Self {
-            voters: status
-                .voters
-                .iter()
-                .map(|peer| (peer.id, caught_up(peer.id)))
-                .collect(),
-            learners: status.learners.len(),
-        }
+    /// The votes as the leader sees them, for the removal of `member`.
+    pub(super) fn without(group: &Group, state: &State, member: &str) -> Self {
+        let status = group.status().latest();
+        let id = state
+            .member(&member.into())
+            .map_or(0, |member| member.info.raft_id);
+        let leader = successor(&status)
+            .filter(|_| id == status.id)
+            .unwrap_or(status.id);
+        let caught_up = |id: u64| (id, id == status.id || status.peers_level.contains(&(id, true)));
+        let before: BTreeMap<u64, bool> = status.voters.iter().map(|peer| caught_up(peer.id)).collect();
+        // Only a learner that has caught up becomes a voter.
+        let after = group
+            .voters_after_removal(leader, id)
+            .into_iter()
+            .map(|id| (id, before.get(&id) != Some(&false)))
+            .collect();
+        Self { before, after }
     }
 
-    /// How many more voters may fail; negative without a majority.
-    fn spare(&self) -> isize {
-        let alive = self.voters.iter().filter(|(_, caught_up)| *caught_up).count();
-        let majority = self.voters.len() / 2 + 1;
-        isize::try_from(alive).unwrap_or(isize::MAX) - isize::try_from(majority).unwrap_or(0)
-    }
-
-    /// The membership without this voter: five voters become three, and a learner replaces one of three.
-    fn without(&self, id: u64) -> Self {
-        let mut voters: Vec<(u64, bool)> = self.voters.iter().copied().filter(|(v, _)| *v != id).collect();
-        if voters.len().is_multiple_of(2) && voters.len() < self.voters.len() {
-            if self.learners > 0 {
-                voters.push((0, true));
-            } else if voters.len() > 2 {
-                let away = voters.iter().position(|(_, caught_up)| !caught_up);
-                voters.remove(away.unwrap_or_default());
+    /// Describes the resulting voters, and which other members lose or gain a vote.
+    fn describe(&self, state: &State, leaving: &MemberName) -> String {
+        let others = || {
+            state
+                .members
+                .values()
+                .map(|member| &member.info)
+                .filter(|info| info.name != *leaving)
+        };
+        let changes = others().filter_map(|info| {
+            match (
+                self.before.contains_key(&info.raft_id),
+                self.after.contains_key(&info.raft_id),
+            ) {
+                (true, false) => Some(format!(
+                    " {} also loses its vote, to keep the number of voters odd.",
+                    info.name
+                )),
+                (false, true) => Some(format!(" {} becomes a voter.", info.name)),
+                _ => None,
             }
-        }
-        Self {
-            voters,
-            learners: self.learners,
-        }
+        });
+        let voters: Vec<&str> = others()
+            .filter(|info| self.after.contains_key(&info.raft_id))
+            .map(|info| info.name.as_str())
+            .collect();
+        format!(
+            "Voters after the removal: {}.{}",
+            voters.join(", "),
+            changes.collect::<String>()
+        )
     }
 }
 
-/// Checks whether a member may be removed.
-pub(super) fn remove(state: &State, votes: &Votes, member: &str, force: bool) -> Result<Decision, Refusal> {
+/// How many more voters may fail; negative without a majority.
+fn spare(voters: &BTreeMap<u64, bool>) -> isize {
+    let alive = voters.values().filter(|caught_up| **caught_up).count();
+    alive.cast_signed() - (voters.len() / 2 + 1).cast_signed()
+}
+
+/// The voter to which a leader that is being removed transfers the leadership.
+fn successor(status: &Status) -> Option<u64> {
+    status
+        .peers_level
+        .iter()
+        .find(|(_, caught_up)| *caught_up)
+        .map(|(id, _)| *id)
+}
+
+/// Checks whether a member may be removed. With `dry_run`, only describes the effect.
+pub(super) fn remove(
+    state: &State,
+    votes: &Votes,
+    member: &str,
+    (force, dry_run): (bool, bool),
+) -> Result<Decision, Refusal> {
     let name = MemberName::from(member);
     let dismiss = |reason, text: String| {
+        if dry_run {
+            return Ok(unchanged(votes.describe(state, &name)));
+        }
         Ok(Decision::done(
             Act::RemoveMember { member: name.clone() },
             "member-remove",
@@ -98,13 +137,13 @@ pub(super) fn remove(state: &State, votes: &Votes, member: &str, force: bool) ->
             "cannot remove {name}: it is the primary. Hint: run `matriarch switchover` first"
         ));
     }
-    let after = votes.without(found.info.raft_id).spare();
+    let after = spare(&votes.after);
     if after < 0 {
         return Err(refusal!(
             "cannot remove {name}: the remaining reachable voters would not form a majority. Hint: start the other members first"
         ));
     }
-    if after == 0 && votes.spare() > 0 && !force {
+    if after == 0 && spare(&votes.before) > 0 && !force {
         return Err(refusal!(
             "cannot remove {name}: the cluster would not tolerate the loss of another voter. Hint: start or add a member first, \
              or use --force"
@@ -208,15 +247,10 @@ pub async fn see_off(group: Group, mut states: watch::Receiver<Arc<State>>) {
 async fn remove_voter(group: &Group, gone: &Peer) {
     let status = group.status().latest();
     let (id, leads) = (gone.id, gone.id == status.id);
-    let name = if gone.name.is_empty() {
-        &gone.addr
-    } else {
-        &gone.name
-    };
+    let name = format!("the node at {}", gone.addr);
     let done = if leads {
-        let caught_up = status.peers_level.iter().find(|(_, caught_up)| *caught_up);
-        match caught_up {
-            Some((successor, _)) => group.hand_over(*successor).await,
+        match successor(&status) {
+            Some(successor) => group.hand_over(successor).await,
             None => return,
         }
     } else {
@@ -238,10 +272,12 @@ mod tests {
     use std::pin::Pin;
     use tokio::time::timeout;
 
-    fn votes(voters: &[(u64, bool)], learners: usize) -> Votes {
+    /// Voter 9 does not respond.
+    fn votes(before: &[u64], after: &[u64]) -> Votes {
+        let with_state = |ids: &[u64]| ids.iter().map(|id| (*id, *id != 9)).collect();
         Votes {
-            voters: voters.to_vec(),
-            learners,
+            before: with_state(before),
+            after: with_state(after),
         }
     }
 
@@ -263,33 +299,51 @@ mod tests {
 
     #[test]
     fn removing_the_primary_or_breaking_the_majority_is_refused() {
-        let all = votes(&[(1, true), (2, true), (3, true)], 0);
-        let (status, text, _) = answer(remove(&state(), &all, "a", true));
+        let (status, text, _) = answer(remove(&state(), &votes(&[1, 2, 3], &[2, 3]), "a", (true, false)));
         assert!(status == 412 && text.contains("a: it is the primary"), "{text}");
-        let dead = votes(&[(1, true), (2, true), (3, false)], 0);
-        let (status, text, _) = answer(remove(&state(), &dead, "b", true));
+        let (status, text, _) = answer(remove(&state(), &votes(&[1, 2, 9], &[1, 9]), "b", (true, false)));
         assert!(
             status == 412 && text.contains("would not form a majority"),
             "{text}"
         );
-        let (status, _, proposed) = answer(remove(&state(), &dead, "c", false));
+        let (status, _, proposed) =
+            answer(remove(&state(), &votes(&[1, 2, 9], &[1, 2]), "c", (false, false)));
         assert_eq!((status, proposed), (200, true), "a dead voter may always go");
-        assert_eq!(answer(remove(&state(), &all, "x", false)).0, 404);
+        assert_eq!(
+            answer(remove(&state(), &Votes::default(), "x", (false, false))).0,
+            404
+        );
     }
 
     #[test]
     fn a_removal_that_reduces_fault_tolerance_requires_force() {
-        let all = votes(&[(1, true), (2, true), (3, true)], 0);
-        let (status, text, _) = answer(remove(&state(), &all, "c", false));
+        let three = votes(&[1, 2, 3], &[1, 2]);
+        let (status, text, _) = answer(remove(&state(), &three, "c", (false, false)));
         assert!(status == 412 && text.contains("loss of another voter"), "{text}");
-        assert!(answer(remove(&state(), &all, "c", true)).2);
-        let spare = votes(&[(1, true), (2, true), (3, true)], 1);
+        assert!(answer(remove(&state(), &three, "c", (true, false))).2);
         assert!(
-            answer(remove(&state(), &spare, "c", false)).2,
-            "a learner steps in"
+            answer(remove(
+                &state(),
+                &votes(&[1, 2, 3], &[1, 2, 4]),
+                "c",
+                (false, false)
+            ))
+            .2
         );
-        let five = votes(&[(1, true), (2, true), (3, true), (4, true), (5, true)], 0);
-        assert!(answer(remove(&state(), &five, "c", false)).2);
+    }
+
+    #[test]
+    fn a_dry_run_names_the_other_member_that_loses_its_vote() {
+        let (status, text, proposed) = answer(remove(
+            &state(),
+            &votes(&[1, 2, 3, 4, 5], &[1, 4, 5]),
+            "c",
+            (false, true),
+        ));
+        assert!(
+            status == 200 && !proposed && text.contains("b also loses its vote"),
+            "{text}"
+        );
     }
 
     #[test]

@@ -151,7 +151,7 @@ fn describe(order: &ClusterRequest) -> String {
                 config::shown_config(config)
             )
         }
-        other => format!("{other:?}"),
+        other => serde_json::to_string(other).unwrap_or_default(),
     }
 }
 
@@ -204,7 +204,11 @@ impl Inbox for PeerService {
                         if errand.begins
                             && !matches!(errand.order, crate::cluster::NodeRequest::ReadDifference { .. })
                         {
-                            tracing::info!("request forwarded by {}: {:?}", from.name, errand.order);
+                            tracing::info!(
+                                "request forwarded by {}: {}",
+                                from.name,
+                                serde_json::to_string(&errand.order).unwrap_or_default()
+                            );
                         }
                         errands.receive(*errand).await
                     }

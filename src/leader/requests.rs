@@ -127,8 +127,14 @@ impl ClusterRequests {
             let done = self.send_to_leader(order).await;
             let begun = self.state.latest().primacy.held().is_some();
             if done.status == ResultCode::Done || begun {
+                let text = if founds {
+                    "a new Raft group was created".to_owned()
+                } else {
+                    done.text.clone()
+                };
                 return RequestResult {
                     status: ResultCode::Done,
+                    text,
                     ..done
                 };
             }
@@ -312,9 +318,16 @@ impl ClusterRequests {
                 if_match,
             } => configure(config, *whole, if_match.as_deref(), state, wall_ms),
             ClusterRequest::Switchover(asked) => with_reports(&|view| switchover::ask(view, asked, received)),
-            ClusterRequest::Remove { member, force } => {
-                membership::remove(state, &Votes::of(&self.group.status().latest()), member, *force)
-            }
+            ClusterRequest::Remove {
+                member,
+                force,
+                dry_run,
+            } => membership::remove(
+                state,
+                &Votes::without(&self.group, state, member),
+                member,
+                (*force, *dry_run),
+            ),
             ClusterRequest::Add { member } => Ok(membership::add(state, member)),
             ClusterRequest::CancelSwitchover => switchover::cancel(state),
             ClusterRequest::CancelProcedure(id)

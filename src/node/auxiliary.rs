@@ -120,7 +120,9 @@ impl Place {
     pub(super) async fn attach(&self) -> Result<Auxiliary, Failure> {
         let dir = self.config.raft.data_dir.clone();
         make_folder(&dir)?;
-        let exe = std::env::current_exe().map_err(Failure::transient)?;
+        let exe = crate::helper::installed_binary()
+            .map_err(Failure::transient)?
+            .to_owned();
         let options = GuardOptions {
             dir,
             data_dir: Some(self.section.data_dir.clone()),
@@ -187,6 +189,7 @@ impl Auxiliary {
     fn wanted(settings: Arc<Settings>, upstream: Option<Upstream>) -> DesiredConfig {
         DesiredConfig {
             settings,
+            members: Vec::new(),
             upstream,
             names: Some(String::new()),
             counted_slots: None,

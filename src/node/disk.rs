@@ -73,7 +73,7 @@ fn has_tablespaces(found: &[Tablespace]) -> Result<(), Failure> {
         };
         if missing {
             return Err(transient!(
-                "tablespace {place} is missing. Hint: mount its volume, or reinitialize this member with `matriarch reinit`"
+                "tablespace {place} is missing. Hint: mount its volume, or reinitialize this member with `matriarch reinit MEMBER`"
             ));
         }
         Ok(())

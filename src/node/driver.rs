@@ -63,6 +63,15 @@ pub enum NodeError {
     Unfit(#[from] Unfit),
 }
 
+/// What follows the regular end of the node loop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoopExit {
+    /// The daemon exits.
+    Stop,
+    /// The daemon is started again from the installed binary.
+    Restart,
+}
+
 /// Inputs and outputs of the node loop.
 pub struct NodeParts {
     /// The node file.
@@ -99,6 +108,8 @@ pub struct NodeParts {
     pub proxy: watch::Receiver<Option<ProxyStatus>>,
     /// Whether the proxy runs and listens.
     pub proxy_lives: watch::Receiver<bool>,
+    /// The process ID of the proxy.
+    pub proxy_pid: watch::Receiver<Option<i32>>,
     /// Whether the virtual IP address is on this machine.
     pub hold: watch::Receiver<Hold>,
     /// This node's lease of the proxies' virtual IP address.
@@ -226,13 +237,13 @@ impl Driver {
     }
 
     /// Runs until told to stop (then PostgreSQL is stopped first) or until this node must not continue.
-    pub async fn run(mut self, mut stop: oneshot::Receiver<()>) -> Result<(), NodeError> {
+    pub async fn run(mut self, mut stop: oneshot::Receiver<()>) -> Result<LoopExit, NodeError> {
         self.begin_probes();
         let guard = self.inputs.guard.latest();
         let armed = guard.postmaster.and(guard.armed);
         if let Some((epoch, until)) = armed {
             self.parts.held_lease.resume(epoch, until, clock::now());
-            tracing::info!("taking over the running PostgreSQL, primary of epoch {epoch}");
+            tracing::info!("taking over the running PostgreSQL, which is the primary (epoch {epoch})");
         }
         let running = armed.map(|(epoch, _)| epoch);
         let seen = self.see();
@@ -259,7 +270,11 @@ impl Driver {
             };
         }
         self.callbacks.finish().await;
-        Ok(())
+        Ok(if core.replaces_binary() {
+            LoopExit::Restart
+        } else {
+            LoopExit::Stop
+        })
     }
 
     /// Starts the probes of the local PostgreSQL, on this thread: clients wait for their answers. They end with the loop.
@@ -498,6 +513,14 @@ impl Driver {
                     let _ = results.blocking_send(Event::ConfigurationSaved);
                 });
             }
+            Action::CheckBinary => {
+                let config = self.parts.config.clone();
+                self.workers.spawn(async move {
+                    let _ = results
+                        .send(Event::BinaryChecked(requests::check_binary(&config).await))
+                        .await;
+                });
+            }
             Action::LogPortOwner => {
                 // A server that cannot listen exits at once, and its log does not name the program.
                 self.workers.spawn_blocking(move || {
@@ -550,7 +573,8 @@ impl Driver {
         }
         parts.report.send_replace(report.clone());
         self.archive.show(parts.ops.as_ref(), seen, &report);
-        self.monitor.show(parts.ops.as_ref(), seen);
+        self.monitor
+            .show(parts.ops.as_ref(), parts.proxy_pid.latest(), seen);
         if urgent {
             parts.urgent.send_modify(|count| *count = count.wrapping_add(1));
         }
@@ -607,7 +631,10 @@ fn conditions(parts: &NodeParts, guard: &GuardState) -> Vec<Condition> {
         .map(|text| Condition::new(Code::CertificateExpiring, text))
         .collect();
     if parts.config.proxy.is_some() && !parts.proxy_lives.latest() {
-        found.push(Condition::new(Code::ProxyDown, "its proxy is not running"));
+        found.push(
+            Condition::new(Code::ProxyDown, "its proxy is not running or not responding")
+                .critical_if(parts.hold.latest() == Hold::Here),
+        );
     }
     let Some(ops) = &parts.ops else { return found };
     found.extend(

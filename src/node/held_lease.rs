@@ -29,7 +29,7 @@ impl Enforcer for &Option<Guard> {
     fn arm(&mut self, epoch: Epoch, until: Moment) -> bool {
         let armed = self.as_ref().map(|guard| guard.arm(epoch, until));
         if let Some(Err(why)) = &armed {
-            tracing::warn!("could not set the guard's lease deadline for epoch {epoch}: {why}");
+            tracing::warn!("could not set the guard's lease deadline (epoch {epoch}): {why}");
         }
         matches!(armed, Some(Ok(())))
     }
@@ -90,10 +90,7 @@ impl HeldLease {
         let mut inner = self.lock();
         inner.vouched = false;
         if inner.lease.accept(grant, sent_at, &mut &self.guard) {
-            tracing::info!(
-                "the lease deadline of the primary of epoch {} is enforced again",
-                grant.epoch
-            );
+            tracing::info!("the primary's lease (epoch {}) is enforced again", grant.epoch);
         }
     }
 
@@ -108,7 +105,7 @@ impl HeldLease {
     pub fn loosen(&self, epoch: Epoch, now: Moment) {
         if self.lock().lease.loosen(epoch, now, &mut &self.guard) {
             tracing::info!(
-                "cluster is paused: the lease deadline of the primary of epoch {epoch} is suspended"
+                "cluster is paused: the primary keeps running even if its lease (epoch {epoch}) expires"
             );
         }
     }

@@ -46,7 +46,7 @@ pub mod vip_lease;
 mod volumes;
 
 pub use core::info;
-pub use driver::{Driver, NodeError, NodeParts};
+pub use driver::{Driver, LoopExit, NodeError, NodeParts};
 pub use postgres_ops::PostgresOps;
 
 /// A random number that identifies a run of the daemon.

@@ -6,8 +6,8 @@ use super::disk;
 use super::postgres_ops::PostgresOps;
 use crate::clock;
 use crate::cluster::{
-    Collations, Endpoint, Measurements, MemberName, Moment, PostgresState, ServerMeasurements, Settings,
-    waits_for_standbys,
+    Collations, Endpoint, Failure, Measurements, MemberName, Moment, PostgresState, ServerMeasurements,
+    Settings, waits_for_standbys,
 };
 use crate::config::{Config, PostgresConfig, overridden_settings};
 use crate::decide::slots::is_promotable;
@@ -41,6 +41,8 @@ struct Input {
     server: Option<(PostgresOps, Arc<Probe>)>,
     /// Its postmaster; a change begins all measurements again.
     postmaster: Option<i32>,
+    /// The processes of Matriarch, by name.
+    processes: [(&'static str, Option<i32>); 3],
     /// The running members that this one may have to stream from.
     peers: Vec<(MemberName, Endpoint)>,
 }
@@ -79,7 +81,7 @@ impl Monitor {
     }
 
     /// Passes on what the node loop has observed.
-    pub(super) fn show(&self, ops: Option<&PostgresOps>, seen: &Observation) {
+    pub(super) fn show(&self, ops: Option<&PostgresOps>, proxy: Option<i32>, seen: &Observation) {
         let probe = seen
             .probe()
             .filter(|probe| probe.system_id.is_some() && probe.system_id == seen.state.system_id);
@@ -101,6 +103,11 @@ impl Monitor {
             settings: seen.settings.clone(),
             server: ops.cloned().zip(probe.cloned()),
             postmaster,
+            processes: [
+                ("daemon", std::process::id().try_into().ok()),
+                ("guard", ops.and_then(|ops| ops.guard.pid())),
+                ("proxy", proxy),
+            ],
             peers: peers.collect(),
         };
         self.input.send_if_modified(|input| {
@@ -151,8 +158,14 @@ impl Task<'_> {
     async fn measure(&self) {
         let mut memory = ServerMemory::default();
         while let Some(input) = self.inputs.latest() {
-            let config = input.config.clone();
-            let volumes = tokio::task::spawn_blocking(move || disk::usage(&directories(&config)))
+            let (config, processes) = (input.config.clone(), input.processes);
+            let inspect = move || {
+                Ok((
+                    disk::usage(&directories(&config))?,
+                    outdated(processes).map_err(Failure::transient)?,
+                ))
+            };
+            let host: Result<_, Failure> = tokio::task::spawn_blocking(inspect)
                 .await
                 .unwrap_or_else(|why| Err(why.into()));
             let server = match (&input.server, &input.config.postgresql) {
@@ -165,9 +178,10 @@ impl Task<'_> {
                 .as_ref()
                 .and_then(|server| server.as_ref().err().map(ToString::to_string));
             self.publish(|all| {
-                all.error = server_error.or(volumes.as_ref().err().map(ToString::to_string));
+                all.error = server_error.or(host.as_ref().err().map(ToString::to_string));
                 env!("CARGO_PKG_VERSION").clone_into(&mut all.version);
-                (all.volumes, all.server) = (volumes.unwrap_or_default(), server.and_then(Result::ok));
+                (all.volumes, all.outdated) = host.unwrap_or_default();
+                all.server = server.and_then(Result::ok);
             });
             self.output.send_modify(|output| {
                 (output.at, output.generation) = (clock::now(), memory.generation.clone())
@@ -292,7 +306,7 @@ impl ServerMemory {
         .filter(|(_, is_on)| !is_on);
         Ok(ServerMeasurements {
             unsafe_writes: off.map(|(name, _)| name.to_owned()).collect(),
-            is_read_only: self.files.is_read_only,
+            is_read_only: server.is_read_only || self.files.is_read_only,
             hba_digest: self.files.hba_digest.clone(),
             hba_error: self.files.hba_error.clone(),
             overridden: overridden_settings(section, settings, &self.files.altered)
@@ -316,6 +330,17 @@ impl Waits {
         self.0 = current.into_iter().map(since).collect();
         self.0.values().map(|at| now.since(*at)).max().unwrap_or(0)
     }
+}
+
+/// The names of the processes that do not run the installed binary; blocking.
+fn outdated(processes: [(&str, Option<i32>); 3]) -> std::io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for (name, pid) in processes {
+        if pid.map_or(Ok(false), crate::helper::is_outdated)? {
+            names.push(name.to_owned());
+        }
+    }
+    Ok(names)
 }
 
 /// The directories that this node writes to.

@@ -5,7 +5,7 @@ use super::local_settings::{LocalSettings, setup};
 use super::operations::blocking;
 use super::operations::upgrade::TargetHandle;
 use super::scripts::Scripts;
-use super::settings_filter::SettingsFilter;
+use super::settings_filter::{Scope, SettingsFilter};
 use super::start_error::StartErrorCapture;
 use crate::clock;
 use crate::cluster::{Failure, Settings, Shared, transient};
@@ -159,6 +159,7 @@ impl PostgresOps {
         wanted: &DesiredConfig,
         recovery: Option<BTreeMap<String, String>>,
     ) -> Result<(), Failure> {
+        self.filter.members.send_replace(wanted.members.clone());
         let mut effective = self.filter.sound(self.effective(&wanted.settings)).await;
         if let Some(elsewhere) = &wanted.elsewhere {
             effective.recovery.extend(elsewhere.recovery.clone());
@@ -408,7 +409,10 @@ impl PostgresOps {
         let is_new = |(name, value): &(&String, &String)| before.parameters.get(*name) != Some(*value);
         let fresh = after.parameters.iter().filter(is_new);
         let fresh = fresh.map(|(name, value)| (name.clone(), value.clone()));
-        let refused = self.filter.refuses(&fresh.collect(), &before, &after).await;
+        let refused = self
+            .filter
+            .refuses(&fresh.collect(), (&before, &after), Scope::ThisNode)
+            .await;
         if refused.is_empty() { Ok(()) } else { Err(refused) }
     }
 

@@ -1,10 +1,15 @@
-//! Requests of operators that are handled beside the node loop: the validation of a configuration change, and a reload.
+//! Requests of operators that are handled beside the node loop: a reload, and the validation of a configuration change or a new binary.
 
 use super::core::Observation;
 use super::postgres_ops::PostgresOps;
-use crate::cluster::{Refusal, RequestResult, ResultCode, Settings, refusal};
+use super::settings_filter::Scope;
+use crate::cluster::{Failure, Refusal, RequestResult, ResultCode, Settings, permanent, refusal};
 use crate::config::{self, Config, NewParameters, Renewal};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// Time limit of `matriarch check`, which includes a trial start of PostgreSQL.
+const CHECK_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Checks a change of the dynamic configuration against this node's timings and its PostgreSQL, so that an unusable change
 /// is refused before it is agreed on.
@@ -34,7 +39,10 @@ pub(super) async fn validate(
     if files.pg_ident != were.pg_ident && files.pg_ident.is_some() {
         after.pg_ident.clone_from(&files.pg_ident);
     }
-    let refused = ops.filter.refuses(&found.parameters.fresh, &before, &after).await;
+    let refused = ops
+        .filter
+        .refuses(&found.parameters.fresh, (&before, &after), Scope::Cluster)
+        .await;
     match refused.is_empty() {
         true => RequestResult::text(ResultCode::Done, ""),
         false => RequestResult::text(ResultCode::Unsuitable, refused.join("; ")),
@@ -78,6 +86,31 @@ pub(super) async fn reload(
             .into()
         }
     }
+}
+
+/// Runs `matriarch check` with the installed binary, so that the daemon is not replaced by one that cannot start.
+pub(super) async fn check_binary(config: &Config) -> Result<(), Failure> {
+    let binary = crate::helper::installed_binary().map_err(Failure::permanent)?;
+    let mut command = tokio::process::Command::new(binary);
+    command
+        .arg("check")
+        .args(Some(&config.path).filter(|path| !path.as_os_str().is_empty()));
+    let why = match tokio::time::timeout(CHECK_DEADLINE, command.kill_on_drop(true).output()).await {
+        Ok(Ok(output)) if output.status.success() => return Ok(()),
+        Ok(Ok(output)) => {
+            let text = [output.stdout, output.stderr].concat();
+            String::from_utf8_lossy(&text)
+                .lines()
+                .next()
+                .map_or(output.status.to_string(), str::to_owned)
+        }
+        Ok(Err(why)) => why.to_string(),
+        Err(_) => "timed out".to_owned(),
+    };
+    Err(permanent!(
+        "the daemon was not replaced, because `{} check` failed: {why}",
+        binary.display()
+    ))
 }
 
 /// The effect of a change, as far as a node can tell without its PostgreSQL.

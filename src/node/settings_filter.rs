@@ -1,4 +1,4 @@
-//! Keeps settings from PostgreSQL that would prevent its start.
+//! Keeps settings from PostgreSQL that would prevent its start, or lock out the daemon or replication.
 //!
 //! ```text
 //!  settings -> effective -> checked by the server's own program -> tried in a start without data -> written
@@ -10,10 +10,10 @@
 //! restart requested by an operator checks everything again.
 
 use super::ledger::write_durably;
-use crate::cluster::Failure;
+use crate::cluster::{Failure, MemberHosts};
 use crate::config::Effective;
 use crate::guard::Guard;
-use crate::postgres::{self, Postgres, PostgresError, Refused, Trial};
+use crate::postgres::{self, HbaChange, Postgres, PostgresError, Refused, Trial};
 use matriarch_raft::Latest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +23,13 @@ use tokio::sync::{Mutex, watch};
 
 /// File name, in the directory of the ledger.
 const FILE: &str = "last-start.json";
+
+/// The nodes on which a change takes effect.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    ThisNode,
+    Cluster,
+}
 
 /// The settings last checked, and the result.
 #[derive(Default)]
@@ -86,6 +93,8 @@ pub(super) struct SettingsFilter {
     vetted: Arc<Mutex<CheckedSettings>>,
     /// The settings that PostgreSQL refuses and runs without, one sentence each.
     pub(super) complaints: watch::Sender<Vec<String>>,
+    /// The members that `pg_hba.conf` must admit.
+    pub(super) members: watch::Sender<Vec<MemberHosts>>,
 }
 
 impl SettingsFilter {
@@ -96,7 +105,8 @@ impl SettingsFilter {
             guard,
             dir,
             vetted: Arc::default(),
-            complaints: watch::channel(Vec::new()).0,
+            complaints: watch::Sender::default(),
+            members: watch::Sender::default(),
         }
     }
 
@@ -121,12 +131,11 @@ impl SettingsFilter {
         let given = self.trial(&effective);
         let is_due = !vetted.waits.is_empty() && !self.runs();
         if has_failed || is_due || vetted.given.as_ref() != Some(&given) {
-            self.look(&mut vetted, given, has_failed).await;
+            self.look(&mut vetted, given.clone(), has_failed, effective.use_pg_rewind)
+                .await;
         }
         effective.leave_out(&vetted.refused);
-        if vetted.keeps_hba {
-            effective.pg_hba = None;
-        }
+        effective.pg_hba = given.hba.filter(|_| !vetted.keeps_hba);
         if vetted.keeps_ident {
             effective.pg_ident = None;
         }
@@ -138,15 +147,37 @@ impl SettingsFilter {
         let mut parameters = effective.parameters.clone();
         parameters.extend(effective.recovery.clone());
         parameters.extend(self.postgres.conf().altered());
+        let members = self.members.latest();
+        let hosts = || members.iter().flat_map(|member| &member.hosts);
         Trial {
             parameters,
-            hba: effective.pg_hba.clone(),
+            hba: effective
+                .pg_hba
+                .as_ref()
+                .map(|lines| postgres::expand_members(lines, hosts())),
             ident: effective.pg_ident.clone(),
             ..Trial::default()
         }
     }
 
-    async fn look(&self, vetted: &mut CheckedSettings, given: Trial, has_failed: bool) {
+    /// Describes a required connection that the `pg_hba.conf` of `trial` would begin to reject.
+    async fn lockout(&self, trial: &Trial, use_pg_rewind: bool, scope: Scope) -> Option<String> {
+        let mut members = self.members.latest();
+        members
+            .retain(|member| scope == Scope::Cluster || member.name.as_str() != self.postgres.setup().name);
+        let change = HbaChange {
+            lines: trial.hba.clone()?,
+            members,
+            use_pg_rewind,
+            ssl: trial.parameters.get("ssl").cloned(),
+        };
+        let found = self.postgres.conf().lockout(change).await;
+        found
+            .inspect_err(|why| tracing::warn!("could not check pg_hba.conf: {why}"))
+            .ok()?
+    }
+
+    async fn look(&self, vetted: &mut CheckedSettings, given: Trial, has_failed: bool, use_pg_rewind: bool) {
         let dir = &self.dir;
         let last = vetted.last.get_or_insert_with(|| LastStart::read(dir));
         let altered = self.postgres.conf().altered();
@@ -261,6 +292,14 @@ impl SettingsFilter {
             }
             Err(_) => {}
         }
+        // Before the first start, the existing file is that of initdb, which may trust every local user.
+        if !keeps_hba
+            && (runs || !last.parameters.is_empty())
+            && let Some(why) = self.lockout(&trial, use_pg_rewind, Scope::ThisNode).await
+        {
+            keeps_hba = true;
+            told.push(format!("postgresql.pg_hba: keeping the previous file: {why}"));
+        }
         if has_failed || !taken.is_empty() {
             last.taken.extend(taken);
             last.write(dir);
@@ -374,8 +413,8 @@ impl SettingsFilter {
     pub(super) async fn refuses(
         &self,
         fresh: &BTreeMap<String, String>,
-        before: &Effective,
-        after: &Effective,
+        (before, after): (&Effective, &Effective),
+        scope: Scope,
     ) -> Vec<String> {
         let sentence = |one: &Refused| format!("postgresql.parameters.{}: {}", one.name, one.why);
         let unsure = |why: PostgresError| tracing::warn!("could not validate a configuration change: {why}");
@@ -409,7 +448,11 @@ impl SettingsFilter {
             .await
         {
             Ok(found) => {
-                let files = [("pg_hba", found.hba), ("pg_ident", found.ident)];
+                let hba = match found.hba {
+                    None if new.hba != old.hba => self.lockout(&new, after.use_pg_rewind, scope).await,
+                    invalid => invalid,
+                };
+                let files = [("pg_hba", hba), ("pg_ident", found.ident)];
                 let files = files
                     .into_iter()
                     .filter_map(|(key, why)| Some(format!("postgresql.{key}: {}", why?)));

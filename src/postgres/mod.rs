@@ -56,6 +56,7 @@ mod wal;
 pub use crate::cluster::MAJORS;
 pub use crate::guard::StartSpec;
 pub use binaries::{PROGRAMS, Version};
+pub use conf::hba::{HbaChange, MEMBERS, expand_members};
 pub use conf::start_check::{StartCheck, StartProblems, Trial};
 pub use conf::validate::Refused;
 pub use conf::write::ConfFiles;

@@ -56,7 +56,8 @@ fn set_up() -> io::Result<()> {
     if let Ok((_, most)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, most, most);
     }
-    Ok(())
+    // The proxy parses what untrusted clients send.
+    sys::drop_daemon_capabilities()
 }
 
 fn serve(socket: ControlSocket) -> io::Result<()> {

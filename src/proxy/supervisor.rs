@@ -51,6 +51,8 @@ pub struct ProxySupervisor {
     pub tally: watch::Sender<Option<ProxyStatus>>,
     /// Receives whether the proxy is running and listening.
     pub lives: watch::Sender<bool>,
+    /// Receives the process ID of the connected proxy.
+    pub pid: watch::Sender<Option<i32>>,
     /// Whether the daemon is stopping, and the proxy with it.
     pub stop: watch::Receiver<bool>,
 }
@@ -84,6 +86,7 @@ impl ProxySupervisor {
                 Err(why) => Err(why),
             };
             self.tally.send_replace(None);
+            self.pid.send_replace(None);
             self.lives.send_replace(false);
             if self.stop.latest() {
                 return;
@@ -132,7 +135,7 @@ impl ProxySupervisor {
             Event::Greeting {
                 protocol: PROTOCOL,
                 pid,
-            } => tracing::debug!("connected to the proxy (pid {pid})"),
+            } => drop(self.pid.send_replace(Some(pid))),
             _ => return Err(ProxyError::Protocol),
         }
         let mut sent = SentState::default();

@@ -20,6 +20,9 @@ pub enum LinkError {
     /// There is no such interface.
     #[error("vip.interface: interface {0} does not exist on this host")]
     Missing(String),
+    /// No interface is configured, and none fits.
+    #[error("vip.address: {0} is not in a network of this host. Hint: correct it, or set vip.interface")]
+    NoNetwork(IpAddr),
     /// The kernel refused; without CAP_NET_ADMIN it always does.
     #[error("vip: could not {what} on interface {interface}: {reason}. Hint: this requires CAP_NET_ADMIN")]
     Refused {
@@ -38,27 +41,47 @@ pub struct Link {
     handle: Handle,
     /// The task that serves the connection; it is aborted when this is dropped.
     _task: JoinSet<()>,
-    name: String,
+    /// Interface name.
+    pub name: String,
     /// Interface index.
     pub index: u32,
     /// Hardware address; empty if it has none.
     pub hardware: Vec<u8>,
 }
 
+/// The configured interface; else the one that has the virtual IP, or the smallest network that contains it.
+pub fn interface_name(vip: &Vip) -> Result<String, LinkError> {
+    if let Some(name) = &vip.interface {
+        return nix::net::if_::if_nametoindex(name.as_str())
+            .map(|_| name.clone())
+            .map_err(|_| LinkError::Missing(name.clone()));
+    }
+    let networks = crate::sys::local_networks()
+        .map_err(LinkError::Socket)?
+        .into_iter();
+    let fitting = networks.filter(|(_, network)| network.contains(&vip.address));
+    let (name, _) = fitting
+        .max_by_key(|(_, network)| (network.addr() == vip.address, network.prefix_len()))
+        .ok_or(LinkError::NoNetwork(vip.address))?;
+    // An IPv4 address can have a label such as eth0:1.
+    Ok(name.split(':').next().unwrap_or_default().to_owned())
+}
+
 impl Link {
     /// Finds the interface.
-    pub async fn open(name: &str) -> Result<Self, LinkError> {
+    pub async fn open(vip: &Vip) -> Result<Self, LinkError> {
+        let name = interface_name(vip)?;
         let (connection, handle, _) = rtnetlink::new_connection().map_err(LinkError::Socket)?;
         let task = JoinSet::from_iter([connection]);
         let found = handle
             .link()
             .get()
-            .match_name(name.to_owned())
+            .match_name(name.clone())
             .execute()
             .try_next()
             .await;
         let Ok(Some(message)) = found else {
-            return Err(LinkError::Missing(name.to_owned()));
+            return Err(LinkError::Missing(name));
         };
         let hardware = message.attributes.iter().find_map(|attribute| match attribute {
             LinkAttribute::Address(bytes) => Some(bytes.clone()),
@@ -67,7 +90,7 @@ impl Link {
         Ok(Self {
             handle,
             _task: task,
-            name: name.to_owned(),
+            name,
             index: message.header.index,
             hardware: hardware.unwrap_or_default(),
         })

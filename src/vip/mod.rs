@@ -37,6 +37,8 @@ mod announce;
 mod connections;
 mod link;
 
+pub use link::interface_name;
+
 use crate::clock;
 use crate::cluster::{Facts, Moment, PostgresState, Role};
 use crate::decide::lease::STOP_MARGIN_MS;
@@ -187,7 +189,7 @@ pub async fn keep(
 
 /// Removes the address now, on behalf of a daemon that cannot. Returns whether it was there.
 pub async fn drop_now(vip: &Vip) -> Result<bool, LinkError> {
-    release(&Link::open(&vip.interface).await?, vip).await
+    release(&Link::open(vip).await?, vip).await
 }
 
 /// Resets the connections that use the address and removes it. Returns whether it was there.
@@ -258,7 +260,7 @@ impl VipManager {
 
     /// Whether the address is there at the start, before anything is changed.
     async fn detect(&self) -> Hold {
-        let listed = async { Link::open(&self.vip.interface).await?.has(&self.vip).await };
+        let listed = async { Link::open(&self.vip).await?.has(&self.vip).await };
         match listed.await {
             Ok(true) => Hold::Here,
             Ok(false) => Hold::Elsewhere,
@@ -305,10 +307,10 @@ impl VipManager {
         let wanted = validity_ms.is_some();
         let fresh = match self.link.take() {
             Some(link) => link,
-            None => Link::open(&self.vip.interface).await?,
+            None => Link::open(&self.vip).await?,
         };
         let link = self.link.insert(fresh);
-        let vip = &self.vip;
+        let (vip, interface) = (&self.vip, link.name.clone());
         let changed = match validity_ms {
             Some(validity_ms) => link.add(vip, validity_ms).await,
             // Listing connections is too expensive for the periodic check.
@@ -324,7 +326,7 @@ impl VipManager {
                 return Err(error);
             }
         };
-        let (address, interface) = (vip.address, &vip.interface);
+        let address = vip.address;
         match (wanted, changed, self.held) {
             (true, true, _) => tracing::info!("added virtual IP {address} to interface {interface}"),
             (false, true, None) => {

@@ -8,7 +8,8 @@ use super::postgres::Proc;
 use super::world::World;
 use super::{guard, machine, membership, operator, oracle, reports};
 use matriarch::cluster::{
-    Epoch, EpochClaim, Pause, PostgresState, Reachability, Report, Role, VipStatus, WalSender,
+    Epoch, EpochClaim, Measurements, Monitoring, Pause, PostgresState, Reachability, Report, Role, VipStatus,
+    WalSender,
 };
 use matriarch::guard::GuardState;
 use matriarch::node::core::{
@@ -118,7 +119,15 @@ fn see(world: &World, n: usize) -> Observation {
         lease: daemon.map(|daemon| daemon.lease.seen()).unwrap_or_default(),
         progress: None,
         vip: VipStatus::No,
-        monitoring: Default::default(),
+        monitoring: Monitoring {
+            measurements: node.is_outdated.then(|| {
+                Arc::new(Measurements {
+                    outdated: vec!["guard".to_owned()],
+                    ..Measurements::default()
+                })
+            }),
+            ..Monitoring::default()
+        },
         state,
     }
 }
@@ -178,6 +187,7 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
         Action::Probe => probe_now(world, n),
         Action::Log(_, line) => world.say(|| format!("{n}: {line}")),
         Action::CheckDisk(_) => return Some(core::Event::DiskChecked(core::DiskCheck::default())),
+        Action::CheckBinary => return Some(core::Event::BinaryChecked(Ok(()))),
         Action::SaveConfiguration(_) => return Some(core::Event::ConfigurationSaved),
         Action::CheckReachability(primary) => reach(world, n, primary),
         Action::Kill { .. } => {
@@ -186,6 +196,7 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
         }
         Action::Exit(outcome) => {
             world.say(|| format!("{n}: its daemon ends: {outcome:?}"));
+            world.nodes[n].is_outdated = false;
             machine::crash_daemon(world, n);
             world.soon(900, 1_100, Event::BootDaemon(n));
         }

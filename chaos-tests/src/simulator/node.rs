@@ -194,6 +194,8 @@ pub struct Node {
     pub gate: Option<Epoch>,
     /// The postmaster that ran when an operator asked for something that ends with another one, also in a pause.
     pub excused: Option<u64>,
+    /// Its binary was replaced since its daemon was last stopped.
+    pub is_outdated: bool,
 }
 
 impl Node {
@@ -223,6 +225,7 @@ impl Node {
             target: None,
             gate: None,
             excused: None,
+            is_outdated: false,
         }
     }
 

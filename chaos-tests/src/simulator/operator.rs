@@ -274,7 +274,7 @@ pub fn check_ordered(world: &mut World, n: usize, before: &State, command: &Comm
         Act::BeginSwitchover { .. } => check_begun(world, n, before),
         Act::Promote { member, epoch, .. } | Act::Elect { member, epoch, .. } => {
             let lossy = before.switchover.as_ref().is_some_and(|asked| asked.accept_loss);
-            if lossy && command.rule == "manual failover" {
+            if lossy && command.rule == "manual-failover" {
                 world.oracle.may_lose(*epoch);
             }
             let to = place(before, member);

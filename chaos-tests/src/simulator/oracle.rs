@@ -68,7 +68,7 @@ impl Oracle {
     /// Epochs that began because an operator wanted it.
     pub fn handed_over(&self) -> u64 {
         let by_order =
-            |(rule, _): &&(String, bool)| ["switchover", "manual failover"].contains(&rule.as_str());
+            |(rule, _): &&(String, bool)| ["switchover", "manual-failover"].contains(&rule.as_str());
         self.epochs.values().filter(by_order).count() as u64
     }
 
@@ -200,7 +200,7 @@ pub fn gate_opens(world: &mut World, n: usize, epoch: Epoch) {
                 "promote-after-lease",
                 "promote-best-standby",
                 "long-ago",
-                "manual failover",
+                "manual-failover",
             ];
             // A standby cluster is synchronous from its first commit on.
             let sync = *sync || world.site.is_some() && world.mode != SyncMode::Off;

@@ -127,6 +127,10 @@ pub fn begin(world: &mut World, case: Case) {
 
 fn run(world: &mut World, script: Script) {
     world.procedures.scripts += 1;
+    // Every other node also has a new binary.
+    for node in world.nodes.iter_mut().step_by(2) {
+        node.is_outdated |= script == Script::RollingRestart;
+    }
     world.after(1, Event::Operate(script, world.agreed().revision));
 }
 

@@ -101,6 +101,16 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
     sql("SELECT pg_reload_conf()").await;
     await_healthy(&cluster, asked).await;
 
+    for scope in ["ROLE ALL", "DATABASE postgres"] {
+        sql(&format!("ALTER {scope} SET default_transaction_read_only = on")).await;
+        await_condition(&cluster, asked, 2, Code::ReadOnly).await;
+        sql(&format!(
+            "BEGIN READ WRITE; ALTER {scope} RESET default_transaction_read_only; COMMIT"
+        ))
+        .await;
+        await_healthy(&cluster, asked).await;
+    }
+
     // Commits that wait for a replay which does not come: every daemon and every stream works.
     let pause = async |function: &str| {
         for standby in [asked, other] {
@@ -199,7 +209,7 @@ async fn a_standby_that_sorts_differently_is_not_promoted() {
                 == Some("true")
         })
         .await;
-    await_status(&cluster, sound, 1, "survives the loss of any one member").await;
+    await_status(&cluster, sound, 1, "remains available if any one member fails").await;
 
     cluster.nodes[primary].kill_whole();
     assert_eq!(

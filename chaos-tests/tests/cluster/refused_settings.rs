@@ -34,6 +34,15 @@ async fn settings_that_prevent_startup_are_refused_and_keep_no_server_down() {
             "postgresql.pg_hba: line 3, 'host all all all sram': invalid authentication method \"sram\"",
         ),
         (
+            r#"{"postgresql": {"pg_hba": ["local all all trust", "host all all all scram-sha-256"]}}"#
+                .to_owned(),
+            "postgresql.pg_hba: these rules would lock out replication to node",
+        ),
+        (
+            r#"{"postgresql": {"pg_hba": ["host replication all all scram-sha-256"]}}"#.to_owned(),
+            "postgresql.pg_hba: these rules would lock out the daemon",
+        ),
+        (
             r#"{"postgresql": {"pg_ident": ["map only-two"]}}"#.to_owned(),
             "postgresql.pg_ident: line 1, 'map only-two': missing entry",
         ),

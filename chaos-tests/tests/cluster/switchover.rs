@@ -275,5 +275,5 @@ async fn failover_after_losing_the_synchronous_set_requires_explicit_confirmatio
     );
     cluster.await_whole(RETURN_S).await;
     let history = cluster.latest(left, "/history").await;
-    assert!(history.contains("(manual failover)\""), "{history}");
+    assert!(history.contains("(manual-failover)\""), "{history}");
 }

@@ -65,6 +65,8 @@ pub(crate) enum Exclusion {
     Forked { at: String, index: u64 },
     /// Its group is vacant; the address of a member of the group that continues instead.
     Vacant { at: String },
+    /// Its address was changed from this one, and the group works without it.
+    Moved { from: String },
     /// An operator's recovery is waiting for its store.
     Recovering,
 }

@@ -117,6 +117,13 @@ fn machine(findings: &mut Findings, config: &Config) {
         postgres.as_ref().and_then(|found| found.as_ref().ok()),
     );
     watchdog(findings, config);
+    findings.warnings.extend(
+        config
+            .vip
+            .as_ref()
+            .and_then(|vip| crate::vip::interface_name(vip).err())
+            .map(|why| why.to_string()),
+    );
     if !crate::sys::permits_real_time() {
         findings
             .notes

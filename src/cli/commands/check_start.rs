@@ -4,7 +4,7 @@ use super::check::Findings;
 use crate::cli::{CliError, block_on};
 use crate::config::{self, Config, PostgresConfig};
 use crate::daemon::DaemonError;
-use crate::postgres::{Postgres, PostgresError, Trial};
+use crate::postgres::{Postgres, PostgresError, Trial, expand_members};
 use std::collections::BTreeMap;
 
 /// Tries the parameters and access rules of the file.
@@ -46,7 +46,10 @@ async fn tried(
         None if !config.bootstrap.pg_hba.is_empty() && !postgres.data().has_control_file() => {
             ("bootstrap.pg_hba", Some(config.bootstrap.pg_hba.clone()))
         }
-        hba => ("postgresql.pg_hba", hba),
+        hba => (
+            "postgresql.pg_hba",
+            hba.map(|lines| expand_members(&lines, [&section.connect.host])),
+        ),
     };
     let trial = Trial {
         parameters: effective.parameters,

@@ -46,7 +46,7 @@ impl SendFenceNotice {
         let voters = notice.note.peers.len();
         let heard = block_on(async { notice.speak().await.map_err(|why| refused!("{why}")) })?;
         eprintln!(
-            "matriarch fence-notice: epoch {} has ended; notified {heard} of {voters} voters",
+            "matriarch fence-notice: the primary (epoch {}) was stopped; notified {heard} of {voters} voters",
             self.epoch
         );
         Ok(())

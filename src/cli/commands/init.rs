@@ -2,21 +2,24 @@
 //!
 //! ```text
 //!   cluster1/ca.key              the cluster's certificate authority: stays in this directory
+//!   cluster1/certificate-names   names in every node's certificate besides its own, one per line
 //!   cluster1/node1/  -> /etc/matriarch on node1: node.yml, node.crt, node.key, ca.crt
 //! ```
 //!
-//! Run again in the same directory, it issues new certificates from the same authority, and adds nodes with the same
-//! secrets.
+//! Run again in the same directory, it issues new certificates from the same authority, adds nodes, or changes an address. The node
+//! files in this directory are then out of date, so only their names and addresses are used.
 
 use crate::cli::secrets::secret;
 use crate::cli::{CliError, CommandStatus, Console, refused};
-use crate::config::{self, Config, Login, PEER_PORT, POSTGRES_PORT, REST_PORT, host_port};
+use crate::config::{NodeTemplate, PEER_PORT, POSTGRES_PORT, REST_PORT, host_port};
+use crate::postgres::MEMBERS;
 use clap::Args;
+use ipnet::IpNet;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{ErrorKind, Write};
 use std::net::IpAddr;
@@ -30,12 +33,19 @@ const YEARS: u64 = 5;
 const YEAR_S: u64 = 366 * 86_400;
 /// Directory of the files on each node.
 const HOME: &str = "/etc/matriarch";
+/// The file with the names that every certificate contains.
+const SHARED_NAMES: &str = "certificate-names";
+const CERTIFICATE_FILES: [&str; 3] = ["node.crt", "node.key", "ca.crt"];
+const DEFAULT_CLIENTS: &str = "samenet";
 
 /// Generate configuration files, certificates and passwords for a new cluster or an additional node.
+///
+/// --from, --move and --renew change an existing cluster. They need the directory that the first run created, so repeat its --scope and
+/// --output.
 #[derive(Args, Debug)]
 pub struct Init {
     /// Node addresses, optionally with names, such as node1=10.0.0.11
-    #[arg(required = true, value_name = "[NAME=]HOST")]
+    #[arg(required_unless_present = "renew", value_name = "[NAME=]HOST")]
     nodes: Vec<String>,
     /// Name of the cluster
     #[arg(long, default_value = "cluster1")]
@@ -43,14 +53,39 @@ pub struct Init {
     /// Output directory (default: the cluster name)
     #[arg(short, long, value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
     output: Option<PathBuf>,
-    /// Network from which clients may connect to PostgreSQL, in pg_hba.conf syntax
-    #[arg(long, value_name = "NETWORK", default_value = "samenet")]
-    clients: String,
-    /// PostgreSQL's data directory on the nodes
-    #[arg(long, value_name = "DIR")]
+    /// Additional host name or address for the certificates, such as a DNS name that clients use; can be repeated
+    #[arg(long, value_name = "HOST")]
+    cert_name: Vec<String>,
+    /// To add a node: the current node file of a member, or - for standard input
+    #[arg(long, value_name = "FILE")]
+    from: Option<PathBuf>,
+    /// Change the address of an existing node
+    #[arg(long = "move", conflicts_with = "from")]
+    is_move: bool,
+    /// Issue new certificates for the specified nodes, or for all
+    #[arg(long, conflicts_with_all = ["from", "is_move"])]
+    renew: bool,
+    #[command(flatten)]
+    new: NewCluster,
+}
+
+#[derive(Args, Debug, Default, PartialEq)]
+#[command(next_help_heading = "Options for a new cluster")]
+struct NewCluster {
+    /// Enable the built-in proxy: port 5000 connects to the primary, and port 5001 to the replicas
+    #[arg(long)]
+    proxy: bool,
+    /// Virtual IP that is assigned to the primary, such as 10.0.0.100/24; also added to the certificates
+    #[arg(long, value_name = "ADDRESS/PREFIX", value_parser = parse_vip)]
+    vip: Option<IpNet>,
+    /// Network from which clients may connect to PostgreSQL, in pg_hba.conf syntax (default: samenet, the nodes' own)
+    #[arg(long, value_name = "NETWORK", value_parser = parse_clients)]
+    clients: Option<String>,
+    /// PostgreSQL's data directory on the nodes (default: /var/lib/postgresql/SCOPE)
+    #[arg(long, value_name = "DIR", value_parser = parse_directory)]
     data_dir: Option<PathBuf>,
     /// Directory of the PostgreSQL binaries (default: PATH, or the newest installation)
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = parse_directory)]
     bin_dir: Option<PathBuf>,
 }
 
@@ -62,21 +97,26 @@ struct Member {
 }
 
 impl Member {
-    /// The `pg_hba.conf` rules that admit this node.
-    fn hba_rules(&self) -> String {
-        let from = self.network();
+    /// The commands that copy `files` from the directory `place` to this node, and then run `then` there.
+    fn deploy(&self, place: &Path, files: &[&str], then: &str) -> String {
+        let (host, target) = (&self.host, address_prefix(&self.host));
+        let files: Vec<String> = files
+            .iter()
+            .map(|file| place.join(file).display().to_string())
+            .collect();
         format!(
-            "    - hostssl all all {from} scram-sha-256\n    - hostssl replication replicator {from} scram-sha-256\n"
+            "  ssh root@{host} mkdir -p {HOME} &&\n    scp {} root@{target}{HOME}/ &&\n    ssh root@{host} \"chown -R postgres: {HOME} && {then}\"",
+            files.join(" ")
         )
     }
+}
 
-    /// The host as an address in `pg_hba.conf`: a single machine.
-    fn network(&self) -> String {
-        match self.host.parse::<IpAddr>() {
-            Ok(IpAddr::V4(_)) => format!("{}/32", self.host),
-            Ok(IpAddr::V6(_)) => format!("{}/128", self.host),
-            Err(_) => self.host.clone(),
-        }
+/// `host:`, as it precedes a port or a path.
+fn address_prefix(host: &str) -> String {
+    if host.contains(':') {
+        format!("[{host}]:")
+    } else {
+        format!("{host}:")
     }
 }
 
@@ -112,92 +152,77 @@ impl Secrets {
             rewind: secret(SECRET_BYTES),
         }
     }
-
-    /// Reads the secrets from an existing node file; `None` if one is missing.
-    fn of(config: &Config) -> Option<Self> {
-        let auth = &config.postgresql.as_ref()?.auth;
-        let password = |login: &Login| Some(login.password.as_ref()?.reveal().to_owned());
-        Some(Self {
-            peers: config.raft.passwords.first()?.reveal().to_owned(),
-            api: config
-                .restapi
-                .authentication
-                .as_ref()?
-                .password
-                .reveal()
-                .to_owned(),
-            superuser: password(&auth.superuser)?,
-            replication: password(&auth.replication)?,
-            rewind: password(&auth.rewind)?,
-        })
-    }
 }
 
 impl Init {
     pub(crate) fn execute(self, console: &mut Console<'_>) -> Result<CommandStatus, CliError> {
         let dir = self.output.clone().unwrap_or_else(|| PathBuf::from(&self.scope));
         let known = known(&dir, &self.scope)?;
-        let secrets = match known.iter().find_map(|(_, config)| Secrets::of(config)) {
-            Some(secrets) => secrets,
-            None if known.is_empty() => Secrets::new(),
-            None => {
-                return Err(refused!(
-                    "cannot reuse the cluster's passwords: no configuration file in {} contains all of them",
-                    dir.display()
-                ));
-            }
-        };
-        let mut all: Vec<Member> = known.into_iter().map(|(member, _)| member).collect();
-        let wanted = members(&self.nodes, &all)?;
-        make_dir(&dir)?;
-        let issuer = authority(&dir, &self.scope)?;
-        let old = all.clone();
-        let new: Vec<Member> = wanted.iter().filter(|one| !old.contains(one)).cloned().collect();
-        all.extend(new.iter().cloned());
-        for member in &wanted {
-            let place = dir.join(&member.name);
-            make_dir(&place)?;
-            issue_certificate(&place, member, &issuer)?;
-            write(&place.join("ca.crt"), &read(&dir.join("ca.crt"))?)?;
-            let file = place.join("node.yml");
-            if file.exists() {
-                console.note(&format!(
-                    "note: {} already exists and was not changed",
-                    file.display()
-                ));
-            } else {
-                write(&file, &self.node_file(member, &all, &secrets))?;
-            }
+        if !known.is_empty() && self.new != NewCluster::default() {
+            return Err(refused!(
+                "{} belongs to an existing cluster, but --proxy, --vip, --clients, --data-dir and --bin-dir apply only to a new one. \
+                 Hint: edit the node files on the nodes; `--renew --cert-name ADDRESS` adds a virtual IP to the certificates",
+                dir.display()
+            ));
         }
+        if (self.is_move || self.renew || self.from.is_some()) && !dir.join("ca.key").exists() {
+            return Err(refused!(
+                "{}/ca.key does not exist. Hint: specify the directory that `matriarch init` created with --output",
+                dir.display()
+            ));
+        }
+        if self.is_move {
+            self.relocate(&dir, &known, console)?;
+            return Ok(CommandStatus::Success);
+        }
+        let wanted = if self.nodes.is_empty() {
+            known.clone()
+        } else {
+            members(&self.nodes, &known)?
+        };
+        let template = self.template(console)?;
+        let secrets = Secrets::new();
+        let node_file = |member: &Member| match &template {
+            _ if known.contains(member) && self.renew => Ok(None),
+            _ if known.contains(member) => Err(refused!(
+                "files for node {} already exist. Hint: use --renew to issue a new certificate; to generate all its files again, \
+                 remove {} and use --from",
+                member.name,
+                dir.join(&member.name).display()
+            )),
+            _ if self.renew => Err(refused!(
+                "{} has no files for a node at {}",
+                dir.display(),
+                member.host
+            )),
+            Some(template) if template.name == member.name || template.host == member.host => Err(refused!(
+                "{} has the same name or address as the node of --from",
+                member.name
+            )),
+            Some(template) => Ok(Some(template.derive(&member.name, &member.host)?)),
+            None if known.is_empty() => Ok(Some(self.node_file(member, &wanted, &secrets))),
+            None => Err(refused!(
+                "a new node needs the cluster's current settings and passwords. Hint: copy {HOME}/node.yml from a member, and \
+                 specify that file with --from"
+            )),
+        };
+        let texts = wanted.iter().map(node_file).collect::<Result<Vec<_>, _>>()?;
+        self.issue_certificates(&dir, &wanted, template.as_ref())?;
         console.say(&format!(
             "{} contains a directory for each node. Copy the files and start the nodes:\n",
             dir.display()
         ))?;
-        for member in &wanted {
-            let host = &member.host;
-            let place = dir.join(&member.name).display().to_string();
-            // The node file on the node may have been changed since.
-            let files = match old.contains(member) {
-                true => format!("{place}/node.crt {place}/node.key {place}/ca.crt"),
-                false => format!("{place}/*"),
+        for (member, text) in wanted.iter().zip(texts) {
+            let place = dir.join(&member.name);
+            // The node file of an existing node may have been edited there.
+            let files = match text {
+                Some(text) => write(&place.join("node.yml"), &text).map(|()| &["*"][..])?,
+                None => &CERTIFICATE_FILES,
             };
-            let target = match host.contains(':') {
-                true => format!("[{host}]"),
-                false => host.clone(),
-            };
-            console.say(&format!(
-                "  ssh root@{host} mkdir -p {HOME} && scp {files} root@{target}:{HOME}/ &&\n    ssh root@{host} 'chown -R postgres: \
-                 {HOME} && systemctl enable --now matriarch && systemctl reload matriarch'"
-            ))?;
-        }
-        if !old.is_empty() && !new.is_empty() {
-            let names: Vec<&str> = old.iter().map(|one| one.name.as_str()).collect();
-            let hba_rules: String = new.iter().map(Member::hba_rules).collect();
-            console.say(&format!(
-                "\nFirst allow the new nodes to connect to {}: add these lines to postgresql.pg_hba in {HOME}/node.yml, \
-                 before its last entry, then run `systemctl reload matriarch`:\n\n{}",
-                names.join(", "),
-                hba_rules.trim_end()
+            console.say(&member.deploy(
+                &place,
+                files,
+                "systemctl enable --now matriarch && systemctl reload matriarch",
             ))?;
         }
         console.say(&format!(
@@ -207,8 +232,135 @@ impl Init {
         Ok(CommandStatus::Success)
     }
 
+    /// Reads the file of `--from`, and notes what the operator must review in the result.
+    fn template(&self, console: &mut Console<'_>) -> Result<Option<NodeTemplate>, CliError> {
+        let Some(file) = &self.from else { return Ok(None) };
+        let template = NodeTemplate::parse(file, &console.read(file)?)?;
+        check_scope(file, &template, &self.scope)?;
+        if template.has("tags") {
+            console.note(&format!(
+                "note: the tags of {} were copied; review them in the new node file",
+                template.name
+            ));
+        }
+        if !template
+            .values("postgresql.pg_hba")
+            .iter()
+            .any(|rule| rule.contains(MEMBERS))
+        {
+            console.note(&format!("note: postgresql.pg_hba does not use {MEMBERS}; make sure that it admits the new node on every member"));
+        }
+        Ok(Some(template))
+    }
+
+    /// Issues the certificate for a node's new address, and prints the commands that change it in all node files.
+    fn relocate(&self, dir: &Path, known: &[Member], console: &mut Console<'_>) -> Result<(), CliError> {
+        let name = match &self.nodes[..] {
+            [word] => word.split_once('=').map(|(name, _)| name),
+            _ => None,
+        };
+        let name = name
+            .ok_or_else(|| refused!("--move changes one node at a time. Hint: specify NAME=NEW_ADDRESS"))?;
+        let (old, others): (Vec<Member>, Vec<Member>) =
+            known.iter().cloned().partition(|member| member.name == name);
+        let ([old], [new]) = (&old[..], &members(&self.nodes, &others)?[..]) else {
+            return Err(refused!("{} has no files for a node named {name}", dir.display()));
+        };
+        if old.host == new.host {
+            return Err(refused!(
+                "{name} already has the address {}. Hint: use --renew to issue a new certificate",
+                new.host
+            ));
+        }
+        self.issue_certificates(dir, std::slice::from_ref(new), None)?;
+        let (place, from, to) = (
+            dir.join(name),
+            address_prefix(&old.host),
+            address_prefix(&new.host),
+        );
+        let file = place.join("node.yml");
+        write(
+            &file,
+            &read(&file)?.replace(&format!("'{from}"), &format!("'{to}")),
+        )?;
+        let pattern = from.replace('.', r"\.").replace('[', r"\[");
+        let edit = format!(r"sed -i -E 's/([^[:alnum:].-]){pattern}/\1{to}/g' {HOME}/node.yml");
+        console.say(&format!(
+            "When {name} has the address {}, run these commands:\n",
+            new.host
+        ))?;
+        console.say(&new.deploy(
+            &place,
+            &CERTIFICATE_FILES,
+            &format!("{edit} && systemctl restart matriarch"),
+        ))?;
+        others
+            .iter()
+            .try_for_each(|other| console.say(&format!("  ssh root@{} \"{edit}\"", other.host)))
+    }
+
+    /// Issues the certificates of these nodes, with the shared names of this and all earlier runs.
+    fn issue_certificates(
+        &self,
+        dir: &Path,
+        nodes: &[Member],
+        template: Option<&NodeTemplate>,
+    ) -> Result<(), CliError> {
+        if let Some(name) = self
+            .cert_name
+            .iter()
+            .find(|name| !is_host(name.strip_prefix("*.").unwrap_or(name)))
+        {
+            return Err(refused!(
+                "--cert-name: \"{name}\" is not a host name or an IP address"
+            ));
+        }
+        let file = dir.join(SHARED_NAMES);
+        let earlier = if file.exists() {
+            read(&file)?
+        } else {
+            String::new()
+        };
+        let copied = template
+            .iter()
+            .flat_map(|template| template.values("vip.address"))
+            .filter_map(|vip| vip.parse().ok());
+        let vips = copied
+            .chain(self.new.vip)
+            .map(|vip: IpNet| vip.addr().to_string());
+        let names: BTreeSet<String> = earlier
+            .split_whitespace()
+            .map(str::to_owned)
+            .chain(self.cert_name.clone())
+            .chain(vips)
+            .collect();
+        if let Some(node) = nodes.iter().find(|node| names.contains(&node.host)) {
+            return Err(refused!(
+                "{} is the address of {}, and also the virtual IP or a name shared by all nodes. Hint: use separate addresses",
+                node.host,
+                node.name
+            ));
+        }
+        make_dir(dir)?;
+        let issuer = authority(dir, &self.scope)?;
+        write(
+            &file,
+            &names.iter().flat_map(|name| [name, "\n"]).collect::<String>(),
+        )?;
+        for node in nodes {
+            let place = dir.join(&node.name);
+            make_dir(&place)?;
+            issue_certificate(&place, node, &names, &issuer)?;
+            write(&place.join("ca.crt"), &read(&dir.join("ca.crt"))?)?;
+        }
+        Ok(())
+    }
+
     fn node_file(&self, me: &Member, all: &[Member], secrets: &Secrets) -> String {
-        let Self { scope, clients, .. } = self;
+        let (scope, clients) = (
+            &self.scope,
+            self.new.clients.as_deref().unwrap_or(DEFAULT_CLIENTS),
+        );
         let name = &me.name;
         let Secrets {
             peers,
@@ -221,10 +373,17 @@ impl Init {
         let partners: Vec<String> = others
             .map(|other| format!("'{}'", host_port(&other.host, PEER_PORT)))
             .collect();
-        let nodes: String = all.iter().map(Member::hba_rules).collect();
-        let data_dir = self.data_dir.clone();
+        let proxy = if self.new.proxy {
+            "\n# Built-in proxy: port 5000 connects to the primary, and port 5001 to the replicas.\nproxy: {}\n"
+        } else {
+            ""
+        };
+        let vip = self.new.vip.map_or_else(String::new, |vip| {
+            format!("\n# Virtual IP, assigned to the primary.\nvip:\n  address: '{vip}'\n")
+        });
+        let data_dir = self.new.data_dir.clone();
         let data_dir = data_dir.unwrap_or_else(|| Path::new("/var/lib/postgresql").join(scope));
-        let bin_dir = self.bin_dir.as_ref();
+        let bin_dir = self.new.bin_dir.as_ref();
         let bin_dir = bin_dir.map_or_else(String::new, |dir| format!("  bin_dir: '{}'\n", dir.display()));
         format!(
             "\
@@ -298,10 +457,12 @@ postgresql:
     ssl: 'on'
     ssl_cert_file: {HOME}/node.crt
     ssl_key_file: {HOME}/node.key
-  pg_hba:
+  pg_hba:                       # {MEMBERS} stands for the addresses of all current members
     - local all all peer
-{nodes}    - hostssl all all {clients} scram-sha-256
-",
+    - hostssl all all {MEMBERS} scram-sha-256
+    - hostssl replication replicator {MEMBERS} scram-sha-256
+    - hostssl all all {clients} scram-sha-256
+{proxy}{vip}",
             peer = host_port(&me.host, PEER_PORT),
             rest = host_port(&me.host, REST_PORT),
             server = host_port(&me.host, POSTGRES_PORT),
@@ -323,23 +484,21 @@ fn members(words: &[String], known: &[Member]) -> Result<Vec<Member>, CliError> 
         };
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let all = || known.iter().chain(&found);
+        let (name, host) = match all().find(|one| name.is_none() && one.name == host) {
+            Some(one) => (Some(one.name.clone()), one.host.clone()),
+            None => (name, host),
+        };
         let name = name.or_else(|| Some(all().find(|one| one.host == host)?.name.clone()));
         let name = name.unwrap_or_else(|| {
             let free = |number: &usize| all().all(|one| one.name != format!("node{number}"));
             format!("node{}", (1..).find(free).unwrap_or_default())
         });
-        let plain = |text: &str, more: &[char]| {
-            !text.is_empty()
-                && text
-                    .chars()
-                    .all(|c| c.is_ascii_alphanumeric() || more.contains(&c))
-        };
-        if !plain(&name, &['-', '_', '.']) || name.starts_with('.') {
+        if !is_plain(&name, &['-', '_', '.']) || name.starts_with('.') {
             return refused(format!(
                 "invalid node name \"{name}\". Hint: use letters, digits, - and _"
             ));
         }
-        if !plain(&host, &['-', '.', ':']) || host.contains(':') && host.parse::<IpAddr>().is_err() {
+        if !is_host(&host) {
             return refused(format!(
                 "invalid host \"{host}\". Hint: specify an address without a port, such as node1=10.0.0.11"
             ));
@@ -354,7 +513,7 @@ fn members(words: &[String], known: &[Member]) -> Result<Vec<Member>, CliError> 
             .filter(|other| other.name != name || other.host != host)
         {
             return refused(format!(
-                "files for node {} at {} already exist",
+                "files for node {} at {} already exist. Hint: use --move to change its address, or remove its directory if it is no longer a member",
                 other.name, other.host
             ));
         }
@@ -363,36 +522,76 @@ fn members(words: &[String], known: &[Member]) -> Result<Vec<Member>, CliError> 
     Ok(found)
 }
 
+fn is_plain(text: &str, more: &[char]) -> bool {
+    !text.is_empty()
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || more.contains(&c))
+}
+
+fn is_host(text: &str) -> bool {
+    match text.parse::<IpAddr>() {
+        Ok(ip) => !ip.is_unspecified() && !ip.is_multicast(),
+        Err(_) => is_plain(text, &['-', '.']) && text.contains(|c: char| c.is_ascii_alphabetic()),
+    }
+}
+
+fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
+    let vip: IpNet = text
+        .parse()
+        .map_err(|_| "expected an address with a prefix length, such as 10.0.0.100/24")?;
+    let is_reserved =
+        vip.prefix_len() + 1 < vip.max_prefix_len() && [vip.network(), vip.broadcast()].contains(&vip.addr());
+    if is_reserved {
+        Err("expected the address of a host, not of a network or its broadcast")
+    } else {
+        Ok(vip)
+    }
+}
+
+fn parse_clients(text: &str) -> Result<String, &'static str> {
+    let is_name = is_host(text) && text.parse::<IpAddr>().is_err();
+    match is_name || text.parse::<IpNet>().is_ok() {
+        true => Ok(text.to_owned()),
+        false => Err("expected a network such as 10.1.0.0/16, a host name, samenet or all"),
+    }
+}
+
+fn parse_directory(text: &str) -> Result<PathBuf, &'static str> {
+    if text.starts_with('/') && !text.contains(['\'', '\n']) {
+        Ok(text.into())
+    } else {
+        Err("expected an absolute path without quotes")
+    }
+}
+
 /// The nodes that have files in this directory.
-fn known(dir: &Path, scope: &str) -> Result<Vec<(Member, Config)>, CliError> {
+fn known(dir: &Path, scope: &str) -> Result<Vec<Member>, CliError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let file = entry.path().join("node.yml");
-        if !file.is_file() {
-            continue;
+        if file.is_file() {
+            let node = NodeTemplate::parse(&file, &read(&file)?)?;
+            check_scope(&file, &node, scope)?;
+            found.push(Member {
+                name: node.name,
+                host: node.host,
+            });
         }
-        let loaded = config::load(&file, &BTreeMap::new())?;
-        let config = loaded.config;
-        if config.scope != scope {
-            return Err(refused!(
-                "{} belongs to cluster {}, not {scope}",
-                file.display(),
-                config.scope
-            ));
-        }
-        let host = config
-            .raft
-            .self_addr
-            .rsplit_once(':')
-            .map_or("", |(host, _)| host);
-        let member = Member {
-            name: config.name.to_string(),
-            host: host.trim_start_matches('[').trim_end_matches(']').to_owned(),
-        };
-        found.push((member, config));
     }
-    found.sort_by(|(one, _), (other, _)| one.name.cmp(&other.name));
+    found.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(found)
+}
+
+fn check_scope(file: &Path, node: &NodeTemplate, scope: &str) -> Result<(), CliError> {
+    match node.scope == scope {
+        true => Ok(()),
+        false => Err(refused!(
+            "{} belongs to cluster {}, not {scope}. Hint: specify the cluster with --scope",
+            file.display(),
+            node.scope
+        )),
+    }
 }
 
 /// The directory's certificate authority, created if missing.
@@ -427,19 +626,21 @@ fn authority(dir: &Path, scope: &str) -> Result<Issuer<'static, KeyPair>, CliErr
     Ok(Issuer::new(params, key))
 }
 
-/// Issues a new certificate for a node's name and host.
+/// Issues a new certificate for a node's name and host, and the `shared` names.
 fn issue_certificate(
     place: &Path,
     member: &Member,
+    shared: &BTreeSet<String>,
     issuer: &Issuer<'static, KeyPair>,
 ) -> Result<(), CliError> {
     let file = place.join("node.crt");
-    let names = vec![
+    let mut names = vec![
         member.name.clone(),
         member.host.clone(),
         "localhost".to_owned(),
         "127.0.0.1".to_owned(),
     ];
+    names.extend(shared.iter().cloned());
     let failed = |why: rcgen::Error| CliError::file(&file, why);
     let mut params = CertificateParams::new(names.clone()).map_err(failed)?;
     // libpq before version 15 compares the host only with names of the type dNSName, even if it is an IP address.
@@ -513,9 +714,11 @@ mod tests {
             nodes: nodes.to_vec(),
             scope: "cluster1".to_owned(),
             output: None,
-            clients: "samenet".to_owned(),
-            data_dir: None,
-            bin_dir: None,
+            cert_name: Vec::new(),
+            from: None,
+            is_move: false,
+            renew: false,
+            new: NewCluster::default(),
         };
         for member in &all {
             let file = format!("../configs/three-nodes/{}.yml", member.name);
@@ -550,16 +753,9 @@ mod tests {
         let named = members("db-a=10.0.0.1 10.0.0.2 fd00::3").unwrap();
         let all: Vec<String> = named
             .iter()
-            .map(|one| format!("{} {} {}", one.name, host_port(&one.host, 1), one.network()))
+            .map(|one| format!("{} {}", one.name, host_port(&one.host, 1)))
             .collect();
-        assert_eq!(
-            all,
-            [
-                "db-a 10.0.0.1:1 10.0.0.1/32",
-                "node1 10.0.0.2:1 10.0.0.2/32",
-                "node2 [fd00::3]:1 fd00::3/128"
-            ]
-        );
+        assert_eq!(all, ["db-a 10.0.0.1:1", "node1 10.0.0.2:1", "node2 [fd00::3]:1"]);
         for (words, why) in [
             ("a=10.0.0.1:2222", "without a port"),
             ("a=x' a=y", "invalid host"),

@@ -3,7 +3,7 @@
 use crate::cli::document::{array, flag, text};
 use crate::cli::output::rows::{Column, Format, ResultTable};
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target};
-use crate::rest_client::ApiRequest;
+use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -68,30 +68,44 @@ impl MemberCommand {
             }
             Action::Add { name } => {
                 let body = json!({"name": name});
-                ask(target, console, Method::POST, &body).await
+                report(&send(target, console, Method::POST, &body).await?, console)
             }
             Action::Remove { name, force } => {
+                let preview = send(
+                    target,
+                    console,
+                    Method::DELETE,
+                    &json!({"name": name, "force": force, "dry_run": true}),
+                )
+                .await?;
+                if preview.status != 200 {
+                    return report(&preview, console);
+                }
+                console.say(&preview.text)?;
                 let question = format!("Are you sure you want to remove {name} from the cluster?");
                 if !force && !console.confirm(&question)? {
                     console.say("Nothing was changed.")?;
                     return Ok(CommandStatus::Refused);
                 }
                 let body = json!({"name": name, "force": force});
-                ask(target, console, Method::DELETE, &body).await
+                report(&send(target, console, Method::DELETE, &body).await?, console)
             }
         }
     }
 }
 
-async fn ask(
+async fn send(
     target: &Target,
     console: &mut Console<'_>,
     method: Method,
     body: &Value,
-) -> Result<CommandStatus, CliError> {
+) -> Result<ApiResponse, CliError> {
     let cluster = Cluster::find(target, None, console).await?;
     let request = ApiRequest::change(method, "/members", Some(body));
-    let reply = cluster.send_any(None, &request).await?;
+    cluster.send_any(None, &request).await
+}
+
+fn report(reply: &ApiResponse, console: &mut Console<'_>) -> Result<CommandStatus, CliError> {
     let well = reply.status == 200;
     let word = if well { "Success" } else { "Failed" };
     console.say(&format!("{word}: {}", reply.text))?;
@@ -107,7 +121,7 @@ fn sheet(document: &Value) -> ResultTable {
             Column::left("Address"),
             Column::left("Vote"),
             Column::left("Data"),
-            Column::right("Last heard"),
+            Column::right("Last report"),
             Column::right("Level"),
         ],
         rows: array(document, "members").iter().map(row).collect(),
@@ -152,7 +166,7 @@ mod tests {
              "level": 3, "last_heard_ms": 61_000, "leaving": true},
         ], "removed": []});
         let table = sheet(&document).render(Format::Tsv);
-        let expected = "Member\tRaft id\tAddress\tVote\tData\tLast heard\tLevel\n\
+        let expected = "Member\tRaft id\tAddress\tVote\tData\tLast report\tLevel\n\
                         n1\t18446744073709551615\t10.0.0.1:2222\tleader\tyes\t120 ms\t3\n\
                         n2\t7\tnone\tnone (leaving)\twitness\t61 s\t3\n";
         assert_eq!(table, expected);

@@ -103,7 +103,7 @@ fn serve(config: Config, journal: &Logging) -> Result<(), CliError> {
 fn restart() -> std::io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
-    let mut command = match std::env::current_exe() {
+    let mut command = match crate::helper::installed_binary() {
         Ok(exe) => std::process::Command::new(exe),
         Err(error) => return error,
     };

@@ -20,6 +20,8 @@ pub enum Event {
     ArmFailed(Epoch),
     /// The disk was checked.
     DiskChecked(DiskCheck),
+    /// The installed binary was checked.
+    BinaryChecked(Result<(), cluster::Failure>),
     /// The node of a silent primary was connected to.
     Reached(Primary, Reachability),
     /// The dynamic configuration was saved beside the data.
@@ -77,6 +79,8 @@ pub enum Action {
     },
     /// Check whether PostgreSQL can use its disk.
     CheckDisk(DiskUse),
+    /// Check whether the installed binary could run this node.
+    CheckBinary,
     /// Connect to the node of a primary that is silent.
     CheckReachability(Primary),
     /// Save the dynamic configuration beside the data, and the settings with which the server runs.

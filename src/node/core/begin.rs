@@ -34,9 +34,11 @@ impl Core {
             Step::AbandonEpoch(epoch) => {
                 self.record(|facts| facts.used = epoch);
                 self.server.begin(epoch);
-                self.server.trouble = Some(format!("was not in the state required for epoch {epoch}"));
+                self.server.trouble = Some(format!(
+                    "was stopped, because it was not running as the elected primary (epoch {epoch})"
+                ));
                 self.record_running(
-                    Operation::Fence("it is not in the state required for its epoch".to_owned()),
+                    Operation::Fence("it is not running as the elected primary".to_owned()),
                     seen,
                 );
             }
@@ -201,8 +203,13 @@ impl Core {
         // The server's slots may have been dropped while it was a standby, or never created.
         self.slots.forget();
         self.retries.at.remove(&Kind::Maintain);
-        self.actions
-            .info(format!("becoming primary of epoch {epoch} ({origin:?})"));
+        let how = match origin {
+            Origin::Bootstrap => "the first primary",
+            Origin::Promotion => "primary by promotion",
+            Origin::Restart => "primary again by a restart",
+            Origin::Standby => "the standby leader",
+        };
+        self.actions.info(format!("becoming {how} (epoch {epoch})"));
     }
 
     /// The new copy gets its identity first: what the old one has acknowledged must not be expected of it, even if the

@@ -158,7 +158,7 @@ fn before_the_group_is_heard(local: &Local<'_>, seen: &Observation) -> Duty {
         local.running.is_none() && local.process == Process::Up(Some(Role::Primary)) && !local.guest;
     match (is_over, is_stray) {
         (true, _) => Duty::Fence("its lease is expiring and the Raft group is unreachable".to_owned()),
-        (_, true) => Duty::Fence("it is running as a primary without an epoch".to_owned()),
+        (_, true) => Duty::Fence("it is running as a primary, but this member was not elected".to_owned()),
         _ => Duty::Wait("waiting for contact with the Raft group".to_owned()),
     }
 }

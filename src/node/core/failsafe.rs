@@ -60,7 +60,10 @@ impl Core {
             return Err(refusal!(Failed, "Running as a leader"));
         }
         if held != Some((&MemberName::from(primary), epoch)) {
-            return Err(refusal!(Conflict, "{primary} does not hold epoch {epoch}"));
+            return Err(refusal!(
+                Conflict,
+                "{primary} is not the current primary (epoch {epoch})"
+            ));
         }
         if now.since(seen.answer.at) < HEARD_MS {
             return Err(refusal!(

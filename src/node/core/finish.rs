@@ -84,7 +84,7 @@ impl Core {
             OperationResult::Declined(epoch, why) => self.on_declined(epoch, why, seen),
             OperationResult::NotPromoted(epoch, why) => {
                 self.actions
-                    .error(format!("could not become primary of epoch {epoch}: {why}"));
+                    .error(format!("could not become primary (epoch {epoch}): {why}"));
                 self.health.doubt(seen.now);
                 if !matches!(operation, Operation::Promote { .. }) {
                     let due = self.callbacks.failed_start();
@@ -189,7 +189,7 @@ impl Core {
         if matches!(operation, Operation::Resume { .. }) {
             self.record(|facts| facts.guest = false);
             self.actions.info(format!(
-                "primary of epoch {epoch}: continuing after a restart of the daemon"
+                "primary (epoch {epoch}): continuing after a restart of the daemon"
             ));
             return;
         }
@@ -213,12 +213,12 @@ impl Core {
                 .info("promoted self to leader by acquiring session lock");
         }
         self.actions
-            .info(format!("primary of epoch {epoch}: accepting writes"));
+            .info(format!("primary (epoch {epoch}): accepting writes"));
     }
 
     /// Handles a refusal by `pre_promote`, before anything was changed: the standby continues as one.
     fn on_declined(&mut self, epoch: Epoch, why: String, seen: &Observation) {
-        self.actions.warn(format!("not promoted in epoch {epoch}: {why}"));
+        self.actions.warn(format!("not promoted (epoch {epoch}): {why}"));
         let spared_ms = seen.settings.ttl_ms.max(DECLINED_MS);
         let until = seen.now.plus(spared_ms);
         self.health.spared.declined(why.clone(), until);
@@ -252,7 +252,7 @@ impl Core {
                 let idle = self.under_way.is_idle();
                 if self.replication.proved(*synced, &seen.state, idle) {
                     self.actions.info(format!(
-                        "primary of epoch {}: synchronous standbys caught up; accepting connections",
+                        "primary (epoch {}): synchronous standbys caught up; accepting connections",
                         synced.epoch
                     ));
                 }

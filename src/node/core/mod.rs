@@ -284,6 +284,7 @@ impl Core {
                     _ => {}
                 }
             }
+            Event::BinaryChecked(result) => self.binary_checked(result, seen),
             Event::Reached(primary, found) => self.primary.reached(primary, found, now),
             Event::ConfigurationSaved => self.server.saving = false,
             Event::Reread => self.replication.reread = true,

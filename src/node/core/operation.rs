@@ -15,6 +15,8 @@ use std::sync::Arc;
 pub struct DesiredConfig {
     /// Dynamic configuration.
     pub settings: Arc<Settings>,
+    /// The members that `pg_hba.conf` must admit.
+    pub members: Vec<crate::cluster::MemberHosts>,
     /// The server to stream from.
     pub upstream: Option<Upstream>,
     /// `synchronous_standby_names`; `None` in asynchronous mode.

@@ -6,7 +6,9 @@ use super::data::DataDirStatus;
 use super::observation::Observation;
 use super::operation::{Operation, Slot};
 use super::requests::PendingRestart;
-use crate::cluster::{Epoch, EpochClaim, Failure, MemberProgress, NodeRequest, RequestResult, ResultCode};
+use crate::cluster::{
+    Epoch, EpochClaim, Failure, MemberProgress, NodeRequest, RequestResult, ResultCode, Revision,
+};
 use crate::decide::duty::{Data, Process};
 use crate::procedure::overlap::{Activity, admit};
 use crate::procedure::restart_request::Request;
@@ -161,15 +163,17 @@ impl Core {
                 self.end_restart(Some(why.unwrap_or_default()));
             }
         }
-        let owed =
-            started(seen).and_then(|started| rolling_restart::duty(&seen.state, &seen.config.name, started));
-        if let Some((id, timeout_s)) = owed
+        if let Some(duty) = rolling_duty(seen)
             && self.caught_up
-            && self.requests.rolling.as_ref().is_none_or(|(last, _)| *last != id)
+            && self.requests.rolling_since != duty.since
             && self.why_no_restart(&Request::default(), seen).is_none()
         {
-            self.requests.rolling = Some((id, MemberProgress::default()));
-            self.begin_restart(timeout_s, None, seen);
+            self.requests.rolling_since = duty.since;
+            self.requests.rolling = Some((duty.id, MemberProgress::default()));
+            match duty.replace_binary {
+                true => self.actions.push(Action::CheckBinary),
+                false => self.begin_restart(duty.timeout_s, None, seen),
+            }
         }
         let window_ms = seen.settings.loop_wait_s.saturating_mul(1_500);
         let Some((request, why_not)) = self.requests.due(seen.wall_ms, started(seen), window_ms) else {
@@ -188,6 +192,30 @@ impl Core {
                 .warn(format!("the scheduled restart is canceled: {why}")),
             None => self.begin_restart(request.timeout_s, None, seen),
         }
+    }
+
+    /// Begins the restart of the daemon if the installed binary can run, and the rolling restart still requires it.
+    pub(super) fn binary_checked(&mut self, result: Result<(), Failure>, seen: &Observation) {
+        let is_due = !self.is_leaving()
+            && rolling_duty(seen).is_some_and(|duty| duty.since == self.requests.rolling_since);
+        match (result, &mut self.requests.rolling) {
+            (Err(why), Some((_, progress))) => {
+                self.actions.error(why.to_string());
+                (progress.is_done, progress.error) = (true, Some(why));
+            }
+            (Ok(()), _) if is_due => {
+                self.actions
+                    .info("restarting the daemon with the new Matriarch binary; stopping PostgreSQL first");
+                (self.requests.replaces_binary, self.leaving) = (true, Some(None));
+            }
+            // If the duty returns, the check is repeated.
+            _ => self.requests.rolling_since = Revision(0),
+        }
+    }
+
+    /// Whether the daemon is to be started again from the installed binary when the node loop has ended.
+    pub fn replaces_binary(&self) -> bool {
+        self.requests.replaces_binary
     }
 
     /// Answers the restart in progress, which has failed if there is an `error`. Success is reported only when every node can know that the server runs, because the
@@ -264,6 +292,10 @@ impl Core {
             .warn("reinitialization canceled: no primary is reachable, and this data may be needed. Hint: repeat it when one is running");
         }
     }
+}
+
+fn rolling_duty(seen: &Observation) -> Option<rolling_restart::RestartDuty> {
+    rolling_restart::duty(&seen.state, &seen.config.name, started(seen)?)
 }
 
 /// When the running server was started.

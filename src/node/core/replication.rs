@@ -118,6 +118,12 @@ pub(super) fn wanted(
     });
     DesiredConfig {
         settings: seen.settings.clone(),
+        members: seen
+            .state
+            .members
+            .values()
+            .map(|member| (&member.info).into())
+            .collect(),
         upstream,
         names: names(seen),
         counted_slots: counted_slots(seen),

@@ -25,6 +25,10 @@ pub(super) struct Requests {
     scheduled: Option<Scheduled>,
     /// The last rolling restart that has restarted this member, and how far that is.
     pub(super) rolling: Option<(Revision, MemberProgress)>,
+    /// The revision at which that restart was ordered.
+    pub(super) rolling_since: Revision,
+    /// Whether the daemon stops in order to be started from the installed binary.
+    pub(super) replaces_binary: bool,
     /// Whether to replace the data although it is intact.
     pub(super) fresh_copy: bool,
     /// Whether this standby leader was reinitialized, and its cluster has not yet agreed on the timeline of the new copy.

@@ -1,5 +1,6 @@
 //! PostgreSQL's configuration files: reading, validating and writing them.
 
+pub(super) mod hba;
 pub(super) mod placement;
 pub(super) mod read;
 pub(super) mod start_check;

@@ -393,7 +393,9 @@ fn mistakes(stderr: &[String], file: &TriedFile) -> Option<String> {
                 .ok()
         });
         let about = about.split(&format!(" in file {path}")).next().unwrap_or(about);
-        let about = about.replace(&path, "it");
+        let about = about
+            .replace(&format!("configuration file {path}"), "it")
+            .replace(&path, "it");
         let text = number.and_then(|number| file.text.lines().nth(number.checked_sub(1)?));
         found.push(match (number, text.filter(|text| !holds_secret(text))) {
             (Some(number), Some(text)) => format!("line {number}, '{}': {about}", text.trim()),

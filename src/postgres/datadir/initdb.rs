@@ -71,9 +71,9 @@ impl NewData {
         }
         match self.postgres.data().inspect()? {
             DataDir::Present(control) => Ok(control.system_id),
-            other => Err(Program::failed(
+            _ => Err(Program::failed(
                 "initdb",
-                format!("it exited successfully, but the data directory is not usable (state: {other:?})"),
+                "it exited successfully, but did not create a usable data directory".to_owned(),
             )),
         }
     }

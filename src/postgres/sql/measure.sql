@@ -19,6 +19,11 @@ SELECT json_build_object(
     FROM pg_db_role_setting CROSS JOIN unnest(setconfig) AS item CROSS JOIN lower(split_part(item, '=', 2)) AS value
       LEFT JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase
     WHERE split_part(item, '=', 1) = 'synchronous_commit' AND value NOT IN ('on', 'remote_apply', 'true', 'yes', '1') ORDER BY 1 LIMIT 5),
+  -- A single read-only database may be intended. The database postgres counts only if there is no other.
+  'is_read_only', (SELECT bool_and(coalesce((SELECT split_part(item, '=', 2) ~* '^(on|t|y|1)' FROM pg_db_role_setting, unnest(setconfig) AS item
+      WHERE setrole = 0 AND setdatabase IN (0, d.oid) AND split_part(item, '=', 1) = 'default_transaction_read_only'
+      ORDER BY setdatabase DESC LIMIT 1), false))
+    FROM pg_database d WHERE datallowconn AND NOT datistemplate GROUP BY datname = 'postgres' ORDER BY datname = 'postgres' LIMIT 1) IS TRUE,
   'commit_waits', ARRAY(SELECT DISTINCT CASE WHEN wait_event = 'SyncRep' THEN concat(pid, query_start) ELSE pg_current_wal_flush_lsn()::text END
     FROM activity WHERE lower(wait_event) IN ('syncrep', 'walwrite', 'walsync') AND NOT pg_is_in_recovery()),
   'archive_waits', ARRAY(SELECT concat(name, last_archived_wal) FROM queue, pg_stat_archiver ORDER BY name LIMIT 1),

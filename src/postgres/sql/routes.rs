@@ -218,7 +218,7 @@ pub(super) fn routes(setup: &Setup, owner: Option<Owner>) -> Vec<Route> {
 }
 
 /// The TLS modes that libpq would try, in its order. `prefer` begins with TLS.
-fn modes(login: &Login) -> Vec<SslMode> {
+pub(crate) fn modes(login: &Login) -> Vec<SslMode> {
     match login.options.get("sslmode").map_or("prefer", String::as_str) {
         "disable" => vec![SslMode::Disable],
         "allow" => vec![SslMode::Disable, SslMode::Require],

@@ -8,6 +8,9 @@
 //! A member has been restarted when its server has another start time and streams again. So a restart is neither lost nor repeated when
 //! a daemon or the Raft leader is replaced. The first member that does not come back, a failover or a pause ends the procedure, and the
 //! other members are left alone.
+//!
+//! A member whose Matriarch binary was replaced restarts its daemon instead, which stops and starts PostgreSQL, the guard and the proxy.
+//! It cannot vote meanwhile, so the other members must keep the majority.
 
 use super::overlap::{Activity, admit};
 use super::restart_request::Request;
@@ -43,6 +46,11 @@ pub(super) fn describe(restart: &RollingRestart) -> String {
         RestartPhase::Wait if restart.remaining.is_empty() => "checking for pending restarts".to_owned(),
         RestartPhase::Wait => format!("members left to restart: {}", list(&restart.remaining)),
         RestartPhase::Switchover(to) => format!("switching over from {} to {to}", restart.primary),
+        RestartPhase::Restart {
+            member,
+            replace_binary: true,
+            ..
+        } => format!("restarting {member} with the new Matriarch binary"),
         RestartPhase::Restart { member, .. } => format!("restarting {member}"),
         RestartPhase::Verify => "verifying the restarted members".to_owned(),
     }
@@ -96,6 +104,7 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
         return Err(refusal!("no member meets the restart conditions"));
     }
     check_spare(view)?;
+    check_votes(view, &remaining)?;
     let others = || standbys(state).filter_map(|name| state.member(name));
     if remaining.contains(primary) && others().next().is_some() && !others().any(is_promotable) {
         return Err(refusal!(
@@ -153,7 +162,7 @@ pub(super) fn advance(restart: &RollingRestart, evidence: &Evidence<'_>) -> Resu
             ));
         }
         RestartPhase::Restart { member, .. } if state.is_removed(member) => {}
-        RestartPhase::Restart { member, started } => {
+        RestartPhase::Restart { member, started, .. } => {
             if let Some(error) = evidence
                 .progress(member)
                 .and_then(|progress| progress.error.as_ref())
@@ -193,6 +202,7 @@ fn begin_next(restart: RollingRestart, evidence: &Evidence<'_>) -> Result<Step, 
     let (view, state) = (evidence.view, evidence.view.state);
     all_healthy(&restart, evidence)?;
     check_spare(view)?;
+    check_votes(view, &restart.remaining)?;
     let Some(member) = restart.remaining.first().cloned() else {
         return Ok(enter(restart, RestartPhase::Verify, None));
     };
@@ -203,7 +213,16 @@ fn begin_next(restart: RollingRestart, evidence: &Evidence<'_>) -> Result<Step, 
     }
     if member != restart.primary || standbys(state).next().is_none() {
         let started = start_time(evidence.report(&member)?).cloned().unwrap_or_default();
-        return Ok(enter(restart, RestartPhase::Restart { member, started }, None));
+        let replace_binary = is_outdated(view, &member);
+        return Ok(enter(
+            restart,
+            RestartPhase::Restart {
+                member,
+                started,
+                replace_binary,
+            },
+            None,
+        ));
     }
     let to = choose_candidate(view, None).map_err(|not_ready| Waiting(not_ready.why))?;
     if !knows_slots(view, &to, evidence.began) {
@@ -242,8 +261,55 @@ fn check_spare(view: &View<'_>) -> Result<(), Refusal> {
     }
 }
 
+fn is_outdated(view: &View<'_>, name: &MemberName) -> bool {
+    view.fresh(name)
+        .is_some_and(|heard| heard.report.monitoring.is_outdated())
+}
+
+/// Checks that a majority remains while the daemon of one of these members is replaced.
+fn check_votes(view: &View<'_>, members: &[MemberName]) -> Result<(), Refusal> {
+    let Some(outdated) = members.iter().find(|name| is_outdated(view, name)) else {
+        return Ok(());
+    };
+    let peers = view
+        .state
+        .members
+        .values()
+        .filter(|member| !member.info.raft_addr.is_empty());
+    let peers: Vec<_> = peers.map(|member| &member.info.name).collect();
+    let why = format!("the daemon of {outdated} must be restarted to use the new Matriarch binary");
+    match peers.iter().find(|name| view.fresh(name).is_none()) {
+        Some(absent) => Err(refusal!(
+            NotYet,
+            "{why}, which is not safe while {absent} is unreachable. Hint: start it first"
+        )),
+        None if peers.len() == 2 => Err(refusal!(
+            "{why}, which interrupts writes in a cluster of two voters. Hint: add a witness, or run `systemctl restart matriarch` on each node"
+        )),
+        None => Ok(()),
+    }
+}
+
 fn verify(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
     all_healthy(restart, evidence)?;
+    // A member may have noticed the update only after its turn. It gets one more.
+    if let Some(name) = restart
+        .restarted
+        .iter()
+        .find(|name| is_outdated(evidence.view, name))
+    {
+        if restart.restarted.iter().filter(|other| *other == name).count() > 1 {
+            return Ok(expire(
+                restart,
+                &format!("{name} still runs the old Matriarch binary"),
+            ));
+        }
+        let again = RollingRestart {
+            remaining: vec![name.clone()],
+            ..restart.clone()
+        };
+        return Ok(enter(again, RestartPhase::Wait, None));
+    }
     let members = restart.restarted.iter().chain(&restart.not_pending);
     for name in members.filter(|name| !evidence.view.state.is_removed(name)) {
         if let Some(parameter) = pending_parameter(evidence, name)? {
@@ -282,14 +348,40 @@ pub(super) fn cancel(restart: &RollingRestart) -> Step {
     Step::End(ProcedureOutcome::Canceled(summary(restart)))
 }
 
-/// The restart that this node owes for its server that was started at `started`: the procedure's id, and the time allowed for the
-/// start in seconds.
-pub fn duty(state: &State, me: &MemberName, started: &str) -> Option<(Revision, Option<u64>)> {
+/// A restart that a node must carry out.
+#[derive(Clone, Copy, Debug)]
+pub struct RestartDuty {
+    /// The revision at which it was ordered, which identifies it.
+    pub since: Revision,
+    /// The id of the procedure.
+    pub id: Revision,
+    /// The time allowed for the start, in seconds.
+    pub timeout_s: Option<u64>,
+    /// Whether the daemon is restarted from the installed binary.
+    pub replace_binary: bool,
+}
+
+/// The restart that this node must carry out for its server that was started at `started`.
+pub fn duty(state: &State, me: &MemberName, started: &str) -> Option<RestartDuty> {
     state.running().find_map(|procedure| {
-        let Work::RollingRestart(restart) = &procedure.work else { return None };
-        let is_mine = matches!(&restart.phase, RestartPhase::Restart { member, started: old } if member == me && old == started);
+        let Work::RollingRestart(restart) = &procedure.work else {
+            return None;
+        };
+        let RestartPhase::Restart {
+            member,
+            started: old,
+            replace_binary,
+        } = &restart.phase
+        else {
+            return None;
+        };
         let is_calm = state.primacy.held().is_some() && interruption(restart, state).is_none();
-        (is_mine && is_calm).then_some((procedure.id, restart.timeout_s))
+        (member == me && old == started && is_calm).then_some(RestartDuty {
+            since: procedure.since,
+            id: procedure.id,
+            timeout_s: restart.timeout_s,
+            replace_binary: *replace_binary,
+        })
     })
 }
 
@@ -304,8 +396,12 @@ fn summary(restart: &RollingRestart) -> String {
         _ => None,
     };
     let untouched = restart.remaining.iter().filter(|name| Some(*name) != current);
+    let mut seen = std::collections::BTreeSet::new();
     let groups = [
-        ("restarted", list(&restart.restarted)),
+        (
+            "restarted",
+            list(restart.restarted.iter().filter(|name| seen.insert(*name))),
+        ),
         ("restart not confirmed", list(current)),
         ("not restarted", list(untouched)),
         ("no restart pending", list(&restart.not_pending)),

@@ -216,7 +216,7 @@ pub(super) fn advance(upgrade: &Upgrade, evidence: &Evidence<'_>) -> Result<Step
     };
     let behind = data_members(state)
         .find(is_behind)
-        .map(|name| format!("the target instance of {name} is not known to replicate"));
+        .map(|name| format!("{name} has not reported that its target instance is replicating"));
     match (&upgrade.phase, why_not_ready(upgrade, state).or(behind)) {
         (Prepare, Some(why)) => match on_primary()?.and_then(|progress| progress.error.as_ref()) {
             Some(Failure::Permanent(error)) if !upgrade.is_cut_over() => {

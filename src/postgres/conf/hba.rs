@@ -1,0 +1,482 @@
+//! Determines whether a pg_hba.conf rejects a connection that the cluster depends on.
+//!
+//! PostgreSQL cannot answer that for a connection from another host, so the rules are matched here, as described in "The pg_hba.conf
+//! File" of its manual. What depends on more than the text (role membership, included files, regular expressions, host names, external
+//! authentication) is assumed to admit the connection: only a certain rejection is reported.
+
+use crate::cluster::MemberHosts;
+use crate::postgres::sql::routes::{hosts, modes};
+use crate::postgres::{ConfFiles, Login, PostgresError, files};
+use ipnet::IpNet;
+use nix::unistd::{Uid, User};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
+use std::time::Duration;
+use tokio_postgres::config::SslMode;
+
+/// In the address field of `postgresql.pg_hba`, stands for the address of every member.
+pub const MEMBERS: &str = "{members}";
+/// Time limit of a check, which resolves host names.
+const DEADLINE: Duration = Duration::from_secs(3);
+
+/// Repeats each rule that contains [`MEMBERS`] for every host.
+pub fn expand_members<'a>(lines: &[String], hosts: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+    let address = |host: &String| {
+        host.parse()
+            .map_or(host.clone(), |ip: IpAddr| IpNet::from(ip).to_string())
+    };
+    // The hosts come from other nodes, and must not be able to add rules.
+    let is_host = |host: &&String| {
+        *host != "all"
+            && host.starts_with(|c| c != '.')
+            && host
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || ".:-_".contains(c))
+    };
+    let addresses: BTreeSet<String> = hosts.into_iter().filter(is_host).map(address).collect();
+    let expand = |line: &String| match line.contains(MEMBERS) {
+        true => addresses
+            .iter()
+            .map(|address| line.replace(MEMBERS, address))
+            .collect(),
+        false => vec![line.clone()],
+    };
+    lines.iter().flat_map(expand).collect()
+}
+
+/// A new pg_hba.conf, and the circumstances in which it would be used.
+pub struct HbaChange {
+    /// Its lines.
+    pub lines: Vec<String>,
+    /// The members that replicate from a server with this file.
+    pub members: Vec<MemberHosts>,
+    /// Whether they also connect for pg_rewind.
+    pub use_pg_rewind: bool,
+    /// The value of the parameter `ssl`; `None` uses that of the existing files.
+    pub ssl: Option<String>,
+}
+
+impl ConfFiles {
+    /// Describes a required connection that the current file may admit and the new one rejects.
+    ///
+    /// # Errors
+    /// The current file cannot be read, or name resolution hangs.
+    pub async fn lockout(&self, change: HbaChange) -> Result<Option<String>, PostgresError> {
+        let check = self
+            .postgres
+            .blocking(move |postgres| postgres.conf().find_lockout(&change));
+        crate::postgres::sql::session::with_timeout("the check of pg_hba.conf", DEADLINE, check).await
+    }
+
+    fn find_lockout(&self, change: &HbaChange) -> Result<Option<String>, PostgresError> {
+        let setup = self.postgres.setup();
+        let (old, new) = (
+            files::read(&setup.config_dir.join("pg_hba.conf"))?,
+            super::write::lines_of(&change.lines),
+        );
+        let Some(old) = old.filter(|old| fields(old) != fields(&new)) else {
+            return Ok(None);
+        };
+        let ssl = change.ssl.clone().or_else(|| self.value("ssl").ok().flatten());
+        let owner = self
+            .postgres
+            .owner()
+            .map_or(Uid::effective(), |owner| Uid::from_raw(owner.uid));
+        let server = Server {
+            has_ssl: ssl
+                .is_none_or(|ssl| !["off", "false", "no", "0"].contains(&ssl.to_ascii_lowercase().as_str())),
+            networks: local_networks(),
+            user: User::from_uid(owner).ok().flatten().map(|user| user.name),
+        };
+        let database = Some(setup.database.as_str());
+        let own = hosts(setup).into_iter().flat_map(|host| {
+            if host.starts_with('/') {
+                vec![Origin::Socket]
+            } else {
+                origins(&host)
+            }
+        });
+        let mut clients = vec![(
+            "the daemon".to_owned(),
+            Client {
+                login: &setup.superuser,
+                database,
+                origins: own.collect(),
+            },
+        )];
+        for member in change.members.iter().filter(|member| member.has_data) {
+            let (name, origins) = (
+                &member.name,
+                member
+                    .hosts
+                    .iter()
+                    .flat_map(|host| origins(host))
+                    .collect::<Vec<_>>(),
+            );
+            clients.push((
+                format!("replication to {name}"),
+                Client {
+                    login: &setup.replication,
+                    database: None,
+                    origins: origins.clone(),
+                },
+            ));
+            if change.use_pg_rewind {
+                clients.push((
+                    format!("pg_rewind on {name}"),
+                    Client {
+                        login: &setup.rewind,
+                        database,
+                        origins,
+                    },
+                ));
+            }
+        }
+        let is_locked_out =
+            |client: &Client<'_>| client.may_connect(&old, &server) && !client.may_connect(&new, &server);
+        Ok(clients.iter().find(|(_, client)| is_locked_out(client)).map(|(who, client)| {
+            format!("these rules would lock out {who} (user \"{}\"). Hint: insert a rule such as '{}' before them", client.login.username, client.rule(&server))
+        }))
+    }
+}
+
+/// The properties of the server that rules refer to.
+struct Server {
+    has_ssl: bool,
+    /// Its addresses with their prefix lengths; `None` if unknown.
+    networks: Option<Vec<IpNet>>,
+    /// The operating system user as which the daemon connects to the socket.
+    user: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Origin {
+    Socket,
+    /// `None` for a host name that could not be resolved.
+    Tcp(Option<IpAddr>),
+}
+
+struct Client<'a> {
+    login: &'a Login,
+    /// `None` for physical replication.
+    database: Option<&'a str>,
+    /// It is enough that one of them is admitted.
+    origins: Vec<Origin>,
+}
+
+/// Whether a field matches. The order makes `min` a conjunction and `max` a disjunction.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Match {
+    No,
+    Maybe,
+    Yes,
+}
+
+impl From<bool> for Match {
+    fn from(matches: bool) -> Self {
+        if matches { Self::Yes } else { Self::No }
+    }
+}
+
+impl Client<'_> {
+    fn may_connect(&self, text: &str, server: &Server) -> bool {
+        let rules = fields(text);
+        self.origins.iter().any(|origin| {
+            let encryption = if *origin == Origin::Socket {
+                vec![false]
+            } else {
+                self.encryption(server)
+            };
+            encryption
+                .into_iter()
+                .any(|is_encrypted| self.may_pass(&rules, (*origin, is_encrypted), server))
+        })
+    }
+
+    /// For each TCP connection attempt that the server would answer, whether it uses SSL.
+    fn encryption(&self, server: &Server) -> Vec<bool> {
+        let attempts = modes(self.login).into_iter().map(|mode| mode != SslMode::Disable);
+        attempts
+            .filter(|is_encrypted| !is_encrypted || server.has_ssl)
+            .collect()
+    }
+
+    /// The first rule that matches decides.
+    fn may_pass(&self, rules: &[Vec<String>], attempt: (Origin, bool), server: &Server) -> bool {
+        for rule in rules {
+            let Some((matches, method)) = self.match_rule(rule, attempt, server) else {
+                return true;
+            };
+            if matches != Match::No && self.may_authenticate(method, attempt.0, server) {
+                return true;
+            }
+            if matches == Match::Yes {
+                return false;
+            }
+        }
+        false
+    }
+
+    /// Whether the rule matches, and its method with the options; `None` for a line that is not understood.
+    fn match_rule<'r>(
+        &self,
+        rule: &'r [String],
+        (origin, is_encrypted): (Origin, bool),
+        server: &Server,
+    ) -> Option<(Match, &'r [String])> {
+        let [kind, databases, users, rest @ ..] = rule else {
+            return None;
+        };
+        let transport = match kind.as_str() {
+            "local" | "host" | "hostnogssenc" => Match::Yes,
+            "hostssl" => is_encrypted.into(),
+            "hostnossl" => (!is_encrypted).into(),
+            "hostgssenc" => Match::Maybe,
+            _ => return None,
+        };
+        let (address, method) = match (kind == "local", origin) {
+            (true, Origin::Socket) => (Match::Yes, rest),
+            (false, Origin::Tcp(ip)) => match_address(rest, ip, server)?,
+            _ => (Match::No, rest),
+        };
+        let user = self.login.username.as_str();
+        let database = match_list(databases, |word| match (word, self.database) {
+            ("replication", database) => database.is_none().into(),
+            (_, None) => Match::No,
+            ("all", _) => Match::Yes,
+            ("sameuser", Some(database)) => (database == user).into(),
+            ("samerole" | "samegroup", _) => Match::Maybe,
+            (name, Some(database)) => match_name(name, database),
+        });
+        let role = match_list(users, |word| match word {
+            "all" => Match::Yes,
+            _ if word.starts_with('+') => Match::Maybe,
+            name => match_name(name, user),
+        });
+        Some((transport.min(address).min(database).min(role), method))
+    }
+
+    fn may_authenticate(&self, method: &[String], origin: Origin, server: &Server) -> bool {
+        let [method, options @ ..] = method else {
+            return true;
+        };
+        let has_option = |prefix: &str| options.iter().any(|option| option.starts_with(prefix));
+        let has_certificate = self.login.options.contains_key("sslcert");
+        (has_certificate || !has_option("clientcert=verify"))
+            && match method.as_str() {
+                "reject" => false,
+                "scram-sha-256" | "md5" | "password" => self.login.password.is_some(),
+                "cert" => has_certificate,
+                "peer" | "ident" if origin == Origin::Socket => {
+                    has_option("map=")
+                        || server
+                            .user
+                            .as_ref()
+                            .is_none_or(|user| *user == self.login.username)
+                }
+                _ => true,
+            }
+    }
+
+    /// A rule that admits this client.
+    fn rule(&self, server: &Server) -> String {
+        let (user, database) = (&self.login.username, self.database.unwrap_or("replication"));
+        let method = match (&self.login.password, self.origins.first()) {
+            (Some(_), _) => "scram-sha-256",
+            _ if self.login.options.contains_key("sslcert")
+                && self.origins.first() != Some(&Origin::Socket) =>
+            {
+                "cert"
+            }
+            (None, Some(Origin::Socket)) if server.user.as_ref() == Some(user) => "peer",
+            _ => "trust",
+        };
+        let kind = if self.encryption(server).contains(&true) {
+            "hostssl"
+        } else {
+            "host"
+        };
+        match self.origins.first() {
+            Some(Origin::Tcp(Some(ip))) => format!("{kind} {database} {user} {} {method}", IpNet::from(*ip)),
+            Some(Origin::Tcp(None)) => format!("{kind} {database} {user} {MEMBERS} {method}"),
+            _ => format!("local {database} {user} {method}"),
+        }
+    }
+}
+
+/// Matches the one or two fields of an address, and returns the fields after them.
+fn match_address<'r>(
+    fields: &'r [String],
+    client: Option<IpAddr>,
+    server: &Server,
+) -> Option<(Match, &'r [String])> {
+    let (address, mut rest) = fields.split_first()?;
+    let address = address.trim_matches('"');
+    let networks = match (address, address.parse::<IpAddr>()) {
+        ("all", _) => return Some((Match::Yes, rest)),
+        ("samenet", _) => server.networks.clone(),
+        ("samehost", _) => server
+            .networks
+            .as_ref()
+            .map(|all| all.iter().map(|network| network.addr().into()).collect()),
+        (_, Ok(ip)) => {
+            let mask;
+            (mask, rest) = rest.split_first()?;
+            Some(vec![IpNet::with_netmask(ip, mask.parse().ok()?).ok()?])
+        }
+        _ => address.parse().ok().map(|network| vec![network]),
+    };
+    let contains = |(networks, client): (Vec<IpNet>, IpAddr)| {
+        networks.iter().any(|network| network.contains(&client)).into()
+    };
+    Some((networks.zip(client).map_or(Match::Maybe, contains), rest))
+}
+
+fn match_list(field: &str, matches: impl Fn(&str) -> Match) -> Match {
+    let each = field.split(',').map(|word| {
+        if word.starts_with('@') {
+            Match::Maybe
+        } else {
+            matches(word)
+        }
+    });
+    each.max().unwrap_or(Match::No)
+}
+
+fn match_name(word: &str, name: &str) -> Match {
+    let word = word.trim_matches('"');
+    if word.starts_with('/') || name.contains([',', '"']) {
+        Match::Maybe
+    } else {
+        (word == name).into()
+    }
+}
+
+/// The fields of each rule, with their quotes. A list is one field, even with spaces after its commas.
+fn fields(text: &str) -> Vec<Vec<String>> {
+    let split = |line: &str| {
+        let (mut fields, mut is_quoted) = (vec![String::new()], false);
+        for c in line.chars() {
+            is_quoted ^= c == '"';
+            match fields.last_mut() {
+                _ if c == '#' && !is_quoted => break,
+                Some(field) if is_quoted || !c.is_whitespace() => field.push(c),
+                Some(field) if !field.ends_with(',') => fields.push(String::new()),
+                _ => {}
+            }
+        }
+        fields.retain(|field| !field.is_empty());
+        fields
+    };
+    text.replace("\\\n", "")
+        .lines()
+        .map(split)
+        .filter(|fields| !fields.is_empty())
+        .collect()
+}
+
+/// The addresses from which a host may connect; blocking.
+fn origins(host: &str) -> Vec<Origin> {
+    let Ok(found) = (host, 0).to_socket_addrs() else {
+        return vec![Origin::Tcp(None)];
+    };
+    let mut all: Vec<IpAddr> = found.map(|address| address.ip()).collect();
+    // The source of a connection to any address of 127.0.0.0/8.
+    if all.iter().any(|ip| ip.is_ipv4() && ip.is_loopback()) {
+        all.push(Ipv4Addr::LOCALHOST.into());
+    }
+    all.into_iter().map(|ip| Origin::Tcp(Some(ip))).collect()
+}
+
+fn local_networks() -> Option<Vec<IpNet>> {
+    crate::sys::local_networks()
+        .ok()
+        .map(|all| all.into_iter().map(|(_, network)| network).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each line is the expected result, the client (`repl` or `su`, its origin, its sslmode), and the rules.
+    const CASES: &str = r#"
+        yes repl 10.0.0.2 prefer  : host replication repl 10.0.0.0/24 md5
+        no  repl 10.0.0.2 prefer  : host all all all md5
+        no  repl 10.0.0.2 prefer  : host "replication" all all md5
+        no  repl 10.0.1.2 prefer  : host replication all 10.0.0.0/24 md5
+        yes repl 10.0.0.2 prefer  : host app, replication "repl",x 10.0.0.0 255.255.255.0 md5 # reject
+        no  repl 10.0.0.2 prefer  : host replication all all reject ; host replication all all md5
+        yes repl 10.0.0.2 prefer  : hostssl replication all all reject ; host replication all all md5
+        no  repl 10.0.0.2 require : hostssl replication all all reject ; host replication all all md5
+        no  repl 10.0.0.2 disable : hostssl replication all all md5
+        no  repl 10.0.0.2 require : hostssl replication all all cert
+        no  repl 10.0.0.2 require : hostssl replication all all md5 clientcert=verify-full
+        no  repl 10.0.0.2 prefer  : host replication all samehost md5
+        yes repl 10.0.0.2 prefer  : host replication all samenet md5
+        no  repl fd00::2  prefer  : host replication all 0.0.0.0/0 md5
+        no  repl 10.0.0.2 prefer  : local replication all trust
+        yes repl 10.0.0.2 prefer  : host replication +group all reject ; host replication all all md5
+        yes repl 10.0.0.2 prefer  : host replication +group all md5
+        yes repl 10.0.0.2 prefer  : host replication /^r db.example.com ldap
+        yes repl 10.0.0.2 prefer  : host @databases all all md5
+        yes repl 10.0.0.2 prefer  : include more.conf
+        yes repl unknown  prefer  : host replication all 10.9.0.0/16 md5
+        no  repl unknown  prefer  : host replication other all md5
+        yes su   socket   require : local all all peer
+        no  repl socket   prefer  : local replication all peer
+        yes repl socket   prefer  : local replication all peer map=m
+        no  su   socket   prefer  : local all all scram-sha-256 ; local all all peer
+        no  su   socket   prefer  : local replication all trust ; local app all trust ; local sameuser all trust
+        no  su   socket   prefer  : host all all all trust"#;
+
+    #[test]
+    fn only_a_certain_rejection_is_reported() {
+        let server = Server {
+            has_ssl: true,
+            networks: Some(vec!["10.0.0.1/24".parse().unwrap()]),
+            user: Some("su".to_owned()),
+        };
+        for case in CASES.trim().lines() {
+            let (client, rules) = case.split_once(" : ").unwrap();
+            let [expected, user, origin, sslmode] = client.split_whitespace().collect::<Vec<_>>()[..] else {
+                panic!("{case}")
+            };
+            let login = Login {
+                username: user.to_owned(),
+                password: (user == "repl").then(String::new),
+                key_password: None,
+                options: [("sslmode".to_owned(), sslmode.to_owned())].into(),
+            };
+            let origins = vec![if origin == "socket" {
+                Origin::Socket
+            } else {
+                Origin::Tcp(origin.parse().ok())
+            }];
+            let client = Client {
+                login: &login,
+                database: (user == "su").then_some("postgres"),
+                origins,
+            };
+            let rules = rules.replace(" ; ", "\n");
+            assert_eq!(client.may_connect(&rules, &server), expected == "yes", "{case}");
+            let suggested = client.rule(&server).replace(MEMBERS, "db2");
+            assert!(
+                client.may_connect(&format!("{suggested}\n{rules}"), &server),
+                "{case}: {suggested}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_members_placeholder_becomes_one_rule_for_each_host() {
+        let lines = ["local all all peer", "host all all {members} md5"].map(str::to_owned);
+        let hosts = ["10.0.0.1", "db2", "fd00::3", "10.0.0.1", "all trust #"].map(str::to_owned);
+        let expected = [
+            "local all all peer",
+            "host all all 10.0.0.1/32 md5",
+            "host all all db2 md5",
+            "host all all fd00::3/128 md5",
+        ];
+        assert_eq!(expand_members(&lines, &hosts), expected);
+    }
+}
