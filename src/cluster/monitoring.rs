@@ -83,6 +83,8 @@ pub struct ServerMeasurements {
     pub xid_age: u64,
     /// How long a commit has been seen waiting for standbys or for the disk, milliseconds.
     pub commit_wait_ms: u64,
+    /// How long replay has been seen at the same position although more WAL was received, milliseconds.
+    pub replay_stalled_ms: u64,
     /// `None` while `archive_mode` is off.
     pub archiver: Option<ArchiverStatus>,
     /// Slots whose WAL was removed.

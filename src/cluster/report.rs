@@ -225,6 +225,25 @@ pub struct PostgresReport {
 }
 
 impl PostgresReport {
+    /// A limit that is lowered at the next restart, and that a standby must have at least as high as its primary.
+    pub fn lowered_limit(&self) -> Option<&str> {
+        const LIMITS: [&str; 5] = [
+            "max_connections",
+            "max_worker_processes",
+            "max_wal_senders",
+            "max_prepared_transactions",
+            "max_locks_per_transaction",
+        ];
+        let is_lowered = |(name, old, new): &&(String, String, String)| {
+            LIMITS.contains(&name.as_str())
+                && matches!((old.parse::<u64>(), new.parse::<u64>()), (Ok(old), Ok(new)) if new < old)
+        };
+        self.pending_restart
+            .iter()
+            .find(is_lowered)
+            .map(|(name, ..)| name.as_str())
+    }
+
     /// Whether it is a standby that receives WAL from another server now.
     pub fn is_streaming(&self) -> bool {
         self.replication_state.as_deref() == Some("streaming")

@@ -114,6 +114,7 @@ fn set_postgres(postgres: &mut PostgresReport, key: &str, value: &str) {
         "reading" => postgres.reading_wal = value != "no",
         "continues" => postgres.continues_replay = true,
         "found-stopped" => postgres.found_stopped = true,
+        "lowered" => postgres.pending_restart = vec![(value.to_owned(), "2".to_owned(), "1".to_owned())],
         "pending" if value == "no" => postgres.pending_restart.clear(),
         "pending" => postgres.pending_restart = vec![(value.to_owned(), "1".to_owned(), "2".to_owned())],
         "reloading" => postgres.is_reloading = value != "no",

@@ -12,6 +12,8 @@ const FAILING_MS: u64 = 4_000;
 const STALLED_MS: u64 = 30_000;
 /// WAL that an inactive slot may retain before it is reported, bytes.
 const RETAINED: u64 = 1 << 30;
+/// Replay that stands still for this long is reported, ms. By default it waits 30 s for a query (`max_standby_streaming_delay`).
+const REPLAY_STALLED_MS: u64 = 35_000;
 
 pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
     let Some(leader) = evidence.leader().filter(|leader| running(leader).is_some()) else {
@@ -125,6 +127,7 @@ fn standby_problem(evidence: &Evidence<'_>, report: &Report, postgres: &Postgres
     let lag = reached
         .zip(evidence.position())
         .map_or(0, |(reached, end)| reached.behind(end));
+    let stalled_ms = server(report).map_or(0, |server| server.replay_stalled_ms);
     let should_count = settings.synchronous_mode == SyncMode::Quorum
         && !state.primacy.is_standby()
         && state.member(name).is_some_and(may_acknowledge)
@@ -142,6 +145,14 @@ fn standby_problem(evidence: &Evidence<'_>, report: &Report, postgres: &Postgres
         Condition::new(
             Code::ReplicationLag,
             format!("it is {} behind the primary", size(lag)),
+        )
+    } else if stalled_ms >= REPLAY_STALLED_MS && !tags.nofailover {
+        Condition::new(
+            Code::ReplicationLag,
+            format!(
+                "it has received WAL but replayed none for {} s",
+                stalled_ms / 1_000
+            ),
         )
     } else if should_count && !counts && !tags.nostream && tags.replicatefrom.is_none() {
         Condition::new(

@@ -26,9 +26,15 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
     }
     if let Some(postgres) = running(report).filter(|postgres| !postgres.pending_restart.is_empty()) {
         let names = list(postgres.pending_restart.iter().map(|(name, ..)| name));
+        let lowered = evidence
+            .leader()
+            .and_then(|leader| Some((leader.member(), running(leader)?.lowered_limit()?)));
+        let hint = lowered.map_or_else(String::new, |(primary, limit)| {
+            format!(". Hint: {limit} is lowered, so first run `matriarch restart {primary}`")
+        });
         found.push(Condition::new(
             Code::RestartPending,
-            format!("changed parameters require a restart: {names}"),
+            format!("changed parameters require a restart: {names}{hint}"),
         ));
     }
     if let Some(all) = all.filter(|all| !all.outdated.is_empty()) {

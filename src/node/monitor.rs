@@ -268,6 +268,7 @@ impl Task<'_> {
 #[derive(Default)]
 struct ServerMemory {
     commits: Waits,
+    replay: Waits,
     archive: Waits,
     generation: String,
     files: ConfigurationFiles,
@@ -290,6 +291,7 @@ impl ServerMemory {
         }
         let (mut server, in_force) = (activity.server, &probe.in_force);
         server.commit_wait_ms = self.commits.longest_ms(activity.commit_waits, now);
+        server.replay_stalled_ms = self.replay.longest_ms(activity.replay_waits, now);
         if let Some(archiver) = &mut server.archiver {
             archiver.stalled_ms = self.archive.longest_ms(activity.archive_waits, now);
         }

@@ -208,6 +208,7 @@ async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_com
             cluster.is_some_and(|(_, text)| text.contains("this standby cluster has diverged"))
         })
         .await;
+    crate::health::await_condition(&second, 0, 2, matriarch::cluster::Code::UpstreamNotFollowed).await;
     let rebuilt = leader().await;
     let diverged = &second.nodes[rebuilt];
     assert_eq!(rows(diverged).await, "2", "nothing is discarded without consent");

@@ -62,6 +62,8 @@ pub struct Activity {
     pub server: ServerMeasurements,
     /// Identifies each commit that is waiting.
     pub commit_waits: Vec<String>,
+    /// The replay position of a standby that has received more WAL, unless its replay is delayed on purpose.
+    pub replay_waits: Vec<String>,
     /// Identifies the file at the head of the archiver's queue.
     pub archive_waits: Vec<String>,
     /// Changes when the configuration is reloaded, or a replication role is altered.

@@ -26,5 +26,7 @@ SELECT json_build_object(
     FROM pg_database d WHERE datallowconn AND NOT datistemplate GROUP BY datname = 'postgres' ORDER BY datname = 'postgres' LIMIT 1) IS TRUE,
   'commit_waits', ARRAY(SELECT DISTINCT CASE WHEN wait_event = 'SyncRep' THEN concat(pid, query_start) ELSE pg_current_wal_flush_lsn()::text END
     FROM activity WHERE lower(wait_event) IN ('syncrep', 'walwrite', 'walsync') AND NOT pg_is_in_recovery()),
+  'replay_waits', ARRAY(SELECT pg_last_wal_replay_lsn()::text FROM pg_stat_wal_receiver
+    WHERE status = 'streaming' AND flushed_lsn > pg_last_wal_replay_lsn() AND current_setting('recovery_min_apply_delay') = '0'),
   'archive_waits', ARRAY(SELECT concat(name, last_archived_wal) FROM queue, pg_stat_archiver ORDER BY name LIMIT 1),
   'generation', concat(pg_conf_load_time(), (SELECT sum(xmin::text::bigint) FROM pg_authid WHERE rolreplication)))

@@ -163,6 +163,8 @@ impl UpgradeData {
             let lines: Vec<&str> = text
                 .lines()
                 .map(str::trim)
+                // The log repeats the statements that set the roles' password verifiers.
+                .map(|line| line.split(" PASSWORD '").next().unwrap_or_default())
                 .filter(|line| !line.is_empty())
                 .collect();
             if let Some(end) = lines.rchunks(20).next() {

@@ -105,6 +105,14 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
     }
     check_spare(view)?;
     check_votes(view, &remaining)?;
+    let lowered = view
+        .holding()
+        .and_then(|heard| heard.report.postgres.as_ref()?.lowered_limit());
+    if let Some(limit) = lowered.filter(|_| standbys(state).next().is_some()) {
+        return Err(refusal!(
+            "{limit} must be lowered on the primary before the standbys. Hint: first run `matriarch restart {primary}`"
+        ));
+    }
     let others = || standbys(state).filter_map(|name| state.member(name));
     if remaining.contains(primary) && others().next().is_some() && !others().any(is_promotable) {
         return Err(refusal!(

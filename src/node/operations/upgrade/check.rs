@@ -152,7 +152,9 @@ pub(super) async fn compare(ops: &PostgresOps) -> Result<RequestResult, Failure>
         .await?
         .as_ref()
         .map(|instance| instance.ops.session.contents());
-    let instance = instance.ok_or_else(|| transient!("the target instance of this node is not running"))?;
+    let instance = instance.ok_or_else(|| {
+        transient!("no upgrade is in progress, or the target instance of this node is not running")
+    })?;
     let (tables, differ) = ops.session.contents().compare(&instance).await?;
     Ok(RequestResult::json(
         ResultCode::Done,
