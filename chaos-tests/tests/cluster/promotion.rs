@@ -119,7 +119,9 @@ fn with_held_promotions(options: Options) -> Options {
 async fn await_election(cluster: &TestCluster, node: usize, logged: usize) {
     cluster
         .until("the election", FAILOVER_S, async || {
-            cluster.nodes[node].log_since(logged).contains("becoming primary by promotion")
+            cluster.nodes[node]
+                .log_since(logged)
+                .contains("becoming primary by promotion")
         })
         .await;
 }

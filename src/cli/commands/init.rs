@@ -11,6 +11,7 @@
 
 use crate::cli::secrets::secret;
 use crate::cli::{CliError, CommandStatus, Console, refused};
+use crate::cluster::Failure;
 use crate::config::{NodeTemplate, PEER_PORT, POSTGRES_PORT, REST_PORT, host_port};
 use crate::postgres::MEMBERS;
 use clap::Args;
@@ -536,32 +537,36 @@ fn is_host(text: &str) -> bool {
     }
 }
 
-fn parse_vip(text: &str) -> Result<IpNet, &'static str> {
+fn parse_vip(text: &str) -> Result<IpNet, Failure> {
     let vip: IpNet = text
         .parse()
-        .map_err(|_| "expected an address with a prefix length, such as 10.0.0.100/24")?;
+        .map_err(|_| Failure::permanent("expected an address with a prefix length, such as 10.0.0.100/24"))?;
     let is_reserved =
         vip.prefix_len() + 1 < vip.max_prefix_len() && [vip.network(), vip.broadcast()].contains(&vip.addr());
     if is_reserved {
-        Err("expected the address of a host, not of a network or its broadcast")
+        Err(Failure::permanent(
+            "expected the address of a host, not of a network or its broadcast",
+        ))
     } else {
         Ok(vip)
     }
 }
 
-fn parse_clients(text: &str) -> Result<String, &'static str> {
+fn parse_clients(text: &str) -> Result<String, Failure> {
     let is_name = is_host(text) && text.parse::<IpAddr>().is_err();
     match is_name || text.parse::<IpNet>().is_ok() {
         true => Ok(text.to_owned()),
-        false => Err("expected a network such as 10.1.0.0/16, a host name, samenet or all"),
+        false => Err(Failure::permanent(
+            "expected a network such as 10.1.0.0/16, a host name, samenet or all",
+        )),
     }
 }
 
-fn parse_directory(text: &str) -> Result<PathBuf, &'static str> {
+fn parse_directory(text: &str) -> Result<PathBuf, Failure> {
     if text.starts_with('/') && !text.contains(['\'', '\n']) {
         Ok(text.into())
     } else {
-        Err("expected an absolute path without quotes")
+        Err(Failure::permanent("expected an absolute path without quotes"))
     }
 }
 

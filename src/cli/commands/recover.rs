@@ -116,7 +116,8 @@ fn warning(cluster: &str, me: &MemberName, state: &State, found: &Recovered, los
     let paused = match state.pause {
         Pause::Off => "",
         _ => {
-            "The cluster is paused: a primary on another node will never stop by itself. This command ends the pause.\n"
+            "The cluster is paused, so a primary on another node accepts writes until you stop it manually. This command ends \
+            the pause only on this node.\n"
         }
     };
     format!(

@@ -379,7 +379,7 @@ fn complete(upgrade: &Upgrade, confirmed: u32, view: &View<'_>) -> Result<Step, 
     let confirmed = members.len().min(confirmed as usize);
     if confirmed < count as usize {
         return Err(refusal!(
-            "PostgreSQL {} requires {count} standbys, but {confirmed} have its data",
+            "synchronous replication on PostgreSQL {} needs {count} standby(s), but only {confirmed} have caught up",
             upgrade.target
         ));
     }
