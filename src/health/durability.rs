@@ -12,7 +12,7 @@ const FAILING_MS: u64 = 4_000;
 const STALLED_MS: u64 = 30_000;
 /// WAL that an inactive slot may retain before it is reported, bytes.
 const RETAINED: u64 = 1 << 30;
-/// Replay that stands still for this long is reported, ms. By default it waits 30 s for a query (`max_standby_streaming_delay`).
+/// Time without replay progress that is reported, ms. By default, replay waits up to 30 s for a query (`max_standby_streaming_delay`).
 const REPLAY_STALLED_MS: u64 = 35_000;
 
 pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
