@@ -117,7 +117,7 @@ impl EmptyNode {
                 if *founders != self.founders =>
             {
                 Some(format!(
-                    "{addr} lists the voters {founders:?}, this node lists {:?}",
+                    "{addr} is configured with the voters {founders:?}, but this node with {:?}. Hint: check raft.partner_addrs",
                     self.founders
                 ))
             }

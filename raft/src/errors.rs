@@ -41,7 +41,7 @@ pub enum StartError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// The command was not committed; it can be proposed again.
-    #[error("the command was not proposed: {0}")]
+    #[error("could not submit the change to the Raft group: {0}")]
     Refused(String),
     /// The command may have been committed: read the state before deciding again.
     #[error("the command may or may not have been committed: {0}")]

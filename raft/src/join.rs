@@ -47,7 +47,7 @@ pub(crate) async fn admit(node: &Arc<Node>, addr: &str, incarnation: u64) -> Joi
     }
     let id = node_id(&node.settings.cluster, addr, incarnation);
     if incarnation == 0 {
-        return later("incarnation 0 is reserved for the initial members");
+        return later("the join request uses a Raft id that is reserved for the initial members");
     }
     if let Some(member) = metrics.committed_membership_config.get_node(&id) {
         return JoinAnswer::Admitted {

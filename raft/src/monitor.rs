@@ -51,7 +51,10 @@ async fn advance(node: &Node, members: BTreeSet<u64>) {
         && let Some(suppressed) = node.throttle.admit("sequence")
     {
         let dir = node.settings.data_dir.display();
-        tracing::warn!(suppressed, "could not write the sequence number in {dir}: {e}");
+        tracing::warn!(
+            suppressed,
+            "could not update the sequence file in {dir}, which detects a restored Raft directory: {e}"
+        );
     }
 }
 

@@ -58,7 +58,7 @@ fn reason(node: &Node, answers: &BTreeMap<String, FormationState>) -> String {
     let remembers =
         !node.settings.may_form || answers.values().any(|it| matches!(it, FormationState::Joiner));
     match (remembers, silent.is_empty()) {
-        (true, true) => "no node has a Raft directory of the cluster that the data belongs to".to_owned(),
+        (true, true) => "no node has a Raft directory for this cluster".to_owned(),
         (true, false) => format!(
             "waiting for a node that still has its Raft directory; {} cannot be reached",
             silent.join(" and ")

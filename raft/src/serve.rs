@@ -169,7 +169,7 @@ impl Session {
         match vote.node == self.peer.id {
             true => Ok(()),
             false => Err(format!(
-                "node {} sent the vote of node {}",
+                "invalid Raft message: node {} sent it on behalf of node {}",
                 self.peer.id, vote.node
             )),
         }
@@ -179,7 +179,7 @@ impl Session {
         self.check_sender(&piece.vote)?;
         if piece.total > SNAPSHOT_LIMIT {
             return Err(format!(
-                "a snapshot of {} bytes exceeds the size limit",
+                "a Raft snapshot of {} bytes exceeds the size limit",
                 piece.total
             ));
         }
@@ -193,14 +193,14 @@ impl Session {
         let incoming = self
             .incoming
             .as_mut()
-            .ok_or("the first chunk of the snapshot is missing")?;
+            .ok_or("the first chunk of the Raft snapshot is missing")?;
         let fits = incoming.head == piece.head
             && incoming.total == piece.total
             && incoming.bytes.len() as u64 == piece.offset
             && piece.offset + piece.bytes.len() as u64 <= piece.total;
         if !fits {
             self.incoming = None;
-            return Err("the snapshot chunks are inconsistent".to_owned());
+            return Err("the Raft snapshot chunks are inconsistent".to_owned());
         }
         incoming.bytes.extend_from_slice(&piece.bytes);
         if (incoming.bytes.len() as u64) < incoming.total {
@@ -208,7 +208,7 @@ impl Session {
             return Ok(Response::Piece { vote: piece.vote });
         }
         let Some(whole) = self.incoming.take() else {
-            return Err("the incoming snapshot was discarded".to_owned());
+            return Err("the incoming Raft snapshot was discarded".to_owned());
         };
         let meta = SnapshotMeta::try_from(whole.head).map_err(|e| e.to_string())?;
         let snapshot = Snapshot {

@@ -44,7 +44,7 @@ pub(crate) async fn start(
     let mut known = known(store.as_ref(), &settings).map_err(|e| unusable(e.to_string()))?;
     if known.record.addr.is_empty() != settings.self_addr.is_empty() {
         return Err(unusable(
-            "raft.self_addr was added or removed since it was created. Hint: undo that change, or use an empty raft.data_dir".to_owned()
+            "raft.self_addr was added or removed after the store was created. Hint: undo that, or use an empty raft.data_dir".to_owned()
         ));
     }
     if !known.in_group() {

@@ -39,7 +39,7 @@ pub enum TlsError {
     #[error("restapi.verify_client requires restapi.cafile, the CA that signs client certificates")]
     NoCa,
     /// Certificate and key do not match.
-    #[error("restapi.certfile and restapi.keyfile cannot be used together: {0}")]
+    #[error("restapi.certfile and restapi.keyfile are not a valid certificate and key pair: {0}")]
     Pair(rustls::Error),
     /// The remaining cipher suites cannot be used.
     #[error("restapi.ciphers: {0}")]

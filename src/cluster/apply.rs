@@ -250,7 +250,10 @@ fn register(state: &mut State, info: &MemberInfo) -> Result<(), Refusal> {
 
 fn new_epoch(state: &mut State, epoch: Epoch) -> Result<(), Refusal> {
     if epoch != state.epoch.next() {
-        return Err(refusal!("the next epoch is {}, not {epoch}", state.epoch.next()));
+        return Err(refusal!(
+            "the election does not match the cluster state: the next epoch is {}, not {epoch}",
+            state.epoch.next()
+        ));
     }
     state.epoch = epoch;
     Ok(())
@@ -355,7 +358,8 @@ fn elect(
         // The first quorum says nothing about the WAL from before it.
         let has = state
             .min_wal
-            .ok_or_else(|| refusal!("the first synchronous election does not specify a WAL position"))?;
+            .ok_or_else(|| refusal!("the first election in synchronous mode does not specify the WAL position that the candidate must \
+                have"))?;
         state.inherited_wal = state.inherited_wal.max(Some(has));
     }
     may_hold(state, member)?;
@@ -466,7 +470,12 @@ fn change_version(state: &mut State, epoch: Epoch, quorum: Option<&Quorum>) -> R
         match copy.or_else(|| standbys.get(&member.info.name)) {
             Some(copy) => (member.info.incarnation, member.fitness) = (Some(*copy), Fitness::Fit),
             None if member.is_witness() => {}
-            None => member.fitness = Fitness::Unfit("it had no target instance at the cutover".to_owned()),
+            None => {
+                member.fitness = Fitness::Unfit(
+                    "its copy of the other PostgreSQL version was not ready at an upgrade's cutover"
+                        .to_owned(),
+                )
+            }
         }
     }
     state.primacy = Primacy::Held {
@@ -549,7 +558,7 @@ fn promoted(state: &mut State, promotion: &Promotion) -> Result<(), Refusal> {
 fn fence(state: &mut State, epoch: Epoch) -> Result<(), Refusal> {
     if !state.sync.is_on() {
         return Err(refusal!(
-            "cannot fence an epoch without synchronous replication; the lease must expire instead"
+            "without synchronous replication, a failover cannot start before the primary's lease has expired"
         ));
     }
     let Primacy::Held {
@@ -633,7 +642,9 @@ fn set_pause(state: &mut State, paused: bool) {
 
 fn resumed(state: &mut State, since: Revision) -> Result<(), Refusal> {
     if state.pause != (Pause::Ending { since }) {
-        return Err(refusal!("no resume is pending from revision {since}"));
+        return Err(refusal!(
+            "the confirmation of `matriarch resume` (cluster state revision {since}) is outdated"
+        ));
     }
     state.pause = Pause::Off;
     Ok(())

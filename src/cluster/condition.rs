@@ -88,7 +88,7 @@ codes! {
     NoPrimary "no-primary" Writes Critical "run `matriarch explain`";
     CommitsBlocked "commits-blocked" Writes Critical "check the synchronous standbys and the primary's disk";
     ConnectionsExhausted "connections-exhausted" Writes Critical "close idle sessions, or raise max_connections";
-    ReadOnly "read-only" Writes Critical "reset it; pg_file_settings and \\drds in psql show where it is set";
+    ReadOnly "read-only" Writes Critical "reset the parameter; pg_file_settings and \\drds in psql show where it is set";
     UpstreamNotFollowed "upstream-not-followed" Writes Critical "check the upstream cluster, and the PostgreSQL log of the standby leader";
     VipUnassigned "vip-unassigned" Writes Critical "check the logs of the members, and vip.interface";
     ProxyDown "proxy-down" Writes Warning "check the member's log, and whether another process uses the proxy's ports";
@@ -127,7 +127,8 @@ codes! {
     CollationVersionChanged "collation-version-changed" Resources Warning "once all members have the same libraries, run REINDEX, then ALTER DATABASE ... REFRESH COLLATION VERSION";
     HbaMismatch "hba-mismatch" Resources Warning "make postgresql.pg_hba the same on all members, and run `matriarch reload`";
     HbaInvalid "hba-invalid" Resources Critical "correct the file before PostgreSQL is restarted";
-    SettingOverridden "setting-overridden" Resources Warning "remove it there, or from the dynamic configuration";
+    SettingOverridden "setting-overridden" Resources Warning "remove the local override, or remove the setting from the dynamic \
+        configuration";
     SettingRejected "setting-rejected" Resources Warning "correct the setting";
     RestartPending "restart-pending" Resources Warning "run `matriarch restart --rolling --pending`";
 }

@@ -54,8 +54,8 @@ pub use procedure::{
 };
 pub use report::{
     AgedReport, BootstrapOffer, EpochClaim, Fork, LeaderStatus, LeaseGrant, PeerMessage, PeerReply,
-    PostgresReport, PostgresState, Promise, Reachability, Rebuild, Report, ReportResponse, Role, Sender,
-    SyncProof, VipStatus,
+    PostgresReport, PostgresState, Promise, Reachability, Rebuild, Report, ReportResponse, Role,
+    STANDBY_MINIMUMS, Sender, SyncProof, VipStatus,
 };
 pub use request::{
     ClusterRequest, ForwardedRequest, NodeRequest, RequestResult, ResultCode, SwitchoverRequest,

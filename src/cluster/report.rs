@@ -10,6 +10,15 @@ use super::wal::{Lsn, Timeline, WalEnd};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Parameters that must not be lower on a standby than on its primary, with their names in the output of pg_controldata.
+pub const STANDBY_MINIMUMS: [(&str, &str); 5] = [
+    ("max_connections", "max_connections setting"),
+    ("max_worker_processes", "max_worker_processes setting"),
+    ("max_wal_senders", "max_wal_senders setting"),
+    ("max_prepared_transactions", "max_prepared_xacts setting"),
+    ("max_locks_per_transaction", "max_locks_per_xact setting"),
+];
+
 /// State of the local PostgreSQL, in Patroni's words; the order is the number in `patroni_postgres_state`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PostgresState {
@@ -227,15 +236,8 @@ pub struct PostgresReport {
 impl PostgresReport {
     /// A limit that is lowered at the next restart, and that a standby must have at least as high as its primary.
     pub fn lowered_limit(&self) -> Option<&str> {
-        const LIMITS: [&str; 5] = [
-            "max_connections",
-            "max_worker_processes",
-            "max_wal_senders",
-            "max_prepared_transactions",
-            "max_locks_per_transaction",
-        ];
         let is_lowered = |(name, old, new): &&(String, String, String)| {
-            LIMITS.contains(&name.as_str())
+            STANDBY_MINIMUMS.iter().any(|(parameter, _)| parameter == name)
                 && matches!((old.parse::<u64>(), new.parse::<u64>()), (Ok(old), Ok(new)) if new < old)
         };
         self.pending_restart

@@ -213,7 +213,7 @@ pub(super) fn reveal(change: &mut Json, current: Option<&Json>, path: &str) -> R
             let is_same = stars.eq(places.iter().map(|place| word(&known, place.start)));
             if known.is_empty() || !is_same {
                 return Err(Invalid(format!(
-                    "{path}: {STARS} is a placeholder that does not match a stored secret. Hint: specify the actual secret"
+                    "{path}: {STARS} stands for a masked secret, but none is stored at this position. Hint: specify the actual secret"
                 )));
             }
             let mut parts = text.split(STARS);

@@ -145,7 +145,7 @@ fn commands(reader: &mut Reader, config: &Config) {
     let sslmode = section.auth.replication.sslmode.as_deref();
     if !sslmode.is_some_and(|sslmode| sslmode.starts_with("verify-")) {
         let message = "does not verify the server certificate, so a user who can change standby_cluster.host could make this node \
-            clone an untrusted server with its configuration files. Hint: set it to verify-full";
+            clone an untrusted server, including that server's configuration files. Hint: set sslmode to verify-full";
         reader.warn("postgresql.authentication.replication.sslmode", message);
     }
     for key in changed_commands("{}", &config.bootstrap.dcs) {
@@ -264,7 +264,7 @@ fn voters(reader: &mut Reader, raft: &RaftConfig) {
         );
     } else if voters.is_multiple_of(2) {
         let message = format!(
-            "results in {voters} voters, which tolerate no more failures than {}. \
+            "results in {voters} voters, which tolerate no more failures than a cluster of {} does. \
              Hint: add a node or a witness (a node without a postgresql section)",
             voters - 1
         );
@@ -279,7 +279,9 @@ fn enough_standbys(reader: &mut Reader, config: &Config) {
     let wanted = settings.synchronous_node_count as usize;
     if settings.synchronous_mode != SyncMode::Off && others > 0 && wanted > others {
         let plural = if others == 1 { "" } else { "s" };
-        let message = format!("{wanted} exceeds the {others} other node{plural} in raft.partner_addrs");
+        let message = format!(
+            "requests {wanted} synchronous standbys, but raft.partner_addrs lists only {others} other node{plural}"
+        );
         reader.warn("bootstrap.dcs.synchronous_node_count", message);
     }
 }

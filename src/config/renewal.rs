@@ -68,7 +68,7 @@ impl Renewal {
             let keys = new.needs_restart.join(", ");
             tracing::warn!("configuration file reloaded; changes to {keys} require a restart of the daemon");
         } else if new.config == *old {
-            tracing::info!("configuration file is unchanged after reload");
+            tracing::info!("configuration file reloaded; no settings changed");
         } else {
             tracing::info!("reloaded the configuration file");
         }

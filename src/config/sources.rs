@@ -67,7 +67,9 @@ pub(super) fn secrets(root: &mut Node, env: &BTreeMap<String, String>) -> Vec<Pr
                     .err()
                     .map_or("the file is empty".to_owned(), |problem| problem.message);
                 let hint = match file.is_relative() {
-                    true => " (a bare name is a systemd credential, which only the service can read)",
+                    true => {
+                        " (a relative path names a systemd credential, which only the systemd service can read)"
+                    }
                     false => "",
                 };
                 let message = format!("{}: {why}{hint}", file.display());

@@ -77,7 +77,7 @@ impl NodeTemplate {
         let refuse = |key: &str, why: &str| {
             vec![self.source.problem(
                 key,
-                format!("{why}. Hint: use a copy of the file without this difference, and edit the result"),
+                format!("{why}. Hint: use a copy of this file in which this is corrected, then edit the generated file"),
             )]
         };
         let mut lines: Vec<String> = self.text.lines().map(str::to_owned).collect();
@@ -92,7 +92,7 @@ impl NodeTemplate {
                     .map_or(old.to_owned(), |prefix| format!("{prefix}{name}")),
                 false => self
                     .with_host(old, host)
-                    .ok_or_else(|| refuse(key, "has another host than raft.self_addr"))?,
+                    .ok_or_else(|| refuse(key, "names a different host than raft.self_addr, so it cannot be adapted for the new node"))?,
             };
             let line = node
                 .place
@@ -125,7 +125,7 @@ impl NodeTemplate {
             Ok(result) if result.root.json() == expected.json() => Ok(text),
             _ => Err(refuse(
                 "",
-                "could not be adapted, because its addresses are not written as `matriarch init` writes them",
+                "could not be adapted for the new node, because its addresses are not written as `matriarch init` writes them",
             )),
         }
     }

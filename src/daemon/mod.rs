@@ -165,7 +165,7 @@ pub async fn run(config: Config, journal: Logging, threads: Threads) -> Result<(
     if let Some(guard) = guard
         && let Err(why) = guard.quit().await
     {
-        tracing::info!("leaving the guard running: {why}");
+        tracing::info!("the guard process keeps running after the daemon exits: {why}");
     }
     let _ = close.send(());
     let _ = tokio::time::timeout(CLOSE_DEADLINE, door.closed()).await;

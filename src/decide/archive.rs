@@ -352,14 +352,14 @@ impl ArchiveKeeper {
         if let Some(foreign) = self.foreign.filter(|_| !self.backlog.collides) {
             all.push(format!(
                 "the WAL archive holds timeline {foreign} of another server, and a restore to the latest timeline would follow it \
-                 instead of timeline {}. Hint: run `matriarch switchover`, and restore copies with archive_mode=off",
+                 instead of timeline {}. Hint: run `matriarch switchover`, and set archive_mode=off on servers restored from backups",
                 server.timeline
             ));
         }
         let complete = self.known.complete.and_then(|complete| server.resolve(complete));
         if self.has_conflict() {
             all.push(format!(
-                "the WAL archive has a gap: it holds other WAL on timeline {} than this cluster has. If a primary was started from \
+                "the WAL archive has a gap: its WAL on timeline {} differs from this cluster's. If a primary was started from \
                  older data, that WAL may contain lost commits. Hint: to recover them, restore an earlier backup elsewhere with that \
                  target timeline. Take a base backup of the primary once it is on a later timeline",
                 self.known.conflict

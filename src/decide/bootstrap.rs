@@ -80,7 +80,7 @@ pub fn bootstrap_without(view: &View<'_>, without: &[String]) -> Verdict {
         .find(|given| !is_missing(given) && !is_replaced(given))
     {
         return Verdict::Wait(format!(
-            "{stranger} is not missing: it is either reachable or not listed in any configuration file"
+            "cannot bootstrap without {stranger}: it is either reachable or not listed in any configuration file"
         ));
     }
     bootstrap_under_way(view)

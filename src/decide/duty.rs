@@ -321,7 +321,7 @@ fn duty_after_promise(local: &Local<'_>, primary: &MemberName, epoch: Epoch) -> 
         return Duty::Fence(format!("{primary} is no longer the primary (epoch {epoch})"));
     }
     Duty::Wait(format!(
-        "it has stopped streaming for a failover (epoch {}), and knows of no later primary (epoch {epoch})",
+        "it has stopped streaming for a failover (epoch {}), and is waiting for a new primary to replace that of epoch {epoch}",
         local.promised.0
     ))
 }

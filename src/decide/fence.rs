@@ -87,8 +87,8 @@ pub(super) fn unprovable(view: &View<'_>) -> Option<Verdict> {
     }
     let missing = missing(view, |name, copy| running_copy(view, name, copy));
     stand(format!(
-        "failover is blocked: primary {name} is unavailable, and acknowledged commits could be lost. Hint: make one more of \
-         these available: {missing}"
+        "failover is blocked: primary {name} is unavailable, and acknowledged commits could be lost. Hint: make one more of these \
+            members available: {missing}"
     ))
 }
 
@@ -429,6 +429,6 @@ pub(super) fn proof_wanting(view: &View<'_>) -> Option<Verdict> {
         promised(view, name, copy, epoch) && is_intact(name)
     });
     stand(format!(
-        "failover (epoch {epoch}) is waiting for one more of these to stop streaming and report its WAL position: {missing}"
+        "failover (epoch {epoch}) is waiting for one more of these members to stop streaming and report its WAL position: {missing}"
     ))
 }

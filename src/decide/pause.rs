@@ -18,7 +18,10 @@ pub(super) fn resumed(view: &View<'_>) -> Option<Verdict> {
     let over = view.ended().is_some() || view.state.system_id.is_none();
     let (why, proved) = match view.holding() {
         Some(heard) => (
-            format!("{} enforces its lease again", heard.report.member()),
+            format!(
+                "{} confirmed the end of the pause, and will stop if its lease expires",
+                heard.report.member()
+            ),
             rearmed(heard),
         ),
         None => ("the primary has stopped".to_owned(), over),
@@ -35,7 +38,7 @@ pub(super) fn resuming(view: &View<'_>) -> Option<Verdict> {
         .holding()
         .filter(|_| ending && fence::unavailable_holder(view).is_none())?;
     stand(format!(
-        "{} has not confirmed since the pause that it enforces its lease",
+        "waiting for primary {} to confirm the end of the pause",
         heard.report.member()
     ))
 }

@@ -85,7 +85,7 @@ pub const RULES: &[Rule] = &[
     },
     Rule {
         name: "lost-wal",
-        description: "The stopped primary lacks WAL that it is known to have written: exclude its copy of the data from elections.",
+        description: "The stopped primary lacks WAL that it is known to have written: do not make it primary again with this data.",
         evaluate: wal_check::lost,
     },
     Rule {
@@ -100,7 +100,8 @@ pub const RULES: &[Rule] = &[
     },
     Rule {
         name: "resumed",
-        description: "After a pause, the primary enforces its lease again: lease expiry permits a failover from now on.",
+        description: "The primary confirmed the end of the pause, and will stop if its lease expires: lease expiry permits a failover \
+            again.",
         evaluate: pause::resumed,
     },
     Rule {
@@ -218,7 +219,7 @@ pub const RULES: &[Rule] = &[
     },
     Rule {
         name: "resuming",
-        description: "The pause has ended, but the primary has not confirmed that it enforces its lease again: wait, then \
+        description: "The pause has ended, but the primary has not confirmed that it will stop if its lease expires: wait, then \
             transfer Raft leadership.",
         evaluate: pause::resuming,
     },
@@ -229,8 +230,8 @@ pub const RULES: &[Rule] = &[
     },
     Rule {
         name: "fence",
-        description: "The primary is unavailable, and enough standbys are reachable to find all acknowledged commits: fence its \
-            epoch without waiting for lease expiry.",
+        description: "The primary is unavailable, and enough standbys are reachable to find all acknowledged commits: disconnect them \
+            from it and start the failover without waiting for lease expiry.",
         evaluate: fence::fence,
     },
     Rule {
@@ -240,7 +241,7 @@ pub const RULES: &[Rule] = &[
     },
     Rule {
         name: "lease-unknown",
-        description: "The primary is unreachable and has not confirmed since the pause that it enforces its lease: wait, then \
+        description: "The primary is unreachable and has not confirmed the end of the pause, so it may still accept writes: wait, then \
             transfer Raft leadership.",
         evaluate: deadline_unknown,
     },
@@ -582,7 +583,7 @@ fn deadline_unknown(view: &View<'_>) -> Option<Verdict> {
 
 fn no_deadline(name: &MemberName) -> String {
     format!(
-        "primary {name} is unreachable and has not confirmed since the pause that it enforces its lease; waiting for it"
+        "primary {name} is unreachable and has not confirmed the end of the pause, so it may still accept writes; waiting for it"
     )
 }
 

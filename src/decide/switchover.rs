@@ -314,7 +314,7 @@ pub fn data_loss_risk(view: &View<'_>, to: &MemberName) -> Option<String> {
     }
     let silent = view.ended().is_none() && view.holding().is_none() && view.state.primacy.held().is_some();
     if silent && view.state.pause.is_unbounded() && !view.state.sync.is_on() {
-        let why = "the primary is unreachable and has not confirmed since the pause that it enforces its lease, so it may still \
+        let why = "the primary is unreachable and has not confirmed the end of the pause, so it may still \
             accept writes";
         return Some(why.to_owned());
     }
@@ -326,6 +326,6 @@ pub fn data_loss_risk(view: &View<'_>, to: &MemberName) -> Option<String> {
         return None;
     }
     fence::missing_members(view).map(|missing| {
-        format!("one more of these must be available to find all acknowledged commits: {missing}")
+        format!("acknowledged commits may be missing until one more of these members is available: {missing}")
     })
 }

@@ -71,7 +71,10 @@ pub(super) fn lost(view: &View<'_>) -> Option<Verdict> {
         return record(
             holder,
             None,
-            format!("the WAL of {name} reaches {} again", reached.lsn),
+            format!(
+                "{name} no longer lacks WAL: it has WAL up to {} again",
+                reached.lsn
+            ),
         );
     }
     let timeline = view.state.timeline()?;
@@ -84,7 +87,7 @@ pub(super) fn lost(view: &View<'_>) -> Option<Verdict> {
         let (reached, member) = ends.max_by_key(|(reached, _)| *reached)?;
         (
             reached,
-            format!("{} has received it up to {}", member.info.name, reached.lsn),
+            format!("{} has received WAL up to {}", member.info.name, reached.lsn),
         )
     };
     (reached > end).then_some(())?;
@@ -206,7 +209,7 @@ fn await_withdrawal(view: &View<'_>) -> Option<Verdict> {
         is_excluded && view.fresh(&member.info.name).is_some_and(takes_part)
     })?;
     stand(format!(
-        "waiting for {} to withdraw its copy of the data",
+        "waiting for {}, whose WAL is lost or has diverged, to confirm that it cannot be promoted",
         member.info.name
     ))
 }

@@ -83,7 +83,7 @@ impl Link {
             line = loop {
                 match self.connect().await {
                     Ok(line) => break line,
-                    Err(error) => warn!("cannot manage PostgreSQL without a guard: {error}"),
+                    Err(error) => warn!("cannot manage PostgreSQL without the guard process: {error}"),
                 }
                 if !self.refuse_calls_for(Duration::from_millis(RETRY_MS)).await {
                     return;
@@ -226,7 +226,10 @@ impl Link {
         }
         let spawned = helper::spawn(exe, &arguments).await;
         if spawned.map_err(|why| GuardError::Unusable(why.to_string()))? {
-            info!("started a guard for {}", dir.display());
+            info!(
+                "started the guard process (PostgreSQL supervisor) in {}",
+                dir.display()
+            );
         }
         Ok(())
     }
@@ -247,6 +250,11 @@ async fn greet(stream: &UnixStream) -> io::Result<(Greeting, OwnedFd)> {
     let greeting = bytes.get(..length).and_then(Greeting::decode);
     let greeting =
         greeting.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "invalid greeting message"))?;
-    let memory = memory.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "no lease page received"))?;
+    let memory = memory.ok_or_else(|| {
+        io::Error::new(
+            ErrorKind::InvalidData,
+            "the guard did not send its shared memory segment",
+        )
+    })?;
     Ok((greeting, memory))
 }

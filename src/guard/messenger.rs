@@ -88,7 +88,9 @@ fn send(messenger: &Messenger, epoch: Epoch, position: Lsn, inherited: &Inherite
             sys::default_signals();
             sys::close_on_exec_from(3);
             let Err(errno) = nix::unistd::execve(&program, &args, &env);
-            say(format_args!("could not execute the fence notifier: {errno}"));
+            say(format_args!(
+                "could not notify the peers that the primary was stopped: exec failed: {errno}"
+            ));
             sys::exit_now(127)
         }
     }

@@ -65,13 +65,13 @@ impl Page {
         if words.magic.load(SeqCst) != MAGIC || words.version.load(SeqCst) != VERSION {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "invalid lease page: expected format version 1",
+                "the guard's shared memory segment is invalid: expected format version 1",
             ));
         }
         if boot != boot_id()? {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "the lease page is from a different system boot",
+                "the guard's shared memory segment is from a different system boot",
             ));
         }
         Ok(page)
@@ -116,7 +116,7 @@ impl Page {
         let fresh = match DeadlineWord(words.deadline.load(SeqCst)).of(known) {
             _ if known > epoch => {
                 return Err(GuardError::Refused(format!(
-                    "epoch {epoch} is older than epoch {known}"
+                    "the primary lease (epoch {epoch}) was superseded by a newer one (epoch {known})"
                 )));
             }
             Written::Deadline(old) if known == epoch && old >= deadline => return Ok(false),

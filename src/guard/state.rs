@@ -155,10 +155,10 @@ pub enum GuardError {
     #[error("the guard rejected the request: {0}")]
     Refused(String),
     /// The epoch is over on this node: its fence has begun.
-    #[error("cannot arm the lease of epoch {0}: fencing has already begun")]
+    #[error("cannot renew the primary lease (epoch {0}): fencing has already begun")]
     Fenced(Epoch),
     /// The deadline does not fit into the lease page, which is a bug of the caller.
-    #[error("{0} ms is out of range for the boot-time clock")]
+    #[error("lease expiry time {0} ms is out of range for the boot-time clock")]
     Deadline(u64),
     /// No guard can be started or used: an operator must intervene.
     #[error("{0}")]

@@ -125,11 +125,11 @@ pub(super) enum Refusal {
     Running(i32),
     #[error("no postmaster is running under this guard")]
     NotRunning,
-    #[error("PostgreSQL is running or a lease is armed")]
+    #[error("PostgreSQL is running or this node holds the primary lease")]
     InUse,
-    #[error("the lease expired before PostgreSQL was started")]
+    #[error("the primary lease expired before PostgreSQL was started")]
     LeaseEnded,
-    #[error("no deadline is armed for epoch {0}")]
+    #[error("this node does not hold the primary lease (epoch {0})")]
     NotArmed(Epoch),
     #[error("another guard holds the data directory {0}")]
     Locked(String),

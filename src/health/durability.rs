@@ -57,7 +57,7 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
             Condition::new(
                 Code::SlotMissing,
                 format!(
-                    "it has no usable copy of logical replication slot {slot}, which its promotion would lose"
+                    "it has no usable copy of logical replication slot {slot}, so promoting it would lose the slot"
                 ),
             )
         });
@@ -82,11 +82,12 @@ fn check_quorum(evidence: &Evidence<'_>, leader: &Report, found: &mut Vec<Condit
     match &leader.alone {
         Some(why) => add(
             Code::CommitsNotReplicated,
-            format!("commits wait for no standby: {why}"),
+            format!("commits do not wait for any standby: {why}"),
         ),
         None if count == 0 => add(
             Code::CommitsNotReplicated,
-            "commits wait for no standby, because none is ready. Hint: bring a standby back".to_owned(),
+            "commits do not wait for any standby, because none is ready. Hint: bring a standby back"
+                .to_owned(),
         ),
         None if count < wanted
             && !state
@@ -202,7 +203,7 @@ pub(super) fn archive_summary(evidence: &Evidence<'_>) -> String {
 pub(super) fn summary(evidence: &Evidence<'_>) -> String {
     let state = &evidence.facts.state;
     match state.sync.current() {
-        _ if state.primacy.is_standby() => "this cluster acknowledges no commits".to_owned(),
+        _ if state.primacy.is_standby() => "not applicable: a standby cluster accepts no writes".to_owned(),
         None => "asynchronous replication: a failover can lose the latest commits".to_owned(),
         Some(quorum) if quorum.is_blocked() => "no commit is acknowledged until a standby streams".to_owned(),
         Some(quorum) if quorum.count == 0 => format!("commits are acknowledged by {} alone", quorum.primary),

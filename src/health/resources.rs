@@ -30,7 +30,7 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
             .leader()
             .and_then(|leader| Some((leader.member(), running(leader)?.lowered_limit()?)));
         let hint = lowered.map_or_else(String::new, |(primary, limit)| {
-            format!(". Hint: {limit} is lowered, so first run `matriarch restart {primary}`")
+            format!(". Hint: {limit} was decreased, so first run `matriarch restart {primary}`")
         });
         found.push(Condition::new(
             Code::RestartPending,
@@ -105,7 +105,7 @@ fn check_server(server: &ServerMeasurements, is_leader: bool, found: &mut Vec<Co
         add(
             Code::SettingOverridden,
             format!(
-                "the dynamic configuration has no effect on: {}",
+                "local settings override the dynamic configuration: {}",
                 list(&server.overridden)
             ),
         );

@@ -94,7 +94,7 @@ fn why_no_primary(evidence: &Evidence<'_>) -> String {
             )
         }
         (.., Some(standing)) => standing.reason.clone(),
-        (.., None) => "the Raft leader has not decided yet".to_owned(),
+        (.., None) => "the Raft leader has not evaluated the cluster state yet".to_owned(),
     };
     format!("{what}: {why}")
 }

@@ -170,18 +170,18 @@ async fn propose(group: &Group, reports: &MemberReports, state: &State, command:
                     Outcome::Refused(why) => why,
                     _ => "the cluster state changed in the meantime".to_owned(),
                 };
-                tracing::info!(rule = %command.rule, "the decision was not applied: {why}");
+                tracing::info!(rule = %command.rule, "a proposed cluster state change was not applied: {why}");
                 reports.release(state.epoch);
                 // The state that caused the refusal has been applied by then; without a pause the loop would spin.
                 tokio::time::sleep(AFTER_REFUSAL).await;
             }
             Err(why) => {
-                tracing::error!(rule = %command.rule, "could not decode the result of a proposal: {why}")
+                tracing::error!(rule = %command.rule, "could not decode the result of a cluster state change: {why}")
             }
         },
         // It may still be committed, so the lease stays withheld until the epoch or the leadership changes.
         Err(why) => {
-            tracing::warn!(rule = %command.rule, "could not confirm that a proposal was committed: {why}")
+            tracing::warn!(rule = %command.rule, "could not confirm that a cluster state change was committed: {why}")
         }
     }
 }

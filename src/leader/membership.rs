@@ -120,7 +120,7 @@ pub(super) fn remove(
     let Some(found) = state.member(&name) else {
         if state.invited.contains(&name) {
             return dismiss(
-                format!("an operator withdrew the invitation of {name}"),
+                format!("an operator revoked the permission for {name} to join"),
                 format!("{name} is no longer allowed to join"),
             );
         }
@@ -191,7 +191,7 @@ pub(super) fn add(state: &State, member: &str) -> Decision {
         if state.invited.contains(&name) {
             return unchanged(text);
         }
-        let reason = format!("an operator invited {name}");
+        let reason = format!("an operator allowed {name} to join");
         return Decision::done(Act::Invite { member: name }, "member-add", reason, text);
     }
     let reason = format!("an operator readmitted {name}");

@@ -180,7 +180,8 @@ impl Inbox for PeerService {
                     self.receive(*report, clock::now()).await
                 }
                 Ok(PeerMessage::Report(report)) => {
-                    tracing::warn!(peer = %from.name, "rejected a report sent on behalf of {}", report.member());
+                    tracing::warn!(peer = %from.name, "rejected a status report for member {} that was sent by a different node",
+                        report.member());
                     PeerReply::NotLeader
                 }
                 Ok(PeerMessage::RequestReport) => {

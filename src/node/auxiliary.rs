@@ -250,7 +250,7 @@ impl Auxiliary {
                 if !self.runs() {
                     let words = self.ops.why_not_started();
                     return Err(transient!(
-                        "the auxiliary instance exited: {}",
+                        "the upgrade's target instance exited: {}",
                         words.as_deref().unwrap_or("see its server log")
                     ));
                 }
@@ -260,7 +260,7 @@ impl Auxiliary {
         let waited = tokio::time::timeout(START, up).await;
         waited.unwrap_or_else(|_| {
             Err(transient!(
-                "the auxiliary instance did not accept connections in time"
+                "the upgrade's target instance did not accept connections in time"
             ))
         })
     }

@@ -103,7 +103,7 @@ pub enum LedgerError {
         why: String,
     },
     /// The thread that writes it was lost.
-    #[error("could not write the ledger: {0}")]
+    #[error("could not write the node state file node.json: {0}")]
     Lost(String),
 }
 

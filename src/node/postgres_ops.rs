@@ -330,7 +330,9 @@ impl PostgresOps {
             Ok(Ok(_)) => self
                 .watchdog_trouble(true)
                 .map_or(Ok(()), |why| Err(Failure::Transient(why))),
-            _ => Err(transient!("the guard did not accept the lease deadline in time")),
+            _ => Err(transient!(
+                "timed out waiting for the guard process to start enforcing the primary's lease"
+            )),
         }
     }
 

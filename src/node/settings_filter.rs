@@ -161,20 +161,25 @@ impl SettingsFilter {
     }
 
     /// Describes a required connection that the `pg_hba.conf` of `trial` would begin to reject.
-    async fn lockout(&self, trial: &Trial, use_pg_rewind: bool, scope: Scope) -> Option<String> {
+    async fn lockout(
+        &self,
+        trial: &Trial,
+        use_pg_rewind: bool,
+        scope: Scope,
+    ) -> Result<Option<String>, PostgresError> {
+        let Some(lines) = trial.hba.clone() else {
+            return Ok(None);
+        };
         let mut members = self.members.latest();
         members
             .retain(|member| scope == Scope::Cluster || member.name.as_str() != self.postgres.setup().name);
         let change = HbaChange {
-            lines: trial.hba.clone()?,
+            lines,
             members,
             use_pg_rewind,
             ssl: trial.parameters.get("ssl").cloned(),
         };
-        let found = self.postgres.conf().lockout(change).await;
-        found
-            .inspect_err(|why| tracing::warn!("could not check pg_hba.conf: {why}"))
-            .ok()?
+        self.postgres.conf().lockout(change).await
     }
 
     async fn look(&self, vetted: &mut CheckedSettings, given: Trial, has_failed: bool, use_pg_rewind: bool) {
@@ -295,7 +300,10 @@ impl SettingsFilter {
         // Before the first start, the existing file is that of initdb, which may trust every local user.
         if !keeps_hba
             && (runs || !last.parameters.is_empty())
-            && let Some(why) = self.lockout(&trial, use_pg_rewind, Scope::ThisNode).await
+            && let Ok(Some(why)) = self
+                .lockout(&trial, use_pg_rewind, Scope::ThisNode)
+                .await
+                .inspect_err(|why| tracing::warn!("could not check pg_hba.conf: {why}"))
         {
             keeps_hba = true;
             told.push(format!("postgresql.pg_hba: keeping the previous file: {why}"));
@@ -409,7 +417,7 @@ impl SettingsFilter {
     }
 
     /// Why this PostgreSQL would refuse, or not start with, what differs between `before` and `after`; one sentence each. A
-    /// check that fails is no reason: every node leaves out what its PostgreSQL refuses.
+    /// check of parameters that fails is no reason: every node leaves out what its PostgreSQL refuses.
     pub(super) async fn refuses(
         &self,
         fresh: &BTreeMap<String, String>,
@@ -449,7 +457,9 @@ impl SettingsFilter {
         {
             Ok(found) => {
                 let hba = match found.hba {
-                    None if new.hba != old.hba => self.lockout(&new, after.use_pg_rewind, scope).await,
+                    None if new.hba != old.hba => self.lockout(&new, after.use_pg_rewind, scope).await.unwrap_or_else(|why| {
+                        Some(format!("could not check that these rules admit the daemon and replication: {why}. Hint: try again"))
+                    }),
                     invalid => invalid,
                 };
                 let files = [("pg_hba", hba), ("pg_ident", found.ident)];

@@ -21,7 +21,7 @@ pub(crate) enum ProxyError {
     #[error(transparent)]
     Spawn(#[from] SpawnError),
     /// The daemon has no connection to the proxy process; a retry may succeed.
-    #[error("the connection to the proxy failed: {0}")]
+    #[error("the daemon's connection to the proxy process failed: {0}")]
     Connection(#[from] io::Error),
     /// A retry is useless until the running proxy process has ended.
     #[error(

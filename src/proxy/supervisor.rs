@@ -215,7 +215,8 @@ impl ProxySupervisor {
                 tracing::info!("the proxy presents certificate {file} to clients");
                 if options.sslmode.is_none() && options.sslrootcert.is_none() {
                     tracing::warn!(
-                        "the proxy does not verify server certificates, because no CA is configured for them. Hint: set proxy.sslrootcert"
+                        "the proxy does not verify PostgreSQL server certificates, because no CA is configured for them. Hint: \
+                         set proxy.sslrootcert"
                     );
                 }
             }

@@ -54,7 +54,9 @@ impl Progress {
             Some(in_file) if in_file <= in_database => Ok(()),
             Some(in_file) => Err(StorageError::corrupt(
                 database,
-                format!("it ends at sync {in_database}, but sync {in_file} had been completed"),
+                format!(
+                    "flushed writes were lost (it ends at flush {in_database}, but flush {in_file} had completed)"
+                ),
             )),
         }
     }

@@ -49,7 +49,7 @@ impl Reserve {
     pub fn make_room(&self, bytes: u64) {
         // The write that follows reports a failing disk.
         if let Err(error) = self.adjust(bytes) {
-            tracing::debug!(%error, "could not adjust {}", self.0.display());
+            tracing::debug!(%error, "could not resize the disk space reserve file {}", self.0.display());
         }
     }
 

@@ -350,7 +350,7 @@ async fn conflicting_wal_in_the_archive_is_reported_as_a_gap_until_the_next_back
     archive.set("down", false);
 
     let next = cluster.await_primary(FAILOVER_S, |node| node != first).await;
-    await_warning(&cluster, next, "it holds other WAL on timeline", true).await;
+    await_warning(&cluster, next, "has a gap: its WAL on timeline", true).await;
     archive.back_up(&cluster.nodes[next], "later");
     await_warning(&cluster, next, "has a gap", false).await;
 }

@@ -493,7 +493,7 @@ async fn an_in_place_upgrade_copies_no_tables_to_the_standbys() {
     std::fs::remove_dir(&foreign).unwrap();
     let said = operator.say(&start).await;
     println!("{said}");
-    assert!(said.contains("Estimated write downtime") && said.contains("only your backup"));
+    assert!(said.contains("Estimated write downtime") && said.contains("only from a backup"));
     assert_eq!(version(&cluster).await, new);
     assert_eq!(std::fs::read(keytab).unwrap(), [5, 2, 0xff]);
     for (before, after) in before.iter().zip(files(&cluster).await) {

@@ -161,7 +161,7 @@ pub(crate) enum Refusal {
         mine: GroupIdentity,
         theirs: GroupIdentity,
     },
-    #[error("this node's Raft id was replaced by a newer one")]
+    #[error("this node was replaced in the Raft group by a newer node with the same address")]
     Replaced,
 }
 

@@ -189,7 +189,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
             // openraft cannot handle this, and would count the answer as the follower's support.
             Response::Append(AppendAnswer::Conflict) if previous.is_some() && previous <= acknowledged => {
                 self.sequence.record_loss(self.target);
-                Err(unreachable("the peer has lost entries that it had acknowledged"))
+                Err(unreachable(
+                    "the peer has lost Raft log entries that it had acknowledged",
+                ))
             }
             Response::Append(AppendAnswer::Partial(id)) => {
                 Ok(AppendEntriesResponse::PartialSuccess(id.map(Into::into)))

@@ -28,9 +28,9 @@ pub(crate) trait Sealed: Serialize + DeserializeOwned {
 /// The error of decoding an envelope.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum EnvelopeError {
-    #[error("the value is corrupt: {0}")]
+    #[error("a Raft record or message is corrupt: {0}")]
     Damaged(String),
-    #[error("the value is of kind {found}, expected {expected}")]
+    #[error("a Raft record or message has type {found}, expected {expected}")]
     Kind { found: u8, expected: u8 },
     #[error(
         "format version {found} was written by a newer release and is not supported (this release reads version {known})"

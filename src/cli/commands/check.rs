@@ -183,9 +183,9 @@ fn subscribers_ahead(config: &Config, postgres: &Postgres) -> Option<String> {
         settings.synchronous_mode,
     ) {
         (false, _) => {
-            "use PostgreSQL 17 or later with synchronous_mode, or resynchronize it after every failover"
+            "use PostgreSQL 17 or later with synchronous_mode, or resynchronize the consumer after every failover"
         }
-        (true, SyncMode::Off) => "set synchronous_mode, or resynchronize it after every failover",
+        (true, SyncMode::Off) => "set synchronous_mode, or resynchronize the consumer after every failover",
         (true, _) => return None,
     };
     settings.has_logical_slots().then(|| {

@@ -92,7 +92,7 @@ impl Explanation<'_> {
             .unwrap_or("no data yet");
         let _ = writeln!(
             output,
-            "{} ({id}), epoch {}, revision {}, as known to {}\n",
+            "{} ({id}), epoch {}, cluster state version {}, as known to {}\n",
             self.style.bold(&format!("Cluster {}", text(here, "scope"))),
             number(here, "epoch"),
             number(here, "revision"),
@@ -237,7 +237,7 @@ impl Explanation<'_> {
             let short = SHORT_TTL_MS / 1_000;
             let _ = write!(
                 line,
-                "; `ttl: {short}` would reduce that to {}",
+                "; `ttl: {short}` would reduce the expiry time to {}",
                 seconds(SHORT_TTL_MS + AFTER_TTL_MS)
             );
         }

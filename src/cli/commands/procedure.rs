@@ -180,7 +180,9 @@ async fn watch(
     loop {
         let trouble = match fetch(cluster).await {
             Err(error) => Some(error.to_string()),
-            Ok(all) if all.revision < revision => Some("no node has applied the request".to_owned()),
+            Ok(all) if all.revision < revision => {
+                Some("the responding node has not applied the request yet".to_owned())
+            }
             Ok(all) => {
                 revision = all.revision;
                 let status = all.procedures.into_iter().find(|status| status.id == id);

@@ -202,8 +202,11 @@ async fn newest(cluster: &mut Cluster) -> Result<Option<ProcedureStatus>, CliErr
 fn show_next_step(status: &ProcedureStatus, console: &mut Console<'_>) -> Result<(), CliError> {
     match status.upgrade.as_ref().filter(|_| status.state == RunState::Waiting) {
         None => Ok(()),
-        Some(upgrade) if upgrade.serving > upgrade.target => console.say("Ready: `matriarch upgrade rollback` returns to the old version, `matriarch upgrade finish` ends the upgrade. The schema is frozen until then."),
-        Some(_) => console.say("Ready: `matriarch upgrade cutover` pauses clients for about a second. The schema is frozen until the upgrade ends."),
+        Some(upgrade) if upgrade.serving > upgrade.target => console.say("Ready: `matriarch upgrade rollback` returns to the old \
+         version, `matriarch upgrade finish` ends the upgrade. Schema changes are blocked until the upgrade ends."),
+        Some(_) => console.say("Ready: `matriarch upgrade cutover` switches to the new version, pausing clients for about a \
+         second. Schema changes are blocked \
+         until the upgrade ends."),
     }
 }
 
@@ -282,8 +285,10 @@ async fn check(
     }
     if let Some(seconds) = seconds.filter(|_| blocks.is_empty()) {
         console.say(&format!(
-            "Estimated write downtime: {seconds} s, based on the number of databases and tables; the standbys can be read until the last second.\n\
-             A failure before phase exchange leaves the old version intact. From then on, only your backup restores it."
+            "Estimated write downtime: {seconds} s, based on the number of databases and tables; the standbys accept read-only \
+             queries for all but the last second.\n\
+             A failure leaves the old version intact until the new data directory replaces the old one (phase \"exchange\"). \
+             After that, the old version can be restored only from a backup."
         ))?;
     }
     Ok(CommandStatus::from_success(blocks.is_empty()))

@@ -108,9 +108,9 @@ impl Core {
                 self.slots.restarts(seen.now);
                 let (word, names) = missing
                     .as_ref()
-                    .map_or(("without", stranded), |(names, _)| ("with", names));
+                    .map_or(("to remove", stranded), |(names, _)| ("to copy", names));
                 self.actions.info(format!(
-                    "restarting the standby {word} the replication slots {}",
+                    "restarting the standby {word} the logical replication slots {}",
                     names.join(", ")
                 ));
                 self.callbacks.expect_stop(true);
@@ -164,8 +164,9 @@ impl Core {
                     .and_then(|member| member.info.incarnation);
                 self.record(|facts| facts.exchanging = seen.state.system_id.zip(copy));
                 self.finish_in_pause();
-                self.actions
-                    .info("exchanging the data directory with that of the target instance");
+                self.actions.info(
+                    "upgrade cutover: swapping the data directory with that of the other major version",
+                );
                 self.callbacks.expect_stop(false);
                 self.replication.configured = None;
             }
@@ -206,7 +207,7 @@ impl Core {
         let how = match origin {
             Origin::Bootstrap => "the first primary",
             Origin::Promotion => "primary by promotion",
-            Origin::Restart => "primary again by a restart",
+            Origin::Restart => "primary again by restarting PostgreSQL",
             Origin::Standby => "the standby leader",
         };
         self.actions.info(format!("becoming {how} (epoch {epoch})"));

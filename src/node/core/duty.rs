@@ -49,9 +49,9 @@ impl Core {
             return owed;
         }
         match own.map_or_else(|| duty::duty(&seen.state, &local, now), Duty::Fence) {
-            Duty::BecomePrimary { epoch, .. } if self.replication.pledge.forbids(epoch, now) => {
-                Duty::Wait("it has promised the last primary not to take over yet (failsafe mode)".to_owned())
-            }
+            Duty::BecomePrimary { epoch, .. } if self.replication.pledge.forbids(epoch, now) => Duty::Wait(
+                "promotion is delayed: the previous primary may still be running in failsafe mode".to_owned(),
+            ),
             Duty::Serve(epoch) if seen.state.cutover().is_some() => Duty::ChangeVersion(epoch),
             owed => owed,
         }
@@ -65,7 +65,9 @@ impl Core {
         }
         match seen.state.upgrade().map(|_| self.target.has_data_of(agreed)) {
             Some(Some(true)) => Some(Duty::Exchange),
-            Some(None) => Some(Duty::Wait("inspecting the target instance".to_owned())),
+            Some(None) => Some(Duty::Wait(
+                "checking whether this node has a data directory of the other major version".to_owned(),
+            )),
             // Another member's primary can be copied.
             _ => seen
                 .state

@@ -179,7 +179,7 @@ impl Core {
         {
             let at = fork.map_or("an unknown position".to_owned(), |fork| fork.switch.to_string());
             let why = format!(
-                "its recovery ended at {at}, but the election requires {}",
+                "its recovery ended at {at}, but it must replay WAL up to {} to become primary",
                 min.lsn
             );
             self.health.spared.failed(why.clone(), seen.now);

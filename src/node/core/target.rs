@@ -86,7 +86,7 @@ impl TargetStatus {
             (TargetOutcome::Found(found), _) => return (self.found, self.is_current) = (Some(found), true),
             (TargetOutcome::Stranded, _) => {
                 self.fail(
-                    transient!("replication to the target instance cannot continue, so it is rebuilt"),
+                    transient!("replication to the upgrade's target instance cannot continue; rebuilding that instance"),
                     true,
                     now,
                 );

@@ -135,7 +135,8 @@ impl Core {
         if diverged && !self.wal.diverged && !self.hosts_guest(seen) {
             self.wal.diverged = true;
             if is_reconnected && is_down {
-                self.actions.warn("PostgreSQL stopped before its WAL was verified against the primary's, so it counts as diverged");
+                self.actions.warn("PostgreSQL stopped before its WAL was verified against the primary's, so the data directory \
+                 is treated as diverged");
             }
             self.actions
                 .error(format!("this data directory has diverged: {DIVERGED}"));
@@ -151,7 +152,7 @@ impl Core {
         let lost = self.wal_end(seen).filter(|end| *end < reached);
         if let Some(end) = lost.filter(|_| self.under_way.is_idle()) {
             let why = format!(
-                "it has lost WAL, which ends at {} on timeline {} but had reached {} on timeline {}",
+                "it has lost WAL: the WAL ends at {} on timeline {}, but previously reached {} on timeline {}",
                 end.lsn, end.timeline, reached.lsn, reached.timeline
             );
             self.actions.error(format!(
@@ -180,7 +181,10 @@ impl Core {
         // Data from before a major upgrade cannot be compared.
         let is_comparable = self.data.system_id() == seen.state.system_id;
         if is_unchecked && is_comparable && uses_data && is_down && self.wal_end(seen).is_some() {
-            return Duty::Wait("waiting for the leader to compare its WAL with the primary's".to_owned());
+            return Duty::Wait(
+                "not starting PostgreSQL until the Raft leader has checked this member's WAL for divergence"
+                    .to_owned(),
+            );
         }
         owed
     }

@@ -119,7 +119,7 @@ async fn base_backup(
 fn is_ours(made: u64, ours: Option<u64>) -> Result<(), Failure> {
     match ours {
         Some(ours) if ours != made => Err(permanent!(
-            "the source has system identifier {made}, but this cluster has {ours}"
+            "the cloned data has system identifier {made}, but this cluster has {ours}"
         )),
         _ => Ok(()),
     }

@@ -64,7 +64,9 @@ pub(super) async fn promise(
         let after = ops.session.probe().await?;
         let still = ops.session.receives_nothing().await?;
         if !still || after.received > received {
-            return Err(transient!("WAL streaming continued after it was stopped"));
+            return Err(transient!(
+                "could not determine the end of WAL: the WAL receiver is still active"
+            ));
         }
     }
     let end = end.ok_or_else(|| transient!("could not determine the end of WAL"))?;

@@ -275,7 +275,9 @@ async fn until(
             asked_at = now;
             match ops.session.probe().await {
                 Ok(probe) if ready(&probe) => return Ok(probe),
-                Ok(_) => last = "the server accepts connections but has not reached that state".to_owned(),
+                Ok(_) => {
+                    last = "the server accepts connections but is not yet in the expected state".to_owned()
+                }
                 Err(why) => last = why.to_string(),
             }
         }

@@ -12,9 +12,13 @@ use crate::cluster::{Epoch, Failure, Lsn, MemberName, Timeline, transient};
 use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::{Archiver, MissingWal, SlotFiles};
+use std::time::Duration;
 
 /// Timeout for the end of a WAL stream, ms; it usually takes 100 ms.
 pub(super) const STREAM_END_MS: u64 = 5_000;
+
+/// Timeout of a probe. An overloaded server answers late, and a failure here would cost another election.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Promotes the running standby, and verifies that it is on the timeline `target`.
 pub(super) async fn promote(
@@ -63,14 +67,14 @@ pub(super) async fn promote(
 /// Verifies that recovery will not end before `min` or at a damaged record: replay has passed both, or the WAL in between is
 /// readable, whichever is known first. Replay itself is not awaited, because a pause or a delay ends only with the promotion.
 async fn verify_wal(ops: &PostgresOps, min: Lsn) -> Result<(), MissingWal> {
-    let mut probe = ops.session.probe().await?;
+    let mut probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
     let (wal, received) = (ops.postgres.wal(), probe.received.unwrap_or_default());
     let mut reading = std::pin::pin!(wal.verify_replayable(probe.replayed, min, received));
     while probe.replayed < Some(min.max(received)) {
         if let Ok(result) = tokio::time::timeout(ASK_EVERY, &mut reading).await {
             return result;
         }
-        probe = ops.session.probe().await?;
+        probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
     }
     Ok(())
 }
@@ -121,7 +125,7 @@ async fn end_recovery(
         return Ok(());
     }
     Err(transient!(
-        "PostgreSQL is not on the reserved timeline {target} after promotion"
+        "PostgreSQL is not on the expected timeline {target} after promotion"
     ))
 }
 

@@ -26,8 +26,8 @@ pub(super) async fn keep_discarded_wal(ops: &PostgresOps, history: &ClusterHisto
     };
     let (commits, (segments, of)) = (kept.commits, kept.segments);
     let range = match kept.departure {
-        Some(from) => format!("that the cluster lacks, from {from}"),
-        None => "that the cluster may also have, from the last checkpoint".to_owned(),
+        Some(from) => format!("that the rest of the cluster does not have, from {from}"),
+        None => "that the rest of the cluster may or may not have, from the last checkpoint".to_owned(),
     };
     tracing::warn!(
         "discarding WAL with {commits} commits {range} to {} on timeline {}; {segments} of its {of} segments are kept in {}",

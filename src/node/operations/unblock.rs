@@ -90,7 +90,9 @@ impl<'a> Unblocker<'a> {
                 &[Signal::SIGKILL]
             }
             None => {
-                tracing::info!("WAL receiver {pid} has not exited yet; terminating it");
+                tracing::info!(
+                    "streaming must stop, but WAL receiver {pid} is still running; terminating it"
+                );
                 // A stopped process handles no signal until it is continued.
                 &[Signal::SIGTERM, Signal::SIGCONT]
             }

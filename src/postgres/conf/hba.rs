@@ -231,7 +231,17 @@ impl Client<'_> {
             "local" | "host" | "hostnogssenc" => Match::Yes,
             "hostssl" => is_encrypted.into(),
             "hostnossl" => (!is_encrypted).into(),
-            "hostgssenc" => Match::Maybe,
+            // libpq also uses GSSAPI without this option, but only if the server's account has Kerberos credentials.
+            "hostgssenc"
+                if self
+                    .login
+                    .options
+                    .get("gssencmode")
+                    .is_some_and(|mode| mode != "disable") =>
+            {
+                Match::Maybe
+            }
+            "hostgssenc" => Match::No,
             _ => return None,
         };
         let (address, method) = match (kind == "local", origin) {
@@ -410,6 +420,7 @@ mod tests {
         no  repl 10.0.0.2 require : hostssl replication all all reject ; host replication all all md5
         no  repl 10.0.0.2 disable : hostssl replication all all md5
         no  repl 10.0.0.2 require : hostssl replication all all cert
+        no  repl 10.0.0.2 prefer  : hostgssenc replication all all md5
         no  repl 10.0.0.2 require : hostssl replication all all md5 clientcert=verify-full
         no  repl 10.0.0.2 prefer  : host replication all samehost md5
         yes repl 10.0.0.2 prefer  : host replication all samenet md5

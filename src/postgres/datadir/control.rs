@@ -1,6 +1,6 @@
 //! Reads the control file of a data directory with pg_controldata.
 
-use crate::cluster::{Lsn, Timeline};
+use crate::cluster::{Lsn, STANDBY_MINIMUMS, Timeline};
 use crate::postgres::PostgresError;
 use crate::postgres::run::{Program, Programs};
 use std::collections::BTreeMap;
@@ -10,14 +10,6 @@ use std::time::Duration;
 
 /// Deadline of pg_controldata; it reads one small file.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// Parameters that must not be lower on a standby than on its primary, with their names in the output of pg_controldata.
-const STANDBY_MINIMUMS: [(&str, &str); 5] = [
-    ("max_connections", "max_connections setting"),
-    ("max_worker_processes", "max_worker_processes setting"),
-    ("max_wal_senders", "max_wal_senders setting"),
-    ("max_prepared_transactions", "max_prepared_xacts setting"),
-    ("max_locks_per_transaction", "max_locks_per_xact setting"),
-];
 
 /// The contents of the control file, as pg_controldata prints them.
 #[derive(Clone, Debug, PartialEq, Eq)]

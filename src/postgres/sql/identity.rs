@@ -63,7 +63,7 @@ impl OtherServer {
             crate::postgres::server::port_owner::process,
         );
         format!(
-            "the connection reached {who}, not the PostgreSQL server in {}. Hint: stop it or change postgresql.listen",
+            "the connection reached {who}, not the PostgreSQL server in {}. Hint: stop the other server or change postgresql.listen",
             data_dir.display()
         )
     }

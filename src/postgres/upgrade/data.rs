@@ -160,15 +160,8 @@ impl UpgradeData {
             let text = named
                 .and_then(|path| files::read(&path).ok()?)
                 .unwrap_or_default();
-            let lines: Vec<&str> = text
-                .lines()
-                .map(str::trim)
-                // The log repeats the statements that set the roles' password verifiers.
-                .map(|line| line.split(" PASSWORD '").next().unwrap_or_default())
-                .filter(|line| !line.is_empty())
-                .collect();
-            if let Some(end) = lines.rchunks(20).next() {
-                tracing::warn!("last lines of the pg_upgrade log: {}", end.join("; "));
+            if let Some(end) = end_of_log(&text) {
+                tracing::warn!("last lines of the pg_upgrade log: {end}");
             }
             return Err(Program::failed(
                 "pg_upgrade",
@@ -285,5 +278,26 @@ impl UpgradeData {
             files::remove(&dir.join(name))?;
         }
         files::remove_tree(&dir).map(|()| false)
+    }
+}
+
+/// The last lines of a log of pg_upgrade, without the password verifiers in the statements that it repeats.
+fn end_of_log(text: &str) -> Option<String> {
+    let lines = text
+        .lines()
+        .map(|line| line.trim().split(" PASSWORD '").next().unwrap_or_default());
+    let lines: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
+    lines.rchunks(20).next().map(|end| end.join("; "))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn password_verifiers_are_not_logged() {
+        let log = "ALTER ROLE app WITH LOGIN PASSWORD 'SCRAM-SHA-256$4096:secret';\n\nERROR: failed\n";
+        assert_eq!(
+            super::end_of_log(log).unwrap(),
+            "ALTER ROLE app WITH LOGIN; ERROR: failed"
+        );
     }
 }

@@ -63,7 +63,7 @@ const OF_SERVER: [Check; 12] = [
         weight: Severity::Note,
         in_place: true,
         query: "SELECT current_setting(name) FROM pg_settings WHERE name = 'recovery_min_apply_delay' AND setting <> '0'",
-        sentence: "recovery_min_apply_delay is {}; after the upgrade this standby starts from the current state, and an in-place \
+        sentence: "recovery_min_apply_delay is {}; the upgrade brings this delayed standby up to date, and an in-place \
          upgrade reinitializes it",
     },
     Check {

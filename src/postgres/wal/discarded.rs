@@ -229,7 +229,7 @@ impl Store {
         for copy in copies.iter().filter(|_| fit > 0) {
             if used + fit * size > limit {
                 used = used.saturating_sub(copy.bytes());
-                copy.remove("its space is needed for newer WAL");
+                copy.remove("the space is needed to save more recently discarded WAL");
             }
         }
         usize::try_from(fit).map_err(io::Error::other)

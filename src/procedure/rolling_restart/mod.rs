@@ -71,7 +71,10 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
         .iter()
         .find(|name| !data_members(state).any(|member| member.0 == **name))
     {
-        return Err(refusal!(NotFound, "no member with data is named {name}"));
+        return Err(refusal!(
+            NotFound,
+            "{name} is not a member of the cluster, or is a witness"
+        ));
     }
     let primary = view
         .holding()
@@ -116,7 +119,7 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
     let others = || standbys(state).filter_map(|name| state.member(name));
     if remaining.contains(primary) && others().next().is_some() && !others().any(is_promotable) {
         return Err(refusal!(
-            "no standby may take over from {primary}. Hint: restart it without --rolling"
+            "no standby may take over from {primary}. Hint: restart the primary without --rolling"
         ));
     }
     let restart = RollingRestart {
@@ -262,7 +265,8 @@ fn check_spare(view: &View<'_>) -> Result<(), Refusal> {
     match standbys(view.state).partition::<Vec<_>, _>(works) {
         (working, broken) if working.len() < 2 && !broken.is_empty() => Err(refusal!(
             NotYet,
-            "no standby would be left, because these are unreachable or not streaming: {}. Hint: repair or remove them first",
+            "no standby would be left during the rolling restart, because these members are unreachable or not streaming: {}. \
+             Hint: repair or remove them first",
             list(broken)
         )),
         _ => Ok(()),
@@ -346,7 +350,7 @@ fn pending_parameter<'a>(
 /// Ends the procedure before all members were restarted.
 pub(super) fn expire(restart: &RollingRestart, why: &str) -> Step {
     Step::End(ProcedureOutcome::Failed(format!(
-        "{why}; {}. Hint: check `matriarch list`; `matriarch restart --rolling CLUSTER MEMBER...` restarts the others",
+        "{why}; {}. Hint: check `matriarch list`; `matriarch restart --rolling CLUSTER MEMBER...` restarts the remaining members",
         summary(restart)
     )))
 }

@@ -74,7 +74,9 @@ pub fn promote(view: &View<'_>, token: Option<SiteToken>, config: String) -> Res
     let holder = holder.ok_or_else(|| refusal!("this cluster is not a standby cluster"))?;
     let end = token.map(|token| token.end);
     if token.is_some_and(|token| state.system_id != Some(token.system_id)) {
-        return Err(refusal!("the token belongs to another database cluster"));
+        return Err(refusal!(
+            "the token belongs to another database cluster (its system identifier differs)"
+        ));
     }
     if let Some(WalEnd { timeline, .. }) = end.filter(|end| Some(end.timeline) < state.timeline()) {
         return Err(refusal!(
@@ -87,7 +89,8 @@ pub fn promote(view: &View<'_>, token: Option<SiteToken>, config: String) -> Res
             .map_or("no WAL".to_owned(), |lsn| lsn.to_string());
         return Err(refusal!(
             NotYet,
-            "the other cluster wrote up to {lsn} on timeline {timeline}, but {holder} has received {has}. Hint: let it catch up first"
+            "the other cluster wrote up to {lsn} on timeline {timeline}, but {holder} has received {has}. Hint: wait until \
+             {holder} has caught up"
         ));
     }
     let mut proposal = start(

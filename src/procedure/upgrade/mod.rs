@@ -171,7 +171,7 @@ fn start(view: &View<'_>, to: u32, port: Option<u16>, in_place: bool) -> Result<
         .filter_map(|member| member.info.postgres.as_ref());
     if !in_place && (port == 0 || servers.any(|server| server.port == port)) {
         return Err(refusal!(
-            "the target instances cannot use port {port}. Hint: choose a free one with --port"
+            "the target instances (the new version's PostgreSQL servers) cannot use port {port}. Hint: choose a free one with --port"
         ));
     }
     let needed = if in_place {
@@ -282,8 +282,9 @@ fn obstacle(evidence: &Evidence<'_>, name: &MemberName) -> Option<String> {
 
 /// Neither phase with a deadline can be undone, and the nodes continue their part after it.
 pub(super) fn expire(upgrade: &Upgrade, why: &str) -> Step {
-    let pending =
-        |text| format!("{text}\nThe cleanup is not confirmed, and is retried by each member: {why}");
+    let pending = |text| {
+        format!("{text}\nNot all members have confirmed the upgrade cleanup; they keep retrying it: {why}")
+    };
     match &upgrade.phase {
         CleanUp(Failed(text)) => Step::End(Failed(pending(text))),
         CleanUp(Succeeded(text) | Canceled(text) | Unverified(text)) => Step::End(Unverified(pending(text))),
@@ -304,7 +305,8 @@ pub(super) fn cancel(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal
         CleanUp(_) => Ok(expire(upgrade, "canceled by an operator")),
         _ if phase(upgrade).can_undo => finish(upgrade, view),
         _ => Err(refusal!(
-            "the upgrade cannot be canceled after a cutover to PostgreSQL {}. Hint: `matriarch upgrade finish` keeps it; unless it was in place, `matriarch upgrade rollback` returns to the old version",
+            "the upgrade cannot be canceled after a cutover to PostgreSQL {}. Hint: `matriarch upgrade finish` keeps the new \
+             version; `matriarch upgrade rollback` returns to the old one, except after an in-place upgrade",
             upgrade.serving
         )),
     }
@@ -447,7 +449,8 @@ fn finish(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal> {
     }
     let outcome = match upgrade.is_cut_over() {
         true => Succeeded(format!(
-            "the cluster runs PostgreSQL {serving}. Hint: take a full backup now; earlier backups cannot be continued"
+            "the cluster runs PostgreSQL {serving}. Hint: take a full backup now; backups of the old version cannot be rolled \
+             forward with the new version's WAL"
         )),
         false => Canceled(format!("the cluster stays on PostgreSQL {serving}")),
     };
@@ -464,7 +467,8 @@ fn all_exchanged(upgrade: &Upgrade, view: &View<'_>) -> Result<(), Refusal> {
     match standbys(state).find(|name| system_id(name).is_some_and(|found| state.is_superseded(found))) {
         Some(late) => Err(refusal!(
             NotYet,
-            "{late} still uses its data directory of PostgreSQL {}. Hint: wait until it has exchanged or reinitialized it, or check its log",
+            "{late} still uses its data directory of PostgreSQL {}. Hint: wait until the member has replaced that directory, or \
+             check the member's log",
             upgrade.target
         )),
         None => Ok(()),

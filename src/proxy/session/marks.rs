@@ -49,7 +49,7 @@ pub enum Fixed {
     #[error("it set a custom parameter whose value could not be read from the old server")]
     Custom,
     /// `proxy.move_sessions` does not allow the move.
-    #[error("proxy.move_sessions does not allow it")]
+    #[error("proxy.move_sessions does not allow moving it")]
     Disabled,
     /// PREPARE, or a DEALLOCATE whose effect is not known.
     #[error("it has prepared statements that cannot be restored")]

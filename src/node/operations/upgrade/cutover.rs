@@ -169,7 +169,8 @@ pub(in crate::node) async fn change_version(
         let late = UpgradeData::of(&ops.postgres).commits_after(end).await?;
         if let Some(commit) = late.first() {
             return Err(transient!(
-                "a transaction committed after the final synchronization ({commit}); no data was lost. Hint: repeat the command"
+                "cutover failed: a transaction committed after the final synchronization ({commit}); no data was lost. \
+                 Hint: repeat the command"
             ));
         }
         ops.target.agree(complete).await

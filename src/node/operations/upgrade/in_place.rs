@@ -123,10 +123,10 @@ impl Target {
         let ((), assembly) = tokio::try_join!(self.check(), self.fetch(source, place.postgres()?))?;
         tokio::select! {
             linked = self.link_tables(assembly) => linked?,
-            () = self.hold_on(source) => return Err(transient!("linking the tables timed out after {LINKS_S} s")),
+            () = self.hold_on(source) => return Err(transient!("creating hard links to the table files timed out after {LINKS_S} s")),
         }
         self.record_copy(Stage::Linked, Some(source.copy))?;
-        self.handle.say("table files are linked");
+        self.handle.say("hard links to the table files are created");
         self.announce().await
     }
 

@@ -23,8 +23,8 @@ pub(super) fn read(config: &Config) -> Result<Option<TargetRecord>, Failure> {
         Ok(record) => Ok(Some(record)),
         Err(why) if why.kind() == ErrorKind::NotFound => Ok(None),
         Err(why) => Err(permanent!(
-            "could not read {}: {why}. The data of the target instance is left as it is. Hint: repair the file. If you remove it, \
-             that data is deleted",
+            "could not read {}: {why}. The data of the target instance is left as it is. Hint: repair the file. Removing the file \
+             causes the target instance's data to be deleted",
             path.display()
         )),
     }

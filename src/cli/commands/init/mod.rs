@@ -9,29 +9,24 @@
 //! Run again in the same directory, it issues new certificates from the same authority, adds nodes, or changes an address. The node
 //! files in this directory are then out of date, so only their names and addresses are used.
 
+mod certificates;
+
 use crate::cli::secrets::secret;
 use crate::cli::{CliError, CommandStatus, Console, refused};
 use crate::cluster::Failure;
 use crate::config::{NodeTemplate, PEER_PORT, POSTGRES_PORT, REST_PORT, host_port};
 use crate::postgres::MEMBERS;
+use certificates::{authority, issue_certificate};
 use clap::Args;
 use ipnet::IpNet;
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
-};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{ErrorKind, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 const SECRET_BYTES: usize = 24;
-/// Validity of a node's certificate. `check`, `list` and the metrics warn a month before it expires.
-const YEARS: u64 = 5;
-const YEAR_S: u64 = 366 * 86_400;
 /// Directory of the files on each node.
 const HOME: &str = "/etc/matriarch";
 /// The file with the names that every certificate contains.
@@ -187,9 +182,10 @@ impl Init {
             _ if known.contains(member) && self.renew => Ok(None),
             _ if known.contains(member) => Err(refused!(
                 "files for node {} already exist. Hint: use --renew to issue a new certificate; to generate all its files again, \
-                 remove {} and use --from",
+                 remove {} and use --from. If no node was started with these files, remove {} and run the command again",
                 member.name,
-                dir.join(&member.name).display()
+                dir.join(&member.name).display(),
+                dir.display()
             )),
             _ if self.renew => Err(refused!(
                 "{} has no files for a node at {}",
@@ -197,7 +193,7 @@ impl Init {
                 member.host
             )),
             Some(template) if template.name == member.name || template.host == member.host => Err(refused!(
-                "{} has the same name or address as the node of --from",
+                "{} has the same name or address as the node in the --from file",
                 member.name
             )),
             Some(template) => Ok(Some(template.derive(&member.name, &member.host)?)),
@@ -599,83 +595,6 @@ fn check_scope(file: &Path, node: &NodeTemplate, scope: &str) -> Result<(), CliE
     }
 }
 
-/// The directory's certificate authority, created if missing.
-fn authority(dir: &Path, scope: &str) -> Result<Issuer<'static, KeyPair>, CliError> {
-    let mut params = CertificateParams::default();
-    params
-        .distinguished_name
-        .push(DnType::CommonName, format!("Matriarch cluster {scope}"));
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    set_validity(&mut params, 2 * YEARS);
-    let (file, certificate) = (dir.join("ca.key"), dir.join("ca.crt"));
-    if certificate.exists() && !file.exists() {
-        return Err(refused!(
-            "CA key {} is missing. Hint: restore it; it is needed to sign this cluster's certificates",
-            file.display()
-        ));
-    }
-    let key = if file.exists() {
-        KeyPair::from_pem(&read(&file)?).map_err(|why| CliError::file(&file, why))?
-    } else {
-        let key = KeyPair::generate().map_err(|why| CliError::file(&file, why))?;
-        write(&file, &key.serialize_pem())?;
-        key
-    };
-    if !certificate.exists() {
-        let signed = params
-            .self_signed(&key)
-            .map_err(|why| CliError::file(&certificate, why))?;
-        write(&certificate, &signed.pem())?;
-    }
-    Ok(Issuer::new(params, key))
-}
-
-/// Issues a new certificate for a node's name and host, and the `shared` names.
-fn issue_certificate(
-    place: &Path,
-    member: &Member,
-    shared: &BTreeSet<String>,
-    issuer: &Issuer<'static, KeyPair>,
-) -> Result<(), CliError> {
-    let file = place.join("node.crt");
-    let mut names = vec![
-        member.name.clone(),
-        member.host.clone(),
-        "localhost".to_owned(),
-        "127.0.0.1".to_owned(),
-    ];
-    names.extend(shared.iter().cloned());
-    let failed = |why: rcgen::Error| CliError::file(&file, why);
-    let mut params = CertificateParams::new(names.clone()).map_err(failed)?;
-    // libpq before version 15 compares the host only with names of the type dNSName, even if it is an IP address.
-    for address in names.into_iter().filter(|name| name.parse::<IpAddr>().is_ok()) {
-        let address = address.try_into().map_err(failed)?;
-        params.subject_alt_names.push(rcgen::SanType::DnsName(address));
-    }
-    params
-        .distinguished_name
-        .push(DnType::CommonName, member.name.as_str());
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![
-        ExtendedKeyUsagePurpose::ServerAuth,
-        ExtendedKeyUsagePurpose::ClientAuth,
-    ];
-    set_validity(&mut params, YEARS);
-    let key = KeyPair::generate().map_err(failed)?;
-    let signed = params.signed_by(&key, issuer).map_err(failed)?;
-    write(&place.join("node.key"), &key.serialize_pem())?;
-    write(&file, &signed.pem())
-}
-
-/// Sets the validity, beginning one day in the past because clocks may differ.
-fn set_validity(params: &mut CertificateParams, years: u64) {
-    let now = Duration::from_secs(crate::clock::wall_ms() / 1_000);
-    let epoch = rcgen::date_time_ymd(1970, 1, 1);
-    params.not_before = epoch + now.saturating_sub(Duration::from_secs(86_400));
-    params.not_after = epoch + now + Duration::from_secs(years * YEAR_S);
-}
-
 fn make_dir(dir: &Path) -> Result<(), CliError> {
     match DirBuilder::new().mode(0o700).create(dir) {
         Err(why) if why.kind() != ErrorKind::AlreadyExists => Err(CliError::file(dir, why)),
@@ -731,15 +650,22 @@ mod tests {
         }
     }
 
-    /// Certificates of a new key would fail against the authority that the nodes know.
     #[test]
-    fn an_existing_ca_without_its_key_is_refused() {
-        let dir = tempfile::tempdir().unwrap();
-        authority(dir.path(), "demo").unwrap();
-        authority(dir.path(), "demo").unwrap();
-        fs::remove_file(dir.path().join("ca.key")).unwrap();
-        let refused = authority(dir.path(), "demo").err();
-        assert!(matches!(refused, Some(CliError::Refused(why)) if why.contains("ca.key is missing")));
+    fn options_that_would_yield_an_unusable_node_file_are_refused() {
+        for vip in ["10.0.0.100", "10.0.0.0/24", "10.0.0.255/24"] {
+            assert!(parse_vip(vip).is_err(), "{vip}");
+        }
+        for clients in ["10.0.0.1", "all trust #", ""] {
+            assert!(parse_clients(clients).is_err(), "{clients}");
+        }
+        for dir in ["data", "/a'b"] {
+            assert!(parse_directory(dir).is_err(), "{dir}");
+        }
+        assert!(
+            parse_vip("10.0.0.100/24").is_ok()
+                && parse_clients("10.1.0.0/16").is_ok()
+                && parse_directory("/a b").is_ok()
+        );
     }
 
     #[test]
