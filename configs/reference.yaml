@@ -17,7 +17,7 @@
 scope: cluster1
 # Name of this node, unique within the cluster. Also used as its application_name when it is a standby. A change requires a restart of the daemon.
 name: node1
-# Accepted for compatibility with Patroni; nothing is stored under it.
+# Patroni's key prefix in the DCS. Accepted for compatibility, but not used for storage.
 namespace: /service
 
 proxy:
@@ -53,7 +53,7 @@ proxy:
   #sslmode: verify-full
   # CA certificate (PEM) for verifying servers; required for verify-ca and verify-full. Default, if sslmode is not set either: the sslrootcert under postgresql.authentication.
   #sslrootcert: /etc/matriarch/ca.crt
-  # When idle sessions are moved to the new primary. `always`: also after a failover, when their state cannot be read from the old server. `switchover`: only if the old server has reported their state. `never`: they are terminated with SQLSTATE 57P01.
+  # When idle sessions are moved to the new primary. `always`: also after a failover, when the session state cannot be read from the former primary. `switchover`: only if the session state was read from the former primary. `never`: they are terminated with SQLSTATE 57P01.
   move_sessions: always
   # Addresses or networks of load balancers whose connections start with a PROXY protocol version 2 header, which carries the client's address.
   #proxy_protocol: [10.0.0.5]
@@ -72,7 +72,7 @@ vip:
   address: 10.0.0.100/24
   # Network interface to which the virtual IP is assigned. Default: the interface whose network contains the virtual IP. A change requires a restart of the daemon.
   #interface: eth0
-  # Which node holds the virtual IP: the primary, while it accepts writes; or one node with a running built-in proxy, regardless of its role. The same on every node. A change requires a restart of the daemon.
+  # Which node holds the virtual IP: the primary, while it accepts writes; or one node with a running built-in proxy, regardless of its role. Must be the same on every node. A change requires a restart of the daemon.
   role: primary
 
 notify:
@@ -267,11 +267,11 @@ bootstrap:
   # Command to run once after bootstrap, with a connection string as its argument. If its exit status is not 0, the bootstrap is aborted.
   #post_bootstrap: /usr/local/bin/roles.sh
   dcs:
-    # Duration of the primary's lease: how long failover may have to wait for an unreachable primary. Seconds; fractions are allowed; at most 300.
+    # Duration of the primary's lease (the equivalent of Patroni's leader lock): how long failover may have to wait for an unreachable primary. Seconds; fractions are allowed; at most 300.
     ttl: 2
     # Interval at which each node reports its status to the others.
     report_interval: 200ms
-    # Patroni's loop interval. Matriarch has no such loop; it only derives some timeouts and intervals from this value, such as the tolerance for scheduled operations. Seconds.
+    # Patroni's loop interval. Matriarch has no such loop; it only derives some timeouts and intervals from this value, such as how late a scheduled operation may still start. Seconds.
     loop_wait: 10
     # Patroni's retry timeout. Used only in failsafe mode, where a lease lasts at most loop_wait + 2 * retry_timeout. Seconds.
     retry_timeout: 10
@@ -287,7 +287,7 @@ bootstrap:
     primary_stop_timeout: 0
     # Time a primary may fail to respond to queries before it is replaced. Seconds; 0 disables this timeout.
     primary_hang_timeout: 10
-    # Upper limit to which the lease is extended while members are delayed by CPU saturation; it is shortened again afterward. Seconds; a value not greater than ttl disables the extension.
+    # Upper limit to which ttl is raised automatically while members respond slowly because of CPU saturation; ttl is lowered again afterward. Seconds; a value not greater than ttl disables the extension.
     maximum_ttl: 20
     # How long the replication slot of an absent member is retained on the primary and on every promotable standby. The period starts ttl after the last contact with the member. Seconds; 0 disables retention.
     member_slots_ttl: 30min
@@ -295,7 +295,7 @@ bootstrap:
     #slots: {archive: {type: physical}, cdc: {type: logical, database: app, plugin: pgoutput}}
     # Replication slots that are never dropped. Otherwise Matriarch drops the slots of absent members, permanent slots that are no longer configured, and logical slots left on a standby from its time as primary.
     #ignore_slots: [{name: archive, type: physical}]
-    # Whether the primary keeps running while no voter responds, provided that every member with data promises not to take over. Relevant only if some voters hold no data (witnesses); otherwise a reachable majority keeps the primary running anyway.
+    # Whether the primary keeps running while it cannot reach any Raft voter, provided that every other member with data confirms that it will not be promoted. Relevant only if some voters hold no data (witnesses); otherwise a reachable majority keeps the primary running anyway.
     failsafe_mode: false
     # Whether commits wait for standbys. off: they do not, and a failover may lose the most recent commits; on: they wait for each of the selected standbys; quorum: they wait for any synchronous_node_count of the standbys.
     synchronous_mode: off
@@ -307,9 +307,9 @@ bootstrap:
     maximum_lag_on_syncnode: -1
     # How long an unresponsive synchronous standby may block commits. Seconds.
     synchronous_standby_timeout: 1
-    # In a synchronous mode, how long the primary may be unreachable before it is fenced: its standbys stop streaming from it, and one of them is promoted. Must be at least twice report_interval; 0 means waiting for the lease to expire.
+    # In a synchronous mode, how long the primary may be unreachable before failover starts: the standbys stop streaming from it, so that it cannot acknowledge commits, and one of them is promoted. Must be at least twice report_interval; 0 means waiting for the lease to expire.
     fence_after: 500ms
-    # Whether an unreachable former primary may still serve reads while the new primary accepts connections. allow: it may; wait: the new primary waits until the old lease has expired.
+    # Whether an unreachable former primary may still serve reads while the new primary accepts connections. allow: it may; wait: the new primary waits until the former primary's lease has expired.
     stale_reads: allow
     postgresql:
       # Whether a former primary rejoins with pg_rewind, where possible, instead of a new base backup.
@@ -394,7 +394,7 @@ log:
   #loggers: {matriarch.api: WARNING}
   # Log output format: plain text or JSON.
   type: plain
-  # Format of a log line, in the syntax of Python's logging module. Default: as shown. For JSON, a list of fields such as [asctime, {levelname: level}, message].
+  # Format of a log line, in the syntax of Python's logging module. Default: the value shown here. For JSON, a list of fields such as [asctime, {levelname: level}, message].
   #format: '%(asctime)s %(levelname)s: %(message)s'
   # Timestamp format, in strftime syntax. Default: as in 2026-11-21 11:06:05,123.
   #dateformat: '%Y-%m-%d %H:%M:%S'
