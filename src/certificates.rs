@@ -13,8 +13,9 @@ use crate::cluster::CertificateStatus;
 use crate::config::{Config, PemContent, Renewal};
 use crate::postgres::Postgres;
 use matriarch_raft::Awaited;
-use rustls_pki_types::CertificateDer;
+use rustls::{InconsistentKeys, sign::CertifiedKey};
 use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -46,12 +47,14 @@ pub struct Certificates {
     pub all: Vec<CertificateStatus>,
     /// One sentence for each file that expires soon.
     pub warnings: Vec<String>,
+    /// One sentence for each file with which the daemon or PostgreSQL could not start again.
+    pub unusable: Vec<String>,
     /// The certificate that the local server presents to its clients, and its key.
     pub shown: Option<(PathBuf, PathBuf)>,
 }
 
 impl Certificates {
-    /// Reads the files; blocking. A file that cannot be read is reported by its users.
+    /// Reads the files; blocking.
     pub fn read(config: &Config, server: Vec<(&'static str, PathBuf)>) -> Self {
         let (keys, certificates): (Vec<_>, Vec<_>) =
             server.into_iter().partition(|(name, _)| *name == KEY_FILE);
@@ -59,11 +62,44 @@ impl Certificates {
         let shown = shown
             .zip(keys.first())
             .map(|((_, file), (_, key))| (file.clone(), key.clone()));
+        let own = config
+            .pem_files
+            .iter()
+            .map(|file| (file.key.clone(), &file.path, file.content));
+        let of_server = certificates.iter().chain(&keys).map(|(name, file)| {
+            let content = if *name == KEY_FILE {
+                PemContent::PrivateKey
+            } else {
+                PemContent::Certificate
+            };
+            (format!("postgresql.parameters.{name}"), file, content)
+        });
+        let mut unusable: Vec<String> = own
+            .chain(of_server)
+            .filter_map(|(key, file, content)| {
+                Some(format!(
+                    "{key}: {} {}",
+                    file.display(),
+                    defect(&key, file, content)?
+                ))
+            })
+            .collect();
+        if let Some((certificate, key)) = shown
+            .as_ref()
+            .filter(|(certificate, key)| are_mismatched(certificate, key))
+        {
+            unusable.push(format!(
+                "the key {} does not belong to PostgreSQL's certificate {}",
+                key.display(),
+                certificate.display()
+            ));
+        }
         let server = certificates
             .into_iter()
             .map(|(name, file)| (format!("postgresql.parameters.{name}"), file));
         Self {
             shown,
+            unusable,
             ..Self::of(named(config).chain(server))
         }
     }
@@ -81,9 +117,43 @@ impl Certificates {
         Self {
             all,
             warnings,
-            shown: None,
+            ..Self::default()
         }
     }
+}
+
+/// Why a file cannot be used, if that is certain.
+fn defect(key: &str, file: &Path, content: PemContent) -> Option<String> {
+    let (bytes, meta) = match std::fs::read(file).and_then(|bytes| Ok((bytes, file.metadata()?))) {
+        Ok(read) => read,
+        Err(why) => return Some(format!("cannot be read: {why}")),
+    };
+    // "Secure TCP/IP Connections with SSL" in PostgreSQL's manual.
+    let forbidden = if meta.uid() == 0 { 0o037 } else { 0o077 };
+    let why = match content {
+        PemContent::Certificate if ends(key, file).is_none() => "contains no valid certificate",
+        PemContent::PrivateKey if !String::from_utf8_lossy(&bytes).contains("PRIVATE KEY-----") => {
+            "contains no private key"
+        }
+        PemContent::PrivateKey if key.ends_with(KEY_FILE) && meta.mode() & forbidden != 0 => {
+            "has group or world access"
+        }
+        _ => return None,
+    };
+    Some(why.to_owned())
+}
+
+/// Whether a key is known not to be that of a certificate.
+fn are_mismatched(certificate: &Path, key: &Path) -> bool {
+    let pair = || {
+        let key =
+            rustls::crypto::ring::sign::any_supported_type(&PrivateKeyDer::from_pem_file(key).ok()?).ok()?;
+        Some(CertifiedKey::new(
+            vec![CertificateDer::from_pem_file(certificate).ok()?],
+            key,
+        ))
+    };
+    pair().is_some_and(|pair| pair.keys_match() == Err(InconsistentKeys::KeyMismatch.into()))
 }
 
 /// Every certificate file in the node file, with its configuration key.
@@ -171,11 +241,17 @@ fn days(seconds: i64) -> String {
 }
 
 /// Identifies the version of a file; `None` if there is no file.
-type Version = Option<(u64, i64, i64, u64)>;
+type Version = Option<(u64, i64, i64, u64, u32)>;
 
 fn version(file: &Path) -> Version {
     let meta = file.metadata().ok()?;
-    Some((meta.ino(), meta.mtime(), meta.mtime_nsec(), meta.len()))
+    Some((
+        meta.ino(),
+        meta.mtime(),
+        meta.mtime_nsec(),
+        meta.len(),
+        meta.mode(),
+    ))
 }
 
 /// Versions of all files of certificates, keys and revocations, including those that cannot be read yet.
@@ -349,7 +425,7 @@ mod tests {
         let mut look = |versions: &[(&str, i64)]| {
             let found = versions
                 .iter()
-                .map(|(file, version)| (PathBuf::from(file), Some((0, *version, 0, 0))));
+                .map(|(file, version)| (PathBuf::from(file), Some((0, *version, 0, 0, 0))));
             changes.look(found.collect())
         };
         assert!(!look(&[("cert", 1), ("key", 1)]), "known from the start");

@@ -258,6 +258,7 @@ fn measurements() -> Measurements {
         ..ServerMeasurements::default()
     };
     Measurements {
+        shared_settings: Default::default(),
         outdated: Vec::new(),
         version: "0.1.0".to_owned(),
         volumes: [(

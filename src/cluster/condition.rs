@@ -127,6 +127,8 @@ codes! {
     CollationVersionChanged "collation-version-changed" Resources Warning "once all members have the same libraries, run REINDEX, then ALTER DATABASE ... REFRESH COLLATION VERSION";
     HbaMismatch "hba-mismatch" Resources Warning "make postgresql.pg_hba the same on all members, and run `matriarch reload`";
     HbaInvalid "hba-invalid" Resources Critical "correct the file before PostgreSQL is restarted";
+    TlsFileUnusable "tls-file-unusable" Resources Critical "correct the file before PostgreSQL or the daemon is restarted";
+    ConfigurationMismatch "configuration-mismatch" Resources Warning "make the node files the same, and reload or restart the member";
     SettingOverridden "setting-overridden" Resources Warning "remove the local override, or remove the setting from the dynamic \
         configuration";
     SettingRejected "setting-rejected" Resources Warning "correct the setting";

@@ -44,6 +44,8 @@ pub struct Measurements {
     pub collations: Option<Collations>,
     /// The members to which a replication connection fails, with the error; `None` until all were tried.
     pub replication_errors: Option<BTreeMap<MemberName, String>>,
+    /// The settings that must be the same on all members with data, because a failover would otherwise change them.
+    pub shared_settings: BTreeMap<String, String>,
     /// Why a measurement has failed.
     pub error: Option<String>,
 }
@@ -85,6 +87,8 @@ pub struct ServerMeasurements {
     pub commit_wait_ms: u64,
     /// How long replay has been seen at the same position although more WAL was received, milliseconds.
     pub replay_stalled_ms: u64,
+    /// How long a standby leader has received no WAL although the upstream server has more, milliseconds.
+    pub upstream_stalled_ms: u64,
     /// `None` while `archive_mode` is off.
     pub archiver: Option<ArchiverStatus>,
     /// Slots whose WAL was removed.

@@ -27,6 +27,8 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
                 .and_then(archive_failure)
                 .map(|text| Condition::new(Code::ArchiveFailing, text)),
         );
+    } else {
+        own.extend(replay_problem(leader));
     }
     if let Some(server) = server(leader) {
         // The daemon has its own condition for permanent logical slots.
@@ -128,7 +130,7 @@ fn standby_problem(evidence: &Evidence<'_>, report: &Report, postgres: &Postgres
     let lag = reached
         .zip(evidence.position())
         .map_or(0, |(reached, end)| reached.behind(end));
-    let stalled_ms = server(report).map_or(0, |server| server.replay_stalled_ms);
+
     let should_count = settings.synchronous_mode == SyncMode::Quorum
         && !state.primacy.is_standby()
         && state.member(name).is_some_and(may_acknowledge)
@@ -140,20 +142,12 @@ fn standby_problem(evidence: &Evidence<'_>, report: &Report, postgres: &Postgres
         .is_some_and(|quorum| quorum.members.contains_key(name));
     Some(if !postgres.is_streaming() && !tags.nostream {
         Condition::new(Code::NotStreaming, "it is not streaming from the primary")
-    } else if postgres.replay_paused {
-        Condition::new(Code::ReplayPaused, "WAL replay is paused")
+    } else if let Some(problem) = replay_problem(report) {
+        problem
     } else if lag > LAG.max(settings.maximum_lag_on_failover) {
         Condition::new(
             Code::ReplicationLag,
             format!("it is {} behind the primary", size(lag)),
-        )
-    } else if stalled_ms >= REPLAY_STALLED_MS && !tags.nofailover {
-        Condition::new(
-            Code::ReplicationLag,
-            format!(
-                "it has received WAL but replayed none for {} s",
-                stalled_ms / 1_000
-            ),
         )
     } else if should_count && !counts && !tags.nostream && tags.replicatefrom.is_none() {
         Condition::new(
@@ -162,6 +156,21 @@ fn standby_problem(evidence: &Evidence<'_>, report: &Report, postgres: &Postgres
         )
     } else {
         return None;
+    })
+}
+
+/// Why a running standby or standby leader does not replay the WAL that it has received.
+fn replay_problem(report: &Report) -> Option<Condition> {
+    if running(report)?.replay_paused {
+        return Some(Condition::new(Code::ReplayPaused, "WAL replay is paused"));
+    }
+    let stalled_ms = server(report)?.replay_stalled_ms;
+    (stalled_ms >= REPLAY_STALLED_MS && !report.info.tags.nofailover).then(|| {
+        let text = format!(
+            "it has received WAL but replayed none for {} s",
+            stalled_ms / 1_000
+        );
+        Condition::new(Code::ReplicationLag, text)
     })
 }
 
@@ -188,7 +197,7 @@ pub(super) fn archive_summary(evidence: &Evidence<'_>) -> String {
         return "unknown".to_owned();
     };
     match &server.archiver {
-        None => "archive_mode is off".to_owned(),
+        None => "WAL is not archived".to_owned(),
         Some(_) if evidence.facts.state.primacy.is_standby() => "not checked in a standby cluster".to_owned(),
         Some(archiver) => archive_failure(archiver).unwrap_or_else(|| {
             format!(

@@ -30,7 +30,11 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
             .leader()
             .and_then(|leader| Some((leader.member(), running(leader)?.lowered_limit()?)));
         let hint = lowered.map_or_else(String::new, |(primary, limit)| {
-            format!(". Hint: {limit} was decreased, so first run `matriarch restart {primary}`")
+            let first = match evidence.facts.state.primacy.is_standby() {
+                true => "decrease it in the upstream cluster".to_owned(),
+                false => format!("run `matriarch restart {primary}`"),
+            };
+            format!(". Hint: {limit} was decreased, so first {first}")
         });
         found.push(Condition::new(
             Code::RestartPending,
@@ -146,6 +150,20 @@ fn compare(report: &Report, leader: &Report, found: &mut Vec<Condition>) {
                 format!("it runs {own}, but {name} runs {other}"),
             ));
         }
+    }
+    let settings = |report| {
+        running(report)
+            .and(measurements(report))
+            .map(|all| &all.shared_settings)
+    };
+    if let Some((own, other)) = settings(report).zip(settings(leader)) {
+        found.extend(own.iter().filter_map(|(key, own)| {
+            let other = other.get(key).filter(|other| *other != own)?;
+            let text = format!(
+                "{key} differs between this member ({own}) and {name} ({other}), so a failover changes it"
+            );
+            Some(Condition::new(Code::ConfigurationMismatch, text))
+        }));
     }
     if server(report)
         .zip(server(leader))

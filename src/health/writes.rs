@@ -6,6 +6,8 @@ use core::net::IpAddr;
 
 /// A commit that has waited this long is blocked, ms: a lost synchronous standby is dropped sooner.
 const BLOCKED_MS: u64 = 4_000;
+/// A standby leader that is behind and receives nothing for this long does not follow, ms.
+const UPSTREAM_STALLED_MS: u64 = 8_000;
 
 pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
     let (facts, state) = (evidence.facts, &evidence.facts.state);
@@ -33,6 +35,14 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
             add(
                 Code::UpstreamNotFollowed,
                 "the standby leader is not streaming from the upstream cluster".to_owned(),
+            );
+        } else if let Some(server) =
+            server(leader).filter(|server| server.upstream_stalled_ms >= UPSTREAM_STALLED_MS && !is_explained)
+        {
+            let seconds = server.upstream_stalled_ms / 1_000;
+            add(
+                Code::UpstreamNotFollowed,
+                format!("the upstream cluster has more WAL, but none was received for {seconds} s"),
             );
         }
     } else if state.sync.current().is_some_and(Quorum::is_blocked) {
@@ -107,7 +117,9 @@ fn vip<'a>(evidence: &Evidence<'a>) -> Option<(IpAddr, Vec<&'a MemberName>)> {
             .iter()
             .filter_map(|(name, report)| Some((*name, report.monitoring.vip?)))
     };
-    let (_, (address, _)) = all().next()?;
+    // Members that are configured with another address than the primary have a condition of their own.
+    let of_leader = evidence.leader().and_then(|leader| leader.monitoring.vip);
+    let (address, _) = of_leader.or_else(|| Some(all().next()?.1))?;
     Some((
         address,
         all()

@@ -630,6 +630,12 @@ fn conditions(parts: &NodeParts, guard: &GuardState) -> Vec<Condition> {
         .iter()
         .map(|text| Condition::new(Code::CertificateExpiring, text))
         .collect();
+    found.extend(
+        certificates
+            .unusable
+            .iter()
+            .map(|text| Condition::new(Code::TlsFileUnusable, text)),
+    );
     if parts.config.proxy.is_some() && !parts.proxy_lives.latest() {
         found.push(
             Condition::new(Code::ProxyDown, "its proxy is not running or not responding")

@@ -6,7 +6,7 @@ use super::disk;
 use super::postgres_ops::PostgresOps;
 use crate::clock;
 use crate::cluster::{
-    Collations, Endpoint, Failure, Measurements, MemberName, Moment, PostgresState, ServerMeasurements,
+    Collations, Endpoint, Failure, Lsn, Measurements, MemberName, Moment, PostgresState, ServerMeasurements,
     Settings, waits_for_standbys,
 };
 use crate::config::{Config, PostgresConfig, overridden_settings};
@@ -45,6 +45,8 @@ struct Input {
     processes: [(&'static str, Option<i32>); 3],
     /// The running members that this one may have to stream from.
     peers: Vec<(MemberName, Endpoint)>,
+    /// What a standby leader has received, while the upstream server has more.
+    behind_upstream: Option<Lsn>,
 }
 
 #[derive(Clone, Default)]
@@ -109,6 +111,11 @@ impl Monitor {
                 ("proxy", proxy),
             ],
             peers: peers.collect(),
+            behind_upstream: probe.and_then(|probe| probe.received).filter(|received| {
+                seen.remote
+                    .as_ref()
+                    .is_some_and(|remote| remote.end.lsn > *received)
+            }),
         };
         self.input.send_if_modified(|input| {
             input
@@ -170,7 +177,7 @@ impl Task<'_> {
                 .unwrap_or_else(|why| Err(why.into()));
             let server = match (&input.server, &input.config.postgresql) {
                 (Some((ops, probe)), Some(section)) => {
-                    Some(memory.measure(ops, probe, section, &input.settings).await)
+                    Some(memory.measure(ops, probe, section, &input).await)
                 }
                 _ => None,
             };
@@ -182,6 +189,8 @@ impl Task<'_> {
                 env!("CARGO_PKG_VERSION").clone_into(&mut all.version);
                 (all.volumes, all.outdated) = host.unwrap_or_default();
                 all.server = server.and_then(Result::ok);
+                all.shared_settings = shared_settings(&input.config);
+                all.shared_settings.extend(memory.files.settings.clone());
             });
             self.output.send_modify(|output| {
                 (output.at, output.generation) = (clock::now(), memory.generation.clone())
@@ -269,6 +278,7 @@ impl Task<'_> {
 struct ServerMemory {
     commits: Waits,
     replay: Waits,
+    upstream: Waits,
     archive: Waits,
     generation: String,
     files: ConfigurationFiles,
@@ -281,7 +291,7 @@ impl ServerMemory {
         ops: &PostgresOps,
         probe: &Probe,
         section: &PostgresConfig,
-        settings: &Settings,
+        input: &Input,
     ) -> Result<ServerMeasurements, PostgresError> {
         let activity = ops.session.activity().await?;
         let now = clock::now();
@@ -292,6 +302,8 @@ impl ServerMemory {
         let (mut server, in_force) = (activity.server, &probe.in_force);
         server.commit_wait_ms = self.commits.longest_ms(activity.commit_waits, now);
         server.replay_stalled_ms = self.replay.longest_ms(activity.replay_waits, now);
+        let behind = input.behind_upstream.iter().map(ToString::to_string).collect();
+        server.upstream_stalled_ms = self.upstream.longest_ms(behind, now);
         if let Some(archiver) = &mut server.archiver {
             archiver.stalled_ms = self.archive.longest_ms(activity.archive_waits, now);
         }
@@ -311,7 +323,7 @@ impl ServerMemory {
             is_read_only: server.is_read_only || self.files.is_read_only,
             hba_digest: self.files.hba_digest.clone(),
             hba_error: self.files.hba_error.clone(),
-            overridden: overridden_settings(section, settings, &self.files.altered)
+            overridden: overridden_settings(section, &input.settings, &self.files.altered)
                 .take(5)
                 .collect(),
             ..server
@@ -343,6 +355,16 @@ fn outdated(processes: [(&str, Option<i32>); 3]) -> std::io::Result<Vec<String>>
         }
     }
     Ok(names)
+}
+
+/// The parts of the node file that clients would lose or find changed after a failover, if the members differ in them.
+fn shared_settings(config: &Config) -> BTreeMap<String, String> {
+    let vip = config.vip.as_ref().map(|vip| vip.address.to_string());
+    let proxy = config.proxy.as_ref().map(|_| "set".to_owned());
+    [("vip.address", vip), ("proxy", proxy)]
+        .into_iter()
+        .map(|(key, value)| (key.to_owned(), value.unwrap_or_else(|| "not set".to_owned())))
+        .collect()
 }
 
 /// The directories that this node writes to.

@@ -457,7 +457,7 @@ impl SettingsFilter {
         {
             Ok(found) => {
                 let hba = match found.hba {
-                    None if new.hba != old.hba => self.lockout(&new, after.use_pg_rewind, scope).await.unwrap_or_else(|why| {
+                    None if new.hba != old.hba || new.parameters.get("ssl") != old.parameters.get("ssl") => self.lockout(&new, after.use_pg_rewind, scope).await.unwrap_or_else(|why| {
                         Some(format!("could not check that these rules admit the daemon and replication: {why}. Hint: try again"))
                     }),
                     invalid => invalid,

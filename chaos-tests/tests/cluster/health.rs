@@ -111,6 +111,30 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
         await_healthy(&cluster, asked).await;
     }
 
+    // What works now, but would fail at the next start or failover.
+    let (odd, certificate) = (&cluster.nodes[other], cluster.dir().join("ca.crt"));
+    let original = std::fs::read_to_string(odd.file()).unwrap();
+    std::fs::write(&certificate, "not a certificate").unwrap();
+    let sections = format!(
+        "proxy: {{listen: {}}}\nctl: {{cacert: {}}}\n",
+        odd.ip,
+        certificate.display()
+    );
+    for (text, codes) in [
+        (
+            sections + &original,
+            &[Code::TlsFileUnusable, Code::ConfigurationMismatch][..],
+        ),
+        (original, &[]),
+    ] {
+        std::fs::write(odd.file(), text).unwrap();
+        assert_eq!(odd.rest.order("POST", "/reload", "").await.0, 202);
+        for code in codes {
+            await_condition(&cluster, asked, 2, *code).await;
+        }
+    }
+    await_healthy(&cluster, asked).await;
+
     // Commits that wait for a replay which does not come: every daemon and every stream works.
     let pause = async |function: &str| {
         for standby in [asked, other] {

@@ -74,17 +74,18 @@ impl ConfFiles {
             files::read(&setup.config_dir.join("pg_hba.conf"))?,
             super::write::lines_of(&change.lines),
         );
-        let Some(old) = old.filter(|old| fields(old) != fields(&new)) else {
+        let is_on = |ssl: &str| !["off", "false", "no", "0"].contains(&ssl.to_ascii_lowercase().as_str());
+        let had_ssl = self.value("ssl").ok().flatten().is_none_or(|ssl| is_on(&ssl));
+        let has_ssl = change.ssl.as_deref().map_or(had_ssl, is_on);
+        let Some(old) = old.filter(|old| fields(old) != fields(&new) || had_ssl && !has_ssl) else {
             return Ok(None);
         };
-        let ssl = change.ssl.clone().or_else(|| self.value("ssl").ok().flatten());
         let owner = self
             .postgres
             .owner()
             .map_or(Uid::effective(), |owner| Uid::from_raw(owner.uid));
         let server = Server {
-            has_ssl: ssl
-                .is_none_or(|ssl| !["off", "false", "no", "0"].contains(&ssl.to_ascii_lowercase().as_str())),
+            has_ssl,
             networks: local_networks(),
             user: User::from_uid(owner).ok().flatten().map(|user| user.name),
         };
@@ -132,15 +133,23 @@ impl ConfFiles {
                 ));
             }
         }
+        let before = Server {
+            has_ssl: had_ssl,
+            ..server.clone()
+        };
         let is_locked_out =
-            |client: &Client<'_>| client.may_connect(&old, &server) && !client.may_connect(&new, &server);
+            |client: &Client<'_>| client.may_connect(&old, &before) && !client.may_connect(&new, &server);
         Ok(clients.iter().find(|(_, client)| is_locked_out(client)).map(|(who, client)| {
+            if client.may_connect(&new, &before) {
+                return format!("turning ssl off would lock out {who}. Hint: first change these rules and sslmode so that they do not require SSL");
+            }
             format!("these rules would lock out {who} (user \"{}\"). Hint: insert a rule such as '{}' before them", client.login.username, client.rule(&server))
         }))
     }
 }
 
 /// The properties of the server that rules refer to.
+#[derive(Clone)]
 struct Server {
     has_ssl: bool,
     /// Its addresses with their prefix lengths; `None` if unknown.

@@ -21,7 +21,9 @@ WITH settings AS (SELECT lower(name) AS name, setting, sourcefile, applied FROM 
 SELECT json_build_object(
   'is_read_only', EXISTS (SELECT FROM settings WHERE applied AND name = 'default_transaction_read_only' AND setting ~* '^(on|t|y|1)'),
   'altered', (SELECT coalesce(json_object_agg(name, setting), '{}') FROM settings WHERE sourcefile LIKE '%/postgresql.auto.conf'),
-  'hba_error', (SELECT format('line %s: %s', line_number, error) FROM pg_hba_file_rules WHERE error IS NOT NULL LIMIT 1),
+  'hba_error', (SELECT format('line %s: %s', line_number, error) FROM pg_hba_file_rules WHERE error IS NOT NULL
+    AND error NOT LIKE '%cannot match because%' LIMIT 1),
+  'settings', json_build_object('archive_mode', current_setting('archive_mode'), 'ssl', current_setting('ssl')),
   'hba_digest', (SELECT left(encode(sha256(convert_to(coalesce(string_agg(
       concat_ws(' ', type, database, user_name, address, netmask, auth_method, options), ','), ''), 'UTF8')), 'hex'), 12)
     FROM pg_hba_file_rules WHERE database <> '{replication}'))";
@@ -81,6 +83,8 @@ pub struct ConfigurationFiles {
     pub hba_error: Option<String>,
     /// See [`ServerMeasurements`].
     pub hba_digest: String,
+    /// The values in force of the parameters that are compared between members.
+    pub settings: BTreeMap<String, String>,
 }
 
 impl Session {

@@ -206,21 +206,21 @@ impl Init {
         let texts = wanted.iter().map(node_file).collect::<Result<Vec<_>, _>>()?;
         self.issue_certificates(&dir, &wanted, template.as_ref())?;
         console.say(&format!(
-            "{} contains a directory for each node. Copy the files and start the nodes:\n",
-            dir.display()
+            "{} contains a directory for each node. Copy the files and {} the nodes:\n",
+            dir.display(),
+            if self.renew { "reload" } else { "start" }
         ))?;
         for (member, text) in wanted.iter().zip(texts) {
             let place = dir.join(&member.name);
             // The node file of an existing node may have been edited there.
-            let files = match text {
-                Some(text) => write(&place.join("node.yml"), &text).map(|()| &["*"][..])?,
-                None => &CERTIFICATE_FILES,
+            let (files, then) = match text {
+                Some(text) => (
+                    write(&place.join("node.yml"), &text).map(|()| &["*"][..])?,
+                    "systemctl enable --now matriarch && systemctl reload matriarch",
+                ),
+                None => (&CERTIFICATE_FILES[..], "systemctl reload matriarch"),
             };
-            console.say(&member.deploy(
-                &place,
-                files,
-                "systemctl enable --now matriarch && systemctl reload matriarch",
-            ))?;
+            console.say(&member.deploy(&place, files, then))?;
         }
         console.say(&format!(
             "\nKeep {}/ca.key secret: anyone who has it can issue member certificates.",
@@ -500,7 +500,7 @@ fn members(words: &[String], known: &[Member]) -> Result<Vec<Member>, CliError> 
                 "invalid host \"{host}\". Hint: specify an address without a port, such as node1=10.0.0.11"
             ));
         }
-        let is_same = |other: &&Member| other.name == name || other.host == host;
+        let is_same = |other: &&Member| other.name.eq_ignore_ascii_case(&name) || other.host == host;
         if found.iter().any(|other| is_same(&other)) {
             return refused("two nodes have the same name or address".to_owned());
         }
