@@ -1,0 +1,167 @@
+//! What a repository contains, and which states of the database can be recovered from it.
+
+use crate::cluster::{Failure, Lsn, RecoveryTarget, Timeline, WalFile, permanent, utc};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// One backup. Times are milliseconds since 1970, rounded up to seconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupInfo {
+    /// Its label in pgBackRest.
+    pub label: String,
+    /// `full`, `diff` or `incr`.
+    pub kind: String,
+    /// When it began.
+    pub start_ms: u64,
+    /// When it ended.
+    pub stop_ms: u64,
+    /// The timeline on which it was taken.
+    pub timeline: Timeline,
+    /// The WAL that its recovery must replay.
+    pub wal: Range<Lsn>,
+    /// The size of the restored files, bytes.
+    pub size: u64,
+    /// What it has added to the repository, bytes.
+    pub stored: u64,
+    /// The OIDs of the tablespaces, if Matriarch took it.
+    pub tablespaces: Option<BTreeSet<u32>>,
+}
+
+impl BackupInfo {
+    /// Whether it depends on no other backup.
+    pub fn is_full(&self) -> bool {
+        self.kind == "full"
+    }
+}
+
+/// The backups and the WAL of one database cluster, seen along one timeline.
+#[derive(Clone, Debug, Default)]
+pub struct Catalog {
+    /// The name of the WAL archive in the stanza, such as `17-1`.
+    pub archive: String,
+    /// All backups, oldest first.
+    pub backups: Vec<BackupInfo>,
+    /// The size of a WAL segment, bytes.
+    pub segment: u64,
+    /// The timelines that have a history file.
+    pub histories: BTreeSet<Timeline>,
+    /// The timeline along which it is seen.
+    pub timeline: Timeline,
+    /// Its ancestors, oldest first, each with the position where it ended.
+    pub ancestors: Vec<(Timeline, Lsn)>,
+    /// The runs of consecutive segments. Their number grows with the timelines and the gaps, not with the WAL.
+    pub runs: Vec<(Timeline, Range<u64>)>,
+}
+
+impl Catalog {
+    /// Adds a file of the archive, by its name in the repository. Segments must be added in ascending order.
+    pub fn add_file(&mut self, name: &str) {
+        // A segment's name is followed by its checksum.
+        match WalFile::parse(name.split('-').next().unwrap_or_default(), self.segment) {
+            Some(WalFile::History(timeline)) => drop(self.histories.insert(timeline)),
+            Some(WalFile::Segment(timeline, Lsn(at))) => match self.runs.last_mut() {
+                Some((of, run)) if *of == timeline && (run.start..=run.end).contains(&at) => run.end = run.end.max(at + self.segment),
+                _ => self.runs.push((timeline, at..at + self.segment)),
+            },
+            _ => {}
+        }
+    }
+
+    /// The start of the segment that contains `at`.
+    pub fn floor(&self, at: Lsn) -> Lsn {
+        Lsn(at.0 - at.0 % self.segment.max(1))
+    }
+
+    /// The timeline from whose file recovery reads the segment at this position, and where the next timeline's files begin.
+    fn owner(&self, at: Lsn) -> (Timeline, Lsn) {
+        let mut ends = self.ancestors.iter().map(|(timeline, end)| (*timeline, self.floor(*end)));
+        ends.find(|(_, end)| at < *end).unwrap_or((self.timeline, Lsn(u64::MAX)))
+    }
+
+    /// The name of the segment from which recovery reads this position.
+    pub fn segment_name(&self, at: Lsn) -> String {
+        WalFile::Segment(self.owner(at).0, self.floor(at)).name(self.segment)
+    }
+
+    /// The start of the first missing segment from this position on.
+    pub fn reach(&self, from: Lsn) -> Lsn {
+        let mut at = self.floor(from);
+        loop {
+            let (owner, until) = self.owner(at);
+            match self.runs.iter().find(|(of, run)| *of == owner && run.contains(&at.0)) {
+                Some((_, run)) => at = Lsn(run.end).min(until),
+                None => return at,
+            }
+        }
+    }
+
+    /// The end of the last segment of the timeline itself.
+    pub fn end(&self) -> Lsn {
+        let own = self.runs.iter().filter(|(of, _)| *of == self.timeline);
+        Lsn(own.map(|(_, run)| run.end).max().unwrap_or(0))
+    }
+
+    /// The backups from which recovery can follow the timeline, oldest first.
+    pub fn usable(&self) -> impl DoubleEndedIterator<Item = &BackupInfo> {
+        self.backups.iter().filter(|backup| {
+            let is_ancestor = |(of, end): &(Timeline, Lsn)| *of == backup.timeline && backup.wal.end <= *end;
+            (backup.timeline == self.timeline || self.ancestors.iter().any(is_ancestor)) && self.reach(backup.wal.start) >= backup.wal.end
+        })
+    }
+
+    /// The oldest backup from which the archive leads as far as from the newest.
+    pub fn window(&self) -> Option<&BackupInfo> {
+        let reach = self.reach(self.usable().next_back()?.wal.start);
+        self.usable().find(|backup| self.reach(backup.wal.start) == reach)
+    }
+
+    /// The first missing segment between the newest usable backup and `archived`, up to which the archive should be complete.
+    pub fn gap(&self, archived: Lsn) -> Option<String> {
+        let reach = self.reach(self.usable().next_back()?.wal.start);
+        (reach < self.floor(archived)).then(|| self.segment_name(reach))
+    }
+
+    /// The backup from which to recover to a target. A restore point must have been resolved to its position.
+    ///
+    /// # Errors
+    /// The target is certainly outside of what can be recovered.
+    pub fn choose(&self, target: &RecoveryTarget) -> Result<&BackupInfo, Failure> {
+        let timeline = self.timeline;
+        let Some(oldest) = self.usable().next() else {
+            return Err(permanent!("the repository has no backup from which timeline {timeline} can be recovered. Hint: see `matriarch backup list`"));
+        };
+        let is_before = |backup: &&BackupInfo| match target {
+            RecoveryTarget::Time(us) => backup.stop_ms.cast_signed().saturating_mul(1_000) <= *us,
+            RecoveryTarget::Lsn(lsn) => backup.wal.end <= *lsn,
+            RecoveryTarget::Name(_) | RecoveryTarget::Latest => true,
+        };
+        let backup = self.usable().rfind(is_before).ok_or_else(|| {
+            permanent!("{target} is before the end of the oldest usable backup. Hint: the earliest target is {} (LSN {})", utc(oldest.stop_ms), oldest.wal.end)
+        })?;
+        let (reach, end) = (self.reach(backup.wal.start), self.end());
+        match target {
+            RecoveryTarget::Lsn(lsn) if *lsn >= end.max(reach) => Err(permanent!("{target} is after the end of the archived WAL of timeline {timeline}, which is at {}", end.max(reach))),
+            RecoveryTarget::Lsn(lsn) if *lsn < reach => Ok(backup),
+            // Only recovery finds out where a time is.
+            RecoveryTarget::Time(_) => Ok(backup),
+            _ if reach < end => Err(self.unreachable(target, backup)),
+            _ => Ok(backup),
+        }
+    }
+
+    /// Why recovery from this backup ends before its target.
+    pub fn unreachable(&self, target: &RecoveryTarget, backup: &BackupInfo) -> Failure {
+        let reach = self.reach(backup.wal.start);
+        match reach < self.end() {
+            true => permanent!(
+                "{target} is behind a gap in the WAL archive: segment {} is missing. Hint: choose a target before LSN {reach}, or after the end of the next backup",
+                self.segment_name(reach)
+            ),
+            false => permanent!(
+                "recovery ended before {target}: no later commit could be read from the archive. Hint: `--to latest --timeline {}` recovers all that is there",
+                self.timeline
+            ),
+        }
+    }
+}

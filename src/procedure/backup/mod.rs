@@ -1,0 +1,93 @@
+//! A backup, requested by an operator or by the primary's [`schedule`] (`docs/design.md`, "Backups and restores").
+//!
+//! ```text
+//!   backup --> expire --> succeeded
+//! ```
+//!
+//! Both phases belong to the member that is primary, so a failover repeats them. Nothing expires while a restore runs, and no restore
+//! starts while backups expire.
+
+pub mod catalog;
+pub mod schedule;
+#[cfg(test)]
+mod tests;
+
+use super::{Evidence, Limit, Phase, Proposal, Step, Waiting};
+use crate::cluster::ProcedureOutcome::{Canceled, Failed, Succeeded, Unverified};
+use crate::cluster::{Act, Backup, BackupRecord, Refusal, Report, Work, refusal};
+use crate::decide::view::View;
+
+pub(super) fn phase(backup: &Backup) -> Phase {
+    match backup.label {
+        None => Phase { name: "backup", can_undo: true, limit: Limit::Progress },
+        Some(_) => Phase { name: "expire", can_undo: false, limit: Limit::Deadline(3_600) },
+    }
+}
+
+pub(super) fn describe(backup: &Backup) -> String {
+    match (&backup.label, backup.is_full) {
+        (Some(label), _) => format!("backup {label} is complete; expiring old backups"),
+        (None, true) => "taking a full backup".to_owned(),
+        (None, false) => "taking a backup".to_owned(),
+    }
+}
+
+/// Starts a backup.
+///
+/// # Errors
+/// One is running, or there is no primary with a repository.
+pub fn start(view: &View<'_>, is_full: bool) -> Result<Proposal, Refusal> {
+    primary(view)?;
+    if let Some(other) = view.state.running().find(|other| matches!(other.work, Work::Backup(_))) {
+        return Err(super::overlap::conflict(other));
+    }
+    Ok(super::start(Work::Backup(Backup { is_full, label: None }), None, view.state, view.wall_ms))
+}
+
+/// The report of a primary that accepts writes and may write to a repository.
+pub(super) fn primary<'a>(view: &'a View<'_>) -> Result<&'a Report, Refusal> {
+    if view.settings.standby_cluster.is_some() {
+        return Err(refusal!("this is a standby cluster. Hint: use the upstream cluster for backups and restores"));
+    }
+    if view.settings.backup_suspended {
+        return Err(refusal!("backups are suspended, because this cluster was created from a backup. Hint: run `matriarch backup resume` if the original cluster is gone"));
+    }
+    let primary = view.holding().map(|heard| &heard.report).filter(|report| report.serves);
+    let primary = primary.ok_or_else(|| refusal!(NotYet, "the cluster has no primary that accepts writes"))?;
+    require_repository(primary).map(|()| primary)
+}
+
+pub(super) fn require_repository(report: &Report) -> Result<(), Refusal> {
+    match report.monitoring.repository {
+        Some(_) => Ok(()),
+        None => Err(refusal!("backups are not configured on {}. Hint: set backup.repository in every node file, and run `matriarch reload`", report.member())),
+    }
+}
+
+pub(super) fn advance(backup: &Backup, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
+    let (state, primary) = (evidence.view.state, evidence.primary()?);
+    let progress = evidence.progress(primary.member());
+    let progress = progress.filter(|progress| progress.is_done || progress.error.is_some());
+    let progress = progress.ok_or_else(|| Waiting(String::new()))?;
+    Ok(match (&backup.label, &progress.error) {
+        (None, Some(why)) => Step::End(Failed(format!("the backup failed: {why}"))),
+        (None, None) => {
+            let record = BackupRecord {
+                repository: primary.monitoring.repository.as_ref().map(|status| status.repository.clone()),
+                ..state.backups.clone()
+            };
+            let label = progress.detail.clone().unwrap_or_default();
+            Step::Continue(Work::Backup(Backup { label: Some(label), ..backup.clone() }), Some(Act::RecordBackups(record)))
+        }
+        (Some(_), Some(why)) => expire(backup, &why.to_string()),
+        (Some(label), None) => Step::End(Succeeded(format!("backup {label} is complete"))),
+    })
+}
+
+/// Ends it after a timeout or a cancellation.
+pub(super) fn expire(backup: &Backup, why: &str) -> Step {
+    Step::End(match &backup.label {
+        None => Canceled(format!("no backup was taken: {why}")),
+        Some(label) => Unverified(format!("backup {label} is complete, but old backups were not expired: {why}")),
+    })
+}
