@@ -75,6 +75,41 @@ vip:
   # Which node holds the virtual IP: the primary, while it accepts writes; or one node with a running built-in proxy, regardless of its role. Must be the same on every node. A change requires a restart of the daemon.
   role: primary
 
+backup:
+  # The pgBackRest repository: a directory that all nodes share, or s3://BUCKET/PATH. Without the section, no backups are taken.
+  repository: /mnt/backups
+  # Name of the cluster in the repository. Default: scope.
+  #stanza: main
+  # Encrypts the repository. It cannot be changed later, and nothing can be restored without it.
+  #passphrase: a-long-passphrase
+  # The pgBackRest program.
+  binary: pgbackrest
+  # Local time of day from which the intervals count. Weeks begin on Sunday.
+  start_time: 02:00
+  # Interval of incremental backups; 0s disables all automatic backups, including the first; WAL is still archived, and expires only after a manual backup.
+  interval: 24h
+  # Interval of full backups.
+  full_interval: 7d
+  # Interval of restore tests; 0s turns them off.
+  test_interval: 24h
+  # Number of full backups to keep. Default: 2, but nothing expires in a stanza with backups that Matriarch did not take.
+  #retention_full: 4
+  # Directory for the copies of restore tests and side copies. Default: the parent of the data directory.
+  #copy_dir: /srv/restore
+  # Further global options of pgBackRest.
+  #options: {process-max: 4}
+  s3:
+    # Access key. Default: the role of the instance.
+    #access_key: AKIAEXAMPLE
+    # Secret of the access key.
+    #secret_key: a-secret-key
+    # Region of the bucket.
+    region: us-east-1
+    # Host and port of the HTTPS service. Default: Amazon S3.
+    #endpoint: s3.example.com:9000
+    # Certificate authority of that service. Default: those of the system.
+    #cafile: /etc/ssl/s3-ca.pem
+
 notify:
   haproxy:
     # HAProxy's runtime socket (`stats socket ... level admin`): a path or host:port, or a list of them. Servers are marked up or down through it when the primary changes. Without this section, HAProxy relies on its health checks. A change requires a restart of the daemon.

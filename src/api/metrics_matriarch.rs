@@ -36,6 +36,34 @@ pub(super) fn our_metrics(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
         "Value is 1 for each condition of `matriarch status`; further labels are severity and member.",
         &health.conditions,
     );
+    if let Some(backups) = &health.backups {
+        for (name, help, ms) in [
+            (
+                "matriarch_backup_last_timestamp_seconds",
+                "When the newest usable backup ended.",
+                backups.last_backup_ms,
+            ),
+            (
+                "matriarch_backup_recoverable_from_timestamp_seconds",
+                "Earliest time from which the WAL archive leads to the present.",
+                backups.recoverable_from_ms,
+            ),
+            (
+                "matriarch_restore_test_timestamp_seconds",
+                "When a restore test last succeeded.",
+                backups.tested_ms,
+            ),
+            (
+                "matriarch_restore_test_duration_seconds",
+                "How long restore and recovery took in that test.",
+                backups.test_duration_ms,
+            ),
+        ] {
+            if let Some(ms) = ms {
+                out.gauge(name, help, ms.div_ceil(1_000));
+            }
+        }
+    }
     primacy(out, facts, now);
     raft(out, facts, now);
     members(out, facts, now);

@@ -13,8 +13,8 @@
 use super::query::decoded;
 use super::wire::Reply;
 use crate::cluster::{
-    ClusterRequest, Epoch, Lsn, NodeRequest, Refusal, RequestResult, ResultCode, Revision, SwitchoverRequest,
-    UpgradeRequest, refusal,
+    BackupRequest, ClusterRequest, Epoch, Lsn, MemberName, NodeRequest, RecoveryTarget, Refusal,
+    RequestResult, RestoreMode, ResultCode, Revision, SwitchoverRequest, UpgradeRequest, refusal,
 };
 use crate::config;
 use crate::leader::{ClusterRequests, NodeRequests};
@@ -133,6 +133,8 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
             }))
         }),
         ("POST", "upgrade") => (Required, upgrade),
+        ("POST", "backup") => (Optional, backup),
+        ("POST", "restore") => (Required, restore),
         ("POST", "rolling-restart") => (Optional, |body| {
             let (members, mut request) = (strings(body, "members")?, body.clone());
             if request.remove("members").is_some() && members.is_empty() {
@@ -202,6 +204,65 @@ fn upgrade(body: &Object) -> Result<Command, Refusal> {
         }
     };
     Ok(Command::Cluster(ClusterRequest::Upgrade(step)))
+}
+
+/// `POST /backup`: `action` says what to do; by default a backup is taken.
+fn backup(body: &Object) -> Result<Command, Refusal> {
+    let request = match string(body, "action")?.as_deref() {
+        None | Some("now") => BackupRequest::Backup {
+            is_full: is_true(body, "full"),
+        },
+        Some("verify") => BackupRequest::test(string(body, "member")?.map(MemberName)),
+        Some("list") => return Ok(Command::Node(NodeRequest::ListBackups)),
+        Some(_) => return Err(refusal!(Invalid, "action must be one of now, verify, list")),
+    };
+    Ok(Command::Cluster(ClusterRequest::Backup(request)))
+}
+
+/// `POST /restore`: `action` says which step.
+fn restore(body: &Object) -> Result<Command, Refusal> {
+    let request = match string(body, "action")?.as_deref() {
+        Some("side-copy") => BackupRequest::Restore {
+            mode: RestoreMode::SideCopy,
+            target: recovery_target(body)?,
+            member: string(body, "member")?.map(MemberName),
+        },
+        Some("finish") => BackupRequest::Finish,
+        _ => return Err(refusal!(Invalid, "action must be one of side-copy, finish")),
+    };
+    Ok(Command::Cluster(ClusterRequest::Backup(request)))
+}
+
+fn recovery_target(body: &Object) -> Result<RecoveryTarget, Refusal> {
+    match (
+        string(body, "time")?,
+        string(body, "lsn")?,
+        string(body, "name")?,
+        is_true(body, "latest"),
+    ) {
+        (Some(time), None, None, false) => {
+            let time: jiff::Timestamp = time
+                .parse()
+                .map_err(|_| refusal!(Invalid, "time must be an ISO 8601 timestamp with a UTC offset"))?;
+            Ok(RecoveryTarget::Time(time.as_microsecond()))
+        }
+        (None, Some(lsn), None, false) => lsn
+            .parse()
+            .map(RecoveryTarget::Lsn)
+            .map_err(|why| refusal!(Invalid, "{why}")),
+        (None, None, Some(name), false) if name.len() < 64 && !name.contains(char::is_control) => {
+            Ok(RecoveryTarget::Name(name))
+        }
+        (None, None, Some(_), false) => Err(refusal!(
+            Invalid,
+            "the name of a restore point has at most 63 bytes, and no control characters"
+        )),
+        (None, None, None, true) => Ok(RecoveryTarget::Latest),
+        _ => Err(refusal!(
+            Invalid,
+            "exactly one of time, lsn, name and latest is required"
+        )),
+    }
 }
 
 fn configure(body: &Object, whole: bool) -> Command {

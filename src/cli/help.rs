@@ -29,7 +29,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
         &["upgrade", "demote-cluster", "promote-cluster", "procedure"],
     ),
     ("Installation", &["init", "check", "migrate", "run", "demo"]),
-    ("Disaster recovery", &["bootstrap", "recover"]),
+    (
+        "Backups and disaster recovery",
+        &["backup", "restore", "bootstrap", "recover"],
+    ),
     ("Other", &["dsn", "query", "completions", "man"]),
 ];
 

@@ -51,7 +51,9 @@ use std::process::ExitCode;
 /// Exit code of invalid arguments.
 const USAGE: u8 = 2;
 /// Commands that Patroni does not have; `patronictl --help` hides them.
-const MATRIARCH_ONLY: [&str; 14] = [
+const MATRIARCH_ONLY: [&str; 16] = [
+    "backup",
+    "restore",
     "status",
     "init",
     "run",
@@ -111,7 +113,11 @@ pub enum Command {
     PromoteCluster(At<commands::promote_cluster::PromoteCluster>),
     /// Upgrade PostgreSQL to a new major version, with optional rollback
     Upgrade(At<commands::upgrade::UpgradeCommand>),
-    /// List, watch and cancel rolling restarts, site switches and upgrades
+    /// Take, list and test backups
+    Backup(At<commands::backup::BackupCommand>),
+    /// Restore a read-only copy of the database at an earlier time
+    Restore(At<commands::restore::RestoreCommand>),
+    /// List, watch and cancel rolling restarts, upgrades, backups and other procedures
     Procedure(At<commands::procedure::ProcedureCommand>),
     /// Edit the dynamic configuration
     EditConfig(At<commands::edit_config::EditConfig>),
@@ -202,6 +208,8 @@ impl Command {
             Self::DemoteCluster(at) => asked!(at),
             Self::PromoteCluster(at) => asked!(at),
             Self::Upgrade(at) => asked!(at),
+            Self::Backup(at) => asked!(at),
+            Self::Restore(at) => asked!(at),
             Self::Procedure(at) => asked!(at),
             Self::EditConfig(at) => asked!(at),
             Self::ShowConfig(at) => asked!(at),

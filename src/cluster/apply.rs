@@ -163,6 +163,10 @@ fn change(state: &mut State, act: &Act) -> Result<(), Refusal> {
             with.iter().try_for_each(|act| change(state, act))?;
             record_procedure(state, record)
         }
+        Act::RecordBackups(record) => {
+            state.backups.clone_from(record);
+            Ok(())
+        }
         Act::ChangeVersion { epoch, quorum } => change_version(state, *epoch, quorum.as_ref()),
     }
 }

@@ -1,16 +1,13 @@
 //! The records of backups and restores. The rules that change them are in `procedure::backup` and `procedure::restore`.
 
 use super::error::Failure;
-use super::ids::{Epoch, MemberName, Revision};
+use super::ids::MemberName;
 use super::procedure::{Procedure, ProcedureOutcome, Work};
-use super::report::Fork;
+
 use super::state::State;
 use super::wal::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 use std::fmt;
-
-/// The name of the rule that puts a restored copy into production, in the log and the history.
-pub const RESTORE_RULE: &str = "restore";
 
 /// What the cluster remembers of its backups. Everything else is read from the repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +15,8 @@ pub const RESTORE_RULE: &str = "restore";
 pub struct BackupRecord {
     /// The repository and stanza of the last successful backup. They are not created again automatically.
     pub repository: Option<String>,
+    /// The system identifier of the data in that backup.
+    pub system_id: Option<u64>,
     /// The last restore test that succeeded.
     pub tested: Option<TestedBackup>,
     /// Why the last restore test did not succeed: permanent if the backup is faulty, transient if it could not be tested.
@@ -50,19 +49,8 @@ pub struct Backup {
 pub enum RestoreMode {
     /// It is checked and removed.
     Test,
-    /// It runs read-only on another port until an operator removes it.
+    /// It runs read-only beside the member's own server until an operator removes it.
     SideCopy,
-    /// It replaces the cluster's data.
-    Cluster,
-    /// The same, but it is made of the primary's own files while the primary is stopped.
-    InPlace,
-}
-
-impl RestoreMode {
-    /// Whether the copy goes into production.
-    pub fn replaces_data(self) -> bool {
-        matches!(self, Self::Cluster | Self::InPlace)
-    }
 }
 
 /// Where recovery stops.
@@ -74,7 +62,7 @@ pub enum RecoveryTarget {
     Lsn(Lsn),
     /// At the restore point of this name.
     Name(String),
-    /// At the end of the archived WAL.
+    /// At the time of the request. The primary replaces it by a position.
     Latest,
 }
 
@@ -87,7 +75,7 @@ impl fmt::Display for RecoveryTarget {
             }
             Self::Lsn(lsn) => write!(f, "LSN {lsn}"),
             Self::Name(name) => write!(f, "restore point \"{name}\""),
-            Self::Latest => f.write_str("the end of the archived WAL"),
+            Self::Latest => f.write_str("the present"),
         }
     }
 }
@@ -97,7 +85,7 @@ pub fn utc(at_ms: u64) -> String {
     RecoveryTarget::Time((at_ms / 1_000).cast_signed().saturating_mul(1_000_000)).to_string()
 }
 
-/// A restore test, a side copy, or a restore of the whole cluster.
+/// A restore test or a side copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restore {
     /// What the copy is for.
@@ -106,33 +94,8 @@ pub struct Restore {
     pub phase: RestorePhase,
     /// Where recovery stops.
     pub target: RecoveryTarget,
-    /// The timeline along which an operator has asked to recover.
-    pub requested_timeline: Option<Timeline>,
-    /// The TCP port of the copy; `None` if it accepts no clients.
-    pub port: Option<u16>,
     /// The member on whose node the copy is made.
     pub member: MemberName,
-    /// The current attempt to make it.
-    pub attempt: Option<RestoreAttempt>,
-    /// The copy, once it is complete.
-    pub copy: Option<RestoredCopy>,
-    /// After the cutover: the attempt that went into production, and the timeline that it replaced.
-    pub replaced: Option<(Revision, Timeline)>,
-    /// Whether the copy is that of a rollback.
-    pub is_rollback: bool,
-    /// Why the last cutover or rollback was abandoned, or the copy is being made again.
-    pub error: Option<String>,
-}
-
-/// One attempt to make a copy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreAttempt {
-    /// The revision that began it, which names its directories.
-    pub id: Revision,
-    /// The timeline along which the copy is recovered.
-    pub source: Timeline,
-    /// The timeline that is reserved for a copy that goes into production.
-    pub reserved: Option<Timeline>,
 }
 
 /// The phase of a restore.
@@ -140,35 +103,25 @@ pub struct RestoreAttempt {
 pub enum RestorePhase {
     /// The primary archives its current WAL.
     Archive,
-    /// The copy is restored and recovered.
-    Prepare,
+    /// The copy is restored, and recovered along this timeline.
+    Prepare(Timeline),
     /// The copy can be inspected.
-    Ready,
-    /// The copy is stopped, and gets the current configuration files.
-    Seal,
-    /// The primary of this epoch stops.
-    Cutover(Epoch),
-    /// The copy takes the place of the primary's data directory.
-    Exchange,
-    /// Clients use the restored data, and the former data is kept for a rollback.
-    Serving,
-    /// The copies are removed; then the restore ends with this outcome.
+    Ready(Timeline, RestoredCopy),
+    /// The copy is removed; then the restore ends with this outcome.
     CleanUp(ProcedureOutcome),
 }
 
 /// A copy that has reached its recovery target.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredCopy {
-    /// The label of its backup; `None` for the data directory that was kept for a rollback.
-    pub backup: Option<String>,
-    /// Where its recovery ended; `None` in place, until the cutover.
-    pub fork: Option<Fork>,
-    /// The time of the last commit that was replayed.
+    /// The label of its backup.
+    pub backup: String,
+    /// The time of the last commit that was replayed, in UTC.
     pub last_commit: Option<String>,
     /// How long restore and recovery took, milliseconds.
     pub duration_ms: u64,
-    /// The directory of its Unix socket.
-    pub socket_dir: String,
+    /// The options with which psql and pg_dump connect to it on its node.
+    pub connection: String,
 }
 
 /// A request that concerns backups or restores.
@@ -183,31 +136,23 @@ pub enum BackupRequest {
     Restore {
         /// What the copy is for.
         mode: RestoreMode,
-        /// Where recovery stops; ignored in a test.
+        /// Where recovery stops.
         target: RecoveryTarget,
-        /// The timeline to recover along; `None` for the one that was in production at the target.
-        timeline: Option<Timeline>,
-        /// The member for a test or a side copy; `None` chooses a standby.
+        /// The member on whose node the copy is made; `None` chooses a standby.
         member: Option<MemberName>,
-        /// The TCP port of the copy; `None` for the primary's port plus 2.
-        port: Option<u16>,
     },
-    /// Puts the copy of this attempt into production.
-    Cutover(Revision),
-    /// Returns to the state before the cutover.
-    Rollback,
-    /// Removes the side copy, the unused copy, or the data that was kept for a rollback.
+    /// Removes the side copy.
     Finish,
-    /// From the primary: it has stopped in this epoch, and all of its WAL is archived.
-    Complete(Epoch, RestoredCopy),
-    /// From the primary: the cutover in this epoch has failed, for this reason.
-    Abandon(Epoch, String),
 }
 
 impl BackupRequest {
     /// The request for a restore test.
     pub fn test(member: Option<MemberName>) -> Self {
-        Self::Restore { mode: RestoreMode::Test, target: RecoveryTarget::Latest, timeline: None, member, port: None }
+        Self::Restore {
+            mode: RestoreMode::Test,
+            target: RecoveryTarget::Latest,
+            member,
+        }
     }
 }
 
@@ -240,23 +185,5 @@ impl State {
             Work::Restore(restore) => Some((procedure, restore)),
             _ => None,
         })
-    }
-
-    /// The restore whose cutover ends the current epoch.
-    pub fn restore_cutover(&self) -> Option<&Restore> {
-        let mut all = self.restores().map(|(_, restore)| restore);
-        all.find(|restore| restore.phase == RestorePhase::Cutover(self.epoch))
-    }
-
-    /// The timeline and the epoch that the last restore of the whole cluster began.
-    pub fn last_restore(&self) -> Option<(Timeline, Epoch)> {
-        let last = self.timelines.iter().rfind(|promotion| promotion.rule == RESTORE_RULE)?;
-        Some((last.timeline, last.epoch))
-    }
-
-    /// Whether this timeline was the cluster's before its last restore.
-    pub fn predates_restore(&self, timeline: Timeline) -> bool {
-        let is_agreed = self.first == Some(timeline) || self.timelines.iter().any(|promotion| promotion.timeline == timeline);
-        is_agreed && self.last_restore().is_some_and(|(restored, _)| timeline < restored)
     }
 }

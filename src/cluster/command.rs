@@ -244,6 +244,8 @@ pub enum Act {
         /// A change that takes effect in the same step, or not at all.
         with: Option<Box<Act>>,
     },
+    /// Replaces the record of the backups.
+    RecordBackups(super::backup::BackupRecord),
     /// The cutover of an upgrade: the primary continues in `epoch` with the data of its target instance.
     ChangeVersion {
         /// The new epoch.

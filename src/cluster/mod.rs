@@ -8,6 +8,7 @@ pub mod apply;
 mod apply_check;
 mod apply_switchover;
 pub mod archive;
+pub mod backup;
 pub mod command;
 pub mod condition;
 pub mod envelope;
@@ -34,6 +35,10 @@ pub mod wal;
 pub mod wal_check;
 
 pub use archive::{ArchiveReport, WalFile};
+pub use backup::{
+    Backup, BackupRecord, BackupRequest, RecoveryTarget, RepositoryStatus, Restore, RestoreMode,
+    RestorePhase, RestoredCopy, TestedBackup, utc,
+};
 pub use command::{Act, Command, Outcome, Vote};
 pub use condition::{Code, Condition, Severity, Topic};
 pub use error::{Failure, Refusal};

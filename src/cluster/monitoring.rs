@@ -1,5 +1,6 @@
 //! What a member reports for the health model. Apart from the collations, no failover depends on it.
 
+use super::backup::RepositoryStatus;
 use super::condition::Condition;
 use super::ids::MemberName;
 use core::net::IpAddr;
@@ -17,6 +18,8 @@ pub struct Monitoring {
     pub measurements: Option<Arc<Measurements>>,
     /// The configured virtual IP, and whether it is on this machine.
     pub vip: Option<(IpAddr, bool)>,
+    /// The backup repository, if one is configured.
+    pub repository: Option<Arc<RepositoryStatus>>,
 }
 
 impl Monitoring {

@@ -1,9 +1,10 @@
 //! The replicated records of cluster-wide procedures. The rules that change them, and the meaning of each phase, are in
 //! `src/procedure`.
 
+use super::backup::{Backup, Restore, RestoredCopy};
 use super::error::Failure;
 use super::ids::{Epoch, Incarnation, MemberName, Revision};
-use super::wal::Timeline;
+use super::wal::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -34,6 +35,10 @@ pub enum Work {
     SiteSwitch(SiteSwitch),
     /// A major upgrade.
     Upgrade(Upgrade),
+    /// A backup.
+    Backup(Backup),
+    /// A restore from the backup repository.
+    Restore(Restore),
 }
 
 /// How a procedure ended, with a message for the operator.
@@ -63,6 +68,10 @@ pub struct MemberProgress {
     pub error: Option<Failure>,
     /// It has completed its part of the phase.
     pub is_done: bool,
+    /// The position of the restore point that the primary has archived.
+    pub position: Option<Lsn>,
+    /// The restored copy, once it is complete.
+    pub copy: Option<RestoredCopy>,
 }
 
 /// A rolling restart.

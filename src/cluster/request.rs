@@ -55,6 +55,8 @@ pub enum ClusterRequest {
     },
     /// Begins, continues or ends a major upgrade.
     Upgrade(UpgradeRequest),
+    /// Takes a backup, or begins or ends a restore.
+    Backup(super::backup::BackupRequest),
     /// Starts a rolling restart.
     RollingRestart {
         /// The members to restart; empty for all that hold data.
@@ -144,6 +146,8 @@ pub enum NodeRequest {
         /// The end of its WAL.
         position: Lsn,
     },
+    /// Lists the backups in the repository.
+    ListBackups,
     /// Reports what prevents an upgrade on this node.
     CheckUpgrade {
         /// The new major version.

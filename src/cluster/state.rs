@@ -1,5 +1,6 @@
 //! The replicated state: decisions only; no clock reading, no observation, nothing that can be derived.
 
+use super::backup::BackupRecord;
 use super::history::{Event, Promotion};
 use super::ids::{Epoch, MemberName, Revision};
 use super::member::Member;
@@ -71,6 +72,8 @@ pub struct State {
     pub procedures: Vec<Procedure>,
     /// System identifiers that this cluster had before major upgrades: such data is its own, and out of date.
     pub superseded: BTreeSet<u64>,
+    /// What is known about the backups besides the contents of their repository.
+    pub backups: BackupRecord,
 }
 
 impl State {

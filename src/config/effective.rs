@@ -138,6 +138,9 @@ pub fn effective(config: &PostgresConfig, scope: &str, settings: &Settings, serv
     }
     let mut recovery: BTreeMap<String, String> = operator_parameters(&dynamic.recovery_conf).collect();
     recovery.extend(operator_parameters(&config.recovery_conf));
+    if let Some(backup) = &config.backup {
+        backup.configure(&mut parameters, &mut recovery);
+    }
     Effective {
         // If the operator names a file, it is not managed here.
         pg_hba: lines(&config.pg_hba, &dynamic.pg_hba).filter(|_| !parameters.contains_key("hba_file")),

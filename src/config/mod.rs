@@ -30,6 +30,7 @@
 
 mod allowlist;
 mod amend;
+mod backup;
 mod bootstrap;
 mod ciphers;
 mod commands;
@@ -74,6 +75,7 @@ mod yaml_errors;
 
 pub use allowlist::Allowed;
 pub use amend::{NewParameters, amended, entity_tag, is_meant, new_parameters};
+pub use backup::BackupConfig;
 pub use bootstrap::{InitialConfig, KEPT_BY_PATRONI, founding, inherited_parameters};
 pub use commands::{changed_commands, without_commands};
 pub use effective::{Effective, SYNCHRONIZES_SLOTS, effective, overridden_settings};

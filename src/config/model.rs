@@ -230,6 +230,8 @@ pub struct Authentication {
 /// `postgresql:`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PostgresConfig {
+    /// The section `backup:`.
+    pub backup: Option<super::BackupConfig>,
     /// Where the server listens.
     pub listen: Listen,
     /// The address that other nodes and clients use.

@@ -43,7 +43,11 @@ pub(crate) fn read(reader: &mut Reader, path: &Path, env: &BTreeMap<String, Stri
     let config = Config {
         path: path.to_owned(),
         restapi: restapi(reader, &own_host),
-        postgresql: holds_data.then(|| postgresql::read(reader, &name, &own_host, env)),
+        postgresql: holds_data.then(|| {
+            let mut section = postgresql::read(reader, &name, &own_host, env);
+            section.backup = super::backup::read(reader, &section, (&scope, &name));
+            section
+        }),
         bootstrap: bootstrap(reader),
         tags: tags(reader),
         watchdog: watchdog(reader),

@@ -52,6 +52,7 @@ pub(crate) fn read(
     reader.required("postgresql.data_dir");
     let data_dir = reader.path("postgresql.data_dir").unwrap_or_default();
     PostgresConfig {
+        backup: None,
         listen,
         connect,
         pooler: pooler(reader),

@@ -10,7 +10,8 @@ use std::ops::Range;
 /// The replacement for a secret.
 pub const STARS: &str = "********";
 /// Endings of keys whose values are secrets, including those of external stores.
-const SECRET_KEYS: [&str; 6] = [
+const SECRET_KEYS: [&str; 7] = [
+    "access_key",
     "password",
     "passwd",
     "passphrase",

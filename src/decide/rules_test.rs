@@ -168,6 +168,7 @@ fn is_allowed(scenario: &Scenario, act: &Act) -> Result<(), TestCaseError> {
         | Act::Invite { .. }
         | Act::SetCollationMismatch { .. }
         | Act::Procedure { .. }
+        | Act::RecordBackups(_)
         | Act::ChangeVersion { .. } => {
             prop_assert!(false, "only people ask for that")
         }

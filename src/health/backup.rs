@@ -1,7 +1,7 @@
 //! Is there a recent backup, and has a restore been tested?
 
 use super::Evidence;
-use crate::cluster::{Code, Condition, Failure, ProcedureOutcome, RepositoryStatus, RestoreMode, RestorePhase, Work, utc};
+use crate::cluster::{Code, Condition, Failure, ProcedureOutcome, RepositoryStatus, RestorePhase, Work, utc};
 use serde::{Deserialize, Serialize};
 
 /// The state of the backups. Times are milliseconds since 1970; what is unknown or does not exist is `None`.
@@ -23,48 +23,102 @@ pub struct BackupHealth {
 
 /// What the primary has read from the repository.
 fn status<'a>(evidence: &Evidence<'a>) -> Option<&'a RepositoryStatus> {
-    evidence.leader().filter(|_| !evidence.facts.state.primacy.is_standby())?.monitoring.repository.as_ref()
+    evidence
+        .leader()
+        .filter(|_| !evidence.facts.state.primacy.is_standby())?
+        .monitoring
+        .repository
+        .as_deref()
 }
 
 pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
     let state = &evidence.facts.state;
-    let Some(status) = status(evidence) else { return };
-    if evidence.facts.settings.backup_suspended {
-        return found.push(Condition::new(Code::BackupSuspended, "this cluster was created from a backup, and neither takes backups nor archives WAL"));
+    for (_, restore) in state
+        .restores()
+        .filter(|(_, restore)| matches!(restore.phase, RestorePhase::Ready(..)))
+    {
+        found.push(Condition::new(
+            Code::RestoreUnfinished,
+            format!(
+                "there is a side copy on {}, so backups do not expire",
+                restore.member
+            ),
+        ));
     }
+    let Some(status) = status(evidence) else { return };
     for (name, report) in &evidence.reports {
-        let error = report.monitoring.repository.as_ref().and_then(|own| own.error.as_ref());
-        found.extend(error.map(|why| Condition::new(Code::RepositoryUnusable, why).critical_if(evidence.is_leader(report)).on(name)));
+        let error = report
+            .monitoring
+            .repository
+            .as_ref()
+            .and_then(|own| own.error.as_ref());
+        found.extend(error.map(|why| {
+            Condition::new(Code::RepositoryUnusable, why)
+                .critical_if(evidence.is_leader(report))
+                .on(name)
+        }));
     }
     let mut add = |code, text: String| found.push(Condition::new(code, text));
-    let last = state.procedures.iter().rev().find_map(|procedure| procedure.outcome.as_ref().filter(|_| matches!(procedure.work, Work::Backup(_))));
+    let last = state.procedures.iter().rev().find_map(|procedure| {
+        procedure
+            .outcome
+            .as_ref()
+            .filter(|_| matches!(procedure.work, Work::Backup(_)))
+    });
     if let Some(ProcedureOutcome::Failed(why) | ProcedureOutcome::Unverified(why)) = last {
         add(Code::BackupFailed, why.clone());
     }
-    for (procedure, restore) in state.restores().filter(|(_, restore)| matches!(restore.phase, RestorePhase::Ready | RestorePhase::Serving)) {
-        let what = if restore.mode == RestoreMode::SideCopy { "a side copy is running" } else { "a restore has not been finished" };
-        add(Code::RestoreUnfinished, format!("{what} (procedure {}), so backups do not expire and are not tested", procedure.id));
-    }
     match &state.backups.test_failure {
-        Some(Failure::Permanent(why)) => add(Code::RestoreTestFailed, format!("the last restore test failed: {why}")),
-        Some(Failure::Transient(why)) => add(Code::RestoreNotTested, format!("the last restore test could not run: {why}")),
+        Some(Failure::Permanent(why)) => add(
+            Code::RestoreTestFailed,
+            format!("the last restore test failed: {why}"),
+        ),
+        Some(Failure::Transient(why)) => add(
+            Code::RestoreNotTested,
+            format!("the backups are not tested: {why}"),
+        ),
         None => {}
     }
     let Some(now_ms) = status.read_ms.filter(|_| status.error.is_none()) else {
-        return found.extend(status.error.is_none().then(|| Condition::new(Code::NotMeasured, "the backup repository has not been read yet")));
+        return found.extend(
+            status
+                .error
+                .is_none()
+                .then(|| Condition::new(Code::NotMeasured, "the backup repository has not been read yet")),
+        );
     };
     // One period may pass before the next run begins, and that run needs time too.
-    let is_overdue = |at_ms: u64, interval_ms: u64| interval_ms > 0 && now_ms.saturating_sub(at_ms) > 2 * interval_ms;
+    let is_overdue =
+        |at_ms: u64, interval_ms: u64| interval_ms > 0 && now_ms.saturating_sub(at_ms) > 2 * interval_ms;
     match (&status.last, &state.backups.tested) {
-        (None, _) => return add(Code::BackupMissing, "the repository has no backup from which this cluster can be recovered".to_owned()),
-        (Some((_, at_ms)), _) if is_overdue(*at_ms, status.interval_ms) => add(Code::BackupMissing, format!("the last backup is from {}", utc(*at_ms))),
+        (None, _) => {
+            return add(
+                Code::BackupMissing,
+                "the repository has no backup from which this cluster can be recovered".to_owned(),
+            );
+        }
+        (Some((_, at_ms)), _) if is_overdue(*at_ms, status.interval_ms) => add(
+            Code::BackupMissing,
+            format!("the last backup is from {}", utc(*at_ms)),
+        ),
         _ if state.backups.test_failure.is_some() || status.test_interval_ms == 0 => {}
-        (_, None) => add(Code::RestoreNotTested, "no restore has been tested yet".to_owned()),
-        (_, Some(tested)) if is_overdue(tested.at_ms, status.test_interval_ms) => add(Code::RestoreNotTested, format!("the last restore test is from {}", utc(tested.at_ms))),
+        (_, None) => add(
+            Code::RestoreNotTested,
+            "no restore has been tested yet".to_owned(),
+        ),
+        (_, Some(tested)) if is_overdue(tested.at_ms, status.test_interval_ms) => add(
+            Code::RestoreNotTested,
+            format!("the last restore test is from {}", utc(tested.at_ms)),
+        ),
         _ => {}
     }
     if let Some(segment) = &status.gap {
-        add(Code::ArchiveIncomplete, format!("the WAL archive has a gap: {segment} is missing, so later commits cannot be recovered. Hint: run `matriarch backup now`"));
+        add(
+            Code::ArchiveIncomplete,
+            format!(
+                "the WAL archive has a gap: {segment} is missing, so later commits cannot be recovered. Hint: run `matriarch backup now`"
+            ),
+        );
     }
 }
 
@@ -74,14 +128,19 @@ pub(super) fn summary(evidence: &Evidence<'_>) -> Option<BackupHealth> {
     let recoverable_from_ms = status.recoverable_from_ms.filter(|_| status.gap.is_none());
     Some(BackupHealth {
         summary: match (&status.last, recoverable_from_ms) {
-            _ if evidence.facts.settings.backup_suspended => "suspended".to_owned(),
             _ if status.read_ms.is_none() || status.error.is_some() => "unknown".to_owned(),
             (None, _) => "none".to_owned(),
-            (Some((_, at_ms)), Some(from_ms)) => format!("last: {}; recoverable from {}", utc(*at_ms), utc(from_ms)),
+            (Some((_, at_ms)), Some(from_ms)) => {
+                format!("last: {}; recoverable from {}", utc(*at_ms), utc(from_ms))
+            }
             (Some((_, at_ms)), None) => format!("last: {}; the WAL after it has a gap", utc(*at_ms)),
         },
         test_summary: tested.map_or("none has succeeded".to_owned(), |tested| {
-            format!("last passed: {}; the restore took {} s", utc(tested.at_ms), tested.duration_ms.div_ceil(1_000))
+            format!(
+                "last passed: {}; the restore took {} s",
+                utc(tested.at_ms),
+                tested.duration_ms.div_ceil(1_000)
+            )
         }),
         last_backup_ms: status.last.as_ref().map(|(_, at_ms)| *at_ms),
         recoverable_from_ms,

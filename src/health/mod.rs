@@ -3,6 +3,7 @@
 //!
 //! A new condition is a row in [`crate::cluster::condition`], a check in the file of its topic, and a section in `docs/runbook.md`.
 
+mod backup;
 mod contact;
 mod durability;
 mod failover;
@@ -11,6 +12,7 @@ mod resources;
 mod tests;
 mod writes;
 
+pub use backup::BackupHealth;
 pub use contact::lost_contact;
 
 use crate::cluster::{
@@ -42,6 +44,8 @@ pub struct Health {
     pub resources: Answer,
     /// The state of WAL archiving, for display.
     pub archive: String,
+    /// The backups; `None` unless the primary has a repository.
+    pub backups: Option<BackupHealth>,
     /// The virtual IP and its holder, for display; `None` if no reachable member has one configured.
     pub vip: Option<String>,
     /// All members, by name.
@@ -86,6 +90,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         writes::check(&evidence, &mut found);
         failover::check(&evidence, &mut found);
         durability::check(&evidence, &mut found);
+        backup::check(&evidence, &mut found);
     } else {
         contact::check(facts, now, &mut found);
     }
@@ -124,6 +129,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         durability: answer(Topic::Durability, durability::summary(&evidence)),
         resources: answer(Topic::Resources, resources::summary(&found)),
         archive: durability::archive_summary(&evidence),
+        backups: backup::summary(&evidence),
         vip: writes::vip_summary(&evidence),
         members: members
             .map(|name| evidence.member(name, outages.get(name)))

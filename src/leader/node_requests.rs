@@ -31,7 +31,10 @@ impl NodeRequests {
     /// Sends a request to the node loop and waits for its response.
     pub async fn ask(&self, order: NodeRequest) -> RequestResult {
         let (answer, answered) = oneshot::channel();
-        let is_long = matches!(order, NodeRequest::Restart { .. } | NodeRequest::CompareVersions);
+        let is_long = matches!(
+            order,
+            NodeRequest::Restart { .. } | NodeRequest::ListBackups | NodeRequest::CompareVersions
+        );
         if self.0.try_send(PendingRequest { order, answer }).is_err() {
             return refusal!(Unavailable, "this node is busy or stopping. Hint: try again").into();
         }

@@ -342,6 +342,9 @@ impl ClusterRequests {
             ClusterRequest::PromoteCluster { token } => {
                 with_reports(&|view| promote_cluster(token.as_deref(), view))
             }
+            ClusterRequest::Backup(order) => {
+                with_reports(&|view| Ok(procedure::backup::request(view, order)?.into()))
+            }
             ClusterRequest::Upgrade(step) => with_reports(&|view| Ok(upgrade::request(view, step)?.into())),
             ClusterRequest::RollingRestart { members, request } => {
                 let request = Request::read(request, wall_ms)?;

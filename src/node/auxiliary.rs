@@ -75,6 +75,7 @@ impl Place {
         let mut section = section.clone();
         section.pg_hba = Some(admitted(&section));
         section.pg_ident = None;
+        section.backup = None;
         section.config_dir.clone_from(&data_dir);
         section.data_dir = data_dir;
         section.custom_conf = Some(OperatorFiles::DIGEST.into());

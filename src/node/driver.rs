@@ -4,6 +4,7 @@
 //! actions after it rest; the lease is renewed meanwhile.
 
 use super::archive::ArchiveTask;
+use super::backup::BackupTask;
 use super::callbacks::Callbacks;
 use super::core::{
     Action, Core, Event, GroupObservation, HolderObservation, LeaderAnswer, Observation, Operation,
@@ -174,6 +175,7 @@ pub struct Driver {
     callbacks: Callbacks,
     archive: ArchiveTask,
     monitor: Monitor,
+    backups: BackupTask,
     /// Requests that are not answered yet.
     tickets: BTreeMap<u64, oneshot::Sender<cluster::RequestResult>>,
     /// PostgreSQL's settings on this node, and the dynamic configuration from which they follow.
@@ -227,6 +229,7 @@ impl Driver {
             callbacks: Callbacks::default(),
             archive: ArchiveTask::start(&Handle::current(), &parts.config.raft.data_dir),
             monitor: Monitor::start(&Handle::current()),
+            backups: BackupTask::start(&Handle::current()),
             tickets: BTreeMap::new(),
             effective: (Arc::default(), Arc::default()),
             gap: Gap::default(),
@@ -354,6 +357,11 @@ impl Driver {
                 self.workers.spawn(work);
                 Event::Observe
             }
+            NodeRequest::ListBackups => {
+                let list = self.backups.list();
+                self.workers.spawn(async move { answer.send(list.await) });
+                Event::Observe
+            }
             NodeRequest::Reload => {
                 let work = async move { answer.send(requests::reload(seen, ops, renewal).await) };
                 self.workers.spawn(work);
@@ -407,6 +415,7 @@ impl Driver {
         let monitoring = Monitoring {
             conditions,
             measurements: self.monitor.latest(guard.postmaster, now),
+            repository: self.backups.status(&parts.config),
             vip: parts
                 .config
                 .vip
@@ -431,7 +440,10 @@ impl Driver {
             guard,
             probed: self.inputs.probed.latest_and_update(),
             server: ops
-                .map(|ops| server_seen(ops, archive.report))
+                .map(|ops| ServerObservation {
+                    backups: self.backups.progress(&state, &parts.config),
+                    ..server_seen(ops, archive.report)
+                })
                 .unwrap_or_default(),
             lease: parts.held_lease.seen(),
             remote: self.inputs.remote.latest_and_update(),
@@ -573,6 +585,8 @@ impl Driver {
         }
         parts.report.send_replace(report.clone());
         self.archive.show(parts.ops.as_ref(), seen, &report);
+        self.backups
+            .show(parts.ops.as_ref(), seen, &report, self.monitor.generation());
         self.monitor
             .show(parts.ops.as_ref(), parts.proxy_pid.latest(), seen);
         if urgent {
@@ -674,6 +688,7 @@ fn server_seen(ops: &PostgresOps, archive: Option<cluster::ArchiveReport>) -> Se
         barred: ops.watchdog_trouble(false),
         unwatched: ops.watchdog_lost(),
         target_activity: ops.target.activity(),
+        backups: Vec::new(),
     }
 }
 

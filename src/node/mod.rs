@@ -16,6 +16,7 @@
 
 mod archive;
 mod auxiliary;
+mod backup;
 mod callbacks;
 pub mod core;
 mod disk;

@@ -124,6 +124,11 @@ impl Monitor {
         });
     }
 
+    /// A text that changes when the server reloads its configuration.
+    pub(super) fn generation(&self) -> String {
+        self.output.latest().generation
+    }
+
     /// The measurements, unless they are too old or of another postmaster.
     pub(super) fn latest(&self, postmaster: Option<i32>, now: Moment) -> Option<Arc<Measurements>> {
         let output = self.output.latest();
@@ -361,10 +366,18 @@ fn outdated(processes: [(&str, Option<i32>); 3]) -> std::io::Result<Vec<String>>
 fn shared_settings(config: &Config) -> BTreeMap<String, String> {
     let vip = config.vip.as_ref().map(|vip| vip.address.to_string());
     let proxy = config.proxy.as_ref().map(|_| "set".to_owned());
-    [("vip.address", vip), ("proxy", proxy)]
-        .into_iter()
-        .map(|(key, value)| (key.to_owned(), value.unwrap_or_else(|| "not set".to_owned())))
-        .collect()
+    let backup = config
+        .postgresql
+        .as_ref()
+        .and_then(|section| Some(section.backup.as_ref()?.identity()));
+    [
+        ("vip.address", vip),
+        ("proxy", proxy),
+        ("backup.repository", backup),
+    ]
+    .into_iter()
+    .map(|(key, value)| (key.to_owned(), value.unwrap_or_else(|| "not set".to_owned())))
+    .collect()
 }
 
 /// The directories that this node writes to.

@@ -38,6 +38,7 @@
 //! its timeline only as of its last restart point: what was read from disk before the start ([`Wal::end`]) may be
 //! newer.
 
+mod backup;
 mod binaries;
 mod conf;
 mod datadir;
@@ -55,6 +56,7 @@ mod wal;
 
 pub use crate::cluster::MAJORS;
 pub use crate::guard::StartSpec;
+pub use backup::{BackupCopy, Repository, Stanza};
 pub use binaries::{PROGRAMS, Version};
 pub use conf::hba::{HbaChange, MEMBERS, expand_members};
 pub use conf::start_check::{StartCheck, StartProblems, Trial};

@@ -23,6 +23,7 @@ pub(super) struct Program {
     args: Vec<OsString>,
     env: Vec<(&'static str, OsString)>,
     locale: bool,
+    is_background: bool,
     stdin: Option<File>,
     /// Its working directory.
     dir: PathBuf,
@@ -37,6 +38,7 @@ impl Program {
             args: Vec::new(),
             env: Vec::new(),
             locale: false,
+            is_background: false,
             stdin: None,
             dir: PathBuf::from("/"),
             deadline,
@@ -76,6 +78,12 @@ impl Program {
     /// Keeps the daemon's locale, which becomes that of a new database cluster.
     pub(super) fn keep_locale(mut self) -> Self {
         self.locale = true;
+        self
+    }
+
+    /// Gives it the lowest priority for the processor, the disk and memory.
+    pub(super) fn in_background(mut self) -> Self {
+        self.is_background = true;
         self
     }
 
@@ -239,6 +247,9 @@ impl Programs {
         // In a process group of its own, child processes (pg_rewind runs a server) are killed with it.
         command.process_group(0);
         sys::die_with_parent(&mut command);
+        if program.is_background {
+            sys::lower_priority(&mut command);
+        }
         let mut child = command
             .spawn()
             .map_err(PostgresError::file("run the program", &path))?;

@@ -20,8 +20,10 @@
 //! The Raft leader advances a procedure only when no rule of `decide::rules` proposes anything, so a failover never waits for one. A
 //! new leader continues from the record; no state of a procedure lives in the command line.
 
+pub mod backup;
 pub mod overlap;
 pub mod restart_request;
+pub mod restore;
 pub mod rolling_restart;
 pub mod site_switch;
 pub mod status;
@@ -139,6 +141,8 @@ pub fn kind(work: &Work) -> &'static str {
         Work::RollingRestart(_) => "rolling-restart",
         Work::SiteSwitch(_) => "site-switch",
         Work::Upgrade(_) => "upgrade",
+        Work::Backup(_) => "backup",
+        Work::Restore(restore) => restore::kind(restore),
     }
 }
 
@@ -148,6 +152,8 @@ pub fn phase(work: &Work) -> Phase {
         Work::RollingRestart(restart) => rolling_restart::phase(restart),
         Work::SiteSwitch(switch) => site_switch::phase(switch),
         Work::Upgrade(upgrade) => upgrade::phase(upgrade),
+        Work::Backup(backup) => backup::phase(backup),
+        Work::Restore(restore) => restore::phase(restore),
     }
 }
 
@@ -159,6 +165,8 @@ pub fn describe(procedure: &Procedure) -> String {
         (None, Work::RollingRestart(restart)) => rolling_restart::describe(restart),
         (None, Work::SiteSwitch(switch)) => site_switch::describe(switch).to_owned(),
         (None, Work::Upgrade(upgrade)) => upgrade::describe(upgrade),
+        (None, Work::Backup(backup)) => backup::describe(backup),
+        (None, Work::Restore(restore)) => restore::describe(restore),
     }
 }
 
@@ -189,6 +197,8 @@ fn advance(evidence: &Evidence<'_>) -> Result<Step, Waiting> {
         Work::RollingRestart(restart) => rolling_restart::advance(restart, evidence),
         Work::SiteSwitch(switch) => site_switch::advance(switch, evidence),
         Work::Upgrade(upgrade) => upgrade::advance(upgrade, evidence),
+        Work::Backup(backup) => backup::advance(backup, evidence),
+        Work::Restore(restore) => restore::advance(restore, evidence),
     };
     match (step, phase(work).limit) {
         (Err(Waiting(why)), Limit::Deadline(seconds)) if evidence.elapsed_s() >= seconds => {
@@ -197,6 +207,8 @@ fn advance(evidence: &Evidence<'_>) -> Result<Step, Waiting> {
                 Work::RollingRestart(restart) => rolling_restart::expire(restart, &why),
                 Work::SiteSwitch(_) => site_switch::expire(&why),
                 Work::Upgrade(upgrade) => upgrade::expire(upgrade, &why),
+                Work::Backup(backup) => backup::expire(backup, &why),
+                Work::Restore(restore) => restore::expire(restore, &why, evidence.view.state),
             })
         }
         (step, _) => step,
@@ -218,6 +230,8 @@ pub fn cancel(view: &View<'_>, id: Revision) -> Result<Proposal, Refusal> {
         Work::RollingRestart(restart) => Ok(rolling_restart::cancel(restart)),
         Work::SiteSwitch(_) => Ok(site_switch::cancel()),
         Work::Upgrade(upgrade) => upgrade::cancel(upgrade, view),
+        Work::Backup(backup) => Ok(backup::expire(backup, "canceled by an operator")),
+        Work::Restore(restore) => Ok(restore::cancel(restore)),
     };
     Ok(take(step?, procedure, view.state))
 }

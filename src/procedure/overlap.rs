@@ -20,6 +20,8 @@ pub enum Activity {
     Pause,
     /// The restart of one member outside a rolling restart.
     Restart,
+    /// A backup, a restore test or a side copy. None of them stops a member, and each survives a change of the primary.
+    Backup,
 }
 
 impl Activity {
@@ -28,6 +30,7 @@ impl Activity {
         match work {
             Work::RollingRestart(_) => Self::RollingRestart,
             Work::SiteSwitch(_) => Self::SiteSwitch,
+            Work::Backup(_) | Work::Restore(_) => Self::Backup,
             Work::Upgrade(upgrade) => match upgrade.phase {
                 UpgradePhase::Cutover(_) | UpgradePhase::Exchange => Self::Cutover,
                 _ => Self::Upgrade,
@@ -53,7 +56,9 @@ impl Activity {
             (Activity::Restart, Activity::SiteSwitch),
             (Activity::Restart, Activity::Upgrade),
         ];
-        ALLOWED.contains(&(self, other)) || ALLOWED.contains(&(other, self))
+        [self, other].contains(&Self::Backup)
+            || ALLOWED.contains(&(self, other))
+            || ALLOWED.contains(&(other, self))
     }
 }
 
@@ -64,11 +69,7 @@ impl Activity {
 pub fn admit(state: &State, new: Activity, own: Option<Revision>) -> Result<(), Refusal> {
     let conflicts = |other: &&Procedure| Some(other.id) != own && !new.may_overlap(Activity::of(&other.work));
     if let Some(other) = state.running().find(conflicts) {
-        let (id, kind, what) = (other.id, kind(&other.work), describe(other));
-        return Err(refusal!(
-            Conflict,
-            "procedure {id} ({kind}) is in progress: {what}. Hint: see `matriarch procedure watch {id}`"
-        ));
+        return Err(conflict(other));
     }
     match state
         .switchover
@@ -84,4 +85,13 @@ pub fn admit(state: &State, new: Activity, own: Option<Revision>) -> Result<(), 
             "a switchover is scheduled. Hint: cancel it with `matriarch flush CLUSTER switchover`"
         )),
     }
+}
+
+/// The refusal that names a running procedure.
+pub(super) fn conflict(other: &Procedure) -> Refusal {
+    let (id, kind, what) = (other.id, kind(&other.work), describe(other));
+    refusal!(
+        Conflict,
+        "procedure {id} ({kind}) is in progress: {what}. Hint: see `matriarch procedure watch {id}`"
+    )
 }

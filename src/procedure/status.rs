@@ -41,7 +41,7 @@ pub enum RunState {
 pub struct ProcedureStatus {
     /// Its id.
     pub id: Revision,
-    /// `rolling-restart`, `site-switch`, `upgrade`, `switchover` or `failover`.
+    /// `rolling-restart`, `site-switch`, `upgrade`, `backup`, `restore-test`, `restore`, `switchover` or `failover`.
     pub kind: String,
     /// Whether it is running.
     pub state: RunState,

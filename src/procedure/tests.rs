@@ -1,15 +1,17 @@
 //! Text tests of procedures. Statements are those of `decide::script`; the lines that begin with `|` are recorded.
 //!
 //! Requests: `restart`, `upgrade`, `upgrade-in-place`, `cutover`, `rollback`, `finish`, `cancel`, and of nodes `built NAME` and `complete`.
-//! `plan` advances the procedures once. `reports NAME [done | busy | transient | permanent | started=TIME]` is a new report.
+//! For backups: `backup`, `verify`, `side-copy`, `remove-copy`; `jobs` shows what the nodes do.
+//! `plan` advances the procedures once. `reports NAME [done | restored | busy | transient | permanent | started=TIME]` is a new report.
 
 use super::overlap::Activity;
 use super::restart_request::Request;
 use super::upgrade::duty::{Local, Stage, TargetObservation, TargetRecord, duty};
-use super::{Proposal, cancel, phase, plan, rolling_restart};
+use super::{Proposal, backup, cancel, phase, plan, rolling_restart};
 use crate::cluster::{
-    Failure, Incarnation, MemberName, MemberProgress, Moment, Procedure, Refusal, Revision, TargetPrimary,
-    Timeline, Upgrade, UpgradePhase, UpgradeRequest, Work,
+    BackupRequest, Failure, Incarnation, Lsn, MemberName, MemberProgress, Moment, Procedure, RecoveryTarget,
+    Refusal, RestoreMode, RestoredCopy, Revision, TargetPrimary, Timeline, Upgrade, UpgradePhase,
+    UpgradeRequest, Work,
 };
 use crate::decide::golden::recorded;
 use crate::decide::random::apply_act;
@@ -64,6 +66,7 @@ impl Fixture {
             self.cluster.heard.get_mut(&name.into()).unwrap(),
         );
         (heard.at, heard.report.revision) = (self.cluster.now, state.revision);
+        heard.report.monitoring.repository = Some(Default::default());
         heard.report.serves = state.primacy.holder() == Some(&name.into());
         let postgres = heard.report.postgres.as_mut().unwrap();
         postgres.server_version = 150_000;
@@ -75,6 +78,16 @@ impl Fixture {
         let progress = match word {
             Some("done") => progress(true, None),
             Some("busy") => progress(false, None),
+            Some("restored") => MemberProgress {
+                position: Some(Lsn(0x100)),
+                copy: Some(RestoredCopy {
+                    backup: "F".to_owned(),
+                    last_commit: None,
+                    duration_ms: 1,
+                    connection: "-h /run".to_owned(),
+                }),
+                ..MemberProgress::default()
+            },
             Some("transient") => progress(false, Some(Failure::transient("connection refused"))),
             Some("permanent") => progress(false, Some(Failure::permanent("it cannot work"))),
             started => {
@@ -113,6 +126,28 @@ impl Fixture {
             ["restart", ref names @ ..] => {
                 let names: Vec<String> = names.iter().map(ToString::to_string).collect();
                 rolling_restart::start(&view, &names, &Request::default())
+            }
+            ["backup"] => backup::request(&view, &BackupRequest::Backup { is_full: false }),
+            ["verify"] => backup::request(&view, &BackupRequest::test(None)),
+            ["side-copy"] => backup::request(
+                &view,
+                &BackupRequest::Restore {
+                    mode: RestoreMode::SideCopy,
+                    target: RecoveryTarget::Name("x".to_owned()),
+                    member: None,
+                },
+            ),
+            ["remove-copy"] => backup::request(&view, &BackupRequest::Finish),
+            ["jobs"] => {
+                let jobs = state.running().flat_map(|procedure| {
+                    state.members.keys().filter_map(move |name| {
+                        Some(format!(
+                            "{name}: {:?}\n",
+                            backup::duty::job(state, procedure, name, true)?
+                        ))
+                    })
+                });
+                return jobs.collect::<String>() + &format!("test failure: {:?}", state.backups.test_failure);
             }
             ["cancel"] => cancel(&view, state.procedures.last().unwrap().id),
             [word @ ("upgrade" | "upgrade-in-place")] => request(UpgradeRequest::Start {
@@ -160,7 +195,7 @@ fn testdata(name: &str) -> std::path::PathBuf {
 
 #[test]
 fn scenarios() {
-    for file in ["rolling-restart.txt", "upgrade.txt"].map(testdata) {
+    for file in ["backup.txt", "rolling-restart.txt", "upgrade.txt"].map(testdata) {
         let mut bench = Fixture {
             cluster: Scenario::healthy_cluster(&["a", "b", "c"]),
             began: BTreeMap::new(),

@@ -143,6 +143,7 @@ pub fn operate(world: &mut World, script: Script, since: Revision) {
                 Work::RollingRestart(_) => script == Script::RollingRestart,
                 Work::SiteSwitch(_) => script == Script::SiteSwitch,
                 Work::Upgrade(_) => matches!(script, Script::Upgrade(_) | Script::InPlace),
+                Work::Backup(_) | Work::Restore(_) => false,
             }
     };
     let own = state.procedures.iter().rfind(is_own);
@@ -307,6 +308,7 @@ fn is_true(world: &World, state: &State, procedure: &Procedure, outcome: &Proced
     });
     match &procedure.work {
         _ if matches!(outcome, ProcedureOutcome::Unverified(_)) => true,
+        Work::Backup(_) | Work::Restore(_) => true,
         Work::RollingRestart(_) => {
             !has_succeeded
                 || members.all(|(n, node)| node.pg.pm != world.procedures.postmasters[&procedure.id][n])

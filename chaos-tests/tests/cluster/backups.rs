@@ -70,7 +70,7 @@ async fn pgbackrest(dir: &Path, words: &[&str]) {
     assert!(output.status.success(), "pgbackrest {words:?}: {said}");
 }
 
-fn has_pgbackrest() -> bool {
+pub fn has_pgbackrest() -> bool {
     let said = Command::new("pgbackrest")
         .arg("version")
         .output()

@@ -42,6 +42,7 @@ mod random_faults;
 mod refused_settings;
 mod rejoin;
 mod restart;
+mod restore;
 mod safety;
 mod scripts;
 mod settings;

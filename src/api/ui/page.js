@@ -65,6 +65,7 @@ function showHealth(status, explain) {
   const progress = (explain.procedures || []).map((procedure) => ` In progress: ${procedure}.`).join("");
   say(at("reason"), `Failover: ${status.failover.summary}.${progress}`);
   say(at("archive"), status.archive);
+  say(at("backups"), status.backups ? `Backups: ${status.backups.summary}. Restore test: ${status.backups.test_summary}.` : "");
   say(at("vip"), status.vip || "not configured");
   const text = JSON.stringify(status.conditions);
   if (text === shownConditions) return;

@@ -1,5 +1,6 @@
 //! One file per command, with the helpers that only commands of one kind share.
 
+pub(super) mod backup;
 pub(super) mod bootstrap;
 pub(super) mod check;
 pub(super) mod check_proxy;
@@ -29,6 +30,7 @@ pub(super) mod reinit;
 pub(super) mod reload;
 pub(super) mod remove;
 pub(super) mod restart;
+pub(super) mod restore;
 pub(super) mod run;
 pub(super) mod show_config;
 pub(super) mod site_switch;

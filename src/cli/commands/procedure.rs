@@ -23,7 +23,7 @@ const POLL: Duration = Duration::from_millis(100);
 /// How long a watcher waits while no node answers, or while a member fails in a phase without a deadline, ms.
 const PATIENCE_MS: u64 = 120_000;
 
-/// List, watch and cancel rolling restarts, site switches and upgrades.
+/// List, watch and cancel rolling restarts, upgrades, backups and other procedures.
 #[derive(Args, Debug)]
 pub struct ProcedureCommand {
     #[command(subcommand)]

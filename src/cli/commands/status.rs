@@ -144,6 +144,11 @@ pub(crate) fn render(health: &Health, style: Style) -> String {
     }
     for (name, line) in [
         ("Archive", Some(&health.archive)),
+        ("Backups", health.backups.as_ref().map(|backups| &backups.summary)),
+        (
+            "Restore test",
+            health.backups.as_ref().map(|backups| &backups.test_summary),
+        ),
         ("Virtual IP", health.vip.as_ref()),
     ] {
         output.extend(line.map(|line| format!("{name:<21} {line}\n")));

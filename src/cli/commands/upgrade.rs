@@ -225,7 +225,7 @@ async fn cut_over(
     };
     let (serving, has_moved) = (upgrade.serving, rollback != (upgrade.serving > upgrade.target));
     match (has_moved, &upgrade.error) {
-        (true, None) => console.say(&format!("Clients use PostgreSQL {serving} now.\nHint: update WAL archiving (pgBackRest: stanza-upgrade) and take a full backup now."))?,
+        (true, None) => console.say(&format!("Clients use PostgreSQL {serving} now.\nHint: unless the node files have a backup section, update WAL archiving (pgBackRest: stanza-upgrade) and take a full backup now."))?,
         (true, Some(why)) => {
             return Err(CliError::Unknown(format!(
                 "the change to PostgreSQL {serving} is committed, but no primary accepts writes: {why}. Hint: see `matriarch explain`"

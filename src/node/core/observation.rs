@@ -97,6 +97,8 @@ pub struct LeaseObservation {
 /// What is known of the local PostgreSQL besides its probe.
 #[derive(Clone, Debug, Default)]
 pub struct ServerObservation {
+    /// The progress of its jobs for backups and restores, by procedure.
+    pub backups: Vec<(crate::cluster::Revision, crate::cluster::MemberProgress)>,
     /// PostgreSQL's own message about its failed start.
     pub why_not_started: Option<String>,
     /// Why the running server refuses this daemon's login.

@@ -37,6 +37,7 @@ impl Core {
             | NodeRequest::Reload
             | NodeRequest::CheckUpgrade { .. }
             | NodeRequest::ReadDifference { .. }
+            | NodeRequest::ListBackups
             | NodeRequest::CompareVersions => RequestResult::text(
                 ResultCode::Failed,
                 "internal error: this request is not handled by the node loop",

@@ -107,6 +107,7 @@ impl Core {
                 .clone()
                 .into_iter()
                 .chain(self.upgrade_progress(seen))
+                .chain(seen.server.backups.iter().cloned())
                 .collect(),
         }
     }

@@ -56,8 +56,11 @@ impl Rewind<'_> {
         setup.write_pgpass(self.postgres.owner())?;
         // While the directory has its name: pgBackRest runs `archive_command` in `pg1-path`.
         self.postgres.wal().archive_remaining(None).await;
-        // A separate configuration refers to the data directory by this name.
-        if files::cannot_be_renamed(dir) || setup.has_separate_config_dir() {
+        // A separate configuration refers to the data directory by this name, and so does pgBackRest when it fetches WAL.
+        if files::cannot_be_renamed(dir)
+            || setup.has_separate_config_dir()
+            || self.restore_command(dir).await.contains("pgbackrest")
+        {
             return self.rewind_in(dir).await.map(|_| ()).map_err(|(why, _)| why);
         }
         let aside = files::with_suffix(dir, ".rewinding");
@@ -122,14 +125,14 @@ impl Rewind<'_> {
         self.postgres.programs().run(program).await
     }
 
-    async fn restores(&self, dir: &Path) -> bool {
+    async fn restore_command(&self, dir: &Path) -> String {
         let (conf, place) = (self.postgres.conf(), dir.to_owned());
         let asked = files::run_blocking(move || conf.value_in(&place, "restore_command")).await;
         if let Err(why) = &asked {
             // pg_rewind fails by itself if it lacks WAL.
             tracing::warn!("could not read restore_command, rewinding without the archive: {why}");
         }
-        matches!(asked, Ok(command) if !command.is_empty())
+        asked.unwrap_or_default()
     }
 
     async fn pg_rewind(&self, dir: &Path) -> Result<(), (PostgresError, bool)> {
@@ -147,7 +150,7 @@ impl Rewind<'_> {
             program
         };
         // WAL that the server has removed is fetched from the archive, if a `restore_command` is set.
-        let restores = program_knows_conf && self.restores(dir).await;
+        let restores = program_knows_conf && !self.restore_command(dir).await.is_empty();
         let program = program.args(restores.then(|| "--restore-target-wal".to_owned()));
         let mut changed = false;
         let watch = |line: &str| changed |= line.contains(POINT_OF_NO_RETURN);

@@ -187,7 +187,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Spawns the task that serves a new connection. The client reports the end of the connection to its user.
-    pub(super) fn spawn((client, connection): (Client, impl Future + Send + 'static)) -> Self {
+    pub(crate) fn spawn((client, connection): (Client, impl Future + Send + 'static)) -> Self {
         let task = tokio::spawn(async move { drop(connection.await) });
         Self { client, task }
     }

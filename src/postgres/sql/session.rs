@@ -151,6 +151,16 @@ impl Session {
         .await
     }
 
+    /// The `archive_command` in force; empty if `archive_library` replaces it.
+    pub async fn archive_command(&self) -> Result<String, PostgresError> {
+        const COMMAND: &str = "SELECT pg_catalog.current_setting('archive_command') WHERE coalesce(pg_catalog.current_setting('archive_library', true), '') = ''";
+        let rows = self
+            .connections
+            .rows("read archive_command", COMMAND, &[])
+            .await?;
+        Ok(rows.first().map(|row| row.get(0)).unwrap_or_default())
+    }
+
     /// The values of these numeric parameters; those that the server does not know are left out.
     pub async fn numbers(&self, names: &[&str]) -> Result<BTreeMap<String, u64>, PostgresError> {
         const VALUES: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE name = ANY($1::text[])";

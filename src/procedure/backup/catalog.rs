@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// One backup. Times are milliseconds since 1970, rounded up to seconds.
+/// One backup. Times are milliseconds since 1970, rounded outward to seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupInfo {
     /// Its label in pgBackRest.
@@ -24,11 +24,27 @@ pub struct BackupInfo {
     pub size: u64,
     /// What it has added to the repository, bytes.
     pub stored: u64,
+    /// Whether it contains pages with invalid checksums.
+    pub has_errors: bool,
     /// The OIDs of the tablespaces, if Matriarch took it.
     pub tablespaces: Option<BTreeSet<u32>>,
 }
 
 impl BackupInfo {
+    /// Checks that pgBackRest has found no damage in the files that it copied.
+    ///
+    /// # Errors
+    /// It has.
+    pub fn check(&self) -> Result<(), Failure> {
+        let label = &self.label;
+        match self.has_errors {
+            true => Err(permanent!(
+                "backup {label} contains pages with invalid checksums, so the primary's data is damaged. Hint: `pgbackrest info --set={label}` lists the files"
+            )),
+            false => Ok(()),
+        }
+    }
+
     /// Whether it depends on no other backup.
     pub fn is_full(&self) -> bool {
         self.kind == "full"
@@ -38,8 +54,6 @@ impl BackupInfo {
 /// The backups and the WAL of one database cluster, seen along one timeline.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    /// The name of the WAL archive in the stanza, such as `17-1`.
-    pub archive: String,
     /// All backups, oldest first.
     pub backups: Vec<BackupInfo>,
     /// The size of a WAL segment, bytes.
@@ -61,7 +75,9 @@ impl Catalog {
         match WalFile::parse(name.split('-').next().unwrap_or_default(), self.segment) {
             Some(WalFile::History(timeline)) => drop(self.histories.insert(timeline)),
             Some(WalFile::Segment(timeline, Lsn(at))) => match self.runs.last_mut() {
-                Some((of, run)) if *of == timeline && (run.start..=run.end).contains(&at) => run.end = run.end.max(at + self.segment),
+                Some((of, run)) if *of == timeline && (run.start..=run.end).contains(&at) => {
+                    run.end = run.end.max(at + self.segment)
+                }
                 _ => self.runs.push((timeline, at..at + self.segment)),
             },
             _ => {}
@@ -75,8 +91,12 @@ impl Catalog {
 
     /// The timeline from whose file recovery reads the segment at this position, and where the next timeline's files begin.
     fn owner(&self, at: Lsn) -> (Timeline, Lsn) {
-        let mut ends = self.ancestors.iter().map(|(timeline, end)| (*timeline, self.floor(*end)));
-        ends.find(|(_, end)| at < *end).unwrap_or((self.timeline, Lsn(u64::MAX)))
+        let mut ends = self
+            .ancestors
+            .iter()
+            .map(|(timeline, end)| (*timeline, self.floor(*end)));
+        ends.find(|(_, end)| at < *end)
+            .unwrap_or((self.timeline, Lsn(u64::MAX)))
     }
 
     /// The name of the segment from which recovery reads this position.
@@ -89,7 +109,11 @@ impl Catalog {
         let mut at = self.floor(from);
         loop {
             let (owner, until) = self.owner(at);
-            match self.runs.iter().find(|(of, run)| *of == owner && run.contains(&at.0)) {
+            match self
+                .runs
+                .iter()
+                .find(|(of, run)| *of == owner && run.contains(&at.0))
+            {
                 Some((_, run)) => at = Lsn(run.end).min(until),
                 None => return at,
             }
@@ -106,7 +130,8 @@ impl Catalog {
     pub fn usable(&self) -> impl DoubleEndedIterator<Item = &BackupInfo> {
         self.backups.iter().filter(|backup| {
             let is_ancestor = |(of, end): &(Timeline, Lsn)| *of == backup.timeline && backup.wal.end <= *end;
-            (backup.timeline == self.timeline || self.ancestors.iter().any(is_ancestor)) && self.reach(backup.wal.start) >= backup.wal.end
+            (backup.timeline == self.timeline || self.ancestors.iter().any(is_ancestor))
+                && self.reach(backup.wal.start) >= backup.wal.end
         })
     }
 
@@ -122,26 +147,33 @@ impl Catalog {
         (reach < self.floor(archived)).then(|| self.segment_name(reach))
     }
 
-    /// The backup from which to recover to a target. A restore point must have been resolved to its position.
+    /// The backup from which to recover to a target.  The position of a restore point is not known, so its recovery begins with the oldest
+    /// backup of the window.
     ///
     /// # Errors
     /// The target is certainly outside of what can be recovered.
     pub fn choose(&self, target: &RecoveryTarget) -> Result<&BackupInfo, Failure> {
         let timeline = self.timeline;
         let Some(oldest) = self.usable().next() else {
-            return Err(permanent!("the repository has no backup from which timeline {timeline} can be recovered. Hint: see `matriarch backup list`"));
+            return Err(permanent!(
+                "the repository has no backup from which timeline {timeline} can be recovered. Hint: see `matriarch backup list`"
+            ));
         };
         let is_before = |backup: &&BackupInfo| match target {
             RecoveryTarget::Time(us) => backup.stop_ms.cast_signed().saturating_mul(1_000) <= *us,
             RecoveryTarget::Lsn(lsn) => backup.wal.end <= *lsn,
-            RecoveryTarget::Name(_) | RecoveryTarget::Latest => true,
+            RecoveryTarget::Name(_) => self.window() == Some(backup),
+            RecoveryTarget::Latest => true,
         };
         let backup = self.usable().rfind(is_before).ok_or_else(|| {
             permanent!("{target} is before the end of the oldest usable backup. Hint: the earliest target is {} (LSN {})", utc(oldest.stop_ms), oldest.wal.end)
         })?;
         let (reach, end) = (self.reach(backup.wal.start), self.end());
         match target {
-            RecoveryTarget::Lsn(lsn) if *lsn >= end.max(reach) => Err(permanent!("{target} is after the end of the archived WAL of timeline {timeline}, which is at {}", end.max(reach))),
+            RecoveryTarget::Lsn(lsn) if *lsn >= end.max(reach) => Err(permanent!(
+                "{target} is after the end of the archived WAL of timeline {timeline}, which is at {}",
+                end.max(reach)
+            )),
             RecoveryTarget::Lsn(lsn) if *lsn < reach => Ok(backup),
             // Only recovery finds out where a time is.
             RecoveryTarget::Time(_) => Ok(backup),
@@ -155,12 +187,11 @@ impl Catalog {
         let reach = self.reach(backup.wal.start);
         match reach < self.end() {
             true => permanent!(
-                "{target} is behind a gap in the WAL archive: segment {} is missing. Hint: choose a target before LSN {reach}, or after the end of the next backup",
+                "could not reach {target}: WAL segment {} is missing from the archive. Hint: choose a target before LSN {reach}, or a time or LSN after the end of a later backup",
                 self.segment_name(reach)
             ),
             false => permanent!(
-                "recovery ended before {target}: no later commit could be read from the archive. Hint: `--to latest --timeline {}` recovers all that is there",
-                self.timeline
+                "recovery ended before {target}: the target is not in the WAL that could be read from the archive. Hint: check the target, and see `matriarch status`"
             ),
         }
     }

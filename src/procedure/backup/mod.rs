@@ -8,19 +8,30 @@
 //! starts while backups expire.
 
 pub mod catalog;
+pub mod duty;
 pub mod schedule;
 #[cfg(test)]
 mod tests;
 
 use super::{Evidence, Limit, Phase, Proposal, Step, Waiting};
 use crate::cluster::ProcedureOutcome::{Canceled, Failed, Succeeded, Unverified};
-use crate::cluster::{Act, Backup, BackupRecord, Refusal, Report, Work, refusal};
+use crate::cluster::{
+    Act, Backup, BackupRecord, BackupRequest, Refusal, Report, State, Work, refusal, transient,
+};
 use crate::decide::view::View;
 
 pub(super) fn phase(backup: &Backup) -> Phase {
     match backup.label {
-        None => Phase { name: "backup", can_undo: true, limit: Limit::Progress },
-        Some(_) => Phase { name: "expire", can_undo: false, limit: Limit::Deadline(3_600) },
+        None => Phase {
+            name: "backup",
+            can_undo: true,
+            limit: Limit::Progress,
+        },
+        Some(_) => Phase {
+            name: "expire",
+            can_undo: false,
+            limit: Limit::Deadline(3_600),
+        },
     }
 }
 
@@ -32,35 +43,60 @@ pub(super) fn describe(backup: &Backup) -> String {
     }
 }
 
-/// Starts a backup.
+/// Decides on a request of an operator or of the schedule.
 ///
 /// # Errors
-/// One is running, or there is no primary with a repository.
-pub fn start(view: &View<'_>, is_full: bool) -> Result<Proposal, Refusal> {
+/// The same kind of procedure is running, or there is no primary with a repository.
+pub fn request(view: &View<'_>, order: &BackupRequest) -> Result<Proposal, Refusal> {
+    match order {
+        BackupRequest::Backup { is_full } => start(view, *is_full),
+        BackupRequest::Restore { mode, target, member } => {
+            super::restore::start(view, *mode, target, member.as_ref())
+        }
+        BackupRequest::Finish => super::restore::finish(view.state),
+    }
+}
+
+fn start(view: &View<'_>, is_full: bool) -> Result<Proposal, Refusal> {
     primary(view)?;
-    if let Some(other) = view.state.running().find(|other| matches!(other.work, Work::Backup(_))) {
+    if let Some(other) = view
+        .state
+        .running()
+        .find(|other| matches!(other.work, Work::Backup(_)))
+    {
         return Err(super::overlap::conflict(other));
     }
-    Ok(super::start(Work::Backup(Backup { is_full, label: None }), None, view.state, view.wall_ms))
+    Ok(super::start(
+        Work::Backup(Backup { is_full, label: None }),
+        None,
+        view.state,
+        view.wall_ms,
+    ))
 }
 
 /// The report of a primary that accepts writes and may write to a repository.
 pub(super) fn primary<'a>(view: &'a View<'_>) -> Result<&'a Report, Refusal> {
     if view.settings.standby_cluster.is_some() {
-        return Err(refusal!("this is a standby cluster. Hint: use the upstream cluster for backups and restores"));
+        return Err(refusal!(
+            "this is a standby cluster. Hint: use the upstream cluster for backups and restores"
+        ));
     }
-    if view.settings.backup_suspended {
-        return Err(refusal!("backups are suspended, because this cluster was created from a backup. Hint: run `matriarch backup resume` if the original cluster is gone"));
-    }
-    let primary = view.holding().map(|heard| &heard.report).filter(|report| report.serves);
-    let primary = primary.ok_or_else(|| refusal!(NotYet, "the cluster has no primary that accepts writes"))?;
+    let primary = view
+        .holding()
+        .map(|heard| &heard.report)
+        .filter(|report| report.serves);
+    let primary =
+        primary.ok_or_else(|| refusal!(NotYet, "the cluster has no primary that accepts writes"))?;
     require_repository(primary).map(|()| primary)
 }
 
 pub(super) fn require_repository(report: &Report) -> Result<(), Refusal> {
-    match report.monitoring.repository {
+    match &report.monitoring.repository {
         Some(_) => Ok(()),
-        None => Err(refusal!("backups are not configured on {}. Hint: set backup.repository in every node file, and run `matriarch reload`", report.member())),
+        None => Err(refusal!(
+            "backups are not configured on {}. Hint: set backup.repository in every node file, and run `matriarch reload`",
+            report.member()
+        )),
     }
 }
 
@@ -72,12 +108,15 @@ pub(super) fn advance(backup: &Backup, evidence: &Evidence<'_>) -> Result<Step, 
     Ok(match (&backup.label, &progress.error) {
         (None, Some(why)) => Step::End(Failed(format!("the backup failed: {why}"))),
         (None, None) => {
-            let record = BackupRecord {
-                repository: primary.monitoring.repository.as_ref().map(|status| status.repository.clone()),
-                ..state.backups.clone()
-            };
+            let record = after_backup(state, primary);
             let label = progress.detail.clone().unwrap_or_default();
-            Step::Continue(Work::Backup(Backup { label: Some(label), ..backup.clone() }), Some(Act::RecordBackups(record)))
+            Step::Continue(
+                Work::Backup(Backup {
+                    label: Some(label),
+                    ..backup.clone()
+                }),
+                Some(Act::RecordBackups(record)),
+            )
         }
         (Some(_), Some(why)) => expire(backup, &why.to_string()),
         (Some(label), None) => Step::End(Succeeded(format!("backup {label} is complete"))),
@@ -88,6 +127,30 @@ pub(super) fn advance(backup: &Backup, evidence: &Evidence<'_>) -> Result<Step, 
 pub(super) fn expire(backup: &Backup, why: &str) -> Step {
     Step::End(match &backup.label {
         None => Canceled(format!("no backup was taken: {why}")),
-        Some(label) => Unverified(format!("backup {label} is complete, but old backups were not expired: {why}")),
+        Some(label) => Unverified(format!(
+            "backup {label} is complete, but old backups were not expired: {why}"
+        )),
     })
+}
+
+/// A test proves nothing about another repository, or about the data after a major upgrade.
+fn after_backup(state: &State, primary: &Report) -> BackupRecord {
+    let repository = primary
+        .monitoring
+        .repository
+        .as_ref()
+        .map(|status| status.repository.clone());
+    let mut record = match repository == state.backups.repository {
+        true => state.backups.clone(),
+        false => BackupRecord {
+            repository,
+            ..BackupRecord::default()
+        },
+    };
+    if std::mem::replace(&mut record.system_id, state.system_id)
+        .is_some_and(|before| Some(before) != state.system_id)
+    {
+        record.test_failure = Some(transient!("no backup of this major version has been tested yet"));
+    }
+    record
 }

@@ -1,10 +1,12 @@
 //! What is due, and what may expire. Both follow from the contents of the repository, so a new primary continues without a handover.
 
 use super::catalog::{BackupInfo, Catalog};
-use crate::cluster::{BackupRequest, Lsn, State, Work};
+use crate::cluster::{BackupRequest, RestoreMode, State, Work};
 use crate::config::BackupConfig;
 use std::collections::BTreeSet;
 
+/// The reason of a scheduled restore test.
+pub const TEST_REASON: &str = "a restore test is scheduled";
 /// Full backups that are kept by default.
 const RETENTION_FULL: usize = 2;
 /// From the Thursday on which 1970 began to a Sunday, on which weekly intervals begin, ms.
@@ -17,23 +19,30 @@ pub struct Situation {
     pub wall_ms: u64,
     /// The offset of the local time zone, milliseconds.
     pub utc_offset_ms: i64,
-    /// The position up to which the archive should be complete.
-    pub archived: Lsn,
-    /// WAL of an earlier timeline could not be archived.
-    pub has_inherited_gap: bool,
+    /// Whether the archive has a gap after the newest usable backup.
+    pub has_gap: bool,
+
     /// The OIDs of the tablespaces.
     pub tablespaces: BTreeSet<u32>,
 }
 
 /// The request that is due, with its reason.
-pub fn due(catalog: &Catalog, config: &BackupConfig, state: &State, now: &Situation) -> Option<(BackupRequest, &'static str)> {
+pub fn due(
+    catalog: &Catalog,
+    config: &BackupConfig,
+    state: &State,
+    now: &Situation,
+) -> Option<(BackupRequest, &'static str)> {
     // Whether something that was last done at this time belongs to an earlier period.
     let is_old = |at_ms: u64, interval_ms: u64| {
         let anchor = config.start_ms.cast_signed() + SUNDAY_MS - now.utc_offset_ms;
         let period = |ms: u64| (ms.cast_signed() - anchor).checked_div_euclid(interval_ms.cast_signed());
         period(at_ms) < period(now.wall_ms)
     };
-    if state.running().any(|procedure| matches!(procedure.work, Work::Backup(_))) {
+    if state
+        .running()
+        .any(|procedure| matches!(procedure.work, Work::Backup(_)))
+    {
         return None;
     }
     let backup = |is_full, reason| Some((BackupRequest::Backup { is_full }, reason));
@@ -42,16 +51,17 @@ pub fn due(catalog: &Catalog, config: &BackupConfig, state: &State, now: &Situat
     };
     if config.interval_ms > 0 {
         let full = catalog.backups.iter().rfind(|backup| backup.is_full());
-        if Some(newest.timeline) < state.first.max(state.last_restore().map(|(timeline, _)| timeline)) {
-            return backup(true, "the cluster was restored after the last backup");
-        }
-        if catalog.gap(now.archived).is_some() || now.has_inherited_gap && newest.timeline < catalog.timeline {
+        if now.has_gap {
             return backup(false, "the WAL archive has a gap");
         }
         if full.is_none_or(|full| is_old(full.start_ms, config.full_interval_ms)) {
             return backup(true, "a full backup is scheduled");
         }
-        if newest.tablespaces.as_ref().is_some_and(|had| !had.is_superset(&now.tablespaces)) {
+        if newest
+            .tablespaces
+            .as_ref()
+            .is_some_and(|had| !had.is_superset(&now.tablespaces))
+        {
             return backup(false, "a tablespace was created");
         }
         if is_old(newest.start_ms, config.interval_ms) {
@@ -59,13 +69,24 @@ pub fn due(catalog: &Catalog, config: &BackupConfig, state: &State, now: &Situat
         }
     }
     let record = &state.backups;
-    let tested_ms = record.tested.as_ref().filter(|_| record.test_failure.is_none()).map_or(0, |tested| tested.at_ms);
-    let is_due = is_old(tested_ms, config.test_interval_ms) && state.restores().next().is_none();
-    is_due.then(|| (BackupRequest::test(None), "a restore test is scheduled"))
+    let tested_ms = record
+        .tested
+        .as_ref()
+        .filter(|_| record.test_failure.is_none())
+        .map_or(0, |tested| tested.at_ms);
+    let is_due = is_old(tested_ms, config.test_interval_ms)
+        && state.restores().all(|(_, other)| other.mode != RestoreMode::Test);
+    is_due.then(|| (BackupRequest::test(None), TEST_REASON))
 }
 
 /// How many full backups to keep, with what depends on them; `None` if nothing expires. `backups` is the whole stanza, oldest first.
-pub fn retention(backups: &[BackupInfo], configured: Option<u32>, tested: Option<&str>) -> Option<usize> {
+///
+/// `tested` is `None` without regular tests. With them, only backups that are older than the last tested one expire.
+pub fn retention(
+    backups: &[BackupInfo],
+    configured: Option<u32>,
+    tested: Option<Option<&str>>,
+) -> Option<usize> {
     let wanted = match configured {
         Some(count) => count as usize,
         // The stanza has a history of its own, with a retention that is not known here.
@@ -73,7 +94,14 @@ pub fn retention(backups: &[BackupInfo], configured: Option<u32>, tested: Option
         None => RETENTION_FULL,
     };
     let fulls = |backups: &[BackupInfo]| backups.iter().filter(|backup| backup.is_full()).count();
-    let after_tested = backups.iter().position(|backup| Some(backup.label.as_str()) == tested).and_then(|at| backups.get(at + 1..));
-    let keep = wanted.max(after_tested.map_or(0, |later| fulls(later) + 1));
+    let keep = match tested {
+        None => wanted,
+        Some(label) => {
+            let at = backups
+                .iter()
+                .position(|backup| Some(backup.label.as_str()) == label)?;
+            wanted.max(fulls(backups.get(at + 1..)?) + 1)
+        }
+    };
     (keep < fulls(backups)).then_some(keep)
 }

@@ -145,7 +145,8 @@ impl TargetHandle {
         }
     }
 
-    fn orders(&self) -> Result<&ClusterRequests, Failure> {
+    /// Where this node sends its requests.
+    pub(in crate::node) fn orders(&self) -> Result<&ClusterRequests, Failure> {
         self.0
             .orders
             .get()

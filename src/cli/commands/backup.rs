@@ -1,0 +1,106 @@
+//! `backup now|list|verify`.
+
+use super::procedure::{conclude, run};
+use crate::cli::args::program_name::CommandStatus;
+use crate::cli::cluster::Cluster;
+use crate::cli::output::table::Table;
+use crate::cli::{CliError, Console, Target};
+use crate::cluster::utc;
+use crate::health::size;
+use crate::procedure::backup::catalog::BackupInfo;
+use crate::procedure::status::RunState;
+use crate::rest_client::ApiRequest;
+use axum::http::Method;
+use clap::{Args, Subcommand};
+use serde_json::json;
+use std::time::Duration;
+
+/// Longer than a node waits for the repository.
+const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Take, list and test backups.
+#[derive(Args, Debug)]
+pub struct BackupCommand {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Take a backup, an incremental one if possible
+    Now {
+        /// Take a full backup
+        #[arg(long)]
+        full: bool,
+    },
+    /// Show the backups in the repository
+    List {
+        /// Print them as JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Restore the newest backup and all later WAL into a temporary copy, and check it with amcheck
+    Verify {
+        /// The member on whose node the copy is made (default: a standby)
+        #[arg(long)]
+        member: Option<String>,
+    },
+}
+
+impl BackupCommand {
+    pub(crate) async fn execute(
+        self,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        let mut cluster = Cluster::find(target, None, console).await?;
+        let body = match self.action {
+            Action::Now { full } => json!({"action": "now", "full": full}),
+            Action::Verify { member } => json!({"action": "verify", "member": member}),
+            Action::List { json } => {
+                return list(&cluster, json, console)
+                    .await
+                    .map(|()| CommandStatus::Success);
+            }
+        };
+        let status = run(&mut cluster, (Method::POST, "/backup", &body), |_| false, console).await?;
+        conclude(&status, RunState::Succeeded, console)
+    }
+}
+
+async fn list(cluster: &Cluster, as_json: bool, console: &mut Console<'_>) -> Result<(), CliError> {
+    let body = json!({"action": "list"});
+    let reply = cluster
+        .send_any(
+            None,
+            &ApiRequest::change(Method::POST, "/backup", Some(&body)).within(LIST_TIMEOUT),
+        )
+        .await?;
+    let Ok(backups) = serde_json::from_str::<Vec<BackupInfo>>(&reply.text) else {
+        return Err(CliError::Refused(reply.text));
+    };
+    if as_json {
+        return console.say(&reply.text);
+    }
+    let headings = ["Backup", "Type", "Ended", "Timeline", "Size", "Stored"];
+    let row = |backup: BackupInfo| {
+        vec![
+            backup.label,
+            backup.kind,
+            utc(backup.stop_ms),
+            backup.timeline.to_string(),
+            size(backup.size),
+            size(backup.stored),
+        ]
+    };
+    let table = Table {
+        title: None,
+        columns: headings
+            .iter()
+            .enumerate()
+            .map(|(at, name)| ((*name).to_owned(), at >= 3))
+            .collect(),
+        rows: backups.into_iter().map(row).collect(),
+    };
+    console.print(&table.render())
+}

@@ -1,0 +1,284 @@
+//! The task that takes backups and restores copies. It runs beside the node loop, which never waits for it, and leaves the decisions to
+//! `procedure::backup`.
+
+mod jobs;
+mod survey;
+
+use super::core::Observation;
+use super::postgres_ops::PostgresOps;
+use crate::cluster::{
+    Failure, MemberProgress, Report, RepositoryStatus, RequestResult, ResultCode, Revision, State, permanent,
+    refusal, transient,
+};
+use crate::config::{Config, Effective};
+use crate::postgres::{Repository, Stanza};
+use crate::procedure::backup::duty::{self, Job};
+use matriarch_raft::Latest;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+/// What the tasks need from the node loop.
+#[derive(Clone)]
+struct Input {
+    ops: PostgresOps,
+    config: Arc<Config>,
+    effective: Arc<Effective>,
+    state: Arc<State>,
+    report: Arc<Report>,
+    /// Changes when the local server reloads its configuration.
+    generation: String,
+    /// Whether the local server runs with the cluster's data.
+    is_running: bool,
+    /// The repository in which the primary has found the stanza.
+    primary_repository: Option<Arc<RepositoryStatus>>,
+}
+
+/// A task that ends when this is dropped.
+struct Running(JoinHandle<()>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// The handle of the survey and of the jobs.
+pub(super) struct BackupTask {
+    runtime: Handle,
+    input: watch::Sender<Option<Input>>,
+    status: watch::Receiver<Arc<RepositoryStatus>>,
+    jobs: BTreeMap<Revision, (Job, watch::Receiver<MemberProgress>, Running)>,
+    /// The settings with which each copy was made. It is removed with them, even if the node file has changed.
+    copies: BTreeMap<Revision, Repository>,
+    _tasks: [Running; 2],
+}
+
+impl BackupTask {
+    pub(super) fn start(runtime: &Handle) -> Self {
+        let (input, inputs) = watch::channel(None);
+        let (publish, status) = watch::channel(Arc::default());
+        let tasks = [
+            runtime.spawn(survey::run(inputs.clone(), publish)),
+            runtime.spawn(jobs::remove_obsolete_copies(inputs)),
+        ];
+        Self {
+            runtime: runtime.clone(),
+            input,
+            status,
+            jobs: BTreeMap::new(),
+            copies: BTreeMap::new(),
+            _tasks: tasks.map(Running),
+        }
+    }
+
+    /// Passes on what the node loop has seen and reported, and starts and ends jobs.
+    pub(super) fn show(
+        &mut self,
+        ops: Option<&PostgresOps>,
+        seen: &Observation,
+        report: &Arc<Report>,
+        generation: String,
+    ) {
+        let (state, me) = (&seen.state, &seen.config.name);
+        let wanted = state
+            .running()
+            .filter_map(|procedure| Some((procedure.id, duty::job(state, procedure, me, report.serves)?)));
+        let wanted: BTreeMap<_, _> = wanted.collect();
+        self.jobs.retain(|id, (job, ..)| wanted.get(id) == Some(job));
+        let Some(ops) = ops.filter(|_| backup_config(&seen.config).is_some() || !wanted.is_empty()) else {
+            self.input.send_if_modified(|input| input.take().is_some());
+            return;
+        };
+        let primary = seen.answer.digest.iter().find(|aged| aged.report.serves);
+        let next = Input {
+            ops: ops.clone(),
+            config: seen.config.clone(),
+            effective: seen.effective.clone(),
+            state: state.clone(),
+            report: report.clone(),
+            generation,
+            is_running: seen
+                .probe()
+                .is_some_and(|probe| probe.system_id.is_some() && probe.system_id == state.system_id),
+            primary_repository: primary
+                .and_then(|aged| aged.report.monitoring.repository.clone())
+                .filter(|status| status.read_ms.is_some()),
+        };
+        self.copies.retain(|id, _| wanted.contains_key(id));
+        for (id, job) in wanted {
+            self.jobs.entry(id).or_insert_with(|| {
+                let (publish, progress) = watch::channel(MemberProgress::default());
+                let repository = self
+                    .copies
+                    .get(&id)
+                    .cloned()
+                    .map_or_else(|| next.repository(), Ok);
+                if let (Job::Copy(..), Ok(repository)) = (&job, &repository) {
+                    self.copies.insert(id, repository.clone());
+                }
+                (
+                    job.clone(),
+                    progress,
+                    Running(
+                        self.runtime
+                            .spawn(jobs::run(id, job, repository, next.clone(), publish)),
+                    ),
+                )
+            });
+        }
+        self.input.send_if_modified(|input| {
+            let is_new = input.as_ref().is_none_or(|before| !before.is_like(&next));
+            *input = Some(next);
+            is_new
+        });
+    }
+
+    /// The progress of the jobs that are still current in this state.
+    pub(super) fn progress(&self, state: &State, config: &Config) -> Vec<(Revision, MemberProgress)> {
+        let current = state.running().filter_map(|procedure| {
+            let (job, progress, _) = self.jobs.get(&procedure.id)?;
+            (duty::job(state, procedure, &config.name, true).as_ref() == Some(job))
+                .then(|| (procedure.id, progress.latest()))
+        });
+        current.collect()
+    }
+
+    /// What is known about the configured repository.
+    pub(super) fn status(&self, config: &Config) -> Option<Arc<RepositoryStatus>> {
+        backup_config(config).map(|_| self.status.latest())
+    }
+
+    /// Answers `NodeRequest::ListBackups` with a JSON array.
+    pub(super) fn list(&self) -> impl Future<Output = RequestResult> + use<> {
+        let input = self.input.subscribe().latest();
+        async move {
+            let listing = async {
+                let input = input.ok_or_else(not_configured)?;
+                let stanza = input.stanza(&input.repository()?).await?;
+                serde_json::to_string(
+                    &stanza
+                        .backups
+                        .iter()
+                        .map(|(backup, _)| backup)
+                        .collect::<Vec<_>>(),
+                )
+                .map_err(Failure::permanent)
+            };
+            match listing.await {
+                Ok(text) => RequestResult {
+                    json: true,
+                    ..RequestResult::text(ResultCode::Done, text)
+                },
+                Err(why) => refusal!("{why}").into(),
+            }
+        }
+    }
+}
+
+fn backup_config(config: &Config) -> Option<&crate::config::BackupConfig> {
+    config.postgresql.as_ref()?.backup.as_ref()
+}
+
+fn not_configured() -> Failure {
+    transient!(
+        "backups are not configured on this node. Hint: set backup.repository in every node file, and run `matriarch reload`"
+    )
+}
+
+impl Input {
+    /// Whether nothing has changed after which the repository is read again at once.
+    fn is_like(&self, other: &Self) -> bool {
+        let summary = |input: &Self| {
+            let primary = input
+                .primary_repository
+                .as_ref()
+                .map(|status| status.last.clone());
+            (
+                input.report.serves,
+                input.is_running,
+                input.state.epoch,
+                input
+                    .state
+                    .procedures
+                    .iter()
+                    .filter(|procedure| procedure.outcome.is_some())
+                    .map(|procedure| procedure.id)
+                    .next_back(),
+                primary.filter(|_| !input.report.serves),
+            )
+        };
+        Arc::ptr_eq(&self.config, &other.config)
+            && self.generation == other.generation
+            && summary(self) == summary(other)
+    }
+
+    fn repository(&self) -> Result<Repository, Failure> {
+        Ok(Repository::new(
+            &self.ops.postgres,
+            backup_config(&self.config).ok_or_else(not_configured)?,
+        ))
+    }
+
+    /// The stanza of this cluster. The primary creates it, unless it has held backups before: then its storage is probably not mounted.
+    async fn stanza(&self, repository: &Repository) -> Result<Stanza, Failure> {
+        repository.configure().await?;
+        repository.check_version().await?;
+        let (config, state) = (repository.config(), &self.state);
+        let name = config.identity();
+        let primary = self
+            .primary_repository
+            .as_ref()
+            .filter(|status| !self.report.serves && status.repository == name);
+        let is_upgrade = match repository.stanza().await? {
+            Some(stanza) if Some(stanza.system_id) == state.system_id => {
+                let newest_ms = stanza.backups.last().map(|(backup, _)| backup.stop_ms);
+                return match primary
+                    .and_then(|status| status.last.as_ref())
+                    .filter(|(_, at_ms)| newest_ms < Some(*at_ms))
+                {
+                    Some((label, _)) => Err(permanent!(
+                        "{name} has backup {label} on the primary, but not here. Hint: mount the same storage on every node"
+                    )),
+                    None => Ok(stanza),
+                };
+            }
+            Some(stanza) if !state.is_superseded(stanza.system_id) => {
+                return Err(permanent!(
+                    "{name} belongs to another cluster, with system identifier {}. Hint: change backup.repository or backup.stanza",
+                    stanza.system_id
+                ));
+            }
+            None if primary.is_some() => {
+                return Err(permanent!(
+                    "{name} exists on the primary, but not here. Hint: mount the same storage on every node"
+                ));
+            }
+            None if state.backups.repository.as_ref() == Some(&name) => {
+                return Err(permanent!(
+                    "{name} held backups, and is now empty. Hint: mount its storage; to start again without them, set another backup.stanza"
+                ));
+            }
+            _ if !self.report.serves => return Err(transient!("the primary has not prepared {name} yet")),
+            found => found.is_some(),
+        };
+        repository.create_stanza(is_upgrade).await?;
+        let stanza = repository
+            .stanza()
+            .await?
+            .filter(|stanza| Some(stanza.system_id) == state.system_id);
+        stanza.ok_or_else(|| transient!("could not create {name}"))
+    }
+
+    /// The OIDs of the tablespaces.
+    async fn tablespaces(&self) -> Result<std::collections::BTreeSet<u32>, Failure> {
+        let dir = self.ops.postgres.setup().data_dir.clone();
+        let all = tokio::task::spawn_blocking(move || crate::postgres::tablespaces(&dir)).await?;
+        Ok(all
+            .into_iter()
+            .filter_map(|(oid, _)| oid.to_string().parse().ok())
+            .collect())
+    }
+}

@@ -1,0 +1,123 @@
+//! What can be recovered from a catalog, and what may expire.
+
+use super::catalog::{BackupInfo, Catalog};
+use super::schedule::{Situation, due, retention};
+use crate::cluster::{Lsn, RecoveryTarget, State, Timeline, WalFile};
+use crate::config::BackupConfig;
+
+const SEGMENT: u64 = 16 << 20;
+
+/// A backup within one segment, taken after as many seconds.
+fn backup(label: &str, timeline: u32, segment: u64) -> BackupInfo {
+    BackupInfo {
+        label: label.to_owned(),
+        kind: if label.ends_with('F') { "full" } else { "incr" }.to_owned(),
+        stop_ms: segment * 1_000,
+        timeline: Timeline(timeline),
+        wal: Lsn(segment * SEGMENT + 40)..Lsn(segment * SEGMENT + 400),
+        tablespaces: Some([].into()),
+        ..BackupInfo::default()
+    }
+}
+
+/// Timeline 2 begins in segment 5; the former primary has gone on to segment 6 and taken a backup there.
+fn catalog(missing: u64) -> Catalog {
+    let mut catalog = Catalog {
+        backups: vec![backup("aF", 1, 1), backup("bI", 1, 4), backup("lostI", 1, 6)],
+        segment: SEGMENT,
+        timeline: Timeline(2),
+        ancestors: vec![(Timeline(1), Lsn(5 * SEGMENT + 100))],
+        ..Catalog::default()
+    };
+    let segments = (1..=6).map(|at| (1, at)).chain((5..=8).map(|at| (2, at)));
+    for (timeline, at) in segments.filter(|(_, at)| *at != missing) {
+        catalog
+            .add_file(&(WalFile::Segment(Timeline(timeline), Lsn(at * SEGMENT)).name(SEGMENT) + "-0a.zst"));
+    }
+    catalog
+}
+
+#[test]
+fn a_backup_is_chosen_only_if_the_archive_leads_from_it_to_the_target() {
+    let chosen = |missing, target| {
+        catalog(missing)
+            .choose(&target)
+            .map_or_else(|why| why.to_string(), |backup| backup.label.clone())
+    };
+    let lsn = |segment| RecoveryTarget::Lsn(Lsn(segment * SEGMENT));
+    assert_eq!(chosen(0, lsn(8)), "bI");
+    assert_eq!(chosen(0, lsn(4)), "aF");
+    assert_eq!(chosen(0, RecoveryTarget::Time(3_999_999)), "aF");
+    assert_eq!(chosen(0, RecoveryTarget::Name("x".to_owned())), "aF");
+    assert_eq!(chosen(2, RecoveryTarget::Name("x".to_owned())), "bI");
+    assert!(chosen(0, lsn(1)).contains("before the end of the oldest"));
+    assert!(chosen(0, lsn(9)).contains("after the end of the archived WAL"));
+    assert!(chosen(2, lsn(3)).contains("000000010000000000000002 is missing"));
+    assert!(chosen(5, lsn(8)).contains("000000020000000000000005 is missing"));
+}
+
+#[test]
+fn only_a_gap_after_the_newest_backup_is_reported() {
+    let gap = |missing, archived| catalog(missing).gap(Lsn(archived * SEGMENT));
+    assert_eq!(gap(2, 9), None);
+    assert_eq!(gap(7, 9).as_deref(), Some("000000020000000000000007"));
+    assert_eq!(gap(0, 10).as_deref(), Some("000000020000000000000009"));
+}
+
+#[test]
+fn the_tested_backup_and_the_backups_of_others_do_not_expire() {
+    let mut all = ["aF", "bI", "cF", "dF", "eF"].map(|label| backup(label, 1, 1));
+    assert_eq!(retention(&all, None, Some(Some("eF"))), Some(2));
+    assert_eq!(retention(&all, Some(1), Some(Some("cF"))), Some(3));
+    assert_eq!(retention(&all, None, Some(Some("bI"))), None);
+    assert_eq!(retention(&all, Some(1), Some(None)), None);
+    assert_eq!(retention(&all, Some(1), None), Some(1));
+    all[0].tablespaces = None;
+    assert_eq!(retention(&all, None, Some(Some("eF"))), None);
+    assert_eq!(retention(&all, Some(3), Some(Some("eF"))), Some(3));
+}
+
+#[test]
+fn the_schedule_follows_local_time() {
+    const DAY_MS: u64 = 86_400_000;
+    let config = BackupConfig {
+        start_ms: 7_200_000,
+        interval_ms: DAY_MS,
+        full_interval_ms: 7 * DAY_MS,
+        ..BackupConfig::default()
+    };
+    let ms = |time: &str| {
+        time.parse::<jiff::Timestamp>()
+            .unwrap()
+            .as_millisecond()
+            .cast_unsigned()
+    };
+    let mut catalog = catalog(0);
+    // A Friday.
+    catalog
+        .backups
+        .iter_mut()
+        .for_each(|backup| backup.start_ms = ms("2026-03-06T02:00:05+01"));
+    let reason = |time, has_gap| {
+        let now = Situation {
+            wall_ms: ms(time),
+            utc_offset_ms: 3_600_000,
+            has_gap,
+            ..Situation::default()
+        };
+        due(&catalog, &config, &State::default(), &now).map(|(_, reason)| reason)
+    };
+    assert_eq!(reason("2026-03-07T01:59+01", false), None);
+    assert_eq!(
+        reason("2026-03-07T01:59+01", true),
+        Some("the WAL archive has a gap")
+    );
+    assert_eq!(
+        reason("2026-03-07T02:00+01", false),
+        Some("a backup is scheduled")
+    );
+    assert_eq!(
+        reason("2026-03-08T02:00+01", false),
+        Some("a full backup is scheduled")
+    );
+}
