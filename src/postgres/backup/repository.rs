@@ -362,12 +362,18 @@ impl Repository {
             .await?;
         // Recovery to a time stops at the first later commit, so there must be one.
         live.client.run(WHAT, "SELECT pg_catalog.txid_current()").await?;
+        let end: String = live
+            .client
+            .value(WHAT, "SELECT pg_catalog.pg_switch_wal()::text", &[])
+            .await?;
+        // The major versions assign a position on a boundary to different segments.
+        let last = Lsn(parse_lsn(WHAT, &end)?.0.saturating_sub(1)).to_string();
         let file: String = live
             .client
             .value(
                 WHAT,
-                "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_switch_wal() - 1)",
-                &[],
+                "SELECT pg_catalog.pg_walfile_name($1::text::pg_lsn)",
+                &[&last],
             )
             .await?;
         drop(live);
