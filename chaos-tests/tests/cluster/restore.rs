@@ -40,6 +40,15 @@ async fn query_copy(output: &str, sql: &str) -> String {
         .to_owned()
 }
 
+async fn await_idle(cluster: &TestCluster, node: usize) {
+    let is_idle = async || {
+        !run(cluster, node, 0, &["procedure", "list"])
+            .await
+            .contains("running")
+    };
+    cluster.until("no procedure runs", RETURN_S, is_idle).await;
+}
+
 fn entries(dir: &Path, matches: impl Fn(&str) -> bool) -> Vec<PathBuf> {
     let all = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let mut found: Vec<_> = all
@@ -78,6 +87,17 @@ async fn backups_are_taken_tested_and_restored_across_a_failover() {
     assert!(run(&cluster, first, 0, &["status"]).await.contains("last passed"));
 
     let old = &cluster.nodes[first].postgres;
+    // What the owner of a database may set does not prevent its test.
+    for sql in [
+        "CREATE ROLE app",
+        "CREATE DATABASE app OWNER app ALLOW_CONNECTIONS false",
+        "SET ROLE app; ALTER DATABASE app SET role = app",
+    ] {
+        old.sql(sql).await.unwrap();
+    }
+    await_idle(&cluster, first).await;
+    run(&cluster, first, 0, &["backup", "verify"]).await;
+
     old.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 1000)")
         .await
         .unwrap();
@@ -211,12 +231,7 @@ async fn backups_are_taken_tested_and_restored_across_a_failover() {
     run(&cluster, primary, 0, &["backup", "now"]).await;
     // The schedule repeats the test by itself.
     await_healthy(&cluster, primary).await;
-    let is_idle = async || {
-        !run(&cluster, primary, 0, &["procedure", "list"])
-            .await
-            .contains("running")
-    };
-    cluster.until("its copy is removed", RETURN_S, is_idle).await;
+    await_idle(&cluster, primary).await;
     run(&cluster, primary, 0, &["backup", "now"]).await;
     assert_eq!(fulls().len(), 1);
     assert_eq!(
@@ -262,6 +277,19 @@ async fn backups_are_taken_tested_and_restored_across_a_failover() {
     cluster
         .until("a test rejects the backup", RETURN_S, is_refused)
         .await;
+    assert!(
+        run(&cluster, primary, 0, &["backup", "list"])
+            .await
+            .contains("(damaged)")
+    );
+
+    // Storage that is no longer mounted is not replaced by an empty repository.
+    std::fs::rename(&repository, cluster.dir().join("unmounted")).unwrap();
+    std::fs::create_dir(&repository).unwrap();
+    give_to_postgres(&repository);
+    let output = run(&cluster, primary, 1, &["backup", "now"]).await;
+    assert!(output.contains("held backups, and is now empty"), "{output}");
+    assert!(entries(&repository, |_| true).is_empty());
     for node in &cluster.nodes {
         assert!(!node.log().contains(PASSPHRASE));
     }

@@ -86,7 +86,7 @@ async fn list(cluster: &Cluster, as_json: bool, console: &mut Console<'_>) -> Re
     let row = |backup: BackupInfo| {
         vec![
             backup.label,
-            backup.kind,
+            backup.kind + if backup.has_errors { " (damaged)" } else { "" },
             utc(backup.stop_ms),
             backup.timeline.to_string(),
             size(backup.size),

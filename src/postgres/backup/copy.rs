@@ -38,7 +38,7 @@ const SETTINGS: [(&str, &str); 13] = [
     ("restart_after_crash", "off"),
 ];
 /// Overrides what roles and databases set. As a replica, the session fires no event triggers.
-const SESSION: &str = "-c statement_timeout=0 -c lock_timeout=0 -c default_transaction_read_only=off -c session_replication_role=replica -c search_path=pg_catalog";
+const SESSION: &str = "-c role=none -c statement_timeout=0 -c lock_timeout=0 -c default_transaction_read_only=off -c session_replication_role=replica -c search_path=pg_catalog";
 const CHECK_INDEXES: &str = "SELECT bt_index_check(c.oid) FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid JOIN pg_am a ON a.oid = c.relam \
     WHERE a.amname = 'btree' AND c.relkind = 'i' AND c.relpersistence = 'p' AND i.indisvalid AND i.indisready";
 /// amcheck reads tables since PostgreSQL 14.
@@ -326,9 +326,15 @@ impl BackupCopy {
             .host_path(&self.socket_dir)
             .port(PORT)
             .user(&self.repository.postgres.setup().superuser.username);
+        let has_timeout = self.repository.postgres.version().major >= 17;
+        let more = if has_timeout {
+            " -c transaction_timeout=0"
+        } else {
+            ""
+        };
         config
             .dbname(database)
-            .options(SESSION)
+            .options(format!("{SESSION}{more}"))
             .connect_timeout(Duration::from_secs(60));
         Ok(Connection::spawn(
             config

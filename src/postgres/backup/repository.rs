@@ -248,7 +248,12 @@ impl Repository {
             }
             _ => Err(transient!(
                 "could not read {name}: {}",
-                self.printable(message.lines().next().unwrap_or_default())
+                self.printable(
+                    message
+                        .lines()
+                        .next()
+                        .unwrap_or("unexpected output of `pgbackrest info`")
+                )
             )),
         }
     }
