@@ -90,7 +90,7 @@ async fn cluster_with_room_for(databases: usize) -> Option<(TestCluster, Operato
     options.parameters = vec![
         "shared_preload_libraries: pg_prewarm",
         "archive_mode: 'on'",
-        "archive_command: 'cd {dir}/data; A={dir}/../archive; mkdir -p $A; test ! -e $A/%f || cmp -s %p $A/%f || echo %f >>$A/overwritten; cp %p $A/%f.tmp && mv $A/%f.tmp $A/%f'",
+        "archive_command: 'cd {dir}/data; A={dir}/../archive; test ! -e $A.broken || exit 1; mkdir -p $A; test ! -e $A/%f || cmp -s %p $A/%f || echo %f >>$A/overwritten; cp %p $A/%f.tmp && mv $A/%f.tmp $A/%f'",
     ];
     options.postgresql =
         "  recovery_conf: {restore_command: 'cp {dir}/../archive/%f %p 2>/dev/null'}\n".to_owned();
@@ -128,6 +128,17 @@ async fn what_is_not_a_row_is_carried_over_or_refused() {
         .unwrap();
     check_names_what_would_fail(&operator, &shop, new).await;
     a_permanent_error_ends_the_attempt(&operator, &shop, new).await;
+    unarchived_wal_is_kept(
+        &cluster,
+        &operator,
+        &format!("start --to {new} --in-place --force"),
+    )
+    .await;
+    cluster
+        .until("the attempt has ended", READY_S, async || {
+            operator.try_say("status").await.1.contains("No upgrade")
+        })
+        .await;
     let unfrozen = server.dump(&["--schema-only"]);
 
     start_beside_a_long_reader(&operator, &shop, new).await;
@@ -152,6 +163,8 @@ async fn what_is_not_a_row_is_carried_over_or_refused() {
         .is_refused("cutover --force", "public.defaults in database template1")
         .await;
     server.with("dbname=template1").sql("DELETE FROM defaults");
+    operator.await_ready(&cluster).await;
+    unarchived_wal_is_kept(&cluster, &operator, "cutover --force").await;
 
     for (round, step, [from, to], name) in [
         (1, "cutover", ["former", "heir"], "bob"),
@@ -305,6 +318,58 @@ async fn a_hundred_databases_are_cut_over_and_rolled_back() {
     }
 }
 
+/// pg_partman starts a worker at every reload, and so during the cutover.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes about three minutes: make test-upgrade"]
+async fn background_workers_run_once_and_delay_no_cutover() {
+    let has_libraries = |major| {
+        plain::bin_dir_of(major).is_some_and(|dir| {
+            ["../lib/pg_cron.so", "../lib/pg_partman_bgw.so"]
+                .iter()
+                .all(|name| dir.join(name).exists())
+        })
+    };
+    if !has_libraries(plain::major()) || !has_libraries(18) {
+        matriarch_chaos::skipped!(
+            "needs pg_cron and pg_partman for PostgreSQL {} and 18",
+            plain::major()
+        );
+        return;
+    }
+    let mut options = logical();
+    options.parameters = vec![
+        "shared_preload_libraries: 'pg_cron,pg_partman_bgw'",
+        "cron.use_background_workers: 'on'",
+        "pg_partman_bgw.dbname: postgres",
+        "pg_partman_bgw.role: postgres",
+    ];
+    let (cluster, operator, _) = upgradable(options).await.unwrap();
+    let primary = cluster.await_whole(RETURN_S).await;
+    let server = Server::of(&cluster, primary, 18);
+    server.sql("CREATE EXTENSION pg_cron; CREATE EXTENSION pg_partman; CREATE TABLE runs (minute timestamptz DEFAULT date_trunc('minute', now())); \
+                SELECT cron.schedule('* * * * *', 'INSERT INTO runs DEFAULT VALUES')");
+    let extensions = "SELECT extname, extversion FROM pg_extension ORDER BY 1";
+    let versions = server.sql(extensions);
+    operator.say("start --to 18").await;
+    for step in ["cutover", "rollback"] {
+        let runs = server.sql("TABLE runs");
+        cluster
+            .until("the job has run", READY_S, async || {
+                server.sql("TABLE runs") != runs
+            })
+            .await;
+        operator.await_ready(&cluster).await;
+        operator.say(&format!("{step} --force --verify")).await;
+        assert_eq!(cluster.await_whole(RETURN_S).await, primary);
+        assert_eq!(
+            server.sql("SELECT minute FROM runs GROUP BY 1 HAVING count(*) > 1"),
+            ""
+        );
+        assert_eq!(server.sql(extensions), versions);
+    }
+    assert!(!cluster.nodes[primary].log().contains("using immediate shutdown"));
+}
+
 async fn check_names_what_would_fail(operator: &Operator, shop: &Server, new: u32) {
     shop.sql("ALTER DATABASE shop SET array_nulls = off; CREATE FUNCTION pg_catalog.added() RETURNS int LANGUAGE sql AS 'SELECT 1'");
     shop.sql(
@@ -335,9 +400,19 @@ async fn check_names_what_would_fail(operator: &Operator, shop: &Server, new: u3
         "{said}"
     );
     shop.sql("DROP FUNCTION added; DROP TABLE information_schema.mine; GRANT SELECT ON information_schema.tables TO PUBLIC");
+    assert!(said.contains("as a superuser: public.plain(text)"), "{said}");
     assert!(said.contains("citext stays at version 1.4"), "{said}");
     shop.sql("ALTER DATABASE shop RESET array_nulls; DROP TABLE measurements; ALTER FUNCTION plain SET search_path = public; \
               ALTER FUNCTION headcount SET search_path = public");
+}
+
+/// The archive fails only for the segment that the shutdown completes.
+async fn unarchived_wal_is_kept(cluster: &TestCluster, operator: &Operator, command: &str) {
+    let marker = cluster.dir().join("archive.broken");
+    std::fs::write(&marker, "").unwrap();
+    operator.is_refused(command, "has not been archived").await;
+    std::fs::remove_file(marker).unwrap();
+    cluster.await_whole(RETURN_S).await;
 }
 
 async fn a_permanent_error_ends_the_attempt(operator: &Operator, shop: &Server, new: u32) {

@@ -167,7 +167,7 @@ async fn backups_follow_a_cutover_and_a_rollback_on_several_volumes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes about four minutes: make test-upgrade"]
+#[ignore = "takes about six minutes: make test-upgrade"]
 async fn an_in_place_upgrade_keeps_volumes_and_logical_slots() {
     let addresses = Addresses::take(3);
     let Some((mut cluster, operator)) = spread_out(&addresses, 17, 18) else {
@@ -179,6 +179,7 @@ async fn an_in_place_upgrade_keeps_volumes_and_logical_slots() {
     server.sql("SELECT pg_reload_conf()");
     server.sql("CREATE DATABASE audited");
     let audited = server.with("dbname=audited");
+    memberships_keep_their_grantors(&cluster, &operator, &server).await;
     login_triggers_write_to_one_version(&operator, &audited).await;
     audited.sql("SELECT pg_create_logical_replication_slot('consumer', 'test_decoding')");
     audited.sql("INSERT INTO logins VALUES (-1)");
@@ -224,6 +225,15 @@ async fn an_in_place_upgrade_keeps_volumes_and_logical_slots() {
             node.name
         );
     }
+    // pg_upgrade 19 validates frozen transaction IDs, and those of this cluster are older than any of a scratch instance.
+    if plain::bin_dir_of(19).is_some() {
+        cluster
+            .until("the upgrade has ended", READY_S, async || {
+                operator.try_say("status").await.1.contains("No upgrade")
+            })
+            .await;
+        operator.say("check --to 19 --in-place").await;
+    }
 }
 
 async fn login_triggers_write_to_one_version(operator: &Operator, server: &Server) {
@@ -236,4 +246,34 @@ async fn login_triggers_write_to_one_version(operator: &Operator, server: &Serve
     assert_eq!(target.sql(used), target.sql(used));
     operator.say("finish --force").await;
     server.sql("DROP EVENT TRIGGER note");
+}
+
+async fn memberships_keep_their_grantors(cluster: &TestCluster, operator: &Operator, server: &Server) {
+    server.sql("CREATE ROLE manager CREATEROLE; CREATE ROLE lead; CREATE ROLE clerk; GRANT pg_signal_backend TO pg_monitor");
+    assert!(
+        operator
+            .say("start --to 18")
+            .await
+            .contains("pg_monitor in pg_signal_backend")
+    );
+    let state = "SELECT concat_ws(' ', roleid::regrole, member::regrole, grantor::regrole, admin_option, inherit_option, set_option) \
+                 FROM pg_auth_members UNION SELECT description FROM pg_shdescription ORDER BY 1";
+    for (step, change) in [
+        (
+            "cutover --force",
+            "REVOKE pg_read_all_stats FROM pg_monitor; COMMENT ON TABLESPACE fast IS 'NVMe'; SET ROLE manager; CREATE ROLE team; \
+             GRANT team TO lead WITH ADMIN TRUE; GRANT team TO clerk WITH SET FALSE; SET ROLE lead; GRANT team TO clerk",
+        ),
+        (
+            "rollback --force",
+            "SET ROLE manager; REVOKE team FROM lead CASCADE; GRANT team TO clerk WITH ADMIN TRUE; SET ROLE clerk; GRANT team TO lead",
+        ),
+    ] {
+        server.sql(change);
+        let before = server.sql(state);
+        operator.say(step).await;
+        operator.await_ready(cluster).await;
+        assert_eq!(server.sql(state), before);
+    }
+    operator.say("finish --force").await;
 }

@@ -37,11 +37,7 @@ pub(super) async fn copy(
             (None, Some(at)) if is_repository => {
                 progress.send_replace(Some("from the backup repository".to_owned()));
                 ops.repository()?
-                    .restore_standby(
-                        at,
-                        &from.spaces,
-                        (from.system_id, from.repository.unwrap_or_default()),
-                    )
+                    .restore_standby(at, (from.system_id, from.repository.unwrap_or_default()))
                     .await
             }
             (Some(command), at) => {

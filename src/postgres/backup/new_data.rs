@@ -21,6 +21,9 @@ const CURRENT_FILES: &str = "SELECT path, pg_catalog.pg_read_binary_file(path) F
     pg_catalog.pg_stat_file(path, true) WHERE NOT isdir AND size < 1048576 \
     AND path !~ '^(postmaster[.]|backup_|tablespace_map|current_logfiles|[.]s[.]PGSQL)|[.](signal|log|csv|matriarch-tmp)$'";
 const OLDEST_SEGMENT: &str = "SELECT '00000001' || min(substr(name, 9)) FROM pg_catalog.pg_ls_dir('pg_wal', true, false) AS name WHERE name ~ '^[0-9A-F]{24}$'";
+/// The source's report lists them only after its next disk check.
+const TABLESPACES: &str = "SELECT oid, pg_catalog.pg_tablespace_location(oid) FROM pg_catalog.pg_tablespace \
+    WHERE pg_catalog.pg_tablespace_location(oid) !~ '^($|pg_tblspc/)'";
 
 /// Files by their paths in the data directory.
 type Files = BTreeMap<String, Vec<u8>>;
@@ -37,12 +40,11 @@ pub struct RestoredBackup {
 }
 
 impl Repository {
-    /// Restores the newest backup from which the archive, and then the server at `from`, lead to `timeline`. `spaces` are that server's
-    /// tablespaces. The former data is moved aside only once there is such a backup.
+    /// Restores the newest backup from which the archive, and then the server at `from`, lead to `timeline`. The
+    /// former data is moved aside only once there is such a backup.
     pub async fn restore_standby(
         &self,
         from: &Endpoint,
-        spaces: &[Tablespace],
         (system_id, timeline): (Option<u64>, Timeline),
     ) -> Result<(), Failure> {
         self.configure().await?;
@@ -56,7 +58,7 @@ impl Repository {
                     .ok_or_else(|| permanent!("{} has no backup of this cluster", self.config.identity()))?,
             )
             .await?;
-        let (mut current, oldest) =
+        let (mut current, oldest, spaces) =
             with_timeout("reading the source's files", SHORT, self.read_source(from)).await?;
         let history = current
             .get(&format!("pg_wal/{}", WalFile::History(timeline).name(0)))
@@ -81,7 +83,7 @@ impl Repository {
             ));
         }
         let oids = |spaces: &[Tablespace]| spaces.iter().map(|(oid, _)| *oid).collect::<BTreeSet<_>>();
-        if oids(&self.tablespaces(&backup.label).await?) != oids(spaces) {
+        if oids(&self.tablespaces(&backup.label).await?) != oids(&spaces) {
             return Err(transient!(
                 "the tablespaces have changed since backup {}",
                 backup.label
@@ -111,7 +113,7 @@ impl Repository {
             .blocking(|postgres| postgres.old_data().move_aside())
             .await?;
         let first = backup.timeline;
-        self.fill(&backup.label, spaces, move |postgres, data| {
+        self.fill(&backup.label, &spaces, move |postgres, data| {
             for (path, bytes) in current {
                 files::remove_file(&data.join(&path))?;
                 files::create(&data.join(path), bytes, postgres.owner())?;
@@ -123,11 +125,12 @@ impl Repository {
         .await
     }
 
-    /// The current files of a running server, and the name of its oldest WAL segment.
-    async fn read_source(&self, from: &Endpoint) -> Result<(Files, String), PostgresError> {
+    /// The current files of a running server, the name of its oldest WAL segment, and its tablespaces.
+    async fn read_source(&self, from: &Endpoint) -> Result<(Files, String, Vec<Tablespace>), PostgresError> {
         const WHAT: &str = "read the source's files";
         let live = connect_to_member(self.postgres.setup(), from).await?;
         let rows = live.query(CURRENT_FILES, &[]).await.map_err(refused(WHAT))?;
+        let spaces = live.query(TABLESPACES, &[]).await.map_err(refused(WHAT))?;
         let is_plain = |(path, _): &(String, Vec<u8>)| !path.trim_start_matches("pg_wal/").contains('/');
         Ok((
             rows.iter()
@@ -135,6 +138,7 @@ impl Repository {
                 .filter(is_plain)
                 .collect(),
             live.value(WHAT, OLDEST_SEGMENT, &[]).await?,
+            spaces.iter().map(|row| (row.get(0), row.get(1))).collect(),
         ))
     }
 

@@ -246,11 +246,16 @@ impl UpgradeData {
         )
     }
 
-    /// The oldest WAL segment that waits to be archived. Blocking.
-    pub fn unarchived(&self) -> Result<Option<String>, PostgresError> {
-        let names = files::names(&self.postgres.wal().dir().join("archive_status"))?.unwrap_or_default();
-        let mut waiting = names.iter().filter_map(|name| name.strip_suffix(".ready"));
-        Ok(waiting.find(|name| !name.contains('.')).map(str::to_owned))
+    /// The WAL segments that wait to be archived, oldest first. Blocking.
+    pub fn unarchived(&self) -> Result<Vec<String>, PostgresError> {
+        let dir = self.postgres.wal().dir().join("archive_status");
+        let names = files::names(&dir)?
+            .ok_or_else(|| PostgresError::Misconfigured(format!("{} does not exist", dir.display())))?;
+        let waiting = names.iter().filter_map(|name| name.strip_suffix(".ready"));
+        Ok(waiting
+            .filter(|name| !name.contains('.'))
+            .map(str::to_owned)
+            .collect())
     }
 
     /// The commits in the log of the stopped server after this position, one line each.

@@ -10,9 +10,21 @@ use std::collections::{BTreeMap, BTreeSet};
 ///
 /// The privileges on an object are replaced as a whole: `REVOKE` removes only what the current role has granted, and what depends on that.
 /// They are granted by their original grantors, in the order of the ACL, so a grant option precedes its use. The rows without
-/// statements list the resulting privileges, for verification.
+/// statements list the resulting privileges, for verification. The members of a role are replaced in the same way; `depth` is the
+/// number of admin options between the bootstrap superuser and a grantor. Memberships that a newer initdb adds are left alone.
 const GLOBALS: &str = r"
-WITH privileges AS (
+WITH RECURSIVE admins (roleid, grantor, depth) AS (
+  SELECT DISTINCT roleid, 10::oid, 0 FROM pg_auth_members
+  UNION SELECT roleid, member, depth + 1 FROM admins JOIN pg_auth_members USING (roleid, grantor) WHERE admin_option AND depth < 32),
+memberships AS (
+  SELECT g.rolname AS role, m.rolname AS member, OPTIONS AS options, GRANTOR AS granted_by, min(depth) AS depth,
+    string_agg(format('REVOKE %I FROM %I%s CASCADE', g.rolname, m.rolname, ' GRANTED BY ' || quote_ident(b.rolname)), '; ') AS revocation
+  FROM pg_auth_members a LEFT JOIN (SELECT roleid, grantor, min(depth) AS depth FROM admins GROUP BY 1, 2) AS depths USING (roleid, grantor)
+    JOIN pg_roles g ON g.oid = a.roleid JOIN pg_roles m ON m.oid = a.member LEFT JOIN pg_roles b ON b.oid = a.grantor
+  WHERE NOT (OMITTED) AND (coalesce((to_jsonb(a)->>'oid')::oid >= 16384, true) OR m.rolname !~ '^pg_'
+    OR g.rolname IN ('pg_read_all_settings', 'pg_read_all_stats', 'pg_stat_scan_tables'))
+  GROUP BY 1, 2, 4),
+privileges AS (
   SELECT *, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS who,
     CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END AS grant_option
   FROM (SELECT format('DATABASE %I', datname), datdba, coalesce(datacl, acldefault('d', datdba)) FROM pg_database WHERE datallowconn
@@ -33,17 +45,19 @@ SELECT format('with VALID UNTIL of %I', rolname), '', format('ALTER ROLE %I VALI
   format('ALTER ROLE %I VALID UNTIL ''infinity''', rolname)
   FROM pg_authid WHERE rolname !~ '^pg_' AND rolvaliduntil <> 'infinity'
 UNION ALL
-SELECT format('to options of the membership of %I in %I', m.rolname, g.rolname), '',
-  format('GRANT %I TO %I%s', g.rolname, m.rolname, OPTIONS),
-  string_agg(format('REVOKE %I FROM %I%s', g.rolname, m.rolname, ' GRANTED BY ' || quote_ident(b.rolname)), '; ')
-  FROM pg_auth_members a JOIN pg_roles g ON g.oid = a.roleid JOIN pg_roles m ON m.oid = a.member LEFT JOIN pg_roles b ON b.oid = a.grantor
-  WHERE m.rolname !~ '^pg_' AND NOT (OMITTED) GROUP BY g.rolname, m.rolname
+SELECT format('to ROLE %I', role), '',
+  string_agg(format('GRANT %I TO %I%s%s', role, member, options, granted_by), '; '
+    ORDER BY CASE WHEN granted_by <> '' THEN depth END, member, granted_by),
+  string_agg(revocation, '; ')
+  FROM memberships GROUP BY role
+UNION ALL
+SELECT format('membership of %I in %I%s%s', member, role, options, granted_by), '', '', '' FROM memberships
 UNION ALL
 SELECT format('the database %I', datname), '',
   format('ALTER DATABASE %1$I OWNER TO %2$s; ALTER DATABASE %1$I CONNECTION LIMIT %3$s', datname, datdba::regrole, datconnlimit), ''
   FROM pg_database WHERE datallowconn
 UNION ALL
-SELECT 'to ON ' || object, '',
+SELECT 'to ' || object, '',
   string_agg(format(CASE WHEN grantor = owner THEN '%2$s' ELSE 'SET LOCAL ROLE %s; %s; RESET ROLE' END, grantor::regrole,
       format('GRANT %s ON %s TO %s%s', privilege_type, object, who, grant_option)),
     '; ' ORDER BY CASE WHEN grantor = owner THEN 0 ELSE item END, who, privilege_type),
@@ -67,14 +81,15 @@ SELECT format('with %s %s', place, name), '',
 UNION ALL
 SELECT 'with comment on ' || object, '', format('COMMENT ON %s IS %L', object, description), format('COMMENT ON %s IS NULL', object)
   FROM pg_shdescription JOIN (SELECT tableoid, oid, format('ROLE %I', rolname) FROM pg_authid WHERE rolname !~ '^pg_'
-      UNION ALL SELECT tableoid, oid, format('DATABASE %I', datname) FROM pg_database WHERE datallowconn) AS shared (class, id, object)
+      UNION ALL SELECT tableoid, oid, format('DATABASE %I', datname) FROM pg_database WHERE datallowconn
+      UNION ALL SELECT tableoid, oid, format('TABLESPACE %I', spcname) FROM pg_tablespace) AS shared (class, id, object)
     ON (class, id) = (classoid, objoid)
 ";
 /// Privileges on parameters, which exist from version 15 on and belong to the bootstrap superuser.
 const PARAMETERS: &str = "UNION ALL SELECT 'PARAMETER ' || (SELECT string_agg(quote_ident(part), '.') \
                           FROM unnest(string_to_array(parname, '.')) AS part), 10, paracl FROM pg_parameter_acl";
 /// Before version 16, INHERIT belongs to the role, and SET always holds. They cannot be granted there, but are compared as a comment.
-const ADMIN: &str = "format('%s /* %s %s */', CASE WHEN bool_or(a.admin_option) THEN ' WITH ADMIN OPTION' END, \
+const ADMIN: &str = "format('%s /* INHERIT %s, SET %s */', CASE WHEN bool_or(a.admin_option) THEN ' WITH ADMIN OPTION' END, \
                      bool_or(coalesce((to_jsonb(a)->>'inherit_option')::bool, m.rolinherit)), \
                      bool_or(coalesce((to_jsonb(a)->>'set_option')::bool, true)))";
 /// The membership that the creator of a role gets from version 16 on. Before that, CREATEROLE itself confers as much.
@@ -82,6 +97,8 @@ const OF_CREATOR: &str =
     r#"m.rolcreaterole AND to_jsonb(a) @> '{"inherit_option": false, "set_option": false}'"#;
 const ALL_OPTIONS: &str = "format(' WITH ADMIN %s, INHERIT %s, SET %s', bool_or(a.admin_option)::text, \
                            bool_or(a.inherit_option)::text, bool_or(a.set_option)::text)";
+/// From version 16 on, only its grantor can revoke a membership. Before that the grantor has no effect, and pg_upgrade discards it.
+const GRANTOR: &str = "' GRANTED BY ' || quote_ident(b.rolname)";
 
 /// The statements for one role, membership or setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,8 +117,9 @@ impl Globals {
     fn differences<'a>(&'a self, present: &'a Self) -> Vec<&'a str> {
         let (mut revocations, mut first, mut last) = (Vec::new(), Vec::new(), Vec::new());
         // Before any role is altered: CASCADE does not reach the grants of a role that has become a superuser.
-        for (name, known) in present.0.iter().filter(|(name, _)| name.starts_with("to ON ")) {
-            revocations.extend((self.0.get(name) != Some(known)).then_some(known.remove.as_str()));
+        for (name, known) in present.0.iter().filter(|(name, _)| is_grant(name)) {
+            let differs = self.0.get(name).is_none_or(|wanted| wanted.set != known.set);
+            revocations.extend(differs.then_some(known.remove.as_str()));
         }
         for (name, wanted) in &self.0 {
             let known = present.0.get(name);
@@ -109,15 +127,12 @@ impl Globals {
             let set = known.is_none_or(|known| known.set != wanted.set);
             let is_role = name.starts_with("role ");
             let steps = if is_role { &mut first } else { &mut last };
-            // GRANT adds options, and takes none away.
-            let revoked = known.filter(|_| set && name.starts_with("to ") && !name.starts_with("to ON "));
-            steps.extend(revoked.map(|known| known.remove.as_str()));
             steps.extend(create.into_iter().chain(set.then_some(wanted.set.as_str())));
         }
         let gone = present
             .0
             .iter()
-            .filter(|(name, _)| !self.0.contains_key(*name) && !name.starts_with("to ON "));
+            .filter(|(name, _)| !self.0.contains_key(*name) && !is_grant(name));
         // `role` sorts before `the`, `to` and `with`.
         last.extend(gone.rev().map(|(_, global)| global.remove.as_str()));
         [revocations, first, last]
@@ -131,20 +146,26 @@ impl Globals {
     fn mismatch<'a>(&'a self, other: &'a Self) -> Option<&'a String> {
         let set = |globals: &'a Self, name: &String| globals.0.get(name).map(|global| &global.set);
         let mut names = self.0.keys().chain(other.0.keys());
-        names.find(|name| !name.starts_with("to ON ") && set(self, name) != set(other, name))
+        names.find(|name| !is_grant(name) && set(self, name) != set(other, name))
     }
+}
+
+/// Whether this is the name of all privileges on an object, or of all members of a role.
+fn is_grant(name: &str) -> bool {
+    name.starts_with("to ")
 }
 
 impl Contents {
     async fn globals(&self, older: u32) -> Result<Globals, PostgresError> {
-        let (options, omitted) = if older >= 16 {
-            (ALL_OPTIONS, "false")
+        let (options, grantor, omitted) = if older >= 16 {
+            (ALL_OPTIONS, GRANTOR, "false")
         } else {
-            (ADMIN, OF_CREATOR)
+            (ADMIN, "''::text", OF_CREATOR)
         };
         let parameters = if older >= 15 { PARAMETERS } else { "" };
         let sql = GLOBALS
             .replace("OPTIONS", options)
+            .replace("GRANTOR", grantor)
             .replace("OMITTED", omitted)
             .replace("PARAMETERS", parameters);
         let rows = self.session.run_sql(None, "list the roles", &sql, SHORT).await?;
@@ -213,7 +234,7 @@ impl Contents {
         match wanted.mismatch(&self.globals(older).await?) {
             Some(name) => Err(PostgresError::Misconfigured(format!(
                 "the roles and their settings differ between the versions: {}. Hint: undo that change, or repeat it as a superuser with options that both versions have",
-                name.trim_start_matches("with ").trim_start_matches("to ")
+                name.trim_start_matches("with ")
             ))),
             None => Ok(()),
         }
@@ -254,11 +275,11 @@ mod tests {
             ("role same", ""),
         ]);
         let steps = [
+            "remove to b c",
             "create a",
             "set role a 1",
             "set role b 2",
             "set to a b ",
-            "remove to b c",
             "set to b c 1",
             "remove with c",
             "remove role c",

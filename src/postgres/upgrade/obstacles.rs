@@ -46,7 +46,15 @@ struct Check {
 }
 
 /// Asked once.
-const OF_SERVER: [Check; 13] = [
+const OF_SERVER: [Check; 14] = [
+    Check {
+        weight: Severity::Note,
+        in_place: true,
+        query: "SELECT format('%s in %s', member::regrole, roleid::regrole) FROM (SELECT * FROM pg_auth_members WHERE member < 16384 AND member <> 10 \
+            AND roleid < 16384) a FULL JOIN (SELECT 'pg_monitor'::regrole::oid, unnest('{pg_read_all_settings, pg_read_all_stats, \
+            pg_stat_scan_tables}'::regrole[])::oid) d (member, roleid) USING (member, roleid) WHERE a.member IS NULL OR d.member IS NULL",
+        sentence: "memberships between predefined roles were granted or revoked ({}). Hint: after an in-place upgrade, repeat that",
+    },
     Check {
         weight: Severity::Note,
         in_place: true,
@@ -142,7 +150,16 @@ const OF_SERVER: [Check; 13] = [
 ];
 
 /// Asked in every database.
-const OF_DATABASE: [Check; 14] = [
+const OF_DATABASE: [Check; 15] = [
+    Check {
+        weight: Severity::Note,
+        in_place: false,
+        query: "SELECT DISTINCT p.oid::regprocedure FROM pg_depend JOIN pg_proc p ON (refclassid, refobjid) = (p.tableoid, p.oid) \
+            JOIN pg_roles r ON r.oid = proowner WHERE NOT rolsuper AND NOT prosecdef AND (classid IN ('pg_class'::regclass, 'pg_constraint'::regclass) \
+            OR (classid, objid) IN (SELECT d.tableoid, d.oid FROM pg_attrdef d JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE attgenerated <> ''))",
+        sentence: "functions of ordinary roles in indexes, constraints or generated columns, which replication runs as a superuser: {}. \
+            Hint: if you do not trust the owners of the tables, use --in-place",
+    },
     Check {
         weight: Severity::Block,
         in_place: true,
@@ -241,7 +258,7 @@ const OF_DATABASE: [Check; 14] = [
         weight: Severity::Note,
         in_place: false,
         query: "SELECT oid::regclass FROM pg_class WHERE relkind = 'm'",
-        sentence: "materialized views, which are refreshed before a cutover if they differ between the versions: {}",
+        sentence: "materialized views, whose rows are copied before a cutover if they differ between the versions: {}",
     },
     Check {
         weight: Severity::Note,

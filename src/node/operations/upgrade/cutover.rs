@@ -46,8 +46,7 @@ pub(in crate::node) async fn prepare(ops: &PostgresOps, change: &VersionChange) 
         if let Some(why) = blocking(move || files.refused_by(to)).await?.pop() {
             return Err(Failure::Permanent(why));
         }
-        // A rollback must remain possible while the archive does not accept the new version.
-        if change.upgrade.serving < change.upgrade.target && archives(ops).await? {
+        if needs_archive(ops, change).await? {
             require_archived(ops, ARCHIVE).await?;
         }
         let databases = ops.session.contents().databases().await?;
@@ -93,17 +92,22 @@ pub(in crate::node) async fn prepare(ops: &PostgresOps, change: &VersionChange) 
     outcome
 }
 
-/// Whether `archive_mode` is on.
-async fn archives(ops: &PostgresOps) -> Result<bool, Failure> {
-    Ok(ops.session.archive_command().await? != "(disabled)")
+/// Whether all WAL must be archived first. A rollback must remain possible while the archive does not accept the new version.
+async fn needs_archive(ops: &PostgresOps, change: &VersionChange) -> Result<bool, Failure> {
+    Ok(
+        change.upgrade.serving < change.upgrade.target
+            && ops.session.archive_command().await? != "(disabled)",
+    )
 }
 
-/// Waits until no segment is left to archive: the old version archives nothing after the cutover, and its WAL is removed with it.
+/// Waits until the segments that are queued now are archived: the old version archives nothing after the cutover, and its WAL is removed with it.
 async fn require_archived(ops: &PostgresOps, patience: Duration) -> Result<(), Failure> {
-    let began = clock::now();
+    let (began, mut newest) = (clock::now(), None);
     loop {
         let data = UpgradeData::of(&ops.postgres);
-        let Some(name) = blocking(move || data.unarchived()).await? else {
+        let queued = blocking(move || data.unarchived()).await?;
+        let newest = newest.get_or_insert_with(|| queued.last().cloned());
+        let Some(name) = queued.first().filter(|name| Some(*name) <= newest.as_ref()) else {
             return Ok(());
         };
         if Duration::from_millis(clock::now().since(began)) >= patience {
@@ -211,10 +215,10 @@ pub(in crate::node) async fn change_version(
     };
     let outcome = async {
         let mut server = ops.target.lock().await?;
+        let archives = needs_archive(ops, change).await?;
         if change.upgrade.is_in_place() {
             let tables = ops.session.contents().table_files().await?;
             let decoded = ops.session.contents().oldest_decoded().await?;
-            let archives = archives(ops).await?;
             demote::hand_over(ops, true, STOP_IN_PLACE).await?;
             if archives {
                 require_archived(ops, Duration::ZERO).await?;
@@ -224,6 +228,9 @@ pub(in crate::node) async fn change_version(
         }
         let instance = agreed(&target, &mut server).await?;
         let end = Box::pin(hand_over(ops, wanted, instance, change)).await?;
+        if archives {
+            require_archived(ops, Duration::ZERO).await?;
+        }
         let late = UpgradeData::of(&ops.postgres).commits_after(end).await?;
         if let Some(commit) = late.first() {
             return Err(transient!(
