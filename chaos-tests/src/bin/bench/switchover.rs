@@ -15,7 +15,7 @@ use tokio::process::{Child, Command};
 
 const RW: u16 = 15_000;
 /// How long pgbench runs at most, seconds.
-const RUN_S: u64 = 180;
+const RUN_S: u64 = 900;
 /// It connects, and runs for a while, before the order; and as long after it.
 const CALM: Duration = Duration::from_secs(4);
 /// The seconds before the order that are compared with.

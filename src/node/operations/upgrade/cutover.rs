@@ -27,6 +27,8 @@ pub(super) const CATCH_UP: Duration = Duration::from_secs(60);
 const STANDBYS_WRITE: Duration = Duration::from_millis(1_500);
 /// After a round of catching up that took less, ms, another one gains nothing.
 const SHORT_ROUND_MS: u64 = 200;
+/// Limit of those rounds.
+const MOST_ROUNDS: usize = 8;
 /// How often the versions are compared if something changes meanwhile, such as a materialized view.
 const COMPARISONS: u32 = 3;
 /// Time for the archiver to catch up, while clients write.
@@ -77,11 +79,21 @@ pub(in crate::node) async fn prepare(ops: &PostgresOps, change: &VersionChange) 
             // From here on it is a rehearsal, in the sessions that do it again while clients wait.
             let (old, new) = instance.sessions(&ops.postgres);
             carry_globals(&old, &new, &known, change).await?;
-            catch_up(&ops.session, &old, &new, &databases, change).await?;
+            let (from, to) = (old.replication(), new.replication());
+            to.set_sequences(
+                &from.sequences(&databases).await?,
+                &to.sequences(&databases).await?,
+            )
+            .await?;
+            to.drop_upgrade_slots().await?;
+            new.slots().ensure(&change.slots).await?;
+            catch_up(&ops.session, &old, &new, change).await?;
+            tokio::time::sleep(STANDBYS_WRITE).await;
             let is_unchanged = compared.require_unchanged(&old, &new).await;
             if is_unchanged.is_ok() || rounds.next() == Some(COMPARISONS) {
+                is_unchanged?;
                 ops.target.0.compared.send_replace(Some(Arc::new(compared)));
-                return is_unchanged;
+                return Ok(converge(&ops.session, &old, &new, change).await?);
             }
         }
     };
@@ -119,35 +131,45 @@ async fn require_archived(ops: &PostgresOps, patience: Duration) -> Result<(), F
     }
 }
 
-/// Leaves little to send, and little to write at the stops. `first` and `old` are two sessions with the primary.
+/// Sends and writes out what clients have written so far. `first` and `old` are two sessions with the primary.
 async fn catch_up(
     first: &Session,
     old: &Session,
     new: &Session,
-    databases: &[Database],
     change: &VersionChange,
 ) -> Result<(), PostgresError> {
     let (from, to) = (old.replication(), new.replication());
-    to.set_sequences(&from.sequences(databases).await?, &to.sequences(databases).await?)
-        .await?;
-    to.drop_upgrade_slots().await?;
-    new.slots().ensure(&change.slots).await?;
-    // Each round has to do what clients have written during the one before, and they wait for what they write during the last.
-    let mut before_ms = u64::MAX;
-    loop {
+    to.pass_transaction_ids(&from, u32::MAX).await?;
+    let standbys = to.await_standbys(change.standbys, &change.upgrade.standbys, CATCH_UP);
+    tokio::try_join!(
+        from.await_copy(CATCH_UP),
+        standbys,
+        first.checkpoint(),
+        new.checkpoint()
+    )
+    .map(drop)
+}
+
+/// Catches up until that gains nothing. Each round has to do what clients have written during the one before, and they wait for what
+/// they write during the last, so nothing else may come between that and the pause.
+async fn converge(
+    first: &Session,
+    old: &Session,
+    new: &Session,
+    change: &VersionChange,
+) -> Result<(), PostgresError> {
+    let mut shortest_ms = u64::MAX;
+    for _ in 0..MOST_ROUNDS {
         let begun = clock::now();
-        to.pass_transaction_ids(&from, u32::MAX).await?;
-        tokio::try_join!(from.await_copy(CATCH_UP), first.checkpoint(), new.checkpoint())?;
+        catch_up(first, old, new, change).await?;
         let took_ms = clock::now().since(begun);
-        if before_ms == u64::MAX {
-            tokio::time::sleep(STANDBYS_WRITE).await;
-        } else if took_ms < SHORT_ROUND_MS || took_ms > before_ms / 4 * 3 {
+        // A round that was much slower than an earlier one is a bad moment to stop.
+        if took_ms < SHORT_ROUND_MS || took_ms.abs_diff(shortest_ms) < shortest_ms / 8 {
             break;
         }
-        before_ms = clock::now().since(begun);
+        shortest_ms = shortest_ms.min(took_ms);
     }
-    to.await_standbys(change.standbys, &change.upgrade.standbys, CATCH_UP)
-        .await
+    Ok(())
 }
 
 /// The target instance, if it is the one that the cluster knows.
