@@ -1,6 +1,6 @@
 # Development commands. Only the Rust toolchain is required; .ci/prepare installs the other dependencies.
 
-.PHONY: check demo deb rpm tarball test test-versions test-upgrade test-drivers lint bench bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore chaos chaos-restore chaos-sim prepare
+.PHONY: check demo deb rpm tarball test test-versions test-upgrade test-drivers lint bench bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore bench-sites chaos chaos-restore chaos-sim prepare
 
 # Run a three-node cluster on this machine, with a live status table and the PIDs to kill. Ctrl-C stops everything.
 demo: prepare
@@ -108,6 +108,12 @@ bench-restore: prepare
 	cargo build --release -p matriarch-chaos --bin bench
 	target/release/bench --restore --scale 137 --trials $(RESTORES)
 
+# Measure commit latency and failover time for several layouts of sites. Requires root.
+bench-sites: prepare
+	@.ci/prepare chaos
+	cargo build --profile integration --locked --bin matriarch
+	MATRIARCH_BIN=$(CURDIR)/target/integration/matriarch cargo test -p matriarch-chaos --test sites --locked -- --ignored --nocapture
+
 # Measure the resource usage of an idle cluster: memory, CPU time and log entries.
 bench-idle: prepare
 	cargo build --release --bin matriarch
@@ -141,6 +147,7 @@ chaos-restore: prepare
 
 # Run random faults and operator commands against a production-like cluster in its own network, then audit every copy of the data.
 # Requires root. SEED=7 repeats a schedule; MODE=async|on|quorum sets the replication mode.
+# ROUND_TRIP=30 uses two data sites and a witness that are so many milliseconds apart.
 # ONLY=kill-primary,cut-primary or EXCEPT=... selects faults (see target/release/chaos --list).
 # PG=18 selects the PostgreSQL version. SITES=2 adds a standby cluster. PROFILE=bare runs only the three nodes.
 # UPGRADE=18 upgrades to that version during the run and takes a new backup; with PROFILE=bare, it upgrades and rolls back repeatedly.
@@ -155,7 +162,7 @@ chaos: prepare
 	$(if $(UPGRADE),$(if $(filter bare,$(PROFILE)),,PGBACKREST=$$(.ci/pgbackrest $(UPGRADE)); export PGBACKREST;)) \
 	target/release/chaos --minutes $(MINUTES) --mode $(MODE) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
 	  $(if $(EXCEPT),--except $(EXCEPT)) $(if $(SITES),--sites $(SITES)) $(if $(PROFILE),--profile $(PROFILE)) \
-	  $(if $(UPGRADE),--upgrade $(UPGRADE))
+	  $(if $(UPGRADE),--upgrade $(UPGRADE)) $(if $(ROUND_TRIP),--round-trip $(ROUND_TRIP))
 
 prepare:
 	@.ci/prepare

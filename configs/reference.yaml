@@ -17,6 +17,8 @@
 scope: cluster1
 # Name of this node, unique within the cluster. Also used as its application_name when it is a standby. A change requires a restart of the daemon.
 name: node1
+# Failure domain of this node, such as its data center. Set it on every node, including a witness, or on none; see docs/multi-site.md.
+#site: dc1
 # Patroni's key prefix in the DCS. Accepted for compatibility, but not used for storage.
 namespace: /service
 
@@ -149,7 +151,7 @@ raft:
   #crlfile: /etc/matriarch/ca.crl
   # Interval between heartbeats of the Raft leader; must be less than a third of election_min. A change requires a restart of the daemon.
   heartbeat_interval: 50ms
-  # Minimum election timeout: the time without a heartbeat after which a Raft election starts. A change requires a restart of the daemon.
+  # Minimum election timeout. A Raft election starts after election_max without a heartbeat, plus a random timeout between election_min and election_max. A change requires a restart of the daemon.
   election_min: 200ms
   # Maximum election timeout. ttl must be greater than 3 * election_max + report_interval + 500 ms. A change requires a restart of the daemon.
   election_max: 400ms
@@ -324,7 +326,7 @@ bootstrap:
     primary_stop_timeout: 0
     # Time a primary may fail to respond to queries before it is replaced. Seconds; 0 disables this timeout.
     primary_hang_timeout: 10
-    # Upper limit to which ttl is raised automatically while members respond slowly because of CPU saturation; ttl is lowered again afterward. Seconds; a value not greater than ttl disables the extension.
+    # Upper limit to which ttl is raised automatically while members respond slowly because of CPU saturation or distance; ttl is lowered again afterward. Seconds; a value not greater than ttl disables the extension.
     maximum_ttl: 20
     # How long the replication slot of an absent member is retained on the primary and on every promotable standby. The period starts ttl after the last contact with the member. Seconds; 0 disables retention.
     member_slots_ttl: 30min
@@ -340,6 +342,12 @@ bootstrap:
     synchronous_mode: off
     # Whether commits wait indefinitely when no synchronous standby is available, instead of being acknowledged by the primary alone.
     synchronous_mode_strict: false
+    # Which standbys acknowledge commits. any: sites are ignored; prefer_remote: a standby at another site than the primary's, or a local one while there is none; remote_only: the same, but with synchronous_mode_strict commits block while there is none.
+    synchronous_cross_site: any
+    # Site whose standbys are promoted first among those with the most WAL. Default: the site of the last primary.
+    #preferred_site: dc1
+    # While the primary is outside preferred_site: how long a standby there must have been streaming before an automatic switchover to it. Seconds; 0 disables it.
+    failback_after: 0
     # Number of standbys that must flush a commit before it is acknowledged. Reduced if fewer standbys are available.
     synchronous_node_count: 1
     # A synchronous standby that lags by more than this is replaced. Replay lag is used if bootstrap.dcs.postgresql.parameters sets synchronous_commit: remote_apply. Bytes; -1 means no limit.

@@ -96,7 +96,9 @@ impl TestCluster {
             };
             let mut node = Node::new(name.clone(), *ip, node_dir.clone(), data_dir.clone(), home);
             node.is_service = options.services;
-            std::fs::write(node.file(), sheet.text()).expect("the node file is written");
+            let site = options.sites.get(i).map(|site| format!("site: {site}\n"));
+            std::fs::write(node.file(), site.unwrap_or_default() + &sheet.text())
+                .expect("the node file is written");
             nodes.push(node);
         }
         Self {
@@ -339,6 +341,11 @@ impl TestCluster {
             (leader != primary && standbys_needed.as_deref() != Some("0")).then_some((primary, leader))
         })
         .await
+    }
+
+    /// The nodes before the witness, or all.
+    pub fn data_nodes(&self) -> &[Node] {
+        &self.nodes[..self.options.witness.unwrap_or(self.nodes.len())]
     }
 
     /// Indices of all nodes but one.

@@ -18,6 +18,10 @@ pub struct Options {
     pub ttl: f64,
     /// Index of the node that votes and holds no data.
     pub witness: Option<usize>,
+    /// The site of each node; empty for none.
+    pub sites: &'static [&'static str],
+    /// The round-trip time between sites, milliseconds; in a testbed.
+    pub round_trip_ms: u64,
     /// Only the witness votes: the others have no `self_addr`.
     pub only_witness_votes: bool,
     /// `synchronous_mode`, where the file names one.
@@ -58,6 +62,8 @@ impl Default for Options {
         Self {
             ttl: 2.0,
             witness: None,
+            sites: &[],
+            round_trip_ms: 0,
             only_witness_votes: false,
             synchronous_mode: None,
             disk_mib: None,
@@ -111,6 +117,21 @@ impl Options {
         let programs = plain::bin_dir_of(plain::major()).unwrap_or_else(plain::bin_dir);
         let _ = writeln!(self.postgresql, "  bin_dir: {}", programs.display());
         self
+    }
+
+    /// The same with a node at each of these sites. A last one at `w` is a witness.
+    #[must_use]
+    pub fn at_sites(mut self, sites: &'static [&'static str], round_trip_ms: u64) -> Self {
+        self.dcs.extend(
+            self.synchronous_mode
+                .map(|_| "synchronous_cross_site: remote_only".to_owned()),
+        );
+        Self {
+            sites,
+            round_trip_ms,
+            witness: sites.iter().position(|site| *site == "w"),
+            ..self
+        }
     }
 
     /// The same with one more line of `bootstrap.dcs`.

@@ -109,6 +109,16 @@ fn major_upgrades_violate_no_invariant() {
     }
 }
 
+#[test]
+fn the_loss_of_a_site_violates_no_invariant() {
+    for scenario in [Scenario::DomainLost, Scenario::DomainMix] {
+        for seed in 1..=SEEDS / 15 {
+            let simulation = simulator::run_scenario(seed, scenario, false);
+            assert_eq!(simulation.broken, None, "seed {seed} ({})", simulation.told);
+        }
+    }
+}
+
 /// The phases that a script goes through.
 fn phases(seed: u64, case: Case) -> Vec<String> {
     let simulation = simulator::run_scenario(seed, Scenario::Procedure(case), false);

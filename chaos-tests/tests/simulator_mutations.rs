@@ -238,3 +238,8 @@ fn standby_cluster_promoted_without_the_wal_of_its_token() {
 fn restore_before_the_last_wal_is_archived() {
     breaks(Mutation::RestoreUnarchived, &["P12"]);
 }
+
+#[test]
+fn a_standby_at_the_same_site_acknowledges() {
+    breaks(Mutation::SitesIgnored, &["P5"]);
+}

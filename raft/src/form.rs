@@ -419,11 +419,7 @@ async fn found(
 async fn start_raft(node: &Arc<Node>, machine: Box<dyn Machine>, identity: Identity) -> std::io::Result<()> {
     let store = node.store()?;
     let settings = &node.settings;
-    let config = config(
-        settings.heartbeat_ms,
-        settings.election_min_ms,
-        settings.election_max_ms,
-    );
+    let config = config(settings.leader_lease_ms());
     let config = Arc::new(config.validate().map_err(std::io::Error::other)?);
     node.place.set_identity(identity);
     let last = store.last().map_err(std::io::Error::other)?;
@@ -445,15 +441,13 @@ async fn start_raft(node: &Arc<Node>, machine: Box<dyn Machine>, identity: Ident
     Ok(())
 }
 
-pub(crate) fn config(heartbeat_ms: u64, min_ms: u64, max_ms: u64) -> Config {
+pub(crate) fn config(lease_ms: u64) -> Config {
     Config {
-        // openraft uses this as the deadline of a heartbeat's answer; ours is the next heartbeat (`net::raft`). With a
-        // shorter timer tokio would wake once more before it is cancelled. The value stays below `election_min`;
-        // openraft's tick is 13/64 of it.
-        heartbeat_interval: heartbeat_ms * 12 / 5,
-        election_timeout_min: min_ms,
-        election_timeout_max: max_ms,
-        // A node that returns from a pause or partition must not depose a healthy leader.
+        // Without ticks (see `timers`), these are the deadline of a heartbeat, the deadline of a vote, and the leader's lease.
+        enable_tick: false,
+        heartbeat_interval: lease_ms - 2,
+        election_timeout_min: lease_ms - 1,
+        election_timeout_max: lease_ms,
         enable_pre_vote: Some(true),
         // A restarted leader has to be elected again.
         enable_leader_restore: Some(false),
@@ -466,7 +460,7 @@ pub(crate) fn config(heartbeat_ms: u64, min_ms: u64, max_ms: u64) -> Config {
         replication_lag_threshold: SNAPSHOT_EVERY * 2,
         backoff: "50ms 100ms ... 500ms".to_owned(),
         // With five voters (three may become five), a leader without a quorum could hold two followers forever.
-        quorum_loss_probe_interval: Some(max_ms * 2),
+        quorum_loss_probe_interval: Some(lease_ms * 2),
         ..Config::default()
     }
 }

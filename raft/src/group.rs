@@ -1,6 +1,6 @@
 //! `Group`: the public handle of a Raft member.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -71,7 +71,7 @@ impl Group {
 
     async fn confirm_by(&self, how: impl Into<LinearizerOption>) -> Result<(), NotLeading> {
         let raft = self.leading()?;
-        let deadline = Duration::from_millis(self.node.settings.election_max_ms);
+        let deadline = Duration::from_millis(self.node.settings.leader_lease_ms());
         match timeout(deadline, raft.ensure_linearizable(how)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(e)) => Err(not_leading(e)),
@@ -79,6 +79,28 @@ impl Group {
                 "no acknowledgment from a quorum within {deadline:?}"
             ))),
         }
+    }
+
+    /// Returns the round-trip time to each other voter that has recently responded, in milliseconds.
+    pub fn round_trips_ms(&self) -> BTreeMap<u64, u64> {
+        let (known, voters) = (
+            self.node.pools.round_trips().known(),
+            self.node.status.latest().voters,
+        );
+        voters
+            .iter()
+            .filter_map(|voter| Some((voter.id, known.get(&voter.id)?.as_millis() as u64)))
+            .collect()
+    }
+
+    /// Returns the longest round trip between voters that this node's timings sustain, in milliseconds.
+    pub fn round_trip_limit_ms(&self) -> u64 {
+        self.node.settings.round_trip_limit_ms()
+    }
+
+    /// Returns the estimated round trip to the most distant member; zero until one was measured.
+    pub fn longest_round_trip(&self) -> Duration {
+        self.node.pools.round_trips().longest()
     }
 
     /// Returns a receiver of the members whose peer port refused the last connection: no process listens there.
@@ -95,7 +117,8 @@ impl Group {
         timeout(deadline, pool.is_refused()).await.unwrap_or(false)
     }
 
-    /// Sends a message outside the log to the peer's `Inbox` and returns the answer.
+    /// Sends a message outside the log to the peer's `Inbox` and returns the answer. `deadline` is for a local network, and
+    /// is extended for the measured distance.
     pub async fn ask(&self, id: u64, message: Vec<u8>, deadline: Duration) -> Result<Vec<u8>, AskError> {
         self.send(id, message, deadline, Lane::Message).await
     }
@@ -112,6 +135,7 @@ impl Group {
         deadline: Duration,
         lane: Lane,
     ) -> Result<Vec<u8>, AskError> {
+        let deadline = deadline + self.node.pools.round_trips().allowance();
         let addr = self.addr_of(id).ok_or(AskError::NoSuchPeer(id))?;
         let pool = self.node.pools.pool(&addr, id, lane);
         let unreachable = |why: String| AskError::Unreachable {
@@ -174,7 +198,9 @@ impl Group {
 
     /// Removes a voter or learner from the group. Its id is never used again.
     pub async fn remove(&self, id: u64) -> Result<(), NotLeading> {
-        join::remove(self.leading()?, id).await.map_err(not_leading)
+        join::remove(&self.node, self.leading()?, id)
+            .await
+            .map_err(not_leading)
     }
 
     /// Returns the voters that would result from [`Group::remove`] on the leader `by`. Meaningful only on the current leader.
@@ -182,7 +208,7 @@ impl Group {
         self.node
             .raft
             .get()
-            .map(|raft| join::voters_after_removal(raft, by, id))
+            .map(|raft| join::voters_after_removal(&self.node, raft, by, id))
             .unwrap_or_default()
     }
 

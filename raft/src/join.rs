@@ -4,7 +4,7 @@
 //! Three voters survive the loss of one, five the loss of two; more only add cost. So a fourth member stays a learner,
 //! and with the fifth both become voters in one change. A learner that has caught up replaces a removed voter. An even
 //! number of founders stays until another node joins. Every change is one membership entry with joint consensus; if the
-//! leader fails half-way, its successor completes the change.
+//! leader fails half-way, its successor completes the change. Where all voters have sites, `placement` chooses them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::Awaited;
 use crate::node::Node;
+use crate::placement::{self, Candidate};
 use crate::types::{Member, Raft, StoredMembership, metrics, node_id};
 use crate::wire::message::JoinAnswer;
 
@@ -89,8 +90,16 @@ pub(crate) async fn reconcile(node: Arc<Node>) {
             let step = next_step(&membership, |id, member| {
                 is_caught_up(raft, id) && node.inbox.admits(&node.peer(id, member)).is_ok()
             });
+            let (step, retain) = match (&step, by_site(&node, raft, *raft.node_id(), None)) {
+                (None | Some(ChangeMembers::AddVoterIds(_)), Some(voters)) => {
+                    let differs = voters != membership.voter_ids().collect();
+                    (differs.then_some(ChangeMembers::ReplaceAllVoters(voters)), true)
+                }
+                // A voter that an interrupted change was demoting stays a learner; a replaced one is removed by the next step.
+                _ => (step, membership.get_joint_config().len() > 1),
+            };
             if let Some(step) = step {
-                match timeout(COMMIT, raft.change_membership(step, false)).await {
+                match timeout(COMMIT, raft.change_membership(step, retain)).await {
                     Ok(Ok(_)) => {
                         let now = metrics(raft).membership_config;
                         let voters: Vec<String> = now
@@ -111,6 +120,31 @@ pub(crate) async fn reconcile(node: Arc<Node>) {
         }
         sleep(RECONCILE_INTERVAL).await;
     }
+}
+
+/// Returns the voters that the leader `by` should have, apart from `without`; `None` unless all the present ones have sites.
+fn by_site(node: &Node, raft: &Raft, by: u64, without: Option<u64>) -> Option<BTreeSet<u64>> {
+    let membership = metrics(raft).membership_config;
+    let voters: BTreeSet<u64> = membership.voter_ids().collect();
+    let candidate = |id: u64| {
+        Some(Candidate {
+            id,
+            site: node.inbox.site(id)?,
+            votes: voters.contains(&id),
+            is_alive: id == *raft.node_id() || is_caught_up(raft, id),
+        })
+    };
+    let staying = voters.iter().copied().filter(|id| Some(*id) != without);
+    let mut all: Vec<Candidate> = staying.map(candidate).collect::<Option<_>>()?;
+    all.sort_by_key(|voter| voter.id != by);
+    all.extend(
+        spare(&membership, &voters, |id, _| is_caught_up(raft, id))
+            .into_iter()
+            .filter_map(candidate),
+    );
+    // With two sites, one has a majority anyway, and it must not follow the leader.
+    let sites: BTreeSet<&String> = all.iter().map(|candidate| &candidate.site).collect();
+    (sites.len() > 2).then(|| placement::voters(&all))
 }
 
 fn is_caught_up(raft: &Raft, id: u64) -> bool {
@@ -147,6 +181,14 @@ fn next_step(
             .map(|(id, _)| *id)
             .collect()
     };
+    let replaced = membership
+        .nodes()
+        .filter(|(id, _)| voters.contains(id))
+        .flat_map(|(_, voter)| older_than(voter));
+    let replaced: BTreeSet<u64> = replaced.filter(|id| !voters.contains(id)).collect();
+    if !replaced.is_empty() {
+        return Some(ChangeMembers::RemoveNodes(replaced));
+    }
     let learners = || membership.nodes().filter(|(id, _)| !voters.contains(id));
     // Newest first: of two learners with the same address only the newest can be alive.
     let mut newest: Vec<_> = learners().collect();
@@ -230,19 +272,20 @@ fn voters_without(
 }
 
 /// Returns the voters that would result if the leader `by` removed `id` now.
-pub(crate) fn voters_after_removal(raft: &Raft, by: u64, id: u64) -> BTreeSet<u64> {
+pub(crate) fn voters_after_removal(node: &Node, raft: &Raft, by: u64, id: u64) -> BTreeSet<u64> {
     let membership = metrics(raft).membership_config;
     match membership.voter_ids().any(|voter| voter == id) {
-        true => voters_without(&membership, by, id, |id, _| is_caught_up(raft, id)),
+        true => by_site(node, raft, by, Some(id))
+            .unwrap_or_else(|| voters_without(&membership, by, id, |id, _| is_caught_up(raft, id))),
         false => membership.voter_ids().collect(),
     }
 }
 
 /// Removes a member permanently.
-pub(crate) async fn remove(raft: &Raft, id: u64) -> Result<(), String> {
+pub(crate) async fn remove(node: &Node, raft: &Raft, id: u64) -> Result<(), String> {
     let membership = metrics(raft).membership_config;
     if membership.voter_ids().any(|voter| voter == id) {
-        let voters = voters_after_removal(raft, *raft.node_id(), id);
+        let voters = voters_after_removal(node, raft, *raft.node_id(), id);
         // A demoted voter stays a learner.
         change(raft, ChangeMembers::ReplaceAllVoters(voters), true).await?;
     }

@@ -49,6 +49,7 @@ mod monitor;
 mod net;
 mod node;
 mod observe;
+mod placement;
 mod portless;
 mod propose;
 mod rebootstrap;
@@ -59,7 +60,7 @@ mod settings;
 mod start;
 mod status;
 mod store;
-mod ticks;
+mod timers;
 mod types;
 mod wire;
 

@@ -42,6 +42,11 @@ pub trait Inbox: Send + Sync + 'static {
     fn is_vacant(&self) -> bool {
         false
     }
+    /// Returns the site of the member with this Raft id, if it has one. Votes are spread over the sites.
+    fn site(&self, _id: u64) -> Option<String> {
+        None
+    }
+
     /// Answers a message of an authenticated peer.
     fn handle(&self, from: Peer, message: Vec<u8>) -> Pin<Box<dyn Future<Output = Vec<u8>> + Send + '_>>;
 }

@@ -1,5 +1,5 @@
-//! Once a second: exchanges sequence numbers with the other members (`sequence`), and finds out what runs at the
-//! addresses of those that do not answer (`group_conflict`).
+//! Once a second: exchanges sequence numbers with the other members (`sequence`), which also measures the round trips,
+//! and finds out what runs at the addresses of those that do not answer (`group_conflict`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,6 +22,10 @@ use crate::wire::message::{Lane, Request, Response};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Deadline of a member's answer. Missing it costs a new connection, which a busy node can least afford.
 const DEADLINE: Duration = Duration::from_secs(2);
+
+/// From this round trip on, the connections that a candidate and a new leader need are kept open: opening one takes four round trips.
+const DISTANT: Duration = Duration::from_millis(10);
+const ELECTION_LANES: [Lane; 4] = [Lane::Append, Lane::Append, Lane::Heartbeat, Lane::Heartbeat];
 
 /// Runs until the node is closed or has stopped taking part.
 pub(crate) async fn monitor(node: Arc<Node>) {
@@ -60,20 +64,31 @@ async fn advance(node: &Node, members: BTreeSet<u64>) {
 
 /// Sends the sequence numbers to these members; returns the addresses of those that answered.
 async fn send_numbers(node: &Node, members: &BTreeMap<u64, String>) -> BTreeSet<String> {
-    let mut calls = JoinSet::new();
-    for (id, addr) in members {
-        let pool = node.pools.pool(addr, *id, Lane::Message);
-        let request = Request::Sequence(node.place.sequence.numbers_for(*id));
-        let addr = addr.clone();
-        calls.spawn(async move { (addr, pool.call(&request, DEADLINE).await) });
-    }
-    let mut answered = BTreeSet::new();
-    while let Some(answer) = calls.join_next().await {
-        if let Ok((addr, Ok(Response::Sequence))) = answer {
-            answered.insert(addr);
+    let (mut calls, known) = (JoinSet::new(), node.pools.round_trips().known());
+    for (&id, addr) in members {
+        let request = Request::Sequence(node.place.sequence.numbers_for(id));
+        for lane in ELECTION_LANES
+            .into_iter()
+            .filter(|_| known.get(&id) >= Some(&DISTANT))
+        {
+            let (pool, request) = (node.pools.pool(addr, id, lane), request.clone());
+            tokio::spawn(async move { pool.call(&request, DEADLINE).await });
         }
+        let pool = node.pools.pool(addr, id, Lane::Message);
+        calls.spawn(async move {
+            match pool.timed_call(&request, DEADLINE).await {
+                Ok((Response::Sequence, took)) => (id, Some(took)),
+                _ => (id, None),
+            }
+        });
     }
-    answered
+    let mut round = BTreeMap::new();
+    while let Some(sample) = calls.join_next().await {
+        round.extend(sample);
+    }
+    node.pools.round_trips().record(&round);
+    let answered = round.iter().filter(|(_, took)| took.is_some());
+    answered.filter_map(|(id, _)| members.get(id).cloned()).collect()
 }
 
 /// Asks the nodes at these addresses which group they belong to, and acts on the answers.

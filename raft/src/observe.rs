@@ -127,7 +127,7 @@ fn close_former_members(node: &Node, metrics: &RaftMetrics<TypeConfig>, known: &
 
 /// Returns when to recompute the status without an event: on a leader, when the last acknowledgement gets too old.
 fn wake_in(node: &Node, status: &Status) -> Duration {
-    let max = node.settings.election_max_ms;
+    let max = node.settings.leader_lease_ms();
     match (status.lead, status.quorum_ack_age_ms) {
         (Some(_), Some(age)) => Duration::from_millis(max.saturating_sub(age).max(1)),
         _ => Duration::from_secs(3600),
@@ -174,7 +174,7 @@ fn status(node: &Node, metrics: &RaftMetrics<TypeConfig>) -> Status {
     Status {
         id: metrics.id,
         joined: committed.get_node(&metrics.id).is_some(),
-        lead: lead(metrics, age, node.settings.election_max_ms).filter(|_| leading),
+        lead: lead(metrics, age, node.settings.leader_lease_ms()).filter(|_| leading),
         leader: metrics.current_leader.filter(|_| fatal.is_none()).and_then(peer),
         voters,
         changing: sets.iter().any(|sets| sets.len() > 1),
@@ -189,7 +189,7 @@ fn status(node: &Node, metrics: &RaftMetrics<TypeConfig>) -> Status {
         conflict: node.place.conflict(),
         quorum_ack_age_ms: age.map(|age| age.as_millis() as u64),
         peers_level: if leading {
-            peers_level(metrics, node.settings.election_max_ms)
+            peers_level(metrics, node.settings.leader_lease_ms())
         } else {
             Vec::new()
         },

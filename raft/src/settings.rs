@@ -25,11 +25,25 @@ pub struct Settings {
     pub heartbeat_ms: u64,
     /// Minimum of the random election timeout, in milliseconds.
     pub election_min_ms: u64,
-    /// Maximum of the random election timeout, in milliseconds. An acknowledgement of a quorum that is older no longer
-    /// counts.
+    /// Maximum of the random election timeout, in milliseconds. A follower starts that timeout when its leader has been
+    /// silent for this long.
     pub election_max_ms: u64,
     /// Whether a node with an empty store may form a new group. If false, it only joins an existing one.
     pub may_form: bool,
+}
+
+impl Settings {
+    /// How long a heartbeat counts, in milliseconds: its receiver votes for no other node, and its sender believes that it leads.
+    /// That ends one heartbeat before the earliest election.
+    pub(crate) fn leader_lease_ms(&self) -> u64 {
+        self.election_max_ms + self.election_min_ms - self.heartbeat_ms
+    }
+
+    /// The longest round trip at which a voter sustains a leader, in milliseconds. Two consecutive heartbeats must be answered within
+    /// the leader's lease; the first is up to one interval old, and each may be lost once.
+    pub(crate) fn round_trip_limit_ms(&self) -> u64 {
+        (self.leader_lease_ms() - 3 * self.heartbeat_ms) / 2
+    }
 }
 
 /// PEM files of mutual TLS.

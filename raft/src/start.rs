@@ -22,9 +22,9 @@ use crate::settings::Settings;
 use crate::types::{GroupIdentity, random};
 use crate::wire::envelope::{Sealed, open, seal};
 use crate::wire::stored::{FormationBytes, NodeBytes};
-use crate::{exclusion, join, monitor, observe, portless, recover, ticks};
+use crate::{exclusion, join, monitor, observe, portless, recover, timers};
 
-/// Upper limit of the TCP connection timeout, which is otherwise half of `election_min`.
+/// Upper limit of the TCP connection timeout, which is otherwise `election_max`.
 const CONNECT: Duration = Duration::from_secs(1);
 
 /// Implements `Group::start`.
@@ -68,7 +68,7 @@ pub(crate) async fn start(
     node.in_group.store(known.in_group(), Ordering::SeqCst);
     node.spawn(listen(node.clone(), listener));
     node.spawn(observe::observe(node.clone()));
-    node.spawn(ticks::pace(node.clone()));
+    node.spawn(timers::run(node.clone()));
     node.spawn(join::reconcile(node.clone()));
     node.spawn(monitor::monitor(node.clone()));
     node.spawn(form::enter(node.clone(), machine, known));
@@ -106,7 +106,7 @@ pub(crate) fn assemble(
         credentials: credentials.clone(),
         identity: place.identity.clone(),
         sequence,
-        connect: CONNECT.min(Duration::from_millis(settings.election_min_ms) / 2),
+        connect: CONNECT.min(Duration::from_millis(settings.election_max_ms)),
         introduce,
         on_exclusion,
         throttle: Throttle::default(),

@@ -17,7 +17,7 @@ pub struct Status {
     pub joined: bool,
     /// This node's leadership, the value that `Machine::apply` receives for its entries. It is `Some` only while this
     /// node leads, has applied its own first entry of this vote, and the last acknowledgement of a quorum is younger
-    /// than `election_max`. Every election produces a new, greater value.
+    /// than the leader's lease. Every election produces a new, greater value.
     pub lead: Option<Lead>,
     /// The current leader, if known.
     pub leader: Option<Peer>,

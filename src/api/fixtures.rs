@@ -214,6 +214,7 @@ fn info(node: usize) -> MemberInfo {
         level: 1,
         found_data: false,
         pooler: None,
+        site: None,
     }
 }
 

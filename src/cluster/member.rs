@@ -85,6 +85,8 @@ pub struct MemberInfo {
     pub api_url: String,
     /// Where its PostgreSQL listens; `None` for a witness.
     pub postgres: Option<Endpoint>,
+    /// Its failure domain, such as a data center.
+    pub site: Option<String>,
     /// Its tags.
     pub tags: Tags,
     /// The copy of the data that it holds; `None` before the first.

@@ -69,7 +69,7 @@ pub use request::{
     UpgradeRequest,
 };
 pub use settings::{
-    CopyCommand, PermanentSlot, PostgresSettings, ReplicaMethods, Settings, Shared, SlotPattern,
+    CopyCommand, CrossSite, PermanentSlot, PostgresSettings, ReplicaMethods, Settings, Shared, SlotPattern,
     StandbyCluster, SyncMode,
 };
 pub use site_token::SiteToken;

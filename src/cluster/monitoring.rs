@@ -1,4 +1,4 @@
-//! What a member reports for the health model. Apart from the collations, no failover depends on it.
+//! What a member reports for the health model. Apart from the collations and the round trips, no failover depends on it.
 
 use super::backup::RepositoryStatus;
 use super::condition::Condition;
@@ -20,6 +20,10 @@ pub struct Monitoring {
     pub vip: Option<(IpAddr, bool)>,
     /// The backup repository, if one is configured.
     pub repository: Option<Arc<RepositoryStatus>>,
+    /// The round-trip time to each other voter that responds, milliseconds, by Raft id.
+    pub round_trips_ms: BTreeMap<u64, u64>,
+    /// The longest one that the node's Raft timings sustain, milliseconds.
+    pub round_trip_limit_ms: Option<u64>,
 }
 
 impl Monitoring {

@@ -453,6 +453,16 @@ impl Report {
         }
     }
 
+    /// The round-trip time to its most distant voter, milliseconds; zero on a local network, and until it is measured.
+    pub fn round_trip_ms(&self) -> u64 {
+        self.monitoring
+            .round_trips_ms
+            .values()
+            .copied()
+            .max()
+            .unwrap_or(0)
+    }
+
     /// The member that reports.
     pub fn member(&self) -> &MemberName {
         &self.info.name

@@ -15,6 +15,18 @@ pub enum SyncMode {
     Quorum,
 }
 
+/// Whether commits wait for a standby at another site (`synchronous_cross_site`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CrossSite {
+    /// Sites are ignored.
+    #[default]
+    Any,
+    /// They do while there is such a standby.
+    PreferRemote,
+    /// The same; but without one, `synchronous_mode_strict` blocks commits.
+    RemoteOnly,
+}
+
 /// Cluster-wide settings (Patroni's `bootstrap.dcs` and our own). The defaults come from the table of keys in `config`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
@@ -40,6 +52,12 @@ pub struct Settings {
     pub synchronous_mode: SyncMode,
     /// Without any standby commits wait for ever, instead of being acknowledged by the primary alone.
     pub synchronous_mode_strict: bool,
+    /// `synchronous_cross_site`.
+    pub synchronous_cross_site: CrossSite,
+    /// The site whose members win ties in an election; `None`: that of the last primary.
+    pub preferred_site: Option<String>,
+    /// How long a standby at that site must have streamed before the primary returns there, milliseconds; zero is never.
+    pub failback_after_ms: u64,
     /// Number of standbys that must have a commit.
     pub synchronous_node_count: u32,
     /// A standby further behind than this many bytes is not a synchronous one; `None` is unlimited.
@@ -245,6 +263,18 @@ pub struct CopyCommand {
 }
 
 impl Settings {
+    /// Whether commits should wait for a standby at another site.
+    pub fn crosses_sites(&self) -> bool {
+        self.synchronous_mode != SyncMode::Off && self.synchronous_cross_site != CrossSite::Any
+    }
+
+    /// Whether no commit is acknowledged without one.
+    pub fn always_crosses_sites(&self) -> bool {
+        self.crosses_sites()
+            && self.synchronous_mode_strict
+            && self.synchronous_cross_site == CrossSite::RemoteOnly
+    }
+
     /// How long a clean stop of a primary may take before it is killed, seconds (`primary_stop_timeout`). `None` in
     /// asynchronous mode, where killing it could lose acknowledged commits.
     pub fn primary_stop_bound_s(&self) -> Option<u64> {

@@ -138,6 +138,18 @@ impl State {
         self.members.get(name)
     }
 
+    /// The site of the member of this name, if it has one.
+    pub fn site(&self, name: &MemberName) -> Option<&str> {
+        self.member(name)?.info.site.as_deref()
+    }
+
+    /// Whether two members are known to be at different sites.
+    pub fn are_apart(&self, one: &MemberName, other: &MemberName) -> bool {
+        self.site(one)
+            .zip(self.site(other))
+            .is_some_and(|(one, other)| one != other)
+    }
+
     /// The cluster's current timeline: the last one that a primary is known to have reached.
     pub fn timeline(&self) -> Option<Timeline> {
         self.timelines.last().map(|p| p.timeline).or(self.first)

@@ -19,6 +19,8 @@ pub struct Config {
     pub name: MemberName,
     /// The cluster's name, also PostgreSQL's `cluster_name`.
     pub scope: String,
+    /// The node's failure domain.
+    pub site: Option<String>,
     /// The REST API.
     pub restapi: RestApi,
     /// The Raft group.

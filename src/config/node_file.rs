@@ -33,6 +33,7 @@ pub(crate) fn read(reader: &mut Reader, path: &Path, env: &BTreeMap<String, Stri
     let name = reader.required("name");
     check_name(reader, "scope", &scope, SCOPE_BYTES);
     check_name(reader, "name", &name, NAME_BYTES);
+    let site = reader.nonblank("site");
     let raft = raft::read(reader, &name);
     let own_host = units::address(&raft.self_addr, None)
         .map(|(host, _)| host)
@@ -59,6 +60,7 @@ pub(crate) fn read(reader: &mut Reader, path: &Path, env: &BTreeMap<String, Stri
         pem_files: reader.pem_files(),
         name: MemberName(name),
         scope,
+        site,
         raft,
     };
     if reader.problems.is_empty() {

@@ -47,6 +47,11 @@ pub fn notes(config: &Config) -> Vec<String> {
         ));
     }
     notes.extend(synchronous_note(config).filter(|_| config.bootstrap.allow));
+    notes.extend(
+        site_note(config)
+            .filter(|_| config.bootstrap.allow)
+            .map(str::to_owned),
+    );
     notes.extend(unreachable_vip(config));
     notes.extend(open_api(config));
     notes
@@ -116,6 +121,19 @@ fn synchronous_note(config: &Config) -> Option<String> {
     ))
 }
 
+/// A note on what the loss of a site means in a synchronous mode.
+fn site_note(config: &Config) -> Option<&'static str> {
+    let settings = &config.bootstrap.settings;
+    (config.site.is_some() && settings.synchronous_mode != SyncMode::Off).then_some(())?;
+    Some(if settings.always_crosses_sites() {
+        "every commit waits for a standby at another site; with two data sites, the loss of either stops writes"
+    } else if settings.crosses_sites() {
+        "commits wait for a standby at another site; while there is none, they are acknowledged at one site only"
+    } else {
+        "a standby at the primary's site may acknowledge commits, so the loss of that site can lose them. Hint: set synchronous_cross_site: remote_only"
+    })
+}
+
 pub(crate) fn check(reader: &mut Reader, config: &Config) {
     raft_timings(reader, &config.raft);
     if let Err(message) = check_ttl(&config.raft, &config.bootstrap.settings) {
@@ -126,6 +144,9 @@ pub(crate) fn check(reader: &mut Reader, config: &Config) {
         };
         let prefix = if key == "raft.election_max" { "ttl " } else { "" };
         reader.problem(key, format!("{prefix}{message}"));
+    }
+    if config.site.is_none() && config.bootstrap.settings.crosses_sites() {
+        reader.problem("site", "is missing, but bootstrap.dcs.synchronous_cross_site requires it. Hint: name this node's data center, such as `site: dc1`");
     }
     directories(reader, config);
     ports(reader, config);

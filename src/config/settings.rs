@@ -9,7 +9,7 @@ use super::reader::Reader;
 use super::standby_cluster::standby_cluster;
 use super::units;
 use super::value::{Node, Place, Value};
-use crate::cluster::{PostgresSettings, Settings, SyncMode, waits_for_standbys};
+use crate::cluster::{CrossSite, PostgresSettings, Settings, SyncMode, waits_for_standbys};
 use crate::decide::lease::ttl_floor_ms;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -120,6 +120,13 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
             _ => SyncMode::Off,
         },
         synchronous_mode_strict: reader.flag("bootstrap.dcs.synchronous_mode_strict"),
+        synchronous_cross_site: match reader.choice("bootstrap.dcs.synchronous_cross_site") {
+            Some("prefer_remote") => CrossSite::PreferRemote,
+            Some("remote_only") => CrossSite::RemoteOnly,
+            _ => CrossSite::Any,
+        },
+        preferred_site: reader.nonblank("bootstrap.dcs.preferred_site"),
+        failback_after_ms: reader.duration_ms("bootstrap.dcs.failback_after"),
         synchronous_node_count: reader
             .number("bootstrap.dcs.synchronous_node_count")
             .unwrap_or_default(),
@@ -128,6 +135,7 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
         fence_after_ms: reader.duration_ms("bootstrap.dcs.fence_after"),
         stale_reads_wait: reader.choice("bootstrap.dcs.stale_reads") == Some("wait"),
     };
+    check_sites(reader, &settings);
     if let Some(standby) = &mut settings.standby_cluster {
         standby.synchronous = settings.synchronous_mode != SyncMode::Off;
         // Nothing is committed here; the mode holds once the cluster is promoted.
@@ -135,6 +143,22 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
     }
     check_synchronous(reader, &settings);
     settings
+}
+
+/// Refuses settings for sites that would have no effect.
+fn check_sites(reader: &mut Reader, settings: &Settings) {
+    if settings.synchronous_cross_site != CrossSite::Any && !settings.crosses_sites() {
+        reader.problem(
+            "bootstrap.dcs.synchronous_cross_site",
+            "requires synchronous replication. Hint: set synchronous_mode to quorum, or this key to any",
+        );
+    }
+    if settings.failback_after_ms > 0 && settings.preferred_site.is_none() {
+        reader.problem(
+            "bootstrap.dcs.failback_after",
+            "requires preferred_site. Hint: name the site to return to, or remove this key",
+        );
+    }
 }
 
 /// Checks that `fence_after` tolerates one lost report, and warns about settings that weaken commits in spite of the mode.

@@ -15,12 +15,11 @@
 //! [`ArchiveKeeper`] reaches files and commands only through a [`Store`], so the simulator runs the same code. Every step can be
 //! repeated or cancelled, and no failover waits for one.
 
-use super::rules::{Verdict, healthy_epoch, propose};
+use super::rules::{Verdict, healthy_epoch};
 use super::switchover::{self, choose_candidate};
 use super::view::View;
 use crate::cluster::{
-    Act, ArchiveReport, Epoch, Lsn, Member, MemberName, Moment, Origin, Revision, Switchover,
-    SwitchoverUnderWay, Timeline, WalEnd, WalFile,
+    ArchiveReport, Epoch, Lsn, Member, MemberName, Moment, Origin, Timeline, WalEnd, WalFile,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -616,7 +615,7 @@ pub(super) fn collision(view: &View<'_>) -> Option<Verdict> {
         .archive?
         .collision
         .filter(|of| Some(*of) == state.timeline())?;
-    let epoch = healthy_epoch(view)?;
+    healthy_epoch(view)?;
     let (origin, _) = state.primacy.origin()?;
     let was_cancelled = origin == Origin::Restart
         && state
@@ -628,16 +627,7 @@ pub(super) fn collision(view: &View<'_>) -> Option<Verdict> {
     let to = choose_candidate(view, None).ok()?;
     let reason =
         format!("the WAL archive holds timeline {timeline} of another server; switching over to {to}");
-    let switchover = Switchover {
-        failover: false,
-        from: Some(report.member().clone()),
-        to: None,
-        at: None,
-        accept_loss: false,
-        under_way: Some(SwitchoverUnderWay { epoch, to }),
-        asked: Revision(0),
-    };
-    propose(Act::RequestSwitchover(switchover), reason)
+    switchover::request(view, to, reason)
 }
 
 /// Why only an operator may have this member promoted: the primary's disk is full of WAL that is not archived, the next

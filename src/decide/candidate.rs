@@ -1,11 +1,12 @@
 //! Promotion candidates: who may be promoted, in which order, and why each other member may not.
 //!
 //! Order: furthest WAL position, then members whose daemon can log in to PostgreSQL, then those that have the logical
-//! slots, then `failover_priority`, least replay lag and name.
+//! slots, then those at the preferred site, then `failover_priority`, least replay lag and name.
 //! A tag never outweighs an acknowledged byte (Patroni's users rely on that too).
 
 use super::archive::last_free_disk;
 use super::rules::healthy_epoch;
+use super::sites;
 use super::view::{ReceivedReport, View, last_lsn, streams};
 use crate::cluster::{Fitness, Lsn, MemberName, PostgresState, Refusal, Role, WalEnd, refusal};
 use std::cmp::Reverse;
@@ -102,8 +103,8 @@ pub(super) fn rank<E: Ord>(view: &View<'_>, name: &MemberName, end: E) -> impl O
     )
 }
 
-/// Orders members whose logs are equally long, least first: by the logical slots that they lack, then by `failover_priority`.
-pub(super) fn preference(view: &View<'_>, name: &MemberName) -> (usize, Reverse<i64>) {
+/// Orders members whose logs are equally long, least first: by the logical slots that they lack, their site, and `failover_priority`.
+pub(super) fn preference(view: &View<'_>, name: &MemberName) -> (usize, bool, Reverse<i64>) {
     let lacking = view
         .fresh(name)
         .map_or(0, |heard| heard.report.lacking_slots.len());
@@ -111,7 +112,7 @@ pub(super) fn preference(view: &View<'_>, name: &MemberName) -> (usize, Reverse<
         .state
         .member(name)
         .map_or(0, |member| member.info.tags.failover_priority);
-    (lacking, Reverse(priority))
+    (lacking, !sites::is_preferred(view, name), Reverse(priority))
 }
 
 /// The reason for a member's promotion, with what subscribers lose by it.
@@ -182,7 +183,7 @@ fn check_eligibility<'a>(
         return Err(refusal!("{why}"));
     }
     let counts = !view.state.sync.is_on() || view.state.sync.counts(name, member.info.incarnation);
-    if !counts && checks == Checks::All {
+    if !counts && checks == Checks::All && !sites::is_local_standby(view.state, view.settings, name) {
         return Err(refusal!("it is not in the synchronous set"));
     }
     Ok(heard)

@@ -23,15 +23,16 @@
 //! in a new epoch. `fence_after: 0` uses the same proof, but only after the lease has expired.
 
 use super::archive::last_free_disk;
-use super::candidate::{Candidate, rank, with_losses, withheld};
+use super::candidate::{Candidate, named, rank, with_losses, withheld};
 use super::redo;
 use super::rules::{Verdict, next_timeline, promote, propose, stand};
+use super::sites;
 use super::switchover;
 use super::sync;
 use super::view::{ReceivedReport, View};
 use crate::cluster::{
-    Act, Epoch, EpochClaim, Incarnation, Member, MemberName, Moment, PostgresState, Promise, Reachability,
-    Role, Settings, State, WalEnd,
+    Act, Epoch, EpochClaim, Fitness, Incarnation, Member, MemberName, Moment, PostgresState, Promise,
+    Reachability, Role, Settings, State, WalEnd,
 };
 
 /// How long to wait for the proof before a returned last primary is started again.
@@ -235,9 +236,41 @@ fn may_lead<'a>(view: &'a View<'_>, member: &Member) -> Option<&'a ReceivedRepor
         && tags.failover_priority > 0
         && last_free_disk(view, name).is_none()
         && (!view.state.collation_mismatches.contains_key(name) || switchover::preferred(view) == Some(name));
-    let counts = may && is_in_a_quorum(view, name, member.info.incarnation);
+    let counts = may && has_agreed_history(view, member);
     view.fresh(name)
         .filter(|heard| counts && heard.report.unpromotable.is_none())
+}
+
+/// Whether the member's WAL can be compared with that of the others by its end. A copy outside the quorums proves nothing about
+/// acknowledged commits; it must be a fit standby that runs on the agreed timeline.
+fn has_agreed_history(view: &View<'_>, member: &Member) -> bool {
+    let (name, copy) = (&member.info.name, member.info.incarnation);
+    is_in_a_quorum(view, name, copy)
+        || sites::is_local_standby(view.state, view.settings, name)
+            && member.fitness == Fitness::Fit
+            && view.state.wal_status(name, copy).is_none()
+            && view
+                .fresh(name)
+                .and_then(|heard| heard.report.postgres.as_ref())
+                .is_some_and(|postgres| !postgres.diverged)
+            && named(view, name).is_ok()
+}
+
+/// A member at the preferred site whose promise is about to arrive.
+fn awaited_at_preferred_site<'a>(view: &'a View<'_>, epoch: Epoch) -> Option<&'a MemberName> {
+    (view.now.since(view.held_since) < view.with_distance(PROOF_WAIT_MS)).then_some(())?;
+    let is_on_time = |name| {
+        view.fresh(name)
+            .is_some_and(|heard| view.now.since(heard.at) < view.max_report_age_ms())
+    };
+    let able = view
+        .state
+        .members
+        .values()
+        .filter(|member| could_lead(view, member));
+    able.map(|member| &member.info.name).find(|name| {
+        sites::is_preferred(view, name) && is_on_time(*name) && promise(view, name, epoch).is_none()
+    })
 }
 
 /// Whether this copy is in a quorum, as a standby or as the primary.
@@ -287,7 +320,7 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
         .state
         .members
         .values()
-        .filter(|member| is_in_a_quorum(view, &member.info.name, member.info.incarnation))
+        .filter(|member| has_agreed_history(view, member))
         .filter_map(|member| {
             let (heard, promise) = promise(view, &member.info.name, epoch)?;
             let end = super::wal_check::usable_end(view, &promise);
@@ -311,6 +344,13 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
     let best = candidates.iter().filter(able);
     if let Some(best) = best.min_by_key(|candidate| Some(&candidate.member.info.name) != preferred) {
         let name = &best.member.info.name;
+        if let Some(awaited) =
+            awaited_at_preferred_site(view, epoch).filter(|_| !sites::is_preferred(view, name))
+        {
+            return stand(format!(
+                "waiting for the WAL position of {awaited}, which is at the preferred site"
+            ));
+        }
         let reason = format!(
             "{name} has all acknowledged commits, with WAL up to {}",
             best.end.lsn
@@ -364,13 +404,15 @@ fn has_everything(view: &View<'_>, candidates: &[PromisedCopy<'_>], candidate: &
 /// Proposes an election together with the quorum that acknowledges afterwards.
 pub(super) fn elect(view: &View<'_>, name: &MemberName, reason: String) -> Option<Verdict> {
     let copy = view.state.member(name)?.info.incarnation;
+    let quorum = sync::after(view, name, copy);
+    let reason = reason + sync::weakening(view, &quorum);
     let act = Act::Elect {
         member: name.clone(),
         copy,
         epoch: view.state.epoch.next(),
         timeline: next_timeline(view),
         min_wal: super::wal_check::min_wal(view, name),
-        quorum: sync::after(view, name, copy),
+        quorum,
     };
     propose(act, with_losses(view, name, reason))
 }
@@ -380,7 +422,7 @@ pub(super) fn holder_returned(view: &View<'_>) -> Option<Verdict> {
     view.state.primacy.fencing()?;
     let (holder, _) = view.state.primacy.last()?;
     let heard = view.fresh(holder)?;
-    let waited = view.now.since(view.held_since.max(view.lead_since)) >= PROOF_WAIT_MS;
+    let waited = view.now.since(view.held_since.max(view.lead_since)) >= view.with_distance(PROOF_WAIT_MS);
     (waited && can_restart(view, heard) && !should_await_promises(view)).then_some(())?;
     restart(
         view,

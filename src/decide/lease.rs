@@ -13,6 +13,8 @@ pub const GUARD_SLACK_MS: u64 = 100;
 /// The daemon stops PostgreSQL this long before the deadline.
 pub const STOP_MARGIN_MS: u64 = 500;
 
+/// A shorter round trip than this fits into the margin of every valid `ttl`.
+const LOCAL_MS: u64 = 10;
 /// Patroni accepts no shorter `ttl`.
 pub const PATRONI_LEAST_TTL_MS: u64 = 20_000;
 
@@ -47,6 +49,15 @@ pub fn move_at(lead_since: Moment, last_grant: Option<Moment>, wait_ttl_ms: u64)
 /// renewal may be lost.
 pub fn ttl_for(late_ms: u64) -> u64 {
     (STOP_MARGIN_MS + 8 * late_ms).next_multiple_of(500)
+}
+
+/// The lease length that outlasts the loss of the Raft leader at this round trip, in steps of 500 ms. On a local network that takes a
+/// second. Distance adds three round trips each for the last renewal, the election, the next renewal and lost packets.
+pub fn ttl_for_distance(round_trip_ms: u64) -> u64 {
+    match round_trip_ms {
+        ..LOCAL_MS => 0,
+        _ => (STOP_MARGIN_MS + 1_000 + 12 * round_trip_ms).next_multiple_of(500),
+    }
 }
 
 /// `ttl` must be greater than this, or a change of Raft leader costs a healthy primary its lease.

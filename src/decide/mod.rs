@@ -19,6 +19,7 @@ mod redo;
 pub mod rejoin;
 pub mod remote;
 pub mod rules;
+pub mod sites;
 pub mod slots;
 mod standby_cluster;
 pub mod switchover;

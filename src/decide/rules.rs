@@ -8,8 +8,8 @@ use super::candidate::{Candidate, candidates, check_inherited, named, preference
 use super::lease::PATRONI_LEAST_TTL_MS;
 use super::view::{ReceivedReport, View};
 use super::{
-    archive, bootstrap, collation, fence, followers, pause, redo, standby_cluster, switchover, sync, upkeep,
-    wal_check,
+    archive, bootstrap, collation, fence, followers, pause, redo, sites, standby_cluster, switchover, sync,
+    upkeep, wal_check,
 };
 use crate::cluster::{
     Act, Epoch, MemberName, Moment, PostgresState, Role, State, SyncMode, Timeline, WalEnd,
@@ -65,7 +65,7 @@ pub const RULES: &[Rule] = &[
     },
     Rule {
         name: "lengthen-ttl",
-        description: "Members report scheduling delays: increase the ttl before a lease expires.",
+        description: "Members report scheduling delays, or a voter is distant: increase the ttl before a lease expires.",
         evaluate: upkeep::lengthen_ttl,
     },
     Rule {
@@ -216,6 +216,11 @@ pub const RULES: &[Rule] = &[
         description: "The WAL archive holds another server's timeline with the primary's timeline ID: switch over to start a \
             new timeline.",
         evaluate: archive::collision,
+    },
+    Rule {
+        name: "failback",
+        description: "The primary is outside preferred_site, and a standby there has been streaming for failback_after: switch over to it.",
+        evaluate: sites::failback,
     },
     Rule {
         name: "resuming",
@@ -393,9 +398,10 @@ fn has_every_byte(view: &View<'_>) -> Option<Verdict> {
             && awaits_final_positions(view, ended_at, |name| *name == c.name)
     });
     if let Some(preferred) = preferred {
-        let merit = match preference(view, &preferred.name).0 < preference(view, &candidate.name).0 {
-            true => "which has the logical replication slots",
-            false => "whose failover_priority is higher",
+        let merit = match [&preferred.name, &candidate.name].map(|name| preference(view, name)) {
+            [(fewer, ..), (more, ..)] if fewer < more => "which has the logical replication slots",
+            [(_, false, _), (_, true, _)] => "which is at the preferred site",
+            _ => "whose failover_priority is higher",
         };
         return stand(format!(
             "{} stopped ({why}); waiting for the final WAL position of {}, {merit}",
@@ -478,7 +484,7 @@ fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
 
 /// Whether one of these standbys may still receive WAL: its position is final only once its stream has ended.
 fn awaits_final_positions(view: &View<'_>, ended_at: Moment, of: impl Fn(&MemberName) -> bool) -> bool {
-    if view.now >= ended_at.plus(FINAL_POSITION_WAIT_MS) {
+    if view.now >= ended_at.plus(view.with_distance(FINAL_POSITION_WAIT_MS)) {
         return false;
     }
     view.state

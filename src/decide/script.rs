@@ -135,6 +135,7 @@ impl Scenario {
                 at: START,
                 followed_at: START,
                 streamed_at: START,
+                steady_since: START,
                 ended_at: None,
             };
             scenario.heard.insert((*name).into(), heard);
@@ -401,8 +402,11 @@ impl Scenario {
             }
             ("fit", Some(member)) => member.fitness = Fitness::Fit,
             ("unfit", Some(member)) => member.fitness = Fitness::Unfit(value.to_owned()),
-            ("nofailover" | "priority" | "witness", Some(member)) => {
+            ("trip", _) => heard.report.monitoring.round_trips_ms = [(0, number(value))].into(),
+            ("steady", _) => heard.steady_since = ago(value),
+            ("nofailover" | "priority" | "witness" | "site", Some(member)) => {
                 match key {
+                    "site" => member.info.site = Some(value.to_owned()),
                     "nofailover" => member.info.tags.nofailover = true,
                     "priority" => member.info.tags.failover_priority = value.parse().unwrap(),
                     _ => {

@@ -2,7 +2,7 @@
 
 use super::script::Scenario;
 use super::script_words::{number, wal_end};
-use crate::cluster::{Epoch, MemberName, Primacy, Promise, Quorum, Report, SyncMode, SyncProof};
+use crate::cluster::{CrossSite, Epoch, MemberName, Primacy, Promise, Quorum, Report, SyncMode, SyncProof};
 
 /// `sync: mode=quorum quorum=1/b,c fencing=2`.
 pub(super) fn apply_statement(scenario: &mut Scenario, key: &str, value: &str) {
@@ -15,6 +15,10 @@ pub(super) fn apply_statement(scenario: &mut Scenario, key: &str, value: &str) {
                 _ => SyncMode::Quorum,
             }
         }
+        "remote_only" => settings.synchronous_cross_site = CrossSite::RemoteOnly,
+        "prefer_remote" => settings.synchronous_cross_site = CrossSite::PreferRemote,
+        "preferred" => settings.preferred_site = Some(value.to_owned()),
+        "failback" => settings.failback_after_ms = number(value),
         "strict" => settings.synchronous_mode_strict = true,
         "nodes" => settings.synchronous_node_count = u32::try_from(number(value)).unwrap(),
         "timeout" => settings.synchronous_standby_timeout_ms = number(value),

@@ -26,6 +26,7 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
         "unpromotable" => report.unpromotable = (value != "no").then(|| value.to_owned()),
         "incarnation" => report.info.incarnation = Some(Incarnation(number(value))),
         "rearmed" => report.rearmed = Some(Revision(number(value))),
+        "serves" => report.serves = true,
         "knocked" => report.primary_node = reachability(value),
         "alone" => report.alone = (value != "no").then(|| value.to_owned()),
         "promised" | "synced" => script_sync::set_report(report, key, value),
@@ -147,6 +148,7 @@ pub(crate) fn member_info(name: &str, number: usize) -> MemberInfo {
         level: crate::cluster::command::LEVEL,
         found_data: false,
         pooler: None,
+        site: None,
     }
 }
 

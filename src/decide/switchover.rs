@@ -126,7 +126,7 @@ fn loss_reason(holder: &MemberName, why: &str, end: Option<WalEnd>, target: &Can
 /// Whether the candidate may still receive WAL: its position is final only once its stream has ended.
 fn awaits_candidate(view: &View<'_>, holder: &ReceivedReport, to: &MemberName) -> bool {
     let ended_at = holder.ended_at.unwrap_or(holder.at);
-    if view.now >= ended_at.plus(CATCH_UP_MS) {
+    if view.now >= ended_at.plus(view.with_distance(CATCH_UP_MS)) {
         return false;
     }
     view.fresh(to).is_some_and(|heard| {
@@ -207,6 +207,17 @@ pub(super) fn due(view: &View<'_>) -> Option<Verdict> {
     }
 }
 
+/// Starts a switchover from the healthy primary that no operator has requested.
+pub(super) fn request(view: &View<'_>, to: MemberName, reason: String) -> Option<Verdict> {
+    let (holder, epoch) = view.state.primacy.held()?;
+    let switchover = Switchover {
+        from: Some(holder.clone()),
+        under_way: Some(SwitchoverUnderWay { epoch, to }),
+        ..Switchover::default()
+    };
+    propose(Act::RequestSwitchover(switchover), reason)
+}
+
 /// Why no member can take over from a healthy primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotReady {
@@ -228,7 +239,10 @@ pub fn choose_candidate(view: &View<'_>, to: Option<&MemberName>) -> Result<Memb
         epoch.is_none_or(|epoch| heard.is_some_and(|heard| streams(&heard.report, epoch)))
     };
     let Some(to) = to else {
-        let ready = candidates(view)
+        // The primary sends the rest of its WAL before it stops, so the site counts more than the position.
+        let mut all = candidates(view);
+        all.sort_by_key(|candidate| !super::sites::is_preferred(view, &candidate.name));
+        let ready = all
             .into_iter()
             .filter(|candidate| candidate.has_streamed && connected(&candidate.name))
             .map(|candidate| check_slots(view, &candidate.name));

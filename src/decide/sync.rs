@@ -26,6 +26,7 @@
 //! acknowledged.
 
 use super::rules::{Verdict, healthy_epoch, propose};
+use super::sites;
 use super::view::{ReceivedReport, View, last_lsn, streams};
 use crate::cluster::{
     Act, Incarnation, Lsn, Member, MemberName, PostgresReport, Quorum, Settings, Sync, SyncMode,
@@ -37,6 +38,11 @@ pub const NOBODY: &str = "(nobody)";
 
 /// Patroni's name for the same, which monitoring looks for, while `synchronous_mode_strict` waits for a standby.
 const STRICT: &str = "__patroni_strict_sync_replica_placeholder__";
+
+/// Round trips until a standby streams over a new connection with TLS and a password, and until the primary has reported that.
+const CONNECT_TRIPS: u64 = 16;
+/// Round trips for which a stream may stand still because a packet was lost twice.
+const STALL_TRIPS: u64 = 6;
 
 /// The value of `synchronous_standby_names` for a quorum.
 pub fn names(quorum: &Quorum, mode: SyncMode) -> String {
@@ -134,8 +140,16 @@ pub(super) fn changed(view: &View<'_>) -> Option<Verdict> {
     if sync.current() == Some(&wanted) {
         return None;
     }
-    let reason = describe(&wanted);
+    let reason = describe(&wanted) + weakening(view, &wanted);
     propose(Act::AddQuorum { quorum: Some(wanted) }, reason)
+}
+
+/// An addition to the reason for a quorum that does not meet `synchronous_cross_site`; empty otherwise.
+pub(super) fn weakening(view: &View<'_>, quorum: &Quorum) -> &'static str {
+    match view.settings.crosses_sites() && !sites::crosses(view.state, quorum) {
+        true => "; no standby at another site is available, so commits are acknowledged at one site only",
+        false => "",
+    }
 }
 
 fn describe(quorum: &Quorum) -> String {
@@ -176,6 +190,11 @@ fn wanted(view: &View<'_>) -> Option<Quorum> {
     let impostors = view.heard.get(holder).map(|heard| &heard.report.impostors);
     let is_eligible = |member: &Member, heard: &ReceivedReport, counts: bool| {
         let name = &member.info.name;
+        let trip_ms = heard.report.round_trip_ms();
+        let (floor, allowed) = (
+            floor.plus(CONNECT_TRIPS * trip_ms),
+            allowed + STALL_TRIPS * trip_ms,
+        );
         let now = view.fresh(name).is_some() && streams(&heard.report, epoch);
         let lately = sampled_at.since(heard.streamed_at.max(floor)) < allowed.max(1);
         // A stalled stream looks healthy to the standby, which would otherwise be removed and added repeatedly.
@@ -205,16 +224,18 @@ fn position(postgres: &PostgresReport, settings: &Settings) -> Option<Lsn> {
     }
 }
 
-/// Bytes behind the furthest standby, or behind the primary if there is only one standby, as in Patroni.
+/// Bytes behind the furthest standby, or behind the primary if there is only one standby, as in Patroni. With
+/// `synchronous_cross_site`, behind the furthest one at another site: a local one is always ahead.
 fn lag_of<'a>(view: &'a View<'_>, holder: &'a MemberName) -> impl Fn(&ReceivedReport) -> u64 + 'a {
     let reaches: Vec<Lsn> = view
         .heard
         .iter()
         .filter(|(name, _)| *name != holder)
+        .filter(|(name, _)| !view.settings.crosses_sites() || view.state.are_apart(holder, name))
         .filter_map(|(name, _)| view.fresh(name))
         .filter_map(|heard| position(heard.report.postgres.as_ref()?, view.settings))
         .collect();
-    let furthest = if reaches.len() > 1 {
+    let furthest = if reaches.len() > 1 || view.settings.crosses_sites() {
         reaches.into_iter().max()
     } else {
         view.primary_position()
@@ -240,14 +261,21 @@ pub(super) fn after(view: &View<'_>, winner: &MemberName, copy: Option<Incarnati
         // A standby ahead of the winner must be rewound first and is then another copy.
         let own = heard.report.postgres.as_ref().and_then(last_lsn);
         let settled = limit.is_none_or(|limit| own.is_some_and(|own| own <= limit));
-        running && settled && view.fresh(&member.info.name).is_some()
+        // The rest of a lost site fell silent with its primary, but does not count as unreachable yet.
+        let is_late = view.settings.crosses_sites()
+            && view.now.since(heard.at) > view.with_distance(view.max_report_age_ms());
+        running && settled && !is_late && view.fresh(&member.info.name).is_some()
     };
     if view.settings.synchronous_mode == SyncMode::Off {
         return Quorum::only(winner.clone(), copy);
     }
     let quorum = choose_quorum(view, winner, copy, is_eligible);
-    match stopped_for(view, winner).filter(|_| quorum.members.is_empty()) {
-        Some(former) => choose_quorum(view, winner, copy, |member, _, _| member.info.name == *former),
+    let is_too_small =
+        quorum.members.is_empty() || view.settings.crosses_sites() && !sites::crosses(view.state, &quorum);
+    match stopped_for(view, winner).filter(|_| is_too_small) {
+        Some(former) => choose_quorum(view, winner, copy, |member, heard, counts| {
+            member.info.name == *former || is_eligible(member, heard, counts)
+        }),
         None => quorum,
     }
 }
@@ -295,21 +323,30 @@ fn choose_quorum(
         })
         .collect();
     let most = settings.synchronous_node_count.max(1);
+    let is_local =
+        |member: &Member| settings.crosses_sites() && !view.state.are_apart(primary, &member.info.name);
+    found.sort_by_key(|(member, _, counts, at)| {
+        let name = member.info.name.clone();
+        (
+            is_local(member),
+            Reverse(member.info.tags.sync_priority),
+            Reverse(*counts),
+            Reverse(*at),
+            name,
+        )
+    });
+    match found.iter().filter(|(member, ..)| !is_local(member)).count() {
+        0 if settings.always_crosses_sites() => found.clear(),
+        0 => {}
+        // Local standbys only fill the set up to the required number, so that a remote one is always needed.
+        remote => found.truncate(remote.max(most as usize)),
+    }
     // A standby that is not promoted automatically counts only where the others are too few: an election could need its WAL.
     let sorts_alike = |member: &Member| !view.state.collation_mismatches.contains_key(&member.info.name);
     if found.iter().filter(|(member, ..)| sorts_alike(member)).count() >= most as usize {
         found.retain(|(member, ..)| sorts_alike(member));
     }
     if settings.synchronous_mode == SyncMode::On {
-        found.sort_by_key(|(member, _, counts, at)| {
-            let name = member.info.name.clone();
-            (
-                Reverse(member.info.tags.sync_priority),
-                Reverse(*counts),
-                Reverse(*at),
-                name,
-            )
-        });
         found.truncate(most as usize);
     }
     let members: std::collections::BTreeMap<_, _> = found

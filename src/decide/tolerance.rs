@@ -1,4 +1,4 @@
-//! Predicts what the loss of a member would lead to, by running the rules on a copy of the state in which it has stopped reporting.
+//! Predicts what the loss of members would lead to, by running the rules on a copy of the state in which they have stopped reporting.
 //!
 //! The other members are assumed to do their duty: a standby promises when it is fenced, and keeps the WAL that it has reported.
 
@@ -18,7 +18,7 @@ const MOST_STEPS: usize = 32;
 /// Why the cluster would stop accepting writes without `lost`; `None` if it would go on. `reports` are those of the reachable
 /// members. A Raft majority is assumed.
 pub fn outage_without(
-    lost: &MemberName,
+    lost: &[&MemberName],
     state: &State,
     settings: &Settings,
     reports: &BTreeMap<&MemberName, &Report>,
@@ -31,7 +31,7 @@ pub fn outage_without(
     // Every lease has expired, and every wait for the lost member has ended.
     let now = LOST_AT.plus(2 * state.wait_ttl_ms + settings.synchronous_standby_timeout_ms + 60_000);
     let received = |(name, report): (&&MemberName, &&Report)| {
-        let at = if *name == lost { LOST_AT } else { now };
+        let at = if lost.contains(name) { LOST_AT } else { now };
         let report = (*report).clone();
         (
             (*name).clone(),
@@ -40,6 +40,7 @@ pub fn outage_without(
                 at,
                 followed_at: at,
                 streamed_at: at,
+                steady_since: now,
                 ended_at: None,
             },
         )
@@ -64,7 +65,14 @@ pub fn outage_without(
         };
         let (act, reason) = match plan(&view).1 {
             Verdict::Propose(act, reason) => (act, reason),
-            Verdict::Wait(_) if state.primacy.holder().is_some_and(|holder| holder != lost) => break,
+            Verdict::Wait(_)
+                if state
+                    .primacy
+                    .holder()
+                    .is_some_and(|holder| !lost.contains(&holder)) =>
+            {
+                break;
+            }
             Verdict::Wait(_) if state.pause.is_on() => {
                 return Some("automatic failover is paused".to_owned());
             }
@@ -91,7 +99,7 @@ pub fn outage_without(
             None => {}
         }
     }
-    if state.primacy.holder().is_none_or(|holder| holder == lost) {
+    if state.primacy.holder().is_none_or(|holder| lost.contains(&holder)) {
         return Some("no standby could be promoted automatically".to_owned());
     }
     let is_blocked = state.sync.current().is_some_and(Quorum::is_blocked);

@@ -63,8 +63,11 @@ pub(super) fn settle_ttl(view: &View<'_>) -> Option<Verdict> {
 pub(super) fn lengthen_ttl(view: &View<'_>) -> Option<Verdict> {
     let (ttl_ms, wanted) = (view.state.ttl_ms, view.required_ttl_ms());
     (view.state.epoch > Epoch(0) && ttl_ms < wanted).then_some(())?;
-    let reason =
-        format!("members report scheduling delays; increasing the ttl from {ttl_ms} ms to {wanted} ms");
+    let why = match view.round_trip_ms() {
+        ms if lease::ttl_for_distance(ms) >= wanted => format!("the round trip to a voter takes {ms} ms"),
+        _ => "members report scheduling delays".to_owned(),
+    };
+    let reason = format!("{why}; increasing the ttl from {ttl_ms} ms to {wanted} ms");
     propose(Act::SetTtl { ttl_ms: wanted }, reason)
 }
 

@@ -19,6 +19,8 @@ pub struct ReceivedReport {
     pub followed_at: Moment,
     /// When the primary last reported that the member's stream advances.
     pub streamed_at: Moment,
+    /// Since when it has reported without a gap that it streams from the current primary.
+    pub steady_since: Moment,
     /// When the member first reported that its current epoch has ended.
     pub ended_at: Option<Moment>,
 }
@@ -86,14 +88,29 @@ impl View<'_> {
         self.scale_with_ttl((3 * self.settings.report_interval_ms).max(600))
     }
 
-    /// Scales a limit for silence by how much longer leases are than configured.
+    /// Scales a limit for silence by how much longer leases are than configured, and at least by the time for a lost packet.
     pub fn scale_with_ttl(&self, limit_ms: u64) -> u64 {
         let (configured, ttl) = (self.settings.ttl_ms.max(1), self.state.ttl_ms);
-        limit_ms * ttl.max(configured) / configured
+        (limit_ms * ttl.max(configured) / configured).max(self.with_distance(limit_ms))
+    }
+
+    /// The round-trip time between the last primary and its most distant voter, milliseconds.
+    pub fn round_trip_ms(&self) -> u64 {
+        let heard = self
+            .state
+            .primacy
+            .last()
+            .and_then(|(name, _)| self.heard.get(name));
+        heard.map_or(0, |heard| heard.report.round_trip_ms())
+    }
+
+    /// Extends a wait for another member by one round trip, and two more for a retransmission.
+    pub fn with_distance(&self, wait_ms: u64) -> u64 {
+        wait_ms + 3 * self.round_trip_ms()
     }
 
     /// The lease length that tolerates how late the members run, milliseconds: the holder, and the faster half of all
-    /// members, which must confirm each renewal. Never less than configured.
+    /// members, which must confirm each renewal. Never less than configured, or than distance requires.
     pub fn required_ttl_ms(&self) -> u64 {
         let holder = self.state.primacy.held().and_then(|(name, _)| self.fresh(name));
         let mut all: Vec<u64> = (self.state.members.keys())
@@ -102,13 +119,11 @@ impl View<'_> {
         all.sort_unstable();
         let half = all.get(all.len() / 2).copied().unwrap_or(0);
         let late_ms = holder.map_or(half, |heard| heard.report.late_ms.max(half));
-        let configured = self.settings.ttl_ms;
-        match late_ms {
-            0 => configured,
-            late_ms => lease::ttl_for(late_ms)
-                .min(self.settings.maximum_ttl_ms)
-                .max(configured),
-        }
+        let for_delays = if late_ms == 0 { 0 } else { lease::ttl_for(late_ms) };
+        let required = for_delays.max(lease::ttl_for_distance(self.round_trip_ms()));
+        required
+            .min(self.settings.maximum_ttl_ms)
+            .max(self.settings.ttl_ms)
     }
 
     /// The shortest silence that has an effect, milliseconds.
@@ -129,7 +144,7 @@ impl View<'_> {
     }
 
     /// A report older than this is late, milliseconds.
-    fn max_report_age_ms(&self) -> u64 {
+    pub(super) fn max_report_age_ms(&self) -> u64 {
         self.settings.report_interval_ms + LATE_MS
     }
 

@@ -73,6 +73,7 @@ mod tests {
                 at: Moment(*at),
                 followed_at: Moment(0),
                 streamed_at: Moment(0),
+                steady_since: Moment(0),
                 ended_at: None,
             };
             ((*name).into(), heard)

@@ -2,6 +2,7 @@
 
 use super::{Evidence, list, running, server, size};
 use crate::cluster::{ArchiverStatus, Code, Condition, Failure, PostgresReport, Report, SyncMode};
+use crate::decide::sites::is_local_standby;
 use crate::decide::sync::may_acknowledge;
 
 /// Lag from which a standby is reported, unless `maximum_lag_on_failover` is higher, bytes.
@@ -149,6 +150,7 @@ fn standby_problem(evidence: &Evidence<'_>, report: &Report, postgres: &Postgres
         && !state.primacy.is_standby()
         && state.member(name).is_some_and(may_acknowledge)
         && !state.collation_mismatches.contains_key(name)
+        && !is_local_standby(state, settings, name)
         && !state.is_removed(name);
     let counts = state
         .sync

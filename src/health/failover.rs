@@ -2,6 +2,7 @@
 
 use super::{Evidence, list, measurements, running};
 use crate::cluster::{Code, Condition, Fitness, MemberName, Report, Severity, Topic};
+use crate::decide::lease::ttl_for_distance;
 use crate::decide::slots::is_promotable;
 use crate::decide::tolerance::outage_without;
 use std::collections::BTreeMap;
@@ -29,7 +30,14 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
             "the cluster is paused, so there is no automatic failover",
         ));
     }
-    if state.ttl_ms > facts.settings.ttl_ms {
+    // Distance is no fault. The measurements vary, and the lease follows the longest.
+    let round_trip_ms = facts
+        .members
+        .iter()
+        .map(|aged| aged.report.round_trip_ms())
+        .max()
+        .unwrap_or(0);
+    if state.ttl_ms > facts.settings.ttl_ms.max(ttl_for_distance(round_trip_ms * 5 / 4)) {
         let text = format!(
             "the members are overloaded, so the lease was extended to {} s, and a failover may take that long",
             state.ttl_ms / 1_000
@@ -47,7 +55,7 @@ pub(super) fn predict(evidence: &Evidence<'_>, found: &mut Vec<Condition>) -> Ou
     let outages: Outages = evidence
         .reports
         .keys()
-        .map(|name| ((*name).clone(), outage(evidence, name)))
+        .map(|name| ((*name).clone(), outage(evidence, &[name])))
         .collect();
     let mut by_reason: BTreeMap<&String, Vec<&str>> = BTreeMap::new();
     for (name, why) in outages
@@ -73,10 +81,12 @@ fn prevents_prediction(condition: &Condition) -> bool {
         || condition.code.topic() == Topic::Failover && condition.severity == Severity::Critical
 }
 
-fn outage(evidence: &Evidence<'_>, lost: &MemberName) -> Option<String> {
+/// Why the loss of these members together would cause an outage.
+pub(super) fn outage(evidence: &Evidence<'_>, lost: &[&MemberName]) -> Option<String> {
     let facts = evidence.facts;
-    let votes =
-        |report: &&&Report| report.member() != lost && facts.raft.voter_ids.contains(&report.info.raft_id);
+    let votes = |report: &&&Report| {
+        !lost.contains(&report.member()) && facts.raft.voter_ids.contains(&report.info.raft_id)
+    };
     if 2 * evidence.reports.values().filter(votes).count() <= facts.raft.voter_ids.len() {
         return Some("the remaining voters would not be a majority".to_owned());
     }

@@ -8,12 +8,14 @@ mod contact;
 mod durability;
 mod failover;
 mod resources;
+mod sites;
 #[cfg(test)]
 mod tests;
 mod writes;
 
 pub use backup::BackupHealth;
 pub use contact::lost_contact;
+pub use sites::SiteHealth;
 
 use crate::cluster::{
     Code, Condition, Facts, Measurements, MemberName, Moment, PostgresReport, PostgresState, Report,
@@ -50,6 +52,9 @@ pub struct Health {
     pub vip: Option<String>,
     /// All members, by name.
     pub members: Vec<MemberHealth>,
+    /// The sites of the members, by name.
+    #[serde(default)]
+    pub sites: Vec<SiteHealth>,
     /// What is wrong, most serious first.
     pub conditions: Vec<Condition>,
 }
@@ -74,6 +79,8 @@ pub struct MemberHealth {
     pub state: String,
     /// Bytes of the primary's WAL that it has not replayed.
     pub lag: Option<u64>,
+    /// The round-trip time to the primary, milliseconds.
+    pub round_trip_ms: Option<u64>,
     /// Client connections.
     pub connections: Option<Usage>,
     /// The space of its fullest file system, bytes.
@@ -90,6 +97,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         writes::check(&evidence, &mut found);
         failover::check(&evidence, &mut found);
         durability::check(&evidence, &mut found);
+        sites::check(&evidence, &mut found);
         backup::check(&evidence, &mut found);
     } else {
         contact::check(facts, now, &mut found);
@@ -134,6 +142,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
         members: members
             .map(|name| evidence.member(name, outages.get(name)))
             .collect(),
+        sites: sites::predict(&evidence, &outages),
         conditions: found,
     }
 }
@@ -232,6 +241,9 @@ impl<'a> Evidence<'a> {
             lag: replayed
                 .zip(self.position())
                 .map(|(replayed, end)| replayed.behind(end)),
+            round_trip_ms: report
+                .zip(self.leader())
+                .and_then(|(report, leader)| sites::round_trip_ms(report, leader)),
             connections: report.and_then(server).map(|server| server.connections),
             disk: volumes.copied().max_by_key(|usage| usage.percent()),
             loss_is_survived: outage.map(Option::is_none),

@@ -59,6 +59,7 @@ pub(super) fn configure(
             "cannot change backup_suspended: this cluster would write to {name}, which the original cluster may still use. Hint: keep the key, or use `matriarch backup resume`"
         ));
     }
+    crate::decide::sites::check_settings(state, &old, &settings)?;
     upgrade::check_settings(state, &old, &settings)?;
     let was_standby = old.standby_cluster.is_some();
     match (was_standby, settings.standby_cluster.is_some()) {

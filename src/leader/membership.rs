@@ -10,6 +10,7 @@
 
 use super::requests::Decision;
 use crate::cluster::{Act, Member, MemberName, Refusal, RequestResult, ResultCode, State, refusal};
+use crate::decide::sites::check_layout;
 use matriarch_raft::{Awaited, Group, Latest, Peer, Status};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -147,6 +148,17 @@ pub(super) fn remove(
         return Err(refusal!(
             "cannot remove {name}: the cluster would not tolerate the loss of another voter. Hint: start or add a member first, \
              or use --force"
+        ));
+    }
+    let crosses_sites = crate::config::settings(&state.config).is_ok_and(|settings| settings.crosses_sites());
+    if crosses_sites
+        && !force
+        && check_layout(state, None).is_ok()
+        && check_layout(state, Some(&name)).is_err()
+    {
+        return Err(refusal!(
+            "cannot remove {name}: synchronous_cross_site needs members at two sites. Hint: add another member at its site first, or set \
+             synchronous_cross_site to any"
         ));
     }
     if last_copy(state, found) && !force {

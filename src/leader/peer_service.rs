@@ -168,6 +168,17 @@ impl Inbox for PeerService {
         self.state.latest().knows(&MemberName::from(name))
     }
 
+    fn site(&self, id: u64) -> Option<String> {
+        let state = self.state.latest();
+        state
+            .members
+            .values()
+            .find(|member| member.info.raft_id == id)?
+            .info
+            .site
+            .clone()
+    }
+
     fn is_vacant(&self) -> bool {
         self.state.latest().epoch == Epoch(0)
     }

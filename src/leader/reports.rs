@@ -7,7 +7,7 @@ use crate::cluster::{
 use crate::decide::rules::{self, Verdict};
 use crate::decide::view::{ReceivedReport, SilentHolder, View, follows, streams};
 use crate::decide::vip::{self, VipGrant};
-use crate::decide::{candidate, lease};
+use crate::decide::{candidate, lease, sites};
 use crate::procedure;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -160,6 +160,8 @@ pub struct Evaluation {
     pub calm: bool,
     /// Milliseconds until time alone may change the verdict.
     pub changes_in_ms: Option<u64>,
+    /// See [`sites::leader_costs`].
+    pub leader_costs: BTreeMap<u64, u64>,
 }
 
 impl MemberReports {
@@ -262,6 +264,11 @@ impl MemberReports {
             old.map_or(now, |old| old.followed_at)
         };
         let streamed_at = old.map_or(Moment(0), |old| old.streamed_at);
+        let is_steady = |old: &&ReceivedReport| {
+            now.since(old.at) < HEARD_AGAIN_MS.max(3 * settings.report_interval_ms)
+                && streams(&report, state.epoch)
+        };
+        let steady_since = old.filter(is_steady).map_or(now, |old| old.steady_since);
         inner.note_streams(&report, state, now);
         inner.heard.insert(
             name,
@@ -270,6 +277,7 @@ impl MemberReports {
                 at: now,
                 followed_at,
                 streamed_at,
+                steady_since,
                 ended_at,
             },
         );
@@ -394,6 +402,7 @@ impl MemberReports {
         let checked = |name: &MemberName| (name.clone(), candidate::why_not(&view, name));
         let candidates = state.members.keys().map(checked).collect();
         let changes_in_ms = view.changes_in_ms();
+        let leader_costs = sites::leader_costs(&view);
         let holder_late = view.is_holder_late();
         let silent_holder = view.silent_holder();
         let patience = view.shortest_limit_ms();
@@ -426,6 +435,7 @@ impl MemberReports {
             silent_holder,
             calm,
             changes_in_ms,
+            leader_costs,
         })
     }
 

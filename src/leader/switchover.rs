@@ -10,9 +10,9 @@ use crate::cluster::{
     Act, MemberName, Moment, Refusal, RequestResult, ResultCode, Revision, State, Switchover,
     SwitchoverRequest, SwitchoverUnderWay, SyncMode, refusal,
 };
-use crate::decide::candidate;
 use crate::decide::switchover::{choose_candidate, data_loss_risk, knows_slots};
 use crate::decide::view::View;
+use crate::decide::{candidate, sites};
 use crate::procedure::overlap::{Activity, admit};
 
 /// Checks a request that arrived at `received`, and decides what to propose.
@@ -193,7 +193,7 @@ fn begin_now(
     let synchronous = view.settings.synchronous_mode == SyncMode::On;
     let counts = |name: &MemberName| {
         let copy = view.state.member(name).and_then(|member| member.info.incarnation);
-        view.state.sync.acknowledges(name, copy)
+        view.state.sync.acknowledges(name, copy) || sites::is_local_standby(view.state, view.settings, name)
     };
     let to = order.candidate.as_deref().map(MemberName::from);
     match &to {

@@ -414,6 +414,8 @@ impl Driver {
         conditions.extend(conflict.map(|text| Condition::new(Code::RaftGroupConflict, text)));
         let monitoring = Monitoring {
             conditions,
+            round_trips_ms: parts.group.round_trips_ms(),
+            round_trip_limit_ms: Some(parts.group.round_trip_limit_ms()),
             measurements: self.monitor.latest(guard.postmaster, now),
             repository: self.backups.status(&parts.config),
             vip: parts

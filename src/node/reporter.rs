@@ -20,7 +20,7 @@ use tokio::task::{AbortHandle, JoinSet};
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Timeout of a voter's response; then a newer report is sent.
 const ASK_DEADLINE: Duration = Duration::from_millis(500);
-/// Largest number of unanswered reports to one voter.
+/// Largest number of unanswered reports to one voter on a local network.
 const UNANSWERED: usize = 3;
 
 /// Inputs and outputs of the tasks that report.
@@ -95,7 +95,8 @@ impl Reporter {
             due = Some(now.plus(self.settings.latest().report_interval_ms));
             let next = tokio::time::sleep(interval);
             tokio::pin!(next);
-            let full = asked.len() >= UNANSWERED;
+            let on_their_way = (4 * self.group.longest_round_trip()).div_duration_f32(interval) as usize;
+            let full = asked.len() >= UNANSWERED + on_their_way;
             if self.held_lease.may_report(now) && !full {
                 asked.spawn(self.clone().ask(id, own, now));
             }
@@ -154,9 +155,10 @@ impl Reporter {
             vip_ms,
         } = answer;
         if let Some(grant) = grant {
-            // Half of the round trip; several threads take part in each direction.
+            // Half of what distance does not explain; several threads take part in each direction.
             let now = clock::now();
-            self.lateness.note(now.since(sent_at) / 2, now);
+            let distance_ms = 3 * self.report.latest().round_trip_ms();
+            self.lateness.note(now.since(sent_at.plus(distance_ms)) / 2, now);
             self.held_lease.accept(grant, sent_at);
         }
         if let Some(vip_ms) = vip_ms {

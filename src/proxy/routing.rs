@@ -149,7 +149,17 @@ pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) 
         !tagged && !diverged && seen.age_ms < SILENT_MS && is_near(&seen.report, position, max_lag)
     };
     let named = |seen: &AgedReport| endpoint(seen.report.member());
-    let mut ro: Vec<Endpoint> = facts.members.iter().filter(fit).filter_map(named).collect();
+    let replicas = |are_apart: bool| -> Vec<Endpoint> {
+        let there = facts
+            .members
+            .iter()
+            .filter(|seen| state.are_apart(&facts.me, seen.report.member()) == are_apart);
+        there.filter(fit).filter_map(named).collect()
+    };
+    // Those at other sites only if this one has none.
+    let mut ro = Some(replicas(false))
+        .filter(|local| !local.is_empty())
+        .unwrap_or_else(|| replicas(true));
     ro.sort();
     let others = facts
         .members

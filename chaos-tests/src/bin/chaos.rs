@@ -53,6 +53,9 @@ struct Arguments {
     /// 2 adds a standby cluster to the production profile.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
     sites: u8,
+    /// Use two data sites with two nodes each and a witness at a third, with this round-trip time between them in milliseconds.
+    #[arg(long, conflicts_with = "sites")]
+    round_trip: Option<u64>,
     /// Only these faults and operator commands, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
@@ -116,6 +119,10 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
     } else {
         options
     };
+    let options = match arguments.round_trip {
+        Some(ms) => options.at_sites(&["a", "a", "b", "b", "w"], ms),
+        None => options,
+    };
     // The thread is moved among the clients here; the runtime it makes lives there.
     let wanted: Vec<_> = kinds.iter().filter_map(|fault| fault.needs()).collect();
     let mut testbed = Testbed::enter(profile, options, &wanted)?;
@@ -130,7 +137,8 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
         mode,
         kinds,
         actions,
-        ttl_ms: 2_000,
+        ttl_ms: matriarch::decide::lease::ttl_for_distance(arguments.round_trip.unwrap_or(0) * 5 / 4)
+            .max(2_000),
         loud: true,
         upgrade: arguments.upgrade,
     };

@@ -7,9 +7,11 @@ use crate::chaos::rng::Rng;
 use crate::sys;
 use matriarch::clock::boot_ns;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::unistd::{read, write};
+use nix::sys::socket::{setsockopt, sockopt};
+use nix::unistd::{gettid, read, write};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,6 +27,17 @@ const TWICE: u64 = 100;
 const FRAME: usize = 1 << 17;
 /// Longest sleep between two looks at whether the cable is to be taken away.
 const LOOK_MS: u64 = 20;
+
+/// Where the IPv4 source address is in a frame, after the virtio and Ethernet headers.
+const SOURCE: std::ops::Range<usize> = 36..40;
+
+/// Which frames a cable delays.
+pub enum Delay {
+    /// All of them, by random times from this seed.
+    Random(u64),
+    /// Those from these addresses, by this many nanoseconds.
+    From(Vec<Ipv4Addr>, u64),
+}
 
 /// The cable. Dropping it takes it away, and what is in it is lost.
 pub struct Cable {
@@ -42,7 +55,7 @@ struct Counts {
 
 impl Cable {
     /// Between these two devices of a network, which nothing else may connect.
-    pub fn new(netns: &Netns, devices: [&str; 2], seed: u64) -> Result<Self, Error> {
+    pub fn new(netns: &Netns, devices: [&str; 2], delay: Delay) -> Result<Self, Error> {
         let ends = std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
                 netns.enter()?;
@@ -51,10 +64,15 @@ impl Cable {
             });
             thread.join().expect("the thread that opens the devices")
         })?;
+        for end in &ends {
+            setsockopt(end, sockopt::RcvBufForce, &(16 << 20))
+                .map_err(|why| format!("the cable's buffer: {why}"))?;
+        }
         let (counts, over) = (Arc::<Counts>::default(), Arc::<AtomicBool>::default());
         let carrier = Carrier {
             ends,
-            rng: Rng::new(seed),
+            rng: Rng::new(if let Delay::Random(seed) = delay { seed } else { 0 }),
+            delay,
             counts: counts.clone(),
             on_the_way: BinaryHeap::new(),
             entered: 0,
@@ -93,6 +111,7 @@ type Frame = (u64, u64, usize, Vec<u8>);
 struct Carrier {
     ends: [OwnedFd; 2],
     rng: Rng,
+    delay: Delay,
     counts: Arc<Counts>,
     on_the_way: BinaryHeap<Reverse<Frame>>,
     entered: u64,
@@ -102,6 +121,10 @@ struct Carrier {
 
 impl Carrier {
     fn run(mut self, over: &AtomicBool) {
+        if matches!(self.delay, Delay::From(..)) {
+            // A network does not wait for the nodes' processors. Without the priority the delay only varies more.
+            let _ = super::disk::run("chrt", &["--fifo", "--pid", "1", &gettid().to_string()]);
+        }
         let mut buffer = vec![0; FRAME];
         while !over.load(Ordering::Relaxed) {
             let next = self.on_the_way.peek().map_or(u64::MAX, |Reverse(frame)| frame.0);
@@ -118,11 +141,24 @@ impl Carrier {
     fn take_in(&mut self, buffer: &mut [u8]) {
         for from in 0..2 {
             while let Ok(length) = read(&self.ends[from], buffer) {
-                let copies = if self.rng.one_in(TWICE) { 2 } else { 1 };
+                let copies = if matches!(self.delay, Delay::Random(_)) && self.rng.one_in(TWICE) {
+                    2
+                } else {
+                    1
+                };
                 self.counts.twice.fetch_add(copies - 1, Ordering::Relaxed);
                 for _ in 0..copies {
                     self.entered += 1;
-                    let due = boot_ns() + LATE_NS + self.rng.below(MORE_NS);
+                    let due = boot_ns()
+                        + match &self.delay {
+                            Delay::Random(_) => LATE_NS + self.rng.below(MORE_NS),
+                            Delay::From(sources, ns)
+                                if sources.iter().any(|ip| ip.octets() == buffer[SOURCE]) =>
+                            {
+                                *ns
+                            }
+                            Delay::From(..) => 0,
+                        };
                     let frame = (due, self.entered, 1 - from, buffer[..length].to_vec());
                     self.on_the_way.push(Reverse(frame));
                 }

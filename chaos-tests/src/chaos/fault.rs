@@ -135,6 +135,12 @@ faults! {
     KillStandbyLeader = "kill-standby-leader",
     /// The two sites cannot reach each other.
     CutSites = "cut-sites",
+    /// All nodes of the primary's site lose power, and writes must resume elsewhere.
+    LosePrimarySite = "lose-primary-site",
+    /// The same with another site.
+    LoseOtherSite = "lose-other-site",
+    /// The nodes of one site reach only each other and the clients.
+    IsolateSite = "isolate-site",
 }
 
 impl Fault {
@@ -149,6 +155,7 @@ impl Fault {
             Self::FreezeNode | Self::FreezePrimary | Self::OldDiskPrimary | Self::OldDiskNode => {
                 Some(Tool::Freezer)
             }
+            Self::LosePrimarySite | Self::LoseOtherSite | Self::IsolateSite => Some(Tool::Sites),
             Self::SlowArchive | Self::HungArchive => Some(Tool::Archive),
             Self::KillStandbyLeader | Self::CutSites => Some(Tool::StandbySite),
             Self::CutPrimary
@@ -183,7 +190,27 @@ impl Fault {
                 | Self::StopReceiver
                 | Self::SlowArchive
                 | Self::HungArchive
+                | Self::LosePrimarySite
+                | Self::LoseOtherSite
         )
+    }
+
+    /// Whether it can be used with any number of nodes and a witness.
+    pub fn suits_sites(self) -> bool {
+        self.needs() == Some(Tool::Sites)
+            || matches!(
+                self,
+                Self::KillPostmaster
+                    | Self::KillDaemon
+                    | Self::KillPrimary
+                    | Self::KillNode
+                    | Self::FreezePrimary
+                    | Self::CutPrimary
+                    | Self::CutLeader
+                    | Self::CutStandby
+                    | Self::OneWayOut
+                    | Self::PowerOne
+            )
     }
 
     /// Whether it consists only of requests to Matriarch.
@@ -235,6 +262,9 @@ impl Fault {
             | Self::RaftLost
             | Self::RaftTruncated
             | Self::RaftFlipped => inject_disk::inject(self, testbed, pick).await,
+            Self::LosePrimarySite | Self::LoseOtherSite | Self::IsolateSite => {
+                super::inject_site::inject(self, testbed, pick).await
+            }
             Self::Delay => inject_network::delay(testbed, pick).await,
             Self::SyncPostgres | Self::SyncDaemon => inject_fsync::inject(self, testbed, pick).await,
             Self::KillInMembership => inject_membership::inject(testbed, pick).await,

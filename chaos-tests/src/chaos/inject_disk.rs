@@ -91,7 +91,11 @@ async fn one_store_only(testbed: &Testbed, pick: u64) -> Result<usize, Error> {
     }
 }
 
-fn cut_power(fault: Fault, testbed: &mut Testbed, nodes: &[usize]) -> Result<InjectedFault, Error> {
+pub(super) fn cut_power(
+    fault: Fault,
+    testbed: &mut Testbed,
+    nodes: &[usize],
+) -> Result<InjectedFault, Error> {
     let mut disks = Vec::new();
     for node in nodes {
         fault::free(testbed, *node)?;

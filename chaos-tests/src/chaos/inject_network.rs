@@ -2,7 +2,7 @@
 
 use crate::addresses::POSTGRES_PORT;
 use crate::chaos::Error;
-use crate::chaos::cable::Cable;
+use crate::chaos::cable::{Cable, Delay};
 use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
 use crate::chaos::network::{Direction, PacketLoss, Port};
 use crate::chaos::testbed::{NODES, Testbed};
@@ -45,7 +45,10 @@ pub async fn delay(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Er
         return Err("the cables are slow already".into());
     }
     for node in 0..NODES {
-        match testbed.network.long_cable(node, pick.wrapping_add(node as u64)) {
+        match testbed
+            .network
+            .long_cable(node, Delay::Random(pick.wrapping_add(node as u64)))
+        {
             Ok(cable) => testbed.cables.push(cable),
             Err(why) => {
                 remove_delay(testbed);

@@ -3,7 +3,6 @@
 use crate::chaos::Error;
 use crate::chaos::history::{History, Shared};
 use crate::chaos::session::{Destination, Session};
-use crate::chaos::testbed::NODES;
 use crate::chaos::{load_bank, load_cancel, load_lists, load_register, load_standby};
 use crate::cluster::TestCluster;
 use crate::rest::RestApi;
@@ -78,14 +77,14 @@ impl Load {
             client
         };
         let aims = [Destination::Primary, Destination::Primary].into_iter();
-        for aim in aims.chain((0..NODES).map(Destination::Node)) {
+        for aim in aims.chain((0..cluster.data_nodes().len()).map(Destination::Node)) {
             tasks.push(tokio::spawn(load_lists::client(crew.clone(), next(), aim)));
             tasks.push(tokio::spawn(load_register::client(crew.clone(), next(), aim)));
         }
         for aim in [Destination::Primary, Destination::Primary] {
             tasks.push(tokio::spawn(load_bank::client(crew.clone(), next(), aim)));
         }
-        for node in 0..NODES {
+        for node in 0..cluster.data_nodes().len() {
             tasks.push(tokio::spawn(load_standby::client(crew.clone(), next(), node)));
         }
         tasks.push(tokio::spawn(load_cancel::client(crew.clone(), next())));

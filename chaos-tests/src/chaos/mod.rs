@@ -33,6 +33,7 @@ mod inject_fsync;
 pub mod inject_membership;
 mod inject_network;
 mod inject_process;
+pub mod inject_site;
 mod inject_timing;
 pub mod load;
 mod load_bank;

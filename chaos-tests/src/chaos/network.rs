@@ -14,7 +14,7 @@
 //! its own in the switch: no node can notice how it is made. Its counters are the witness.
 
 use crate::chaos::Error;
-use crate::chaos::cable::Cable;
+use crate::chaos::cable::{Cable, Delay};
 use crate::chaos::netns::Netns;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -173,12 +173,12 @@ impl Network {
     }
 
     /// Connects it by a slow cable instead, until that is dropped and `short_cable` is called.
-    pub fn long_cable(&self, i: usize, seed: u64) -> Result<Cable, Error> {
+    pub fn long_cable(&self, i: usize, delay: Delay) -> Result<Cable, Error> {
         let [near, far] = cable_ends(i);
         for end in [&near, &far] {
             self.switch.run("ip", &["link", "set", end, "nomaster"])?;
         }
-        Cable::new(&self.switch, [&near, &far], seed)
+        Cable::new(&self.switch, [&near, &far], delay)
     }
 
     /// Where a node lives.

@@ -1,7 +1,7 @@
 //! One page that shows a run: verdict, time line of faults, roles and commits, and every number.
 
 use crate::chaos::run::Run;
-use crate::chaos::testbed::{NODES, seconds};
+use crate::chaos::testbed::seconds;
 use crate::chaos::watch::ClientView;
 use std::fmt::Write as _;
 
@@ -101,7 +101,7 @@ fn time_line(run: &Run) -> String {
         }
         y += LINE;
     }
-    for node in 0..NODES {
+    for node in 0..=run.samples.iter().map(|sample| sample.node).max().unwrap_or(0) {
         y += 4.0;
         label(&mut body, y, &format!("node{}", node + 1));
         let samples: Vec<_> = run.samples.iter().filter(|sample| sample.node == node).collect();

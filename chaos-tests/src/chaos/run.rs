@@ -10,7 +10,7 @@ use crate::chaos::production::application::Disturbance;
 use crate::chaos::production::operator::{Action, Operator};
 use crate::chaos::production::workload::Workload;
 use crate::chaos::schedule::{self, Entry};
-use crate::chaos::testbed::{NODES, Testbed, seconds};
+use crate::chaos::testbed::{Testbed, seconds};
 use crate::chaos::upgrade::Upgrader;
 use crate::chaos::verdict::{self, Mode, UndoneFault, Verdict};
 use crate::chaos::watch::{self, Sample, Watch};
@@ -123,6 +123,10 @@ impl Run {
 pub fn possible(testbed: &Testbed, kinds: &[Fault]) -> (Vec<Fault>, Vec<String>) {
     let mut skipped = Vec::new();
     let can = |fault: &&Fault| match fault.needs().and_then(|tool| testbed.missing.get(&tool)) {
+        None if !testbed.cluster.options.sites.is_empty() && !fault.suits_sites() => {
+            skipped.push(format!("{}: it assumes three nodes with data", fault.name()));
+            false
+        }
         None => true,
         Some(why) => {
             skipped.push(format!("{}: {why}", fault.name()));
@@ -273,7 +277,7 @@ pub async fn check_final_state(
         .postgres
         .sql(final_state::DIGEST)
         .await?;
-    for node in 0..NODES {
+    for node in 0..testbed.cluster.data_nodes().len() {
         let end = boot_ns() + LEVEL_NS;
         loop {
             let found = testbed.cluster.nodes[node]
@@ -422,7 +426,7 @@ impl Stage<'_> {
 
     async fn inject(&mut self, entry: &Entry) {
         let name = entry.fault.name();
-        let held = self.testbed.held;
+        let held = self.testbed.held.clone();
         let begin = boot_ns();
         let outcome = entry.fault.inject(self.testbed, entry.pick).await;
         self.disturbances.push(Disturbance {

@@ -1,7 +1,7 @@
 //! A cluster in a network of its own, each node on a disk and in a control group of its own.
 
 use crate::chaos::Error;
-use crate::chaos::cable::Cable;
+use crate::chaos::cable::{Cable, Delay};
 use crate::chaos::disk::{self, Disk};
 use crate::chaos::failing_syncs::FailingSyncs;
 use crate::chaos::freezer::Freezer;
@@ -24,7 +24,7 @@ use std::process::{Child, Command};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-/// Nodes of a testbed.
+/// Nodes of a testbed, unless its options name their sites.
 pub const NODES: usize = 3;
 
 /// A cluster grows from empty directories within this time.
@@ -47,6 +47,8 @@ pub enum Tool {
     Archive,
     /// A second site, and nft.
     StandbySite,
+    /// Members at several sites.
+    Sites,
 }
 
 /// What kind of cluster a testbed holds.
@@ -72,7 +74,7 @@ pub struct Testbed {
     /// Why a tool cannot be used on this machine.
     pub missing: BTreeMap<Tool, String>,
     /// Nodes whose processes a fault holds down.
-    pub held: [bool; NODES],
+    pub held: Vec<bool>,
     /// Daemons that ended by themselves: when, which, how.
     pub gave_up: Vec<(u64, usize, String)>,
     /// Broken promises that were observed during a fault.
@@ -189,12 +191,26 @@ impl Testbed {
         disk::run("mount", &["--make-rprivate", "/"])?;
         // Killed processes leave shared memory behind: PostgreSQL's and libfaketime's.
         disk::run("mount", &["-t", "tmpfs", "tmpfs", "/dev/shm"])?;
-        let network = Network::new(if has_standby_site { 2 * NODES } else { NODES })?;
+        let (sites, count) = (options.sites, options.sites.len().max(NODES));
+        let network = Network::new(if has_standby_site { 2 * NODES } else { count })?;
+        let cable = |node: usize| {
+            let distant = (0..count)
+                .filter(|other| sites[*other] != sites[node])
+                .map(network::ip);
+            network.long_cable(
+                node,
+                Delay::From(distant.collect(), options.round_trip_ms * 500_000),
+            )
+        };
+        let cables = (0..sites.len()).map(cable).collect::<Result<_, _>>()?;
         network.join_clients()?;
         let mut missing = BTreeMap::new();
         if let Err(why) = network.can_cut() {
             missing.insert(Tool::StandbySite, why.to_string());
             missing.insert(Tool::Nft, why.to_string());
+        }
+        if sites.is_empty() {
+            missing.insert(Tool::Sites, "all members are at one site".into());
         }
         if pgbackrest.is_none() {
             missing.insert(Tool::Archive, "the bare profile has no archive".into());
@@ -210,7 +226,7 @@ impl Testbed {
         let has_clocks = !missing.contains_key(&Tool::Faketime);
         let missing = RefCell::new(missing);
         let (mut disks, mut freezers, mut syncs) = (Vec::new(), Vec::new(), Vec::new());
-        let ips: Vec<_> = (0..NODES).map(network::ip).collect();
+        let ips: Vec<_> = (0..count).map(network::ip).collect();
         let options = Options {
             network: NETWORK,
             trusted: Some(CLIENTS),
@@ -273,16 +289,16 @@ impl Testbed {
             cluster,
             network,
             missing: missing.into_inner(),
-            held: [false; NODES],
+            held: vec![false; count],
             gave_up: Vec::new(),
             removed_members: Vec::new(),
             cuts: 0,
-            cables: Vec::new(),
+            cables,
             syncs,
             disks,
             freezers,
         };
-        for disk in (0..NODES).filter_map(|i| testbed.disk(i).ok()) {
+        for disk in (0..count).filter_map(|i| testbed.disk(i).ok()) {
             disk.sync()?;
         }
         Ok(testbed)
@@ -351,7 +367,7 @@ impl Testbed {
         if let Some(site) = self.standby_site() {
             site.supervise();
         }
-        for i in 0..NODES {
+        for i in 0..self.held.len() {
             let node = &mut self.cluster.nodes[i];
             if let Some(status) = node.exit() {
                 let why = format!("{status}; its log ends: {}", node.log_tail(3));

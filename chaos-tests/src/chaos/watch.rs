@@ -49,7 +49,7 @@ impl Watch {
     /// Looks from now on.
     pub fn start(cluster: &TestCluster) -> Self {
         let samples = Arc::new(Mutex::new(Vec::new()));
-        let tasks = cluster.nodes.iter().enumerate().map(|(node, watched)| {
+        let tasks = cluster.data_nodes().iter().enumerate().map(|(node, watched)| {
             let api = watched.rest.clone();
             let samples = Arc::clone(&samples);
             tokio::spawn(async move {

@@ -122,6 +122,7 @@ fn see(world: &World, n: usize) -> Observation {
         progress: None,
         vip: VipStatus::No,
         monitoring: Monitoring {
+            round_trips_ms: super::domains::round_trips_ms(world, n),
             measurements: node.is_outdated.then(|| {
                 Arc::new(Measurements {
                     outdated: vec!["guard".to_owned()],
@@ -308,7 +309,10 @@ fn reach(world: &mut World, n: usize, primary: Primary) {
         (Reachability::Refuses, world.net.latency(&mut world.dice))
     };
     if let Some(run) = world.daemon(n).map(|daemon| daemon.run) {
-        world.after(us, Event::Reached(n, run, primary, found));
+        world.after(
+            us + 2 * world.net.distance_us(n, other),
+            Event::Reached(n, run, primary, found),
+        );
     }
 }
 

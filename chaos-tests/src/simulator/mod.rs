@@ -44,6 +44,7 @@ mod archive;
 mod clients;
 mod daemon;
 mod disks;
+mod domains;
 mod events;
 mod faults;
 mod guard;
@@ -74,8 +75,8 @@ pub use procedure::{Case, Disturbance, Script};
 
 use events::Event;
 use matriarch::cluster::{
-    Act, Command, Epoch, Fitness, MemberName, Outcome, Settings, StandbyCluster, State, SyncMode, Timeline,
-    Vote, apply,
+    Act, Command, CrossSite, Epoch, Fitness, MemberName, Outcome, Settings, StandbyCluster, State, SyncMode,
+    Timeline, Vote, apply,
 };
 use matriarch::node::info;
 use random::SeededRng;
@@ -149,8 +150,12 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
             scenario,
             Scenario::Mix | Scenario::OrdersMix | Scenario::UpgradeMix | Scenario::SiteMix
         );
-    let witnesses = usize::from(plain && dice.chance(25) || scenario == Scenario::CandidateDies);
-    let strict = plain && dice.chance(20) || scenario == Scenario::ReadersAndDie;
+    let has_domains = matches!(scenario, Scenario::DomainLost | Scenario::DomainMix);
+    let witnesses =
+        usize::from(has_domains || plain && dice.chance(25) || scenario == Scenario::CandidateDies);
+    let strict = plain && dice.chance(20)
+        || scenario == Scenario::ReadersAndDie
+        || scenario == Scenario::DomainMix && dice.chance(30);
     let for_ever = (plain && !strict && dice.chance(25)).then(|| (dice.below(3), dice.below(3)));
     let fence_after = if plain && dice.chance(20) { 0 } else { 500 };
     let start_s = if scenario == Scenario::TailLost || dice.chance(50) {
@@ -158,7 +163,7 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
     } else {
         10
     };
-    let config = format!(
+    let mut config = format!(
         "ttl=2000 mode={} strict={} fence={fence_after} start={start_s}{}",
         match mode {
             SyncMode::Off => "off",
@@ -168,9 +173,31 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
         u8::from(strict),
         if has_site { site::SETTING } else { "" }
     );
+    let round_trip_ms = has_domains.then(|| [2, 30, 100][dice.below(3)]);
+    if let Some(ms) = round_trip_ms {
+        let failback_ms = if scenario == Scenario::DomainMix && dice.chance(30) {
+            3_000
+        } else {
+            0
+        };
+        config += &format!(
+            " trip={ms} remote={} failback={failback_ms}",
+            u8::from(mutation != Mutation::SitesIgnored)
+        );
+    }
     let faults = scenario.told(mode, &mut dice);
     let told = format!("{scenario:?} {config} witnesses={witnesses} for_ever={for_ever:?}");
-    let mut world = World::new(dice, mutation, mode, 3, witnesses, trace);
+    let mut world = World::new(
+        dice,
+        mutation,
+        mode,
+        if has_domains { domains::SITES.len() } else { 3 },
+        witnesses,
+        trace,
+    );
+    if let Some(ms) = round_trip_ms {
+        domains::lay_out(&mut world, ms);
+    }
     world.say(|| format!("seed {seed}: {told}"));
     world.net.for_ever = for_ever.filter(|(from, to)| from != to);
     let archives = [
@@ -297,6 +324,11 @@ fn settings_of(config: &str) -> Settings {
             "mode" if value == "on" => settings.synchronous_mode = SyncMode::On,
             "mode" if value == "quorum" => settings.synchronous_mode = SyncMode::Quorum,
             "strict" => settings.synchronous_mode_strict = number == 1,
+            "remote" if number == 1 => settings.synchronous_cross_site = CrossSite::RemoteOnly,
+            "failback" if number > 0 => {
+                (settings.preferred_site, settings.failback_after_ms) =
+                    (Some(domains::SITES[0].to_owned()), number)
+            }
             "fence" => settings.fence_after_ms = number,
             "start" => settings.primary_start_timeout_s = number,
             _ => {}

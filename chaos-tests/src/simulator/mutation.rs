@@ -95,6 +95,8 @@ pub enum Mutation {
     ReceiverAwaited,
     /// A switchover's candidate is elected without the former primary in its synchronous set.
     ElectedAlone,
+    /// A standby at the primary's site acknowledges commits.
+    SitesIgnored,
     /// A standby cluster is promoted without a quorum, which follows later.
     SiteWithoutQuorum,
     /// Elections ignore where the other site's primary stopped.
@@ -103,7 +105,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 44] = [
+    pub const ALL: [Self; 45] = [
         Self::NoWaitByANewLeader,
         Self::WaitFromNoticing,
         Self::AnswerUnconfirmed,
@@ -146,6 +148,7 @@ impl Mutation {
         Self::FollowerAwaitsReaders,
         Self::ReceiverAwaited,
         Self::ElectedAlone,
+        Self::SitesIgnored,
         Self::SiteWithoutQuorum,
         Self::InheritedWalIgnored,
     ];

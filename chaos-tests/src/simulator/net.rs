@@ -1,5 +1,6 @@
 //! The network: every directed link may be cut, lose, delay, double and so reorder what goes over it.
 
+use super::domains::SITES;
 use super::random::SeededRng;
 
 /// How bad the weather is.
@@ -29,6 +30,8 @@ pub struct Net {
     /// A cut that is never healed.
     pub for_ever: Option<(usize, usize)>,
     pub traps: PendingFaults,
+    /// Between nodes at different sites.
+    pub round_trip_ms: u64,
 }
 
 /// Faults that wait for their moment.
@@ -52,6 +55,7 @@ impl Net {
             starved: vec![false; nodes],
             mute: vec![false; nodes],
             for_ever: None,
+            round_trip_ms: 0,
             traps: PendingFaults::default(),
         }
     }
@@ -95,13 +99,24 @@ impl Net {
             return vec![50];
         }
         if raft && self.raft_calm && self.passes(from, to) {
-            return vec![dice.between(150, 800)];
+            return vec![dice.between(150, 800) + self.distance_us(from, to)];
         }
         if !self.passes(from, to) || dice.chance(self.weather.loss) {
             return Vec::new();
         }
         let copies = 1 + u64::from(dice.chance(self.weather.twice));
-        (0..copies).map(|_| self.latency(dice)).collect()
+        (0..copies)
+            .map(|_| self.latency(dice) + self.distance_us(from, to))
+            .collect()
+    }
+
+    /// The constant delay in one direction.
+    pub fn distance_us(&self, from: usize, to: usize) -> u64 {
+        if SITES[from] == SITES[to] {
+            0
+        } else {
+            500 * self.round_trip_ms
+        }
     }
 
     pub fn latency(&self, dice: &mut SeededRng) -> u64 {

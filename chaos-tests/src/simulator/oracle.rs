@@ -158,6 +158,7 @@ fn check_alone(world: &mut World, n: usize, epoch: Epoch) {
 /// A client is told that its write is done.
 pub fn acknowledged(world: &mut World, n: usize, id: u64, epoch: Epoch) {
     world.oracle.acknowledged += 1;
+    super::domains::check_commit(world, n, id);
     check_alone(world, n, epoch);
     let allowed = world.oracle.longest_ttl_ms * 1_006 + 5_000;
     let bounded = world.oracle.bounded_since;

@@ -1,6 +1,7 @@
 //! Scenarios: sequences of faults, each run by itself or against a mutation.
 
 use super::disks::{self, DiskFault};
+use super::domains::lose_site;
 use super::faults::{Fault, FaultTarget};
 use super::mutation::Mutation;
 use super::net::NetworkQuality;
@@ -103,6 +104,10 @@ pub enum Scenario {
     Procedure(Case),
     /// Any such case, with further faults in half of the runs.
     ProcedureMix,
+    /// Five nodes at three sites, of which one is lost; writes must resume.
+    DomainLost,
+    /// The same, with anything at any time.
+    DomainMix,
 }
 
 impl Scenario {
@@ -145,7 +150,9 @@ impl Scenario {
     ];
 
     /// Those that no seed chooses from the list above.
-    const OTHERS: [Self; 10] = [
+    const OTHERS: [Self; 12] = [
+        Self::DomainLost,
+        Self::DomainMix,
         Self::ProcedureMix,
         Self::Mix,
         Self::UpgradeStep,
@@ -227,6 +234,7 @@ impl Scenario {
             Mutation::PromotionAwaitsReaders => (Self::ReadersAndDie, off),
             Mutation::FollowerAwaitsReaders => (Self::ReadersAndDie, sync),
             Mutation::ReceiverAwaited => (Self::ReceiverAndDie, sync),
+            Mutation::SitesIgnored => (Self::DomainLost, sync),
             Mutation::ElectedAlone => (Self::CandidateDies, sync),
             Mutation::SiteWithoutQuorum => (Self::SitePromoted, sync),
             Mutation::InheritedWalIgnored => (Self::SiteBehind, [off, sync][dice.below(2)]),
@@ -242,6 +250,12 @@ impl Scenario {
         let long = 9_000;
         match self {
             Self::Mix => mix(mode, dice),
+            Self::DomainLost => [lose_site(t, long, dice), vec![(t + 6_000, F::Settled)]].concat(),
+            Self::DomainMix => [
+                lose_site(dice.between(3_000, 14_000), dice.between(200, 6_000), dice),
+                mix(mode, dice),
+            ]
+            .concat(),
             Self::Procedure(case) => vec![(3_000, F::Procedure(case))],
             Self::ProcedureMix => {
                 let faults = if dice.chance(50) {

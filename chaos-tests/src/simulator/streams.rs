@@ -102,7 +102,9 @@ pub fn pump(world: &mut World, n: usize) {
             continue;
         };
         stream.sent = upto;
-        stream.last_arrival = stream.last_arrival.max(now + latency);
+        stream.last_arrival = stream
+            .last_arrival
+            .max(now + latency + world.net.distance_us(stream.from, stream.to));
         let us = stream.last_arrival - now;
         world.after(us, Event::Wal(id, upto));
     }
@@ -182,7 +184,9 @@ fn send_feedback(world: &mut World, id: u64, upto: usize) {
     let Some(stream) = world.streams.get_mut(&id) else {
         return;
     };
-    stream.last_feedback = stream.last_feedback.max(now + latency);
+    stream.last_feedback = stream
+        .last_feedback
+        .max(now + latency + world.net.distance_us(stream.from, stream.to));
     let us = stream.last_feedback - now;
     world.after(us, Event::Feedback(id, upto, now));
 }

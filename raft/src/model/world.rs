@@ -26,7 +26,7 @@ use crate::store::log::LogStore;
 use crate::types::{GroupIdentity, Runtime};
 use crate::wire::envelope::seal;
 use crate::wire::stored::NodeBytes;
-use crate::{Latest, join, observe, ticks};
+use crate::{Latest, join, observe, timers};
 
 /// A protection that is removed; the judge has to detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -255,7 +255,7 @@ impl World {
             .starts(site, vote.map(|v| (v.leader_id.term, v.leader_id.node_id)));
         let seed = self.dice().next();
         node.spawn(observe::observe(node.clone()));
-        node.spawn(ticks::pace(node.clone()));
+        node.spawn(Runtime::scope(!seed, timers::run(node.clone())));
         node.spawn(join::reconcile(node.clone()));
         node.spawn(Runtime::scope(seed, form::enter(node.clone(), machine, known)));
     }

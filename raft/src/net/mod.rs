@@ -13,6 +13,7 @@ pub(crate) mod auth;
 pub(crate) mod listen;
 pub(crate) mod pool;
 pub(crate) mod raft;
+pub(crate) mod round_trip;
 pub(crate) mod socket;
 pub mod throttle;
 pub(crate) mod tls;

@@ -1,18 +1,19 @@
 //! Connection pools, one for each peer and lane, and the requests sent over them.
 
 use std::collections::{BTreeSet, HashMap};
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::Latest;
 use crate::machine::Peer;
 use crate::net::auth::{self, Credentials, Refusal};
+use crate::net::round_trip::RoundTrips;
 use crate::net::socket::Frames;
 use crate::net::throttle::Throttle;
 use crate::sequence::Sequence;
@@ -28,8 +29,6 @@ pub(crate) const HANDSHAKE: Duration = Duration::from_secs(2);
 /// peer's kernel acknowledges nothing for so long. Otherwise data for a crashed machine would be retransmitted for
 /// minutes after its return.
 const USER_TIMEOUT_MS: (u32, u32) = (1_000, 5_000);
-/// Time for which a heartbeat's connection is kept without an answer.
-const LATE: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent connection attempts per lane and peer.
 const DIALS: usize = 2;
 /// Maximum number of idle connections per lane and peer.
@@ -176,6 +175,8 @@ pub(crate) struct Pool {
 struct State {
     idle: Vec<Frames>,
     dialing: usize,
+    /// Copies of repeated requests that are on their way.
+    copies: usize,
     failures: u32,
     not_before: Option<Instant>,
     last_error: String,
@@ -207,14 +208,7 @@ impl Pool {
         let until = Instant::now() + deadline;
         let mut frames = self.connected(until).await?;
         let lost = |why: String| CallError::Lost(format!("{}: {why}", self.addr));
-        let mut exchange = Box::pin(async move {
-            let answer = frames.exchange(&bytes).await;
-            (frames, answer)
-        });
-        let Ok((frames, answer)) = timeout_at(until, &mut exchange).await else {
-            if self.lane == Lane::Heartbeat {
-                self.keep(exchange);
-            }
+        let Ok(answer) = timeout_at(until, frames.exchange(&bytes)).await else {
             return Err(lost(format!("no response within {deadline:?}")));
         };
         let answer = answer.map_err(|e| lost(e.to_string()))?;
@@ -226,29 +220,57 @@ impl Pool {
         Ok(response)
     }
 
-    /// Waits for a late answer to a heartbeat, and then uses the connection again: a follower answers late whenever its
-    /// disk is slow, and a new connection for each heartbeat would cost as many handshakes. The connection counts as
-    /// one that is being opened, so that there are never many.
-    fn keep(
+    /// Like [`Pool::call`], but sends another copy on another connection after each `interval`, with at most `most` on their way, and
+    /// returns the first response. So a lost packet costs one interval, and not a TCP retransmission. The other copies complete in the
+    /// background, which keeps their connections.
+    pub(crate) async fn call_repeatedly(
         self: &Arc<Self>,
-        exchange: impl Future<Output = (Frames, io::Result<Vec<u8>>)> + Send + 'static,
-    ) {
-        {
-            let mut state = self.state();
-            if state.dialing >= DIALS {
-                return;
+        request: &Request,
+        deadline: Duration,
+        (interval, most): (Duration, usize),
+    ) -> Result<Response, CallError> {
+        let (results, mut arrived) = mpsc::unbounded_channel();
+        let (until, mut awaited) = (Instant::now() + deadline, 0);
+        while Instant::now() < until {
+            if self.state().copies < most.min(IDLE) {
+                self.state().copies += 1;
+                awaited += 1;
+                let (pool, request, results) = (self.clone(), request.clone(), results.clone());
+                tokio::spawn(async move {
+                    let result = pool.call(&request, deadline).await;
+                    pool.state().copies -= 1;
+                    // Another copy may have been faster.
+                    let _ = results.send(result);
+                });
             }
-            state.dialing += 1;
+            tokio::select! {
+                biased;
+                Some(result) = arrived.recv() => {
+                    awaited -= 1;
+                    if result.is_ok() || awaited == 0 {
+                        return result;
+                    }
+                    // A refused connection fails at once.
+                    sleep(BACKOFF.0).await;
+                }
+                () = sleep(interval) => {}
+            }
         }
-        let pool = self.clone();
-        tokio::spawn(async move {
-            let answered = timeout(LATE, exchange).await;
-            pool.state().dialing -= 1;
-            match answered {
-                Ok((frames, Ok(_))) => pool.put_back(frames),
-                _ => pool.freed.notify_waiters(),
-            }
-        });
+        Err(CallError::Lost(format!(
+            "{}: no response within {deadline:?}",
+            self.addr
+        )))
+    }
+
+    /// Like [`Pool::call`], with the time that it took once there was a connection.
+    pub(crate) async fn timed_call(
+        self: &Arc<Self>,
+        request: &Request,
+        deadline: Duration,
+    ) -> Result<(Response, Duration), CallError> {
+        self.put_back(self.connected(Instant::now() + deadline).await?);
+        let began = Instant::now();
+        Ok((self.call(request, deadline).await?, began.elapsed()))
     }
 
     fn sealed(&self, request: &Request) -> Result<Vec<u8>, CallError> {
@@ -307,6 +329,7 @@ impl Pool {
 
     /// Opens a connection. Runs as a separate task, so that a caller with a short deadline does not cancel it.
     async fn dial(self: Arc<Self>) {
+        let began = Instant::now();
         let dialed = self.dialer.dial(&self.addr, self.to, self.lane).await;
         match dialed {
             Ok(frames) => {
@@ -323,7 +346,7 @@ impl Pool {
                 state.dialing -= 1;
                 state.failures = state.failures.saturating_add(1);
                 let pause = BACKOFF.0 * 2u32.pow(state.failures.min(5) - 1);
-                state.not_before = Some(Instant::now() + pause.min(BACKOFF.1));
+                state.not_before = Some((began + pause.min(BACKOFF.1)).max(Instant::now() + BACKOFF.0));
                 state.last_error = why;
                 drop(state);
                 self.freed.notify_waiters();
@@ -353,6 +376,7 @@ impl Pool {
 /// The connection pools of a node.
 pub(crate) struct Pools {
     dialer: Arc<Dialer>,
+    round_trips: RoundTrips,
     pools: Mutex<HashMap<(String, u64, Lane), Arc<Pool>>>,
 }
 
@@ -360,6 +384,7 @@ impl Pools {
     pub(crate) fn new(dialer: Dialer) -> Pools {
         Pools {
             dialer: Arc::new(dialer),
+            round_trips: RoundTrips::default(),
             pools: Mutex::default(),
         }
     }
@@ -377,6 +402,10 @@ impl Pools {
     /// Members whose peer port refused the last connection.
     pub(crate) fn refusing(&self) -> watch::Receiver<BTreeSet<u64>> {
         self.dialer.refusing.subscribe()
+    }
+
+    pub(crate) fn round_trips(&self) -> &RoundTrips {
+        &self.round_trips
     }
 
     /// Returns the pool of a peer and lane. Opens no connection.
@@ -437,8 +466,10 @@ mod tests {
         let mut peer = Frames::new(accepted.unwrap().0, 1 << 20, 0);
         pool.put_back(Frames::new(called.unwrap(), 1 << 20, 0));
         let request = Request::Message(Vec::new());
-        let late = pool.call(&request, Duration::from_millis(50)).await;
-        assert!(matches!(late, Err(CallError::Lost(_))), "{late:?}");
+        // openraft gives up before the copies do.
+        let heartbeat =
+            pool.call_repeatedly(&request, Duration::from_secs(10), (Duration::from_millis(10), 3));
+        assert!(timeout(Duration::from_millis(50), heartbeat).await.is_err());
         let response = seal(&Response::Append(AppendAnswer::Success)).unwrap();
         let mut answer = async || {
             peer.read().await.unwrap();

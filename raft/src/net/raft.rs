@@ -30,10 +30,10 @@ pub(crate) struct Network {
     pub(crate) pools: Arc<Pools>,
     pub(crate) log: LogStore,
     pub(crate) sequence: Arc<Sequence>,
-    /// Deadline of an append, which waits for the follower's disk. openraft's own limit (a heartbeat interval) would
+    /// Deadline of an append, which waits for the follower's disk. openraft's own limit would
     /// turn every slow sync into a retry on a new connection.
     pub(crate) append: Duration,
-    /// Interval between heartbeats: one that has no answer when the next is sent has failed.
+    /// Interval between heartbeats: one that has no answer by then is sent again.
     pub(crate) heartbeat: Duration,
 }
 
@@ -47,6 +47,7 @@ pub(crate) struct Client {
     addr: String,
     rpc: Arc<Pool>,
     append: Duration,
+    heartbeat: Duration,
 }
 
 impl Network {
@@ -58,10 +59,8 @@ impl Network {
             target,
             addr: node.addr.clone(),
             rpc: self.pools.pool(&node.addr, target, lane),
-            append: match lane {
-                Lane::Heartbeat => self.heartbeat,
-                _ => self.append,
-            },
+            append: self.append,
+            heartbeat: self.heartbeat,
         }
     }
 }
@@ -108,6 +107,20 @@ impl Client {
     /// Sends a request. All Raft requests can be repeated, so it does not matter whether a failed one arrived.
     async fn request(&self, request: &Request, deadline: Duration) -> Result<Response, Failure> {
         self.rpc.call(request, deadline).await.map_err(unreachable)
+    }
+
+    async fn append_request(&self, request: &Request) -> Result<Response, Failure> {
+        let round_trips = self.pools.round_trips();
+        let deadline = self.append + round_trips.allowance();
+        if self.log.is_some() {
+            return self.request(request, deadline).await;
+        }
+        // Those that fit into a round trip, as many that wait for a retransmission, and two for a slow disk.
+        let most = 3 + 2 * round_trips.longest().div_duration_f32(self.heartbeat) as usize;
+        self.rpc
+            .call_repeatedly(request, deadline, (self.heartbeat, most))
+            .await
+            .map_err(unreachable)
     }
 
     async fn vote_request(
@@ -179,7 +192,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let previous = rpc.prev_log_id.as_ref().map(|id| id.index);
         // Read before sending: the follower had these entries when it processed the request.
         let acknowledged = self.sequence.acknowledged(self.target, &rpc.vote);
-        match self.request(&request, self.append).await? {
+        match self.append_request(&request).await? {
             Response::Append(AppendAnswer::Success) => {
                 if let Some(last) = rpc.entries.last().map(|entry| entry.log_id.index).or(previous) {
                     self.sequence.acknowledge(self.target, &rpc.vote, last);

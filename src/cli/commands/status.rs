@@ -7,7 +7,7 @@ use crate::cli::error::{CliError, Style};
 use crate::cli::output::table::Table;
 use crate::cli::{Console, Target};
 use crate::cluster::Severity;
-use crate::health::{Health, MemberHealth, size};
+use crate::health::{Health, MemberHealth, SiteHealth, size};
 use clap::Args;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -158,6 +158,7 @@ pub(crate) fn render(health: &Health, style: Style) -> String {
         "Role",
         "State",
         "Replay lag",
+        "Round trip",
         "Connections",
         "Disk free",
         "Loss survived",
@@ -167,11 +168,21 @@ pub(crate) fn render(health: &Health, style: Style) -> String {
         columns: headings
             .iter()
             .enumerate()
-            .map(|(at, name)| ((*name).to_owned(), (3..6).contains(&at)))
+            .map(|(at, name)| ((*name).to_owned(), (3..7).contains(&at)))
             .collect(),
         rows: health.members.iter().map(row).collect(),
     };
     let _ = write!(output, "\n{}", table.render());
+    if !health.sites.is_empty() {
+        let table = Table {
+            title: None,
+            columns: ["Site", "Members", "Votes", "Loss survived"]
+                .map(|name| (name.to_owned(), name == "Votes"))
+                .into(),
+            rows: health.sites.iter().map(site_row).collect(),
+        };
+        let _ = write!(output, "\n{}", table.render());
+    }
     for alike in health.conditions.chunk_by(|one, next| one.hint == next.hint) {
         for condition in alike {
             let member = condition
@@ -193,9 +204,30 @@ pub(crate) fn render(health: &Health, style: Style) -> String {
     output
 }
 
+fn site_row(site: &SiteHealth) -> Vec<String> {
+    let verdict = match (site.loss_is_survived, &site.outage) {
+        (_, Some(why)) => format!("no: {why}"),
+        (Some(_), None) => "yes".to_owned(),
+        (None, None) => "unknown".to_owned(),
+    };
+    let loss = if site.may_lose_commits {
+        "; acknowledged commits could be lost"
+    } else {
+        ""
+    };
+    let members: Vec<&str> = site.members.iter().map(|name| name.as_str()).collect();
+    vec![
+        site.name.clone(),
+        members.join(", "),
+        site.voters.to_string(),
+        verdict + loss,
+    ]
+}
+
 fn row(member: &MemberHealth) -> Vec<String> {
     let known = [
         member.lag.map(size),
+        member.round_trip_ms.map(|ms| format!("{ms} ms")),
         member
             .connections
             .map(|usage| format!("{} of {}", usage.used, usage.limit)),

@@ -23,7 +23,8 @@ pub(crate) struct Members<'a> {
 }
 
 /// Columns that are left out while they are empty.
-const OPTIONAL: [&str; 4] = [
+const OPTIONAL: [&str; 5] = [
+    "Site",
     "Pending restart",
     "Pending restart reason",
     "Scheduled restart",
@@ -82,7 +83,8 @@ impl Members<'_> {
         let first_optional = columns.len();
         columns.extend(OPTIONAL.map(Column::left));
         let is_used = |at: usize| rows.iter().any(|row| row.get(at) != Some(&"".into()));
-        let keep = |at: usize| at < first_optional || extended || is_used(at);
+        // The site is not shown in a cluster without sites, even in the extended table.
+        let keep = |at: usize| at < first_optional || extended && at > first_optional || is_used(at);
         let title = match system_id {
             Some(id) => format!("Cluster: {} ({id})", self.name),
             None if members.is_empty() => format!("Cluster: {} (uninitialized)", self.name),
@@ -113,6 +115,7 @@ impl Members<'_> {
             mebibytes(member.get("receive_lag")),
             own("replay_lsn"),
             mebibytes(member.get("replay_lag")),
+            own("site"),
             pending.into(),
             reasons(member.get("pending_restart_reason"), format).into(),
             member

@@ -36,6 +36,8 @@ const POKE_REFUSED_EVERY_MS: u64 = 25;
 const REFUSAL_IS_NEW_MS: u64 = 500;
 /// Interval between attempts to transfer Raft leadership away from the primary's node.
 const TRANSFER_EVERY_MS: u64 = 5_000;
+/// By how much another voter must be better placed to get the leadership, so that varying round trips do not move it back.
+const BETTER_BY_MS: u64 = 25;
 
 /// What the leader sees besides the members' reports.
 #[derive(Clone, Copy, Debug)]
@@ -173,7 +175,7 @@ impl Core {
                     Some(silent_holder) => self.seek_hearer(silent_holder, seen, &mut actions),
                     None => None,
                 };
-                actions.extend(transfer.or_else(|| self.stand(judgement.rule, seen)));
+                actions.extend(transfer.or_else(|| self.stand(&judgement, seen)));
             }
         }
         actions
@@ -275,7 +277,8 @@ impl Core {
     }
 
     /// Whether another node should lead although nothing is wrong with Raft.
-    fn stand(&mut self, rule: &str, seen: &LeaderObservation<'_>) -> Option<Action> {
+    fn stand(&mut self, judgement: &Evaluation, seen: &LeaderObservation<'_>) -> Option<Action> {
+        let rule = judgement.rule;
         if !is_stuck(rule) {
             self.stuck_since = None;
         } else if seen.now.since(*self.stuck_since.get_or_insert(seen.now)) > patience_ms(seen.state) {
@@ -294,12 +297,19 @@ impl Core {
         let settled = rule == crate::decide::rules::HEALTHY && seen.state.is_confirmed();
         let holder = seen.state.primacy.holder();
         let is_due = settled && seen.now.since(self.transferred_at) > TRANSFER_EVERY_MS;
+        is_due.then_some(())?;
+        let cost = |id: &u64| judgement.leader_costs.get(id).copied();
         let to = *seen
             .caught_up
-            .first()
-            .filter(|_| is_due && holder == Some(seen.me))?;
+            .iter()
+            .min_by_key(|id| cost(id).unwrap_or(u64::MAX))?;
+        let why = if holder == Some(seen.me) {
+            "because this node runs the primary".to_owned()
+        } else {
+            let is_better = cost(&to)? + BETTER_BY_MS < cost(&seen.state.member(seen.me)?.info.raft_id)?;
+            is_better.then(|| "whose location allows a faster failover".to_owned())?
+        };
         self.transferred_at = seen.now;
-        let why = "because this node runs the primary".to_owned();
         Some(Action::Transfer { to, why })
     }
 }

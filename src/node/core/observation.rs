@@ -331,7 +331,7 @@ impl Observation {
     }
 
     /// The servers to clone from, in order of preference: streaming standbys with the tag `clonefrom`, the primary, and the other
-    /// streaming standbys. Never empty.
+    /// streaming standbys; but all at this node's site first. Never empty.
     pub(super) fn clone_sources(&self, primary: Endpoint) -> Vec<Endpoint> {
         let age_ms = self.now.since(self.answer.at);
         let standbys = |clonefrom: bool| {
@@ -343,7 +343,17 @@ impl Observation {
                 member.info.postgres.clone().filter(|_| there && fits)
             })
         };
-        standbys(true).chain([primary]).chain(standbys(false)).collect()
+        let mut all: Vec<Endpoint> = standbys(true).chain([primary]).chain(standbys(false)).collect();
+        let local = || {
+            self.state
+                .members
+                .values()
+                .filter(|member| member.info.site == self.config.site)
+        };
+        all.sort_by_key(|source| {
+            self.config.site.is_some() && local().all(|member| member.info.postgres.as_ref() != Some(source))
+        });
+        all
     }
 
     /// The newest timeline of any member's data.

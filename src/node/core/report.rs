@@ -32,6 +32,7 @@ pub fn info(config: &Config, raft_id: u64, ledger: &Facts) -> MemberInfo {
         raft_addr: config.raft.self_addr.clone(),
         api_url: format!("{scheme}://{}/patroni", config.restapi.connect_address),
         postgres: config.postgresql.as_ref().map(|section| section.connect.clone()),
+        site: config.site.clone(),
         tags: config.tags.clone(),
         incarnation: ledger.incarnation,
         found_data: ledger.found_data,

@@ -2,7 +2,7 @@
 
 use super::data::DataDirStatus;
 use super::observation::Observation;
-use crate::cluster::{Epoch, Lsn, Moment, Timeline, WalEnd};
+use crate::cluster::{Epoch, Lsn, Moment, Promotion, Timeline, WalEnd};
 use crate::decide::duty::Data;
 use crate::postgres::Probe;
 
@@ -61,7 +61,12 @@ impl Standby {
             return None;
         }
         let (state, now) = (&seen.state, seen.now);
-        let streaming = probe.is_streaming();
+        // A standby that has replayed beyond a fork requests its old timeline again and again, and is shown as streaming during each
+        // round trip.
+        let is_past =
+            |next: &Promotion| Some(next.parent) == probe.timeline && Some(next.switch) < probe.replayed;
+        let is_beyond_fork = probe.timeline < state.timeline() && state.timelines.iter().any(is_past);
+        let streaming = probe.is_streaming() && !is_beyond_fork;
         let well = seen.primary_endpoint(false).is_some();
         if streaming && well && state.is_confirmed() && probe.timeline == state.timeline() {
             self.streamed_in = Some((pid, state.epoch));

@@ -19,6 +19,7 @@ use crate::cluster::{
     Act, MemberName, ProcedureOutcome, Refusal, Report, RestartPhase, Revision, RollingRestart, State,
     Switchover, SwitchoverUnderWay, SyncMode, Work, refusal,
 };
+use crate::decide::sites::is_local_standby;
 use crate::decide::slots::is_promotable;
 use crate::decide::switchover::{choose_candidate, knows_slots};
 use crate::decide::sync::may_acknowledge;
@@ -439,7 +440,8 @@ fn all_healthy(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<(), 
         let copy = healthy(evidence, name)?.info.incarnation;
         let should_count = is_quorum
             && Some(name) != state.primacy.holder()
-            && state.member(name).is_some_and(may_acknowledge);
+            && state.member(name).is_some_and(may_acknowledge)
+            && !is_local_standby(state, evidence.view.settings, name);
         if should_count && !state.sync.acknowledges(name, copy) {
             return Err(Waiting(format!("{name} is not a synchronous standby yet")));
         }

@@ -394,6 +394,12 @@ fn complete(upgrade: &Upgrade, confirmed: u32, view: &View<'_>) -> Result<Step, 
         members,
         count,
     };
+    if view.settings.always_crosses_sites() && !crate::decide::sites::crosses(state, &quorum) {
+        return Err(refusal!(
+            "no standby of PostgreSQL {} at another site is known to have caught up",
+            upgrade.target
+        ));
+    }
     let change = Act::ChangeVersion {
         epoch: state.epoch.next(),
         quorum: Some(quorum).filter(|_| view.settings.synchronous_mode != SyncMode::Off),
@@ -516,7 +522,16 @@ pub fn standbys_needed(state: &State, settings: &Settings) -> u32 {
         SyncMode::Off => 1,
         SyncMode::On | SyncMode::Quorum => settings.synchronous_node_count.max(1),
     };
-    wanted.min(u32::try_from(standbys(state).count()).unwrap_or(u32::MAX))
+    // All of them form its first quorum, which must require more than those at the primary's site.
+    let is_local = |name: &&MemberName| {
+        settings.crosses_sites()
+            && state
+                .primacy
+                .holder()
+                .is_none_or(|primary| !state.are_apart(primary, name))
+    };
+    let wanted = (wanted as usize).max(standbys(state).filter(is_local).count() + 1);
+    u32::try_from(wanted.min(standbys(state).count())).unwrap_or(u32::MAX)
 }
 
 /// Checks that this kind of cluster can be upgraded.

@@ -47,7 +47,7 @@ impl<'a> NodeFiles<'a> {
         standby: Option<&mut TestCluster>,
     ) -> Result<Arc<ClientConfig>, Error> {
         let mut files = self.generate(cluster, SCOPE)?;
-        for file in &mut files {
+        for file in files.iter_mut().take(cluster.data_nodes().len()) {
             file["vip"] = json!({"address": format!("{VIRTUAL_IP}/24"), "interface": "eth0"});
         }
         let Some(standby) = standby else {
@@ -82,6 +82,18 @@ impl<'a> NodeFiles<'a> {
             .arg(&made)
             .arg("--bin-dir")
             .arg(plain::bin_dir())
+            .args(
+                nodes
+                    .clone()
+                    .zip(cluster.options.sites)
+                    .map(|(node, site)| format!("--site={site}={}", node.name)),
+            )
+            .args(
+                cluster
+                    .options
+                    .witness
+                    .map(|node| format!("--witness={}", cluster.nodes[node].name)),
+            )
             .args(nodes.map(|node| format!("{}={}", node.name, node.ip)))
             .output()?;
         if !output.status.success() {
@@ -113,13 +125,19 @@ impl<'a> NodeFiles<'a> {
     }
 
     fn adapt(&self, file: &mut Value, node: &Node, cluster: &TestCluster) -> Result<(), Error> {
+        file["raft"]["data_dir"] = json!(node.dir.join("raft"));
+        if file.get("postgresql").is_none() {
+            return Ok(());
+        }
         let (archive_command, restore_command) = self.archive.commands(node)?;
         file["proxy"] = json!({});
-        file["raft"]["data_dir"] = json!(node.dir.join("raft"));
         list(&mut file["bootstrap"]["initdb"]).extend([json!({"locale": "C"}), json!({"wal-segsize": 1})]);
         let shared = &mut file["bootstrap"]["dcs"];
         shared["ttl"] = json!(cluster.options.ttl);
         shared["synchronous_mode"] = json!(cluster.options.synchronous_mode.unwrap_or("off"));
+        if cluster.options.synchronous_mode.is_none() {
+            shared["synchronous_cross_site"] = json!("any");
+        }
         shared["postgresql"]["parameters"]["wal_level"] = json!("logical");
         let postgresql = &mut file["postgresql"];
         postgresql["data_dir"] = json!(node.data_dir());

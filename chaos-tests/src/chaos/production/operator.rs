@@ -109,7 +109,7 @@ impl Terminal {
             netns: network.node(first_port + index),
             file: node_file(node),
         };
-        cluster.nodes.iter().enumerate().map(terminal).collect()
+        cluster.data_nodes().iter().enumerate().map(terminal).collect()
     }
 
     /// Runs `matriarch` with these space-separated arguments, and returns its standard output.

@@ -34,7 +34,7 @@ impl Server {
             ip: node.ip,
             port: POSTGRES_PORT,
         };
-        cluster.nodes.iter().map(server).collect()
+        cluster.data_nodes().iter().map(server).collect()
     }
 
     /// A server on the clients' loopback interface.

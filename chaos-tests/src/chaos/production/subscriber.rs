@@ -31,7 +31,11 @@ pub struct Subscriber {
 impl Subscriber {
     /// A subscriber below `dir` that connects to whichever node of the cluster is the primary.
     pub fn new(dir: &Path, cluster: &TestCluster, authorities: &Path) -> Self {
-        let hosts: Vec<String> = cluster.nodes.iter().map(|node| node.ip.to_string()).collect();
+        let hosts: Vec<String> = cluster
+            .data_nodes()
+            .iter()
+            .map(|node| node.ip.to_string())
+            .collect();
         Self {
             server: Server::local("the subscriber", POSTGRES_PORT + 1),
             retired: Vec::new(),

@@ -10,6 +10,7 @@
 //! files in this directory are then out of date, so only their names and addresses are used.
 
 mod certificates;
+mod layout;
 
 use crate::cli::secrets::secret;
 use crate::cli::{CliError, CommandStatus, Console, refused};
@@ -63,6 +64,8 @@ pub struct Init {
     renew: bool,
     #[command(flatten)]
     new: NewCluster,
+    #[command(flatten)]
+    layout: layout::Layout,
 }
 
 #[derive(Args, Debug, Default, PartialEq)]
@@ -192,6 +195,15 @@ impl Init {
             members(&self.nodes, &known)?
         };
         let template = self.template(console)?;
+        self.layout.check(
+            &wanted,
+            template.as_ref().is_some_and(|template| template.has("site")),
+        )?;
+        if known.is_empty() && !self.renew && wanted.iter().all(|node| self.layout.is_witness(node)) {
+            return Err(refused!(
+                "all nodes are witnesses. Hint: at least one must run PostgreSQL"
+            ));
+        }
         let mut secrets = Secrets::new();
         if let Some(file) = &self.new.passphrase_file {
             let passphrase = secrets.passphrase.insert(console.read(file)?.trim().to_owned());
@@ -239,7 +251,7 @@ impl Init {
             // The node file of an existing node may have been edited there.
             let (files, then) = match text {
                 Some(text) => (
-                    write(&place.join("node.yml"), &text).map(|()| &["*"][..])?,
+                    write(&place.join("node.yml"), &self.layout.apply(member, &text)).map(|()| &["*"][..])?,
                     "systemctl enable --now matriarch && systemctl reload matriarch",
                 ),
                 None => (&CERTIFICATE_FILES[..], "systemctl reload matriarch"),
@@ -418,6 +430,11 @@ impl Init {
         let vip = self.new.vip.map_or_else(String::new, |vip| {
             format!("\n# Virtual IP, assigned to the primary.\nvip:\n  address: '{vip}'\n")
         });
+        let cross_site = if self.layout.spreads(all) {
+            "    synchronous_cross_site: remote_only   # that standby is at another site\n"
+        } else {
+            ""
+        };
         let data_dir = self.new.data_dir.clone();
         let data_dir = data_dir.unwrap_or_else(|| Path::new("/var/lib/postgresql").join(scope));
         let bin_dir = self.new.bin_dir.as_ref();
@@ -456,7 +473,7 @@ bootstrap:
 {from_backup}  dcs:
     ttl: 2                      # duration of the primary's lease in seconds; determines the failover time
     synchronous_mode: quorum    # commits wait for one standby, so a failover loses no acknowledged commit
-    postgresql:
+{cross_site}    postgresql:
       use_pg_rewind: true
       use_slots: true
       parameters:
@@ -694,6 +711,7 @@ mod tests {
         let nodes = ["10.0.0.11", "10.0.0.12", "10.0.0.13"].map(str::to_owned);
         let all = members(&nodes, &[]).unwrap();
         let init = Init {
+            layout: Default::default(),
             nodes: nodes.to_vec(),
             scope: "cluster1".to_owned(),
             output: None,

@@ -1,0 +1,100 @@
+//! The sites and the witnesses of the nodes that `init` generates.
+
+use super::{Member, is_plain};
+use crate::cli::{CliError, refused};
+use crate::cluster::Failure;
+use clap::Args;
+use std::collections::BTreeSet;
+
+#[derive(Args, Debug, Default, PartialEq)]
+#[command(next_help_heading = "Options for several sites")]
+pub(super) struct Layout {
+    /// Site of these nodes, such as dc1=a1,a2; repeat it for each site. Commits then wait for a standby at another site
+    #[arg(long, value_name = "SITE=NODE,...", value_parser = parse_site, conflicts_with_all = ["renew", "is_move"])]
+    site: Vec<(String, Vec<String>)>,
+    /// Node that votes but runs no PostgreSQL
+    #[arg(long, value_name = "NODE", conflicts_with_all = ["renew", "is_move"])]
+    witness: Vec<String>,
+}
+
+impl Layout {
+    /// Checks that the options name these nodes, and that each has one site or none has any. `needs_site`: the cluster has sites.
+    pub(super) fn check(&self, nodes: &[Member], needs_site: bool) -> Result<(), CliError> {
+        let placed = || self.site.iter().flat_map(|(_, names)| names);
+        if let Some(name) = placed()
+            .chain(&self.witness)
+            .find(|name| nodes.iter().all(|node| node.name != **name))
+        {
+            return Err(refused!(
+                "no new node is named {name}. Hint: name the nodes, as in {name}=10.0.0.11"
+            ));
+        }
+        let misplaced = nodes
+            .iter()
+            .find(|node| placed().filter(|name| **name == node.name).count() != 1);
+        match misplaced.filter(|_| needs_site || !self.site.is_empty()) {
+            Some(Member { name, .. }) => Err(refused!(
+                "node {name} must be at exactly one site. Hint: specify --site SITE={name} once"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn is_witness(&self, node: &Member) -> bool {
+        self.witness.contains(&node.name)
+    }
+
+    fn site_of(&self, node: &Member) -> Option<&str> {
+        self.site
+            .iter()
+            .find(|(_, names)| names.contains(&node.name))
+            .map(|(site, _)| site.as_str())
+    }
+
+    /// Whether the nodes with data are at several sites.
+    pub(super) fn spreads(&self, nodes: &[Member]) -> bool {
+        let with_data = nodes.iter().filter(|node| !self.is_witness(node));
+        with_data
+            .filter_map(|node| self.site_of(node))
+            .collect::<BTreeSet<_>>()
+            .len()
+            > 1
+    }
+
+    /// Sets the site in a node file in block style, and removes the sections that a witness does not have, with their comments.
+    pub(super) fn apply(&self, node: &Member, text: &str) -> String {
+        const WITH_DATA: [&str; 6] = ["backup", "bootstrap", "postgresql", "proxy", "vip", "watchdog"];
+        let (mut result, mut comments, mut keeps) = (String::new(), String::new(), true);
+        for line in text.split_inclusive('\n') {
+            comments += line;
+            if line.starts_with(['#', '\n']) {
+                continue;
+            }
+            let key = line
+                .split_once(':')
+                .map(|(key, _)| key)
+                .filter(|key| !key.starts_with(' '));
+            keeps = key.map_or(keeps, |key| {
+                key != "site" && !(self.is_witness(node) && WITH_DATA.contains(&key))
+            });
+            result.extend(Some(std::mem::take(&mut comments)).filter(|_| keeps));
+            result.extend(
+                self.site_of(node)
+                    .filter(|_| key == Some("name"))
+                    .map(|site| format!("site: '{site}'\n")),
+            );
+        }
+        result + &comments
+    }
+}
+
+fn parse_site(text: &str) -> Result<(String, Vec<String>), Failure> {
+    match text.split_once('=') {
+        Some((site, names)) if is_plain(site, &['-', '_', '.']) && !names.is_empty() => {
+            Ok((site.to_owned(), names.split(',').map(str::to_owned).collect()))
+        }
+        _ => Err(Failure::permanent(
+            "expected a site and the names of its nodes, such as dc1=a1,a2",
+        )),
+    }
+}

@@ -1,0 +1,144 @@
+//! Sites are failure domains within one cluster. They only influence choices that are safe anyway: the synchronous set, the winner
+//! among equal candidates, and the Raft leader (`docs/design.md`, section 5).
+
+use super::rules::{Verdict, healthy_epoch};
+use super::switchover::{self, choose_candidate};
+use super::sync::may_acknowledge;
+use super::view::{ReceivedReport, View};
+use crate::cluster::{CrossSite, Member, MemberName, Quorum, Refusal, Settings, State, Work, refusal};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What it counts against a Raft leader that it would be lost together with the primary, or with standbys, in milliseconds of distance.
+const WITH_PRIMARY_MS: u64 = 10_000;
+const WITH_STANDBYS_MS: u64 = 75;
+
+/// Whether every commit that this quorum acknowledges is also at another site than its primary's.
+pub fn crosses(state: &State, quorum: &Quorum) -> bool {
+    let local = quorum
+        .members
+        .keys()
+        .filter(|name| !state.are_apart(&quorum.primary, name));
+    local.count() < quorum.count as usize
+}
+
+/// Whether `synchronous_cross_site` leaves this member out of the synchronous set for being at the primary's site. It can be elected all
+/// the same.
+pub fn is_local_standby(state: &State, settings: &Settings, name: &MemberName) -> bool {
+    let is_local = state
+        .primacy
+        .last()
+        .is_some_and(|(primary, _)| !state.are_apart(primary, name));
+    settings.crosses_sites() && is_local && state.member(name).is_some_and(may_acknowledge)
+}
+
+/// Whether this member is at the site that should have the next primary.
+pub(super) fn is_preferred(view: &View<'_>, name: &MemberName) -> bool {
+    let last = || view.state.site(view.state.primacy.last()?.0);
+    let preferred = view.settings.preferred_site.as_deref().or_else(last);
+    preferred.is_some() && preferred == view.state.site(name)
+}
+
+/// The rule that returns the primary to `preferred_site`. Each attempt starts the period again.
+pub(super) fn failback(view: &View<'_>) -> Option<Verdict> {
+    let (state, period_ms) = (view.state, view.settings.failback_after_ms);
+    let site = view.settings.preferred_site.as_ref().filter(|_| period_ms > 0)?;
+    let primary = healthy_epoch(view).and(view.holding())?;
+    let is_idle = state.switchover.is_none()
+        && !state.pause.is_on()
+        && state
+            .running()
+            .all(|procedure| matches!(procedure.work, Work::Backup(_)));
+    (is_idle
+        && primary.report.serves
+        && state.sync.is_settled()
+        && !is_preferred(view, primary.report.member()))
+    .then_some(())?;
+    let since = view.held_since.max(view.switchover_since);
+    let is_stable = |name: &&MemberName| {
+        view.fresh(name)
+            .is_some_and(|heard| view.now.since(heard.steady_since.max(since)) >= period_ms)
+    };
+    let stable = state
+        .members
+        .keys()
+        .filter(|name| is_preferred(view, name))
+        .filter(is_stable);
+    let ready = stable.filter_map(|name| choose_candidate(view, Some(name)).ok());
+    let to = ready.min_by_key(|name| super::candidate::preference(view, name))?;
+    let reason = format!(
+        "{to} at the preferred site {site} has been streaming for {} s; switching over to it",
+        period_ms / 1_000
+    );
+    switchover::request(view, to, reason)
+}
+
+/// How unsuitable each voter is as the Raft leader, in milliseconds, by Raft id. Only those are listed that reach every voter that the
+/// primary reaches.
+pub fn leader_costs(view: &View<'_>) -> BTreeMap<u64, u64> {
+    let Some(primary) = view.holding().map(|heard| &heard.report) else {
+        return BTreeMap::new();
+    };
+    let reached = &primary.monitoring.round_trips_ms;
+    let cost = |heard: &ReceivedReport| {
+        let (info, own) = (&heard.report.info, &heard.report.monitoring.round_trips_ms);
+        reached
+            .keys()
+            .all(|id| *id == info.raft_id || own.contains_key(id))
+            .then_some(())?;
+        let has_data = |member: &Member| member.info.site == info.site && !member.is_witness();
+        let risk_ms = match &info.site {
+            None => WITH_STANDBYS_MS,
+            site if *site == primary.info.site => WITH_PRIMARY_MS,
+            _ if view.state.members.values().any(has_data) => WITH_STANDBYS_MS,
+            _ => 0,
+        };
+        Some((info.raft_id, reached.get(&info.raft_id)? + risk_ms))
+    };
+    view.state
+        .members
+        .keys()
+        .filter_map(|name| view.fresh(name))
+        .filter_map(cost)
+        .collect()
+}
+
+/// Checks that these members, apart from `without`, can meet `synchronous_cross_site`.
+///
+/// # Errors
+/// One has no site, or all that may acknowledge commits are at the same one.
+pub fn check_layout(state: &State, without: Option<&MemberName>) -> Result<(), Refusal> {
+    let mut sites = BTreeSet::new();
+    for (name, member) in &state.members {
+        if Some(name) != without && !state.is_removed(name) && may_acknowledge(member) {
+            sites.insert(state.site(name).ok_or_else(|| refusal!(Unsuitable, "synchronous_cross_site: member {name} has no site. Hint: set site in its node file, and reload it"))?);
+        }
+    }
+    if sites.len() < 2 {
+        return Err(refusal!(
+            Unsuitable,
+            "synchronous_cross_site: members at two sites must be able to acknowledge commits. Hint: add a member at another site, without the tags nosync and nofailover"
+        ));
+    }
+    Ok(())
+}
+
+/// Checks a change of the dynamic configuration against the members.
+///
+/// # Errors
+/// It sets a policy that they cannot meet, or names a site that has no data.
+pub fn check_settings(state: &State, old: &Settings, new: &Settings) -> Result<(), Refusal> {
+    let is_new = old.synchronous_cross_site == CrossSite::Any && new.synchronous_cross_site != CrossSite::Any;
+    if is_new || new.always_crosses_sites() && !old.always_crosses_sites() {
+        check_layout(state, None)?;
+    }
+    let is_there = |member: &Member| member.info.site == new.preferred_site && !member.is_witness();
+    match &new.preferred_site {
+        Some(site) if new.preferred_site != old.preferred_site && !state.members.values().any(is_there) => {
+            Err(refusal!(
+                Unsuitable,
+                "preferred_site: no member with data is at site {site}. Hint: `matriarch status` lists the sites"
+            ))
+        }
+        _ => Ok(()),
+    }
+}
