@@ -101,6 +101,12 @@ async fn configure(cluster: &TestCluster, change: &str) -> (u16, String) {
     cluster.nodes[4].rest.order("PATCH", "/config", change).await
 }
 
+/// Opening a connection then takes just less than the deadline of the first request.
+#[test]
+fn a_cluster_forms_at_110_ms() {
+    at_sites(THREE, 110, async |_| {});
+}
+
 #[test]
 fn the_defaults_work_at_150_ms_with_packet_loss() {
     at_sites(THREE, 150, async |testbed| {

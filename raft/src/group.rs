@@ -144,7 +144,7 @@ impl Group {
         };
         // The timeout below fires first and closes the connection by dropping the call.
         let request = Request::Message(message);
-        match timeout(deadline, pool.call(&request, deadline * 2)).await {
+        match timeout(deadline, pool.call(&request, deadline + deadline / 16)).await {
             Ok(Ok(Response::Message(answer))) => Ok(answer),
             Ok(Ok(Response::Refused(why) | Response::Removed(why))) => Err(unreachable(why)),
             Ok(Ok(other)) => Err(unreachable(format!("unexpected response: {other:?}"))),

@@ -207,6 +207,14 @@ impl Pool {
         }
         let until = Instant::now() + deadline;
         let mut frames = self.connected(until).await?;
+        // Connecting takes four round trips. Without time for a fifth, every attempt would close the connection that it has opened.
+        if Instant::now() + deadline / 4 > until {
+            self.put_back(frames);
+            return Err(CallError::NotSent(format!(
+                "the connection to {} was established too late",
+                self.addr
+            )));
+        }
         let lost = |why: String| CallError::Lost(format!("{}: {why}", self.addr));
         let Ok(answer) = timeout_at(until, frames.exchange(&bytes)).await else {
             return Err(lost(format!("no response within {deadline:?}")));
