@@ -148,6 +148,7 @@ chaos-restore: prepare
 # Run random faults and operator commands against a production-like cluster in its own network, then audit every copy of the data.
 # Requires root. SEED=7 repeats a schedule; MODE=async|on|quorum sets the replication mode.
 # ROUND_TRIP=30 uses two data sites and a witness that are so many milliseconds apart.
+# SITE_SWITCHES=22 instead switches so many times between two clusters, each time with a fault.
 # ONLY=kill-primary,cut-primary or EXCEPT=... selects faults (see target/release/chaos --list).
 # PG=18 selects the PostgreSQL version. SITES=2 adds a standby cluster. PROFILE=bare runs only the three nodes.
 # UPGRADE=18 upgrades to that version during the run and takes a new backup; with PROFILE=bare, it upgrades and rolls back repeatedly.
@@ -162,7 +163,7 @@ chaos: prepare
 	$(if $(UPGRADE),$(if $(filter bare,$(PROFILE)),,PGBACKREST=$$(.ci/pgbackrest $(UPGRADE)); export PGBACKREST;)) \
 	target/release/chaos --minutes $(MINUTES) --mode $(MODE) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
 	  $(if $(EXCEPT),--except $(EXCEPT)) $(if $(SITES),--sites $(SITES)) $(if $(PROFILE),--profile $(PROFILE)) \
-	  $(if $(UPGRADE),--upgrade $(UPGRADE)) $(if $(ROUND_TRIP),--round-trip $(ROUND_TRIP))
+	  $(if $(UPGRADE),--upgrade $(UPGRADE)) $(if $(ROUND_TRIP),--round-trip $(ROUND_TRIP)) $(if $(SITE_SWITCHES),--site-switches $(SITE_SWITCHES))
 
 prepare:
 	@.ci/prepare

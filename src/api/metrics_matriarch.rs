@@ -72,6 +72,9 @@ pub(super) fn our_metrics(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
     if let Some(guard) = &facts.vitals.guard {
         guard_metrics(out, guard);
     }
+    if let Some(lag) = facts.report.upstream_lag() {
+        out.gauge("matriarch_upstream_lag_bytes", "Bytes of WAL on the upstream primary that this standby leader has not received; absent while unknown.", lag);
+    }
     if let Some(upgrade) = facts.state.upgrade() {
         out.gauge(
             "matriarch_upgrade_target_version",

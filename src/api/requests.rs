@@ -14,7 +14,7 @@ use super::query::decoded;
 use super::wire::Reply;
 use crate::cluster::{
     BackupRequest, ClusterRequest, Epoch, Lsn, MemberName, NodeRequest, RecoveryTarget, Refusal,
-    RequestResult, RestoreMode, RestorePlan, ResultCode, Revision, SwitchoverRequest, Timeline,
+    RequestResult, RestoreMode, RestorePlan, ResultCode, Revision, SiteRequest, SwitchoverRequest, Timeline,
     UpgradeRequest, refusal,
 };
 use crate::config;
@@ -104,14 +104,40 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
             Ok(Cluster(ClusterRequest::Bootstrap { without }))
         }),
         ("POST", "promote-cluster") => (Required, |body| {
-            let (token, without) = (string(body, "token")?, is_true(body, "without_token"));
-            if token.is_some() == without {
-                return Err(refusal!(
-                    Invalid,
-                    "exactly one of token and without_token is required"
-                ));
-            }
-            Ok(Cluster(ClusterRequest::PromoteCluster { token }))
+            let request = match (
+                string(body, "token")?,
+                is_true(body, "without_token"),
+                is_true(body, "detach"),
+            ) {
+                (Some(token), false, false) => SiteRequest::Promote(token.parse()?),
+                (None, true, false) => SiteRequest::TakeOver,
+                (None, false, true) => SiteRequest::Detach,
+                _ => {
+                    return Err(refusal!(
+                        Invalid,
+                        "exactly one of token, without_token and detach is required"
+                    ));
+                }
+            };
+            Ok(Cluster(ClusterRequest::Site(request)))
+        }),
+        ("POST", "site") => (Required, |body| {
+            let request = match (
+                string(body, "issue")?,
+                string(body, "decline")?,
+                string(body, "forget")?,
+            ) {
+                (Some(id), None, None) => SiteRequest::Issue(id.parse()?),
+                (None, Some(token), None) => SiteRequest::Decline(token.parse()?),
+                (None, None, Some(id)) => SiteRequest::Forget(id.parse()?),
+                _ => {
+                    return Err(refusal!(
+                        Invalid,
+                        "exactly one of issue, decline and forget is required"
+                    ));
+                }
+            };
+            Ok(Cluster(ClusterRequest::Site(request)))
         }),
         ("POST", "members") => (Required, |body| {
             let member = member_name(body)?;

@@ -56,7 +56,7 @@ fn endpoint(request: &ApiRequest<'_>, facts: &Facts) -> Option<Reply> {
             Some(body) => ok(body),
             None => Reply::error(StatusCode::BAD_GATEWAY, "failsafe_mode is off"),
         },
-        "procedures" => procedures(request, facts),
+        "procedures" | "site" => procedures(request, facts),
         "metrics" => Reply::text(metrics_text(facts, now, request.refused)),
         "status" => ok(health_document(facts, now)),
         "explain" => ok(explain_document(facts, now)),
@@ -83,7 +83,7 @@ pub(super) fn id(path: &str) -> Option<u64> {
     path.trim_start_matches('/').split('/').nth(1)?.parse().ok()
 }
 
-/// `GET /procedures` and `GET /procedures/ID`. A node without contact to the Raft leader cannot know how they stand.
+/// `GET /procedures`, `GET /procedures/ID` and `GET /site`. A node without contact to the Raft leader cannot know how they stand.
 fn procedures(request: &ApiRequest<'_>, facts: &Facts) -> Reply {
     if facts.last_seen == Moment(0)
         || request.now.since(facts.last_seen) >= Facts::patience_ms(&facts.settings)
@@ -91,6 +91,12 @@ fn procedures(request: &ApiRequest<'_>, facts: &Facts) -> Reply {
         return Reply::error(
             StatusCode::SERVICE_UNAVAILABLE,
             "This node has no contact with the Raft leader",
+        );
+    }
+    if request.path.trim_matches('/') == "site" {
+        return Reply::json(
+            StatusCode::OK,
+            dumps(&crate::procedure::site_switch::status::SiteStatus::of(facts)),
         );
     }
     let all = Procedures::of(facts, request.now);

@@ -503,7 +503,7 @@ impl ApiState {
 fn wants_latest(request: &Request) -> bool {
     let agreed = matches!(
         segment(request.uri().path()),
-        "cluster" | "config" | "history" | "procedures"
+        "cluster" | "config" | "history" | "procedures" | "site"
     );
     let word = request.headers().get(header::CACHE_CONTROL);
     agreed && request.method().is_safe() && word.is_some_and(|word| word == "no-cache")

@@ -80,7 +80,9 @@ impl Client {
                 Ok(document) => return Ok((document, reply.tag)),
                 Err(_) => "response is not valid JSON".to_owned(),
             },
-            503 if path == "/procedures" => "node has no contact with the Raft leader".to_owned(),
+            503 if matches!(path, "/procedures" | "/site") => {
+                "node has no contact with the Raft leader".to_owned()
+            }
             503 => "node is still starting".to_owned(),
             other => format!("unexpected HTTP status {other}"),
         }))

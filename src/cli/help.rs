@@ -26,7 +26,13 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Upgrades and standby clusters",
-        &["upgrade", "demote-cluster", "promote-cluster", "procedure"],
+        &[
+            "upgrade",
+            "site",
+            "demote-cluster",
+            "promote-cluster",
+            "procedure",
+        ],
     ),
     ("Installation", &["init", "check", "migrate", "run", "demo"]),
     (

@@ -111,6 +111,8 @@ pub enum Command {
     DemoteCluster(At<commands::demote_cluster::DemoteCluster>),
     /// Promote a standby cluster
     PromoteCluster(At<commands::promote_cluster::PromoteCluster>),
+    /// Switch between this cluster and a standby cluster, or list them
+    Site(At<commands::site::SiteCommand>),
     /// Upgrade PostgreSQL to a new major version, with optional rollback
     Upgrade(At<commands::upgrade::UpgradeCommand>),
     /// Take, list and test backups
@@ -207,6 +209,7 @@ impl Command {
             Self::Resume(at) => asked!(at, false),
             Self::DemoteCluster(at) => asked!(at),
             Self::PromoteCluster(at) => asked!(at),
+            Self::Site(at) => asked!(at),
             Self::Upgrade(at) => asked!(at),
             Self::Backup(at) => asked!(at),
             Self::Restore(at) => asked!(at),

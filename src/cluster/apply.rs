@@ -11,6 +11,7 @@ use super::member::{Fitness, Member, MemberInfo};
 use super::pause::Pause;
 use super::primacy::{Origin, Primacy};
 use super::procedure::Procedure;
+use super::remote::{ClusterId, ClusterRole, Handover};
 use super::state::State;
 use super::sync::{Quorum, Sync};
 use super::wal::{Timeline, WalEnd};
@@ -28,6 +29,13 @@ pub fn apply(state: &mut State, command: &Command, vote: Vote) -> Outcome {
     if let Err(why) = change(&mut next, &command.act) {
         return Outcome::Refused(why.message);
     }
+    if matches!(command.act, Act::Bootstrap { .. }) {
+        next.handover = Handover {
+            id: ClusterId::derive(vote.node, command.at_ms),
+            ..Handover::default()
+        };
+    }
+    next.lossless_since = lossless_since(state, &next);
     next.prune_wal_checks();
     switchover::follow_up(state, &mut next, &command.act);
     if next == *state {
@@ -42,6 +50,17 @@ pub fn apply(state: &mut State, command: &Command, vote: Vote) -> Outcome {
     }
     *state = next;
     Outcome::Applied(state.revision)
+}
+
+/// The new value of [`State::lossless_since`]. It changes with the entry that permits a loss, so before any server is promoted.
+fn lossless_since(old: &State, new: &State) -> Option<Timeline> {
+    let accepts_loss = old.switchover.as_ref().is_some_and(|asked| asked.accept_loss);
+    let replaces_data =
+        new.system_id != old.system_id || new.last_restore().is_some_and(|last| last.epoch == new.epoch);
+    let may_lose = new.epoch > old.epoch && (accepts_loss || replaces_data);
+    new.sync
+        .is_on()
+        .then(|| old.lossless_since.filter(|_| !may_lose).unwrap_or(new.reserved))
 }
 
 fn change(state: &mut State, act: &Act) -> Result<(), Refusal> {
@@ -152,9 +171,30 @@ fn change(state: &mut State, act: &Act) -> Result<(), Refusal> {
         Act::CancelSwitchover { asked } => switchover::call_off(state, *asked),
         Act::Resumed { since } => resumed(state, *since),
         Act::LeadStandbyCluster { member, epoch, end } => lead(state, member, *epoch, *end),
-        Act::PromoteCluster { config, end } => {
+        Act::PromoteCluster {
+            config,
+            end,
+            handover,
+            reserved,
+        } => {
             state.config.clone_from(config);
-            state.inherited_wal = *end;
+            if handover.id != state.handover.id {
+                state.remote_clusters.clear();
+            }
+            (state.inherited_wal, state.handover) = (*end, *handover);
+            state.reserved = state.reserved.max(*reserved);
+            Ok(())
+        }
+        Act::IssueToken(token) => {
+            (state.handover.generation, state.handover.token) = (token.generation, Some(*token));
+            Ok(())
+        }
+        Act::RecordCluster(info) => {
+            state.remote_clusters.insert(info.id, info.clone());
+            Ok(())
+        }
+        Act::ForgetCluster(id) => {
+            state.remote_clusters.remove(id);
             Ok(())
         }
         Act::Followed(promotion) => followed(state, promotion),
@@ -444,6 +484,10 @@ fn restart(state: &mut State, member: &MemberName, epoch: Epoch) -> Result<(), R
 fn lead(state: &mut State, member: &MemberName, epoch: Epoch, end: Option<WalEnd>) -> Result<(), Refusal> {
     may_hold(state, member)?;
     new_epoch(state, epoch)?;
+    let role = state
+        .system_id
+        .map_or(ClusterRole::Standby, |_| ClusterRole::Demoted);
+    state.handover.role = state.handover.role.max(role);
     state.inherited_wal = state.inherited_wal.max(state.min_wal.take()).max(end);
     if state.sync.is_on() {
         resync(state, None)?;
@@ -482,6 +526,7 @@ fn adopt_upstream(
         .ok_or_else(|| refusal!("this cluster is not a standby cluster"))?;
     supersede(state, system_id, timeline);
     state.abandoned.clear();
+    (state.handover.role, state.handover.token) = (ClusterRole::Standby, None);
     for member in state.members.values_mut().filter(|member| !member.is_witness()) {
         member.fitness = Fitness::Unfit(
             "it has not caught up with the standby leader since the cluster was rebuilt".to_owned(),
@@ -585,12 +630,17 @@ fn rebuilt(state: &mut State, timeline: Timeline) -> Result<(), Refusal> {
         .map(|promotion| promotion.timeline)
         .chain(state.first);
     state.abandoned.extend(known.filter(|known| *known > timeline));
-    state.first = Some(timeline);
+    (state.first, state.handover.token) = (Some(timeline), None);
     follow_timeline(state, timeline)
 }
 
 fn follow_timeline(state: &mut State, timeline: Timeline) -> Result<(), Refusal> {
     // The other cluster has been promoted, and its history counts from now on.
+    state.handover.role = ClusterRole::Standby;
+    state
+        .handover
+        .token
+        .take_if(|token| token.end.timeline < timeline);
     state.inherited_wal = None;
     let Primacy::Held {
         origin: Origin::Standby,

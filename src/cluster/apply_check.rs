@@ -24,6 +24,13 @@ pub(super) fn check(old: &State, new: &State) -> Result<(), Refusal> {
     if old.first.is_some() && new.first != old.first && !is_upgrade && !old.primacy.is_standby() {
         return Err(refusal!("the first timeline must not change"));
     }
+    if new.handover.token.is_some()
+        && (!new.primacy.is_standby() || new.handover.role == super::ClusterRole::Primary)
+    {
+        return Err(refusal!(
+            "a cluster that has issued a token must not have a primary"
+        ));
+    }
     if new.wait_ttl_ms < new.ttl_ms {
         return Err(refusal!(
             "the wait for lease expiry must not be shorter than the current ttl"

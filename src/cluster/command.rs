@@ -4,6 +4,7 @@ use super::history::Promotion;
 use super::ids::{Epoch, Incarnation, MemberName, Revision};
 use super::member::{Fitness, MemberInfo};
 use super::procedure::Procedure;
+use super::remote::{ClusterId, ClusterInfo, Handover};
 use super::switchover::Switchover;
 use super::sync::Quorum;
 use super::wal::{Timeline, WalEnd};
@@ -229,7 +230,17 @@ pub enum Act {
         config: String,
         /// Where the primary of the other cluster stopped; `None` if an operator has given it up.
         end: Option<WalEnd>,
+        /// This cluster's new role and generation. With another ID, it forgets all other clusters.
+        handover: Handover,
+        /// The highest timeline that the other cluster is assumed to have reached.
+        reserved: Timeline,
     },
+    /// Records a token that this cluster issues.
+    IssueToken(super::SiteToken),
+    /// Records what another cluster publishes.
+    RecordCluster(ClusterInfo),
+    /// Removes the record of another cluster.
+    ForgetCluster(ClusterId),
     /// The cluster that is followed went on to another timeline.
     Followed(Promotion),
     /// A standby cluster was rebuilt from a primary on an older timeline: its own later timelines are abandoned.

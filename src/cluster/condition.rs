@@ -90,6 +90,9 @@ codes! {
     ConnectionsExhausted "connections-exhausted" Writes Critical "close idle sessions, or raise max_connections";
     ReadOnly "read-only" Writes Critical "reset the parameter; pg_file_settings and \\drds in psql show where it is set";
     UpstreamNotFollowed "upstream-not-followed" Writes Critical "check the upstream cluster, and the PostgreSQL log of the standby leader";
+    SiteSwitchPending "site-switch-pending" Writes Critical "complete or cancel the switch; `matriarch site list` shows its state";
+    UpstreamNotPrimary "upstream-not-primary" Durability Warning "check the upstream cluster, and that standby_cluster.host lists all its members";
+    StandbyClusterUnreachable "standby-cluster-unreachable" Failover Warning "check that cluster, the network and its pg_hba.conf";
     VipUnassigned "vip-unassigned" Writes Critical "check the logs of the members, and vip.interface";
     ProxyDown "proxy-down" Writes Warning "check the member's log, and whether another process uses the proxy's ports";
     MemberUnreachable "member-unreachable" Failover Warning "start it; if its machine is lost permanently, replace it";

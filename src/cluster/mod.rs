@@ -23,6 +23,7 @@ pub mod monitoring;
 pub mod pause;
 pub mod primacy;
 pub mod procedure;
+pub mod remote;
 pub mod report;
 pub mod request;
 pub mod schedule;
@@ -59,13 +60,17 @@ pub use procedure::{
     MAJORS, MemberProgress, NEWEST_TESTED, Procedure, ProcedureOutcome, RestartPhase, RollingRestart,
     SiteSwitch, TargetPrimary, Upgrade, UpgradePhase, Work,
 };
+pub use remote::{
+    ClusterId, ClusterInfo, ClusterRole, Demotion, Handover, RemoteReport, RewindSource, Survey,
+    UpstreamReport,
+};
 pub use report::{
     AgedReport, BootstrapOffer, EpochClaim, Fork, LeaderStatus, LeaseGrant, PeerMessage, PeerReply,
     PostgresReport, PostgresState, Promise, Reachability, Rebuild, Report, ReportResponse, Role,
     STANDBY_MINIMUMS, Sender, SyncProof, VipStatus,
 };
 pub use request::{
-    ClusterRequest, ForwardedRequest, NodeRequest, RequestResult, ResultCode, SwitchoverRequest,
+    ClusterRequest, ForwardedRequest, NodeRequest, RequestResult, ResultCode, SiteRequest, SwitchoverRequest,
     UpgradeRequest,
 };
 pub use settings::{

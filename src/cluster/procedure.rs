@@ -120,8 +120,8 @@ pub enum RestartPhase {
 pub enum SiteSwitch {
     /// The primary stops.
     Demote,
-    /// The standby leader starts. Once it runs, this holds the token for the promotion of the other cluster.
-    VerifyStandby(Option<String>),
+    /// The standby leader starts, and the token is issued.
+    VerifyStandby,
     /// A member is promoted.
     Promote,
     /// The primary begins to accept writes.

@@ -5,6 +5,7 @@ use super::ids::{Epoch, MemberName, Moment, Revision};
 use super::member::{Endpoint, MemberInfo};
 use super::monitoring::Monitoring;
 use super::procedure::MemberProgress;
+use super::remote::RemoteReport;
 use super::request::{ClusterRequest, ForwardedRequest, RequestResult};
 use super::wal::{Lsn, Timeline, WalEnd};
 use serde::{Deserialize, Serialize};
@@ -398,6 +399,9 @@ pub struct Report {
     pub unusable_slots: Vec<String>,
     /// Standby leader: an operator has had it reinitialized, which rebuilds the standby cluster.
     pub rebuild: Option<Rebuild>,
+    /// What it knows about other clusters; `None` if nothing.
+    #[serde(default)]
+    pub remote: Option<Box<RemoteReport>>,
     /// Expected delay of its time-critical threads, milliseconds; leases are lengthened accordingly.
     #[serde(default)]
     pub late_ms: u64,
@@ -437,6 +441,7 @@ impl Report {
             || self.logical_slots != next.logical_slots
             || self.impostors != next.impostors
             || self.offer != next.offer
+            || self.demotion() != next.demotion()
             || self.empty != next.empty
             || self.scheduled_restart != next.scheduled_restart
             || match (&self.postgres, &next.postgres) {
@@ -461,6 +466,33 @@ impl Report {
             .copied()
             .max()
             .unwrap_or(0)
+    }
+
+    /// The demotion of the cluster that it requires.
+    pub fn demotion(&self) -> Option<&super::Demotion> {
+        self.remote.as_ref()?.demotion.as_ref()
+    }
+
+    /// Standby leader: the server that it follows.
+    pub fn upstream(&self) -> Option<&super::UpstreamReport> {
+        self.remote.as_ref()?.upstream.as_ref()
+    }
+
+    /// Its last poll of other clusters, if that began in this epoch.
+    pub fn survey(&self, epoch: Epoch) -> Option<&super::Survey> {
+        Some(&*self.remote.as_ref()?.survey).filter(|survey| survey.epoch == epoch)
+    }
+
+    /// Standby leader: the bytes of the upstream primary's WAL that it has not received; `None` without a recent answer from a primary.
+    pub fn upstream_lag(&self) -> Option<u64> {
+        let upstream = self
+            .upstream()
+            .filter(|upstream| upstream.is_primary && upstream.is_reachable)?;
+        let postgres = self
+            .postgres
+            .as_ref()
+            .filter(|postgres| postgres.system_id == Some(upstream.system_id))?;
+        Some(postgres.received.max(postgres.replayed)?.behind(upstream.end.lsn))
     }
 
     /// The member that reports.

@@ -47,12 +47,8 @@ pub enum ClusterRequest {
         /// Their names or addresses.
         without: Vec<String>,
     },
-    /// Ends a standby cluster: it gets a primary.
-    PromoteCluster {
-        /// Where the other cluster's primary stopped, as its `demote-cluster` printed it; `None`: the operator knows that there is
-        /// none.
-        token: Option<String>,
-    },
+    /// Promotes a standby cluster, or changes its relation to another one.
+    Site(SiteRequest),
     /// Begins, continues or ends a major upgrade.
     Upgrade(UpgradeRequest),
     /// Takes a backup, or begins or ends a restore.
@@ -68,6 +64,23 @@ pub enum ClusterRequest {
     },
     /// Cancels the procedure with this id.
     CancelProcedure(Revision),
+}
+
+/// A request that concerns another cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SiteRequest {
+    /// Promotes this cluster with the other one's token.
+    Promote(super::SiteToken),
+    /// Promotes it in place of a cluster that an operator has declared lost.
+    TakeOver,
+    /// Promotes it as an independent cluster; the other one keeps its primary.
+    Detach,
+    /// Issues the token of a demotion that could not identify its recipient.
+    Issue(super::ClusterId),
+    /// Gives up a token for good, and issues one for its sender.
+    Decline(super::SiteToken),
+    /// Stops polling a cluster.
+    Forget(super::ClusterId),
 }
 
 /// A request of an operator or a node that concerns a major upgrade.

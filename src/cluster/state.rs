@@ -7,6 +7,7 @@ use super::member::Member;
 use super::pause::Pause;
 use super::primacy::Primacy;
 use super::procedure::{Procedure, Upgrade, UpgradePhase, Work};
+use super::remote::{ClusterId, ClusterInfo, Handover};
 use super::switchover::Switchover;
 use super::sync::Sync;
 use super::wal::{Timeline, WalEnd};
@@ -76,6 +77,12 @@ pub struct State {
     pub backups: BackupRecord,
     /// The epoch that began with the last cutover or rollback of a major upgrade; zero if there was none.
     pub version_changed: Epoch,
+    /// This cluster's ID, and its right to have a primary.
+    pub handover: Handover,
+    /// The clusters that have followed this one or that it has followed, at most [`State::REMOTE_CLUSTERS`].
+    pub remote_clusters: BTreeMap<ClusterId, ClusterInfo>,
+    /// Every later timeline began with an election that kept all acknowledged commits. `None` without synchronous replication.
+    pub lossless_since: Option<Timeline>,
 }
 
 impl State {

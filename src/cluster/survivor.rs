@@ -51,7 +51,7 @@ impl State {
         self.sync.quorums.clear();
         self.sync.serial += 1;
         self.switchover = None;
-        (self.min_wal, self.inherited_wal) = (None, None);
+        (self.min_wal, self.inherited_wal, self.lossless_since) = (None, None, None);
         self.wal_checks.remove(me);
         self.pause = Pause::Off;
         let Some(member) = self.members.get_mut(me) else {

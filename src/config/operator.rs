@@ -68,7 +68,8 @@ pub fn operator(path: &Path, env: &BTreeMap<String, String>) -> Result<Operator,
         scope: reader.text("scope"),
         doors,
         own,
-        tls: reader.has("restapi.certfile"),
+        // A file for the command line alone names no server certificate.
+        tls: reader.has("restapi.certfile") || reader.has("ctl.cacert") && !reader.has("restapi.listen"),
         ctl: ctl_settings(&mut reader),
     };
     if reader.problems.is_empty() {

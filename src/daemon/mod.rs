@@ -210,6 +210,7 @@ fn prepare(dir: &std::path::Path) -> std::io::Result<()> {
 /// Opens the ledger. It is kept beside the Raft store, and is out of date if that is.
 fn open_ledger(dir: &std::path::Path) -> Result<(Ledger, ledger::Facts), DaemonError> {
     let (file, mut facts) = Ledger::open(dir)?;
+    file.take_demotion(&mut facts)?;
     let is_rejoining = matriarch_raft::is_rejoining(dir).map_err(|source| DaemonError::Directory {
         path: dir.to_owned(),
         source,

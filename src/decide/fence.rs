@@ -249,10 +249,7 @@ fn has_agreed_history(view: &View<'_>, member: &Member) -> bool {
         || sites::is_local_standby(view.state, view.settings, name)
             && member.fitness == Fitness::Fit
             && view.state.wal_status(name, copy).is_none()
-            && view
-                .fresh(name)
-                .and_then(|heard| heard.report.postgres.as_ref())
-                .is_some_and(|postgres| !postgres.diverged)
+            && super::wal_check::shared_end(view, member, WalEnd::default()).is_some()
             && named(view, name).is_ok()
 }
 

@@ -4,7 +4,37 @@
 //! primary, so the standby leader asks all of them and follows the primary. Without a primary, as during a site switch or when the
 //! other cluster is a standby cluster too, it follows the server with the most WAL.
 
-use crate::cluster::{Endpoint, Lsn, Timeline, WalEnd};
+use crate::cluster::{
+    ClusterInfo, ClusterRole, Endpoint, Fork, Lsn, MemberName, Moment, RewindSource, Timeline, WalEnd,
+    WalSender,
+};
+
+/// Ends the `application_name` of a standby leader: the other cluster may have a member of the same name.
+const SUFFIX: &str = " (far)";
+/// PostgreSQL truncates an `application_name` to this many bytes.
+const NAME_BYTES: usize = 63;
+
+/// The `application_name` of a standby leader, from which the other cluster learns its address: `NAME@HOST:PORT (far)`. The name, and
+/// then the host, is left out if that is too long.
+pub fn leader_alias(name: &MemberName, server: &Endpoint) -> String {
+    let mut forms = [format!("{name}@{server}{SUFFIX}"), format!("@{server}{SUFFIX}")].into_iter();
+    forms
+        .find(|alias| alias.len() <= NAME_BYTES && alias.is_ascii())
+        .unwrap_or_else(|| format!("@:{}{SUFFIX}", server.port))
+}
+
+/// The address in a [`leader_alias`]. Only the replication user may name one, because its password is sent there.
+pub fn follower(sender: &WalSender, replication_user: &str) -> Option<Endpoint> {
+    let (_, address) = sender.application_name.strip_suffix(SUFFIX)?.rsplit_once('@')?;
+    let (host, port) = address
+        .rsplit_once(':')
+        .filter(|_| sender.usename == replication_user)?;
+    let host = Some(host.trim_matches(['[', ']'])).filter(|host| !host.is_empty());
+    Some(Endpoint {
+        host: host.or(sender.client_addr.as_deref())?.to_owned(),
+        port: port.parse().ok()?,
+    })
+}
 
 /// What a server of the other cluster reported over a replication connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +53,12 @@ pub struct RemoteServer {
     pub end: WalEnd,
     /// The ancestors of its timeline, each with the position at which it was left.
     pub history: Vec<(Timeline, Lsn)>,
+    /// Its cluster; `None` unless Matriarch manages it.
+    pub cluster: Option<ClusterInfo>,
+    /// Whether pg_rewind can use it.
+    pub rewind: RewindSource,
+    /// When the poll that it answered began.
+    pub asked_at: Moment,
 }
 
 /// The server to stream from. One of another database cluster is returned only if no other answered, so that it can be reported. `current`: the previous choice, as it
@@ -51,6 +87,37 @@ impl RemoteServer {
     /// Whether it has this system identifier; any will do before one is agreed.
     pub fn belongs_to(&self, system_id: Option<u64>) -> bool {
         system_id.is_none_or(|id| id == self.system_id)
+    }
+
+    /// Whether this primary's cluster vouches that the WAL of `timeline` beyond its own history was never acknowledged. `fork`: where
+    /// the local timeline of that number began.
+    pub fn never_acknowledged(&self, timeline: Timeline, fork: Option<Fork>) -> bool {
+        let is_ancestor = self.history.iter().any(|(ancestor, _)| *ancestor == timeline);
+        let is_same = self.forks().find(|fork| fork.timeline == timeline) == fork;
+        let cluster = self
+            .cluster
+            .as_ref()
+            .filter(|cluster| cluster.role == ClusterRole::Primary);
+        let since = cluster.and_then(|cluster| cluster.lossless_since);
+        self.is_primary && is_ancestor && is_same && since.is_some_and(|since| since <= timeline)
+    }
+
+    /// Where the timelines of its history began, oldest first.
+    pub fn forks(&self) -> impl Iterator<Item = Fork> {
+        let children = self
+            .history
+            .iter()
+            .skip(1)
+            .map(|(timeline, _)| *timeline)
+            .chain([self.end.timeline]);
+        self.history
+            .iter()
+            .zip(children)
+            .map(|(&(parent, switch), timeline)| Fork {
+                timeline,
+                parent,
+                switch,
+            })
     }
 
     /// Why a standby that has replayed up to `local` can never follow this server; `None` if that is not proven. Only a primary
@@ -95,6 +162,9 @@ mod tests {
             is_primary: host.starts_with('p'),
             end: end(timeline, lsn),
             history: vec![(Timeline(1), Lsn(100))],
+            cluster: None,
+            rewind: RewindSource::Ready,
+            asked_at: Moment(0),
         }
     }
 
@@ -115,6 +185,59 @@ mod tests {
             ..server("p", 9, 900)
         };
         assert_eq!(chosen(&[s1(50), foreign], None), "s1");
+    }
+
+    #[test]
+    fn only_lossless_elections_on_the_same_history_prove_that_wal_was_not_acknowledged() {
+        let mut primary = server("p", 5, 500);
+        primary.history.push((Timeline(3), Lsn(300)));
+        let fork = |timeline, at| {
+            Some(Fork {
+                timeline: Timeline(timeline),
+                parent: Timeline(1),
+                switch: Lsn(at),
+            })
+        };
+        assert!(!primary.never_acknowledged(Timeline(1), None));
+        for (since, timeline, fork, is_proven) in [
+            (Some(1), 1, None, true),
+            (None, 1, None, false),
+            (Some(3), 1, None, false),
+            (Some(3), 3, fork(3, 100), true),
+            (Some(3), 3, fork(3, 90), false),
+            (Some(1), 2, fork(2, 100), false),
+        ] {
+            primary.cluster = Some(ClusterInfo {
+                lossless_since: since.map(Timeline),
+                ..ClusterInfo::default()
+            });
+            assert_eq!(
+                primary.never_acknowledged(Timeline(timeline), fork),
+                is_proven,
+                "{since:?} {fork:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_address_of_a_standby_leader_is_read_from_its_name() {
+        let (long, too_long) = ("h".repeat(50), "h".repeat(60));
+        for (host, found) in [("fd00::1", "fd00::1"), (&long, &long), (&too_long, "10.0.0.9")] {
+            let sender = WalSender {
+                usename: "replicator".to_owned(),
+                application_name: leader_alias(&"node1".into(), &server(host, 1, 0).endpoint),
+                client_addr: Some("10.0.0.9".to_owned()),
+                state: String::new(),
+                sync_state: String::new(),
+                sync_priority: 0,
+                flushed: None,
+            };
+            assert_eq!(
+                follower(&sender, "replicator"),
+                Some(server(found, 1, 0).endpoint)
+            );
+            assert_eq!(follower(&sender, "other"), None);
+        }
     }
 
     #[test]

@@ -110,6 +110,16 @@ pub const RULES: &[Rule] = &[
         evaluate: switchover::stale,
     },
     Rule {
+        name: "demote-cluster",
+        description: "Another cluster was promoted in place of this one, or an operator ran demote-cluster --offline: set standby_cluster.",
+        evaluate: standby_cluster::demote,
+    },
+    Rule {
+        name: "remote-cluster",
+        description: "A cluster that follows this one, or that this one follows, is new or has changed: record its role and addresses.",
+        evaluate: standby_cluster::record,
+    },
+    Rule {
         name: "standby-cluster",
         description: "standby_cluster was set or removed: stop the primary and make it the standby leader, or promote the \
             standby leader.",
@@ -346,7 +356,7 @@ pub(super) fn promote(view: &View<'_>, candidate: &Candidate, reason: String) ->
 
 /// Timelines that a standby cluster leaves out at its promotion: the other cluster may have begun some that never arrived here, and
 /// the same number must not stand for two logs.
-const FOREIGN_TIMELINES: u32 = 16;
+pub(crate) const FOREIGN_TIMELINES: u32 = 16;
 
 /// The next timeline that was never reserved, nor found in the WAL archive.
 pub(crate) fn next_timeline(view: &View<'_>) -> Timeline {

@@ -178,6 +178,9 @@ fn is_allowed(scenario: &Scenario, act: &Act) -> Result<(), TestCaseError> {
         | Act::Followed(_)
         | Act::Rebuilt { .. }
         | Act::AdoptUpstream { .. }
+        | Act::IssueToken(_)
+        | Act::RecordCluster(_)
+        | Act::ForgetCluster(_)
         | Act::PromoteCluster { .. } => {
             prop_assert!(false, "no configuration says that this is a standby cluster")
         }

@@ -330,7 +330,10 @@ impl Scenario {
                 "bootstrap" => origin = Origin::Bootstrap,
                 "promotion" => origin = Origin::Promotion,
                 "restart" => origin = Origin::Restart,
-                "standby" => origin = Origin::Standby,
+                "standby" => {
+                    (origin, self.state.handover.role) =
+                        (Origin::Standby, crate::cluster::ClusterRole::Standby)
+                }
                 _ => panic!("primacy: {key}"),
             }
         }

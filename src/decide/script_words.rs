@@ -80,6 +80,38 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             report.unpromotable = Some("its disk is full".to_owned());
         }
         "lacks-slot" => report.lacking_slots.push(value.to_owned()),
+        "polled" => {
+            use crate::cluster::{ClusterId, ClusterInfo, ClusterRole, Endpoint, Survey};
+            let (generation, role) = value.split_once('/').unwrap();
+            let info = ClusterInfo {
+                id: ClusterId(2),
+                name: "far".to_owned(),
+                role: if role == "primary" {
+                    ClusterRole::Primary
+                } else {
+                    ClusterRole::Standby
+                },
+                generation: number(generation),
+                lossless_since: None,
+                servers: vec![Endpoint {
+                    host: "far".to_owned(),
+                    port: 5432,
+                }],
+            };
+            let survey = Survey {
+                epoch: crate::cluster::Epoch(1),
+                connected: vec![info],
+                ..Survey::default()
+            };
+            report.remote.get_or_insert_default().survey = survey.into();
+        }
+        "demotes" => {
+            report.remote.get_or_insert_default().demotion = Some(crate::cluster::Demotion {
+                of: (number(value), String::new()),
+                config: "standby".to_owned(),
+                reason: "another cluster was promoted".to_owned(),
+            });
+        }
         "copying" => report.rebuild = Some(crate::cluster::Rebuild::Copying),
         "following" => report.rebuild = Some(crate::cluster::Rebuild::Following),
         "activity" => report.activity = Some(value.to_owned()),

@@ -14,7 +14,10 @@ use super::rules::{PROMOTION_WAIT_MS, Verdict, promote, propose, stand};
 use super::slots::is_promotable;
 use super::view::{View, last_lsn};
 use super::wal_check;
-use crate::cluster::{Act, Fitness, MemberName, Origin, PostgresState, Promotion, Rebuild, Role};
+use crate::cluster::{
+    Act, ClusterInfo, ClusterRole, Fitness, MemberName, Origin, PostgresState, Promotion, Rebuild, Role,
+    State,
+};
 
 /// The rule: what has to change for the cluster to follow another, or to follow it no longer.
 pub(super) fn standby(view: &View<'_>) -> Option<Verdict> {
@@ -23,10 +26,65 @@ pub(super) fn standby(view: &View<'_>) -> Option<Verdict> {
     match (view.settings.standby_cluster.is_some(), origin == Origin::Standby) {
         (false, false) => None,
         (true, false) => begin(view, holder, origin),
+        (true, true) if view.state.handover.role == ClusterRole::Primary => lead(
+            view,
+            holder,
+            "this cluster was demoted again before a member was promoted".to_owned(),
+        ),
         (true, true) => go_on(view),
         (false, true) if view.state.system_id.is_none() => None,
         (false, true) => end(view, holder),
     }
+}
+
+/// The rule `demote-cluster`. No procedure and no pause delays it, because two clusters would accept writes.
+pub(super) fn demote(view: &View<'_>) -> Option<Verdict> {
+    let state = view.state;
+    let mut required = state
+        .members
+        .keys()
+        .filter_map(|name| view.fresh(name)?.report.demotion());
+    let demotion = required
+        .find(|demotion| (demotion.of.0, &demotion.of.1) == (state.handover.generation, &state.config))?;
+    let act = Act::Configure {
+        config: demotion.config.clone(),
+        ttl_ms: state.ttl_ms,
+        paused: state.pause.is_on(),
+    };
+    propose(
+        act,
+        format!("demoting this cluster to a standby cluster: {}", demotion.reason),
+    )
+}
+
+/// The rule `remote-cluster`.
+pub(super) fn record(view: &View<'_>) -> Option<Verdict> {
+    let (state, known) = (view.state, &view.state.remote_clusters);
+    let survey = view.fresh(state.primacy.holder()?)?.report.survey(state.epoch)?;
+    if let Some(gone) = survey.replaced.iter().find_map(|id| known.get(id)) {
+        return propose(
+            Act::ForgetCluster(gone.id),
+            format!("the servers of {gone} now belong to another cluster"),
+        );
+    }
+    let is_news = |info: &&ClusterInfo| match known.get(&info.id) {
+        Some(before) => info.version() >= before.version() && before != *info,
+        None => {
+            survey.connected.contains(info)
+                && info.id != state.handover.id
+                && known.len() < State::REMOTE_CLUSTERS
+        }
+    };
+    let info = survey.answers().find(is_news)?;
+    let role = if info.role == ClusterRole::Primary {
+        "the primary cluster"
+    } else {
+        "a standby cluster"
+    };
+    propose(
+        Act::RecordCluster(info.clone()),
+        format!("{info} is {role}, at {}", info.address()?.host),
+    )
 }
 
 /// Has this member lead the standby cluster.

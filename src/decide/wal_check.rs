@@ -398,7 +398,7 @@ fn is_unread(view: &View<'_>, report: &Report, end: Option<WalEnd>) -> bool {
 }
 
 /// The end of a standby's WAL, if it can only have come from the primary, whose WAL now ends at `primary`.
-fn shared_end(view: &View<'_>, member: &Member, primary: WalEnd) -> Option<WalEnd> {
+pub(super) fn shared_end(view: &View<'_>, member: &Member, primary: WalEnd) -> Option<WalEnd> {
     let heard = view.fresh(&member.info.name)?;
     let (postgres, end) = (own_postgres(view, heard)?, whole_end(view, &heard.report)?);
     let may_differ = match status(view, member) {

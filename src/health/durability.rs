@@ -6,7 +6,7 @@ use crate::decide::sites::is_local_standby;
 use crate::decide::sync::may_acknowledge;
 
 /// Lag from which a standby is reported, unless `maximum_lag_on_failover` is higher, bytes.
-const LAG: u64 = 100 << 20;
+pub(super) const LAG: u64 = 100 << 20;
 /// How long a file must have waited before a failure of `archive_command` is reported, ms: PostgreSQL retries twice at once.
 const FAILING_MS: u64 = 4_000;
 /// The same without a failure, ms. A command that hangs or is not found is not counted in `pg_stat_archiver`.

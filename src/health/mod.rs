@@ -7,6 +7,7 @@ mod backup;
 mod contact;
 mod durability;
 mod failover;
+mod other_clusters;
 mod resources;
 mod sites;
 #[cfg(test)]
@@ -240,7 +241,8 @@ impl<'a> Evidence<'a> {
             state: word.to_owned(),
             lag: replayed
                 .zip(self.position())
-                .map(|(replayed, end)| replayed.behind(end)),
+                .map(|(replayed, end)| replayed.behind(end))
+                .or_else(|| report?.upstream_lag()),
             round_trip_ms: report
                 .zip(self.leader())
                 .and_then(|(report, leader)| sites::round_trip_ms(report, leader)),

@@ -3,8 +3,9 @@
 use super::assess;
 use crate::api::fixtures::{NOW, facts, make_synchronous, name, recorded};
 use crate::cluster::{
-    ArchiverStatus, Facts, Lsn, Measurements, Moment, Origin, Pause, PostgresReport, Primacy, Report, Role,
-    ServerMeasurements, Severity, StandbyCluster, SyncMode, Usage,
+    ArchiverStatus, ClusterRole, Facts, Lsn, Measurements, Moment, Origin, Pause, PostgresReport, Primacy,
+    Report, RewindSource, Role, ServerMeasurements, Severity, StandbyCluster, SyncMode, Timeline,
+    UpstreamReport, Usage, WalEnd,
 };
 use std::fmt::Write;
 use std::sync::Arc;
@@ -47,6 +48,17 @@ fn become_witness(facts: &mut Facts) {
     (report(facts, 2).info.postgres, report(facts, 2).postgres) = (None, None);
 }
 
+fn upstream(facts: &mut Facts) -> &mut UpstreamReport {
+    become_standby_cluster(facts);
+    report(facts, 0)
+        .remote
+        .as_mut()
+        .unwrap()
+        .upstream
+        .as_mut()
+        .unwrap()
+}
+
 fn become_standby_cluster(facts: &mut Facts) {
     asynchronous(facts);
     Arc::make_mut(&mut facts.settings).standby_cluster = Some(StandbyCluster {
@@ -60,6 +72,26 @@ fn become_standby_cluster(facts: &mut Facts) {
     if let Primacy::Held { origin, .. } = &mut Arc::make_mut(&mut facts.state).primacy {
         *origin = Origin::Standby;
     }
+    Arc::make_mut(&mut facts.state).handover.role = ClusterRole::Standby;
+    let upstream = UpstreamReport {
+        endpoint: facts
+            .settings
+            .standby_cluster
+            .as_ref()
+            .unwrap()
+            .endpoint()
+            .unwrap(),
+        system_id: postgres(facts, 1).system_id.unwrap(),
+        is_primary: true,
+        is_reachable: true,
+        age_ms: 0,
+        end: WalEnd {
+            timeline: Timeline(1),
+            lsn: postgres(facts, 1).received.unwrap(),
+        },
+        rewind: RewindSource::Ready,
+    };
+    report(facts, 0).remote.get_or_insert_default().upstream = Some(upstream);
     *postgres(facts, 0) = PostgresReport {
         role: Role::Replica,
         ..postgres(facts, 1).clone()
@@ -107,6 +139,10 @@ const SITUATIONS: &[Situation] = {
         ("a forgotten slot", Warning, |f| server(f, 0).inactive_slot = Some(("cdc".to_owned(), 20 << 30))),
         ("a standby would not archive", Warning, |f| for (n, mode) in [(0, "on"), (2, "off")] { measured(f, n).shared_settings.insert("archive_mode".into(), mode.into()); }),
         ("a standby leader does not replay", Warning, |f| { become_standby_cluster(f); postgres(f, 0).replay_paused = true; }),
+        ("the upstream server is a standby", Warning, |f| upstream(f).is_primary = false),
+        ("the upstream server is silent", Critical, |f| upstream(f).age_ms = 9_000),
+        ("a standby cluster lags", Warning, |f| upstream(f).end.lsn.0 += 1 << 30),
+        ("a demoted cluster has no primary to follow", Critical, |f| { upstream(f).is_primary = false; Arc::make_mut(&mut f.state).handover.role = ClusterRole::Demoted; }),
         ("the upstream stream is stalled", Critical, |f| { become_standby_cluster(f); server(f, 0).upstream_stalled_ms = 12_000; }),
         ("the primary acknowledges alone", Critical, |f| { leave_quorum(f, 1); leave_quorum(f, 2); Arc::make_mut(&mut f.state).sync.quorums[0].count = 0; }),
         ("the gate stays closed", Critical, |f| report(f, 0).serves = false),

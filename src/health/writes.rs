@@ -1,16 +1,14 @@
 //! Can clients write now? In a standby cluster: does it follow the upstream cluster?
 
-use super::{Evidence, list, running, server};
+use super::{Evidence, list, other_clusters, running, server};
 use crate::cluster::{Code, Condition, MemberName, Quorum, Severity, Topic};
 use core::net::IpAddr;
 
 /// A commit that has waited this long is blocked, ms: a lost synchronous standby is dropped sooner.
 const BLOCKED_MS: u64 = 4_000;
-/// A standby leader that is behind and receives nothing for this long does not follow, ms.
-const UPSTREAM_STALLED_MS: u64 = 8_000;
 
 pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
-    let (facts, state) = (evidence.facts, &evidence.facts.state);
+    let state = &evidence.facts.state;
     let is_standby = state.primacy.is_standby();
     let leader = evidence.leader().filter(|leader| match is_standby {
         true => running(leader).is_some(),
@@ -20,36 +18,12 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
         return found.push(Condition::new(Code::NoPrimary, why_no_primary(evidence)));
     };
     let mut add = |code, text: String| found.push(Condition::new(code, text).on(leader.member()));
+    for (code, text) in other_clusters::unreachable(evidence, leader) {
+        add(code, text);
+    }
     if is_standby {
-        let has_host = facts
-            .settings
-            .standby_cluster
-            .as_ref()
-            .is_some_and(|upstream| upstream.host.is_some());
-        let is_explained = leader
-            .monitoring
-            .conditions
-            .iter()
-            .any(|own| own.code == Code::UpstreamNotFollowed);
-        if has_host && !is_explained && !running(leader).is_some_and(|postgres| postgres.is_streaming()) {
-            add(
-                Code::UpstreamNotFollowed,
-                format!(
-                    "the standby leader is not streaming from the upstream cluster. Hint: check the upstream cluster, and the \
-                     PostgreSQL log of the standby leader; if the WAL or the slot that it needs is gone, `matriarch reinit {} {}` \
-                     rebuilds this cluster",
-                    facts.scope,
-                    leader.member()
-                ),
-            );
-        } else if let Some(server) =
-            server(leader).filter(|server| server.upstream_stalled_ms >= UPSTREAM_STALLED_MS && !is_explained)
-        {
-            let seconds = server.upstream_stalled_ms / 1_000;
-            add(
-                Code::UpstreamNotFollowed,
-                format!("the upstream cluster has more WAL, but none was received for {seconds} s"),
-            );
+        if let Some((code, text)) = other_clusters::upstream_problem(evidence, leader) {
+            add(code, text);
         }
     } else if state.sync.current().is_some_and(Quorum::is_blocked) {
         add(Code::CommitsBlocked, "commits wait because synchronous_mode_strict is on and no standby is streaming. Hint: bring a standby back".to_owned());
@@ -148,8 +122,12 @@ pub(super) fn summary(evidence: &Evidence<'_>, found: &[Condition]) -> String {
     };
     match (found.iter().find(is_outage), evidence.leader()) {
         (None, Some(leader)) if evidence.facts.state.primacy.is_standby() => {
+            let lag = leader.upstream().zip(leader.upstream_lag());
+            let lag = lag.map_or("by an unknown amount".to_owned(), |(upstream, lag)| {
+                format!("at {} by {}", upstream.endpoint, super::size(lag))
+            });
             format!(
-                "read-only standby cluster; {} follows the upstream cluster",
+                "read-only standby cluster; {} is behind the upstream primary {lag}",
                 leader.member()
             )
         }

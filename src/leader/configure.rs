@@ -1,11 +1,14 @@
 //! Changes the dynamic configuration for an operator: merges, checks and proposes the change on the Raft leader.
 
 use super::requests::Decision;
-use crate::cluster::{Act, Refusal, RequestResult, ResultCode, Settings, State, refusal};
+use crate::cluster::{
+    Act, Moment, Refusal, RequestResult, ResultCode, Settings, SiteRequest, SiteToken, State, refusal,
+};
 use crate::config;
 use crate::decide::view::View;
 use crate::procedure::overlap::{Activity, admit};
-use crate::procedure::{site_switch, upgrade};
+use crate::procedure::site_switch::{self, Permit};
+use crate::procedure::upgrade;
 
 /// Patroni answers 409 when the configuration has changed meanwhile, where HTTP would also allow 412.
 const CONFIG_CHANGED: &str = "Config modification aborted due to concurrent changes";
@@ -99,15 +102,44 @@ pub(super) fn resume_backups(state: &State) -> Result<Decision, Refusal> {
     ))
 }
 
-/// Starts the promotion of a standby cluster.
-pub(super) fn promote_cluster(token: Option<&str>, view: &View<'_>) -> Result<Decision, Refusal> {
-    let token = token
-        .map(str::parse)
-        .transpose()
-        .map_err(|bad| refusal!(Invalid, "{bad}"))?;
-    let amended = amend(r#"{"standby_cluster":null}"#, false, view.state)?;
-    let config = amended.map_or_else(|| view.state.config.clone(), |(text, _)| text);
-    Ok(site_switch::promote(view, token, config)?.into())
+/// Decides on a request that concerns another cluster.
+pub(super) fn site(request: SiteRequest, received: Moment, view: &View<'_>) -> Result<Decision, Refusal> {
+    let state = view.state;
+    let promote = |permit| {
+        let amended = amend(r#"{"standby_cluster":null}"#, false, state)?;
+        let config = amended.map_or_else(|| state.config.clone(), |(text, _)| text);
+        Ok(site_switch::promote(view, permit, config)?.into())
+    };
+    let issued = |token: SiteToken| {
+        let reason = format!(
+            "an operator issued token {token} for {}",
+            state.describe_cluster(token.to)
+        );
+        Decision::done(Act::IssueToken(token), "site-switch", reason, token.to_string())
+    };
+    match request {
+        SiteRequest::Promote(token) => promote(Permit::Token(token)),
+        SiteRequest::TakeOver => promote(Permit::Lost(received)),
+        SiteRequest::Detach => promote(Permit::Detached),
+        SiteRequest::Issue(to) => site_switch::token::issue(view, to).map(issued),
+        SiteRequest::Decline(token) => site_switch::token::decline(state, token).map(issued),
+        SiteRequest::Forget(id) => {
+            let known = state.remote_clusters.get(&id);
+            let known = known.ok_or_else(|| {
+                refusal!(
+                    NotFound,
+                    "no other cluster has ID {id}. Hint: see `matriarch site list`"
+                )
+            })?;
+            let reason = format!("an operator removed the record of {known}");
+            Ok(Decision::done(
+                Act::ForgetCluster(id),
+                "remote-cluster",
+                reason,
+                format!("removed the record of {known}"),
+            ))
+        }
+    }
 }
 
 /// The configuration after a change, as text and parsed; `None` if the change has no effect.

@@ -150,7 +150,8 @@ pub(super) fn remove(
              or use --force"
         ));
     }
-    let crosses_sites = crate::config::settings(&state.config).is_ok_and(|settings| settings.crosses_sites());
+    let crosses_sites =
+        crate::config::settings(&state.config).map_or(true, |settings| settings.crosses_sites());
     if crosses_sites
         && !force
         && check_layout(state, None).is_ok()

@@ -11,7 +11,7 @@
 //! orders that change the same thing are serialised by the revision: the second finds that its scope has changed and
 //! is answered 409. A change of something else is no conflict; the order is checked again.
 
-use super::configure::{configure, promote_cluster};
+use super::configure::{configure, site};
 use super::driver::partners;
 use super::membership::{self, Votes};
 use super::reports::{Agreed, MemberReports};
@@ -219,7 +219,11 @@ impl ClusterRequests {
     pub(super) async fn execute(&self, order: &ClusterRequest) -> Option<RequestResult> {
         let mut scope: Option<Scope> = None;
         let received = clock::now();
-        let until = received.plus(CANDIDATE_WAIT_MS + self.fresh_report_ms());
+        let wait_ms = match order {
+            ClusterRequest::Site(_) => procedure::site_switch::UPSTREAM_SILENCE_MS,
+            _ => CANDIDATE_WAIT_MS,
+        };
+        let until = received.plus(wait_ms + self.fresh_report_ms());
         let mut attempts = 0;
         while attempts < ATTEMPTS {
             let lead = self.group.status().latest().lead?;
@@ -339,9 +343,7 @@ impl ClusterRequests {
                 with_reports(&|view| Ok(procedure::cancel(view, *id)?.into()))
             }
             ClusterRequest::Bootstrap { without } => with_reports(&|view| bootstrap(view, without)),
-            ClusterRequest::PromoteCluster { token } => {
-                with_reports(&|view| promote_cluster(token.as_deref(), view))
-            }
+            ClusterRequest::Site(request) => with_reports(&|view| site(*request, received, view)),
             ClusterRequest::ResumeBackups => super::configure::resume_backups(state),
             ClusterRequest::Backup(order) => {
                 with_reports(&|view| Ok(procedure::backup::request(view, order)?.into()))
@@ -399,9 +401,7 @@ enum Scope {
 impl Scope {
     fn of(order: &ClusterRequest, state: &State) -> Self {
         match order {
-            ClusterRequest::Configure { .. } | ClusterRequest::PromoteCluster { .. } => {
-                Self::Config(state.config.clone())
-            }
+            ClusterRequest::Configure { .. } | ClusterRequest::Site(_) => Self::Config(state.config.clone()),
             ClusterRequest::Switchover(_) | ClusterRequest::CancelSwitchover => {
                 Self::Switchover(state.switchover.clone())
             }

@@ -210,6 +210,7 @@ impl Auxiliary {
             in_vain: false,
             restore: crate::postgres::RestoreGate::Closed,
             closes: false,
+            cluster: None,
         }
     }
 

@@ -159,6 +159,7 @@ struct Inputs {
     probed: watch::Receiver<Probed>,
     renewal: watch::Receiver<Arc<Config>>,
     remote: watch::Receiver<Option<Arc<RemoteServer>>>,
+    survey: watch::Receiver<Arc<crate::cluster::Survey>>,
     /// Results of tasks beside the loop.
     results: mpsc::Receiver<Event>,
 }
@@ -206,12 +207,14 @@ impl Driver {
         let (sender, results) = mpsc::channel(RESULTS);
         let postgres = watch::Sender::new(parts.ops.as_ref().map(|ops| ops.postgres.clone()));
         let (chosen, remote) = watch::channel(None);
+        let (surveyed, survey) = watch::channel(Arc::default());
         let poller = RemotePoller {
             postgres: postgres.subscribe(),
             state: parts.state.clone(),
             settings: parts.settings.clone(),
             report: parts.report.subscribe(),
             chosen,
+            survey: surveyed,
         };
         tokio::spawn(poller.run());
         Self {
@@ -220,6 +223,7 @@ impl Driver {
                 probed,
                 renewal: parts.renewal.watch(),
                 remote,
+                survey,
                 results,
             },
             postgres,
@@ -259,6 +263,7 @@ impl Driver {
                 Ok(()) = self.inputs.guard.changed() => Event::Observe,
                 Ok(()) = self.inputs.probed.changed() => Event::Observe,
                 Ok(()) = self.inputs.remote.changed() => Event::Observe,
+                Ok(()) = self.inputs.survey.changed() => Event::Observe,
                 Ok(()) = self.parts.state.changed() => Event::Observe,
                 Ok(()) = self.parts.answer.changed() => Event::Observe,
                 Ok(()) = self.parts.poke.changed() => Event::ReportRequested,
@@ -449,6 +454,7 @@ impl Driver {
                 .unwrap_or_default(),
             lease: parts.held_lease.seen(),
             remote: self.inputs.remote.latest_and_update(),
+            survey: self.inputs.survey.latest_and_update(),
             progress: running.and_then(|job| job.progress.latest()),
             vip: vip_status(parts, now),
             monitoring,

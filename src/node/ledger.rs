@@ -22,6 +22,9 @@ pub enum DataOperation {
     Rewind,
 }
 
+/// The file that `demote-cluster --offline` writes.
+const DEMOTION: &str = "demotion.json";
+
 /// Content of the ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Facts {
@@ -62,6 +65,15 @@ pub struct Facts {
     /// The system identifier of that clone, while the cluster has agreed on another one.
     #[serde(default)]
     pub upstream_id: Option<u64>,
+    /// Whether the data that this clone replaces is kept.
+    #[serde(default)]
+    pub keeps_old: bool,
+    /// The last known generation of the cluster.
+    #[serde(default)]
+    pub generation: u64,
+    /// The change of the dynamic configuration by which an operator has demoted that generation, as JSON text, until it is committed.
+    #[serde(default)]
+    pub demotion: Option<String>,
     /// The unfinished operation.
     pub doing: Option<DataOperation>,
     /// Whether there was no ledger, and this node has not learned the agreed epoch since: it may have used every epoch up to
@@ -142,6 +154,39 @@ impl Ledger {
             }
             Err(source) => Err(LedgerError::Io { path, source }),
         }
+    }
+
+    /// Leaves a demotion for the next start of the daemon, which alone writes the ledger. `change` adds `standby_cluster`.
+    pub fn request_demotion(&self, facts: &Facts, change: &str) -> Result<(), LedgerError> {
+        let path = self.dir.join(DEMOTION);
+        let write = || {
+            let owner = fs::metadata(&self.dir)?;
+            // Root must not follow a link that the owner of the directory has made.
+            let _ = fs::remove_file(&path);
+            let file = File::create_new(&path)?;
+            serde_json::to_writer(&file, &(facts.generation, change))?;
+            std::os::unix::fs::fchown(&file, Some(std::os::unix::fs::MetadataExt::uid(&owner)), None)?;
+            file.sync_all()?;
+            File::open(&self.dir)?.sync_all()
+        };
+        write().map_err(|source| LedgerError::Io { path, source })
+    }
+
+    /// Moves a requested demotion into the facts.
+    pub fn take_demotion(&self, facts: &mut Facts) -> Result<(), LedgerError> {
+        let path = self.dir.join(DEMOTION);
+        let failed = |source| LedgerError::Io {
+            path: path.clone(),
+            source,
+        };
+        let bytes = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            read => read.map_err(failed)?,
+        };
+        (facts.generation, facts.demotion) =
+            serde_json::from_slice(&bytes).map_err(|why| failed(why.into()))?;
+        self.write(facts)?;
+        fs::remove_file(&path).map_err(failed)
     }
 
     /// Replaces the facts; they are on disk when this returns.

@@ -175,6 +175,12 @@ impl PostgresOps {
         if let Some(elsewhere) = &wanted.elsewhere {
             effective.recovery.extend(elsewhere.recovery.clone());
         }
+        if let Some(cluster) = &wanted.cluster {
+            let value = serde_json::to_string(cluster).map_err(Failure::permanent)?;
+            effective
+                .parameters
+                .insert(crate::cluster::ClusterInfo::PARAMETER.to_owned(), value);
+        }
         if wanted.in_vain {
             effective.search_seldom();
         }

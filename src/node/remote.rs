@@ -1,8 +1,11 @@
-//! On a standby leader, polls the servers of the other cluster; [`crate::decide::remote`] chooses the one to follow.
+//! Polls other clusters: a standby leader the one that it follows, and a primary those that could be promoted in its place.
 
-use crate::cluster::{Endpoint, PostgresReport, Report, Settings, State};
+use crate::clock;
+use crate::cluster::{
+    ClusterInfo, ClusterRole, Endpoint, PostgresReport, Report, RewindSource, Settings, State, Survey,
+};
 use crate::decide::remote::{RemoteServer, choose};
-use crate::postgres::Postgres;
+use crate::postgres::{Postgres, PostgresError};
 use matriarch_raft::{Awaited, Latest};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +15,13 @@ use tokio::task::JoinSet;
 /// Interval of the polls after a change; it doubles while nothing changes.
 const FIRST_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest interval of the polls.
-const LONGEST_INTERVAL: Duration = Duration::from_secs(4);
+const LONGEST_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval on a primary from which all known clusters stream. The end of a stream causes a poll.
+const QUIET_INTERVAL: Duration = Duration::from_secs(8);
+/// Once a server of a cluster has answered, the others get this long, and twice the time that it took, ms.
+const GRACE_MS: u64 = 1_000;
 
-/// The inputs and the output of the polls.
+/// The inputs and the outputs of the polls.
 pub(super) struct RemotePoller {
     pub(super) postgres: watch::Receiver<Option<Postgres>>,
     pub(super) state: watch::Receiver<Arc<State>>,
@@ -22,72 +29,118 @@ pub(super) struct RemotePoller {
     pub(super) report: watch::Receiver<Arc<Report>>,
     /// The server to follow, as it last answered; `None` until one has.
     pub(super) chosen: watch::Sender<Option<Arc<RemoteServer>>>,
+    pub(super) survey: watch::Sender<Arc<Survey>>,
 }
 
 impl RemotePoller {
     /// Runs until the node loop has ended.
-    pub(super) async fn run(mut self) {
-        let (mut interval, mut was_streaming) = (FIRST_INTERVAL, false);
-        while !self.chosen.is_closed() {
-            let endpoints = self.endpoints();
-            let is_unlisted = |chosen: &mut Arc<RemoteServer>| !endpoints.contains(&chosen.endpoint);
-            self.chosen
-                .send_if_modified(|chosen| chosen.take_if(is_unlisted).is_some());
-            if endpoints.is_empty() {
-                if self.state.changed().await.is_err() {
-                    return;
-                }
-                interval = FIRST_INTERVAL;
-                continue;
-            }
-            let is_streaming = streams(&self.report.latest());
-            let has_changed = self.poll(endpoints, is_streaming).await;
-            interval = match has_changed || was_streaming && !is_streaming {
-                true => FIRST_INTERVAL,
-                false => (interval * 2).min(LONGEST_INTERVAL),
-            };
-            was_streaming = is_streaming;
-            // The end of the stream is a reason to poll at once.
+    pub(super) async fn run(self) {
+        let mut state = self.state.clone();
+        loop {
+            let epoch = state.latest().epoch;
             tokio::select! {
-                () = tokio::time::sleep(interval) => {}
-                Ok(_) = self.report.when(|report| is_streaming && !streams(report)) => {}
+                () = self.poll_in_epoch() => {}
+                Ok(_) = state.when(|state| state.epoch != epoch) => {}
+                () = self.chosen.closed() => return,
             }
         }
     }
 
-    /// The configured servers of the other cluster; none unless this node is the standby leader.
-    fn endpoints(&self) -> Vec<Endpoint> {
-        let (state, settings, report) = (self.state.latest(), self.settings.latest(), self.report.latest());
-        let is_holder = state.primacy.holder() == Some(report.member());
-        let section = settings.standby_cluster.as_ref();
-        let section = section.filter(|_| is_holder && state.primacy.is_standby());
-        section.map(|section| section.endpoints()).unwrap_or_default()
+    /// Never returns.
+    async fn poll_in_epoch(&self) {
+        let (mut interval, mut reports) = (FIRST_INTERVAL, self.report.clone());
+        loop {
+            let (state, report) = (self.state.latest(), reports.latest());
+            let postgres = self
+                .postgres
+                .latest()
+                .filter(|_| state.primacy.holder() == Some(report.member()));
+            let section = self
+                .settings
+                .latest()
+                .standby_cluster
+                .clone()
+                .filter(|_| postgres.is_some() && state.primacy.is_standby());
+            let upstream = section.map(|section| section.endpoints()).unwrap_or_default();
+            let is_unlisted = |chosen: &mut Arc<RemoteServer>| !upstream.contains(&chosen.endpoint);
+            self.chosen
+                .send_if_modified(|chosen| chosen.take_if(is_unlisted).is_some());
+            let has_work = match state.primacy.is_standby() {
+                true => !upstream.is_empty(),
+                false => !state.remote_clusters.is_empty() || !followers(&report).is_empty(),
+            };
+            let mut survey = Survey::default();
+            if let Some(postgres) = postgres.filter(|_| has_work) {
+                survey.epoch = state.epoch;
+                if let Err(why) = postgres.ensure_pgpass().await {
+                    tracing::debug!("{why}");
+                }
+                match state.primacy.is_standby() {
+                    true => survey
+                        .connected
+                        .extend(self.poll_upstream(&postgres, upstream, streams(&report)).await),
+                    false => poll_standby_clusters(&postgres, &state, followers(&report), &mut survey).await,
+                }
+            }
+            let is_quiet = survey.known.len() == state.remote_clusters.len()
+                && (1..=followers(&report).len()).contains(&survey.known.len())
+                && survey.unidentified.is_empty();
+            if *self.survey.latest() != survey {
+                self.survey.send_replace(Arc::new(survey));
+            }
+            interval = interval.min(if is_quiet {
+                QUIET_INTERVAL
+            } else {
+                LONGEST_INTERVAL
+            });
+            // A stream that cannot continue begins and ends many times a second.
+            tokio::time::sleep(FIRST_INTERVAL / 2).await;
+            let has_changed =
+                |now: &Arc<Report>| streams(&report) && !streams(now) || followers(&report) != followers(now);
+            interval = tokio::select! {
+                () = tokio::time::sleep(interval - FIRST_INTERVAL / 2) => interval * 2,
+                Ok(_) = reports.when(has_changed) => FIRST_INTERVAL,
+            };
+        }
     }
 
-    /// Polls once; returns whether another server was chosen. While the stream from a primary works, only that server is asked.
-    async fn poll(&self, endpoints: Vec<Endpoint>, is_streaming: bool) -> bool {
-        let current = self.chosen.latest();
+    /// Chooses the server to follow, and returns its cluster. While the stream from a primary works, only that server is asked.
+    async fn poll_upstream(
+        &self,
+        postgres: &Postgres,
+        endpoints: Vec<Endpoint>,
+        is_streaming: bool,
+    ) -> Option<ClusterInfo> {
+        let (current, system_id) = (self.chosen.latest(), self.state.latest().system_id);
+        let identify = |endpoint: Endpoint| {
+            let (postgres, known) = (
+                postgres.clone(),
+                current.clone().filter(|known| known.endpoint == endpoint),
+            );
+            async move { postgres.identify_remote(endpoint, known.as_deref()).await }
+        };
         let mut answers = Vec::new();
         if let Some(primary) = current
             .as_ref()
-            .filter(|server| is_streaming && server.is_primary)
+            .filter(|server| is_streaming && server.is_primary && server.is_reachable)
         {
-            answers = self.ask(vec![primary.endpoint.clone()]).await;
+            answers.extend(identify(primary.endpoint.clone()).await);
         }
         if !answers.iter().any(|server| server.is_primary) {
-            answers = self.ask(endpoints).await;
+            // The WAL receiver logs the errors.
+            answers = ask_all(endpoints, identify).await.unwrap_or_default();
         }
-        let Some(next) = choose(&answers, self.state.latest().system_id, current.as_deref()) else {
+        let Some(mut next) = choose(&answers, system_id, current.as_deref()).cloned() else {
             let unreachable = |server: Arc<RemoteServer>| RemoteServer {
                 is_reachable: false,
                 ..(*server).clone()
             };
             self.chosen.send_replace(current.map(unreachable).map(Arc::new));
-            return false;
+            return None;
         };
-        let identity = |server: &RemoteServer| (server.endpoint.clone(), server.is_primary);
-        let has_changed = current.as_deref().map(identity) != Some(identity(next));
-        if has_changed && next.belongs_to(self.state.latest().system_id) {
+        let same = current
+            .filter(|before| (&before.endpoint, before.is_primary) == (&next.endpoint, next.is_primary));
+        if same.is_none() && next.belongs_to(system_id) {
             let role = if next.is_primary {
                 "the primary"
             } else {
@@ -95,32 +148,119 @@ impl RemotePoller {
             };
             tracing::info!("following {} of the upstream cluster ({role})", next.endpoint);
         }
-        self.chosen.send_replace(Some(Arc::new(next.clone())));
-        has_changed
+        let before = same
+            .filter(|before| before.end.timeline == next.end.timeline)
+            .map(|before| before.rewind);
+        next.rewind = match before {
+            _ if !next.is_primary || next.cluster.is_none() => RewindSource::Unusable,
+            Some(RewindSource::Unusable) if is_streaming => RewindSource::Unusable,
+            Some(RewindSource::Ready) => RewindSource::Ready,
+            _ => postgres.rewind_source(&next).await.unwrap_or_else(|why| {
+                if before == Some(RewindSource::NotYet) {
+                    tracing::warn!("pg_rewind cannot connect to the upstream primary, so a member that diverges is cloned instead: {why}");
+                }
+                // One failure may be that of a restart.
+                before.map_or(RewindSource::NotYet, |_| RewindSource::Unusable)
+            }),
+        };
+        let cluster = next.cluster.clone().filter(|_| Some(next.system_id) == system_id);
+        self.chosen.send_replace(Some(Arc::new(next)));
+        cluster
     }
+}
 
-    /// The answers of these servers, which are asked at the same time.
-    async fn ask(&self, endpoints: Vec<Endpoint>) -> Vec<RemoteServer> {
-        let mut asked = JoinSet::new();
-        for endpoint in endpoints {
-            let (Some(postgres), known) = (self.postgres.latest(), self.chosen.latest()) else {
-                break;
-            };
-            let known = known.filter(|known| known.endpoint == endpoint);
-            asked.spawn(async move { postgres.identify_remote(endpoint, known.as_deref()).await });
-        }
-        let mut answers = Vec::new();
-        for answer in asked.join_all().await {
-            match answer {
-                Ok(server) => answers.push(server),
-                // The WAL receiver logs the same error.
-                Err(why) => tracing::debug!("could not query a server of the upstream cluster: {why}"),
-            }
-        }
-        answers
+/// Asks all recorded clusters at the same time, and then the standby leaders among `followers` that belong to none of them.
+async fn poll_standby_clusters(
+    postgres: &Postgres,
+    state: &State,
+    followers: &[Endpoint],
+    survey: &mut Survey,
+) {
+    let mut asked = JoinSet::new();
+    for known in state.remote_clusters.values().cloned() {
+        let postgres = postgres.clone();
+        let ask = move |endpoint| {
+            let postgres = postgres.clone();
+            async move { postgres.remote_cluster(&endpoint).await }
+        };
+        asked.spawn(async move { (known.id, known.servers.len(), ask_all(known.servers, ask).await) });
     }
+    let mut all = asked.join_all().await;
+    all.sort_by_key(|(id, ..)| *id);
+    for (id, servers, answers) in all {
+        let is_complete = answers.as_ref().is_ok_and(|answers| answers.len() == servers);
+        let newest = |answers: Vec<ClusterInfo>| {
+            answers
+                .into_iter()
+                .filter(|info| info.id == id)
+                .max_by_key(|info| (info.version(), info.lossless_since, info.servers.clone()))
+        };
+        match answers.map(newest) {
+            Ok(Some(info)) => survey.known.push(info),
+            Ok(None) if is_complete => survey.replaced.push(id),
+            Ok(None) => drop(
+                survey
+                    .unreachable
+                    .insert(id, "the servers that answer belong to another cluster".to_owned()),
+            ),
+            Err(why) => drop(survey.unreachable.insert(id, why.to_string())),
+        }
+    }
+    let is_new = |follower: &&Endpoint| {
+        !state
+            .remote_clusters
+            .values()
+            .any(|known| known.servers.contains(follower))
+    };
+    for follower in followers.iter().filter(is_new).take(State::REMOTE_CLUSTERS) {
+        match postgres.remote_cluster(follower).await {
+            Ok(info)
+                if info.role == ClusterRole::Primary || survey.answers().any(|other| other.id == info.id) => {
+            }
+            Ok(info) => {
+                survey.replaced.retain(|id| *id != info.id);
+                survey.connected.push(info);
+            }
+            Err(why) => survey.unidentified.push((follower.clone(), why.to_string())),
+        }
+    }
+}
+
+/// Asks the servers of one cluster at the same time. Fails with the first error if none answers.
+async fn ask_all<T: Send + 'static, F: Future<Output = Result<T, PostgresError>> + Send + 'static>(
+    endpoints: Vec<Endpoint>,
+    ask: impl Fn(Endpoint) -> F,
+) -> Result<Vec<T>, PostgresError> {
+    let (began, mut asked) = (
+        clock::now(),
+        endpoints.into_iter().map(ask).collect::<JoinSet<_>>(),
+    );
+    let (mut answers, mut error) = (Vec::new(), None);
+    while answers.is_empty()
+        && let Some(Ok(answer)) = asked.join_next().await
+    {
+        match answer {
+            Ok(answer) => answers.push(answer),
+            Err(why) => error = error.or(Some(why)),
+        }
+    }
+    let others = async {
+        while let Some(Ok(answer)) = asked.join_next().await {
+            answers.extend(answer);
+        }
+    };
+    let _ = tokio::time::timeout(
+        Duration::from_millis(GRACE_MS + 2 * clock::now().since(began)),
+        others,
+    )
+    .await;
+    error.filter(|_| answers.is_empty()).map_or(Ok(answers), Err)
 }
 
 fn streams(report: &Report) -> bool {
     report.postgres.as_ref().is_some_and(PostgresReport::is_streaming)
+}
+
+fn followers(report: &Report) -> &[Endpoint] {
+    report.remote.as_ref().map_or(&[], |remote| &remote.followers)
 }

@@ -205,25 +205,19 @@ fn status(procedure: &Procedure, facts: &Facts, now: Moment) -> ProcedureStatus 
     }
 }
 
-/// The token of a demotion. It proves nothing once this cluster has been promoted again, so then it is no longer shown.
+/// The token of a demotion. It is shown until one of the two clusters is known to be promoted.
 fn token(procedure: &Procedure, facts: &Facts) -> Option<String> {
     let state = &facts.state;
     let is_later = |other: &Procedure| matches!(other.work, Work::SiteSwitch(_)) && other.id > procedure.id;
-    match &procedure.work {
-        _ if !state.primacy.is_standby() || state.procedures.iter().any(is_later) => None,
-        Work::SiteSwitch(SiteSwitch::VerifyStandby(Some(token))) => Some(token.clone()),
-        // It was canceled or has expired before it recorded one, and the demotion has completed since.
-        Work::SiteSwitch(SiteSwitch::Demote | SiteSwitch::VerifyStandby(None))
-            if procedure.outcome.is_some() =>
-        {
-            let mut reports = facts.members.iter().map(|aged| &aged.report);
-            let leader = reports.find(|report| {
-                Some(report.member()) == state.primacy.holder() && report.revision >= state.revision
-            })?;
-            super::site_switch::token(state, leader).map(|token| token.to_string())
-        }
-        _ => None,
-    }
+    let is_demotion = matches!(
+        procedure.work,
+        Work::SiteSwitch(SiteSwitch::Demote | SiteSwitch::VerifyStandby)
+    );
+    let token = state
+        .handover
+        .token
+        .filter(|_| is_demotion && !state.procedures.iter().any(is_later));
+    token.map(|token| token.to_string())
 }
 
 /// A switchover is listed while it is pending; its outcome is in the history.

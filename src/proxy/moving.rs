@@ -25,7 +25,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 /// How often the lease is checked. A primary that steps down says so at once, or its lease is not renewed.
 const LEASE_CHECK: Duration = Duration::from_millis(1_500);
@@ -35,6 +35,21 @@ const RENEWED_MS: u64 = 1_000;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The time limit of one log-in.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The longest wait for a turn to log in. With a distant server, the round trips take longer than the CPU time that turns save.
+const TURN_TIMEOUT: Duration = Duration::from_millis(750);
+
+/// Limits concurrent log-ins at a new primary to the number of CPUs. All at once, they would all end as late as the last one, and
+/// delay the scan of the database on which each of them depends.
+pub(crate) struct LoginTurns(Semaphore);
+
+impl Default for LoginTurns {
+    fn default() -> Self {
+        Self(Semaphore::new(
+            std::thread::available_parallelism().map_or(1, usize::from),
+        ))
+    }
+}
 
 /// Why a session needs another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -248,6 +263,12 @@ async fn continue_at(
     session: &MovingSession,
 ) -> Result<Moved, Option<LoginError>> {
     let at = now.behind.as_ref().map_or(At::Primary, |_| At::Pooler);
+    let _turn = match prepared {
+        Some(_) => None,
+        None => tokio::time::timeout(TURN_TIMEOUT, proxy.login_turns.0.acquire())
+            .await
+            .ok(),
+    };
     let login_attempt = async {
         match prepared {
             Some(prepared) => prepared.activate().await,

@@ -212,6 +212,8 @@ pub(crate) struct ProxyState {
     pub(crate) superuser: SuperuserConnections,
     /// Log-ins in progress.
     pub(crate) logins: Arc<Logins>,
+    /// The log-ins of sessions that are moved.
+    pub(crate) login_turns: super::moving::LoginTurns,
     counters: Vec<Arc<Counters>>,
     lease: AtomicLease,
     /// The epoch whose primary has an open gate; zero if there is none.

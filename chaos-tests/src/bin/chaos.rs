@@ -12,6 +12,7 @@ use matriarch_chaos::Options;
 use matriarch_chaos::chaos::Error;
 use matriarch_chaos::chaos::fault::Fault;
 use matriarch_chaos::chaos::production::operator::Action;
+use matriarch_chaos::chaos::production::site_switches;
 use matriarch_chaos::chaos::run::{self, Plan, Run};
 use matriarch_chaos::chaos::testbed::{Profile, Testbed};
 use matriarch_chaos::chaos::verdict::Mode;
@@ -56,6 +57,9 @@ struct Arguments {
     /// Use two data sites with two nodes each and a witness at a third, with this round-trip time between them in milliseconds.
     #[arg(long, conflicts_with = "sites")]
     round_trip: Option<u64>,
+    /// Instead of the schedule of faults, make so many switches between two clusters, each with a fault.
+    #[arg(long, conflicts_with_all = ["round_trip", "upgrade", "profile"])]
+    site_switches: Option<usize>,
     /// Only these faults and operator commands, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
@@ -101,7 +105,7 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
         (ProfileName::Bare, 1, _) => Profile::Bare,
         (ProfileName::Production, sites @ 1, _) | (ProfileName::Production, sites, None) => {
             Profile::Production {
-                has_standby_site: sites == 2,
+                has_standby_site: sites == 2 || arguments.site_switches.is_some(),
             }
         }
         _ => return Err("--sites 2 requires the production profile, and excludes --upgrade".into()),
@@ -148,6 +152,30 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
         arguments.minutes,
         testbed.cluster.dir().display()
     );
+    let page = arguments
+        .report
+        .clone()
+        .unwrap_or_else(|| std::env::temp_dir().join(format!("chaos-{seed}.html")));
+    if let Some(count) = arguments.site_switches {
+        let violations = runtime.block_on(async {
+            let mut term = signal(SignalKind::terminate())?;
+            tokio::select! {
+                found = site_switches::run(&mut testbed, count, seed) => found,
+                _ = tokio::signal::ctrl_c() => Err("interrupted".into()),
+                _ = term.recv() => Err("interrupted".into()),
+            }
+        });
+        keep_logs(&testbed, arguments, &page);
+        let violations = violations?;
+        violations
+            .iter()
+            .for_each(|violation| println!("VIOLATION: {violation}"));
+        println!(
+            "seed {seed}, {count} site switches, {} violations",
+            violations.len()
+        );
+        return Ok(violations.is_empty());
+    }
     let over = Arc::new(AtomicBool::new(false));
     let outcome = runtime.block_on(async {
         let wanted = Arc::clone(&over);
@@ -164,10 +192,6 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
         });
         run::run(&mut testbed, &plan, || over.load(Ordering::SeqCst)).await
     });
-    let page = arguments
-        .report
-        .clone()
-        .unwrap_or_else(|| std::env::temp_dir().join(format!("chaos-{seed}.html")));
     keep_logs(&testbed, arguments, &page);
     let outcome = outcome?;
     std::fs::write(&page, report::page(&outcome)).map_err(|error| format!("{}: {error}", page.display()))?;

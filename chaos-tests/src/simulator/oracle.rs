@@ -222,6 +222,22 @@ pub fn gate_opens(world: &mut World, n: usize, epoch: Epoch) {
     // An old primary that wakes up may open its gate until its lease ends: it lacks what came later.
     let known = world.oracle.must.iter().filter(|(_, of)| **of <= epoch);
     let lost: Vec<u64> = known.map(|(id, _)| *id).filter(|id| !log.contains(id)).collect();
+    // A standby cluster discards WAL on this claim.
+    let vouched = world.nodes[n]
+        .state
+        .lossless_since
+        .filter(|_| world.nodes[n].state.epoch == epoch);
+    let is_vouched = |record: &&super::postgres::Record| {
+        lost.contains(&record.id)
+            && vouched
+                .is_some_and(|since| (since.0..world.nodes[n].pg.timeline().0).contains(&record.timeline))
+    };
+    if let Some(record) = world.nodes.iter().flat_map(|node| &node.pg.log).find(is_vouched) {
+        world.break_promise(format!(
+            "P2: {n} publishes that no commit was lost since timeline {vouched:?}, but lacks {}",
+            record.id
+        ));
+    }
     if may_lose {
         world.oracle.must.retain(|id, _| log.contains(id));
     } else if !lost.is_empty() {

@@ -158,7 +158,11 @@ pub fn operate(world: &mut World, script: Script, since: Revision) {
     match (script, own) {
         (Script::SiteSwitch, _) if state.config.contains(SETTING) => {
             operator::request(world, |view| {
-                site_switch::promote(view, None, view.state.config.replace(SETTING, ""))
+                site_switch::promote(
+                    view,
+                    site_switch::Permit::Lost(matriarch::cluster::Moment(0)),
+                    view.state.config.replace(SETTING, ""),
+                )
             });
         }
         (_, Some(procedure)) if procedure.outcome.is_some() => return world.procedures.scripts -= 1,
@@ -347,7 +351,7 @@ fn is_true(world: &World, state: &State, procedure: &Procedure, outcome: &Proced
                 || members.all(|(n, node)| node.pg.pm != world.procedures.postmasters[&procedure.id][n])
         }
         Work::SiteSwitch(switch) => {
-            has_succeeded && state.primacy.is_standby() == matches!(switch, SiteSwitch::VerifyStandby(_))
+            has_succeeded && state.primacy.is_standby() == matches!(switch, SiteSwitch::VerifyStandby)
         }
         Work::Upgrade(upgrade) => {
             let mut current = world

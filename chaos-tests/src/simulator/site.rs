@@ -7,8 +7,8 @@ use super::postgres::{Pg, Proc};
 use super::random::SeededRng;
 use super::world::World;
 use super::{operator, streams};
-use matriarch::cluster::{Epoch, SiteToken, WalEnd};
-use matriarch::procedure::site_switch;
+use matriarch::cluster::{ClusterId, Epoch, SiteToken, WalEnd};
+use matriarch::procedure::site_switch::{self, Permit};
 
 /// The other site's host in `standby_cluster`.
 pub const HOST: &str = "remote";
@@ -126,9 +126,13 @@ pub fn promote(world: &mut World, with_token: bool) {
     let token = end.map(|end| SiteToken {
         system_id: super::daemon::SYSTEM,
         end,
+        generation: 1,
+        from: ClusterId(1),
+        to: world.agreed().handover.id,
     });
     operator::request(world, |view| {
-        site_switch::promote(view, token, view.state.config.replace(SETTING, ""))
+        let permit = token.map_or(Permit::Lost(matriarch::cluster::Moment(0)), Permit::Token);
+        site_switch::promote(view, permit, view.state.config.replace(SETTING, ""))
     });
     world.soon(100, 101, Event::Fault(Fault::PromoteCluster(with_token)));
 }

@@ -47,6 +47,7 @@ mod restore_cluster;
 mod safety;
 mod scripts;
 mod settings;
+mod site_switch;
 mod slot_faults;
 mod slots;
 mod standby_cluster;

@@ -292,7 +292,12 @@ async fn no_member_of_a_standby_cluster_is_promoted_without_the_wal_that_the_tok
     }
     source.postgres.sql("INSERT INTO rows VALUES (1)").await.unwrap();
     let token = "SELECT system_identifier || ':1:' || pg_current_wal_flush_lsn() FROM pg_control_system()";
-    let token = source.postgres.sql(token).await.unwrap();
+    let site = second.nodes[leader].rest.get_json("/site").await.unwrap();
+    let token = format!(
+        "{}:1:00000001:{}",
+        source.postgres.sql(token).await.unwrap(),
+        site["cluster"]["id"].as_str().unwrap()
+    );
     let hold = promote_held(&second, leader, &format!(r#"{{"token": "{token}"}}"#)).await;
     second.nodes[leader].kill_whole();
     std::fs::remove_file(hold).unwrap();

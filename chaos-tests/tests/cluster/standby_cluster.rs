@@ -2,7 +2,7 @@
 
 use crate::wal_gone::inode;
 use crate::{FAILOVER_S, RETURN_S};
-use matriarch::cluster::{Lsn, MAJORS};
+use matriarch::cluster::MAJORS;
 use matriarch_chaos::{FORM_S, Node, Options, TestCluster, plain};
 
 /// What makes a cluster follow the server of this node.
@@ -121,13 +121,7 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
         .order("PATCH", "/config", r#"{"standby_cluster": null}"#)
         .await;
     assert_eq!(code, 412, "the other site may have a primary: {why}");
-    let told = async |path| first.told(0, path).await;
-    let location = Lsn(told("/xlog/replayed_location").await.parse().unwrap());
-    let token = format!(
-        "{}:{}:{location}",
-        told("/database_system_identifier").await,
-        told("/timeline").await
-    );
+    let token = crate::site_switch::token(&first).await;
     let order = async |token: &str| {
         let body = format!(r#"{{"token": "{token}"}}"#);
         second.nodes[next]
@@ -135,7 +129,11 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
             .order("POST", "/promote-cluster", &body)
             .await
     };
-    assert_eq!(order("1:1:0/1").await.0, 412, "the token of another database");
+    assert_eq!(
+        order("1:1:0/1:1:00000001:00000002").await.0,
+        412,
+        "the token of another cluster"
+    );
     let (code, why) = order(&token).await;
     assert_eq!(code, 202, "{why}");
     let primary = second.await_primary(FAILOVER_S, |_| true).await;
@@ -188,10 +186,10 @@ async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_com
     first.switch_over(old, new).await;
     streams_from(new).await;
 
-    // The second site is promoted by mistake, accepts a write, and is demoted again.
+    // The second site is promoted for a test, accepts a write, and is demoted again.
     let (code, why) = second.nodes[leader().await]
         .rest
-        .order("POST", "/promote-cluster", r#"{"without_token": true}"#)
+        .order("POST", "/promote-cluster", r#"{"detach": true}"#)
         .await;
     assert_eq!(code, 202, "{why}");
     let promoted = second.await_whole(FORM_S).await;

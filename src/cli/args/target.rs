@@ -102,6 +102,36 @@ impl Target {
         }
     }
 
+    /// The address of another cluster: from its configuration file, or from REST addresses with the credentials of this one.
+    pub(crate) fn resolve_other(
+        &self,
+        file_or_urls: &str,
+        console: &mut Console<'_>,
+    ) -> Result<ClusterAddress, CliError> {
+        let path = Path::new(file_or_urls);
+        if path.exists() || file_or_urls.contains('/') && !file_or_urls.contains("://") {
+            // The environment and the local node file describe this cluster.
+            let other = Self {
+                config_file: Some(path.to_owned()),
+                url: None,
+                ..self.clone()
+            };
+            return Ok(other.resolve_in(&BTreeMap::new(), &LocalMachine::default())?.0);
+        }
+        Self {
+            url: Some(file_or_urls.to_owned()),
+            ..self.clone()
+        }
+        .resolve(console)
+    }
+
+    /// The node file of this machine.
+    pub(crate) fn node_file(&self) -> PathBuf {
+        self.config_file
+            .clone()
+            .unwrap_or_else(|| PathBuf::from(NODE_FILE))
+    }
+
     /// Determines the cluster's address from the command line, else the named file, else the environment, else this machine.
     pub(crate) fn resolve(&self, console: &mut Console<'_>) -> Result<ClusterAddress, CliError> {
         let env: BTreeMap<String, String> = std::env::vars_os()

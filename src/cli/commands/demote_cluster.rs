@@ -4,9 +4,12 @@
 use super::site_switch::Change;
 use crate::api::object;
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
+use crate::config;
+use crate::node::ledger::Ledger;
 use axum::http::Method;
 use clap::Args;
 use serde_json::json;
+use std::time::Duration;
 
 /// Demote a cluster to a standby cluster.
 #[derive(Args, Debug)]
@@ -25,6 +28,9 @@ pub struct DemoteCluster {
     /// Replication slot to use on the other cluster's primary
     #[arg(long)]
     primary_slot_name: Option<String>,
+    /// Record the demotion on this node only, while its daemon is stopped; repeat on every node before starting the cluster
+    #[arg(long)]
+    offline: bool,
     /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
@@ -41,7 +47,6 @@ impl DemoteCluster {
                 "At least --host, --port or --restore-command should be specified"
             ));
         }
-        let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
         let section = object([json!({
             "host": self.host,
             "port": self.port,
@@ -49,6 +54,10 @@ impl DemoteCluster {
             "primary_slot_name": self.primary_slot_name,
         })]);
         let body = json!({"standby_cluster": section});
+        if self.offline {
+            return self.at_next_start(&body.to_string(), target, console).await;
+        }
+        let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
         let change = Change {
             verb: "demot",
             role: "standby_leader",
@@ -58,4 +67,58 @@ impl DemoteCluster {
         change.confirm(&cluster, self.force, console)?;
         change.carry_out(&mut cluster, &body, console).await
     }
+
+    async fn at_next_start(
+        &self,
+        change: &str,
+        target: &Target,
+        console: &mut Console<'_>,
+    ) -> Result<CommandStatus, CliError> {
+        let config = config::load(&target.node_file(), &std::env::vars().collect())?.config;
+        let (scope, name, dir) = (&config.scope, &config.name, &config.raft.data_dir);
+        if let Some(wanted) = self.cluster.as_ref().filter(|wanted| *wanted != scope) {
+            return Err(refused!("this node belongs to cluster {scope}, not {wanted}"));
+        }
+        if config::settings(change)?.standby_cluster.is_none() {
+            return Err(refused!("--host and --restore-command must not be empty"));
+        }
+        if listens(&config.restapi.connect_address).await {
+            return Err(refused!(
+                "the daemon of {name} is running. Hint: stop it first, or omit --offline"
+            ));
+        }
+        if let Some(server) = config
+            .postgresql
+            .as_ref()
+            .map(|section| section.connect.to_string())
+            && listens(&server).await
+        {
+            return Err(refused!("PostgreSQL is running at {server}. Hint: stop it first"));
+        }
+        let (ledger, facts) = Ledger::open(dir).map_err(|why| refused!("{why}"))?;
+        if facts.is_new {
+            return Err(CliError::file(
+                dir,
+                "this node has not joined a cluster. Hint: for a new cluster, set bootstrap.dcs.standby_cluster",
+            ));
+        }
+        if !self.force && !console.confirm(&format!("Demote cluster {scope} when {name} starts?"))? {
+            return Err(CliError::Aborted);
+        }
+        ledger
+            .request_demotion(&facts, change)
+            .map_err(|why| refused!("{why}"))?;
+        console.say(&format!(
+            "{name} will not become primary, and will demote cluster {scope} when it starts. Repeat this command on all other nodes before starting their daemons; a node on which it was not run might become primary."
+        ))?;
+        Ok(CommandStatus::Success)
+    }
+}
+
+async fn listens(address: &str) -> bool {
+    let connecting = tokio::net::TcpStream::connect(address);
+    matches!(
+        tokio::time::timeout(Duration::from_secs(3), connecting).await,
+        Ok(Ok(_))
+    )
 }

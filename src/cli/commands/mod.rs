@@ -33,6 +33,7 @@ pub(super) mod restart;
 pub(super) mod restore;
 pub(super) mod run;
 pub(super) mod show_config;
+pub(super) mod site;
 pub(super) mod site_switch;
 pub(super) mod status;
 pub(super) mod switchover;

@@ -14,9 +14,12 @@ pub struct PromoteCluster {
     /// Token printed by `demote-cluster` at the other site
     #[arg(long)]
     token: Option<String>,
-    /// Promote without a token; you must ensure that the other site has no primary and starts none until it is demoted
+    /// Promote after the loss of the upstream cluster; commits not yet received are lost. For a test, use --detach
     #[arg(long, conflicts_with = "token")]
     without_token: bool,
+    /// Make this cluster an independent copy, as for a test; the upstream cluster keeps its primary
+    #[arg(long, conflicts_with_all = ["token", "without_token"])]
+    detach: bool,
     /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
@@ -38,6 +41,7 @@ impl PromoteCluster {
         change.confirm(&cluster, self.force, console)?;
         let body = match self.token {
             Some(token) => json!({"token": token}),
+            None if self.detach => json!({"detach": true}),
             None if self.without_token && self.force => json!({"without_token": true}),
             None if self.force => {
                 return Err(refused!(
@@ -61,7 +65,8 @@ fn consent(cluster: &Cluster, is_lost: bool, console: &mut Console<'_>) -> Resul
             return Ok(json!({"token": token}));
         }
     }
-    let question = "If the other site has a primary, both sites will accept writes, and one site's writes will be lost. \
+    let question = "Commits that the other site has not sent are lost. If it has or starts a primary, both sites accept writes and their data \
+        diverges. It demotes itself only if it knows this cluster and can connect to it. For a test, use --detach instead.\n\
         Type the name of this cluster to confirm that the other site has no primary";
     if console.ask(question, None)? != cluster.name() {
         return Err(refused!("Aborted cluster promotion"));

@@ -82,9 +82,8 @@ impl Reinit {
         let name = &leader.name;
         console.note(&format!(
             "note: {name} is the standby leader. It is cloned from the upstream cluster; afterwards every member that cannot follow \
-             it is cloned as well. Transactions that the upstream cluster does not have are discarded. If the upstream cluster has \
-             another system identifier, as after an upgrade, all members are cloned, and only {name} keeps its old data, in \
-             DATA_DIR.kept-N."
+             it is rewound or cloned. Transactions that the upstream cluster does not have are discarded. If this cluster has \
+             diverged, or has another system identifier as after an upgrade, only {name} keeps its old data, in DATA_DIR.kept-N."
         ));
         let question = format!(
             "Are you sure you want to rebuild all members of standby cluster {} from its upstream cluster?",

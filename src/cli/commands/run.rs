@@ -41,7 +41,7 @@ impl Run {
             tracing::warn!("{warning}");
         }
         for note in config::notes(&loaded.config) {
-            tracing::info!("{note}");
+            tracing::info!("according to the node file, {note}");
         }
         // Abort on panic: a partly working daemon is worse than a dead one, whose guard ends PostgreSQL with the lease.
         let default_hook = std::panic::take_hook();

@@ -239,11 +239,15 @@ impl Core {
         (self.restore.catches_up_in, self.restore.starts) = (None, 0);
         self.replication.promise = None;
         self.wal.diverged = false;
-        let rebuild = (self.requests.rebuilds, self.requests.upstream_id);
+        let rebuild = (
+            self.requests.rebuilds,
+            self.requests.upstream_id,
+            self.requests.keeps_old,
+        );
         self.record(|facts| {
             (facts.doing, facts.exchanging) = (Some(doing), None);
             (facts.incarnation, facts.found_data) = (Some(copy), false);
-            (facts.rebuilds, facts.upstream_id) = rebuild;
+            (facts.rebuilds, facts.upstream_id, facts.keeps_old) = rebuild;
         });
     }
 

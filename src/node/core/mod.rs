@@ -31,6 +31,7 @@ mod next;
 mod observation;
 mod operation;
 mod operator;
+mod other_clusters;
 mod pause;
 mod primary;
 mod read_back;
@@ -105,6 +106,8 @@ pub struct Core {
     requests: Requests,
     health: Health,
     primary: PrimaryWatch,
+    /// When a primary of this cluster was last known to run.
+    primary_seen_at: Option<Moment>,
     slots: SlotKeeper,
     restore: cutover::RestoreStatus,
     target: target::TargetStatus,
@@ -215,6 +218,7 @@ impl Core {
             read_back: ReadBack::default(),
             health: Health::default(),
             primary: PrimaryWatch::new(seen.now),
+            primary_seen_at: None,
             slots: SlotKeeper::default(),
             target: target::TargetStatus::default(),
             restore: cutover::RestoreStatus::default(),
@@ -327,7 +331,10 @@ impl Core {
         self.note_repair(seen);
         self.cancel_sourceless_reinit(seen);
         self.watch_rebuild(seen);
-        self.duty = self.restrict_by_wal(self.decide_duty(seen), seen);
+        self.watch_other_clusters(seen);
+        let owed = self.restrict_by_other_clusters(self.decide_duty(seen), seen);
+        let owed = self.restrict_by_wal(owed, seen);
+        self.duty = self.rewind_to_upstream(owed, seen);
         self.watch_restarts(seen);
         if !matches!(self.duty, Duty::Fence(_)) {
             self.drop_stale(seen);

@@ -5,7 +5,9 @@ use super::data::DataDirStatus;
 use super::observation::Observation;
 use super::operation::{Before, DesiredConfig, Kind, Operation, Slot, Source, Stop, VersionChange};
 use super::replication::{owed, wanted};
-use crate::cluster::{AgedReport, DataMove, Endpoint, Epoch, Incarnation, Origin, Role, Timeline};
+use crate::cluster::{
+    AgedReport, DataMove, Endpoint, Epoch, Incarnation, Origin, RewindSource, Role, Timeline,
+};
 use crate::decide::duty::{Data, Duty, Process};
 use crate::decide::sync::may_acknowledge;
 use crate::postgres::Remaining;
@@ -541,8 +543,12 @@ impl Core {
             return None;
         }
         let effective = &seen.effective;
-        // pg_rewind needs a primary, which a standby cluster has not.
-        let cannot = !effective.use_pg_rewind || seen.state.primacy.is_standby();
+        let (from, has_source) = match super::rebuild::rewind_source(seen) {
+            _ if !seen.state.primacy.is_standby() => (seen.primary_endpoint(true), true),
+            None | Some((_, RewindSource::Unusable)) => (None, false),
+            Some((endpoint, source)) => ((source == RewindSource::Ready).then_some(endpoint), true),
+        };
+        let cannot = !effective.use_pg_rewind || !has_source;
         if effective.remove_on_diverged_timelines == Some(true) || cannot {
             return Some(Step::RequireReinit(why.to_owned()));
         }
@@ -554,7 +560,7 @@ impl Core {
             )));
         }
         let (copy, why) = (self.new_copy(seen), why.to_owned());
-        let from = seen.primary_endpoint(true)?;
+        let from = from?;
         Some(Step::Begin(Operation::Rewind {
             from,
             copy,
@@ -593,7 +599,7 @@ impl Core {
         // What failed with one source may succeed with the next.
         let at = sources.get(self.retries.clones as usize % sources.len())?.clone();
         let system_id = self.expected_system_id(seen);
-        let keeps_old = system_id != seen.state.system_id;
+        let keeps_old = system_id != seen.state.system_id || asked.keeps_old;
         let rebuilds = asked.rebuilds && seen.settings.postgresql.use_slots;
         let from = Source {
             spaces: seen.tablespaces_of(&at),

@@ -51,6 +51,8 @@ pub struct Observation {
     pub server: ServerObservation,
     /// Standby leader: the server of the other cluster to follow, as it last answered.
     pub remote: Option<Arc<RemoteServer>>,
+    /// Primary or standby leader: the last poll of other clusters.
+    pub survey: Arc<crate::cluster::Survey>,
     /// This node's lease as primary.
     pub lease: LeaseObservation,
     /// Progress of the running operation, for display.

@@ -33,6 +33,8 @@ pub struct DesiredConfig {
     pub restore: crate::postgres::RestoreGate,
     /// Whether clients may only read, because another server is about to take over.
     pub closes: bool,
+    /// What the server publishes for other clusters.
+    pub cluster: Option<Box<crate::cluster::ClusterInfo>>,
 }
 
 impl DesiredConfig {
@@ -57,7 +59,7 @@ pub struct Source {
     pub methods: Vec<String>,
     /// Whether an operator or a setting allows removing the old data first if there is no room for both.
     pub may_remove: bool,
-    /// Whether the old data is never removed: the copy is of another database cluster, which may be the wrong one.
+    /// Whether the old data is never removed: it has commits that the source lacks, or the source is another database cluster.
     pub keeps_old: bool,
     /// A replication slot to create on the server if it is missing.
     pub slot: Option<String>,

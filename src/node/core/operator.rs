@@ -262,6 +262,9 @@ impl Core {
         }
         self.end_restart(Some("reinitialization was requested".to_owned()));
         self.retries.forget_clones();
+        let has_own_wal =
+            seen.elsewhere().is_some() && seen.state.handover.role == crate::cluster::ClusterRole::Demoted;
+        self.requests.keeps_old |= has_own_wal || matches!(self.upstream_divergence(seen), Some((_, false)));
         self.requests.fresh_copy = true;
         self.requests.rebuilds = seen.elsewhere().is_some();
         self.requests.upstream_id = seen.foreign_upstream().map(|server| server.system_id);

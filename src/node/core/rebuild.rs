@@ -4,11 +4,15 @@
 //!  reinit -> ledger -> clone of the upstream -> the copy runs -> agreed (`decide/standby_cluster.rs`) -> the others are cloned
 //! ```
 //!
+//! WAL that the upstream cluster has never acknowledged is rewound without a request.
+//!
 //! The request is consent to the system identifier that the upstream has at that time, and to no later one.
 
 use super::Core;
 use super::observation::{Observation, STALE_MS};
-use crate::cluster::{MemberName, Rebuild, WalEnd};
+use super::operation::Operation;
+use crate::cluster::{ClusterRole, MemberName, Rebuild, RewindSource, WalEnd};
+use crate::decide::duty::{Duty, Process};
 
 const RESTORE_COMMAND: &str = "restore_command";
 
@@ -37,7 +41,8 @@ impl Core {
                 .is_none_or(|remote| Some(remote.end.timeline) == timeline);
         if seen.elsewhere().is_none() || is_rebuilt {
             (self.requests.rebuilds, self.requests.upstream_id) = (false, None);
-            self.record(|facts| facts.rebuilds = false);
+            self.requests.keeps_old &= self.requests.fresh_copy;
+            self.record(|facts| (facts.rebuilds, facts.keeps_old) = (false, false));
         }
     }
 
@@ -55,15 +60,90 @@ impl Core {
                 remote.endpoint, remote.major, remote.system_id, seen.config.scope, seen.config.name
             ));
         }
-        let probe = seen.probe().filter(|_| !self.requests.fresh_copy)?;
-        let timeline = probe.timeline.max(self.standby.timeline(seen.guard.postmaster))?;
-        let lsn = probe.replayed?;
-        let why = remote.divergence(WalEnd { timeline, lsn })?;
+        let (why, is_unacknowledged) = self
+            .upstream_divergence(seen)
+            .filter(|_| !self.requests.fresh_copy)?;
+        if is_unacknowledged {
+            let when = if seen.state.pause.is_on() {
+                "after `matriarch resume`"
+            } else {
+                "automatically"
+            };
+            return Some(format!(
+                "this standby cluster has WAL that a failover of the upstream cluster discarded: {why}. Hint: that WAL was never \
+                 acknowledged, so the cluster is rewound {when}"
+            ));
+        }
+        let whose = match seen.state.handover.role {
+            ClusterRole::Standby => "the upstream cluster acknowledged and lost",
+            _ => "this cluster acknowledged before its demotion",
+        };
         Some(format!(
-            "this standby cluster has diverged and receives no WAL: {why}. Hint: `matriarch reinit {} {}` rebuilds it and discards what \
-         the other cluster does not have",
+            "this standby cluster has diverged and receives no WAL: {why}. It may have the only copy of commits that {whose}. Hint: \
+             save the rows that you need; then `matriarch reinit {} {}` rebuilds it from the upstream cluster",
             seen.config.scope, seen.config.name
         ))
+    }
+
+    /// Why this standby leader cannot follow the upstream primary, and whether its own WAL may be discarded without consent.
+    pub(super) fn upstream_divergence(&self, seen: &Observation) -> Option<(String, bool)> {
+        let (section, remote) = seen.elsewhere().zip(seen.remote())?;
+        (self.data.system_id() == Some(remote.system_id)).then_some(())?;
+        let end = match self.process(seen) {
+            Process::Down => self.wal_end(seen)?,
+            _ => {
+                let probe = seen.probe()?;
+                let timeline = probe.timeline.max(self.standby.timeline(seen.guard.postmaster))?;
+                WalEnd {
+                    timeline,
+                    lsn: probe.replayed?,
+                }
+            }
+        };
+        // A rewind would bring a delayed standby up to date.
+        let is_delayed = [
+            &section.recovery,
+            &seen.effective.recovery,
+            &seen.effective.parameters,
+        ]
+        .into_iter()
+        .any(|settings| settings.contains_key("recovery_min_apply_delay"));
+        let why = remote.divergence(end)?;
+        let is_permitted = seen.effective.remove_on_diverged_timelines != Some(false)
+            || seen.effective.use_pg_rewind && remote.rewind != RewindSource::Unusable;
+        let is_copy = seen.state.handover.role == ClusterRole::Standby && !is_delayed && is_permitted;
+        Some((
+            why,
+            is_copy && remote.never_acknowledged(end.timeline, self.data.fork),
+        ))
+    }
+
+    /// Replaces a standby leader's duty to follow by a rewind, where that needs no consent. As in any rebuild it keeps the lead, and the
+    /// other members keep their data until it follows again.
+    pub(super) fn rewind_to_upstream(&mut self, owed: Duty, seen: &Observation) -> Duty {
+        let (Duty::Follow(me), Some(_)) = (&owed, seen.elsewhere()) else {
+            return owed;
+        };
+        if let Some(Operation::Rewind { why, .. }) = self.under_way.main() {
+            return Duty::Rewind(me.clone(), why.clone());
+        }
+        let is_ready = seen
+            .remote()
+            .is_some_and(|remote| remote.is_reachable && remote.rewind != RewindSource::NotYet);
+        if let Some((why, true)) = self
+            .upstream_divergence(seen)
+            .filter(|_| is_ready && !self.leaves_alone(seen))
+        {
+            self.requests.rebuilds = true;
+            return Duty::Rewind(
+                me.clone(),
+                format!("{why}; the upstream cluster never acknowledged that WAL"),
+            );
+        }
+        if self.under_way.is_idle() && matches!(self.process(seen), Process::Up(Some(_))) {
+            self.requests.rebuilds &= self.ledger.rebuilds;
+        }
+        owed
     }
 
     /// How far the rebuild of a standby cluster has come, on its leader.
@@ -80,6 +160,21 @@ impl Core {
         };
         self.requests.rebuilds.then_some(phase)
     }
+}
+
+/// In a standby cluster: the upstream primary, and whether this node can be rewound from it. The other members use it too, because
+/// pg_rewind needs a primary, but only while it is on the agreed timeline.
+pub(super) fn rewind_source(seen: &Observation) -> Option<(crate::cluster::Endpoint, RewindSource)> {
+    if seen.elsewhere().is_some() {
+        return seen
+            .remote()
+            .map(|server| (server.endpoint.clone(), server.rewind));
+    }
+    let upstream = seen.holder_report()?.0.report.upstream()?;
+    let is_current = upstream.is_reachable
+        && Some(upstream.system_id) == seen.state.system_id
+        && Some(upstream.end.timeline) == seen.state.timeline();
+    is_current.then(|| (upstream.endpoint.clone(), upstream.rewind))
 }
 
 /// Why this standby leader must not be reinitialized now; `None` on every other member.

@@ -106,7 +106,12 @@ pub(super) fn wanted(
 ) -> DesiredConfig {
     let me = &seen.config.name;
     let elsewhere = seen.elsewhere();
+    let upstream_role = seen
+        .remote()
+        .and_then(|server| Some(server.cluster.as_ref()?.role));
     let slot = || match elsewhere {
+        // A demoted cluster has dropped its permanent slots, and its last WAL may still have to be fetched.
+        Some(_) if upstream_role == Some(crate::cluster::ClusterRole::Demoted) => None,
         Some(elsewhere) => elsewhere.slot.clone(),
         None => Some(slot_name(me.as_str())),
     };
@@ -132,6 +137,7 @@ pub(super) fn wanted(
         in_vain: !seen.is_holder() && alone,
         restore: crate::postgres::RestoreGate::Closed,
         closes: false,
+        cluster: Some(Box::new(seen.state.cluster_info(&seen.config.scope))),
     }
 }
 
@@ -139,9 +145,8 @@ pub(super) fn wanted(
 /// node.
 fn alias(seen: &Observation, copy: Option<Incarnation>) -> Option<String> {
     let me = &seen.config.name;
-    if seen.elsewhere().is_some() {
-        // The other cluster may have a member of the same name, whose word its commits wait for.
-        return Some(format!("{me} (far)"));
+    if let Some(section) = seen.elsewhere().and(seen.config.postgresql.as_ref()) {
+        return Some(crate::decide::remote::leader_alias(me, &section.connect));
     }
     let counts = seen.state.sync.counts(me, copy);
     (seen.state.sync.is_on() && !counts).then(|| me.uncounted())

@@ -97,6 +97,7 @@ impl Core {
             vip_status: seen.vip,
             monitoring,
             rebuild: self.rebuild_phase(seen),
+            remote: self.remote_report(seen),
             lacking_slots: self.slots.lacking(seen).into_iter().collect(),
             logical_slots: super::slots::definitions(seen),
             unusable_slots: self.slots.unusable().to_vec(),

@@ -33,6 +33,8 @@ pub(super) struct Requests {
     pub(super) fresh_copy: bool,
     /// Whether this standby leader was reinitialized, and its cluster has not yet agreed on the timeline of the new copy.
     pub(super) rebuilds: bool,
+    /// Whether its data may have acknowledged commits that the upstream cluster lacks, and is kept.
+    pub(super) keeps_old: bool,
     /// The upstream's system identifier at the time of that request, if it differs from the agreed one.
     pub(super) upstream_id: Option<u64>,
     /// Whether to copy from the primary, even if a standby is preferred.
@@ -84,6 +86,7 @@ impl Requests {
     pub(super) fn left(ledger: &Facts) -> Self {
         Self {
             rebuilds: ledger.rebuilds,
+            keeps_old: ledger.keeps_old,
             upstream_id: ledger.upstream_id.filter(|_| ledger.rebuilds),
             ..Self::default()
         }

@@ -63,8 +63,14 @@ impl Core {
             || is_restored_alone
             || self.restore.is_rewound
             || self.restore.catches_up_in.is_some();
+        // With the other cluster's history file, a demoted primary would skip its own WAL after the fork, but keep the pages.
+        let replayed = seen.probe().and_then(|probe| probe.replayed);
+        let replays_own = !self.requests.rebuilds
+            && self.retries.copies == 0
+            && replayed < seen.state.inherited_wal.map(|end| end.lsn);
         match seen.state.timeline() {
             _ if !is_needed || seen.state.primacy.fencing().is_some() => RestoreGate::Closed,
+            Some(timeline) if seen.elsewhere().is_some() && replays_own => RestoreGate::UpTo(timeline),
             _ if seen.elsewhere().is_some() => RestoreGate::Open,
             _ if seen.is_holder() => RestoreGate::Closed,
             timeline => timeline.map_or(RestoreGate::Open, RestoreGate::UpTo),

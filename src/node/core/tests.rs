@@ -59,6 +59,7 @@ impl Fixture {
             now: cluster.now,
             wall_ms: cluster.wall_ms,
             remote: None,
+            survey: Arc::default(),
             config,
             state: Arc::default(),
             settings,
@@ -327,6 +328,9 @@ impl Fixture {
                     is_primary: true,
                     end: wal_end("1@0/5000000"),
                     history: Vec::new(),
+                    cluster: None,
+                    rewind: crate::cluster::RewindSource::Ready,
+                    asked_at: self.seen.now,
                 }));
             }
             "group" => self.seen.group.expelled = words.first().map(|(_, why)| why.clone()),

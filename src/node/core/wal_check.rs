@@ -261,6 +261,17 @@ impl Core {
 
     /// What tells the WAL that only this copy has from the cluster's.
     pub(super) fn cluster_history(&self, seen: &Observation) -> ClusterHistory {
+        if let Some(upstream) = seen.elsewhere().and(seen.remote()) {
+            let first = upstream
+                .history
+                .first()
+                .map_or(upstream.end.timeline, |(timeline, _)| *timeline);
+            return ClusterHistory {
+                first: Some(first),
+                forks: upstream.forks().collect(),
+                diverged_at: None,
+            };
+        }
         // Timelines that a restore has replaced are no part of it.
         let mut next = seen.state.timeline();
         let ancestors = seen.state.timelines.iter().rev().filter(|promotion| {

@@ -173,8 +173,8 @@ fn finish(ops: &PostgresOps, from: &Source) -> Result<(), Failure> {
     if from.keeps_old {
         for kept in ops.postgres.old_data().keep_all()? {
             tracing::warn!(
-                "the upstream cluster has another system identifier, so the old data is kept in {}. Hint: remove it after you have \
-                 verified the new data",
+                "the old data directory is kept in {}; it might contain commits that the upstream cluster lacks. Hint: remove it \
+                 only after you have recovered the data that you need",
                 kept.display()
             );
         }

@@ -15,6 +15,13 @@ use crate::postgres::Probe;
 /// Starts a standby.
 pub(super) async fn start(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<OperationResult, Failure> {
     ops.configure(wanted).await?;
+    if wanted
+        .cluster
+        .as_ref()
+        .is_some_and(|cluster| cluster.role != crate::cluster::ClusterRole::Primary)
+    {
+        ops.postgres.wal().remove_foreign_histories().await?;
+    }
     ops.postgres.data().set_standby_signal(true)?;
     let raised = ops.start(&wanted.settings, None).await?;
     Ok(OperationResult::Started { raised })

@@ -2,9 +2,10 @@
 //!
 //! psql makes the replication connection, so that it is authenticated and encrypted exactly like the WAL stream.
 
-use crate::cluster::{Endpoint, Timeline, WalEnd};
+use crate::cluster::{ClusterInfo, Endpoint, RewindSource, Timeline, WalEnd};
 use crate::decide::remote::RemoteServer;
 use crate::postgres::run::Program;
+use crate::postgres::sql::conninfo::Remote;
 use crate::postgres::wal::timelines::history_line;
 use crate::postgres::{Postgres, PostgresError};
 use std::time::Duration;
@@ -23,14 +24,19 @@ impl Postgres {
         endpoint: Endpoint,
         known: Option<&RemoteServer>,
     ) -> Result<RemoteServer, PostgresError> {
-        let commands = [
-            "IDENTIFY_SYSTEM",
-            "SHOW transaction_read_only",
-            "SHOW server_version_num",
-        ];
+        let asked_at = crate::clock::now();
+        // A server without the parameter would log an error at every poll.
+        let is_foreign = known.is_some_and(|known| known.is_reachable && known.cluster.is_none());
+        let show = format!("SHOW {}", ClusterInfo::PARAMETER);
+        let optional = ["\\set ON_ERROR_STOP off", &show, "\\set ON_ERROR_STOP on"];
+        // The parameter is read after the timeline for which it vouches. psql exits with the status of the last command.
+        let commands: Vec<&str> = ["IDENTIFY_SYSTEM", "SHOW transaction_read_only"]
+            .into_iter()
+            .chain(optional.into_iter().filter(|_| !is_foreign))
+            .chain(["SHOW server_version_num"])
+            .collect();
         let lines = self.replication_commands(&endpoint, &commands).await?;
-        let (system_id, end, is_primary, major) = identified(&lines)
-            .ok_or_else(|| Program::failed("psql", format!("unexpected output: {}", lines.join(" "))))?;
+        let (system_id, end, is_primary, major) = identified(&lines).ok_or_else(|| unexpected(&lines))?;
         let history = match known
             .filter(|known| (known.system_id, known.end.timeline) == (system_id, end.timeline))
         {
@@ -53,7 +59,55 @@ impl Postgres {
             is_primary,
             end,
             history,
+            cluster: lines.get(2).and_then(|line| serde_json::from_str(line).ok()),
+            rewind: RewindSource::Unusable,
+            asked_at,
         })
+    }
+
+    /// What the server at `endpoint` publishes about its cluster.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::identify_remote`], or Matriarch does not manage the server.
+    pub async fn remote_cluster(&self, endpoint: &Endpoint) -> Result<ClusterInfo, PostgresError> {
+        let lines = self
+            .replication_commands(endpoint, &[&format!("SHOW {}", ClusterInfo::PARAMETER)])
+            .await?;
+        serde_json::from_str(&lines.concat()).map_err(|_| unexpected(&lines))
+    }
+
+    /// Writes the password file if it is missing, as in a temporary directory after a reboot.
+    ///
+    /// # Errors
+    ///
+    /// The file cannot be written.
+    pub async fn ensure_pgpass(&self) -> Result<(), PostgresError> {
+        self.blocking(
+            |postgres: &Self| match crate::postgres::files::try_exists(&postgres.setup().pgpass)? {
+                true => Ok(()),
+                false => postgres.setup().write_pgpass(postgres.owner()),
+            },
+        )
+        .await
+    }
+
+    /// Whether pg_rewind can use this primary. Before version 16 it takes the timeline from the last checkpoint.
+    ///
+    /// # Errors
+    ///
+    /// The server refuses the rewind user, or does not answer.
+    pub async fn rewind_source(&self, primary: &RemoteServer) -> Result<RewindSource, PostgresError> {
+        let program = psql(&["SELECT timeline_id FROM pg_catalog.pg_control_checkpoint()"]);
+        let program = self
+            .setup()
+            .with_connection(program, "-d", Remote::Rewind, &primary.endpoint);
+        Ok(
+            match self.lines_of(program).await?.concat().trim() == primary.end.timeline.to_string() {
+                true => RewindSource::Ready,
+                false => RewindSource::NotYet,
+            },
+        )
     }
 
     /// Checks that this node can open a replication connection to the server at `endpoint`.
@@ -94,11 +148,11 @@ impl Postgres {
         endpoint: &Endpoint,
         commands: &[&str],
     ) -> Result<Vec<String>, PostgresError> {
-        let program = Program::new("psql", DEADLINE).args(["-XAtw", "-v", "ON_ERROR_STOP=1"]);
-        let program = commands
-            .iter()
-            .fold(program, |program, command| program.arg("-c").arg(command));
-        let program = self.setup().with_replication_connection(program, endpoint);
+        self.lines_of(self.setup().with_replication_connection(psql(commands), endpoint))
+            .await
+    }
+
+    async fn lines_of(&self, program: Program) -> Result<Vec<String>, PostgresError> {
         let mut lines = Vec::new();
         let outcome = self
             .programs()
@@ -111,9 +165,20 @@ impl Postgres {
     }
 }
 
+fn psql(commands: &[&str]) -> Program {
+    let program = Program::new("psql", DEADLINE).args(["-XAtw", "-v", "ON_ERROR_STOP=1"]);
+    commands
+        .iter()
+        .fold(program, |program, command| program.arg("-c").arg(command))
+}
+
+fn unexpected(lines: &[String]) -> PostgresError {
+    Program::failed("psql", format!("unexpected output: {}", lines.join(" ")))
+}
+
 /// Reads `system identifier|timeline|position|`, `off` or `on`, and the version number.
 fn identified(lines: &[String]) -> Option<(u64, WalEnd, bool, u32)> {
-    let [system, read_only, version] = lines else {
+    let [system, read_only, .., version] = lines else {
         return None;
     };
     let mut fields = system.split('|');

@@ -58,7 +58,7 @@ const OF_SERVER: [Check; 14] = [
     Check {
         weight: Severity::Note,
         in_place: true,
-        query: "SELECT left(application_name, -6) FROM pg_stat_replication WHERE application_name LIKE '% (far)'",
+        query: "SELECT regexp_replace(left(application_name, -6), '(.)@[^@]*$', E'\\\\1') FROM pg_stat_replication WHERE application_name LIKE '% (far)'",
         sentence: "a standby cluster (leader {}) streams from this server, and receives no WAL after the cutover. Hint: install the new \
             version on its nodes, and after the cutover run `matriarch reinit CLUSTER LEADER` there (docs/upgrade.md)",
     },

@@ -136,6 +136,39 @@ impl Wal {
         files::sync_dir(&self.dir())
     }
 
+    /// Removes the history files of later timelines that do not contain the end of the stopped server's WAL. A standby fetches them
+    /// even from a primary that it cannot follow; with them it would refuse to start, or skip the rest of its own WAL.
+    pub async fn remove_foreign_histories(&self) -> Result<(), PostgresError> {
+        let names = files::names(&self.dir())?.unwrap_or_default();
+        let number = |name: &String| {
+            u32::from_str_radix(name.strip_suffix(".history")?, 16)
+                .ok()
+                .map(Timeline)
+        };
+        let timelines: Vec<Timeline> = names.iter().filter_map(number).collect();
+        let has_no_segment = |newest: &&Timeline| {
+            !names
+                .iter()
+                .any(|name| name.len() == 24 && name.starts_with(&format!("{:08X}", newest.0)))
+        };
+        let Some(newest) = timelines.last().filter(has_no_segment) else {
+            return Ok(());
+        };
+        let ancestors = self.ancestors(*newest)?;
+        let end = self.end(None).await?;
+        let Some(end) = end.filter(|end| {
+            !ancestors
+                .iter()
+                .any(|(timeline, switch)| *timeline == end.timeline && *switch >= end.lsn)
+        }) else {
+            return Ok(());
+        };
+        for timeline in timelines.into_iter().filter(|timeline| *timeline > end.timeline) {
+            files::remove_file(&history_path(&self.dir(), timeline))?;
+        }
+        files::sync_dir(&self.dir())
+    }
+
     /// The parent of a timeline and the position where it forked off, from its history file; `None` if that is
     /// missing or unreadable.
     pub fn fork_of(&self, timeline: Timeline) -> Option<Fork> {

@@ -328,7 +328,9 @@ fn finish(restore: &Restore, view: &View<'_>) -> Result<Step, Refusal> {
         (RestoreMode::SideCopy, _) => Succeeded("the side copy was removed".to_owned()),
         (_, None) => return cancel(restore),
         (_, Some(replaced)) => {
-            primary(view)?;
+            if !state.primacy.is_standby() {
+                primary(view)?;
+            }
             let mut reachable = standbys(state)
                 .filter(|name| view.fresh(name).is_some())
                 .peekable();

@@ -9,17 +9,25 @@
 //! from that section, by `decide::duty` and the rule `standby-cluster`, so the change completes even after the procedure has ended.
 //! No phase can be undone: only the opposite switch reverses it.
 //!
-//! Two sites must never both have a primary. So a demotion yields a token that says where its WAL ends, and a promotion requires it.
-//! Where the other site is lost, an operator's confirmation takes its place and is recorded.
+//! Two clusters must never both have a primary. So a demotion yields one token for one cluster, and a promotion requires it. Where the
+//! other cluster is lost, an operator's confirmation takes its place and is recorded.
+
+pub mod status;
+#[cfg(test)]
+mod tests;
+pub mod token;
 
 use super::overlap::{Activity, admit};
 use super::{Evidence, Limit, Phase, Proposal, Step, Waiting, list, standbys, start};
 use crate::cluster::{
-    Act, PostgresState, ProcedureOutcome, Refusal, Report, SiteSwitch, SiteToken, State, WalEnd, Work,
-    refusal,
+    Act, ClusterId, ClusterInfo, ClusterRole, Handover, Moment, ProcedureOutcome, Refusal, Report,
+    SiteSwitch, SiteToken, State, Timeline, WalEnd, Work, refusal,
 };
-use crate::decide::view::{View, last_lsn, restores, streams};
+use crate::decide::rules::FOREIGN_TIMELINES;
+use crate::decide::view::{ReceivedReport, View, restores, streams};
 
+/// How long an upstream cluster that is declared lost gets to show a primary, ms.
+pub const UPSTREAM_SILENCE_MS: u64 = 5_000;
 /// Time for a server to stop and start again, or to replay its WAL and be promoted, seconds.
 const CHANGE_S: u64 = 600;
 /// How long the last phase waits for standbys, seconds. One that needs longer is named in the outcome.
@@ -28,7 +36,7 @@ const STANDBYS_S: u64 = 15;
 pub(super) fn phase(switch: &SiteSwitch) -> Phase {
     let name = match switch {
         SiteSwitch::Demote => "demote",
-        SiteSwitch::VerifyStandby(_) => "verify-standby",
+        SiteSwitch::VerifyStandby => "verify-standby",
         SiteSwitch::Promote => "promote",
         SiteSwitch::VerifyPrimary => "verify-primary",
     };
@@ -42,7 +50,7 @@ pub(super) fn phase(switch: &SiteSwitch) -> Phase {
 pub(super) fn describe(switch: &SiteSwitch) -> &'static str {
     match switch {
         SiteSwitch::Demote => "stopping the primary",
-        SiteSwitch::VerifyStandby(_) => "starting the standby leader",
+        SiteSwitch::VerifyStandby => "starting the standby leader",
         SiteSwitch::Promote => "promoting the standby leader",
         SiteSwitch::VerifyPrimary => "verifying that the primary accepts writes",
     }
@@ -62,62 +70,150 @@ pub fn demote(state: &State, configure: Act, wall_ms: u64) -> Result<Proposal, R
     ))
 }
 
-/// Starts a promotion. `config` is the dynamic configuration without `standby_cluster`. Without a token, an operator has confirmed
-/// that the other cluster has no primary.
+/// What permits a promotion.
+#[derive(Clone, Copy, Debug)]
+pub enum Permit {
+    /// The other cluster's token.
+    Token(SiteToken),
+    /// An operator confirmed at this time that the other cluster has no primary.
+    Lost(Moment),
+    /// This cluster becomes independent of the other one.
+    Detached,
+}
+
+/// Starts a promotion. `config` is the dynamic configuration without `standby_cluster`.
 ///
 /// # Errors
-/// This is not a standby cluster, the token is not for it, or it has not received the other cluster's WAL.
-pub fn promote(view: &View<'_>, token: Option<SiteToken>, config: String) -> Result<Proposal, Refusal> {
+/// This is not a standby cluster, the token is not valid here, its WAL has not arrived, or the lost cluster has a primary.
+pub fn promote(view: &View<'_>, permit: Permit, config: String) -> Result<Proposal, Refusal> {
     let state = view.state;
-    admit(state, Activity::SiteSwitch, None)?;
-    let holder = state.primacy.holder().filter(|_| state.primacy.is_standby());
-    let holder = holder.ok_or_else(|| refusal!("this cluster is not a standby cluster"))?;
-    let end = token.map(|token| token.end);
-    if token.is_some_and(|token| state.system_id != Some(token.system_id)) {
-        return Err(refusal!(
-            "the token belongs to another database cluster (its system identifier differs)"
-        ));
+    // An upgrade or a restore that an automatic demotion has interrupted may need a primary in order to end.
+    let interrupted = state.running().find(|procedure| {
+        matches!(
+            Activity::of(&procedure.work),
+            Activity::Upgrade | Activity::Restore | Activity::Cutover
+        )
+    });
+    admit(
+        state,
+        Activity::SiteSwitch,
+        interrupted.map(|procedure| procedure.id),
+    )?;
+    token::require_standby(state)?;
+    let leader = state.primacy.holder().and_then(|holder| view.heard.get(holder));
+    let upstream = leader.and_then(|leader| leader.report.upstream());
+    let mut reserved = upstream.map_or(state.reserved, |upstream| {
+        upstream.end.timeline.max(state.reserved)
+    });
+    let mut handover = Handover {
+        role: ClusterRole::Primary,
+        generation: state.next_generation(),
+        token: None,
+        ..state.handover
+    };
+    // A demoted cluster keeps what it has acknowledged itself.
+    let mut end = state.inherited_wal;
+    let why = match permit {
+        Permit::Token(token) => {
+            token::check(state, token)?;
+            require_wal(view, token.end)?;
+            (handover.generation, end) = (token.generation, Some(token.end));
+            format!(
+                "the token of {} says that the last primary stopped at {}",
+                state.describe_cluster(token.from),
+                token.end.lsn
+            )
+        }
+        Permit::Lost(requested) => {
+            require_silence(view, leader, requested)?;
+            // The other cluster may have reached a generation that is unknown here. The later confirmation is to prevail.
+            handover.generation = handover.generation.max(view.wall_ms / 1_000);
+            "an operator confirmed that the other cluster has no primary".to_owned()
+        }
+        Permit::Detached => {
+            handover.id = ClusterId::derive(handover.id.0.into(), view.wall_ms);
+            "an operator detached this cluster from its upstream cluster".to_owned()
+        }
+    };
+    if state.handover.token.is_some() && !matches!(permit, Permit::Token(_)) {
+        // The recipient may have used the token, and would have chosen the same timeline.
+        reserved = Timeline(reserved.0.saturating_add(FOREIGN_TIMELINES));
     }
-    if let Some(WalEnd { timeline, .. }) = end.filter(|end| Some(end.timeline) < state.timeline()) {
-        return Err(refusal!(
-            "the token is for timeline {timeline}, but this cluster has followed a later one. Hint: use the token of the latest demotion"
-        ));
-    }
-    if let Some(WalEnd { timeline, lsn }) = end.filter(|end| !view.has_received(*end)) {
-        let has = view
-            .primary_position()
-            .map_or("no WAL".to_owned(), |lsn| lsn.to_string());
-        return Err(refusal!(
-            NotYet,
-            "the other cluster wrote up to {lsn} on timeline {timeline}, but {holder} has received {has}. Hint: wait until \
-             {holder} has caught up"
-        ));
-    }
+    let act = Act::PromoteCluster {
+        config,
+        end,
+        handover,
+        reserved,
+    };
     let mut proposal = start(
         Work::SiteSwitch(SiteSwitch::Promote),
-        Some(Act::PromoteCluster { config, end }),
+        Some(act),
         state,
         view.wall_ms,
     );
-    proposal.reason += &match end {
-        Some(end) => format!("; the primary of the other cluster stopped at {}", end.lsn),
-        None => "; an operator confirmed that the other cluster has no primary".to_owned(),
-    };
+    proposal.reason += &format!("; {why}");
     Ok(proposal)
+}
+
+fn require_wal(view: &View<'_>, end: WalEnd) -> Result<(), Refusal> {
+    if view.has_received(end) {
+        return Ok(());
+    }
+    let has = view.primary_position().zip(view.state.timeline());
+    let has = has.map_or("is not running".to_owned(), |(lsn, timeline)| {
+        format!("has received {lsn} on timeline {timeline}")
+    });
+    Err(refusal!(
+        NotYet,
+        "the last primary wrote up to {} on timeline {}, but the standby leader {has}. Hint: try again when it has caught up, or \
+         cancel the site switch",
+        end.lsn,
+        end.timeline
+    ))
+}
+
+/// Refuses to replace a primary that answers after the request: its cluster would demote itself, and lose the latest commits.
+fn require_silence(
+    view: &View<'_>,
+    leader: Option<&ReceivedReport>,
+    requested: Moment,
+) -> Result<(), Refusal> {
+    let waited_ms = view.now.since(requested);
+    if let Some(leader) = leader
+        && let Some(upstream) = leader.report.upstream()
+        && upstream.is_primary
+        && view.now.since(leader.at) + upstream.age_ms < waited_ms
+    {
+        return Err(refusal!(
+            "the upstream cluster still has a primary at {}. Hint: use `matriarch site switch` there, or stop that cluster first; to make \
+             this cluster an independent copy, use --detach",
+            upstream.endpoint
+        ));
+    }
+    let has_host = view
+        .settings
+        .standby_cluster
+        .as_ref()
+        .is_some_and(|section| section.host.is_some());
+    match has_host && waited_ms < UPSTREAM_SILENCE_MS {
+        true => Err(refusal!(
+            NotYet,
+            "could not check whether the upstream cluster has a primary. Hint: try again"
+        )),
+        false => Ok(()),
+    }
 }
 
 pub(super) fn advance(switch: &SiteSwitch, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
     let state = evidence.view.state;
     let next = match switch {
-        SiteSwitch::Demote if state.primacy.is_standby() => SiteSwitch::VerifyStandby(None),
+        SiteSwitch::Demote if state.handover.role != ClusterRole::Primary => SiteSwitch::VerifyStandby,
         SiteSwitch::Demote => return Err(Waiting("the primary has not stopped".to_owned())),
-        SiteSwitch::VerifyStandby(None) => {
-            let token = standby_leader(evidence)
-                .and_then(|leader| token(state, leader))
-                .ok_or_else(|| Waiting("the standby leader is not running".to_owned()))?;
-            SiteSwitch::VerifyStandby(Some(token.to_string()))
+        SiteSwitch::VerifyStandby => return verify_standby(evidence),
+        _ if evidence.view.settings.standby_cluster.is_some() => {
+            let text = "this cluster was demoted again, because another cluster was promoted after it. Hint: see `matriarch site list`";
+            return Ok(Step::End(ProcedureOutcome::Failed(text.to_owned())));
         }
-        SiteSwitch::VerifyStandby(Some(_)) => return succeed(evidence, "this cluster is a standby cluster"),
         SiteSwitch::Promote if !state.primacy.is_standby() && state.is_confirmed() => {
             SiteSwitch::VerifyPrimary
         }
@@ -132,21 +228,53 @@ pub(super) fn advance(switch: &SiteSwitch, evidence: &Evidence<'_>) -> Result<St
     Ok(Step::Continue(Work::SiteSwitch(next), None))
 }
 
-/// Where the WAL ends: that of the running standby leader, and at least where the primary stopped. Nothing
-/// is added to it before the other cluster is promoted.
-pub(super) fn token(state: &State, leader: &Report) -> Option<SiteToken> {
-    let postgres = leader
-        .postgres
+/// Issues the token for the standby cluster that `standby_cluster.host` names.
+fn verify_standby(evidence: &Evidence<'_>) -> Result<Step, Waiting> {
+    const DONE: &str = "this cluster is a standby cluster";
+    let (view, state) = (evidence.view, evidence.view.state);
+    let leader =
+        standby_leader(evidence).ok_or_else(|| Waiting("the standby leader is not running".to_owned()))?;
+    let has_primary =
+        leader.upstream().is_some_and(|upstream| upstream.is_primary) || state.successor(&[]).is_some();
+    if state.handover.token.is_some() || state.handover.role != ClusterRole::Demoted || has_primary {
+        return succeed(evidence, DONE);
+    }
+    let hosts = view
+        .settings
+        .standby_cluster
         .as_ref()
-        .filter(|postgres| postgres.state == PostgresState::Running)?;
-    let end = WalEnd {
-        timeline: postgres.timeline?,
-        lsn: last_lsn(postgres)?,
-    };
-    Some(SiteToken {
-        system_id: state.system_id?,
-        end: state.inherited_wal.unwrap_or(end).max(end),
-    })
+        .map(|section| section.endpoints())
+        .unwrap_or_default();
+    let survey = leader.survey(state.epoch);
+    let listed = state
+        .remote_clusters
+        .values()
+        .filter(|other| other.servers.iter().any(|server| hosts.contains(server)));
+    let is_standby =
+        |other: &&ClusterInfo| other.role != ClusterRole::Primary && other.id != state.handover.id;
+    match survey
+        .into_iter()
+        .flat_map(|survey| &survey.connected)
+        .chain(listed)
+        .find(is_standby)
+    {
+        Some(recipient) => {
+            let act = Act::IssueToken(token::issue(view, recipient.id)?);
+            Ok(Step::Continue(
+                Work::SiteSwitch(SiteSwitch::VerifyStandby),
+                Some(act),
+            ))
+        }
+        None if survey.is_none() && !hosts.is_empty() => Err(Waiting(
+            "the upstream cluster has not been identified yet".to_owned(),
+        )),
+        None => succeed(
+            evidence,
+            &format!(
+                "{DONE}; no token was issued, because no standby cluster was found at its upstream (issue one with `matriarch site token --to ID`)"
+            ),
+        ),
+    }
 }
 
 fn standby_leader<'a>(evidence: &'a Evidence<'_>) -> Option<&'a Report> {

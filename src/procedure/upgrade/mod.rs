@@ -469,7 +469,10 @@ fn finish(upgrade: &Upgrade, view: &View<'_>) -> Result<Step, Refusal> {
 /// From the cleanup on no node exchanges its directories, so none may have the current data only in its target instance.
 fn all_exchanged(upgrade: &Upgrade, view: &View<'_>) -> Result<(), Refusal> {
     let state = view.state;
-    if !state.superseded.is_empty() && view.holding().is_none_or(|heard| !heard.report.serves) {
+    let has_data = |heard: &crate::decide::view::ReceivedReport| {
+        heard.report.serves || state.primacy.is_standby() && view.leads(&heard.report, state.epoch)
+    };
+    if !state.superseded.is_empty() && !view.holding().is_some_and(has_data) {
         return Err(refusal!(NotYet, "the cluster has no primary that accepts writes"));
     }
     let system_id = |name| view.fresh(name)?.report.postgres.as_ref()?.system_id;

@@ -19,6 +19,7 @@ pub mod audit;
 mod node_files;
 pub mod operator;
 pub mod server;
+pub mod site_switches;
 pub mod standby_site;
 pub mod subscriber;
 pub mod workload;

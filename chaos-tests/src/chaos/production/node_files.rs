@@ -66,8 +66,13 @@ impl<'a> NodeFiles<'a> {
         }
         for file in files.iter_mut().chain(&mut standby_files) {
             file["bootstrap"]["dcs"]["slots"] = slots.clone();
-            let rule = format!("hostssl replication replicator {NETWORK} scram-sha-256");
-            list(&mut file["postgresql"]["pg_hba"]).push(rule.into());
+            for (database, role) in [("replication", "replication"), ("postgres", "rewind")] {
+                let user = file["postgresql"]["authentication"][role]["username"]
+                    .as_str()
+                    .expect("init sets it");
+                let rule = format!("hostssl {database} {user} {NETWORK} scram-sha-256");
+                list(&mut file["postgresql"]["pg_hba"]).push(rule.into());
+            }
         }
         self.write(standby, &standby_files)?;
         self.write(cluster, &files)

@@ -25,7 +25,8 @@ pub struct StandbySite {
     pub rebuilds: u32,
     /// A message for each daemon that exited by itself.
     pub exits: Vec<String>,
-    terminals: Vec<Terminal>,
+    /// The command line on each of its nodes.
+    pub terminals: Vec<Terminal>,
 }
 
 impl StandbySite {
@@ -76,7 +77,7 @@ impl StandbySite {
     /// Waits until every member streams and has replayed the first site's current WAL.
     ///
     /// The first site does not wait for this one, so a failover there can leave this one on an abandoned timeline. If the standby
-    /// leader reports that, the site is rebuilt with one `matriarch reinit`. No other failure is repaired.
+    /// leader asks for consent, the site is rebuilt with one `matriarch reinit`. No other failure is repaired.
     pub async fn await_following(&mut self, upstream: &[Server], patience: Duration) -> Result<(), Error> {
         let primary = &upstream[await_primary(upstream).await?];
         let position = primary.query("postgres", "SELECT pg_current_wal_lsn()").await?;

@@ -289,6 +289,8 @@ async fn hand_over(
         .ok_or_else(|| transient!("the versions have not been compared"))?;
     let (old, new) = &instance.sessions(&ops.postgres);
     instance.close_sessions();
+    let began = clock::now();
+    let elapsed_ms = || clock::now().since(began);
     let close = async {
         if let Err(why) = old.drain(ops.guard.watch().latest().postmaster).await {
             tracing::debug!("{why}");
@@ -310,8 +312,10 @@ async fn hand_over(
     };
     let (closed, looked) = tokio::join!(close, look);
     let (databases, present) = closed.and(looked.map_err(Failure::from))?;
+    let closed_ms = elapsed_ms();
     // Rows first: whatever is committed after them is found in the log, and nothing before them is missed here.
     let end = old.replication().await_copy(CONFIRM).await?;
+    let confirmed_ms = elapsed_ms();
     let copy = async {
         // In sessions of their own, for a transaction.
         instance
@@ -338,6 +342,7 @@ async fn hand_over(
         compared.require_unchanged(old, new),
         copy,
     )?;
+    let compared_ms = elapsed_ms();
     let prepare = async {
         let replication = new.replication();
         // They begin at a position up to which only this daemon has written.
@@ -354,7 +359,13 @@ async fn hand_over(
         instance.stop().await
     };
     let (stopped, prepared) = tokio::join!(demote::stop(ops, STOP), prepare);
-    stopped.and(prepared).map(|()| end)
+    stopped.and(prepared)?;
+    tracing::info!(
+        "cutover: sessions ended after {closed_ms} ms, last rows arrived after {confirmed_ms} ms, catalogs checked after {compared_ms} ms, \
+         servers stopped after {} ms",
+        elapsed_ms()
+    );
+    Ok(end)
 }
 
 /// Admits writing clients again if the server still runs; a stopped one gets its settings at its next start.

@@ -1,0 +1,125 @@
+//! Keeps this node from being primary after another cluster has taken over (`docs/design.md`, "Two clusters").
+
+use super::Core;
+use super::observation::Observation;
+use crate::cluster::{Demotion, RemoteReport, UpstreamReport};
+use crate::config;
+use crate::decide::duty::Duty;
+use crate::decide::remote::follower;
+use serde_json::json;
+
+/// After this long without a primary, a standby cluster may have been promoted, ms. A shorter failover waits for no poll.
+const OUTAGE_MS: u64 = 5_000;
+
+impl Core {
+    /// Notes that the cluster has a primary, and ends an offline demotion that is done or outdated.
+    pub(super) fn watch_other_clusters(&mut self, seen: &Observation) {
+        if !self.caught_up {
+            return;
+        }
+        let (is_standby, generation) = (seen.state.primacy.is_standby(), seen.state.handover.generation);
+        if !is_standby && seen.primary_endpoint(false).is_some() {
+            self.primary_seen_at = Some(seen.now);
+        }
+        let is_outdated = self.ledger.generation != generation;
+        if is_outdated && !is_standby && self.ledger.demotion.is_some() {
+            self.actions.warn(
+                "ignoring demote-cluster --offline: this cluster was promoted while this node was down",
+            );
+        }
+        if is_outdated
+            || self.ledger.demotion.is_some() && is_standby && seen.settings.standby_cluster.is_some()
+        {
+            self.record(|facts| (facts.generation, facts.demotion) = (generation, None));
+        }
+    }
+
+    /// The duty that other clusters leave of `owed`.
+    pub(super) fn restrict_by_other_clusters(&self, owed: Duty, seen: &Observation) -> Duty {
+        let must_yield = self.ledger.demotion.is_some() || seen.state.successor(&seen.survey.known).is_some();
+        let was_down = self
+            .primary_seen_at
+            .is_none_or(|at| seen.now.since(at) >= OUTAGE_MS);
+        match owed {
+            // A pause or failsafe mode keeps a primary running although the demotion cannot be committed.
+            Duty::Serve(epoch) if must_yield => Duty::Demote(epoch),
+            Duty::Wait(_)
+                if !self.caught_up && self.ledger.demotion.is_some() && self.server.running.is_some() =>
+            {
+                Duty::Fence("an operator has demoted this cluster".to_owned())
+            }
+            Duty::BecomePrimary { .. } if must_yield => {
+                Duty::Wait("this cluster is being demoted to a standby cluster".to_owned())
+            }
+            Duty::BecomePrimary { epoch, .. }
+                if was_down && !seen.state.remote_clusters.is_empty() && seen.survey.epoch != epoch =>
+            {
+                Duty::Wait("checking whether a standby cluster has been promoted".to_owned())
+            }
+            owed => owed,
+        }
+    }
+
+    /// The part of the report that concerns other clusters.
+    pub(super) fn remote_report(&self, seen: &Observation) -> Option<Box<RemoteReport>> {
+        let primary = seen
+            .probe()
+            .filter(|probe| !probe.in_recovery)
+            .zip(seen.config.postgresql.as_ref());
+        let followers = primary.into_iter().flat_map(|(probe, section)| {
+            probe
+                .walsenders
+                .iter()
+                .filter_map(|sender| follower(sender, &section.auth.replication.username))
+        });
+        let report = RemoteReport {
+            followers: followers.collect(),
+            survey: seen.survey.clone(),
+            upstream: seen
+                .elsewhere()
+                .and(seen.remote.as_ref())
+                .map(|server| UpstreamReport {
+                    endpoint: server.endpoint.clone(),
+                    system_id: server.system_id,
+                    is_primary: server.is_primary,
+                    is_reachable: server.is_reachable,
+                    age_ms: seen.now.since(server.asked_at),
+                    end: server.end,
+                    rewind: server.rewind,
+                }),
+            demotion: self.demotion(seen),
+        };
+        (report != RemoteReport::default()).then(|| Box::new(report))
+    }
+
+    fn demotion(&self, seen: &Observation) -> Option<Demotion> {
+        let state = &seen.state;
+        (self.caught_up && seen.settings.standby_cluster.is_none()).then_some(())?;
+        let (change, reason) = match &self.ledger.demotion {
+            Some(change) => (
+                change.clone(),
+                format!("an operator ran demote-cluster --offline on {}", seen.config.name),
+            ),
+            None => {
+                let successor = state.successor(&seen.survey.known)?;
+                let address = successor.address()?;
+                let change = json!({"standby_cluster": {"host": address.host, "port": address.port}});
+                (
+                    change.to_string(),
+                    format!("{successor} has been promoted in its place"),
+                )
+            }
+        };
+        // The parsed settings may be older than the state.
+        config::settings(&state.config)
+            .ok()?
+            .standby_cluster
+            .is_none()
+            .then_some(())?;
+        Some(Demotion {
+            of: (state.handover.generation, state.config.clone()),
+            config: config::amended(&state.config, &change, false).ok()??,
+            reason,
+        })
+    }
+}

@@ -1,0 +1,69 @@
+//! The document of `GET /site`.
+
+use crate::cluster::{ClusterInfo, Facts};
+use crate::procedure::overlap::{Activity, admit};
+use serde::{Deserialize, Serialize};
+
+/// This cluster and those that it knows.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SiteStatus {
+    /// This cluster.
+    pub cluster: ClusterInfo,
+    /// The token that it has issued.
+    pub token: Option<String>,
+    /// The other clusters.
+    pub others: Vec<OtherCluster>,
+    /// In a standby cluster that streams on the timeline of a primary: the bytes of WAL that it has not received.
+    pub lag: Option<u64>,
+    /// Why it is not ready for a site switch.
+    pub obstacle: Option<String>,
+}
+
+/// Another cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct OtherCluster {
+    /// What it has last published.
+    #[serde(flatten)]
+    pub info: ClusterInfo,
+    /// Whether it answered the last poll.
+    pub is_reachable: bool,
+}
+
+impl SiteStatus {
+    /// The status as this node knows it.
+    pub fn of(facts: &Facts) -> Self {
+        let state = &facts.state;
+        let mut recent = facts
+            .members
+            .iter()
+            .filter(|aged| aged.age_ms < Facts::patience_ms(&facts.settings));
+        let leader = recent
+            .find(|aged| Some(aged.report.member()) == state.primacy.holder())
+            .map(|aged| &aged.report);
+        let survey = leader.and_then(|leader| leader.survey(state.epoch));
+        let other = |info: &ClusterInfo| OtherCluster {
+            info: info.clone(),
+            is_reachable: survey.is_some_and(|survey| survey.answers().any(|answer| answer.id == info.id)),
+        };
+        let lag = leader.and_then(|leader| {
+            let follows = leader.postgres.as_ref()?.is_streaming()
+                && Some(leader.upstream()?.end.timeline) == state.timeline();
+            leader.upstream_lag().filter(|_| follows)
+        });
+        let conflict = admit(state, Activity::SiteSwitch, None)
+            .err()
+            .map(|refusal| refusal.message);
+        Self {
+            cluster: state.cluster_info(&facts.scope),
+            token: state.handover.token.map(|token| token.to_string()),
+            others: state.remote_clusters.values().map(other).collect(),
+            lag,
+            obstacle: conflict.or_else(|| {
+                state
+                    .pause
+                    .is_on()
+                    .then(|| "it is paused. Hint: run `matriarch resume` there".to_owned())
+            }),
+        }
+    }
+}
