@@ -108,7 +108,7 @@ codes! {
     VoterTooDistant "voter-too-distant" Failover Warning "raise ttl, and then raft.election_max on all nodes; see docs/multi-site.md";
     RaftGroupConflict "raft-group-conflict" Failover Critical "run `matriarch explain`";
     CommitsNotReplicated "commits-not-replicated" Durability Critical "bring a standby back, or correct the setting";
-    CommitsAtOneSite "commits-at-one-site" Durability Critical "bring back a standby at another site, or repair the network between the sites";
+    CommitsAtOneSite "commits-at-one-site" Durability Critical "bring back a standby at another site that has neither the nosync nor the nofailover tag, or repair the network between the sites";
     SynchronousStandbyMissing "synchronous-standby-missing" Durability Warning "check why the standby does not keep up";
     WeakSynchronousCommit "weak-synchronous-commit" Durability Warning "reset synchronous_commit there, unless these commits may be lost";
     UnsafeWrites "unsafe-writes" Durability Critical "turn the parameter on, and reload PostgreSQL";

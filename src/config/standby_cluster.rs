@@ -41,6 +41,18 @@ pub(super) fn standby_cluster(reader: &mut Reader) -> Option<StandbyCluster> {
             "is not a valid port. Hint: specify a single port number for all hosts, such as 5432",
         );
     }
+    let is_valid = |slot: &String| {
+        slot.len() < 64
+            && slot
+                .bytes()
+                .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
+    };
+    if !slot.as_ref().is_none_or(is_valid) {
+        reader.problem(
+            &format!("{AT}.primary_slot_name"),
+            "is not a valid slot name. Hint: use at most 63 lower case letters, digits and underscores",
+        );
+    }
     // Without a host, a port alone means this machine.
     let host = host.or_else(|| port.as_ref().map(|_| "localhost".to_owned()));
     if host.as_deref().is_some_and(units::is_wildcard) {
@@ -87,6 +99,7 @@ mod tests {
             let found = settings(&format!(r#"{{"standby_cluster": {none}}}"#)).unwrap();
             assert_eq!(found.standby_cluster, None, "{none}");
         }
+        assert!(settings(r#"{"standby_cluster": {"host": "a", "primary_slot_name": "Bad name"}}"#).is_err());
         let why = settings(r#"{"standby_cluster": {"host": "a", "port": "x"}}"#).unwrap_err();
         assert!(
             why[0]

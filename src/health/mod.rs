@@ -242,7 +242,11 @@ impl<'a> Evidence<'a> {
             lag: replayed
                 .zip(self.position())
                 .map(|(replayed, end)| replayed.behind(end))
-                .or_else(|| report?.upstream_lag()),
+                .or_else(|| {
+                    report?
+                        .upstream_lag()
+                        .and(Some(postgres?.replayed?.behind(report?.upstream()?.end.lsn)))
+                }),
             round_trip_ms: report
                 .zip(self.leader())
                 .and_then(|(report, leader)| sites::round_trip_ms(report, leader)),

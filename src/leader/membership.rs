@@ -150,13 +150,11 @@ pub(super) fn remove(
              or use --force"
         ));
     }
-    let crosses_sites =
-        crate::config::settings(&state.config).map_or(true, |settings| settings.crosses_sites());
-    if crosses_sites
-        && !force
-        && check_layout(state, None).is_ok()
-        && check_layout(state, Some(&name)).is_err()
-    {
+    // In strict mode commits would block, and the removal could not complete.
+    let needs_site = crate::config::settings(&state.config).map_or(!force, |settings| {
+        settings.always_crosses_sites() || settings.crosses_sites() && !force
+    });
+    if needs_site && check_layout(state, None).is_ok() && check_layout(state, Some(&name)).is_err() {
         return Err(refusal!(
             "cannot remove {name}: synchronous_cross_site needs members at two sites. Hint: add another member at its site first, or set \
              synchronous_cross_site to any"

@@ -116,11 +116,14 @@ impl Monitor {
                 ("proxy", proxy),
             ],
             peers: peers.collect(),
-            behind_upstream: probe.and_then(|probe| probe.received).filter(|received| {
-                seen.remote
-                    .as_ref()
-                    .is_some_and(|remote| remote.end.lsn > *received)
-            }),
+            behind_upstream: probe
+                .filter(|probe| probe.is_streaming())
+                .and_then(|probe| probe.received.max(probe.replayed))
+                .filter(|received| {
+                    seen.remote
+                        .as_ref()
+                        .is_some_and(|remote| remote.end.lsn > *received)
+                }),
         };
         self.input.send_if_modified(|input| {
             input

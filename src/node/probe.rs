@@ -83,6 +83,17 @@ impl Files {
     }
 }
 
+/// The timeline of a standby that follows through the archive, if that is later than the one that it shows.
+async fn restored_timeline(postgres: &Postgres, probe: &Probe) -> Option<Timeline> {
+    let (known, replayed) = probe
+        .timeline
+        .zip(probe.replayed)
+        .filter(|_| probe.restores && probe.wal_receiver.is_none())?;
+    let wal = postgres.wal();
+    let reading = tokio::task::spawn_blocking(move || wal.restored_timeline(known, replayed));
+    tokio::time::timeout(LATE, reading).await.ok()?.ok()?.ok()?
+}
+
 /// Probes the postmaster that `postmaster` names, until its sender is dropped.
 pub async fn run(
     (postgres, session): (Postgres, Session),
@@ -116,7 +127,8 @@ pub async fn run(
             files = Files::default();
         }
         let answers = same && before.probe.is_some() && before.failing_since.is_none();
-        let answer = if answers || asking.is_some() || ServerStatus::invites(status, now.since(asked_at)) {
+        let mut answer = if answers || asking.is_some() || ServerStatus::invites(status, now.since(asked_at))
+        {
             let asked = asking.get_or_insert_with(|| {
                 asked_at = now;
                 Box::pin(ask(session.clone()))
@@ -133,6 +145,12 @@ pub async fn run(
             pause = STARTING;
             None
         };
+        if let Some(probe) = answer
+            .as_mut()
+            .filter(|_| settings.latest().standby_cluster.is_some())
+        {
+            probe.timeline = restored_timeline(&postgres, probe).await.or(probe.timeline);
+        }
         let next = match answer {
             Some(probe) => Probed {
                 postmaster: pid,

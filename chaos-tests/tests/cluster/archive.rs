@@ -356,6 +356,65 @@ async fn conflicting_wal_in_the_archive_is_reported_as_a_gap_until_the_next_back
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sites_that_share_only_an_archive_switch_there_and_back() {
+    use crate::site_switch::{run, token};
+    let archive = Archive::new();
+    let (first, _) = begin(&archive, 1, Options::calm()).await;
+    let following = format!(
+        "standby_cluster: {}",
+        crate::standby_cluster::following(&first.nodes[0])
+    );
+    let mut second = TestCluster::new(1, archive.options(Options::calm().with(&following)));
+    second.nodes[0].start();
+    second
+        .until("it streams", FORM_S, async || {
+            second.nodes[0]
+                .rest
+                .patroni("/replication_state")
+                .await
+                .as_deref()
+                == Some("streaming")
+        })
+        .await;
+    let restore = format!("cp {}/%f %p", archive.path("wal").display());
+    let change =
+        format!(r#"{{"standby_cluster": {{"host": null, "port": null, "restore_command": "{restore}"}}}}"#);
+    assert_eq!(
+        second.nodes[0].rest.order("PATCH", "/config", &change).await.0,
+        200
+    );
+    for (from, to, rows) in [(&first, &second, "1001"), (&second, &first, "1002")] {
+        let (old, new) = (&from.nodes[0], &to.nodes[0]);
+        sql(old, "INSERT INTO rows VALUES (1)").await;
+        assert_eq!(old.rest.order("PATCH", "/config", &change).await.0, 200);
+        run(old, "procedure watch", 0).await;
+        let site = to
+            .find("the ID", RETURN_S, async || new.rest.get_json("/site").await)
+            .await;
+        run(
+            old,
+            &format!("site token --to {}", site["cluster"]["id"].as_str().unwrap()),
+            0,
+        )
+        .await;
+        let body = format!(r#"{{"token": "{}"}}"#, token(from).await);
+        let is_accepted = async || new.rest.order("POST", "/promote-cluster", &body).await.0 == 202;
+        to.until("the token is accepted", RETURN_S, is_accepted).await;
+        run(new, "procedure watch", 0).await;
+        assert_eq!(sql(new, "SELECT count(*) FROM rows").await, rows);
+        write(new, 0).await;
+        let follows = async || {
+            old.rest
+                .get_json("/site")
+                .await
+                .is_some_and(|site| site["cluster"]["role"] == "standby")
+        };
+        from.until("the demoted site follows", RETURN_S, follows).await;
+    }
+    archive.await_complete(&first, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_promoted_standby_cluster_completes_the_archive_and_its_skipped_timelines() {
     let archive = Archive::new();
     let (mut first, _) = begin(&archive, 1, Options::calm()).await;

@@ -10,7 +10,7 @@ use matriarch_chaos::{FORM_S, Node, Options, TestCluster, processes};
 use std::path::Path;
 
 /// Runs a command, and requires this exit status.
-async fn run(node: &Node, words: &str, status: i32) -> String {
+pub async fn run(node: &Node, words: &str, status: i32) -> String {
     let file = node.file().display().to_string();
     let words: Vec<&str> = ["-c", &file].into_iter().chain(words.split(' ')).collect();
     let (found, text) = crate::matriarch(&words).await;
@@ -92,6 +92,11 @@ async fn only_one_of_two_clusters_accepts_writes_and_none_discards_acknowledged_
         "still has a primary",
     )
     .await;
+    let switch = format!(
+        "site switch --to {} --force --primary-slot-name missing",
+        b.nodes[0].file().display()
+    );
+    is_refused(&a, &switch, "would not create replication slot").await;
     Box::pin(a_token_is_valid_once(&a, &b)).await;
     Box::pin(unacknowledged_wal_is_rewound(&mut a, &b)).await;
     Box::pin(a_lost_site_stays_closed(&mut a, &mut b)).await;

@@ -22,6 +22,8 @@ const POLL: Duration = Duration::from_millis(200);
 const CHECK_MS: u64 = 10_000;
 /// How long each later step is repeated, ms.
 const STEP_MS: u64 = 60_000;
+/// A cluster follows when so many consecutive polls show it.
+const STEADY_POLLS: u32 = 5;
 /// A switch does not begin with more lag, bytes: clients wait while it is received.
 const MOST_LAG: u64 = 16 << 20;
 
@@ -229,6 +231,11 @@ impl Switch {
             .pointer("/standby_cluster/primary_slot_name")
             .and_then(Value::as_str);
         let slot = self.primary_slot_name.as_deref().or(used.filter(is_listed));
+        if let Some(slot) = slot.filter(|slot| !is_listed(slot)) {
+            return Err(refused!(
+                "{other} would not create replication slot \"{slot}\". Hint: add it to `slots` there"
+            ));
+        }
         let address = other
             .address()
             .ok_or_else(|| refused!("{other} has no member with data"))?;
@@ -335,15 +342,18 @@ async fn verify(
     });
     let promoted = promoted.await.map_err(unverified)?;
     console.say(&format!("Progress: {promoted} accepts writes"))?;
+    let mut streak = 0;
     let follower = repeat(STEP_MS, async || {
         let SiteStatus {
             cluster, lag, others, ..
         } = status(standby).await?;
-        match lag.is_some()
+        let follows = lag.is_some()
             && others
                 .iter()
-                .any(|other| other.info.id == promoted.id && other.is_reachable)
-        {
+                .any(|other| other.info.id == promoted.id && other.is_reachable);
+        // A WAL receiver that is about to be refused is briefly shown as streaming.
+        streak = if follows { streak + 1 } else { 0 };
+        match streak >= STEADY_POLLS {
             true => Ok(cluster),
             false => Err(refused!(
                 "{cluster} does not follow the new primary yet. Hint: run `matriarch status` there"

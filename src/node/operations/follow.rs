@@ -7,7 +7,7 @@ use super::promote::STREAM_END_MS;
 use super::start_deadline::StartDeadline;
 use super::{ASK_EVERY, until};
 use crate::clock;
-use crate::cluster::{Epoch, Failure, Lsn, Moment, Promise, transient};
+use crate::cluster::{ClusterRole, Epoch, Failure, Lsn, Moment, Promise, transient};
 use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
 use crate::postgres::Probe;
@@ -18,9 +18,23 @@ pub(super) async fn start(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<O
     if wanted
         .cluster
         .as_ref()
-        .is_some_and(|cluster| cluster.role != crate::cluster::ClusterRole::Primary)
+        .is_some_and(|cluster| cluster.role != ClusterRole::Primary)
     {
         ops.postgres.wal().remove_foreign_histories().await?;
+    }
+    if wanted
+        .cluster
+        .as_ref()
+        .is_some_and(|cluster| cluster.role == ClusterRole::Demoted)
+        && wanted
+            .elsewhere
+            .as_ref()
+            .is_some_and(|upstream| upstream.host.is_none())
+        && let Err(why) = ops.postgres.wal().archive_final_segment().await
+    {
+        tracing::error!(
+            "could not archive the last WAL segment, which the other cluster needs: {why}. Hint: cancel the site switch"
+        );
     }
     ops.postgres.data().set_standby_signal(true)?;
     let raised = ops.start(&wanted.settings, None).await?;

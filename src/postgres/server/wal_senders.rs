@@ -6,7 +6,7 @@
 //! before.
 
 use super::processes::children;
-use crate::cluster::Moment;
+use crate::cluster::{Lsn, Moment};
 use crate::postgres::Postmaster;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -20,6 +20,13 @@ const STALLED_MS: u64 = 1_000;
 pub struct Streams(BTreeMap<i32, (String, Moment)>);
 
 impl Streams {
+    /// Whether another WAL sender has sent more than this one.
+    fn is_behind(&self, pid: i32) -> bool {
+        let sent = |(title, _): &(String, Moment)| title.split_whitespace().next_back()?.parse::<Lsn>().ok();
+        let own = self.0.get(&pid).and_then(sent);
+        own.is_some() && own < self.0.values().filter_map(sent).max()
+    }
+
     /// Records the present titles; returns the process ids of the stalled WAL senders.
     fn observe(&mut self, shown: BTreeMap<i32, String>, now: Moment) -> Vec<i32> {
         let old = std::mem::take(&mut self.0);
@@ -38,14 +45,23 @@ impl Streams {
 }
 
 impl Postmaster {
-    /// Terminates the stalled WAL senders once the shutdown checkpoint is written, and not before; blocking, a few
-    /// milliseconds.
+    /// Terminates the stalled WAL senders once the shutdown checkpoint is written; blocking, a few milliseconds. Before it begins,
+    /// only those that are behind the others: PostgreSQL does not begin it while a sender's socket is full.
     pub fn end_still_streams(&self, postmaster: i32, streams: &mut Streams, now: Moment) {
-        let stalled = streams.observe(walsenders(postmaster), now);
-        let data = self.postgres.data();
-        let written = || data.control().is_ok_and(|control| control.state == "shut down");
-        if stalled.is_empty() || !written() {
+        let mut stalled = streams.observe(walsenders(postmaster), now);
+        if stalled.is_empty() {
             return;
+        }
+        match self
+            .postgres
+            .data()
+            .control()
+            .map(|control| control.state)
+            .as_deref()
+        {
+            Ok("shut down") => {}
+            Ok("in production") => stalled.retain(|pid| streams.is_behind(*pid)),
+            _ => return,
         }
         for pid in stalled {
             tracing::warn!(
@@ -79,5 +95,6 @@ mod tests {
         assert_eq!(observe(600, &[(1, "0/1"), (2, "0/2")]), Vec::<i32>::new());
         assert_eq!(observe(1_000, &[(1, "0/1"), (2, "0/3"), (3, "0/3")]), [1]);
         assert_eq!(observe(2_000, &[(2, "0/3"), (3, "0/4")]), [2]);
+        assert!(streams.is_behind(2) && !streams.is_behind(3));
     }
 }

@@ -41,12 +41,51 @@ impl Wal {
         }
     }
 
+    /// Archives the segment with the shutdown checkpoint of a primary whose timeline is never continued. PostgreSQL leaves that segment
+    /// out, and a cluster that follows through the archive needs it. Does nothing once the server has run as a standby.
+    pub async fn archive_final_segment(&self) -> Result<(), PostgresError> {
+        let control = self.postgres.control().await?;
+        let Some((command, pending)) = self
+            .postgres
+            .blocking(|postgres| pending_files(postgres, true))
+            .await?
+            .filter(|_| control.state == "shut down")
+        else {
+            return Ok(());
+        };
+        if !pending.is_empty() {
+            self.try_archive_remaining(None).await?;
+        }
+        let start = Lsn(control.checkpoint.0 / control.segment * control.segment);
+        self.run_archive_command(
+            &command,
+            &WalFile::Segment(control.timeline, start).name(control.segment),
+        )
+        .await
+    }
+
+    async fn run_archive_command(&self, command: &str, name: &str) -> Result<(), PostgresError> {
+        let (dir, line) = (
+            self.postgres.data_dir().to_string_lossy(),
+            expand_placeholders(command, name),
+        );
+        let args = ["-c", SCRIPT, "archive", &dir, &line].map(str::to_owned);
+        self.postgres
+            .run_command("sh", &args, &[], DEADLINE)
+            .await
+            .map_err(|why| crate::postgres::run::Program::failed("archive_command", why.to_string()))
+    }
+
     async fn try_archive_remaining(&self, only: Option<Remaining>) -> Result<(), PostgresError> {
-        let Some((command, names)) = self.postgres.blocking(pending_files).await? else {
+        let Some((command, names)) = self
+            .postgres
+            .blocking(|postgres| pending_files(postgres, false))
+            .await?
+        else {
             return Ok(());
         };
         let control = self.postgres.control().await?;
-        let (dir, status) = (self.postgres.data_dir(), self.dir().join("archive_status"));
+        let status = self.dir().join("archive_status");
         for name in names {
             let file = WalFile::parse(&name, control.segment);
             if only.is_some_and(|only| !only.selects(control.system_id, file.as_ref())) {
@@ -59,10 +98,8 @@ impl Wal {
                 tracing::warn!("the WAL segment {name} is damaged and is not archived");
                 continue;
             }
-            let line = expand_placeholders(&command, &name);
-            let args = ["-c", SCRIPT, "archive", &dir.to_string_lossy(), &line].map(str::to_owned);
-            if let Err(why) = self.postgres.run_command("sh", &args, &[], DEADLINE).await {
-                tracing::warn!("archive_command failed for {name}, the rest is not archived: {why}");
+            if let Err(why) = self.run_archive_command(&command, &name).await {
+                tracing::warn!("could not archive {name}, so the rest is not archived: {why}");
                 break;
             }
             let [ready, done] = [READY, ".done"].map(|suffix| status.join(format!("{name}{suffix}")));
@@ -77,12 +114,18 @@ impl Wal {
 
 /// The archive command and the names of the files to archive; blocking. There are none while the archiver is on hold: the number of
 /// their timeline may be another server's.
-fn pending_files(postgres: &Postgres) -> Result<Option<(String, Vec<String>)>, PostgresError> {
+fn pending_files(
+    postgres: &Postgres,
+    even_if_none: bool,
+) -> Result<Option<(String, Vec<String>)>, PostgresError> {
     let status = files::names(&postgres.wal().dir().join("archive_status"))?.unwrap_or_default();
     let ready = status.iter().filter_map(|name| name.strip_suffix(READY));
     let names: Vec<String> = ready.map(str::to_owned).collect();
     let value = |name| postgres.conf().value_in(postgres.data_dir(), name);
-    if names.is_empty() || status.iter().any(|name| name == HOLD) || value("archive_mode")? == "off" {
+    if names.is_empty() && !even_if_none
+        || status.iter().any(|name| name == HOLD)
+        || value("archive_mode")? == "off"
+    {
         return Ok(None);
     }
     let command = value("archive_command")?;

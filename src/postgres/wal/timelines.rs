@@ -169,6 +169,27 @@ impl Wal {
         files::sync_dir(&self.dir())
     }
 
+    /// The timeline after `known` that a standby has entered by restoring WAL. PostgreSQL shows it only after the next restartpoint.
+    pub fn restored_timeline(
+        &self,
+        known: Timeline,
+        replayed: Lsn,
+    ) -> Result<Option<Timeline>, PostgresError> {
+        let names = files::names(&self.dir())?.unwrap_or_default();
+        let segments = names.iter().filter(|name| name.len() == 24);
+        let newest = segments
+            .filter_map(|name| u32::from_str_radix(name.get(..8)?, 16).ok())
+            .max()
+            .map(Timeline);
+        let Some(newest) = newest.filter(|newest| *newest > known) else {
+            return Ok(None);
+        };
+        let ancestors = self.ancestors(newest)?;
+        let is_entered = ancestors.iter().any(|(timeline, _)| *timeline == known)
+            && ancestors.iter().all(|(_, switch)| *switch < replayed);
+        Ok(is_entered.then_some(newest))
+    }
+
     /// The parent of a timeline and the position where it forked off, from its history file; `None` if that is
     /// missing or unreadable.
     pub fn fork_of(&self, timeline: Timeline) -> Option<Fork> {

@@ -70,6 +70,14 @@ pub fn due(
         if Some(newest.timeline) < state.first {
             return backup(false, "the newest backup is older than the cluster");
         }
+        // A plain `pgbackrest restore` chooses the last backup, such as one that a replaced cluster has taken.
+        if catalog
+            .backups
+            .last()
+            .is_some_and(|last| last.label != newest.label && last.timeline < catalog.timeline)
+        {
+            return backup(false, "the last backup does not lead to the current timeline");
+        }
         if is_old(newest.start_ms, config.interval_ms) {
             return backup(false, "a backup is scheduled");
         }

@@ -98,6 +98,7 @@ fn the_schedule_follows_local_time() {
             .cast_unsigned()
     };
     let mut catalog = catalog(0);
+    catalog.backups.pop();
     // A Friday.
     catalog
         .backups
@@ -124,6 +125,23 @@ fn the_schedule_follows_local_time() {
     assert_eq!(
         reason("2026-03-08T02:00+01", false),
         Some("a full backup is scheduled")
+    );
+}
+
+#[test]
+fn a_backup_beyond_a_fork_does_not_remain_the_last_one() {
+    let (catalog, config) = (
+        catalog(0),
+        BackupConfig {
+            interval_ms: 86_400_000,
+            ..BackupConfig::default()
+        },
+    );
+
+    let found = due(&catalog, &config, &State::default(), &Situation::default());
+    assert_eq!(
+        found.map(|(_, reason)| reason),
+        Some("the last backup does not lead to the current timeline")
     );
 }
 

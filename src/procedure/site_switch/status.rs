@@ -53,6 +53,14 @@ impl SiteStatus {
         let conflict = admit(state, Activity::SiteSwitch, None)
             .err()
             .map(|refusal| refusal.message);
+        let delayed = facts
+            .settings
+            .standby_cluster
+            .as_ref()
+            .filter(|section| section.recovery.contains_key("recovery_min_apply_delay"));
+        let conflict = conflict.or(delayed.map(|_| {
+            "its replay is delayed. Hint: remove standby_cluster.recovery_min_apply_delay first".to_owned()
+        }));
         Self {
             cluster: state.cluster_info(&facts.scope),
             token: state.handover.token.map(|token| token.to_string()),

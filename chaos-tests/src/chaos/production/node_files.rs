@@ -23,8 +23,8 @@ use std::sync::Arc;
 
 /// Name of the first site's cluster.
 pub const SCOPE: &str = "site-a";
-/// Name of the second site's cluster.
-pub const STANDBY_SCOPE: &str = "site-b";
+/// Name of the second site's cluster: the same, so that nothing can rely on a difference.
+pub const STANDBY_SCOPE: &str = SCOPE;
 /// The roles whose passwords both sites share.
 const ROLES: [&str; 3] = ["superuser", "replication", "rewind"];
 

@@ -77,6 +77,8 @@ pub(super) fn issue_certificate(
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
+    // The CAs of two clusters with the same name have the same subject.
+    params.use_authority_key_identifier_extension = true;
     set_validity(&mut params, YEARS);
     let key = KeyPair::generate().map_err(failed)?;
     let signed = params.signed_by(&key, issuer).map_err(failed)?;
