@@ -308,8 +308,13 @@ async fn backups_are_taken_tested_and_restored_across_a_failover() {
     std::fs::rename(&repository, cluster.dir().join("unmounted")).unwrap();
     std::fs::create_dir(&repository).unwrap();
     give_to_postgres(&repository);
-    let output = run(&cluster, primary, 1, &["backup", "now"]).await;
-    assert!(output.contains("held backups, and is now empty"), "{output}");
+    // An automatic backup may be failing in the same way.
+    let is_refused = async || {
+        run(&cluster, primary, 1, &["backup", "now"])
+            .await
+            .contains("held backups, and is now empty")
+    };
+    cluster.until("a backup is refused", RETURN_S, is_refused).await;
     assert!(entries(&repository, |_| true).is_empty());
     for node in &cluster.nodes {
         assert!(!node.log().contains(PASSPHRASE));
