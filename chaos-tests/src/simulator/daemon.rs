@@ -98,7 +98,7 @@ fn see(world: &World, n: usize) -> Observation {
         now,
         wall_ms: world.now / 1_000,
         remote: None,
-        survey: Arc::default(),
+        survey: super::site::survey(&state),
         config: node.config.clone(),
         settings: node.settings.clone(),
         effective: node.effective.clone(),

@@ -7,8 +7,11 @@ use super::postgres::{Pg, Proc};
 use super::random::SeededRng;
 use super::world::World;
 use super::{operator, streams};
-use matriarch::cluster::{ClusterId, Epoch, SiteToken, WalEnd};
+use matriarch::cluster::{
+    ClusterId, ClusterInfo, ClusterRole, Endpoint, Epoch, SiteToken, State, Survey, WalEnd,
+};
 use matriarch::procedure::site_switch::{self, Permit};
+use std::sync::Arc;
 
 /// The other site's host in `standby_cluster`.
 pub const HOST: &str = "remote";
@@ -39,6 +42,28 @@ impl Site {
     pub fn token(&self) -> Option<WalEnd> {
         (self.state == SiteState::Demoted).then(|| self.pg.end())
     }
+}
+
+/// The poll of other clusters. A demoted cluster finds a standby cluster, and so issues a token; nobody else gets an answer.
+pub fn survey(state: &State) -> Arc<Survey> {
+    let is_demoted = state.handover.role == ClusterRole::Demoted;
+    if !is_demoted && state.remote_clusters.is_empty() {
+        return Arc::default();
+    }
+    let other = ClusterInfo {
+        id: ClusterId(1),
+        role: ClusterRole::Standby,
+        servers: vec![Endpoint {
+            host: HOST.to_owned(),
+            port: 5432,
+        }],
+        ..ClusterInfo::default()
+    };
+    Arc::new(Survey {
+        epoch: state.epoch,
+        connected: is_demoted.then_some(other).into_iter().collect(),
+        ..Survey::default()
+    })
 }
 
 /// Adds the other site to the world.

@@ -82,6 +82,8 @@ pub struct SlotWork {
     pub permanent: BTreeMap<String, PermanentSlot>,
     /// Slots that are permanent no longer, or not here.
     pub dismissed: Vec<String>,
+    /// On a primary: whether the database may record logical slots of another cluster, which must find them lost when it is promoted again.
+    pub has_inherited_slots: bool,
     /// Logical slots of which a standby has no usable copy yet: on a primary those of every standby, else its own.
     pub awaited: BTreeSet<(MemberName, String)>,
     /// On a primary: whether logical consumers are meant to wait for synchronous standbys.
@@ -166,6 +168,7 @@ impl SlotKeeper {
             reached: positions(seen, &slots),
             awaited: awaited.collect(),
             is_synchronous: seen.state.sync.is_on(),
+            has_inherited_slots: seen.state.handover.generation > 0,
             dismissed,
             taken_out,
             permanent,
@@ -198,6 +201,7 @@ impl SlotKeeper {
             dismissed: dismissed(seen, ledger, &permanent, &slots),
             taken_out: Vec::new(),
             is_synchronous: false,
+            has_inherited_slots: false,
             awaited: lacking.map(|slot| (seen.config.name.clone(), slot)).collect(),
             primary: seen.primary_endpoint(false).or(kept),
             feeder: slot_name(source.as_str()),

@@ -208,7 +208,8 @@ pub(super) async fn keep_on_primary(ops: &PostgresOps, work: &SlotWork) -> Logic
     let lingering = drop_each(ops, &work.dismissed, &mut problems).await;
     let (physical, logical) = by_type(slots);
     let logical: Vec<String> = logical.into_keys().collect();
-    if let Err(why) = server.forget_logical_except(&logical).await {
+    let own = work.has_inherited_slots.then_some(work.dismissed.as_slice());
+    if let Err(why) = server.forget_logical_except(&logical, own).await {
         problems.0.push(why.to_string());
     }
     for name in &physical {

@@ -112,14 +112,24 @@ impl Slots {
         Ok(state)
     }
 
-    /// Forgets that logical slots other than these have existed, so that they are created when they are configured again.
-    pub async fn forget_logical_except(&self, names: &[String]) -> Result<(), PostgresError> {
+    /// Forgets that logical slots other than these have existed, so that they are created when they are configured again. With `only`,
+    /// no slot outside that list is forgotten.
+    pub async fn forget_logical_except(
+        &self,
+        names: &[String],
+        only: Option<&[String]>,
+    ) -> Result<(), PostgresError> {
         let forget = format!(
             "SELECT pg_catalog.set_config('synchronous_commit', 'local', true), pg_catalog.pg_replication_origin_drop(roname) \
-             FROM pg_catalog.pg_replication_origin WHERE pg_catalog.starts_with(roname, '{ORIGIN}') AND roname <> ALL($1)"
+             FROM pg_catalog.pg_replication_origin WHERE pg_catalog.starts_with(roname, '{ORIGIN}') AND roname <> ALL($1) \
+             AND ($2::text[] IS NULL OR roname = ANY($2))"
         );
-        let origins: Vec<String> = names.iter().map(|name| format!("{ORIGIN}{name}")).collect();
-        self.connections.rows(KEEP_RECORD, &forget, &[&origins]).await?;
+        let origins = |names: &[String]| -> Vec<String> {
+            names.iter().map(|name| format!("{ORIGIN}{name}")).collect()
+        };
+        self.connections
+            .rows(KEEP_RECORD, &forget, &[&origins(names), &only.map(origins)])
+            .await?;
         Ok(())
     }
 

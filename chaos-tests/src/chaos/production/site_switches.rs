@@ -6,7 +6,7 @@
 use super::audit::{self, Acknowledged};
 use super::operator::{Terminal, node_file};
 use super::server::{Server, await_primary};
-use super::{DATABASES, Error, Production, poll};
+use super::{Error, Production, poll, subscriber};
 use crate::chaos::network::{Direction, Port};
 use crate::chaos::rng::Rng;
 use crate::chaos::testbed::{NODES, Testbed, seconds};
@@ -95,7 +95,7 @@ pub async fn run(testbed: &mut Testbed, count: usize, seed: u64) -> Result<Vec<S
         await_leaders(&servers[to], &servers[from]).await?;
         let mut pause = 0;
         while let Ok((writer, seq, at)) = acknowledged.try_recv() {
-            expected.add_row(DATABASES[1], writer, seq);
+            expected.add_row(subscriber::DATABASE, writer, seq);
             (pause, last) = (pause.max(u64::saturating_sub(at, last)), at);
         }
         eprintln!(
@@ -133,7 +133,7 @@ pub async fn run(testbed: &mut Testbed, count: usize, seed: u64) -> Result<Vec<S
 async fn write(writer: usize, server: Server, rows: mpsc::UnboundedSender<(usize, u64, u64)>) {
     for seq in 0.. {
         let insert = format!("INSERT INTO judge VALUES ({writer}, {seq})");
-        let is_acknowledged = server.query(DATABASES[1], &insert).await.is_ok();
+        let is_acknowledged = server.query(subscriber::DATABASE, &insert).await.is_ok();
         if !is_acknowledged || rows.send((writer, seq, boot_ns())).is_err() {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
