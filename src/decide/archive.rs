@@ -132,8 +132,17 @@ impl Server {
         let lsn = Lsn(oldest.0.saturating_sub(before).max(self.segment));
         let timeline = self.segment_at(lsn).timeline();
         let parent = self.ancestors.last().map_or(timeline, |(parent, _)| *parent);
+        // A cluster that was demoted soon after its promotion may not have archived the numbers that it skipped.
+        let numbers = || self.ancestors.iter().map(|(timeline, _)| *timeline);
+        let skips = |(before, after): &(Timeline, Timeline)| {
+            after.0.saturating_sub(before.0) > super::rules::FOREIGN_TIMELINES
+        };
+        let first_switch = numbers()
+            .zip(numbers().skip(1))
+            .find(skips)
+            .filter(|_| self.restores);
         WalEnd {
-            timeline: timeline.min(parent),
+            timeline: timeline.min(first_switch.map_or(parent, |(before, _)| before)),
             lsn,
         }
     }

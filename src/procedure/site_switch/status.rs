@@ -61,6 +61,12 @@ impl SiteStatus {
         let conflict = conflict.or(delayed.map(|_| {
             "its replay is delayed. Hint: remove standby_cluster.recovery_min_apply_delay first".to_owned()
         }));
+        // The other cluster does not learn what remains to be archived.
+        let archive = leader
+            .and_then(|leader| leader.archive)
+            .filter(|_| !state.primacy.is_standby());
+        let pending = archive.filter(|archive| archive.complete.map(|end| end.timeline) < state.timeline());
+        let conflict = conflict.or(pending.map(|_| "its WAL archive has not been completed since the last promotion. Hint: try again later, and see `matriarch status`".to_owned()));
         Self {
             cluster: state.cluster_info(&facts.scope),
             token: state.handover.token.map(|token| token.to_string()),
