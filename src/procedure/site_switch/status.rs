@@ -1,6 +1,6 @@
 //! The document of `GET /site`.
 
-use crate::cluster::{ClusterInfo, Facts};
+use crate::cluster::{ClusterInfo, Code, Facts, Report};
 use crate::procedure::overlap::{Activity, admit};
 use serde::{Deserialize, Serialize};
 
@@ -61,8 +61,16 @@ impl SiteStatus {
         let conflict = conflict.or(delayed.map(|_| {
             "its replay is delayed. Hint: remove standby_cluster.recovery_min_apply_delay first".to_owned()
         }));
-        // The other cluster does not learn what remains to be archived.
+        // The other cluster does not learn what remains to be archived. Waiting does not close a gap that is already reported.
+        let has_gap = |leader: &&Report| {
+            leader
+                .monitoring
+                .conditions
+                .iter()
+                .any(|found| found.code == Code::ArchiveIncomplete)
+        };
         let archive = leader
+            .filter(|leader| !has_gap(leader))
             .and_then(|leader| leader.archive)
             .filter(|_| !state.primacy.is_standby());
         let pending = archive.filter(|archive| archive.complete.map(|end| end.timeline) < state.timeline());
