@@ -59,7 +59,7 @@ deb rpm tarball:
 lint:
 	cargo fmt --all -- --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
-	cargo test -p matriarch-chaos --test architecture --locked
+	cargo test --workspace --test architecture --locked
 	@if ! cargo deny --version >/dev/null 2>&1; then \
 	  echo "cargo-deny is not installed: skipping the license and advisory checks. Hint: cargo install cargo-deny"; \
 	elif cargo deny fetch db; then cargo deny --locked check; \

@@ -261,6 +261,22 @@ pub(crate) fn memory_kb(pid: i32, key: &str) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
+/// The resident heap and stacks of a process. `RssAnon` also counts relocated data, which grows with the size of a debug build.
+pub(crate) fn allocated_kb(pid: i32) -> u64 {
+    let (mut is_file, mut total) = (false, 0);
+    for line in std::fs::read_to_string(format!("/proc/{pid}/smaps"))
+        .unwrap()
+        .lines()
+    {
+        match line.split_whitespace().collect::<Vec<_>>()[..] {
+            ["Anonymous:", size, _] if !is_file => total += size.parse::<u64>().unwrap(),
+            [range, _, _, _, inode, ..] if !range.ends_with(':') => is_file = inode != "0",
+            _ => {}
+        }
+    }
+    total
+}
+
 /// Processor time of a process in milliseconds.
 pub(crate) fn cpu_ms(pid: i32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/schedstat")).unwrap();

@@ -519,10 +519,10 @@ async fn the_guard_is_small_and_idle_and_shows_its_heartbeat() {
     kill(keeper, Signal::SIGCONT);
 
     until(&guard, "fenced", |state| state.fenced == Some(Epoch(1))).await;
-    let anonymous = memory_kb(keeper, "RssAnon:");
+    let anonymous = fixture::allocated_kb(keeper);
     println!(
-        "guard: RssAnon {anonymous} kB, locked {} kB",
+        "guard: heap and stacks {anonymous} kB, locked {} kB",
         memory_kb(keeper, "VmLck:")
     );
-    assert!(anonymous <= 3 * 1024, "{anonymous} kB");
+    assert!(anonymous <= 2 * 1024, "{anonymous} kB");
 }
