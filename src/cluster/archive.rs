@@ -21,6 +21,8 @@ pub struct ArchiveReport {
     pub backed_up: Timeline,
     /// The last [change of the version](super::State::version_changed) after which a base backup was seen.
     pub backed_up_after: super::Epoch,
+    /// The value of `complete` when this cluster was last demoted to a standby cluster.
+    pub before_demotion: Option<WalEnd>,
 }
 
 /// A file that PostgreSQL archives. The order is the archiver's: history files first, then the oldest segment.

@@ -125,11 +125,20 @@ impl Server {
     }
 
     /// Where the check begins if nothing is known to be archived: one segment before the oldest local one, so that a gap
-    /// before it is noticed.
-    fn without_knowledge(&self) -> WalEnd {
+    /// before it is noticed. What was archived `before_demotion` of this cluster is not checked again: it may have expired.
+    fn without_knowledge(&self, before_demotion: Option<WalEnd>) -> WalEnd {
         let before = if self.restores { self.segment } else { 0 };
         let oldest = self.oldest.min(self.first_segment());
         let lsn = Lsn(oldest.0.saturating_sub(before).max(self.segment));
+        if let Some(known) = before_demotion
+            .and_then(|known| self.resolve(known))
+            .filter(|_| self.restores)
+        {
+            return WalEnd {
+                lsn: known.lsn.max(lsn),
+                ..known
+            };
+        }
         let timeline = self.segment_at(lsn).timeline();
         let parent = self.ancestors.last().map_or(timeline, |(parent, _)| *parent);
         // A cluster that was demoted soon after its promotion may not have archived the numbers that it skipped.
@@ -238,6 +247,7 @@ impl ArchiveKeeper {
         }
         for report in reports.filter(|report| report.system_id == system_id) {
             self.known.complete = self.known.complete.max(report.complete);
+            self.known.before_demotion = self.known.before_demotion.max(report.before_demotion);
             self.known.highest = self.known.highest.max(report.highest);
             self.known.conflict = self.known.conflict.max(report.conflict);
             self.known.backed_up = self.known.backed_up.max(report.backed_up);
@@ -249,7 +259,7 @@ impl ArchiveKeeper {
     pub fn follow(&mut self, in_standby_cluster: bool) {
         (self.backlog, self.foreign) = (Backlog::default(), None);
         if in_standby_cluster {
-            self.known.complete = None;
+            self.known.before_demotion = self.known.before_demotion.max(self.known.complete.take());
         }
     }
 
@@ -327,7 +337,7 @@ impl ArchiveKeeper {
             };
         }
         let known = self.known.complete.and_then(|complete| server.resolve(complete));
-        let from = known.or_else(|| promoted.then(|| server.without_knowledge()));
+        let from = known.or_else(|| promoted.then(|| server.without_knowledge(self.known.before_demotion)));
         for file in std::mem::take(&mut server.unmarked) {
             let is_owed = |from: WalEnd| match file {
                 WalFile::Segment(_, at) => at >= from.lsn,
@@ -659,4 +669,46 @@ pub(super) fn last_free_disk(view: &View<'_>, name: &MemberName) -> Option<Strin
              archive, then add space on {holder} or run `matriarch failover --candidate {name}`"
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The numbers of the history files and of the segments that are checked after three site switches.
+    fn checked(oldest: u64, before_demotion: Option<(u32, u64)>) -> (Vec<u32>, Vec<u64>) {
+        let server = Server {
+            timeline: Timeline(53),
+            ancestors: [(1, 2), (2, 4), (19, 6), (36, 9)]
+                .map(|(timeline, end)| (Timeline(timeline), Lsn(end)))
+                .into(),
+            segment: 1,
+            oldest: Lsn(oldest),
+            restores: true,
+            ..Server::default()
+        };
+        let known = before_demotion.map(|(timeline, lsn)| WalEnd {
+            timeline: Timeline(timeline),
+            lsn: Lsn(lsn),
+        });
+        let (mut histories, mut segments) = (Vec::new(), Vec::new());
+        for file in server.inherited(server.without_knowledge(known)) {
+            match file {
+                WalFile::Segment(_, at) => segments.insert(0, at.0),
+                _ => histories.insert(0, file.timeline().0),
+            }
+        }
+        (histories, segments)
+    }
+
+    #[test]
+    fn a_promoted_cluster_checks_all_history_files_since_the_first_site_switch() {
+        assert_eq!(checked(8, None), ((3..53).collect(), vec![7, 8]));
+    }
+
+    #[test]
+    fn a_cluster_that_is_promoted_again_checks_only_what_followed_its_demotion() {
+        assert_eq!(checked(2, Some((19, 5))), ((20..53).collect(), vec![5, 6, 7, 8]));
+        assert_eq!(checked(8, Some((19, 5))), ((20..53).collect(), vec![7, 8]));
+    }
 }

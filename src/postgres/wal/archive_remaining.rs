@@ -45,6 +45,13 @@ impl Wal {
     /// out, and a cluster that follows through the archive needs it. Does nothing once the server has run as a standby.
     pub async fn archive_final_segment(&self) -> Result<(), PostgresError> {
         let control = self.postgres.control().await?;
+        if control.state == "shut down" && files::exists(&self.dir().join("archive_status").join(HOLD)) {
+            let why = "archiving is suspended, because the archive may hold another server's timeline of this number";
+            return Err(crate::postgres::run::Program::failed(
+                "archive_command",
+                why.to_owned(),
+            ));
+        }
         let Some((command, pending)) = self
             .postgres
             .blocking(|postgres| pending_files(postgres, true))
