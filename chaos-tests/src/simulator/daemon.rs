@@ -396,6 +396,7 @@ fn answer_to_probe(world: &World, n: usize) -> Option<Probe> {
             commits: "on".to_owned(),
             conninfo: conninfo(pg.upstream.filter(|_| standby)),
             restarts: false,
+            cluster: None,
             fsync: true,
             full_pages: true,
         },

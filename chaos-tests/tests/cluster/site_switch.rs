@@ -97,10 +97,26 @@ async fn only_one_of_two_clusters_accepts_writes_and_none_discards_acknowledged_
         b.nodes[0].file().display()
     );
     is_refused(&a, &switch, "would not create replication slot").await;
+    Box::pin(the_published_state_cannot_be_overridden(&a)).await;
     Box::pin(a_token_is_valid_once(&a, &b)).await;
     Box::pin(unacknowledged_wal_is_rewound(&mut a, &b)).await;
     Box::pin(a_lost_site_stays_closed(&mut a, &mut b)).await;
     Box::pin(a_stopped_site_is_demoted(&mut b, &mut a)).await;
+}
+
+async fn the_published_state_cannot_be_overridden(cluster: &TestCluster) {
+    let server = &cluster.nodes[0].postgres;
+    server
+        .sql("ALTER SYSTEM SET matriarch.cluster = 'other'")
+        .await
+        .unwrap();
+    server.sql("SELECT pg_reload_conf()").await.unwrap();
+    let left = "SELECT count(*) FROM pg_file_settings WHERE 'other' IN (setting, current_setting('matriarch.cluster'))";
+    cluster
+        .until("the parameter to be restored", RETURN_S, async || {
+            server.sql(left).await.as_deref() == Ok("0")
+        })
+        .await;
 }
 
 async fn a_token_is_valid_once(a: &TestCluster, b: &TestCluster) {

@@ -7,6 +7,7 @@
 //!  the names of the WAL senders      the same, if another server uses a synchronous standby's name (`impostors`)
 //!  primary_conninfo                  restored; a standby that promised to end its stream fulfils the promise again
 //!  restart_after_crash               restored
+//!  matriarch.cluster                 restored
 //!  fsync, full_page_writes           reported: restoring them does not repair what was written without them
 //! ```
 //!
@@ -204,11 +205,15 @@ fn differences(seen: &Observation, probe: &Probe, told: &DesiredConfig) -> Vec<&
     let names = told.names.as_ref().is_some_and(|names| *names != found.names);
     let commits = told.names.is_some() && is_weak(seen, &found.commits);
     let streams = probe.in_recovery && !paused && found.conninfo != seen.server.conninfo;
+    let published = found.cluster.as_deref().zip(told.cluster.as_ref());
+    let misleads =
+        published.is_some_and(|(found, told)| serde_json::to_string(told).is_ok_and(|told| told != found));
     let all = [
         (names, "synchronous_standby_names"),
         (commits, "synchronous_commit"),
         (streams, "primary_conninfo"),
         (found.restarts && !paused, "restart_after_crash"),
+        (misleads && !paused, crate::cluster::ClusterInfo::PARAMETER),
     ];
     let differing = all.into_iter().filter(|(differs, _)| *differs);
     differing.map(|(_, name)| name).collect()

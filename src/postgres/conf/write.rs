@@ -210,7 +210,10 @@ fn managed_parameters<'a>(conf: &'a ServerConf, commits: Option<&str>) -> Vec<&'
     let waits = conf.names.is_some();
     let names = waits.then_some(NAMES);
     let weak = waits && commits.is_some_and(|commits| !waits_for_standbys(commits));
-    let ours = RECOVERY.into_iter().chain([RESTARTS]).chain(names);
+    let ours = RECOVERY
+        .into_iter()
+        .chain([RESTARTS, crate::cluster::ClusterInfo::PARAMETER])
+        .chain(names);
     let refused = conf.refused.keys().map(String::as_str);
     ours.chain(weak.then_some(COMMITS)).chain(refused).collect()
 }

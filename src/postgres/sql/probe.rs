@@ -40,6 +40,7 @@ SELECT s.standby,
   pg_catalog.current_setting('synchronous_standby_names') AS names,
   pg_catalog.current_setting('primary_conninfo') AS conninfo,
   pg_catalog.current_setting('restart_after_crash')::boolean AS restarts,
+  pg_catalog.current_setting('matriarch.cluster', true) AS cluster,
   pg_catalog.current_setting('fsync')::boolean AS fsync,
   pg_catalog.current_setting('full_page_writes')::boolean AS full_pages,
   pg_catalog.pg_conf_load_time()::text AS loaded
@@ -73,6 +74,8 @@ pub struct InForce {
     pub conninfo: String,
     /// `restart_after_crash`.
     pub restarts: bool,
+    /// `matriarch.cluster`.
+    pub cluster: Option<String>,
     /// `fsync`.
     pub fsync: bool,
     /// `full_page_writes`.
@@ -212,6 +215,7 @@ impl Probe {
                 commits: loaded.commits,
                 conninfo: row.try_get("conninfo")?,
                 restarts: row.try_get("restarts")?,
+                cluster: row.try_get("cluster")?,
                 fsync: row.try_get("fsync")?,
                 full_pages: row.try_get("full_pages")?,
             },
