@@ -41,14 +41,15 @@ test-upgrade: prepare
 	  cargo test -p matriarch-chaos --test cluster --locked -- --ignored --nocapture $(if $(DUMP),a_dump_is,upgrade_ --skip a_dump_is)
 
 # Test the sessions of each client driver across a switchover and a server crash. Then compare random statement streams run directly and
-# through a proxy that moves the session (10 minutes). STREAMS=500 runs fewer streams.
+# through a proxy that moves or pools the session (20 minutes). STREAMS=500 runs fewer streams.
 STREAMS ?= 10000
 test-drivers: prepare
 	@.ci/prepare all-drivers || true
 	cargo build --workspace --locked
 	cargo build --manifest-path chaos-tests/drivers/rust/Cargo.toml --locked
 	cargo test -p matriarch-chaos --test drivers --locked -- --nocapture
-	STREAMS=$(STREAMS) cargo test -p matriarch-chaos --test differential --locked -- --nocapture
+	POOLING=1 cargo test -p matriarch-chaos --test drivers --locked -- --nocapture
+	PGBOUNCER=$$(.ci/pgbouncer) STREAMS=$(STREAMS) cargo test -p matriarch-chaos --test differential --locked -- --nocapture
 
 # Build a package in target/package for Linux with glibc 2.28 or later, including the systemd unit, manual page, shell completions and
 # examples.
@@ -66,7 +67,7 @@ lint:
 	else echo "Could not fetch the advisory database; skipping advisories."; cargo deny --locked check bans licenses sources; fi
 
 # Measure failover downtime, lost commits and lower bounds, and print a Markdown table. TRIALS=20 runs more trials; MODE=off uses
-# asynchronous replication.
+# asynchronous replication. A second table shows the pauses under load with 2 GB of data (16 GB of memory and of disk).
 # PEERS=1 also measures Patroni with etcd and HAProxy, and downloads their packages; with TRIALS=2 this takes 8 minutes.
 TRIALS ?= 10
 MODE ?= quorum
@@ -75,6 +76,7 @@ bench: prepare
 	cargo build --release --bin matriarch
 	cargo build --release -p matriarch-chaos --bin bench
 	target/release/bench --trials $(TRIALS) --mode $(MODE) $(if $(PEERS),--peers)
+	$(if $(PEERS),,target/release/bench --pauses --trials $(TRIALS) --scale 137)
 
 # Measure planned switchovers while pgbench runs through the proxies.
 bench-switchover: prepare
@@ -122,13 +124,14 @@ bench-idle: prepare
 
 # Compare the overhead of the built-in proxy, HAProxy and pgBouncer (8 minutes; 3 minutes with QUICK=1).
 # DUEL=30 compares only the built-in proxy and HAProxy, in 30 paired runs (10 minutes).
+# ONLY=pooling compares only transaction pooling.
 # VISITS=1000000 runs more short-lived sessions. TLS=1 encrypts client and server connections.
 VISITS ?= 100000
 bench-proxy: prepare
 	@.ci/prepare chaos
 	cargo build --release --bin matriarch
 	cargo build --release -p matriarch-chaos --bin bench
-	target/release/bench --proxy --visits $(VISITS) $(if $(QUICK),--quick) $(if $(TLS),--tls) $(if $(DUEL),--duel $(DUEL)) $(if $(ONLY),--only "$(ONLY)")
+	PGBOUNCER=$$(.ci/pgbouncer) target/release/bench --proxy --visits $(VISITS) $(if $(QUICK),--quick) $(if $(TLS),--tls) $(if $(DUEL),--duel $(DUEL)) $(if $(ONLY),--only "$(ONLY)")
 
 # Run seeded cluster simulations. SEEDS=100 runs fewer seeds.
 SEEDS ?= 10000
@@ -148,6 +151,7 @@ chaos-restore: prepare
 # Run random faults and operator commands against a production-like cluster in its own network, then audit every copy of the data.
 # Requires root. SEED=7 repeats a schedule; MODE=async|on|quorum sets the replication mode.
 # ROUND_TRIP=30 uses two data sites and a witness that are so many milliseconds apart.
+# POOL_SIZE=1 turns on transaction pooling with pools of that size.
 # SITE_SWITCHES=22 instead switches so many times between two clusters, each time with a fault.
 # ONLY=kill-primary,cut-primary or EXCEPT=... selects faults (see target/release/chaos --list).
 # PG=18 selects the PostgreSQL version. SITES=2 adds a standby cluster. PROFILE=bare runs only the three nodes.
@@ -162,7 +166,7 @@ chaos: prepare
 	  export PG_BIN PGBACKREST PATH="$$PG_BIN:$$PATH";) \
 	$(if $(UPGRADE),$(if $(filter bare,$(PROFILE)),,PGBACKREST=$$(.ci/pgbackrest $(UPGRADE)); export PGBACKREST;)) \
 	target/release/chaos --minutes $(MINUTES) --mode $(MODE) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
-	  $(if $(EXCEPT),--except $(EXCEPT)) $(if $(SITES),--sites $(SITES)) $(if $(PROFILE),--profile $(PROFILE)) \
+	  $(if $(EXCEPT),--except $(EXCEPT)) $(if $(SITES),--sites $(SITES)) $(if $(POOL_SIZE),--pool-size $(POOL_SIZE)) $(if $(PROFILE),--profile $(PROFILE)) \
 	  $(if $(UPGRADE),--upgrade $(UPGRADE)) $(if $(ROUND_TRIP),--round-trip $(ROUND_TRIP)) $(if $(SITE_SWITCHES),--site-switches $(SITE_SWITCHES))
 
 prepare:

@@ -57,6 +57,22 @@ proxy:
   #sslrootcert: /etc/matriarch/ca.crt
   # When idle sessions are moved to the new primary. `always`: also after a failover, when the session state cannot be read from the former primary. `switchover`: only if the session state was read from the former primary. `never`: they are terminated with SQLSTATE 57P01.
   move_sessions: always
+  # `session`: every client has its own server connection. `transaction`: clients share server connections between transactions. A change applies to new sessions.
+  pool_mode: session
+  # With transaction pooling: maximum number of connections from this proxy to one server for each combination of user, database and startup options, not counting pinned ones.
+  default_pool_size: 20
+  # With transaction pooling: maximum number of pooled and pinned connections from this proxy to one server. Default: a share of max_connections that leaves room for the other nodes' proxies and for Matriarch itself.
+  #max_server_connections: 50
+  # With transaction pooling: maximum number of connections to one server that are reserved for a session because of its state, such as LISTEN or a temporary table. Default: half of max_server_connections.
+  #max_pinned_connections: 25
+  # With transaction pooling: maximum time a query waits for a server connection before the client is disconnected.
+  query_wait_timeout: 120s
+  # With transaction pooling: whether all sessions of a database are pinned if it has a function whose effect on session state cannot be determined, such as one with dynamic SQL. If false, custom parameters that only such a function sets are lost between transactions.
+  pin_on_unknown_code: true
+  # With transaction pooling: whether a session gives up its server connection after every transaction, even if no other session needs it. This is slow, and intended for testing applications.
+  debug_always_release: false
+  # Which clients may connect, by their real address: lines in the format of pg_hba.conf with the method `allow` or `reject`. The first matching line decides; a client that matches none is rejected. The server's pg_hba.conf applies in addition. Default: all clients.
+  #access: ["host all app 10.0.0.0/24 allow"]
   # Addresses or networks of load balancers whose connections start with a PROXY protocol version 2 header, which carries the client's address.
   #proxy_protocol: [10.0.0.5]
   # Whether superusers may connect through the proxy from other hosts. Note that pg_hba.conf is matched against the proxy's address, not the client's.

@@ -88,3 +88,43 @@ pub fn haproxy_socket(dir: &Path) -> PathBuf {
 pub fn addresses(cluster: &TestCluster) -> Vec<Ipv4Addr> {
     cluster.nodes.iter().map(|node| node.ip).collect()
 }
+
+/// Starts the PgBouncer that `PGBOUNCER` names, or the installed one, with these additional settings, and waits until it listens.
+/// It trusts `user`.
+pub fn start_pgbouncer(
+    dir: &Path,
+    at: (Ipv4Addr, u16),
+    server: (Ipv4Addr, u16),
+    user: &str,
+    settings: &str,
+) -> Option<Running> {
+    let program = std::env::var_os("PGBOUNCER")
+        .map(PathBuf::from)
+        .or_else(|| program("pgbouncer"))?;
+    let [file, users] = ["ini", "users"].map(|kind| dir.join(format!("pgbouncer-{}.{kind}", at.1)));
+    let text = format!(
+        "[databases]\n* = host={} port={}\n[pgbouncer]\nlisten_addr = {}\nlisten_port = {}\nunix_socket_dir =\nauth_type = trust\n\
+         auth_file = {}\nmax_client_conn = 11000\nignore_startup_parameters = extra_float_digits, options\n{settings}\n",
+        server.0,
+        server.1,
+        at.0,
+        at.1,
+        users.display()
+    );
+    std::fs::write(&users, format!("\"{user}\" \"secret\"\n"))
+        .and_then(|()| std::fs::write(&file, text))
+        .ok()?;
+    // In a session of its own, like a service: Linux shares a busy machine among sessions.
+    let mut command = Command::new("setsid");
+    command
+        .arg(program)
+        .args(crate::cluster::postgres_ids().map(|_| "--user=postgres"))
+        .arg(file);
+    let running = Running(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?);
+    (0..500)
+        .any(|_| {
+            std::thread::sleep(POLL);
+            std::net::TcpStream::connect(at).is_ok()
+        })
+        .then_some(running)
+}

@@ -52,6 +52,14 @@ impl ProxySetup {
     }
 }
 
+/// The [`ProxySetup::options`] for transaction pooling with pools of this size, and 20 pinned connections.
+pub fn pooling(size: usize) -> Value {
+    json!({"logins": 8, "pool": {
+        "size": size, "server_connections": size + 20, "pinned_connections": 20, "wait_ms": 120_000,
+        "pins_unknown_code": true, "always_releases": false,
+    }})
+}
+
 /// A proxy that runs. Dropping it ends it.
 pub struct LoneProxy {
     /// Its process.
@@ -139,8 +147,11 @@ impl LoneProxy {
 
     /// One of its counters, half a second old at most; zero before it was ever told.
     pub fn counter(&self, name: &str) -> u64 {
-        self.tally.lock().expect("nobody panics here")[name]
-            .as_u64()
+        self.tally
+            .lock()
+            .expect("nobody panics here")
+            .pointer(&format!("/{name}"))
+            .and_then(Value::as_u64)
             .unwrap_or_default()
     }
 

@@ -22,6 +22,8 @@ pub struct Options {
     pub sites: &'static [&'static str],
     /// The round-trip time between sites, milliseconds; in a testbed.
     pub round_trip_ms: u64,
+    /// In the production profile: transaction pooling with pools of this size.
+    pub pool_size: Option<usize>,
     /// Only the witness votes: the others have no `self_addr`.
     pub only_witness_votes: bool,
     /// `synchronous_mode`, where the file names one.
@@ -64,6 +66,7 @@ impl Default for Options {
             witness: None,
             sites: &[],
             round_trip_ms: 0,
+            pool_size: None,
             only_witness_votes: false,
             synchronous_mode: None,
             disk_mib: None,

@@ -214,8 +214,12 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
     if installed.is_empty() {
         return;
     }
+    let pooling = std::env::var_os("POOLING")
+        .map_or("", |_| "  pool_mode: transaction\n  debug_always_release: true\n");
     let options = Options {
-        sections: format!("proxy:\n  listen: '{{ip}}'\n  rw: {RW}\n  ro: 15001\n  hold_timeout: 60s\n"),
+        sections: format!(
+            "proxy:\n  listen: '{{ip}}'\n  rw: {RW}\n  ro: 15001\n  hold_timeout: 60s\n{pooling}"
+        ),
         parameters: certificate::PARAMETERS.to_vec(),
         max_connections: 100,
         ..Options::calm()

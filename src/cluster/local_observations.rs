@@ -94,6 +94,38 @@ pub struct ProxyStatus {
     pub bytes_in: u64,
     /// Bytes sent to clients.
     pub bytes_out: u64,
+    /// Clients rejected by `proxy.access`.
+    pub rejected: u64,
+    /// `None` without transaction pooling.
+    pub pool: Option<PoolStatus>,
+}
+
+/// The connection pools of one proxy, summed over all servers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PoolStatus {
+    /// Pools that have a connection or a waiting client.
+    pub pools: u64,
+    /// The maximum number of connections to one server.
+    pub limit: u64,
+    /// Connections in use.
+    pub active: u64,
+    /// Connections whose session is between transactions.
+    pub idle: u64,
+    /// Pinned connections, by reason in the order of [`UNMOVED`].
+    pub pinned: [u64; UNMOVED.len()],
+    /// Clients that wait for a connection.
+    pub waiting: u64,
+    /// How often a session was given a connection.
+    pub assigned: u64,
+    /// How often that was a new one.
+    pub opened: u64,
+    /// How often a session was pinned.
+    pub pins: u64,
+    /// Sessions ended by `query_wait_timeout`.
+    pub timeouts: u64,
+    /// Sessions ended because too many were pinned, or because they could not be restored on another connection.
+    pub terminated: u64,
 }
 
 /// Observations of this node that are not sent to others.

@@ -24,6 +24,8 @@ pub struct Monitoring {
     pub round_trips_ms: BTreeMap<u64, u64>,
     /// The longest one that the node's Raft timings sustain, milliseconds.
     pub round_trip_limit_ms: Option<u64>,
+    /// The connection pools of its proxy.
+    pub pool: Option<Box<super::PoolStatus>>,
 }
 
 impl Monitoring {

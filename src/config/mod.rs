@@ -28,6 +28,7 @@
 //! Caveats: in a directory of files, a later file replaces lists of an earlier one as a whole; relative paths are relative to the
 //! working directory of the program.
 
+mod access;
 mod allowlist;
 mod amend;
 mod backup;
@@ -73,6 +74,7 @@ mod value;
 mod yaml;
 mod yaml_errors;
 
+pub use access::AccessRule;
 pub use allowlist::Allowed;
 pub use amend::{NewParameters, amended, entity_tag, is_meant, new_parameters};
 pub use backup::BackupConfig;
@@ -85,8 +87,8 @@ pub use log_format::{LogField, LogFormat, LogPiece};
 pub use migration::{Migration, MigrationOptions, migration};
 pub use model::{
     Authentication, Bootstrap, Config, Credentials, Ctl, Listen, Log, Login, MoveSessions, PemContent,
-    PemFile, PostgresConfig, Proxy, RaftConfig, RestApi, Restore, TlsOptions, VerifyClient, Vip, VipRole,
-    Watchdog, WatchdogMode,
+    PemFile, Pooling, PostgresConfig, Proxy, RaftConfig, RestApi, Restore, TlsOptions, VerifyClient, Vip,
+    VipRole, Watchdog, WatchdogMode,
 };
 pub use notify::{Haproxy, Notify, Pgbouncer, SocketAddress};
 pub use operator::{Operator, OwnDaemon, operator};

@@ -411,6 +411,27 @@ pub struct Proxy {
     pub sslrootcert: Option<PathBuf>,
     /// When idle sessions are moved to the next primary.
     pub move_sessions: MoveSessions,
+    /// Which clients may connect; all if empty.
+    pub access: Vec<super::AccessRule>,
+    /// `None` unless `pool_mode` is `transaction`.
+    pub pooling: Option<Pooling>,
+}
+
+/// The keys of `proxy:` for transaction pooling. The numbers of connections apply to each server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Pooling {
+    /// Maximum number of connections of one pool.
+    pub default_pool_size: usize,
+    /// Maximum number of connections in all; `None`: this node's share of `max_connections`.
+    pub max_server_connections: Option<usize>,
+    /// Maximum number of pinned connections; `None`: half of all.
+    pub max_pinned_connections: Option<usize>,
+    /// How long a query waits for a connection, milliseconds.
+    pub query_wait_timeout_ms: u64,
+    /// Whether an object whose effect cannot be determined pins the sessions of its database.
+    pub pin_on_unknown_code: bool,
+    /// Whether every transaction gets another connection.
+    pub debug_always_release: bool,
 }
 
 /// `proxy.move_sessions`.

@@ -1,7 +1,8 @@
 //! Reads the section `proxy:`: the built-in proxy, with a port for writers and one for readers.
 
+use super::access::AccessRule;
 use super::allowlist::Allowed;
-use super::model::{Config, MoveSessions, Proxy};
+use super::model::{Config, MoveSessions, Pooling, Proxy};
 use super::node_file::credentials;
 use super::reader::Reader;
 use super::units;
@@ -41,7 +42,13 @@ pub(crate) fn read(reader: &mut Reader) -> Option<Proxy> {
     {
         reader.problem("proxy.sslmode", format!("{mode} requires proxy.sslrootcert"));
     }
+    let lines = reader.lines("proxy.access").unwrap_or_default();
     Some(Proxy {
+        access: lines
+            .iter()
+            .filter_map(|line| reader.valid("proxy.access", AccessRule::parse(line)))
+            .collect(),
+        pooling: pooling(reader),
         rw,
         ro,
         hold_timeout_ms: reader.duration_ms("proxy.hold_timeout"),
@@ -69,6 +76,51 @@ pub(crate) fn read(reader: &mut Reader) -> Option<Proxy> {
             _ => MoveSessions::Always,
         },
     })
+}
+
+fn pooling(reader: &mut Reader) -> Option<Pooling> {
+    let pooling = Pooling {
+        default_pool_size: reader.number("proxy.default_pool_size").unwrap_or(1),
+        max_server_connections: reader.number("proxy.max_server_connections"),
+        max_pinned_connections: reader.number("proxy.max_pinned_connections"),
+        query_wait_timeout_ms: reader.duration_ms("proxy.query_wait_timeout"),
+        pin_on_unknown_code: reader.flag("proxy.pin_on_unknown_code"),
+        debug_always_release: reader.flag("proxy.debug_always_release"),
+    };
+    (reader.choice("proxy.pool_mode") == Some("transaction")).then_some(())?;
+    if pooling.query_wait_timeout_ms == 0 {
+        reader.problem(
+            "proxy.query_wait_timeout",
+            "must be greater than zero. Hint: for long waits, use a value such as 1h",
+        );
+    }
+    if pooling
+        .max_server_connections
+        .is_some_and(|all| pooling.max_pinned_connections >= Some(all))
+    {
+        reader.problem(
+            "proxy.max_pinned_connections",
+            "must be less than proxy.max_server_connections",
+        );
+    }
+    let obstacles = [
+        (
+            reader.text("proxy.tls").as_deref() == Some("passthrough"),
+            "with proxy.tls: passthrough",
+        ),
+        (
+            reader.has("postgresql.proxy_address"),
+            "in front of another pooler (postgresql.proxy_address)",
+        ),
+        (!reader.has("postgresql.data_dir"), "on a node without PostgreSQL"),
+    ];
+    if let Some((_, when)) = obstacles.iter().find(|(applies, _)| *applies) {
+        reader.problem(
+            "proxy.pool_mode",
+            format!("transaction pooling is not possible {when}. Hint: use `session`"),
+        );
+    }
+    Some(pooling)
 }
 
 /// Load balancers must be listed, because whoever sends the PROXY protocol can claim any client address.

@@ -419,6 +419,7 @@ impl Driver {
         conditions.extend(conflict.map(|text| Condition::new(Code::RaftGroupConflict, text)));
         let monitoring = Monitoring {
             conditions,
+            pool: parts.proxy.latest().and_then(|proxy| proxy.pool).map(Box::new),
             round_trips_ms: parts.group.round_trips_ms(),
             round_trip_limit_ms: Some(parts.group.round_trip_limit_ms()),
             measurements: self.monitor.latest(guard.postmaster, now),

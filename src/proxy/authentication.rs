@@ -24,7 +24,7 @@ use super::session::{
 };
 use super::state::ProxyState;
 use crate::cluster::Epoch;
-use matriarch_raft::Awaited;
+use matriarch_raft::{Awaited, Latest};
 use std::io;
 
 /// PostgreSQL's limit for an authentication message of the client, in bytes. Requests of the server are shorter.
@@ -42,6 +42,10 @@ pub(crate) struct Identity {
     pub(crate) credentials: Credentials,
     /// The settings that `ALTER ROLE` and `ALTER DATABASE` apply at log-in.
     pub(crate) settings: String,
+    /// See [`super::superuser::RoleRecord::role`].
+    pub(crate) role: String,
+    /// Whether the proxy can repeat the log-in without `proxy.auth_file`.
+    pub(crate) is_repeatable: bool,
 }
 
 /// The result of an authentication.
@@ -118,15 +122,27 @@ impl Authentication<'_> {
             }
             return Ok(Authenticated::Done(None));
         };
-        let identity = |credentials| Identity {
-            credentials,
-            settings: role_record.settings.clone(),
-        };
-        let known = |credentials| Ok(Authenticated::Done(Some(identity(credentials))));
         // Notices and NegotiateProtocolVersion may come before the request.
         let Some((code, offset)) = self.auth_request().await? else {
             return Ok(Authenticated::Done(None));
         };
+        let is_trusted = self
+            .proxy
+            .tls
+            .latest()
+            .servers
+            .trusts(&self.connection.server.stream);
+        let identity = |credentials| Identity {
+            is_repeatable: match credentials {
+                Credentials::None => code == 0,
+                Credentials::Password(_) | Credentials::Md5(_) => is_trusted,
+                Credentials::Key(_) => true,
+            },
+            credentials,
+            settings: role_record.settings.clone(),
+            role: role_record.role.clone(),
+        };
+        let known = |credentials| Ok(Authenticated::Done(Some(identity(credentials))));
         match (code, role_record.stored) {
             (MD5, Stored::Md5(hash)) => known(Credentials::Md5(hash)),
             (PASSWORD, _) => {

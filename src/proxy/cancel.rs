@@ -46,8 +46,12 @@ pub(crate) async fn pass_on(proxy: &ProxyState, key: &BackendKey) {
 
 /// Delivers a cancel request if its session runs through this proxy; returns whether it does.
 pub(crate) async fn deliver_here(proxy: &ProxyState, key: &BackendKey) -> bool {
-    let Some((backend, signal)) = proxy.backend(key) else {
+    let Some(signal) = proxy.session(key) else {
         return false;
+    };
+    let Some(backend) = signal.backend_to_cancel() else {
+        signal.cancel();
+        return true;
     };
     let routes = proxy.routes.latest();
     let is_reader = routes.rw.as_ref() != Some(&backend.server) && routes.ro.contains(&backend.server);

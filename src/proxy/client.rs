@@ -15,10 +15,11 @@ use super::authentication::{Authenticated, Authentication, Identity, Rejection};
 use super::error_response::Refusal;
 use super::first_packet::{self, ConnectionRequest, Parsed};
 use super::logins::Login;
+use super::pool::PooledSession;
 use super::proxy_protocol::{self, ProxyHeader};
 use super::relay::{self, ClientConnection, Relay};
-use super::server::{LoginConnection, ServerSearch};
-use super::session::{SECRET, SessionTracker, startup_option};
+use super::server::{self, LoginConnection, ServerSearch};
+use super::session::{Credentials, SECRET, SessionTracker, startup_option};
 use super::session_end::End;
 use super::state::{Counters, ProxyState};
 use super::stream::{Stream, is_local};
@@ -26,7 +27,7 @@ use super::tls::ClientTls;
 use super::{cancel, messages::ProxyOptions, peers};
 use crate::clock;
 use crate::cluster::Moment;
-use crate::config::MoveSessions;
+use crate::config::{AccessRule, MoveSessions};
 use ipnet::IpNet;
 use matriarch_raft::Latest;
 use std::net::{IpAddr, SocketAddr};
@@ -166,14 +167,38 @@ impl Handshake {
                 connection.answer.clear();
             }
             if encrypts {
-                return self.start_relay(connection, None, None);
+                self.is_admitted(true, None).then_some(())?;
+                return self.start_relay(connection, None, None, &[]);
             }
             let identity = self.authenticate(&mut connection, &packet).await?;
             let moves = identity.is_some()
                 && self.port == Port::Rw
                 && self.options.move_sessions != MoveSessions::Never;
-            return self.start_relay(connection, Some(new_tracker(&packet, moves)), identity);
+            let mut tracker = Box::new(SessionTracker::new(&packet, secret()));
+            match self.options.pool {
+                Some(_) if self.is_poolable(identity.as_ref(), &packet) => tracker.enable_pooling(),
+                None if moves => tracker.follow_text(),
+                _ => {}
+            }
+            return self.start_relay(connection, Some(tracker), identity, &packet);
         }
+    }
+
+    /// Whether the proxy can open further connections for this session.
+    fn is_poolable(&self, identity: Option<&Identity>, startup: &[u8]) -> bool {
+        let (user, _) = server::identity(startup).unwrap_or_default();
+        let is_listed = || self.proxy.users.latest().of(user) != Credentials::None;
+        !is_replication(startup)
+            && identity.is_some_and(|identity| {
+                identity.is_repeatable || identity.credentials == Credentials::None && is_listed()
+            })
+    }
+
+    /// Whether `proxy.access` admits the client. `login` is its user and database, if they can be read.
+    fn is_admitted(&self, is_encrypted: bool, login: Option<(&str, &str)>) -> bool {
+        let is_admitted = AccessRule::admit(&self.options.access, self.client.from, is_encrypted, login);
+        self.counters.rejected.add(usize::from(!is_admitted));
+        is_admitted
     }
 
     /// Reads the PROXY header, which may name another client's address.
@@ -242,6 +267,11 @@ impl Handshake {
         if let Some(refusal) = self.refusal {
             return Err(Some(refusal));
         }
+        if *request == ConnectionRequest::Startup
+            && !self.is_admitted(self.client.stream.is_encrypted(), server::identity(packet))
+        {
+            return Err(Some(Refusal::Access));
+        }
         if self.slots.is_none() {
             let slots = ConnectionSlots::take(&self.proxy, &self.options, self.client.from);
             self.slots = Some(slots.inspect_err(|_| self.counters.crowded.add(1))?);
@@ -306,6 +336,7 @@ impl Handshake {
         connection: LoginConnection,
         tracker: Option<Box<SessionTracker>>,
         identity: Option<Identity>,
+        startup: &[u8],
     ) -> Option<(Relay, ConnectionSlots)> {
         let client = ClientConnection {
             stream: self.client.stream,
@@ -320,6 +351,8 @@ impl Handshake {
             tracker,
             to_client: Vec::new(),
             to_server: Vec::new(),
+            inbox: Vec::new(),
+            pooled: None,
             registration: self.proxy.register(),
             proxy: self.proxy,
             counters: self.counters,
@@ -329,18 +362,12 @@ impl Handshake {
             dismissed: false,
             fixed: None,
         };
+        // WAL senders do not count against max_connections.
+        let pool = self.options.pool.filter(|_| !is_replication(startup));
+        relay.pooled = pool.map(|options| PooledSession::new(&relay, options, startup));
         relay.begin(connection.answer, self.client.inbox).ok()?;
         Some(relay).zip(self.slots)
     }
-}
-
-/// Creates the tracker of a readable session; `moves` if the session may be moved to another server.
-fn new_tracker(packet: &[u8], moves: bool) -> Box<SessionTracker> {
-    let mut tracker = Box::new(SessionTracker::new(packet, secret()));
-    if moves {
-        tracker.follow_text();
-    }
-    tracker
 }
 
 /// Generates the secret that the client gets in place of the server's.

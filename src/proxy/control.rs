@@ -141,7 +141,7 @@ impl ControlLoop {
     /// Reports the counters, even if unchanged: the daemon takes a silent proxy for hung.
     async fn report_status(&mut self) {
         let status = self.proxy.status();
-        self.send(&Event::Status(status)).await;
+        self.send(&Event::Status(Box::new(status))).await;
     }
 
     async fn send(&mut self, event: &Event) {

@@ -29,6 +29,14 @@ pub(crate) enum Refusal {
     Deposed,
     /// The proxy is shutting down.
     Stopping,
+    /// `proxy.access` rejects the client.
+    Access,
+    /// No pooled connection became free in time.
+    PoolTimeout,
+    /// A pipeline was canceled while it waited for a pooled connection.
+    CanceledWaiting,
+    /// The server of a pooled reader gets no new connections.
+    ReplicaGone,
 }
 
 impl Refusal {
@@ -36,11 +44,12 @@ impl Refusal {
     fn code(self) -> &'static str {
         match self {
             Self::NoPrimary | Self::NoReplica => "57P03",
-            Self::TooMany | Self::TooManyFromAddress | Self::TooManyLogins => "53300",
+            Self::TooMany | Self::TooManyFromAddress | Self::TooManyLogins | Self::PoolTimeout => "53300",
+            Self::CanceledWaiting => "57014",
             Self::UnsupportedVersion => "0A000",
             Self::InvalidLayout | Self::EarlyData => "08P01",
-            Self::Superuser | Self::Replication => "28000",
-            Self::Deposed | Self::Stopping => "57P01",
+            Self::Superuser | Self::Replication | Self::Access => "28000",
+            Self::Deposed | Self::Stopping | Self::ReplicaGone => "57P01",
         }
     }
 
@@ -55,6 +64,16 @@ impl Refusal {
             Self::InvalidLayout => "invalid startup packet layout: expected terminator as last byte",
             Self::Superuser => "the proxy accepts superuser connections only from the local host",
             Self::Replication => "the proxy accepts replication connections only from the local host",
+            Self::Access => "proxy.access rejects connections from this address for this user and database",
+            Self::PoolTimeout => {
+                "terminating connection because no server connection became available in time"
+            }
+            Self::CanceledWaiting => {
+                "terminating connection due to a cancel request while waiting for a server connection"
+            }
+            Self::ReplicaGone => {
+                "terminating connection because its server is no longer available for read-only connections"
+            }
             Self::EarlyData => "received unencrypted data after SSL request",
             Self::Deposed => "terminating connection because its server is no longer the primary",
             Self::Stopping => "terminating connection because the proxy is shutting down",
@@ -79,7 +98,13 @@ impl Refusal {
             Self::Replication => Some(
                 "pg_hba.conf sees only the proxy's address. Connect directly to the PostgreSQL port, or set proxy.allow_replication.",
             ),
-            Self::InvalidLayout | Self::EarlyData => None,
+            Self::PoolTimeout => {
+                Some("The query was not executed. See proxy.query_wait_timeout and proxy.default_pool_size.")
+            }
+            Self::ReplicaGone | Self::CanceledWaiting => {
+                Some("The query was not executed. Reconnect to the database.")
+            }
+            Self::InvalidLayout | Self::EarlyData | Self::Access => None,
         }
     }
 

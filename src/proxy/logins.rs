@@ -28,8 +28,8 @@ pub(crate) struct Logins(Mutex<LoginQueue>);
 struct LoginQueue {
     next: u64,
     slots: BTreeMap<u64, LoginSlot>,
-    /// Clients that wait for a slot, in order of arrival.
-    waiting: BTreeMap<u64, Waiting>,
+    /// Clients that wait for a slot: by whether they are local, then in order of arrival.
+    waiting: BTreeMap<(bool, u64), Waiting>,
 }
 
 /// Where a client comes from.
@@ -68,13 +68,8 @@ impl LoginQueue {
     /// The next client to get a slot, if one is free or can be taken away: the first to arrive from the address with the fewest
     /// slots.
     fn pick(&mut self, is_local: bool, now: Moment) -> Option<Waiting> {
-        let of_group = self
-            .waiting
-            .iter()
-            .filter(|(_, one)| one.origin.is_local == is_local);
-        let next =
-            of_group.min_by_key(|(number, one)| (self.count(|origin| *origin == one.origin), **number));
-        let (number, most) = next.map(|(number, one)| (*number, one.most))?;
+        let group = (is_local, 0)..=(is_local, u64::MAX);
+        let most = self.waiting.range(group.clone()).next()?.1.most;
         if self.count(|origin| origin.is_local == is_local) >= most {
             let is_evictable = |slot: &LoginSlot| {
                 let is_late = slot.asked_at.is_some_and(|at| now.since(at) >= ANSWER_MS);
@@ -84,6 +79,11 @@ impl LoginQueue {
             let oldest = oldest.map(|(number, _)| *number)?;
             self.slots.remove(&oldest);
         }
+        let next = self
+            .waiting
+            .range(group)
+            .min_by_key(|(_, one)| self.count(|origin| *origin == one.origin));
+        let number = *next?.0;
         self.waiting.remove(&number)
     }
 }
@@ -109,7 +109,7 @@ impl Logins {
         let number = {
             let mut queue = self.lock();
             queue.next += 1;
-            let number = queue.next;
+            let number = (is_local, queue.next);
             queue.waiting.insert(number, waiting);
             number
         };
@@ -152,7 +152,7 @@ impl Logins {
 /// Removes a client from the queue when it stops waiting.
 struct QueueGuard<'a> {
     logins: &'a Logins,
-    number: u64,
+    number: (bool, u64),
 }
 
 impl Drop for QueueGuard<'_> {

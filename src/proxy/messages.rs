@@ -4,7 +4,7 @@
 //! change needs a new [`PROTOCOL`].
 
 use crate::cluster::{Endpoint, Epoch, Moment, ProxyStatus};
-use crate::config::MoveSessions;
+use crate::config::{AccessRule, MoveSessions};
 use crate::helper::Names;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -52,6 +52,28 @@ pub struct ProxyOptions {
     pub ignores_server_name: bool,
     /// When idle sessions are moved to the next primary.
     pub move_sessions: MoveSessions,
+    /// Which clients may connect; all if empty.
+    #[serde(default)]
+    pub access: Vec<AccessRule>,
+    /// `None` unless new sessions are pooled.
+    pub pool: Option<PoolOptions>,
+}
+
+/// The options of transaction pooling. The numbers of connections apply to each server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolOptions {
+    /// The maximum number of connections of one pool, without pinned ones.
+    pub size: usize,
+    /// The maximum number of connections in all, without log-ins in progress.
+    pub server_connections: usize,
+    /// The maximum number of pinned connections among them.
+    pub pinned_connections: usize,
+    /// How long a request waits for a connection, in milliseconds.
+    pub wait_ms: u64,
+    /// Whether an object whose effect cannot be determined pins the sessions of its database.
+    pub pins_unknown_code: bool,
+    /// Whether every transaction gets another connection, for tests.
+    pub always_releases: bool,
 }
 
 /// A certificate and its private key.
@@ -124,6 +146,9 @@ pub struct Routes {
     /// The epoch that the last restore began. No session of an earlier one is moved: its client has seen other data.
     #[serde(default)]
     pub restored: Epoch,
+    /// This node has no contact with a Raft leader and knows no valid lease, so writers should try another proxy instead of waiting.
+    #[serde(default)]
+    pub is_isolated: bool,
 }
 
 impl Routes {
@@ -168,7 +193,7 @@ pub(crate) enum Event {
         pid: i32,
     },
     /// The current counters.
-    Status(ProxyStatus),
+    Status(Box<ProxyStatus>),
     /// A message for the operator.
     Note(String),
     /// Both ports are open.
@@ -204,10 +229,10 @@ mod tests {
         let tally: Event = serde_json::from_str(r#"{"status":{"rw":1}}"#).unwrap();
         assert_eq!(
             tally,
-            Event::Status(ProxyStatus {
+            Event::Status(Box::new(ProxyStatus {
                 rw: 1,
                 ..ProxyStatus::default()
-            })
+            }))
         );
     }
 }

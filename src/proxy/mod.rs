@@ -69,6 +69,9 @@
 //! In doubt a session ends with 57P01. If a request was in progress that may have been committed, it ends with 40003
 //! (`session_end`).
 //!
+//! **Pooling** (`pool`) reads back and restores the same state, between connections to one server. A pooled session is not moved
+//! as a whole: it gives up its connection, and gets one from the primary of the time when it next sends a request.
+//!
 //! **TLS** ends at the proxy, with the certificate of this node's PostgreSQL unless the node file names another (`tls`).
 //! Encrypted sessions are thus moved, cancelled and told of commits like others. With `proxy.tls: passthrough`, or without a
 //! certificate, the server negotiates encryption: the proxy only counts the bytes of such a session and closes it without an
@@ -100,6 +103,7 @@ mod logins;
 mod messages;
 mod moving;
 mod peers;
+mod pool;
 mod proxy_protocol;
 mod relay;
 mod routing;

@@ -4,18 +4,18 @@
 //! is gone, so only sessions whose state is completely known are moved ([`super::session`]). The same stricter rule applies
 //! whenever the old server has not answered, for whatever reason.
 //!
-//! If the next primary is known in advance, the proxy logs in while that server is still a standby and keeps the session ready
-//! until the promotion; this avoids hundreds of log-ins at once. If anything goes wrong with it, the log-in is repeated after the
-//! promotion.
+//! Sessions whose client waits for an answer come first. If the next primary is known in advance, they log in while that server is
+//! still a standby; if anything goes wrong with that, the log-in is repeated after the promotion. The other sessions follow after
+//! the promotion, one at a time, and do not time out while they wait for their turn.
 
 use super::authentication::Identity;
 use super::error_response;
 use super::messages::{Lease, Routes};
 use super::server::{self, ServerConnection};
 use super::session::{
-    At, BackendState, Credentials, Examination, Examined, Fixed, Login, LoginError, SessionState, Step,
+    At, BackendState, Credentials, Examination, Examined, Fixed, Login, LoginError, Scope, SessionState, Step,
 };
-use super::state::{KeyedCounterGuard, ProxyState};
+use super::state::ProxyState;
 use super::stream::Stream;
 use super::superuser::Scan;
 use crate::cluster::{Endpoint, Epoch, Moment};
@@ -34,21 +34,33 @@ const RENEWED_MS: u64 = 1_000;
 /// The pause between two attempts at a primary that is not ready yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The time limit of one log-in.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The longest wait for a turn to log in. With a distant server, the round trips take longer than the CPU time that turns save.
 const TURN_TIMEOUT: Duration = Duration::from_millis(750);
 
+/// How long sessions without a request leave a new primary to those with one.
+const IDLE_DELAY: Duration = Duration::from_millis(250);
+
 /// Limits concurrent log-ins at a new primary to the number of CPUs. All at once, they would all end as late as the last one, and
 /// delay the scan of the database on which each of them depends.
-pub(crate) struct LoginTurns(Semaphore);
+pub(crate) struct LoginTurns {
+    waiting_clients: Semaphore,
+    idle_clients: Semaphore,
+}
 
 impl Default for LoginTurns {
     fn default() -> Self {
-        Self(Semaphore::new(
-            std::thread::available_parallelism().map_or(1, usize::from),
-        ))
+        Self {
+            waiting_clients: Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)),
+            idle_clients: Semaphore::new(1),
+        }
     }
+}
+
+/// Waits until the session's client has sent a request.
+async fn requested(demand: &watch::Receiver<bool>) {
+    let _ = demand.clone().when(|has_request| *has_request).await;
 }
 
 /// Why a session needs another server.
@@ -87,6 +99,8 @@ pub(crate) struct OldConnection {
     pub(crate) unless_examined: Option<Fixed>,
     /// Messages for the client that the old server has sent meanwhile.
     pub(crate) passed: Vec<u8>,
+    /// Whether the client has sent a request meanwhile.
+    pub(crate) demand: watch::Receiver<bool>,
 }
 
 /// Where a session continues.
@@ -129,18 +143,43 @@ pub(crate) enum MoveError {
 /// Moves a session to the next primary.
 pub(crate) async fn move_session(
     proxy: Arc<ProxyState>,
-    session: MovingSession,
-    old: OldConnection,
+    mut session: MovingSession,
+    mut old: OldConnection,
 ) -> Result<MoveOutcome, MoveError> {
     let hold = Duration::from_millis(proxy.options.latest().hold_ms);
+    let (demand, mut routes) = (old.demand.clone(), proxy.routes.subscribe());
     let moving = async {
-        if !has_to_move(&proxy, &session, &old).await {
-            return Err(MoveError::Terminated);
+        let first = async {
+            if !has_to_move(&proxy, &session, &old).await {
+                return Err(MoveError::Terminated);
+            }
+            find_primary(&proxy, &mut session, &mut old, false).await
+        };
+        if let Some(outcome) = tokio::time::timeout(hold, first)
+            .await
+            .unwrap_or(Err(MoveError::Timeout))?
+        {
+            return Ok(outcome);
         }
-        find_primary(&proxy, session, old).await
+        let turn = async {
+            tokio::time::sleep(IDLE_DELAY).await;
+            proxy.login_turns.idle_clients.acquire().await.ok()
+        };
+        let _turn = tokio::select! {
+            turn = turn => turn,
+            () = requested(&demand) => None,
+        };
+        let second = tokio::time::timeout(hold, find_primary(&proxy, &mut session, &mut old, true)).await;
+        second.unwrap_or(Ok(None))?.ok_or(MoveError::Timeout)
     };
-    let outcome = tokio::time::timeout(hold, moving).await;
-    outcome.unwrap_or(Err(MoveError::Timeout))
+    let isolated = async {
+        requested(&demand).await;
+        routes.when(|routes| routes.is_isolated).await
+    };
+    tokio::select! {
+        outcome = moving => outcome,
+        _ = isolated => Err(MoveError::Timeout),
+    }
 }
 
 /// Waits until it is clear whether the old primary keeps running; `false` if it does and has terminated this session. A session
@@ -197,11 +236,13 @@ fn has_renewed_lease(before: Lease, now: Lease, epoch: Epoch) -> bool {
     now.epoch == epoch && renewed
 }
 
+/// `None` if there is a primary, but the session has neither a request nor its turn.
 async fn find_primary(
     proxy: &Arc<ProxyState>,
-    mut session: MovingSession,
-    mut old: OldConnection,
-) -> Result<MoveOutcome, MoveError> {
+    session: &mut MovingSession,
+    old: &mut OldConnection,
+    has_turn: bool,
+) -> Result<Option<MoveOutcome>, MoveError> {
     let mut routes = proxy.routes.subscribe();
     let mut early: Option<PreparedSession> = None;
     // Do not log in a second time at a server that is silent only for a moment.
@@ -221,9 +262,14 @@ async fn find_primary(
             tried = Some(next.clone());
             old.read_back(proxy, &mut session.state).await;
             if old.unless_examined.is_none() {
-                early = prepare(proxy, &mut routes, &next, &session).await;
+                tokio::select! {
+                    biased;
+                    _ = routes.when(|routes| routes.next.as_ref() != Some(&next)) => continue,
+                    () = requested(&old.demand) => {}
+                }
+                early = prepare(proxy, &mut routes, &next, session).await;
             } else if let Some(stayed) = old.stay(old.unless_examined) {
-                return Ok(stayed);
+                return Ok(Some(stayed));
             }
             continue;
         };
@@ -231,16 +277,20 @@ async fn find_primary(
             && now.epoch == old.epoch
             && let Some(stayed) = old.stay(None)
         {
-            return Ok(stayed);
+            return Ok(Some(stayed));
         }
         if let Some(why) = old.unless_examined {
             return Err(MoveError::Fixed(why));
         }
+        if !has_turn && !old.demand.latest() {
+            old.stream = None;
+            return Ok(None);
+        }
         let prepared = early.take().filter(|prepared| prepared.endpoint == primary);
         let was_there = prepared.is_some();
-        let attempt = continue_at(proxy, &now, &primary, prepared, &session);
+        let attempt = continue_at(proxy, &now, &primary, prepared, session);
         match tokio::time::timeout(LOGIN_TIMEOUT, attempt).await {
-            Ok(Ok(moved)) => return Ok(MoveOutcome::Moved(Box::new(moved))),
+            Ok(Ok(moved)) => return Ok(Some(MoveOutcome::Moved(Box::new(moved)))),
             Ok(Err(Some(LoginError::Fixed(why)))) => return Err(MoveError::Fixed(why)),
             // The early log-in may have failed only because it was early: try again at once.
             _ if was_there => {}
@@ -262,10 +312,10 @@ async fn continue_at(
     prepared: Option<PreparedSession>,
     session: &MovingSession,
 ) -> Result<Moved, Option<LoginError>> {
-    let at = now.behind.as_ref().map_or(At::Primary, |_| At::Pooler);
+    let at = now.behind.as_ref().map_or(At::Primary, |_| At::AnyRole);
     let _turn = match prepared {
         Some(_) => None,
-        None => tokio::time::timeout(TURN_TIMEOUT, proxy.login_turns.0.acquire())
+        None => tokio::time::timeout(TURN_TIMEOUT, proxy.login_turns.waiting_clients.acquire())
             .await
             .ok(),
     };
@@ -277,12 +327,12 @@ async fn continue_at(
     };
     let (logged_in, allowed) = tokio::join!(login_attempt, is_allowed(proxy, now, &session.state));
     allowed?;
-    let (stream, state, load) = logged_in?;
+    let (stream, state) = logged_in?;
     let server = ServerConnection {
         stream,
         endpoint: primary.clone(),
         epoch: Some(now.epoch),
-        _load: load,
+        load: proxy.loads.acquire(primary.clone(), 0).ok_or(None)?,
     };
     Ok(Moved { server, state })
 }
@@ -318,32 +368,12 @@ impl OldConnection {
 
     /// Corrects what is known about the session by what the old server lists.
     async fn correct(&mut self, session: &mut SessionState) {
-        if let Some(found) = self.examine(session).await {
+        if let Some(found) = examine(&mut self.stream, session, Scope::All).await {
             self.passed.extend_from_slice(&found.passed);
             if !found.is_refused {
                 self.unless_examined = session.correct(found).err();
             }
         }
-    }
-
-    /// Asks the old server for the session's state. If it does not answer in time, its connection is dropped,
-    /// since an answer may be incomplete.
-    async fn examine(&mut self, session: &SessionState) -> Option<Examined> {
-        let mut stream = self.stream.take()?;
-        let (mut examination, question) = Examination::new(session);
-        let asked = async {
-            stream.send(&question).await.ok()?;
-            let mut buffer = vec![0; 4 << 10];
-            loop {
-                let got = stream.read(&mut buffer).await.ok().filter(|got| *got > 0)?;
-                if let Some(found) = examination.feed(buffer.get(..got)?).ok()? {
-                    return Some(found);
-                }
-            }
-        };
-        let found = tokio::time::timeout(LOGIN_TIMEOUT, asked).await.ok().flatten()?;
-        self.stream = Some(stream);
-        Some(found)
     }
 
     /// Continues the session here, if the connection is still there.
@@ -355,6 +385,30 @@ impl OldConnection {
             fixed,
         })))
     }
+}
+
+/// Asks a server for the session's state. If it does not answer in time, its connection is dropped,
+/// since an answer may be incomplete.
+pub(super) async fn examine(
+    connection: &mut Option<Stream>,
+    session: &SessionState,
+    scope: Scope,
+) -> Option<Examined> {
+    let mut stream = connection.take()?;
+    let (mut examination, question) = Examination::new(session, scope);
+    let asked = async {
+        stream.send(&question).await.ok()?;
+        let mut buffer = vec![0; 4 << 10];
+        loop {
+            let got = stream.read(&mut buffer).await.ok().filter(|got| *got > 0)?;
+            if let Some(found) = examination.feed(buffer.get(..got)?).ok()? {
+                return Some(found);
+            }
+        }
+    };
+    let found = tokio::time::timeout(LOGIN_TIMEOUT, asked).await.ok().flatten()?;
+    *connection = Some(stream);
+    Some(found)
 }
 
 /// Checks that no object of the database can have left state in the session that is not restored.
@@ -387,13 +441,12 @@ fn note(proxy: &ProxyState, session: &SessionState, why: &LoginError) {
     ));
 }
 
-type LoggedIn = (Stream, BackendState, KeyedCounterGuard<Endpoint>);
+type LoggedIn = (Stream, BackendState);
 
 /// A log-in in progress.
-struct LoginAttempt {
-    stream: Stream,
-    login: Login,
-    load: KeyedCounterGuard<Endpoint>,
+pub(super) struct LoginAttempt {
+    pub(super) stream: Stream,
+    pub(super) login: Login,
 }
 
 /// A session that is logged in at a standby and waits for its promotion.
@@ -435,7 +488,7 @@ impl PreparedSession {
 }
 
 /// Makes one attempt; `Err(None)` if the server could not be reached.
-async fn log_in(
+pub(super) async fn log_in(
     proxy: &Arc<ProxyState>,
     endpoint: &Endpoint,
     at: At,
@@ -470,7 +523,6 @@ impl LoginAttempt {
         at: At,
         session: &MovingSession,
     ) -> Result<Self, Option<LoginError>> {
-        let load = proxy.loads.acquire(endpoint.clone(), 0).ok_or(None)?;
         // The superuser's connection is needed after the log-in; open it at the same time.
         let (stream, _) = tokio::join!(
             server::connect_tls(proxy, endpoint, session.is_encrypted),
@@ -483,12 +535,11 @@ impl LoginAttempt {
             known => known,
         };
         let (mut login, first) = Login::new(session.state.clone(), credentials, at);
-        let is_proven = stream.is_encrypted() && proxy.tls.latest().servers.is_proven;
-        if !stream.is_local() && !is_proven {
+        if !proxy.tls.latest().servers.trusts(&stream) {
             login = login.untrusted();
         }
         stream.send(&first).await.map_err(|_| None)?;
-        Ok(Self { stream, login, load })
+        Ok(Self { stream, login })
     }
 
     /// Runs the log-in to its end; `None` if the session now waits at a standby.
@@ -531,9 +582,9 @@ impl LoginAttempt {
         }
     }
 
-    async fn finish(mut self) -> Result<LoggedIn, Option<LoginError>> {
+    pub(super) async fn finish(mut self) -> Result<LoggedIn, Option<LoginError>> {
         let state = self.drive().await?.ok_or(None)?;
-        Ok((self.stream, state, self.load))
+        Ok((self.stream, state))
     }
 }
 

@@ -5,7 +5,7 @@
 //! source. A slow reader thus slows down its own server, and costs at most one buffer.
 //!
 //! A session is suspended in two cases. A completion that may not be on any standby is held back until one has it. An idle
-//! session whose primary stops or fails is moved to the next one; until then the proxy does not read from its client. If the
+//! session whose primary stops or fails is moved to the next one; until then its client's requests are held back. If the
 //! session cannot be moved, the client gets one error: its request may have been committed (40003), or certainly was not (57P01).
 //!
 //! A read that does not fill the buffer has emptied the socket, so a query costs two waits, two reads and two writes.
@@ -14,6 +14,7 @@ use super::authentication::Identity;
 use super::error_response;
 use super::logins::Login;
 use super::moving::{self, MoveCause, MoveError, MoveOutcome, Moved, MovingSession, OldConnection};
+use super::pool::{PoolStep, PooledSession};
 use super::server::ServerConnection;
 use super::session::{Fixed, Forward, Insertion, SessionState, SessionTracker, with_insertions};
 use super::session_end::End;
@@ -29,6 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::watch;
 
 /// The size of one read, in bytes; also the most that a session keeps per direction.
 const BUFFER: usize = 32 << 10;
@@ -47,8 +49,10 @@ thread_local! {
 pub(crate) enum Suspension {
     /// Whether the commit is replicated; these bytes are held back until then.
     Proof(Pin<Box<dyn Future<Output = bool> + Send>>, Vec<u8>),
-    /// A move to another server. The bytes are the old server's final error.
-    Move(Moving, Vec<u8>),
+    /// A move to another server. The bytes are the old server's final error; the sender tells the move of a request.
+    Move(Moving, Vec<u8>, watch::Sender<bool>),
+    /// The state of a pooled session is being read back, or it waits for a connection.
+    Pool(Pin<Box<dyn Future<Output = PoolStep> + Send>>),
 }
 
 type Moving = Pin<Box<dyn Future<Output = Result<MoveOutcome, MoveError>> + Send>>;
@@ -72,6 +76,10 @@ pub(crate) struct Relay {
     pub(crate) tracker: Option<Box<SessionTracker>>,
     pub(crate) to_client: Vec<u8>,
     pub(crate) to_server: Vec<u8>,
+    /// Bytes of the client that wait for a connection or for a prepared statement. The tracker has not seen them.
+    pub(crate) inbox: Vec<u8>,
+    /// `None` unless `proxy.pool_mode` was `transaction` when the client connected.
+    pub(crate) pooled: Option<Box<PooledSession>>,
     pub(crate) proxy: Arc<ProxyState>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) registration: Registration,
@@ -143,9 +151,17 @@ impl Relay {
 
     /// Reacts to a change of routes, lease or shutdown state.
     fn check_signal(&mut self) -> Option<End> {
-        if self.registration.signal.was_cancelled()
-            && let Some(tracker) = &mut self.tracker
-        {
+        let was_cancelled = self.registration.signal.was_cancelled();
+        if self.is_detached() {
+            let end = if was_cancelled {
+                self.cancel_waiting().err()
+            } else {
+                None
+            };
+            let ends = |at_once: &bool| *at_once || self.inbox.is_empty();
+            return end.or(self.proxy.stopping.latest().filter(ends).map(|_| End::Stopping));
+        }
+        if was_cancelled && let Some(tracker) = &mut self.tracker {
             tracker.cancel_sent();
         }
         if self.has_terminated() && self.server.is_deposed(&self.proxy) {
@@ -158,7 +174,8 @@ impl Relay {
                 return (self.server.is_deposed(&self.proxy) || stopping == Some(true))
                     .then_some(End::InDoubt);
             }
-            None => {}
+            Some(Suspension::Pool(_)) if self.server.is_deposed(&self.proxy) => self.suspension = None,
+            Some(Suspension::Pool(_)) | None => {}
         }
         if self.server.is_deposed(&self.proxy) {
             return (!self.start_move(MoveCause::Deposed, &[])).then_some(End::Deposed);
@@ -193,27 +210,33 @@ impl Relay {
                     tracker.commit_confirmed();
                 }
             }
-            Some(Suspension::Move(moving, words)) => match std::task::ready!(moving.as_mut().poll(context)) {
-                Ok(MoveOutcome::Moved(moved)) => self.switch_server(*moved),
-                Ok(MoveOutcome::Stay(stayed)) => {
-                    (self.server.stream, self.fixed) = (stayed.stream, stayed.fixed);
-                    let mut passed = stayed.passed;
-                    if self.track_server(&mut passed).is_none() {
-                        return Poll::Ready(Err(End::ProtocolViolation));
+            Some(Suspension::Pool(step)) => {
+                let step = ready!(step.as_mut().poll(context));
+                self.complete_pool_step(step)?;
+            }
+            Some(Suspension::Move(moving, words, _)) => {
+                match std::task::ready!(moving.as_mut().poll(context)) {
+                    Ok(MoveOutcome::Moved(moved)) => self.switch_server(*moved),
+                    Ok(MoveOutcome::Stay(stayed)) => {
+                        (self.server.stream, self.fixed) = (stayed.stream, stayed.fixed);
+                        let mut passed = stayed.passed;
+                        if self.track_server(&mut passed).is_none() {
+                            return Poll::Ready(Err(End::ProtocolViolation));
+                        }
+                        self.to_client = passed;
                     }
-                    self.to_client = passed;
+                    Err(move_error) => {
+                        self.move_error = Some(move_error);
+                        let is_terminated = move_error == MoveError::Terminated && !words.is_empty();
+                        let end = if is_terminated {
+                            End::Terminated
+                        } else {
+                            End::Deposed
+                        };
+                        return Poll::Ready(Err(end));
+                    }
                 }
-                Err(move_error) => {
-                    self.move_error = Some(move_error);
-                    let is_terminated = move_error == MoveError::Terminated && !words.is_empty();
-                    let end = if is_terminated {
-                        End::Terminated
-                    } else {
-                        End::Deposed
-                    };
-                    return Poll::Ready(Err(end));
-                }
-            },
+            }
         }
         self.suspension = None;
         // Changes since the suspension began are not signalled again.
@@ -234,6 +257,15 @@ impl Relay {
         }
     }
 
+    /// Whether the session goes on, and no bytes are on their way through the proxy.
+    pub(super) fn is_quiet(&self) -> bool {
+        self.to_client.is_empty()
+            && self.to_server.is_empty()
+            && self.client.stream.is_flushed()
+            && !self.dismissed
+            && !self.has_terminated()
+    }
+
     /// Starts moving the session to another server, if that is possible. `words` is the old server's final error.
     fn start_move(&mut self, cause: MoveCause, words: &[u8]) -> bool {
         let (Some(epoch), Some(tracker), Some(identity)) =
@@ -241,10 +273,11 @@ impl Relay {
         else {
             return false;
         };
-        let is_flushed = self.client.stream.is_flushed();
-        let is_quiet = self.to_client.is_empty() && self.to_server.is_empty() && is_flushed;
-        if self.suspension.is_some() || self.dismissed || self.has_terminated() || !is_quiet {
+        if self.suspension.is_some() || !self.is_quiet() {
             return false;
+        }
+        if self.pooled.is_some() {
+            return self.detach_unverified();
         }
         let may_examine =
             cause == MoveCause::GateShut && self.proxy.options.latest().move_sessions != MoveSessions::Never;
@@ -262,16 +295,18 @@ impl Relay {
             is_encrypted: self.client.stream.is_encrypted(),
         };
         let stream = &mut self.server.stream;
+        let (has_request, demand) = watch::channel(!self.inbox.is_empty());
         let old = OldConnection {
             cause,
             epoch,
             endpoint: self.server.endpoint.clone(),
             stream: (cause == MoveCause::GateShut).then(|| std::mem::replace(stream, Stream::Lent)),
             unless_examined,
+            demand,
             passed: Vec::new(),
         };
         let moving = moving::move_session(self.proxy.clone(), session, old);
-        self.suspension = Some(Suspension::Move(Box::pin(moving), words.to_vec()));
+        self.suspension = Some(Suspension::Move(Box::pin(moving), words.to_vec(), has_request));
         true
     }
 
@@ -280,9 +315,14 @@ impl Relay {
         self.counters.moved.add(1);
         if let Some(tracker) = &mut self.tracker {
             self.to_client.extend(tracker.landed(moved.state));
-            if let Some(keys) = tracker.keys() {
-                self.registration.note_keys(&self.server.endpoint, keys);
-            }
+        }
+        self.note_keys();
+    }
+
+    /// Directs the client's cancel requests to the current backend.
+    pub(super) fn note_keys(&mut self) {
+        if let Some(keys) = self.tracker.as_ref().and_then(|tracker| tracker.keys()) {
+            self.registration.note_keys(&self.server.endpoint, keys);
         }
     }
 
@@ -300,7 +340,13 @@ impl Relay {
             let flushed = flush(&mut self.server.stream, &mut self.to_server, context);
             return flushed.map_err(|_| self.end_of_server());
         }
-        if matches!(self.suspension, Some(Suspension::Move(..))) {
+        if self.pooled.is_some() && self.advance_pool(context)? {
+            return Poll::Ready(Ok(()));
+        }
+        if self.is_detached() || matches!(self.suspension, Some(Suspension::Move(..))) {
+            return self.fill_inbox(context);
+        }
+        if matches!(self.suspension, Some(Suspension::Pool(_))) {
             return Poll::Pending;
         }
         if let Some(told) = &mut self.client.finished {
@@ -311,8 +357,21 @@ impl Relay {
             }
             return Poll::Pending;
         }
-        if self.wait_if_gate_shut() {
+        if self.pooled.is_none() && self.wait_if_gate_shut() {
             return Poll::Ready(Ok(()));
+        }
+        if let Some(tracker) = self.tracker.as_mut().filter(|_| !self.inbox.is_empty()) {
+            if self.suspension.is_some() {
+                return Poll::Pending;
+            }
+            tracker
+                .forward(&mut self.inbox, &mut self.to_server, &mut self.to_client)
+                .map_err(|_| End::ProtocolViolation)?;
+            return if self.to_server.is_empty() {
+                self.fill_inbox(context)
+            } else {
+                Poll::Ready(Ok(()))
+            };
         }
         SHARED.with_borrow_mut(|shared| {
             let bytes = read(&mut self.client.stream, shared, context);
@@ -330,6 +389,17 @@ impl Relay {
                 return Poll::Ready(Ok(()));
             }
             self.counters.bytes_in.add(bytes.len());
+            if let Some(pooled) = &mut self.pooled {
+                pooled.note_request();
+                if self
+                    .tracker
+                    .as_ref()
+                    .is_some_and(|tracker| tracker.has_absent_statements())
+                {
+                    self.inbox.extend_from_slice(bytes);
+                    return Poll::Ready(Ok(()));
+                }
+            }
             // An incomplete message is not an answer yet.
             if let Some(login) = &self.client.login
                 && error_response::is_whole(bytes)
@@ -347,6 +417,23 @@ impl Relay {
                 write_or_keep(&mut self.server.stream, &bytes, &mut self.to_server, context)
             };
             passed.map_err(|_| self.end_of_server())
+        })
+    }
+
+    /// Reads requests that cannot be forwarded yet. Those of a client that disconnects meanwhile are not executed.
+    fn fill_inbox(&mut self, context: &mut Context<'_>) -> Poll<Result<(), End>> {
+        if self.inbox.len() >= BUFFER {
+            return Poll::Pending;
+        }
+        SHARED.with_borrow_mut(|shared| {
+            let bytes = ready!(read(&mut self.client.stream, shared, context));
+            let bytes = bytes.ok().filter(|bytes| !bytes.is_empty()).ok_or(End::Closed)?;
+            self.counters.bytes_in.add(bytes.len());
+            self.inbox.extend_from_slice(bytes);
+            if let Some(Suspension::Move(.., has_request)) = &self.suspension {
+                has_request.send_replace(true);
+            }
+            Poll::Ready(Ok(()))
         })
     }
 
@@ -438,7 +525,7 @@ impl Relay {
         tracker.is_none_or(|tracker| tracker.is_ready() && tracker.has_pending_request())
     }
 
-    fn track_server(&mut self, bytes: &mut [u8]) -> Option<Forward> {
+    pub(super) fn track_server(&mut self, bytes: &mut [u8]) -> Option<Forward> {
         let Some(tracker) = &mut self.tracker else {
             return Some(Forward {
                 length: bytes.len(),
@@ -450,15 +537,14 @@ impl Relay {
         let was_ready = tracker.is_ready();
         let forward = tracker.backend(bytes).ok()?;
         match &self.client.login {
+            // The slot counts the connection until its pool does.
+            Some(login) if tracker.is_ready() && self.pooled.is_some() => login.set_waiting_for_client(false),
             Some(_) if tracker.is_ready() => self.client.login = None,
             Some(login) if error_response::asks(bytes) => login.set_waiting_for_client(true),
             _ => {}
         }
-        if !was_ready
-            && tracker.is_ready()
-            && let Some(keys) = tracker.keys()
-        {
-            self.registration.note_keys(&self.server.endpoint, keys);
+        if !was_ready && tracker.is_ready() {
+            self.note_keys();
         }
         Some(forward)
     }
@@ -469,7 +555,7 @@ impl Relay {
         let Some(epoch) = self.server.epoch else {
             return true;
         };
-        if self.proxy.has_lease(epoch) {
+        if self.proxy.has_lease(epoch) || self.is_detached() {
             return true;
         }
         // Register first, then check again: a lease that arrives in between is seen by one of the two.

@@ -1,11 +1,11 @@
 //! Computes the proxy's options, routes and lease from this node's facts, without I/O.
 
-use super::messages::{Certificate, Lease, ProxyOptions, ProxyRole, Routes};
+use super::messages::{Certificate, Lease, PoolOptions, ProxyOptions, ProxyRole, Routes};
 use crate::cluster::{
     AgedReport, Endpoint, Epoch, EpochClaim, Facts, Gate, Lsn, MemberInfo, MemberName, Moment, Origin,
     PostgresState, Report, Role, State,
 };
-use crate::config::{PostgresConfig, Proxy};
+use crate::config::{Pooling, PostgresConfig, Proxy};
 use std::path::PathBuf;
 
 /// Each proxy may use one in `SHARE` of a server's connections for log-ins in progress, within the bounds `LOGINS`.
@@ -13,6 +13,91 @@ const SHARE: usize = 8;
 const LOGINS: (usize, usize) = (8, 64);
 /// A replica whose last report to the leader is older than this gets no new readers.
 const SILENT_MS: u64 = 3_000;
+
+/// PostgreSQL's defaults of `max_connections` and `superuser_reserved_connections`.
+const USUAL_CONNECTIONS: (usize, usize) = (100, 3);
+/// The connections that pools leave to the daemons, backups and operators, in addition to the reserved ones.
+const SPARE_CONNECTIONS: usize = 10;
+/// The connections of a proxy for its own queries.
+const OWN_CONNECTIONS: usize = 2;
+
+/// How many connections a server accepts, and how many proxies can share them.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Capacity {
+    max_connections: usize,
+    /// Without the reserved ones, on the member that has the fewest.
+    usable: usize,
+    members: usize,
+}
+
+impl Capacity {
+    pub(super) fn of(facts: Option<&Facts>) -> Self {
+        let configured = facts.and_then(|facts| {
+            facts
+                .settings
+                .postgresql
+                .parameters
+                .get("max_connections")?
+                .parse()
+                .ok()
+        });
+        let max_connections: usize = configured.unwrap_or(USUAL_CONNECTIONS.0);
+        // A changed setting takes effect only with a restart.
+        let measured = facts
+            .iter()
+            .flat_map(|facts| facts.members.iter())
+            .filter_map(|seen| {
+                usize::try_from(
+                    seen.report
+                        .monitoring
+                        .measurements
+                        .as_ref()?
+                        .server
+                        .as_ref()?
+                        .connections
+                        .limit,
+                )
+                .ok()
+            });
+        Self {
+            max_connections,
+            usable: measured.fold(max_connections.saturating_sub(USUAL_CONNECTIONS.1), usize::min),
+            // Members that are down count too: their proxies may be running.
+            members: facts
+                .map_or(3, |facts| {
+                    facts
+                        .state
+                        .members
+                        .values()
+                        .filter(|member| !member.is_witness())
+                        .count()
+                })
+                .max(1),
+        }
+    }
+
+    /// Divides one proxy's share into the limit of log-ins in progress, which local and remote clients have each, and the pools.
+    fn divide(self, pooling: Pooling) -> (usize, PoolOptions) {
+        let share = self.usable.saturating_sub(SPARE_CONNECTIONS) / self.members;
+        let logins = (share / 12).clamp(1, 16);
+        let server_connections = pooling
+            .max_server_connections
+            .unwrap_or(share.saturating_sub(2 * logins + OWN_CONNECTIONS))
+            .max(1);
+        let options = PoolOptions {
+            size: pooling.default_pool_size,
+            server_connections,
+            pinned_connections: pooling
+                .max_pinned_connections
+                .unwrap_or(server_connections / 2)
+                .min(server_connections - 1),
+            wait_ms: pooling.query_wait_timeout_ms,
+            pins_unknown_code: pooling.pin_on_unknown_code,
+            always_releases: pooling.debug_always_release,
+        };
+        (logins, options)
+    }
+}
 
 /// What the local server adds to the node file.
 #[derive(Clone, Debug, Default)]
@@ -30,8 +115,9 @@ pub(super) fn options(
     section: &Proxy,
     postgres: Option<&PostgresConfig>,
     local: &Local,
-    max_connections: usize,
+    capacity: Capacity,
 ) -> ProxyOptions {
+    let (logins, pool) = section.pooling.map(|pooling| capacity.divide(pooling)).unzip();
     let own = section.certfile.as_ref().map(|certfile| Certificate {
         certfile: certfile.clone(),
         keyfile: section.keyfile.clone().unwrap_or_else(|| certfile.clone()),
@@ -59,7 +145,9 @@ pub(super) fn options(
         most_of_one: section.max_connections_per_client,
         proxy_protocol: !section.proxy_protocol.is_empty(),
         balancers: section.proxy_protocol.iter().map(ToString::to_string).collect(),
-        logins: (max_connections / SHARE).clamp(LOGINS.0, LOGINS.1),
+        logins: logins.unwrap_or((capacity.max_connections / SHARE).clamp(LOGINS.0, LOGINS.1)),
+        pool,
+        access: section.access.clone(),
         allow_superusers: section.allow_superusers,
         allow_replication: section.allow_replication,
         ro_on_primary: section.ro_on_primary,
@@ -128,8 +216,11 @@ pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) 
     };
     let endpoint = |name: &MemberName| info(name).and_then(|info| info.door().cloned());
     let held = state.primacy.held().filter(|(_, epoch)| *epoch == state.epoch);
+    let is_silent =
+        facts.loop_at.since(facts.last_seen.max(facts.begun)) >= state.ttl_ms.max(facts.settings.ttl_ms);
+    let is_isolated = is_silent && facts.writer_lease.until <= facts.loop_at;
     let rw = held
-        .filter(|(holder, epoch)| gate(facts, heard, holder) == Some(*epoch))
+        .filter(|(holder, epoch)| !is_isolated && gate(facts, heard, holder) == Some(*epoch))
         .and_then(|(holder, _)| info(holder));
     let next = if rw.is_none() { next(state) } else { None };
     // A log-in at a pooler says nothing about the server behind it, so no session logs in there early.
@@ -172,6 +263,7 @@ pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) 
         epoch: state.epoch,
         rw: rw.and_then(|info| info.door().cloned()),
         ro,
+        is_isolated,
         all: all.flatten().collect(),
         peers: others.filter_map(peer).collect(),
         next: next.and_then(|info| info.postgres.clone()),
@@ -341,6 +433,40 @@ mod tests {
             None,
             "a primary that is up again"
         );
+    }
+
+    #[test]
+    fn a_node_without_a_leader_and_a_lease_sends_writers_elsewhere() {
+        let mut facts = seen_by_node1();
+        facts.loop_at = NOW.plus(60_000);
+        facts.writer_lease.until = Moment(u64::MAX);
+        assert!(!routes(&facts, None, None).is_isolated, "the cluster is paused");
+        facts.writer_lease.until = NOW;
+        let found = routes(&facts, None, None);
+        assert!(found.is_isolated && found.rw.is_none());
+        facts.last_seen = facts.loop_at;
+        assert!(
+            !routes(&facts, None, None).is_isolated,
+            "a failover is in progress"
+        );
+    }
+
+    #[test]
+    fn all_pools_together_leave_spare_connections() {
+        for (usable, members) in (40..2_000).flat_map(|usable| (1..=6).map(move |members| (usable, members)))
+        {
+            let (logins, pool) = Capacity {
+                max_connections: usable,
+                usable,
+                members,
+            }
+            .divide(Pooling::default());
+            assert!(
+                members * (pool.server_connections + 2 * logins + OWN_CONNECTIONS) + SPARE_CONNECTIONS
+                    <= usable
+            );
+            assert!(pool.pinned_connections < pool.server_connections);
+        }
     }
 
     #[test]

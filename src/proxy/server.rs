@@ -37,7 +37,7 @@ pub(crate) struct ServerConnection {
     /// The epoch of the primary; `None` for readers.
     pub(crate) epoch: Option<Epoch>,
     /// Counts the session for its server.
-    pub(crate) _load: KeyedCounterGuard<Endpoint>,
+    pub(crate) load: KeyedCounterGuard<Endpoint>,
 }
 
 impl ServerConnection {
@@ -145,7 +145,7 @@ impl ServerSearch<'_> {
                 .options
                 .hold_ms
                 .saturating_sub(clock::now().since(self.started_at));
-            if left == 0 {
+            if left == 0 || self.port == Port::Rw && now.is_isolated {
                 return Err(Some(match self.port {
                     Port::Rw => Refusal::NoPrimary,
                     Port::Ro => Refusal::NoReplica,
@@ -210,10 +210,12 @@ impl ServerSearch<'_> {
             0 => usize::MAX,
             most => most,
         };
-        let left = self
+        let limit_ms = self
             .options
-            .hold_ms
-            .saturating_sub(clock::now().since(self.started_at));
+            .pool
+            .map_or(0, |pool| pool.wait_ms)
+            .max(self.options.hold_ms);
+        let left = limit_ms.saturating_sub(clock::now().since(self.started_at));
         let logins = self.proxy.logins.clone();
         let entering = logins.acquire(self.client.from, self.client.is_local, most);
         let entered = tokio::select! {
@@ -257,7 +259,7 @@ impl ServerSearch<'_> {
                 stream,
                 endpoint: endpoint.clone(),
                 epoch,
-                _load: load,
+                load,
             },
             answer: Vec::new(),
             role_record,
@@ -278,7 +280,7 @@ impl ServerSearch<'_> {
         endpoint: &Endpoint,
         epoch: Option<Epoch>,
     ) -> (Option<RoleRecord>, bool) {
-        let is_used = epoch.is_some() || self.client.stream.is_encrypted();
+        let is_used = epoch.is_some() || self.options.pool.is_some() || self.client.stream.is_encrypted();
         let is_judged = !self.client.is_local && !self.options.allow_superusers;
         let who = identity(startup).filter(|_| is_used || is_judged);
         let Some((user, database)) = who else {
@@ -337,7 +339,11 @@ pub(crate) async fn connect(endpoint: &Endpoint) -> io::Result<TcpStream> {
 }
 
 /// Waits until clients are no longer routed to this server.
-async fn route_changed(routes: &watch::Sender<Arc<Routes>>, endpoint: &Endpoint, epoch: Option<Epoch>) {
+pub(super) async fn route_changed(
+    routes: &watch::Sender<Arc<Routes>>,
+    endpoint: &Endpoint,
+    epoch: Option<Epoch>,
+) {
     let is_there = |routes: &Arc<Routes>| match epoch {
         Some(epoch) => routes.rw.as_ref() == Some(endpoint) && routes.epoch == epoch,
         None => routes.ro.contains(endpoint) || routes.rw.as_ref() == Some(endpoint),

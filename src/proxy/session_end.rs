@@ -78,7 +78,17 @@ impl Relay {
         self.client
             .stream
             .close_with(words.as_deref().unwrap_or_default());
+        self.leave_pool();
         self.server.stream.close_with(&[]);
+    }
+
+    /// Ends an idle session with this error.
+    pub(crate) fn dismiss(&mut self, error: Vec<u8>) -> End {
+        if self.tracker.is_some() {
+            self.to_client.extend(error);
+            self.client.stream.close_with(&self.to_client);
+        }
+        End::Closed
     }
 
     fn final_message(&mut self, end: End) -> Option<Vec<u8>> {
@@ -88,7 +98,7 @@ impl Relay {
         }
         Some(match end {
             End::Terminated => match suspension {
-                Some(Suspension::Move(_, words)) => words,
+                Some(Suspension::Move(_, words, _)) => words,
                 _ => return None,
             },
             End::Deposed | End::Lost => self.end_reason(),

@@ -9,12 +9,18 @@ use super::tls::Tls;
 use crate::clock;
 use crate::cluster::{Endpoint, Epoch, Moment, ProxyStatus, UNMOVED};
 use futures_util::task::AtomicWaker;
+use matriarch_raft::Latest;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
+
+/// Locks a mutex. A panic aborts the process, so none is poisoned.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// A counter that is updated without locks.
 #[derive(Debug, Default)]
@@ -32,7 +38,7 @@ impl Counter {
         CounterGuard(self)
     }
 
-    fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -59,6 +65,7 @@ pub(crate) struct Counters {
     pub(crate) led: Counter,
     pub(crate) garbage: Counter,
     pub(crate) crowded: Counter,
+    pub(crate) rejected: Counter,
     pub(crate) unserved: Counter,
     pub(crate) cut: Counter,
     pub(crate) cancels: Counter,
@@ -149,6 +156,8 @@ pub(crate) struct SessionSignal {
     pub(crate) wants_lease: AtomicBool,
     /// A cancel request is about to be sent to the session's server, or has been.
     cancelled: AtomicBool,
+    /// The session's backend, and whether a cancel request was addressed to it.
+    backend: Mutex<(Option<Backend>, bool)>,
     waker: AtomicWaker,
 }
 
@@ -157,6 +166,23 @@ impl SessionSignal {
     fn notify(&self) {
         self.notified.store(true, Ordering::Release);
         self.waker.wake();
+    }
+
+    /// Makes the session's task run.
+    pub(crate) fn wake(&self) {
+        self.waker.wake();
+    }
+
+    /// The backend to which a cancel request goes; `None` while a pooled session has none.
+    pub(crate) fn backend_to_cancel(&self) -> Option<Backend> {
+        let (backend, is_addressed) = &mut *lock(&self.backend);
+        *is_addressed = backend.is_some();
+        backend.clone()
+    }
+
+    /// Addresses no more cancel requests to the backend. Returns whether one was.
+    pub(crate) fn leave_backend(&self) -> bool {
+        std::mem::take(&mut *lock(&self.backend)).1
     }
 
     /// Records that a cancel request is about to be sent to the session's server.
@@ -214,11 +240,13 @@ pub(crate) struct ProxyState {
     pub(crate) logins: Arc<Logins>,
     /// The log-ins of sessions that are moved.
     pub(crate) login_turns: super::moving::LoginTurns,
+    /// The server connections of pooled sessions.
+    pub(crate) pools: super::pool::Pools,
     counters: Vec<Arc<Counters>>,
     lease: AtomicLease,
     /// The epoch whose primary has an open gate; zero if there is none.
     gate: AtomicU64,
-    keys: Mutex<HashMap<BackendKey, (Backend, Arc<SessionSignal>)>>,
+    keys: Mutex<HashMap<BackendKey, Arc<SessionSignal>>>,
     signals: Mutex<HashMap<u64, Arc<SessionSignal>>>,
     next: AtomicU64,
     /// When the last message of the daemon arrived.
@@ -257,11 +285,17 @@ impl ProxyState {
             led: sum(|counters| &counters.led),
             garbage: sum(|counters| &counters.garbage),
             crowded: sum(|counters| &counters.crowded),
+            rejected: sum(|counters| &counters.rejected),
             unserved: sum(|counters| &counters.unserved),
             cut: sum(|counters| &counters.cut),
             cancels: sum(|counters| &counters.cancels),
             moved: sum(|counters| &counters.moved),
             unmoved,
+            pool: self
+                .options
+                .latest()
+                .pool
+                .map(|options| self.pools.status(&options)),
             bytes_in: sum(|counters| &counters.bytes_in),
             bytes_out: sum(|counters| &counters.bytes_out),
         }
@@ -388,8 +422,8 @@ impl ProxyState {
         self.gate.load(Ordering::Relaxed) == epoch.0
     }
 
-    /// The backend behind a key that a client was given.
-    pub(crate) fn backend(&self, key: &BackendKey) -> Option<(Backend, Arc<SessionSignal>)> {
+    /// The session whose client was given this key.
+    pub(crate) fn session(&self, key: &BackendKey) -> Option<Arc<SessionSignal>> {
         let keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
         keys.get(key).cloned()
     }
@@ -410,9 +444,11 @@ impl Registration {
             server: server.clone(),
             key: key.clone(),
         };
-        let mut keys = self.proxy.keys.lock().unwrap_or_else(PoisonError::into_inner);
-        keys.insert(issued.clone(), (backend, self.signal.clone()));
-        self.key = Some(issued.clone());
+        *lock(&self.signal.backend) = (Some(backend), false);
+        if self.key.is_none() {
+            lock(&self.proxy.keys).insert(issued.clone(), self.signal.clone());
+            self.key = Some(issued.clone());
+        }
     }
 }
 
@@ -430,7 +466,6 @@ impl Drop for Registration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use matriarch_raft::Latest;
 
     #[test]
     fn a_lease_applies_only_to_its_epoch_and_an_older_one_is_ignored() {

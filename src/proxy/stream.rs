@@ -5,6 +5,7 @@
 
 use super::relay::SHARED;
 use std::io;
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
@@ -58,6 +59,17 @@ impl Stream {
             Self::Encrypted(side) => is_local(&side.stream.get_ref().0.stream),
             Self::Lent => false,
         }
+    }
+
+    /// Registers the socket with this thread's reactor instead of another's.
+    pub(crate) fn move_to_this_thread(&mut self) -> io::Result<()> {
+        let stream = match self {
+            Self::Plain(stream) => stream,
+            Self::Encrypted(side) => &mut side.stream.get_mut().0.stream,
+            Self::Lent => return Ok(()),
+        };
+        *stream = TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
     }
 
     /// Whether the proxy encrypts the connection.

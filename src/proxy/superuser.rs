@@ -9,7 +9,7 @@ use super::auth_filter::{AuthFilter, AuthFilterTls};
 use super::messages::ProxyRole;
 use super::server;
 use super::session::{Effects, Stored, Verifier};
-use super::state::ProxyState;
+use super::state::{ProxyState, lock};
 use super::stream::is_local;
 use crate::clock;
 use crate::cluster::{Endpoint, Epoch, Moment};
@@ -17,7 +17,7 @@ use crate::postgres::{SCAN_APPLICATION, connect_as};
 use crate::tls::client::{Verification, client_config};
 use matriarch_raft::Latest;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
@@ -44,7 +44,7 @@ const ROLE: &str = "SELECT role.rolpassword, \
       FROM pg_catalog.unnest(ARRAY['bytea_output', 'extra_float_digits', 'default_transaction_isolation', \
         'default_text_search_config', 'lc_monetary', 'lc_numeric', 'lc_time', 'session_replication_role', \
         'timezone_abbreviations', 'transform_null_equals', 'xmlbinary', 'xmloption']) AS name), \
-     coalesce(role.rolsuper, false) \
+     coalesce(role.rolsuper, false), pg_catalog.concat_ws(' ', role.oid, role.rolsuper) \
      FROM (SELECT $1::text AS name, $2::text AS database) AS asked \
      LEFT JOIN pg_catalog.pg_authid AS role ON role.rolname = asked.name \
      LEFT JOIN pg_catalog.pg_database AS database ON database.datname = asked.database";
@@ -69,6 +69,8 @@ pub(crate) struct RoleRecord {
     pub(crate) settings: String,
     /// Whether the role is a superuser.
     pub(crate) is_superuser: bool,
+    /// Its OID and superuser status. A connection keeps both when the role is altered, or replaced under the same name.
+    pub(crate) role: String,
 }
 
 /// An open connection and its prepared query for roles.
@@ -109,10 +111,6 @@ pub(crate) struct SuperuserConnections {
     scans: Mutex<HashMap<Scan, ScanResult>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl SuperuserConnections {
     /// The connection to this server.
     pub(crate) async fn to(&self, proxy: &ProxyState, server: &Endpoint) -> Option<Arc<Client>> {
@@ -145,6 +143,7 @@ impl SuperuserConnections {
                 stored: text(0).map_or(Stored::Nothing, |text| stored(&text)),
                 settings: [text(1), text(2)].map(Option::unwrap_or_default).join("; "),
                 is_superuser: row.try_get(3).unwrap_or_default(),
+                role: text(4).unwrap_or_default(),
             });
         }
         None
@@ -159,34 +158,10 @@ impl SuperuserConnections {
             let (_, cell) = all.entry(scan.clone()).or_insert_with(|| (now, Arc::default()));
             cell.clone()
         };
-        let scanning = cell.get_or_try_init(async || {
-            let asker = proxy.options.latest().asker.clone().ok_or(())?;
-            let system = proxy.routes.latest().system_id;
-            for server in [Some(&scan.server), None] {
-                let connecting = connect(&asker, server, &scan.database, SCAN_APPLICATION, system);
-                let Ok(Ok(client)) = tokio::time::timeout(TIMEOUT, connecting).await else {
-                    continue;
-                };
-                // A standby may not have replayed the creation of an object yet.
-                if server.is_none() && !is_primary(&client).await {
-                    continue;
-                }
-                let read = tokio::time::timeout(2 * TIMEOUT, read_effects(&client)).await;
-                // The query is expensive, so a failure is a result too.
-                let effects = read.ok().flatten().unwrap_or_else(|| {
-                    let mut unknown = Effects::default();
-                    unknown.add("an object that could not be read in time", None);
-                    unknown
-                });
-                if scan.is_old_primary && effects.sets_custom_parameters() {
-                    tokio::spawn(async move {
-                        tokio::time::sleep(SCAN_LINGER).await;
-                        drop(client);
-                    });
-                }
-                return Ok(Arc::new(effects));
-            }
-            Err(())
+        let scanning = cell.get_or_try_init(async || match self::scan(proxy, scan).await {
+            // The query is expensive, so a failure is a result too.
+            Err(ScanError::Failed) => Ok(Arc::new(unread_effects())),
+            scanned => scanned.map(Arc::new),
         });
         scanning.await.ok().cloned()
     }
@@ -241,6 +216,57 @@ impl SuperuserConnections {
             _ => None,
         }
     }
+}
+
+/// Why the objects of a database were not read.
+pub(crate) enum ScanError {
+    /// No server accepted the connection.
+    Unreachable,
+    /// The query has failed or timed out, or there are too many objects.
+    Failed,
+}
+
+/// The effects of objects that could not be read.
+pub(crate) fn unread_effects() -> Effects {
+    let mut unknown = Effects::default();
+    unknown.add("an object that could not be read in time", None);
+    unknown
+}
+
+/// Reads what the objects of a database can leave in a session.
+pub(crate) async fn scan(proxy: &ProxyState, scan: &Scan) -> Result<Effects, ScanError> {
+    let asker = proxy
+        .options
+        .latest()
+        .asker
+        .clone()
+        .ok_or(ScanError::Unreachable)?;
+    let system = proxy.routes.latest().system_id;
+    for server in [Some(&scan.server), None] {
+        let connecting = connect(&asker, server, &scan.database, SCAN_APPLICATION, system);
+        let Ok(Ok(client)) = tokio::time::timeout(TIMEOUT, connecting).await else {
+            continue;
+        };
+        // A standby may not have replayed the creation of an object yet.
+        if server.is_none() && !is_primary(&client).await {
+            continue;
+        }
+        let read = tokio::time::timeout(2 * TIMEOUT, read_effects(&client)).await;
+        let failure = if client.is_closed() {
+            ScanError::Unreachable
+        } else {
+            ScanError::Failed
+        };
+        let effects = read.ok().flatten().ok_or(failure)?;
+        if scan.is_old_primary && effects.sets_custom_parameters() {
+            tokio::spawn(async move {
+                tokio::time::sleep(SCAN_LINGER).await;
+                drop(client);
+            });
+        }
+        return Ok(effects);
+    }
+    Err(ScanError::Unreachable)
 }
 
 /// Reads and judges the objects of the connection's database; `None` if that fails or there are too many.

@@ -57,9 +57,6 @@ pub struct ProxySupervisor {
     pub stop: watch::Receiver<bool>,
 }
 
-/// PostgreSQL's default of `max_connections`.
-const USUAL_CONNECTIONS: usize = 100;
-
 /// What was last sent to the proxy, and what it reported.
 #[derive(Default)]
 struct SentState {
@@ -172,7 +169,7 @@ impl ProxySupervisor {
                 event = connection.receive() => {
                     sent.heard_at = clock::now();
                     match event? {
-                        Event::Status(tally) => drop(tally_to.send_replace(Some(tally))),
+                        Event::Status(tally) => drop(tally_to.send_replace(Some(*tally))),
                         Event::Note(note) => tracing::warn!("{note}"),
                         Event::Listening => {
                             sent.listens = true;
@@ -201,10 +198,12 @@ impl ProxySupervisor {
         let shown = self.certificates.latest_and_update().shown.clone();
         let local = Local { shown, socket, owner };
         let facts = self.facts.latest();
-        let parameters = facts.as_ref().map(|facts| &facts.settings.postgresql.parameters);
-        let most = parameters.and_then(|all| all.get("max_connections")?.parse().ok());
-        let most = most.unwrap_or(USUAL_CONNECTIONS);
-        let options = routing::options(section, config.postgresql.as_ref(), &local, most);
+        let options = routing::options(
+            section,
+            config.postgresql.as_ref(),
+            &local,
+            routing::Capacity::of(facts.as_deref()),
+        );
         if sent.options.as_ref() != Some(&options) {
             let before = sent
                 .options

@@ -60,6 +60,9 @@ struct Arguments {
     /// Instead of the schedule of faults, make so many switches between two clusters, each with a fault.
     #[arg(long, conflicts_with_all = ["round_trip", "upgrade", "profile"])]
     site_switches: Option<usize>,
+    /// Turn on transaction pooling, with pools of this size.
+    #[arg(long, conflicts_with = "profile")]
+    pool_size: Option<usize>,
     /// Only these faults and operator commands, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
@@ -115,6 +118,7 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
         .unwrap_or_else(|| matriarch::clock::wall_ms() % 100_000);
     let options = Options {
         ttl: TTL_S,
+        pool_size: arguments.pool_size,
         synchronous_mode: mode.setting(),
         ..Options::default()
     };

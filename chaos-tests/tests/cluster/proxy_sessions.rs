@@ -387,3 +387,51 @@ async fn lost(primary: &Node, told: &DriverResults) -> Vec<i64> {
     let acked = told.acked.lock().unwrap();
     acked.difference(&there).copied().collect()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn more_clients_than_max_connections_keep_their_state_on_both_ports() {
+    let mut options = options(None, Some("quorum"));
+    options.sections += "  pool_mode: transaction\n  access: [host template1 all 127.0.0.0/8 reject, host all all all allow]\n";
+    let cluster = TestCluster::grown(3, options).await;
+    listening(&cluster).await;
+    let refused = through(&cluster.nodes[0])
+        .dbname("template1")
+        .connect(NoTls)
+        .await
+        .err()
+        .unwrap();
+    assert!(format!("{refused:?}").contains("proxy.access"), "{refused:?}");
+    let (mut writers, mut readers) = (Vec::new(), Vec::new());
+    for (number, node) in cluster.nodes.iter().cycle().take(120).enumerate() {
+        writers.push(settled(node, number).await);
+        let target = format!(
+            "host={} port=15001 user=postgres password={}",
+            node.ip,
+            matriarch_chaos::node_file::PASSWORD
+        );
+        let (reader, connection) = tokio_postgres::connect(&target, NoTls).await.unwrap();
+        tokio::spawn(connection);
+        reader
+            .batch_execute(&format!("SET app.tenant = {number}"))
+            .await
+            .unwrap();
+        readers.push(reader);
+    }
+    for (number, reader) in (0..).zip(readers) {
+        assert_eq!(
+            reader
+                .query_one("SELECT current_setting('app.tenant')::int", &[])
+                .await
+                .unwrap()
+                .get::<_, i32>(0),
+            number
+        );
+    }
+    rest_as_they_were(&writers).await;
+    let old = cluster.await_whole(RETURN_S).await;
+    cluster.switch_over(old, cluster.others(old)[0]).await;
+    rest_as_they_were(&writers).await;
+    let (_, status) =
+        crate::matriarch(&["-c", &cluster.nodes[0].file().display().to_string(), "status"]).await;
+    assert!(status.contains("Connection pools"), "{status}");
+}

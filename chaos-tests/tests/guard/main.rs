@@ -524,5 +524,5 @@ async fn the_guard_is_small_and_idle_and_shows_its_heartbeat() {
         "guard: heap and stacks {anonymous} kB, locked {} kB",
         memory_kb(keeper, "VmLck:")
     );
-    assert!(anonymous <= 2 * 1024, "{anonymous} kB");
+    assert!(anonymous <= 1024, "{anonymous} kB");
 }

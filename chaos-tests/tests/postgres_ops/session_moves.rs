@@ -128,7 +128,7 @@ impl Session {
 
     /// What the server says that the session has there.
     async fn examine(&mut self, replay: &SessionState) -> Examined {
-        let (mut examination, question) = Examination::new(replay);
+        let (mut examination, question) = Examination::new(replay, matriarch::proxy::session::Scope::All);
         self.stream.write_all(&question).await.unwrap();
         let mut buffer = [0; 100];
         loop {

@@ -47,6 +47,8 @@ pub(super) struct AnswerReader {
     described: Option<Box<(Box<[u8]>, DescriptionHasher)>>,
     /// Whether the current message answers the proxy.
     is_for_proxy: bool,
+    /// Whether the next message does so, although it is no description.
+    pub(super) hides_next: bool,
 }
 
 impl AnswerReader {
@@ -58,6 +60,7 @@ impl AnswerReader {
             body: Vec::new(),
             described: None,
             is_for_proxy: false,
+            hides_next: false,
         }
     }
 
@@ -77,6 +80,11 @@ impl AnswerReader {
         self.described = Some(Box::new((parse, DescriptionHasher::default())));
     }
 
+    /// Whether a description is expected.
+    pub(super) fn expects_description(&self) -> bool {
+        self.described.is_some()
+    }
+
     /// Expects no description any more; returns the Parse message of its statement.
     pub(super) fn give_up_description(&mut self) -> Option<Box<[u8]>> {
         self.described.take().map(|described| described.0)
@@ -89,7 +97,8 @@ impl AnswerReader {
         progress: &mut Progress,
     ) -> Result<Option<Message<'a>>, ProtocolViolation> {
         if let Some(kind) = self.upcoming(bytes, progress) {
-            self.is_for_proxy = self.described.is_some() && matches!(kind, b't' | b'T' | b'n');
+            self.is_for_proxy = std::mem::take(&mut self.hides_next)
+                || self.described.is_some() && matches!(kind, b't' | b'T' | b'n');
         }
         let mut whole = None;
         loop {
@@ -158,9 +167,9 @@ impl AnswerReader {
 /// Whether the bodies of messages of this kind are read.
 fn is_read(kind: u8) -> Result<bool, ProtocolViolation> {
     match kind {
-        b'Z' | b'K' | b'S' | b'N' => Ok(true),
-        b'A' | b'C' | b'D' | b'E' | b'G' | b'H' | b'I' | b'R' | b'T' | b'V' | b'W' | b'c' | b'd' | b'n'
-        | b's' | b't' | b'v' | b'1' | b'2' | b'3' => Ok(false),
+        b'Z' | b'K' | b'S' | b'N' | b'C' => Ok(true),
+        b'A' | b'D' | b'E' | b'G' | b'H' | b'I' | b'R' | b'T' | b'V' | b'W' | b'c' | b'd' | b'n' | b's'
+        | b't' | b'v' | b'1' | b'2' | b'3' => Ok(false),
         _ => Err(ProtocolViolation),
     }
 }

@@ -5,7 +5,8 @@ use super::difference::literal;
 use super::key::BackendKey;
 use super::marks::{Fixed, Marks};
 use super::parameters::Parameters;
-use super::reader::{Change, Setting};
+use super::pooling::PoolingState;
+use super::reader::{Change, Reading, Setting};
 use super::state::{SessionState, Statement};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +28,10 @@ pub struct BackendState {
     pub(super) parameters: Parameters,
     /// State that no other server has.
     pub(super) marks: Marks,
+    /// Those that a prepared statement can cause whenever it is executed.
+    latent: Marks,
+    /// `None` unless the session is pooled.
+    pub(super) pooling: Option<Box<PoolingState>>,
     settings: Vec<Setting>,
     setting_bytes: usize,
     /// Changed settings whose value is not known.
@@ -41,7 +46,8 @@ impl BackendState {
     /// The SQL that restores the settings, in order. Custom settings that only have to be known get an empty value
     /// if they have none.
     pub(super) fn settings(&self) -> impl Iterator<Item = Setting> {
-        let known = self.known.iter().map(|name| {
+        let is_set = |name| self.pooling.is_some() && self.settings.iter().any(|(set, _)| set == name);
+        let known = self.known.iter().filter(move |name| !is_set(*name)).map(|name| {
             let quoted = literal(name);
             let set = [
                 b"SELECT pg_catalog.set_config(",
@@ -72,6 +78,64 @@ impl BackendState {
         self.statements.get(statement.name()) == Some(statement)
     }
 
+    /// A statement of a pooled session that this connection has not prepared.
+    pub(super) fn absent(&self, name: &[u8]) -> Option<&Statement> {
+        let pooling = self.pooling.as_ref()?;
+        self.statements
+            .get(name)
+            .filter(|_| !pooling.prepared.contains(name))
+    }
+
+    /// Whether there is such a statement.
+    pub(super) fn has_absent(&self) -> bool {
+        self.pooling
+            .as_ref()
+            .is_some_and(|pooling| pooling.prepared.len() < self.statements.len())
+    }
+
+    /// Takes over from the session's former connection what restoring the session does not carry.
+    pub(super) fn inherit(&mut self, old: Self) {
+        self.latent = old.latent;
+        self.marks.add_all(old.latent);
+        if old.latent.has(Fixed::Settings) {
+            self.unknown = old.unknown;
+        }
+        if let Some(pooling) = old.pooling {
+            // RESET ROLE is not tracked.
+            if self.settings.iter().any(|(name, _)| **name == *b"role") {
+                self.marks.add(Fixed::Role);
+            }
+            self.pooling = Some(Box::new(PoolingState {
+                own: pooling.own,
+                ..PoolingState::default()
+            }));
+            (self.statements, self.statement_bytes) = (old.statements, old.statement_bytes);
+        }
+    }
+
+    /// Replaces the settings with those that the server has listed.
+    pub(super) fn replace_settings(&mut self, settings: Vec<Setting>) {
+        (self.settings, self.setting_bytes) = (Vec::new(), 0);
+        for (name, text) in settings {
+            self.change(Change::Set(name, text));
+        }
+    }
+
+    /// Records a statement that may be executed at any time, and most likely is at once; if it `is_named`, on later connections too.
+    pub(super) fn may_run(&mut self, reading: Reading, is_named: bool) {
+        let before = std::mem::replace(&mut self.marks, reading.marks);
+        reading.configured.iter().for_each(|name| self.may_set(name));
+        reading
+            .touched
+            .into_iter()
+            .for_each(|name| self.touched(name, false));
+        self.may_change(&reading.changes);
+        if is_named {
+            self.latent.add_all(self.marks);
+        }
+        self.marks.add_all(before);
+    }
+
     /// Records that a session was restored here.
     pub(super) fn restored(&mut self, session: &SessionState) {
         for name in &session.changed {
@@ -89,7 +153,7 @@ impl BackendState {
     /// Records a change that took effect.
     pub(super) fn change(&mut self, change: Change) {
         match change {
-            Change::Set(name, _) if self.reports(&name) => {}
+            Change::Set(name, _) if self.reports(&name) => self.may_set(&name),
             Change::Set(name, text) => self.keep_setting(name, text),
             Change::Characteristics(all) => {
                 for (name, text) in all {
@@ -103,6 +167,7 @@ impl BackendState {
             Change::ResetAll => self.forget_settings(),
             Change::Discard => {
                 self.marks.discard();
+                self.latent = Marks::default();
                 self.forget_settings();
                 self.forget_statements();
             }
@@ -130,8 +195,16 @@ impl BackendState {
 
     /// Records that a setting may have any value now. The server reports some values itself.
     pub(super) fn may_set(&mut self, name: &[u8]) {
-        if !self.reports(name) {
-            self.add_unknown(name.into());
+        match name {
+            b"seed" => self.marks.add(Fixed::Hidden),
+            b"session_authorization" => self.marks.add(Fixed::Role),
+            _ if !self.reports(name) => self.add_unknown(name.into()),
+            _ => {
+                self.forget_setting(name);
+                if let Some(pooling) = &mut self.pooling {
+                    pooling.own.insert(name.into());
+                }
+            }
         }
     }
 
@@ -196,7 +269,12 @@ impl BackendState {
         let settings = std::mem::take(&mut self.settings)
             .into_iter()
             .map(|(name, _)| name);
-        let unknown = std::mem::take(&mut self.unknown);
+        // A prepared statement can set them again.
+        let unknown = if self.latent.has(Fixed::Settings) {
+            self.unknown.clone()
+        } else {
+            std::mem::take(&mut self.unknown)
+        };
         settings.chain(unknown).for_each(|name| self.add_known(name));
         self.setting_bytes = 0;
     }
@@ -209,7 +287,7 @@ impl BackendState {
         };
         self.closed(parse.get(..end).unwrap_or_default());
         let Some(description) = description else {
-            return self.marks.add(Fixed::TooMuch);
+            return self.not_kept(parse);
         };
         self.keep_statement(Statement {
             parse: parse.into(),
@@ -217,9 +295,21 @@ impl BackendState {
         });
     }
 
+    /// Records that the statement of this Parse message cannot be prepared on another connection.
+    fn not_kept(&mut self, parse: &[u8]) {
+        match (&mut self.pooling, parse.first()) {
+            (Some(pooling), Some(0)) => pooling.awaits_execution = true,
+            (None, Some(0)) => {}
+            _ => self.marks.add(Fixed::TooMuch),
+        }
+    }
+
     fn keep_statement(&mut self, statement: Statement) {
         if self.statement_bytes + statement.parse.len() > STATEMENT_BYTES {
-            return self.marks.add(Fixed::TooMuch);
+            return self.not_kept(&statement.parse);
+        }
+        if let Some(pooling) = &mut self.pooling {
+            pooling.prepared.insert(statement.name().into());
         }
         self.statement_bytes += statement.parse.len();
         self.statements.insert(statement.name().into(), statement);
@@ -230,10 +320,21 @@ impl BackendState {
         if let Some(statement) = self.statements.remove(name) {
             self.statement_bytes -= statement.parse.len();
         }
+        if let Some(pooling) = &mut self.pooling {
+            pooling.prepared.remove(name);
+            pooling.placeholders.remove(name);
+            pooling.awaits_execution &= !name.is_empty();
+        }
     }
 
-    fn forget_statements(&mut self) {
-        self.statements.clear();
-        self.statement_bytes = 0;
+    /// Removes all named statements.
+    pub(super) fn forget_statements(&mut self) {
+        let names: Vec<_> = self
+            .statements
+            .keys()
+            .filter(|name| !name.is_empty())
+            .cloned()
+            .collect();
+        names.iter().for_each(|name| self.closed(name));
     }
 }

@@ -6,26 +6,59 @@
 
 use sha2::{Digest, Sha256};
 
-/// A digest that is equal if the types are.
-pub(super) type Description = [u8; 32];
+/// The types of a statement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Description {
+    /// The body of ParameterDescription, which has the same format as the end of a Parse message.
+    pub(super) parameters: Box<[u8]>,
+    /// A digest of the names and types of the columns.
+    columns: [u8; 32],
+}
+
+impl Description {
+    /// Whether a parameter has a type that is not built in.
+    pub(super) fn has_user_types(&self) -> bool {
+        const FIRST_NORMAL_OID: u32 = 16_384;
+        let (types, _) = self.parameters.get(2..).unwrap_or_default().as_chunks();
+        types
+            .iter()
+            .any(|oid| u32::from_be_bytes(*oid) >= FIRST_NORMAL_OID)
+    }
+}
 
 /// Computes a [`Description`] from ParameterDescription, then RowDescription or NoData.
 #[derive(Clone, Debug, Default)]
-pub(super) struct DescriptionHasher(Sha256);
+pub(super) struct DescriptionHasher {
+    parameters: Vec<u8>,
+    body: Vec<u8>,
+}
 
 impl DescriptionHasher {
     /// Begins a message of this kind.
     pub(super) fn begin(&mut self, kind: u8) {
-        self.0.update([kind]);
+        if kind != b't' {
+            self.parameters = std::mem::take(&mut self.body);
+        }
     }
 
     /// Adds part of the message's body.
     pub(super) fn take(&mut self, part: &[u8]) {
-        self.0.update(part);
+        self.body.extend_from_slice(part);
     }
 
+    /// Leaves out the table and column number from which each column comes, as PostgreSQL does when it plans a statement again.
     pub(super) fn finish(self) -> Description {
-        self.0.finalize().into()
+        let (mut digest, mut rest) = (Sha256::new(), self.body.get(2..).unwrap_or_default());
+        while let Some((name, after)) = super::frame::split_string(rest)
+            && let Some(([_, _, _, _, _, _, kind @ ..], after)) = after.split_first_chunk::<18>()
+        {
+            digest = digest.chain_update(name).chain_update([0]).chain_update(kind);
+            rest = after;
+        }
+        Description {
+            parameters: self.parameters.into(),
+            columns: digest.finalize().into(),
+        }
     }
 }
 

@@ -45,7 +45,8 @@ impl SessionState {
             .unreported_by(server)
             .filter(|setting| !there.contains(setting));
         let unreported = unreported.collect();
-        for (name, wanted) in self.parameters.iter() {
+        let differs = self.parameters != server.parameters;
+        for (name, wanted) in self.parameters.iter().take_while(|_| differs) {
             let Some(found) = server.parameters.get(name) else {
                 continue;
             };
@@ -55,6 +56,7 @@ impl SessionState {
                 b"in_hot_standby" if found == b"on" => return Err(LoginError::Standby),
                 // The client is told.
                 b"server_version" => {}
+                _ if self.follows_server(name) => {}
                 _ if SETTABLE.contains(&name) => reported.push((name, wanted)),
                 _ => return Err(LoginError::differs(name)),
             }
@@ -73,10 +75,20 @@ impl SessionState {
 }
 
 impl SessionState {
+    /// Whether a pooled session takes this reported setting from its next connection, as it would from a reload.
+    fn follows_server(&self, name: &[u8]) -> bool {
+        self.own.as_ref().is_some_and(|own| match name {
+            b"is_superuser" => true,
+            b"client_encoding" | b"application_name" | b"standard_conforming_strings" => false,
+            _ => SETTABLE.contains(&name) && !own.contains(&*name.to_ascii_lowercase()),
+        })
+    }
+
     /// What sets the settings that this server does not report, because its version is older.
     pub(super) fn unreported_by(&self, server: &BackendState) -> impl Iterator<Item = Setting> {
         let settable = |name: &[u8]| SETTABLE.contains(&name) && name != b"scram_iterations";
-        let missing = self.parameters.iter();
+        let differs = self.parameters != server.parameters;
+        let missing = self.parameters.iter().take_while(move |_| differs);
         let missing =
             missing.filter(move |(name, _)| settable(name) && server.parameters.get(name).is_none());
         missing.map(|(name, value)| (name.into(), set_config(name, value).into()))
@@ -115,6 +127,20 @@ pub(super) fn set_config(name: &[u8], value: &[u8]) -> Vec<u8> {
         b", false)",
     ];
     call.concat()
+}
+
+/// The same unless it has that value already: the user may not be allowed to set it.
+pub(super) fn set_if_different(name: &[u8], value: &[u8]) -> Vec<u8> {
+    let (call, name, value) = (set_config(name, value), literal(name), literal(value));
+    [
+        &call,
+        &b" WHERE pg_catalog.texteq(pg_catalog.current_setting("[..],
+        &name,
+        b", true), ",
+        &value,
+        b") IS NOT TRUE",
+    ]
+    .concat()
 }
 
 /// Quotes a text as an SQL literal.

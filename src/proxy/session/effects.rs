@@ -40,12 +40,30 @@ impl Effects {
         let tokens = definition.and_then(tokens);
         let mut residue = tokens.map_or(Residue::Hidden, |tokens| self.read(&tokens));
         if self.names.len() > MAX_NAMES {
-            self.names.clear();
+            self.names = std::mem::take(&mut self.names)
+                .into_iter()
+                .take(MAX_NAMES)
+                .collect();
             residue = Residue::Hidden;
         }
         if residue > self.residue {
             (self.residue, self.object) = (residue, object.to_owned());
         }
+    }
+
+    /// Whether no object can leave anything.
+    pub(super) fn is_empty(&self) -> bool {
+        self.residue == Residue::Nothing
+    }
+
+    /// Whether an object can leave state that cannot be read back.
+    pub fn is_hidden(&self) -> bool {
+        self.residue == Residue::Hidden
+    }
+
+    /// Assumes that objects can leave any state that can be read back, and no other.
+    pub fn assume_listed(&mut self) {
+        self.residue = Residue::Listed;
     }
 
     /// The object that restricts moves the most; empty if none does.

@@ -4,7 +4,7 @@
 //! restored on another server prevents the move ([`Fixed`]). The query uses a named statement and portal, so that the client's
 //! unnamed ones are kept.
 
-use super::difference::{literal, set_config};
+use super::difference::{literal, set_config, set_if_different};
 use super::frame::{Framer, Piece, ProtocolViolation, push_message};
 use super::marks::Fixed;
 use super::notice::field;
@@ -15,11 +15,24 @@ use std::collections::BTreeSet;
 /// The name of the query's statement and portal.
 const NAME: &[u8] = b"matriarch_examination";
 
+/// What the server is asked for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Scope {
+    /// The role, and the settings whose names are known. This reads no view, and takes a fraction of the time.
+    Named,
+    /// Everything that it lists.
+    #[default]
+    All,
+}
+
 /// The session's state, as the server listed it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Examined {
-    settings: Vec<Setting>,
-    statements: BTreeSet<Box<[u8]>>,
+    pub(super) scope: Scope,
+    pub(super) settings: Vec<Setting>,
+    /// What restores the role that was set with SET ROLE.
+    pub(super) role: Option<Setting>,
+    pub(super) statements: BTreeSet<Box<[u8]>>,
     /// Why the session cannot be moved.
     pub fixed: Option<Fixed>,
     /// Messages for the client that arrived during or after the answer.
@@ -38,10 +51,20 @@ pub struct Examination {
 
 impl Examination {
     /// Starts the query; the returned bytes have to be sent to the server.
-    pub fn new(session: &SessionState) -> (Self, Vec<u8>) {
-        let names: Vec<_> = session.changed.iter().map(|name| literal(name)).collect();
+    pub fn new(session: &SessionState, scope: Scope) -> (Self, Vec<u8>) {
+        let is_asked = |name: &&[u8]| {
+            name.contains(&b'.')
+                || scope == Scope::Named && *name != b"role" && !name.starts_with(b"transaction_")
+        };
+        let names: BTreeSet<_> = session
+            .changed
+            .iter()
+            .map(|name| &**name)
+            .filter(is_asked)
+            .collect();
+        let names: Vec<_> = names.into_iter().map(literal).collect();
         let user = literal(session.user().unwrap_or_default().as_bytes());
-        let query = query(&names.join(&b", "[..]), &user);
+        let query = query(&names.join(&b", "[..]), &user, scope);
         let mut out = Vec::new();
         let close = |out: &mut _| push_message(out, b'C', &[b"S", NAME, &[0]]);
         // An interrupted query may have left its statement.
@@ -51,7 +74,17 @@ impl Examination {
         push_message(&mut out, b'E', &[NAME, &[0, 0, 0, 0, 0]]);
         close(&mut out);
         push_message(&mut out, b'S', &[]);
-        (Self::default(), out)
+        let found = Examined {
+            scope,
+            ..Examined::default()
+        };
+        (
+            Self {
+                found,
+                ..Self::default()
+            },
+            out,
+        )
     }
 
     /// Processes bytes from the server, split anywhere.
@@ -100,8 +133,16 @@ impl Examination {
         };
         let (kind, name, value) = (column()?, column()?, column()?);
         self.found.fixed = Some(match kind {
-            b"setting" => {
-                let call = set_config(name, value);
+            b"role" => {
+                self.found.role = (value != b"none").then(|| (kind.into(), set_config(kind, value).into()));
+                return Some(());
+            }
+            b"setting" | b"named" => {
+                let call = if kind == b"named" {
+                    set_if_different(name, value)
+                } else {
+                    set_config(name, value)
+                };
                 let name = name.to_ascii_lowercase();
                 self.found.settings.push((name.into(), call.into()));
                 return Some(());
@@ -111,7 +152,7 @@ impl Examination {
                 return Some(());
             }
             b"prepared" => Fixed::Statements,
-            b"role" => Fixed::Role,
+            b"user" => Fixed::Role,
             b"locks" => Fixed::Locks,
             b"temporary" => Fixed::Temporary,
             b"listens" => Fixed::Listens,
@@ -124,22 +165,19 @@ impl Examination {
 
 /// Builds the query. `changed` holds names of settings: PostgreSQL does not list custom settings that no library has defined.
 /// The names are in the client's encoding, which need not be UTF-8.
-fn query(changed: &[u8], user: &[u8]) -> Vec<u8> {
-    let parts: [&[u8]; 5] = [
-        b"SELECT 'setting', name, setting FROM pg_catalog.pg_settings \
-           WHERE source = 'session' AND name !~ '^transaction_' \
-         UNION ALL SELECT 'setting', name, pg_catalog.current_setting(name, true) \
-           FROM pg_catalog.unnest(ARRAY[",
+fn query(changed: &[u8], user: &[u8], scope: Scope) -> Vec<u8> {
+    let mut parts: Vec<&[u8]> = vec![
+        b"SELECT 'named', name, pg_catalog.current_setting(name, true) FROM pg_catalog.unnest(ARRAY[",
         changed,
-        b"]::text[]) AS name \
-           WHERE name ~ '[.]' AND pg_catalog.current_setting(name, true) IS NOT NULL \
-         UNION ALL SELECT 'statement', name, '' FROM pg_catalog.pg_prepared_statements \
-           WHERE NOT from_sql AND name <> 'matriarch_examination' \
-         UNION ALL SELECT 'prepared', '', '' FROM pg_catalog.pg_prepared_statements WHERE from_sql \
-         UNION ALL SELECT 'role', '', '' \
-           WHERE pg_catalog.current_setting('role') <> 'none' OR session_user <> ",
+        b"]::pg_catalog.text[]) AS name WHERE pg_catalog.current_setting(name, true) IS NOT NULL \
+         UNION ALL SELECT CASE WHEN pg_catalog.nameeq(session_user, ",
         user,
-        b" UNION ALL SELECT 'locks', '', '' FROM pg_catalog.pg_locks \
+        b") THEN 'role' ELSE 'user' END, '', pg_catalog.current_setting('role')",
+        b" UNION ALL SELECT 'setting', name, setting FROM pg_catalog.pg_settings \
+           WHERE source = 'session' AND name !~ '^transaction_' \
+         UNION ALL SELECT CASE WHEN from_sql THEN 'prepared' ELSE 'statement' END, name, '' \
+           FROM pg_catalog.pg_prepared_statements WHERE name <> 'matriarch_examination' \
+         UNION ALL SELECT 'locks', '', '' FROM pg_catalog.pg_locks \
            WHERE locktype = 'advisory' AND pid = pg_catalog.pg_backend_pid() \
          UNION ALL SELECT 'temporary', '', '' FROM pg_catalog.pg_depend \
            WHERE refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass \
@@ -147,6 +185,9 @@ fn query(changed: &[u8], user: &[u8]) -> Vec<u8> {
          UNION ALL SELECT 'listens', '', '' FROM pg_catalog.pg_listening_channels() \
          UNION ALL SELECT 'cursor', '', '' FROM pg_catalog.pg_cursors WHERE is_holdable",
     ];
+    if scope == Scope::Named {
+        parts.pop();
+    }
     parts.concat()
 }
 
@@ -156,7 +197,7 @@ impl SessionState {
     /// # Errors
     /// The session has state that cannot be restored.
     pub fn correct(&mut self, found: Examined) -> Result<(), Fixed> {
-        if let Some(why) = found.fixed {
+        if let Some(why) = found.fixed.or(found.role.map(|_| Fixed::Role)) {
             return Err(why);
         }
         self.statements

@@ -49,6 +49,11 @@ impl Framer {
         usize::from(self.have) == HEAD && self.left == 0
     }
 
+    /// How many bytes of the current message's body have not arrived yet.
+    pub(super) fn remaining(&self) -> usize {
+        usize::try_from(self.left).unwrap_or(usize::MAX)
+    }
+
     /// Returns the next piece of `bytes` from `at` on and advances `at`; `None` if more bytes are needed.
     pub(super) fn next(&mut self, bytes: &[u8], at: &mut usize) -> Result<Option<Piece>, ProtocolViolation> {
         while usize::from(self.have) < HEAD {
@@ -118,4 +123,10 @@ pub fn first_message(bytes: &[u8]) -> Option<(u8, &[u8])> {
     let ([kind, length @ ..], rest) = bytes.split_first_chunk::<HEAD>()?;
     let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
     Some((*kind, rest.get(..length.checked_sub(4)?)?))
+}
+
+/// The zero-terminated string at the beginning, and what follows it.
+pub(super) fn split_string(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let end = memchr::memchr(0, bytes)?;
+    Some((bytes.get(..end)?, bytes.get(end + 1..)?))
 }

@@ -94,8 +94,8 @@ pub enum At {
     Primary,
     /// A standby that is about to be promoted.
     Standby,
-    /// A pooler in front of the primary. It repeats the parameters that it once got from its server.
-    Pooler,
+    /// A reader's server, or a pooler in front of the primary, which repeats the parameters that it once got from its server.
+    AnyRole,
 }
 
 /// What to do next.
@@ -178,6 +178,13 @@ impl Login {
             described: None,
         };
         (login, first)
+    }
+
+    /// Restores a session on a connection that another session has left, after resetting it. The returned bytes are sent first.
+    pub fn reuse(session: SessionState, server: BackendState, at: At) -> (Self, Vec<u8>) {
+        let (mut login, _) = Self::new(session, Credentials::None, at);
+        (login.server, login.admitted) = (server, true);
+        (login, encode(b'Q', &[b"DISCARD ALL\0"]))
     }
 
     /// Continues after the promotion. The returned bytes make the server report whether it is the primary.
@@ -376,7 +383,11 @@ impl Login {
             Stage::Authenticating => {
                 let missing = self.session.missing_at(&self.server, self.at)?;
                 let ready = missing.push(out);
-                let types: Vec<_> = missing.statements.iter().map(|one| one.description).collect();
+                let types: Vec<_> = missing
+                    .statements
+                    .iter()
+                    .map(|one| one.description.clone())
+                    .collect();
                 // If the server refuses any of it, the log-in fails.
                 self.server.restored(&self.session);
                 self.stage = Stage::Repeating {

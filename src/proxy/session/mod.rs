@@ -55,10 +55,12 @@ mod login;
 mod marks;
 mod notice;
 mod parameters;
+mod pooling;
 mod proofs;
 mod queue;
 mod reader;
 mod requests;
+mod restoration;
 mod scram;
 mod state;
 mod tracker;
@@ -67,17 +69,18 @@ mod userlist;
 pub use answers::SECRET;
 pub use backend::BackendState;
 pub use effects::Effects;
-pub use examination::{Examination, Examined};
+pub use examination::{Examination, Examined, Scope};
 pub use final_error::{fatal_error, moved_away, unanswered, unknown_commit};
 pub use frame::{ProtocolViolation, encode, first_message};
 pub use key::BackendKey;
 pub use login::{At, Login, LoginError, Step};
 pub use marks::Fixed;
+pub use pooling::{canceled_while_waiting, required_scope};
 pub use proofs::{Answer, Batch, Proofs, Ticket};
 pub use scram::{
     ClientKey, PLAIN as PLAIN_SCRAM, PLUS as PLUS_SCRAM, ScramClient, ScramError, ScramServer, Verifier,
     nonce,
 };
-pub use state::{SessionState, option as startup_option};
+pub use state::{SessionState, option as startup_option, shared_options};
 pub use tracker::{Forward, Insertion, SessionTracker, with_insertions};
 pub use userlist::{Credentials, Stored, Userlist, UserlistError};

@@ -20,6 +20,19 @@ pub(super) enum Request {
     Parse(Option<Box<[u8]>>),
     /// Close, with the name if it closes a named statement.
     Close(Option<Box<[u8]>>),
+    /// A Parse or Close that the proxy has inserted for the statement with this name.
+    Inserted(Inserted, Box<[u8]>),
+}
+
+/// Why the proxy has inserted a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Inserted {
+    /// It prepares the statement again.
+    Restore,
+    /// It prepares an empty statement under that name.
+    Placeholder,
+    /// It removes the statement from the connection, but not from the session.
+    Close,
 }
 
 /// Unanswered requests, in order.
@@ -63,14 +76,15 @@ impl Queue {
         if let Request::Parse(Some(parse)) = &mut asked {
             is_kept = self.bytes + parse.len() <= MOST_BYTES;
             if !is_kept {
-                *parse = Box::default();
+                asked = Request::Parse((parse.first() != Some(&0)).then(Box::default));
+            } else {
+                self.bytes += parse.len();
             }
-            self.bytes += parse.len();
         }
         match asked {
             Request::Sync if self.copying => return false,
             Request::Sync => self.unsynced = false,
-            Request::Query => {}
+            Request::Query | Request::Inserted(..) => {}
             Request::Parse(_) | Request::Close(_) => self.unsynced = true,
         }
         if self.requests.len() >= DEEPEST {
@@ -82,7 +96,34 @@ impl Queue {
         is_kept && !self.lost
     }
 
-    fn next(&mut self) -> Option<Request> {
+    /// Whether a ReadyForQuery is due.
+    pub(super) fn awaits_ready(&self) -> bool {
+        self.requests
+            .iter()
+            .any(|request| matches!(request, Request::Query | Request::Sync))
+    }
+
+    /// Whether an unanswered request prepares or closes this statement.
+    pub(super) fn mentions(&self, name: &[u8]) -> bool {
+        self.requests.iter().any(|request| match request {
+            Request::Parse(Some(parse)) => parse.split(|byte| *byte == 0).next() == Some(name),
+            Request::Close(Some(other)) | Request::Inserted(_, other) => **other == *name,
+            _ => false,
+        })
+    }
+
+    /// Whether the proxy can insert the messages for one statement.
+    pub(super) fn has_room(&self) -> bool {
+        !self.lost && self.requests.len() + 2 < DEEPEST
+    }
+
+    /// Whether the next ParseComplete or CloseComplete answers the proxy.
+    pub(super) fn is_next_inserted(&self) -> bool {
+        matches!(self.requests.front(), Some(Request::Inserted(..)))
+    }
+
+    /// Removes the oldest request.
+    pub(super) fn next(&mut self) -> Option<Request> {
         let next = self.requests.pop_front();
         if let Some(Request::Parse(Some(parse))) = &next {
             self.bytes = self.bytes.saturating_sub(parse.len());
@@ -118,18 +159,26 @@ impl Queue {
     }
 
     /// Processes ReadyForQuery. Requests before the one it answers have failed, or they would have been answered.
-    pub(super) fn ready(&mut self) {
+    /// Returns whether one of them has destroyed the unnamed statement.
+    pub(super) fn ready(&mut self) -> bool {
         self.copying = false;
+        let mut destroys = false;
         loop {
-            match self.next() {
-                Some(Request::Query | Request::Sync) => break,
-                Some(_) => {}
-                None => return self.lose(),
+            let next = self.next();
+            destroys |= match &next {
+                Some(Request::Query | Request::Parse(None)) => true,
+                Some(Request::Parse(Some(parse))) => parse.first() == Some(&0),
+                _ => false,
+            };
+            self.lost |= next.is_none();
+            if matches!(next, None | Some(Request::Query | Request::Sync)) {
+                break;
             }
         }
         if self.requests.is_empty() && self.requests.capacity() > ROOM {
             self.requests = VecDeque::new();
         }
+        destroys
     }
 
     /// Processes CopyInResponse. The server treats a Sync that was sent early as part of the COPY and ignores it.

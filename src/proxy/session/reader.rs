@@ -308,6 +308,7 @@ impl Reader {
         statement.updates |= word == Keyword::Query && content == b"update";
         if statement.updates && content == b"pg_settings" {
             self.reading.marks.add(Fixed::Settings);
+            self.reading.marks.add(Fixed::Calls);
         }
         // A function of one argument can be called without parentheses after its name: `(0.5).setseed`.
         if dotted && hides_state(content) {

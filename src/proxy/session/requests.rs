@@ -48,6 +48,8 @@ pub(super) struct Requests {
     /// The body of a message that names a statement.
     body: Vec<u8>,
     named: bool,
+    /// Whether the unnamed statement is kept like a named one.
+    pub(super) keeps_unnamed: bool,
     begun: bool,
     /// The body exceeds the maximum size, and none of it is kept.
     cut: bool,
@@ -90,8 +92,7 @@ impl Requests {
             }
             b'P' => {
                 let reading = self.reader.finish();
-                let body = self
-                    .named
+                let body = (self.named || self.keeps_unnamed && !self.cut)
                     .then(|| std::mem::take(&mut self.body).into_boxed_slice());
                 self.add(reading, false, server);
                 Some(Request::Parse(body))
@@ -100,7 +101,8 @@ impl Requests {
                 let body = std::mem::take(&mut self.body);
                 let name = body.strip_prefix(b"S").and_then(|name| name.strip_suffix(&[0]));
                 Some(Request::Close(
-                    name.filter(|name| !name.is_empty()).map(Box::from),
+                    name.filter(|name| self.keeps_unnamed || !name.is_empty())
+                        .map(Box::from),
                 ))
             }
             b'F' => {
@@ -135,7 +137,7 @@ impl Requests {
             self.named = bytes.first() != Some(&0);
             self.body = Vec::new();
         }
-        if self.named {
+        if self.named || self.keeps_unnamed {
             if self.cut || self.body.len() + bytes.len() > STATEMENT_BYTES {
                 self.cut = true;
                 self.body = Vec::new();
@@ -157,15 +159,14 @@ impl Requests {
 
     /// Adds what a text may change. Whatever cannot be judged later is recorded at once.
     fn add(&mut self, reading: Reading, simple: bool, server: &mut BackendState) {
+        if self.named {
+            // An earlier DEALLOCATE in this exchange must not be applied to this statement.
+            server.may_change(&std::mem::take(&mut self.exchange.changes));
+            return server.may_run(reading, true);
+        }
         server.marks.add_all(reading.marks);
         for name in reading.configured {
             server.may_set(&name);
-        }
-        if self.named {
-            // The statement may be executed at any time, and most likely is at once.
-            let touched = reading.touched.into_iter();
-            touched.for_each(|name| server.touched(name, false));
-            return server.may_change(&reading.changes);
         }
         let exchange = &mut self.exchange;
         exchange.texts = exchange.texts.saturating_add(1);

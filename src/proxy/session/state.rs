@@ -5,6 +5,7 @@ use super::description::Description;
 use super::marks::Fixed;
 use super::parameters::Parameters;
 use super::reader::Setting;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Client encodings in which part of a character can look like a letter or a backslash.
@@ -49,6 +50,8 @@ pub struct SessionState {
     pub(super) changed: Vec<Box<[u8]>>,
     /// Whether the server has listed the session's state.
     pub(super) is_examined: bool,
+    /// In a pooled session: the reported settings that it has set itself. The others follow the server's configuration.
+    pub(super) own: Option<BTreeSet<Box<[u8]>>>,
 }
 
 impl SessionState {
@@ -71,7 +74,13 @@ impl SessionState {
             startup: startup.into(),
             parameters: server.parameters.clone(),
             settings: server.settings().collect(),
-            statements: server.statements().cloned().collect(),
+            // Those of a pooled session are prepared when they are used.
+            statements: server
+                .statements()
+                .take_while(|_| server.pooling.is_none())
+                .cloned()
+                .collect(),
+            own: server.pooling.as_ref().map(|pooling| pooling.own.clone()),
             changed: server.changed().map(Box::from).collect(),
             is_examined: false,
         })
@@ -107,4 +116,19 @@ pub fn option<'a>(startup: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
         }
     }
     found
+}
+
+/// What two StartupMessages must have in common for their sessions to share connections: RESET returns to these values.
+pub fn shared_options(startup: &[u8]) -> Vec<u8> {
+    let mut shared = startup.get(4..8).unwrap_or_default().to_vec();
+    let mut fields = startup
+        .get(8..)
+        .unwrap_or_default()
+        .split_inclusive(|byte| *byte == 0);
+    while let Some((name, value)) = fields.next().zip(fields.next()) {
+        if name != b"application_name\0" {
+            shared.extend([name, value].concat());
+        }
+    }
+    shared
 }

@@ -64,19 +64,19 @@ enum Doubt {
 /// Tracks one session: the client's requests, and what the connection to its server has become by them.
 #[derive(Debug)]
 pub struct SessionTracker {
-    startup: Box<[u8]>,
+    pub(super) startup: Box<[u8]>,
     /// The key that the client got in place of the server's.
     client_key: Option<BackendKey>,
-    from_client: Framer,
-    queue: Queue,
+    pub(super) from_client: Framer,
+    pub(super) queue: Queue,
     /// `None` if the client's SQL is not read.
-    requests: Option<Box<Requests>>,
+    pub(super) requests: Option<Box<Requests>>,
     /// The client has sent Terminate.
     terminated: bool,
-    from_server: AnswerReader,
-    server: BackendState,
+    pub(super) from_server: AnswerReader,
+    pub(super) server: BackendState,
     /// The server has sent an error since the last ReadyForQuery. It may be the final one.
-    last_is_error: bool,
+    pub(super) last_is_error: bool,
     doubt: Doubt,
 }
 
@@ -152,17 +152,17 @@ impl SessionTracker {
             b'P' => {
                 let asked = asked.unwrap_or(Request::Parse(None));
                 let name = match &asked {
-                    Request::Parse(Some(parse)) => parse.split(|byte| *byte == 0).next(),
+                    Request::Parse(Some(parse)) => super::frame::split_string(parse).map(|(name, _)| name),
                     _ => None,
                 };
-                let question = name.filter(|name| !name.is_empty()).map(describe);
+                let question = name.map(describe);
                 let is_followed = self.queue.ask(asked);
                 return question.filter(|_| is_followed);
             }
             b'C' => {
                 self.queue.ask(asked.unwrap_or(Request::Close(None)));
             }
-            b'B' | b'D' | b'E' | b'H' => self.queue.go_on(),
+            b'B' | b'D' | b'E' => self.queue.go_on(),
             b'c' | b'f' => self.queue.copied(),
             b'X' => self.terminated = true,
             _ => {}
@@ -193,9 +193,12 @@ impl SessionTracker {
                     (stop, final_error) = (Some(progress.kept()), true);
                 }
             }
+            if let Some(kind @ (b'1' | b'3' | b'E')) = self.from_server.upcoming(bytes, &progress) {
+                self.from_server.hides_next = self.answers_proxy(kind);
+            }
             match self.from_server.next(bytes, &mut progress)? {
                 Some(Message::ForClient(kind, body)) => self.server_message(kind, &body)?,
-                Some(Message::Description(parse, types)) => self.server.parsed(&parse, Some(types)),
+                Some(Message::Description(parse, types)) => self.described(&parse, Some(types)),
                 None => {
                     let length = progress.kept();
                     return Ok(Forward {
@@ -222,16 +225,18 @@ impl SessionTracker {
                 if self.server.parameters.report(body).is_none() {
                     self.queue.lose();
                 }
+                self.parameter_reported(body);
                 let strings = self.server.parameters.get(STRINGS);
                 if self.requests.is_some() && strings.is_some_and(|value| value != b"on") {
                     self.server.marks.add(Fixed::Unreadable);
                 }
             }
             b'N' if self.doubt != Doubt::Held && notice::gave_up_waiting(body) => self.doubt = Doubt::Warned,
+            b'1' | b'3' if self.queue.is_next_inserted() => self.inserted_completed(),
             b'1' => match self.queue.parsed() {
                 Some(parse) if parse.is_empty() => self.server.parsed(&parse, None),
                 Some(parse) => self.from_server.expect_description(parse),
-                None => {}
+                None => self.server.parsed(&[0], None),
             },
             b'3' => {
                 if let Some(name) = self.queue.closed() {
@@ -242,6 +247,7 @@ impl SessionTracker {
                 if let Some(requests) = &mut self.requests {
                     requests.done();
                 }
+                self.command_completed(body);
             }
             b'E' => {
                 self.last_is_error = true;
@@ -253,7 +259,7 @@ impl SessionTracker {
                     requests.failed();
                 }
                 if let Some(parse) = self.from_server.give_up_description() {
-                    self.server.parsed(&parse, None);
+                    self.described(&parse, None);
                 }
             }
             b'G' => self.queue.copy_in(),
@@ -268,8 +274,8 @@ impl SessionTracker {
             return Err(ProtocolViolation);
         };
         // The first ReadyForQuery ends the log-in and answers no request in the queue.
-        if self.server.status.is_some() {
-            self.queue.ready();
+        if self.server.status.is_some() && self.queue.ready() {
+            self.server.closed(b"");
         }
         self.server.status = Some(*status);
         self.last_is_error = false;
@@ -376,7 +382,8 @@ impl SessionTracker {
     #[must_use]
     pub fn landed(&mut self, server: BackendState) -> Vec<u8> {
         let mut news = Vec::new();
-        for (name, value) in server.parameters.iter() {
+        let differs = server.parameters != self.server.parameters;
+        for (name, value) in server.parameters.iter().take_while(|_| differs) {
             if self.server.parameters.get(name) != Some(value) {
                 push_message(&mut news, b'S', &[name, &[0], value, &[0]]);
             }
@@ -384,7 +391,8 @@ impl SessionTracker {
         self.from_server = AnswerReader::new(self.from_server.secret);
         // The old server's closing error says nothing of the new one's.
         self.last_is_error = false;
-        self.server = server;
+        let old = std::mem::replace(&mut self.server, server);
+        self.server.inherit(old);
         if let Some(requests) = &mut self.requests {
             // The old server's final error does not answer any request.
             requests.settle(&mut self.server);

@@ -17,6 +17,7 @@ mod failover;
 mod floor;
 mod heartbeats;
 mod idle;
+mod pauses;
 mod peers;
 mod proxy;
 mod restore;
@@ -65,6 +66,9 @@ struct Arguments {
     /// Measure planned switchovers under pgbench that comes through the proxies instead.
     #[arg(long)]
     switchover: bool,
+    /// Measure the pauses of switchovers and failovers under load instead, beside plain PostgreSQL.
+    #[arg(long)]
+    pauses: bool,
     /// Connections of that pgbench.
     #[arg(long, default_value_t = 100)]
     clients: usize,
@@ -80,7 +84,7 @@ struct Arguments {
     /// Measure restores instead.
     #[arg(long)]
     restore: bool,
-    /// With `--upgrade` or `--restore`: size of pgbench's tables, 15 MB each.
+    /// With `--upgrade`, `--restore` or `--pauses`: size of pgbench's tables, 15 MB each.
     #[arg(long, default_value_t = 65)]
     scale: u32,
     /// Measure what saturated processors do to a healthy cluster instead.
@@ -125,6 +129,9 @@ async fn main() {
     if let Some(to) = arguments.upgrade {
         println!("{}", upgrade::measure(&arguments, to).await);
         return;
+    }
+    if arguments.pauses {
+        return println!("{}", pauses::measure(&arguments).await);
     }
     if arguments.restore {
         return println!("{}", restore::measure(arguments.trials, arguments.scale).await);

@@ -40,9 +40,7 @@ pub(super) struct Row {
 
 /// Measures each protocol of pgbench in turn; the table for the README, with the command that makes it.
 pub(crate) async fn measure(trials: usize, clients: usize, mode: &str) -> String {
-    let file = tempfile::NamedTempFile::new().expect("a file of passwords");
-    std::fs::write(file.path(), format!("\"postgres\" \"{PASSWORD}\"\n")).expect("it is written");
-    let cluster = TestCluster::grown(3, options(file.path(), mode)).await;
+    let cluster = TestCluster::grown(3, options(mode)).await;
     let primary = cluster.await_whole(HEAL_S).await;
     fill(&cluster, primary, SCALE).await;
     let mut text = format!(
@@ -78,12 +76,9 @@ pub(crate) async fn measure(trials: usize, clients: usize, mode: &str) -> String
     text
 }
 
-pub(super) fn options(auth_file: &Path, mode: &str) -> Options {
+pub(super) fn options(mode: &str) -> Options {
     Options {
-        sections: format!(
-            "proxy:\n  listen: '{{ip}}'\n  rw: {RW}\n  ro: 15001\n  auth_file: {}\n",
-            auth_file.display()
-        ),
+        sections: format!("proxy:\n  listen: '{{ip}}'\n  rw: {RW}\n  ro: 15001\n"),
         synchronous_mode: match mode {
             "on" => Some("on"),
             "quorum" => Some("quorum"),

@@ -5,7 +5,6 @@ use super::switchover::{Row, fill, options, under_load};
 use super::{Arguments, seconds, spread, spread_counts};
 use matriarch::clock::boot_ns;
 use matriarch_chaos::node::matriarch_binary;
-use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::{TestCluster, Writer, oracle, plain, writer};
 use std::path::Path;
 use std::time::Duration;
@@ -65,9 +64,7 @@ pub(crate) async fn measure(arguments: &Arguments, to: u32) -> String {
         tables,
         ..
     } = arguments;
-    let file = tempfile::NamedTempFile::new().expect("a file of passwords");
-    std::fs::write(file.path(), format!("\"postgres\" \"{PASSWORD}\"\n")).expect("it is written");
-    let mut options = options(file.path(), mode).upgradable();
+    let mut options = options(mode).upgradable();
     options.shared_parameters.push("wal_level: logical");
     for name in ["max_replication_slots", "max_wal_senders"] {
         options

@@ -135,7 +135,10 @@ impl<'a> NodeFiles<'a> {
             return Ok(());
         }
         let (archive_command, restore_command) = self.archive.commands(node)?;
-        file["proxy"] = json!({});
+        file["proxy"] = cluster.options.pool_size.map_or(
+            json!({}),
+            |size| json!({"pool_mode": "transaction", "default_pool_size": size}),
+        );
         list(&mut file["bootstrap"]["initdb"]).extend([json!({"locale": "C"}), json!({"wal-segsize": 1})]);
         let shared = &mut file["bootstrap"]["dcs"];
         shared["ttl"] = json!(cluster.options.ttl);

@@ -68,6 +68,17 @@ pub async fn run(testbed: &mut Testbed, count: usize, seed: u64) -> Result<Vec<S
     for round in 0..count.next_multiple_of(2) {
         let (from, to, (fault, hits_next)) = (round % 2, 1 - round % 2, FAULTS[round % FAULTS.len()]);
         let leaders = await_leaders(&servers[from], &servers[to]).await?;
+        // Otherwise the fault would come while the command is still waiting to begin.
+        for leader in [from * NODES + leaders.0, to * NODES + leaders.1] {
+            let rest = node(testbed, leader).rest.clone();
+            let is_ready = |site: &serde_json::Value| {
+                site["obstacle"].is_null() && site["others"][0]["is_reachable"] == true
+            };
+            poll("both sites to be ready", PATIENCE, async || {
+                Ok(rest.get_json("/site").await.filter(is_ready))
+            })
+            .await?;
+        }
         let victim = if hits_next {
             to * NODES + leaders.1
         } else {

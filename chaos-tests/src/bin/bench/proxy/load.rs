@@ -77,6 +77,19 @@ impl Load {
         rows.iter().flat_map(each).collect()
     }
 
+    /// The rows for poolers with 20 connections.
+    pub(super) fn for_poolers() -> Vec<Self> {
+        let kinds = [Kind::Select, Kind::SelectPrepared, Kind::TpcB];
+        let rows = [16, 1_000]
+            .into_iter()
+            .flat_map(|clients| kinds.map(|kind| Self { kind, clients }));
+        rows.chain([Self {
+            kind: Kind::Connect,
+            clients: 16,
+        }])
+        .collect()
+    }
+
     /// For the table.
     pub(super) fn name(&self) -> String {
         let plural = if self.clients == 1 { "" } else { "s" };
@@ -85,9 +98,6 @@ impl Load {
 
     /// Runs it through this target; `None` if the target cannot carry it.
     pub(super) fn run(&self, target: &Target, seconds: usize, tls: bool) -> Result<Option<Outcome>, Error> {
-        if target.forgets_statements && self.kind == Kind::SelectPrepared {
-            return Ok(None);
-        }
         // pgbench counts the time that its clients take to connect.
         let seconds = seconds + self.clients / 100;
         let cpu = || target.pid.map_or(0, |pid| processes::usage(pid).cpu_ns);

@@ -16,6 +16,9 @@ use targets::{Site, Target};
 /// The part without pgbench, by name.
 const CROWD: &str = "crowd";
 
+/// The part on transaction pooling; the name of a load may follow.
+const POOLING: &str = "pooling";
+
 /// Of one run of pgbench.
 const SECONDS: usize = 1;
 
@@ -46,7 +49,10 @@ pub(crate) async fn measure(extent: &Extent) -> Result<String, Error> {
         return duel(extent, rounds);
     }
     let mut text = String::new();
-    if extent.only != CROWD {
+    if !extent.tls && (extent.only.is_empty() || extent.only.starts_with(POOLING)) {
+        text.push_str(&pooling(extent).await?);
+    }
+    if extent.only != CROWD && !extent.only.starts_with(POOLING) {
         text.push_str(&loads(extent)?);
     }
     if !extent.tls && (extent.only.is_empty() || extent.only == CROWD) {
@@ -56,10 +62,13 @@ pub(crate) async fn measure(extent: &Extent) -> Result<String, Error> {
 }
 
 /// Every load through every target in turn, in an order that rotates.
-fn run(extent: &Extent, targets: &[&Target], rounds: usize) -> Result<Vec<Row>, Error> {
+fn run(extent: &Extent, loads: Vec<Load>, targets: &[&Target], rounds: usize) -> Result<Vec<Row>, Error> {
     let mut rows = Vec::new();
-    for load in Load::all(extent.quick) {
-        if load.name().contains(&extent.only) {
+    for load in loads {
+        if load
+            .name()
+            .contains(extent.only.trim_start_matches(POOLING).trim())
+        {
             let outcomes = targets.iter().map(|_| Vec::new()).collect();
             rows.push(Row { load, outcomes });
         }
@@ -77,6 +86,41 @@ fn run(extent: &Extent, targets: &[&Target], rounds: usize) -> Result<Vec<Row>, 
     Ok(rows)
 }
 
+/// Transaction pooling beside PgBouncer, and the memory for idle clients.
+async fn pooling(extent: &Extent) -> Result<String, Error> {
+    let site = Site::open(false)?;
+    let poolers = site.poolers()?;
+    let (targets, rounds) = (poolers.each_ref(), if extent.quick { 1 } else { 3 });
+    let rows = run(extent, Load::for_poolers(), &targets, rounds)?;
+    let mut text = format!(
+        "Transaction pooling on 20 connections ({rounds} rounds; PgBouncer in transactions/s, the others as ratio to it in the same \
+         round): median (min-max)\n\n{}\nProcessor time of the pooler, ms per 10,000 transactions\n\n{}\n",
+        throughput(&targets, &rows),
+        processor(&targets, &rows)
+    );
+    if let (
+        false,
+        [
+            ..,
+            Target {
+                at,
+                port,
+                pid: Some(pid),
+                ..
+            },
+        ],
+    ) = (extent.quick, targets)
+    {
+        let idle = matriarch_chaos::crowd::open(*at, *port, 10_000).await?;
+        let mib = matriarch_chaos::processes::usage(*pid).resident_kib >> 10;
+        text.push_str(&format!(
+            "With {} idle clients, the proxy has {mib} MiB resident.\n\n",
+            idle.len()
+        ));
+    }
+    Ok(text)
+}
+
 /// Matriarch against HAProxy, as ratios within a round.
 fn duel(extent: &Extent, rounds: usize) -> Result<String, Error> {
     let site = Site::open(extent.tls)?;
@@ -90,7 +134,7 @@ fn duel(extent: &Extent, rounds: usize) -> Result<String, Error> {
          (middle half)\n\n| load | transactions/s | processor time of a transaction |\n|---|---|---|\n",
         if extent.quick { " QUICK=1" } else { "" }
     );
-    for row in run(extent, &targets, rounds)? {
+    for row in run(extent, Load::all(extent.quick), &targets, rounds)? {
         let ratios = |of: fn(&Outcome) -> f64| {
             let pairs = row.outcomes[0].iter().zip(&row.outcomes[1]);
             let ratio = |(ours, theirs): (&Option<Outcome>, &Option<Outcome>)| {
@@ -119,7 +163,7 @@ fn loads(extent: &Extent) -> Result<String, Error> {
     let site = Site::open(extent.tls)?;
     let targets: Vec<&Target> = site.targets.iter().collect();
     let rounds = if extent.quick { 4 } else { 7 };
-    let rows = run(extent, &targets, rounds)?;
+    let rows = run(extent, Load::all(extent.quick), &targets, rounds)?;
     let mut text = format!(
         "`make bench-proxy{}{}` ({rounds} rounds of {SECONDS} s, interleaved; direct in transactions/s, the others as ratio to \
          it in the same round): median (min-max)\n\n{}\n\

@@ -2,9 +2,9 @@
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::chaos::Error;
-use matriarch_chaos::cluster::{give_to_postgres, postgres_ids};
-use matriarch_chaos::companions::{Running, program};
-use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
+use matriarch_chaos::cluster::give_to_postgres;
+use matriarch_chaos::companions::{Running, program, start_pgbouncer};
+use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup, pooling};
 use matriarch_chaos::{certificate, crowd, plain, processes};
 use std::ffi::OsStr;
 use std::net::Ipv4Addr;
@@ -31,8 +31,6 @@ pub(super) struct Target {
     pub(super) port: u16,
     /// The process in between.
     pub(super) pid: Option<i32>,
-    /// It cannot carry statements that are prepared in one transaction and run in another.
-    pub(super) forgets_statements: bool,
     // What is dropped with it.
     _proxy: Option<LoneProxy>,
     _program: Option<Running>,
@@ -45,7 +43,6 @@ impl Target {
             at,
             port,
             pid: None,
-            forgets_statements: false,
             _proxy: None,
             _program: None,
         }
@@ -55,6 +52,18 @@ impl Target {
         self.pid = Some(proxy.pid);
         self._proxy = Some(proxy);
         self
+    }
+
+    fn through_pgbouncer(
+        mut self,
+        dir: &Path,
+        server: (Ipv4Addr, u16),
+        settings: &str,
+    ) -> Result<Self, Error> {
+        let running = start_pgbouncer(dir, (self.at, self.port), server, "postgres", settings)
+            .ok_or("could not start PgBouncer")?;
+        (self.pid, self._program) = (i32::try_from(running.0.id()).ok(), Some(running));
+        Ok(self)
     }
 
     /// In a session of its own, as a service has it: Linux gives each session its share of a busy machine.
@@ -75,7 +84,7 @@ pub(super) struct Site {
     /// The first is the direct one. Before the rest: fields are dropped in this order.
     pub(super) targets: Vec<Target>,
     _server: Server,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
     _addresses: Addresses,
 }
 
@@ -89,6 +98,27 @@ impl Drop for Server {
 }
 
 impl Site {
+    /// Starts transaction poolers with 20 connections each; ours is the last.
+    pub(super) fn poolers(&self) -> Result<[Target; 3], Error> {
+        const SETTINGS: &str = "pool_mode = transaction\ndefault_pool_size = 20\nserver_reset_query_always =";
+        let (at, dir) = (self.targets[0].at, self.dir.path());
+        let server = (at, POSTGRES_PORT);
+        let setup = ProxySetup {
+            is_movable: true,
+            options: pooling(20),
+            ..ProxySetup::new(at, 5_070, server)
+        };
+        Ok([
+            Target::new("PgBouncer", at, 5_050).through_pgbouncer(dir, server, &format!("{SETTINGS} 0"))?,
+            Target::new("PgBouncer that resets", at, 5_060).through_pgbouncer(
+                dir,
+                server,
+                &format!("{SETTINGS} 1"),
+            )?,
+            Target::new("Matriarch", at, 5_070).through_proxy(LoneProxy::start(dir, &setup)),
+        ])
+    }
+
     /// Starts everything, with a filled database; with TLS on both sides of each program, if wanted.
     pub(super) fn open(tls: bool) -> Result<Self, Error> {
         let addresses = Addresses::take(1);
@@ -128,7 +158,7 @@ impl Site {
         Ok(Self {
             targets,
             _server: server,
-            _dir: dir,
+            dir,
             _addresses: addresses,
         })
     }
@@ -160,7 +190,6 @@ pub(super) fn in_between(
         std::fs::write(&path, text).map_err(|error| format!("{}: {error}", path.display()))?;
         Ok::<_, Error>(path)
     };
-    let users = file("users.txt", "\"postgres\" \"secret\"\n")?;
     let mut targets = Vec::new();
     let passes = certificate
         .is_some()
@@ -188,7 +217,6 @@ pub(super) fn in_between(
     let text = file("haproxy.cfg", &text)?;
     let arguments = [OsStr::new("-db"), OsStr::new("-f"), text.as_os_str()];
     targets.push(Target::new("HAProxy", at, 5_020).through(&haproxy, &arguments)?);
-    let pgbouncer = program("pgbouncer").ok_or("pgBouncer is needed")?;
     let encrypts = certificate.map_or_else(String::new, |(file, key)| {
         let (file, key) = (file.display(), key.display());
         format!(
@@ -200,23 +228,9 @@ pub(super) fn in_between(
         ("pgBouncer, session", "session", 5_030),
         ("pgBouncer, transaction", "transaction", 5_040),
     ] {
-        let text = format!(
-            "[databases]\n* = host={} port={}\n[pgbouncer]\nlisten_addr = {at}\nlisten_port = {port}\nunix_socket_dir =\n\
-             auth_type = trust\nauth_file = {}\npool_mode = {mode}\nmax_client_conn = {clients}\ndefault_pool_size = {POOL}\n\
-             server_idle_timeout = 2\nignore_startup_parameters = extra_float_digits\n{encrypts}",
-            server.0,
-            server.1,
-            users.display(),
-        );
-        let mut arguments = Vec::new();
-        if postgres_ids().is_some() {
-            arguments.extend([OsStr::new("-u"), OsStr::new("postgres")]);
-        }
-        let file = file(&format!("pgbouncer-{mode}.ini"), &text)?;
-        arguments.push(file.as_os_str());
-        let mut target = Target::new(name, at, port).through(&pgbouncer, &arguments)?;
-        target.forgets_statements = mode == "transaction";
-        targets.push(target);
+        let settings =
+            format!("pool_mode = {mode}\ndefault_pool_size = {POOL}\nserver_idle_timeout = 2\n{encrypts}");
+        targets.push(Target::new(name, at, port).through_pgbouncer(dir, server, &settings)?);
     }
     Ok(targets)
 }

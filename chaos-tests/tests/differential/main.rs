@@ -12,6 +12,8 @@
     reason = "test code: an expectation that fails ends the test with its message"
 )]
 
+mod pooling;
+
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::cluster::give_to_postgres;
 use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
@@ -239,6 +241,8 @@ struct Session {
     stream: TcpStream,
     inbox: Vec<u8>,
     status: u8,
+    /// The body of BackendKeyData.
+    key: Vec<u8>,
 }
 
 impl Session {
@@ -252,6 +256,7 @@ impl Session {
             stream,
             inbox: Vec::new(),
             status: b'?',
+            key: Vec::new(),
         };
         let head = [length.to_be_bytes(), [0, 3, 0, 0]].concat();
         session
@@ -263,7 +268,12 @@ impl Session {
         session
     }
 
-    fn say(&mut self, messages: &[(u8, Vec<u8>)]) -> Vec<Message> {
+    fn say(&mut self, messages: &[Message]) -> Vec<Message> {
+        self.send(messages);
+        self.hear()
+    }
+
+    fn send(&mut self, messages: &[Message]) {
         let mut bytes = Vec::new();
         for (kind, body) in messages {
             bytes.push(*kind);
@@ -272,7 +282,6 @@ impl Session {
         }
         // A session that has ended has said why.
         let _ = self.stream.write_all(&bytes);
-        self.hear()
     }
 
     fn ask(&mut self, text: &str) -> Vec<Message> {
@@ -286,6 +295,7 @@ impl Session {
             while let Some((kind, body)) = self.next() {
                 match kind {
                     b'Z' => self.status = body[0],
+                    b'K' => self.key.clone_from(&body),
                     b'G' => {
                         let rows = b"3\t2026-12-21 12:00\n".to_vec();
                         let mut more = self.say(&[(b'd', rows), (b'c', Vec::new())]);
@@ -515,83 +525,109 @@ fn shown(step: &Step) -> String {
     }
 }
 
-struct Server(PathBuf);
+/// One server at two addresses.
+struct Server {
+    at: [Ipv4Addr; 2],
+    data: PathBuf,
+    dir: tempfile::TempDir,
+    _addresses: Addresses,
+}
 
 impl Drop for Server {
     fn drop(&mut self) {
-        processes::kill_all_of(&self.0);
-        matriarch::postgres::free_memory_below(&self.0);
+        processes::kill_all_of(&self.data);
+        matriarch::postgres::free_memory_below(&self.data);
+    }
+}
+
+impl Server {
+    fn start() -> Self {
+        let addresses = Addresses::take(2);
+        let dir = tempfile::Builder::new()
+            .prefix("differential-")
+            .tempdir()
+            .unwrap();
+        std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+        give_to_postgres(dir.path());
+        let at = [addresses.ip(0), addresses.ip(1)];
+        let data = dir.path().join("data");
+        plain::initdb(&data);
+        std::fs::write(
+            data.join("pg_hba.conf"),
+            "local all all trust\nhost all secret all scram-sha-256\nhost all all 127.0.0.0/8 trust\n",
+        )
+        .unwrap();
+        let options = format!(
+            "-c listen_addresses={},{} -p {POSTGRES_PORT} -c unix_socket_directories={} -c fsync=off -c max_connections=100 \
+         -c log_min_messages=fatal",
+            at[0],
+            at[1],
+            dir.path().display()
+        );
+        plain::start(&data, &options);
+
+        Self {
+            at,
+            data,
+            dir,
+            _addresses: addresses,
+        }
+    }
+
+    /// Creates a role and its two databases, and starts a proxy with these options.
+    fn worker(&self, worker: u64, options: serde_json::Value) -> Worker {
+        let (at, place) = (self.at, self.dir.path().join(format!("proxy-{worker}")));
+        std::fs::create_dir(&place).unwrap();
+        let [user, direct, proxied] = ["user", "direct", "proxied"].map(|what| format!("{what}_{worker}"));
+        let mut admin = Session::open((at[0], POSTGRES_PORT), "postgres", "postgres");
+        admin.ask("CREATE ROLE other");
+        for text in [
+            format!("CREATE ROLE {user} LOGIN"),
+            format!("GRANT other TO {user}"),
+            format!("CREATE DATABASE {direct}"),
+            format!("CREATE DATABASE {proxied}"),
+        ] {
+            let made = admin.ask(&text);
+            assert_eq!(code(&made), None, "{}", told(&made));
+        }
+
+        let port = PROXY_PORT + 10 * u16::try_from(worker).unwrap();
+        let orders = ProxySetup {
+            is_movable: true,
+            options,
+            ..ProxySetup::new(at[0], port, (at[1], POSTGRES_PORT))
+        };
+        Worker {
+            user,
+            direct,
+            proxied,
+            at,
+            port,
+            proxy: LoneProxy::start(&place, &orders),
+            epoch: 1,
+            clean: false,
+            has_effects: false,
+        }
+    }
+}
+
+/// The first seed and the number of streams.
+fn seeds() -> (u64, u64) {
+    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    match number("SEED") {
+        Some(seed) => (seed, 1),
+        None => (0, number("STREAMS").unwrap_or(STREAMS)),
     }
 }
 
 #[test]
 fn a_moved_session_returns_the_same_results_as_a_direct_session() {
-    let addresses = Addresses::take(2);
-    let dir = tempfile::Builder::new()
-        .prefix("differential-")
-        .tempdir()
-        .unwrap();
-    std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-    give_to_postgres(dir.path());
-    let at = [addresses.ip(0), addresses.ip(1)];
-    let data = dir.path().join("data");
-    plain::initdb(&data);
-    std::fs::write(
-        data.join("pg_hba.conf"),
-        "local all all trust\nhost all all 127.0.0.0/8 trust\n",
-    )
-    .unwrap();
-    let options = format!(
-        "-c listen_addresses={},{} -p {POSTGRES_PORT} -c unix_socket_directories={} -c fsync=off -c max_connections=100 \
-         -c log_min_messages=fatal",
-        at[0],
-        at[1],
-        dir.path().display()
-    );
-    plain::start(&data, &options);
-    let server = Server(data);
-
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let (first, count) = match number("SEED") {
-        Some(seed) => (seed, 1),
-        None => (0, number("STREAMS").unwrap_or(STREAMS)),
-    };
+    let (server, (first, count)) = (Server::start(), seeds());
     let (next, tally) = (AtomicU64::new(first), Tally::default());
     std::thread::scope(|scope| {
         for worker in 0..WORKERS {
-            let (next, tally, at) = (&next, &tally, at);
-            let place = dir.path().join(format!("proxy-{worker}"));
-            std::fs::create_dir(&place).unwrap();
+            let (next, tally, mut worker) = (&next, &tally, server.worker(worker, serde_json::json!({})));
             scope.spawn(move || {
-                let [user, direct, proxied] =
-                    ["user", "direct", "proxied"].map(|what| format!("{what}_{worker}"));
-                let mut admin = Session::open((at[0], POSTGRES_PORT), "postgres", "postgres");
-                admin.ask("CREATE ROLE other");
-                for text in [
-                    format!("CREATE ROLE {user} LOGIN"),
-                    format!("GRANT other TO {user}"),
-                    format!("CREATE DATABASE {direct}"),
-                    format!("CREATE DATABASE {proxied}"),
-                ] {
-                    let made = admin.ask(&text);
-                    assert_eq!(code(&made), None, "{}", told(&made));
-                }
-                let port = PROXY_PORT + 10 * u16::try_from(worker).unwrap();
-                let orders = ProxySetup {
-                    is_movable: true,
-                    ..ProxySetup::new(at[0], port, (at[1], POSTGRES_PORT))
-                };
-                let mut worker = Worker {
-                    user,
-                    direct,
-                    proxied,
-                    at,
-                    port,
-                    proxy: LoneProxy::start(&place, &orders),
-                    epoch: 1,
-                    clean: false,
-                    has_effects: false,
-                };
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     if seed >= first + count {

@@ -1,0 +1,434 @@
+//! Transaction pooling: several tenants share one server connection, and each gets the answers of a direct session.
+
+use super::{Message, POSTGRES_PORT, Server, Session, Step, Worker, code, field, seeds, shown, stream, told};
+use matriarch_chaos::companions::start_pgbouncer;
+use matriarch_chaos::lone_proxy::pooling;
+use serde_json::{Value, json};
+use std::io::{Read, Write};
+use std::time::Duration;
+
+const TENANTS: u64 = 3;
+
+fn options(changes: &[(&str, Value)]) -> Value {
+    let mut options = pooling(1);
+    changes
+        .iter()
+        .for_each(|(name, value)| options["pool"][name] = value.clone());
+    options
+}
+
+impl Session {
+    /// The first value of the last row, or the SQLSTATE.
+    fn value(&mut self, text: &str) -> String {
+        let answer = self.ask(text);
+        let row = answer.iter().rfind(|(kind, _)| *kind == b'D');
+        code(&answer)
+            .or(row.map(|(_, body)| String::from_utf8_lossy(&body[6..]).into_owned()))
+            .unwrap_or_default()
+    }
+
+    fn cancel(&self) {
+        let mut stream = std::net::TcpStream::connect(self.stream.peer_addr().unwrap()).unwrap();
+        stream
+            .write_all(&[&[0, 0, 0, 16, 4, 210, 22, 46][..], &self.key].concat())
+            .unwrap();
+        assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+    }
+}
+
+impl Worker {
+    fn pooled(&self) -> Session {
+        Session::open((self.at[0], self.port), &self.user, &self.proxied)
+    }
+
+    fn await_counter(&self, name: &str, least: u64) {
+        let is_reached = |_| {
+            std::thread::sleep(Duration::from_millis(20));
+            self.proxy.counter(name) >= least
+        };
+        assert!(
+            (0..1_500).any(is_reached),
+            "{name} is {}, not {least}",
+            self.proxy.counter(name)
+        );
+    }
+
+    /// Runs the steps of several tenants in turn, directly and through the pool. Returns the history up to the first difference.
+    fn compare(&mut self, streams: Vec<Vec<Step>>) -> Result<(), String> {
+        let direct = || Session::open((self.at[0], POSTGRES_PORT), &self.user, &self.direct);
+        let mut tenants: Vec<_> = streams
+            .into_iter()
+            .map(|steps| (steps.into_iter(), direct(), self.pooled()))
+            .collect();
+        let (mut history, mut turn) = (String::new(), 0);
+        while tenants
+            .iter()
+            .any(|(steps, direct, _)| steps.len() > 0 || direct.status != b'I')
+        {
+            let count = tenants.len();
+            let (steps, direct, pooled) = &mut tenants[turn];
+            let step = steps.next().unwrap_or_else(|| Step::Ask("ROLLBACK".to_owned()));
+            history += &format!("{turn}: {}\n", shown(&step));
+            let was_aborted = direct.status == b'E';
+            let answers = match &step {
+                Step::Ask(text) => [direct.ask(text), pooled.ask(text)],
+                Step::Say(messages) => [&mut *direct, pooled].map(|session| {
+                    session.send(messages);
+                    messages
+                        .iter()
+                        .filter(|(kind, _)| b"QS".contains(kind))
+                        .flat_map(|_| session.hear())
+                        .collect()
+                }),
+                Step::Meanwhile(text) if direct.status == b'I' => {
+                    [&self.direct, &self.proxied].map(|database| self.admin(database).ask(text))
+                }
+                _ => continue,
+            };
+            // A statement cannot be prepared again in an aborted transaction, so that error precedes any other.
+            let may_differ =
+                was_aborted && matches!(step, Step::Say(_)) && code(&answers[1]).as_deref() == Some("25P02");
+            let [expected, found] = answers.map(comparable);
+            if expected != found && !may_differ {
+                return Err(format!(
+                    "{history}directly: {}\npooled:   {}",
+                    told(&expected),
+                    told(&found)
+                ));
+            }
+            turn = (turn + usize::from(direct.status == b'I')) % count;
+        }
+        // Locks are released before the next streams begin.
+        for (_, direct, pooled) in &mut tenants {
+            drop([direct, pooled].map(|session| session.ask("DISCARD ALL")));
+        }
+        Ok(())
+    }
+
+    /// The histories of the random streams with a difference.
+    fn random_tenants(&mut self, count: u64) -> Vec<String> {
+        // A custom parameter that another session has used is empty instead of undefined.
+        self.admin("postgres").ask(&format!(
+            "ALTER ROLE {0} SET app.tenant = 'none'; ALTER ROLE {0} SET search_path = mine",
+            self.user
+        ));
+        let run = |seed: u64| {
+            self.has_effects = seed % 3 == 1;
+            self.clean();
+            // The proxy reads the new objects at once in a new epoch.
+            self.change_primary(false);
+            let streams = (0..TENANTS)
+                .map(|tenant| stream(seed * TENANTS + tenant))
+                .collect();
+            self.compare(streams)
+                .err()
+                .map(|history| format!("SEED={seed}\n{history}"))
+        };
+        (seeds().0..)
+            .take(count.try_into().unwrap())
+            .filter_map(run)
+            .collect()
+    }
+}
+
+/// Without notifications, whose timing differs, and without the place in PostgreSQL's source that raised an error.
+fn comparable(answer: Vec<Message>) -> Vec<Message> {
+    let short = |message: Message| match message.0 {
+        b'E' => (
+            b'E',
+            b"CM"
+                .map(|kind| field(std::slice::from_ref(&message), kind).unwrap())
+                .join(" ")
+                .into_bytes(),
+        ),
+        _ => message,
+    };
+    answer
+        .into_iter()
+        .filter(|(kind, _)| *kind != b'A')
+        .map(short)
+        .collect()
+}
+
+#[test]
+fn pooled_tenants_get_the_same_results_as_direct_sessions() {
+    let server = Server::start();
+    for (number, always_releases, count) in [
+        (0, false, seeds().1.div_ceil(TENANTS)),
+        (1, true, seeds().1.div_ceil(4 * TENANTS)),
+    ] {
+        let mut worker = server.worker(number, options(&[("always_releases", json!(always_releases))]));
+        let differences = worker.random_tenants(count);
+        assert!(
+            differences.is_empty(),
+            "{} of {count} differ:\n{}",
+            differences.len(),
+            differences[..differences.len().min(5)].join("\n\n")
+        );
+        // Pinning every session would pass too.
+        worker.await_counter("pool/assigned", 5 * TENANTS * count);
+        let [assigned, opened, pins, terminated] = ["assigned", "opened", "pins", "terminated"]
+            .map(|name| worker.proxy.counter(&format!("pool/{name}")));
+        println!(
+            "{} sessions: {assigned} changes of connection, {opened} to a new one; {pins} pins; {terminated} terminated",
+            count * TENANTS
+        );
+    }
+    if std::env::var_os("PGBOUNCER").is_some() {
+        let mut worker = server.worker(2, json!({}));
+        worker.port += 2;
+        let settings = "pool_mode = transaction\ndefault_pool_size = 1";
+        let _running = start_pgbouncer(
+            server.dir.path(),
+            (server.at[0], worker.port),
+            (server.at[0], POSTGRES_PORT),
+            &worker.user,
+            settings,
+        )
+        .unwrap();
+        println!(
+            "PgBouncer: {} of 100 groups of tenants differ",
+            worker.random_tenants(100).len()
+        );
+    }
+}
+
+/// Messages from a script: `P name=text`, `B name`, `C name`, `Q text` and `S`, separated by `|`.
+fn messages(script: &str) -> Step {
+    let message = |part: &str| match part.split_once(' ').unwrap_or((part, "")) {
+        ("P", rest) => vec![(b'P', rest.replacen('=', "\0", 1) + "\0\0\0")],
+        ("B", name) => vec![(b'B', format!("\0{name}\0\0\0\0\0\0\0")), (b'E', "\0".repeat(5))],
+        ("C", name) => vec![(b'C', format!("S{name}\0"))],
+        ("Q", text) => vec![(b'Q', format!("{text}\0"))],
+        _ => vec![(b'S', String::new())],
+    };
+    Step::Say(
+        script
+            .split('|')
+            .flat_map(message)
+            .map(|(kind, body)| (kind, body.into_bytes()))
+            .collect(),
+    )
+}
+
+#[test]
+fn state_follows_its_session_or_pins_it_within_the_limits() {
+    let server = Server::start();
+    let mut worker = server.worker(0, options(&[]));
+    prepared_statements_behave_as_on_one_connection(&mut worker);
+    a_cancel_request_reaches_only_its_session(&worker);
+    the_configuration_applies_unless_the_session_overrides_it(&worker);
+    sessions_without_a_connection_survive_a_failover(&mut worker);
+    tokio::runtime::Runtime::new()
+        .unwrap()
+        .block_on(the_server_decides_on_every_login(&worker));
+    unseen_state_never_reaches_another_session(
+        &mut server.worker(1, options(&[("pins_unknown_code", json!(false))])),
+    );
+    limits_end_in_clear_errors(
+        &server.worker(2, options(&[("pinned_connections", json!(1))])),
+        &server.worker(3, options(&[("wait_ms", json!(300))])),
+    );
+}
+
+fn prepared_statements_behave_as_on_one_connection(worker: &mut Worker) {
+    let long = format!("P =SELECT length('{}')|S", "x".repeat(100_000));
+    for script in [
+        &["P =SELECT 1|S", "B|S", "B|S", "P =nonsense|S", "B|S"][..],
+        &[&long, "B|S"],
+        &[
+            "P a=SELECT 1|S",
+            "C a|P a=SELECT 2|B a|S",
+            "B a|S",
+            "P a=SELECT 3|S",
+            "B a|S",
+        ],
+        &[
+            "P a=SELECT 1|S",
+            "P =nonsense|B a|C a|S|B a|S",
+            "Q SELECT 1/0|B a|S",
+        ],
+        &[
+            "P a=SELECT 1|P b=SELECT 2|S",
+            "Q BEGIN; DEALLOCATE a; COMMIT",
+            "B a|S",
+            "P =DEALLOCATE b|B|S",
+            "B b|S",
+        ],
+        &[
+            "P a=SELECT 1|S",
+            "P =DISCARD ALL|B|P a=SELECT 2|S",
+            "B a|S",
+            "Q DEALLOCATE a|P a=SELECT 3|S",
+            "B a|S",
+        ],
+        &[
+            "P a=INSERT INTO rows VALUES (1) RETURNING *|S",
+            "Q ALTER TABLE rows ADD x int",
+            "B a|S",
+            "Q BEGIN|B a|S",
+            "Q END",
+            "Q TABLE rows",
+        ],
+        &[
+            "P a=TABLE rows|S",
+            "Q DROP TABLE rows",
+            "B a|S",
+            "Q CREATE TABLE rows (n int, at timestamp)",
+            "B a|S",
+        ],
+        &[
+            "P a=SELECT pg_advisory_lock(1)|S",
+            "Q SELECT",
+            "B a|S",
+            "Q SELECT pg_advisory_unlock(1)",
+        ],
+        &[
+            "P a=SET work_mem = 777|S",
+            "Q RESET ALL",
+            "B a|S",
+            "Q SHOW work_mem",
+        ],
+        &[
+            "Q SET ROLE other",
+            "Q RESET ALL",
+            "Q SELECT current_user",
+            "Q RESET ROLE",
+            "Q SELECT current_user",
+        ],
+        &[
+            "Q CREATE FUNCTION f() RETURNS text RETURN set_config('new.name', 'x', false)",
+            "Q SELECT f()",
+            "Q SHOW new.name",
+        ],
+    ] {
+        worker.clean();
+        let other = vec![messages("C a|P a=SELECT 'other'|B a|P =SELECT 'other'|B|S"); script.len()];
+        if let Err(history) = worker.compare(vec![script.iter().map(|line| messages(line)).collect(), other])
+        {
+            panic!("{history}");
+        }
+    }
+    worker.clean();
+}
+
+fn a_cancel_request_reaches_only_its_session(worker: &Worker) {
+    let (mut first, mut second) = (worker.pooled(), worker.pooled());
+    let backend = first.value("SELECT pg_backend_pid()");
+    assert_eq!(second.value("SELECT pg_backend_pid()"), backend);
+    second.cancel();
+    assert_ne!(
+        first.value("SELECT pg_backend_pid()"),
+        backend,
+        "a backend that may still get the signal was passed on"
+    );
+    let mut admin = worker.admin(&worker.proxied);
+    admin.ask("SELECT pg_advisory_lock(7)");
+    first.ask("BEGIN");
+    first.send(&[(b'Q', b"SELECT pg_advisory_xact_lock(7); COMMIT\0".to_vec())]);
+    second.send(&[(b'Q', b"INSERT INTO rows VALUES (1)\0".to_vec())]);
+    // The counter may still show an earlier wait.
+    std::thread::sleep(Duration::from_millis(600));
+    worker.await_counter("pool/waiting", 1);
+    second.cancel();
+    assert_eq!(code(&second.hear()).as_deref(), Some("57014"));
+    drop(admin);
+    assert_eq!(code(&first.hear()), None);
+    assert_eq!(second.value("SELECT count(*) FROM rows"), "0");
+}
+
+fn the_configuration_applies_unless_the_session_overrides_it(worker: &Worker) {
+    let (mut follows, mut overrides, mut admin) =
+        (worker.pooled(), worker.pooled(), worker.admin("postgres"));
+    overrides.ask("SET TimeZone = 'Asia/Tokyo'");
+    for zone in ["Europe/Rome", "Europe/Oslo"] {
+        admin.ask(&format!("ALTER SYSTEM SET TimeZone = '{zone}'"));
+        admin.ask("SELECT pg_reload_conf()");
+        assert!((0..5_000).any(|_| {
+            assert_eq!(overrides.value("SHOW TimeZone"), "Asia/Tokyo");
+            follows.value("SHOW TimeZone") == zone
+        }));
+    }
+}
+
+fn sessions_without_a_connection_survive_a_failover(worker: &mut Worker) {
+    let (mut released, mut holding) = (worker.pooled(), worker.pooled());
+    released.ask("SET app.tenant = 'a'; SET ROLE other");
+    holding.ask("SET app.tenant = 'b'");
+    worker.change_primary(false);
+    assert_eq!(
+        code(&holding.hear()).as_deref(),
+        Some("57P01"),
+        "its value was not read back"
+    );
+    assert_eq!(
+        released.value("SELECT current_setting('app.tenant') || current_user"),
+        "aother"
+    );
+}
+
+async fn the_server_decides_on_every_login(worker: &Worker) {
+    let connect = async |password: &str| {
+        let target = format!(
+            "host={} port={} user=secret dbname=postgres password={password}",
+            worker.at[0], worker.port
+        );
+        let (client, connection) = tokio_postgres::connect(&target, tokio_postgres::NoTls)
+            .await
+            .ok()?;
+        tokio::spawn(connection);
+        Some(client)
+    };
+    let mut admin = worker.admin("postgres");
+    admin.ask("SET password_encryption = 'scram-sha-256'; CREATE ROLE secret LOGIN PASSWORD 'old'");
+    let mut clients = vec![connect("old").await.unwrap(), connect("old").await.unwrap()];
+    for change in [
+        "NOLOGIN",
+        "LOGIN VALID UNTIL '2001-01-01'",
+        "VALID UNTIL 'infinity' PASSWORD 'new'",
+    ] {
+        assert_eq!(admin.value(&format!("ALTER ROLE secret {change}")), "");
+        assert!(connect("old").await.is_none(), "{change}");
+    }
+    clients.push(connect("new").await.unwrap());
+    for client in clients.iter().rev() {
+        client.query("SELECT 1", &[]).await.unwrap();
+    }
+}
+
+fn unseen_state_never_reaches_another_session(worker: &mut Worker) {
+    worker.clean();
+    let (mut first, mut second) = (worker.pooled(), worker.pooled());
+    first.ask("CREATE FUNCTION run(text) RETURNS void LANGUAGE plpgsql AS 'BEGIN EXECUTE $1; END'");
+    let backend =
+        first.value("SELECT run('SET hidden.tenant = 1'), nextval('counter'); SELECT pg_backend_pid()");
+    assert_eq!(
+        second.value("SELECT pg_backend_pid() || current_setting('hidden.tenant')"),
+        backend
+    );
+    for state in [
+        "CREATE TEMP TABLE t ()",
+        "SELECT pg_advisory_lock(1)",
+        "LISTEN x",
+        "PREPARE p AS SELECT",
+    ] {
+        let mut owner = worker.pooled();
+        let backend = owner.value(&format!("SELECT run('{state}'); SELECT pg_backend_pid()"));
+        assert_ne!(second.value("SELECT pg_backend_pid()"), backend, "{state}");
+        assert_eq!(owner.value("SELECT pg_backend_pid()"), backend, "{state}");
+    }
+    first.ask("SELECT nextval('counter')");
+    assert_eq!(second.value("SELECT lastval()"), "55000");
+}
+
+fn limits_end_in_clear_errors(one_pin: &Worker, short_wait: &Worker) {
+    let [mut pinned, mut excess, mut other] = [(); 3].map(|()| one_pin.pooled());
+    pinned.ask("LISTEN x");
+    excess.ask("LISTEN x");
+    assert_eq!(other.value("SELECT 1"), "1");
+    assert_eq!(code(&excess.hear()).as_deref(), Some("53300"));
+    assert_eq!(pinned.value("SELECT pg_listening_channels()"), "x");
+    let (mut busy, mut waiting) = (short_wait.pooled(), short_wait.pooled());
+    busy.ask("BEGIN");
+    assert_eq!(waiting.value("SELECT 1"), "53300");
+}

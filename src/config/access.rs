@@ -1,0 +1,145 @@
+//! `proxy.access`: which clients may connect to the proxy, by their real address.
+
+use super::allowlist::Allowed;
+use super::problem::Invalid;
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
+
+/// PostgreSQL truncates the names in a startup packet to this many bytes.
+const NAME_BYTES: usize = 63;
+
+/// One line, in the format of pg_hba.conf with the method `allow` or `reject`. Empty lists and `None` match everything.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AccessRule {
+    is_encrypted: Option<bool>,
+    databases: Vec<String>,
+    users: Vec<String>,
+    network: Option<(IpAddr, u8)>,
+    allows: bool,
+}
+
+impl AccessRule {
+    /// Parses a line.
+    ///
+    /// # Errors
+    /// What is wrong, with an example.
+    pub fn parse(line: &str) -> Result<Self, Invalid> {
+        let invalid = |why: &str| {
+            Invalid(format!(
+                "invalid line \"{line}\": {why}. Hint: use a line such as \"host all app 10.0.0.0/24 allow\""
+            ))
+        };
+        let [kind, databases, users, address, method] = line.split_whitespace().collect::<Vec<_>>()[..]
+        else {
+            return Err(invalid(
+                "expected a connection type, databases, users, an address and a method",
+            ));
+        };
+        let names = |list: &str, keywords: &[&str]| {
+            let names: Vec<String> = list.split(',').map(str::to_owned).collect();
+            let is_special = |name: &String| {
+                name.is_empty()
+                    || name.starts_with(['+', '@', '/'])
+                    || name.contains('"')
+                    || keywords.contains(&&**name)
+            };
+            match names.iter().any(is_special) {
+                true => Err(invalid("only unquoted names and the keyword all are supported")),
+                false if names.iter().any(|name| name == "all") => Ok(Vec::new()),
+                false => Ok(names),
+            }
+        };
+        Ok(Self {
+            is_encrypted: match kind {
+                "host" => None,
+                "hostssl" | "hostnossl" => Some(kind == "hostssl"),
+                _ => return Err(invalid("the connection type must be host, hostssl or hostnossl")),
+            },
+            databases: names(databases, &["sameuser", "samerole", "samegroup", "replication"])?,
+            users: names(users, &[])?,
+            network: match Allowed::parse(address) {
+                _ if address == "all" => None,
+                Ok(Allowed::Network(network)) => Some((network.addr(), network.prefix_len())),
+                _ => return Err(invalid("the address must be an IP address, a network or all")),
+            },
+            allows: match method {
+                "allow" | "reject" => method == "allow",
+                _ => {
+                    return Err(invalid(
+                        "the method must be allow or reject, because the server authenticates the client",
+                    ));
+                }
+            },
+        })
+    }
+
+    /// Whether the first matching rule allows a client; without any rules, all are allowed. `login` is the user and the database. If
+    /// they cannot be read, a rule with names matches only if it rejects.
+    pub fn admit(rules: &[Self], from: IpAddr, is_encrypted: bool, login: Option<(&str, &str)>) -> bool {
+        let (user, database) = login.unzip();
+        let matches = |rule: &&Self| {
+            let lists = |names: &[String], name: Option<&str>| {
+                let is_listed = |name: &str| {
+                    names
+                        .iter()
+                        .any(|listed| listed.bytes().take(NAME_BYTES).eq(name.bytes().take(NAME_BYTES)))
+                };
+                names.is_empty() || name.map_or(!rule.allows, is_listed)
+            };
+            rule.is_encrypted.is_none_or(|wanted| wanted == is_encrypted)
+                && rule.network.is_none_or(|(address, prefix)| {
+                    IpNet::new(address, prefix).is_ok_and(|network| network.contains(&from))
+                })
+                && lists(&rule.users, user)
+                && lists(&rule.databases, database)
+        };
+        rules
+            .iter()
+            .find(matches)
+            .map_or(rules.is_empty(), |rule| rule.allows)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_matching_line_decides() {
+        let rules = [
+            "host all admin 10.0.0.0/24 reject",
+            "hostssl all all 10.0.0.0/16 allow",
+            "host shop,wiki app all allow",
+        ]
+        .map(|line| AccessRule::parse(line).unwrap());
+        for (from, is_encrypted, login, expected) in [
+            ("10.0.0.1", true, Some(("admin", "shop")), false),
+            ("10.0.1.1", true, Some(("admin", "shop")), true),
+            ("10.0.1.1", false, Some(("admin", "shop")), false),
+            ("::1", false, Some(("app", "wiki")), true),
+            ("10.0.0.1", true, None, false),
+            ("10.0.1.1", true, None, true),
+            ("::1", true, None, false),
+        ] {
+            assert_eq!(
+                AccessRule::admit(&rules, from.parse().unwrap(), is_encrypted, login),
+                expected,
+                "{from} {login:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn what_only_the_server_can_evaluate_is_refused() {
+        for line in [
+            "host all +staff all reject",
+            "host sameuser all all reject",
+            "host all all samenet reject",
+            "host all all all md5",
+            "local all all allow",
+        ] {
+            assert!(AccessRule::parse(line).is_err(), "{line}");
+        }
+    }
+}

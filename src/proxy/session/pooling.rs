@@ -1,0 +1,202 @@
+//! What the tracker does in addition for a pooled session, which may give up its connection whenever it is idle.
+
+use super::backend::BackendState;
+use super::effects::Effects;
+use super::examination::{Examined, Scope};
+use super::final_error::error;
+use super::frame::{encode, first_message, split_string};
+use super::marks::Fixed;
+use super::restoration::Restoration;
+use super::state::SessionState;
+use super::tracker::SessionTracker;
+use std::collections::BTreeSet;
+
+/// The kinds of objects whose creation or change makes a database's [`Effects`] outdated, as they appear in command tags.
+const DEFINITIONS: [&[u8]; 8] = [
+    b"FUNCTION",
+    b"PROCEDURE",
+    b"ROUTINE",
+    b"VIEW",
+    b"RULE",
+    b"POLICY",
+    b"TRIGGER",
+    b"EXTENSION",
+];
+
+/// The part of a [`BackendState`] that only pooled sessions have.
+#[derive(Debug, Default)]
+pub(super) struct PoolingState {
+    /// The reported settings that the session has set itself, in lower case.
+    pub(super) own: BTreeSet<Box<[u8]>>,
+    /// Another reported setting has changed, either by a reload or by code that was not seen.
+    pub(super) has_unexplained_change: bool,
+    /// The session's statements that this connection has prepared.
+    pub(super) prepared: BTreeSet<Box<[u8]>>,
+    /// Those of which it has only the name.
+    pub(super) placeholders: BTreeSet<Box<[u8]>>,
+    /// The unnamed statement is too long to be kept, and has not been executed.
+    pub(super) awaits_execution: bool,
+    /// The session has created or changed one of the [`DEFINITIONS`].
+    pub(super) has_defined: bool,
+    pub(super) restoration: Restoration,
+}
+
+/// What the server must be asked before a connection changes hands. `suspected` comes from [`SessionTracker::suspected_scope`].
+pub fn required_scope(suspected: Option<Scope>, effects: &Effects) -> Option<Scope> {
+    if effects.is_empty() {
+        suspected
+    } else {
+        Some(Scope::All)
+    }
+}
+
+/// The response to requests that are canceled before any server has seen them; `None` unless they are exactly one query.
+pub fn canceled_while_waiting(mut requests: &[u8]) -> Option<Vec<u8>> {
+    loop {
+        let (kind, body) = first_message(requests)?;
+        requests = requests.get(5 + body.len()..)?;
+        if matches!(kind, b'Q' | b'S' | b'F') {
+            let canceled = error("ERROR", "57014", "canceling statement due to user request", []);
+            return requests
+                .is_empty()
+                .then(|| [canceled, encode(b'Z', &[b"I"])].concat());
+        }
+    }
+}
+
+impl SessionTracker {
+    /// Tracks everything that pooling needs. Has to be called at the beginning.
+    pub fn enable_pooling(&mut self) {
+        self.requests.get_or_insert_default().keeps_unnamed = true;
+        self.server.pooling = Some(Box::default());
+    }
+
+    /// Whether the session is between two transactions.
+    pub fn is_releasable(&self) -> bool {
+        let awaits_execution = self
+            .server
+            .pooling
+            .as_ref()
+            .is_some_and(|pooling| pooling.awaits_execution);
+        self.is_idle() && !self.has_pending_request() && !awaits_execution && !self.has_terminated()
+    }
+
+    /// Whether it will never be known again when the session is idle.
+    pub fn is_lost(&self) -> bool {
+        self.queue.is_lost()
+    }
+
+    /// Whether the session has created or changed a function, view or similar object since the last call.
+    pub fn take_definitions(&mut self) -> bool {
+        self.server
+            .pooling
+            .as_mut()
+            .is_some_and(|pooling| std::mem::take(&mut pooling.has_defined))
+    }
+
+    /// What the session's own requests make it necessary to read back.
+    pub fn suspected_scope(&self) -> Option<Scope> {
+        let mut others = self.server.marks;
+        others.remove(Fixed::Role);
+        others.remove(Fixed::Settings);
+        if others.first().is_some()
+            || self
+                .server
+                .pooling
+                .as_ref()
+                .is_some_and(|pooling| pooling.has_unexplained_change)
+        {
+            return Some(Scope::All);
+        }
+        (self.server.marks != others || self.server.changed().any(|name| name.contains(&b'.')))
+            .then_some(Scope::Named)
+    }
+
+    /// Replaces the tracked state with what the server has listed, and returns what the next connection needs.
+    ///
+    /// # Errors
+    /// The session has state that pins it to its connection.
+    pub fn correct(&mut self, mut found: Examined) -> Result<SessionState, Fixed> {
+        if let Some(why) = found.fixed {
+            return Err(why);
+        }
+        if let Some(pooling) = self.server.pooling.as_ref().filter(|_| found.scope == Scope::All) {
+            let expected = &pooling.prepared | &pooling.placeholders;
+            if !found.statements.is_subset(&expected) {
+                return Err(Fixed::Statements);
+            }
+            for name in expected
+                .difference(&found.statements)
+                .filter(|name| !name.is_empty())
+            {
+                self.server.closed(name);
+            }
+        }
+        // The role comes last, because it may lack the privilege for a setting. `none` may differ from the user's default.
+        let none = || (Box::from(&b"role"[..]), Box::from(&b"SET ROLE NONE"[..]));
+        found.settings.extend(
+            found
+                .role
+                .or_else(|| self.server.marks.has(Fixed::Role).then(none)),
+        );
+        self.server.replace_settings(found.settings);
+        self.movable_if_examined()
+    }
+
+    /// What the next session has to know about the connection that this one leaves.
+    pub fn vacated(&self) -> BackendState {
+        let mut server = BackendState::default();
+        (server.key, server.parameters) = (self.server.key.clone(), self.server.parameters.clone());
+        server
+    }
+
+    /// Whether the session's statements mean the same on this connection. After a major upgrade, user-defined types have other OIDs.
+    pub fn fits(&self, server: &BackendState) -> bool {
+        fn major(server: &BackendState) -> Option<&[u8]> {
+            server.parameters.get(b"server_version")?.get(..2)
+        }
+        server.parameters == self.server.parameters
+            || major(server) == major(&self.server)
+            || !self
+                .server
+                .statements()
+                .any(|one| one.description.has_user_types())
+    }
+
+    /// Processes the body of a ParameterStatus.
+    pub(super) fn parameter_reported(&mut self, body: &[u8]) {
+        let Some((pooling, (name, _))) = self
+            .server
+            .pooling
+            .as_mut()
+            .zip(split_string(body))
+            .filter(|_| self.server.status.is_some())
+        else {
+            return;
+        };
+        pooling.has_unexplained_change |= !pooling.own.contains(&*name.to_ascii_lowercase());
+        // Statements are kept in the encoding in which the client sent them.
+        let is_ascii = |parse: &[u8]| parse.split(|byte| *byte == 0).take(2).all(<[u8]>::is_ascii);
+        if name == b"client_encoding" {
+            pooling.has_unexplained_change = true;
+            if !self.server.statements().all(|one| is_ascii(&one.parse)) {
+                self.server.marks.add(Fixed::Unreadable);
+            }
+        }
+    }
+
+    /// Processes the body of a CommandComplete.
+    pub(super) fn command_completed(&mut self, body: &[u8]) {
+        let Some((pooling, (tag, _))) = self.server.pooling.as_mut().zip(split_string(body)) else {
+            return;
+        };
+        pooling.awaits_execution = false;
+        let object = tag
+            .strip_prefix(b"CREATE ")
+            .or_else(|| tag.strip_prefix(b"ALTER "));
+        pooling.has_defined |= object.is_some_and(|object| DEFINITIONS.contains(&object));
+        if matches!(tag, b"DEALLOCATE ALL" | b"DISCARD ALL") {
+            self.server.forget_statements();
+        }
+    }
+}
