@@ -268,7 +268,10 @@ impl Handshake {
             return Err(Some(refusal));
         }
         if *request == ConnectionRequest::Startup
-            && !self.is_admitted(self.client.stream.is_encrypted(), server::identity(packet))
+            && !self.is_admitted(
+                self.client.stream.is_encrypted(),
+                server::identity(packet).filter(|_| has_utf8_database(packet)),
+            )
         {
             return Err(Some(Refusal::Access));
         }
@@ -395,6 +398,11 @@ fn is_replication(startup: &[u8]) -> bool {
         value.to_ascii_lowercase().as_str(),
         "" | "0" | "f" | "false" | "n" | "no" | "of" | "off"
     )
+}
+
+/// Whether the database in a StartupMessage can be compared with the names in the node file.
+fn has_utf8_database(startup: &[u8]) -> bool {
+    startup_option(startup, b"database").is_none_or(|name| str::from_utf8(name).is_ok())
 }
 
 fn garbage<T>(counters: &Counters) -> Option<T> {

@@ -98,9 +98,9 @@ impl Refusal {
             Self::Replication => Some(
                 "pg_hba.conf sees only the proxy's address. Connect directly to the PostgreSQL port, or set proxy.allow_replication.",
             ),
-            Self::PoolTimeout => {
-                Some("The query was not executed. See proxy.query_wait_timeout and proxy.default_pool_size.")
-            }
+            Self::PoolTimeout => Some(
+                "The query was not executed. See proxy.query_wait_timeout, proxy.default_pool_size and proxy.max_server_connections.",
+            ),
             Self::ReplicaGone | Self::CanceledWaiting => {
                 Some("The query was not executed. Reconnect to the database.")
             }

@@ -256,6 +256,20 @@ async fn find_primary(
         }
         let Some(primary) = now.rw.clone() else {
             let Some(next) = now.next.clone().filter(|next| tried.as_ref() != Some(next)) else {
+                if let Some(early) = early
+                    .as_ref()
+                    .filter(|early| now.epoch > old.epoch && now.next.as_ref() == Some(&early.endpoint))
+                {
+                    // The scan then runs while the new primary waits for its standbys; its result is kept.
+                    let elsewhere = routes.when(|routes| routes.epoch != now.epoch);
+                    tokio::select! {
+                        _ = is_allowed(proxy, &early.endpoint, now.epoch, &session.state) => {}
+                        _ = elsewhere => {}
+                    }
+                    if routes.latest_and_update() != now {
+                        continue;
+                    }
+                }
                 routes.changed().await.map_err(|_| MoveError::Timeout)?;
                 continue;
             };
@@ -325,7 +339,8 @@ async fn continue_at(
             None => log_in(proxy, primary, at, session).await,
         }
     };
-    let (logged_in, allowed) = tokio::join!(login_attempt, is_allowed(proxy, now, &session.state));
+    let allowed = is_allowed(proxy, now.primary().unwrap_or(primary), now.epoch, &session.state);
+    let (logged_in, allowed) = tokio::join!(login_attempt, allowed);
     allowed?;
     let (stream, state) = logged_in?;
     let server = ServerConnection {
@@ -414,13 +429,14 @@ pub(super) async fn examine(
 /// Checks that no object of the database can have left state in the session that is not restored.
 async fn is_allowed(
     proxy: &ProxyState,
-    now: &Routes,
+    primary: &Endpoint,
+    epoch: Epoch,
     session: &SessionState,
 ) -> Result<(), Option<LoginError>> {
     let (_, database) = server::identity(session.startup()).ok_or(None)?;
     let scan = Scan {
-        server: now.primary().ok_or(None)?.clone(),
-        epoch: now.epoch,
+        server: primary.clone(),
+        epoch,
         database: database.to_owned(),
         is_old_primary: false,
     };

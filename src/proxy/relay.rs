@@ -16,7 +16,9 @@ use super::logins::Login;
 use super::moving::{self, MoveCause, MoveError, MoveOutcome, Moved, MovingSession, OldConnection};
 use super::pool::{PoolStep, PooledSession};
 use super::server::ServerConnection;
-use super::session::{Fixed, Forward, Insertion, SessionState, SessionTracker, with_insertions};
+use super::session::{
+    Fixed, Forward, Insertion, SessionState, SessionTracker, first_message, with_insertions,
+};
 use super::session_end::End;
 use super::state::{Counters, ProxyState, Registration};
 use super::stream::Stream;
@@ -130,9 +132,12 @@ impl Future for Relay {
 
 impl Relay {
     /// Takes over what was read before: the server's first answer and the client's bytes since.
-    pub(crate) fn begin(&mut self, mut answer: Vec<u8>, inbox: Vec<u8>) -> Result<(), End> {
+    pub(crate) fn begin(&mut self, mut answer: Vec<u8>, mut inbox: Vec<u8>) -> Result<(), End> {
         self.counters.bytes_out.add(answer.len());
         self.counters.bytes_in.add(inbox.len());
+        if self.awaits_admission() {
+            self.inbox = std::mem::take(&mut inbox);
+        }
         let insertions = self.track_client(&inbox)?;
         let forward = self.track_server(&mut answer).ok_or(End::ProtocolViolation)?;
         answer.truncate(forward.length);
@@ -152,14 +157,16 @@ impl Relay {
     /// Reacts to a change of routes, lease or shutdown state.
     fn check_signal(&mut self) -> Option<End> {
         let was_cancelled = self.registration.signal.was_cancelled();
+        let is_between = self.is_detached() || matches!(self.suspension, Some(Suspension::Pool(_)));
+        if was_cancelled
+            && is_between
+            && let Err(end) = self.cancel_waiting()
+        {
+            return Some(end);
+        }
         if self.is_detached() {
-            let end = if was_cancelled {
-                self.cancel_waiting().err()
-            } else {
-                None
-            };
             let ends = |at_once: &bool| *at_once || self.inbox.is_empty();
-            return end.or(self.proxy.stopping.latest().filter(ends).map(|_| End::Stopping));
+            return self.proxy.stopping.latest().filter(ends).map(|_| End::Stopping);
         }
         if was_cancelled && let Some(tracker) = &mut self.tracker {
             tracker.cancel_sent();
@@ -343,11 +350,21 @@ impl Relay {
         if self.pooled.is_some() && self.advance_pool(context)? {
             return Poll::Ready(Ok(()));
         }
-        if self.is_detached() || matches!(self.suspension, Some(Suspension::Move(..))) {
-            return self.fill_inbox(context);
+        let is_suspended = matches!(self.suspension, Some(Suspension::Move(..) | Suspension::Pool(_)));
+        if !is_suspended
+            && self.awaits_admission()
+            && let Some((b'p', body)) = first_message(&self.inbox)
+        {
+            let answer: Vec<u8> = self.inbox.drain(..5 + body.len()).collect();
+            self.client
+                .login
+                .iter()
+                .for_each(|login| login.set_waiting_for_client(false));
+            self.to_server = answer;
+            return Poll::Ready(Ok(()));
         }
-        if matches!(self.suspension, Some(Suspension::Pool(_))) {
-            return Poll::Pending;
+        if is_suspended || self.is_detached() || self.awaits_admission() {
+            return self.fill_inbox(context);
         }
         if let Some(told) = &mut self.client.finished {
             if !*told {
@@ -364,6 +381,7 @@ impl Relay {
             if self.suspension.is_some() {
                 return Poll::Pending;
             }
+            self.pooled.iter_mut().for_each(|pooled| pooled.note_request());
             tracker
                 .forward(&mut self.inbox, &mut self.to_server, &mut self.to_client)
                 .map_err(|_| End::ProtocolViolation)?;
@@ -420,13 +438,20 @@ impl Relay {
         })
     }
 
-    /// Reads requests that cannot be forwarded yet. Those of a client that disconnects meanwhile are not executed.
+    /// Reads requests that cannot be forwarded yet. Those of a pooled client that disconnects meanwhile are not executed.
     fn fill_inbox(&mut self, context: &mut Context<'_>) -> Poll<Result<(), End>> {
         if self.inbox.len() >= BUFFER {
             return Poll::Pending;
         }
         SHARED.with_borrow_mut(|shared| {
             let bytes = ready!(read(&mut self.client.stream, shared, context));
+            // The end of the stream is read again after the move.
+            if self.pooled.is_none()
+                && bytes.as_ref().is_ok_and(|bytes| bytes.is_empty())
+                && self.inbox.first().is_some_and(|kind| *kind != b'X')
+            {
+                return Poll::Pending;
+            }
             let bytes = bytes.ok().filter(|bytes| !bytes.is_empty()).ok_or(End::Closed)?;
             self.counters.bytes_in.add(bytes.len());
             self.inbox.extend_from_slice(bytes);
@@ -600,6 +625,9 @@ fn write_or_keep(
     kept: &mut Vec<u8>,
     context: &mut Context<'_>,
 ) -> Poll<Result<(), End>> {
+    if bytes.is_empty() {
+        return Poll::Ready(Ok(()));
+    }
     let written = match write(to, bytes, context) {
         Poll::Ready(Ok(written)) => written,
         Poll::Ready(Err(_)) => return Poll::Ready(Err(End::Closed)),

@@ -216,11 +216,8 @@ pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) 
     };
     let endpoint = |name: &MemberName| info(name).and_then(|info| info.door().cloned());
     let held = state.primacy.held().filter(|(_, epoch)| *epoch == state.epoch);
-    let is_silent =
-        facts.loop_at.since(facts.last_seen.max(facts.begun)) >= state.ttl_ms.max(facts.settings.ttl_ms);
-    let is_isolated = is_silent && facts.writer_lease.until <= facts.loop_at;
     let rw = held
-        .filter(|(holder, epoch)| !is_isolated && gate(facts, heard, holder) == Some(*epoch))
+        .filter(|(holder, epoch)| gate(facts, heard, holder) == Some(*epoch))
         .and_then(|(holder, _)| info(holder));
     let next = if rw.is_none() { next(state) } else { None };
     // A log-in at a pooler says nothing about the server behind it, so no session logs in there early.
@@ -263,7 +260,7 @@ pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) 
         epoch: state.epoch,
         rw: rw.and_then(|info| info.door().cloned()),
         ro,
-        is_isolated,
+        is_isolated: false,
         all: all.flatten().collect(),
         peers: others.filter_map(peer).collect(),
         next: next.and_then(|info| info.postgres.clone()),
@@ -272,6 +269,24 @@ pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) 
         behind: rw
             .filter(|info| info.pooler.is_some())
             .and_then(|info| info.postgres.clone()),
+    }
+}
+
+/// Detects that this node is cut off from the cluster. Time in which the daemon itself did not run shows nothing about that.
+#[derive(Default)]
+pub(super) struct Isolation {
+    running_since: Moment,
+    loop_at: Moment,
+}
+
+impl Isolation {
+    /// Whether the node has had no contact with a leader for one `ttl`, and knows no valid lease.
+    pub(super) fn observe(&mut self, facts: &Facts) -> bool {
+        let (now, ttl_ms) = (facts.loop_at, facts.state.ttl_ms.max(facts.settings.ttl_ms));
+        if now.since(std::mem::replace(&mut self.loop_at, now)) > ttl_ms / 2 {
+            self.running_since = now;
+        }
+        now.since(facts.last_seen.max(self.running_since)) >= ttl_ms && facts.writer_lease.until <= now
     }
 }
 
@@ -437,18 +452,21 @@ mod tests {
 
     #[test]
     fn a_node_without_a_leader_and_a_lease_sends_writers_elsewhere() {
-        let mut facts = seen_by_node1();
-        facts.loop_at = NOW.plus(60_000);
-        facts.writer_lease.until = Moment(u64::MAX);
-        assert!(!routes(&facts, None, None).is_isolated, "the cluster is paused");
-        facts.writer_lease.until = NOW;
-        let found = routes(&facts, None, None);
-        assert!(found.is_isolated && found.rw.is_none());
-        facts.last_seen = facts.loop_at;
+        let after_a_minute = |step_ms, until, has_leader: bool| {
+            let (mut facts, mut isolation) = (seen_by_node1(), Isolation::default());
+            facts.writer_lease.until = until;
+            (0..=60_000).step_by(step_ms).any(|ms| {
+                (facts.loop_at, facts.last_seen) = (NOW.plus(ms), NOW.plus(ms * u64::from(has_leader)));
+                isolation.observe(&facts)
+            })
+        };
+        assert!(after_a_minute(100, NOW, false));
         assert!(
-            !routes(&facts, None, None).is_isolated,
-            "a failover is in progress"
+            !after_a_minute(100, Moment(u64::MAX), false),
+            "the cluster is paused"
         );
+        assert!(!after_a_minute(100, NOW, true), "a failover is in progress");
+        assert!(!after_a_minute(60_000, NOW, false), "the daemon was frozen");
     }
 
     #[test]

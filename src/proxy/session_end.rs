@@ -82,11 +82,10 @@ impl Relay {
         self.server.stream.close_with(&[]);
     }
 
-    /// Ends an idle session with this error.
+    /// Ends a pooled session with this error.
     pub(crate) fn dismiss(&mut self, error: Vec<u8>) -> End {
-        if self.tracker.is_some() {
-            self.to_client.extend(error);
-            self.client.stream.close_with(&self.to_client);
+        if self.tracker.is_some() && self.can_send_error() {
+            self.client.stream.close_with(&error);
         }
         End::Closed
     }

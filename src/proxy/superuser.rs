@@ -57,6 +57,8 @@ const MAX_OBJECTS: u16 = 20_000;
 const SCAN_VALID_MS: u64 = 5_000;
 /// How long the connection of a scan stays open if sessions have to be examined again. A switchover waits for it.
 const SCAN_LINGER: Duration = Duration::from_millis(50);
+/// The interval at which a scan asks whether its server has been promoted.
+const PROMOTION_POLL: Duration = Duration::from_millis(10);
 /// The `application_name` of the other connections.
 const APPLICATION: &str = "matriarch proxy";
 
@@ -158,11 +160,14 @@ impl SuperuserConnections {
             let (_, cell) = all.entry(scan.clone()).or_insert_with(|| (now, Arc::default()));
             cell.clone()
         };
-        let scanning = cell.get_or_try_init(async || match self::scan(proxy, scan).await {
-            // The query is expensive, so a failure is a result too.
-            Err(ScanError::Failed) => Ok(Arc::new(unread_effects())),
-            scanned => scanned.map(Arc::new),
-        });
+        let scanning =
+            cell.get_or_try_init(
+                async || match self::scan(proxy, scan, !scan.is_old_primary).await {
+                    // The query is expensive, so a failure is a result too.
+                    Err(ScanError::Failed) => Ok(Arc::new(unread_effects())),
+                    scanned => scanned.map(Arc::new),
+                },
+            );
         scanning.await.ok().cloned()
     }
 
@@ -233,8 +238,12 @@ pub(crate) fn unread_effects() -> Effects {
     unknown
 }
 
-/// Reads what the objects of a database can leave in a session.
-pub(crate) async fn scan(proxy: &ProxyState, scan: &Scan) -> Result<Effects, ScanError> {
+/// Reads what the objects of a database can leave in a session. `awaits_promotion`: the server may still be a standby.
+pub(crate) async fn scan(
+    proxy: &ProxyState,
+    scan: &Scan,
+    awaits_promotion: bool,
+) -> Result<Effects, ScanError> {
     let asker = proxy
         .options
         .latest()
@@ -251,6 +260,14 @@ pub(crate) async fn scan(proxy: &ProxyState, scan: &Scan) -> Result<Effects, Sca
         if server.is_none() && !is_primary(&client).await {
             continue;
         }
+        let promoted = async {
+            while awaits_promotion && !client.is_closed() && !is_primary(&client).await {
+                tokio::time::sleep(PROMOTION_POLL).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, promoted)
+            .await
+            .map_err(|_| ScanError::Unreachable)?;
         let read = tokio::time::timeout(2 * TIMEOUT, read_effects(&client)).await;
         let failure = if client.is_closed() {
             ScanError::Unreachable

@@ -62,6 +62,7 @@ pub struct ProxySupervisor {
 struct SentState {
     heard_at: Moment,
     listens: bool,
+    isolation: routing::Isolation,
     options: Option<ProxyOptions>,
     routes: Option<Routes>,
     lease: Option<messages::Lease>,
@@ -232,7 +233,10 @@ impl ProxySupervisor {
             sent.lease = Some(lease);
             orders.push(Request::Lease(lease));
         }
-        let routes = routing::routes(&facts, gate.as_ref(), section.max_lag);
+        let mut routes = routing::routes(&facts, gate.as_ref(), section.max_lag);
+        if sent.isolation.observe(&facts) {
+            (routes.rw, routes.is_isolated) = (None, true);
+        }
         if sent.routes.as_ref() != Some(&routes) {
             sent.routes = Some(routes.clone());
             orders.push(Request::Routes(routes));

@@ -188,9 +188,13 @@ impl Server {
         let pids = value(&admin, pids).await.unwrap();
         if planned {
             proxy.lead(1, None, Some(new));
-            // A session logs in at the next primary once its state is known.
-            for case in cases.iter().filter(|case| case.moves.0) {
-                await_value(&admin, &format!("{backends} AND datname = '{}'", case.name), "2").await;
+            // A session with a request logs in at the next primary once its state is known.
+            for (_, (name, _, client)) in cases.iter().zip(&sessions).filter(|(case, _)| case.moves.0) {
+                let own = format!("{backends} AND datname = '{name}'");
+                tokio::select! {
+                    () = await_value(&admin, &own, "2") => {}
+                    () = async { while client.batch_execute("").await.is_ok() {} } => panic!("{name} has ended"),
+                }
             }
         }
         proxy.lead(2, Some(new), None);

@@ -403,7 +403,7 @@ async fn more_clients_than_max_connections_keep_their_state_on_both_ports() {
     assert!(format!("{refused:?}").contains("proxy.access"), "{refused:?}");
     let (mut writers, mut readers) = (Vec::new(), Vec::new());
     for (number, node) in cluster.nodes.iter().cycle().take(120).enumerate() {
-        writers.push(settled(node, number).await);
+        writers.push(settled(node, number + 6).await);
         let target = format!(
             "host={} port=15001 user=postgres password={}",
             node.ip,

@@ -246,7 +246,8 @@ struct Session {
 }
 
 impl Session {
-    fn open(at: (Ipv4Addr, u16), user: &str, database: &str) -> Self {
+    /// Sends the StartupMessage.
+    fn start(at: (Ipv4Addr, u16), user: &str, database: &str) -> Self {
         let stream = TcpStream::connect(at).expect("it listens");
         stream.set_read_timeout(Some(ANSWER)).unwrap();
         stream.set_nodelay(true).unwrap();
@@ -263,6 +264,11 @@ impl Session {
             .stream
             .write_all(&[head, options.into_bytes()].concat())
             .unwrap();
+        session
+    }
+
+    fn open(at: (Ipv4Addr, u16), user: &str, database: &str) -> Self {
+        let mut session = Self::start(at, user, database);
         let welcome = session.hear();
         assert_eq!(session.status, b'I', "{}", told(&welcome));
         session

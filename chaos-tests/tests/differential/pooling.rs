@@ -216,6 +216,7 @@ fn state_follows_its_session_or_pins_it_within_the_limits() {
     let server = Server::start();
     let mut worker = server.worker(0, options(&[]));
     prepared_statements_behave_as_on_one_connection(&mut worker);
+    unusual_requests_neither_pin_nor_end_a_session(&worker);
     a_cancel_request_reaches_only_its_session(&worker);
     the_configuration_applies_unless_the_session_overrides_it(&worker);
     sessions_without_a_connection_survive_a_failover(&mut worker);
@@ -310,6 +311,36 @@ fn prepared_statements_behave_as_on_one_connection(worker: &mut Worker) {
         }
     }
     worker.clean();
+}
+
+fn unusual_requests_neither_pin_nor_end_a_session(worker: &Worker) {
+    let (mut first, mut second) = (worker.pooled(), worker.pooled());
+    // asyncpg prepares without a Sync.
+    first.send(&[
+        (b'P', b"a\0\0\0\0".to_vec()),
+        (b'D', b"Sa\0".to_vec()),
+        (b'H', Vec::new()),
+    ]);
+    first.stream.read_exact(&mut [0; 17]).unwrap();
+    assert_eq!(
+        first.value("SELECT pg_backend_pid()"),
+        second.value("SELECT pg_backend_pid()")
+    );
+    let Step::Say(deep) = messages(&("C b|".repeat(5_000) + "B a|S")) else {
+        panic!()
+    };
+    assert_eq!(code(&first.say(&deep)), None);
+    worker
+        .admin("postgres")
+        .ask(&format!("CREATE ROLE admin SUPERUSER ROLE {}", worker.user));
+    first.ask("SET ROLE admin; SET session_replication_role = replica");
+    assert_eq!(second.value("SHOW session_replication_role"), "origin");
+    assert_eq!(first.value("SHOW session_replication_role"), "replica");
+    // A request that is sent before the end of the log-in queues like any other.
+    let backend = second.value("SELECT pg_backend_pid()");
+    let mut eager = Session::start((worker.at[0], worker.port), &worker.user, &worker.proxied);
+    eager.ask("SELECT pg_backend_pid()");
+    assert!(told(&eager.hear()).contains(&backend));
 }
 
 fn a_cancel_request_reaches_only_its_session(worker: &Worker) {

@@ -10,7 +10,7 @@ use crate::proxy::moving::{self, LOGIN_TIMEOUT, LoginAttempt, MovingSession};
 use crate::proxy::server::route_changed;
 use crate::proxy::session::{
     At, BackendState, Effects, Examined, Fixed, Login, LoginError, Scope, SessionState, fatal_error,
-    moved_away, required_scope,
+    required_scope,
 };
 use crate::proxy::state::{ProxyState, SessionSignal};
 use crate::proxy::stream::Stream;
@@ -136,7 +136,6 @@ impl Unserved {
     pub(super) fn to_message(&self) -> Vec<u8> {
         match self {
             Self::Refused(refusal) => refusal.to_message(),
-            Self::Login(LoginError::Fixed(why)) => moved_away(*why),
             Self::Login(why) => fatal_error(
                 "57P01",
                 "terminating connection because the session could not be restored on a server connection",

@@ -82,6 +82,8 @@ struct ServerState {
     scheduler: Scheduler,
     signals: BTreeMap<Ticket, Arc<SessionSignal>>,
     passed: BTreeMap<Ticket, Box<Vacated>>,
+    /// The log-in slots that still count the connections beyond the limit.
+    logins: Vec<super::logins::Login>,
 }
 
 /// The pools of one server.
@@ -94,6 +96,7 @@ impl Server {
         let mut guard = lock(&self.0);
         let state = &mut *guard;
         let result = change(state);
+        state.logins.truncate(state.scheduler.excess());
         let others = state
             .scheduler
             .woken

@@ -54,7 +54,7 @@ impl Objects {
             return Some(effects);
         }
         let ((changes, last), begun) = (lock(&self.0).clone(), clock::now());
-        let mut effects = match (superuser::scan(proxy, scan).await, last) {
+        let mut effects = match (superuser::scan(proxy, scan, false).await, last) {
             (Ok(effects), _) => effects,
             // An overloaded server must not pin every session. Only the names of new custom parameters are missed.
             (Err(_), Some(last)) if last.of == (scan.epoch, changes) && !last.effects.is_hidden() => {

@@ -116,6 +116,11 @@ impl Scheduler {
         self.claims.len() - self.waiting
     }
 
+    /// The number of connections beyond the total limit.
+    pub(super) fn excess(&self) -> usize {
+        self.total().saturating_sub(self.limits.total)
+    }
+
     fn state(&self, ticket: Ticket) -> Option<State> {
         self.claims.get(&ticket).map(|(_, state)| *state)
     }
@@ -163,17 +168,22 @@ impl Scheduler {
     }
 
     /// Counts the connection on which a client has logged in, as pinned if there is a reason; `None` if there is no room for it.
+    /// A pinned one may exceed the total until an idle session has made room: see [`Self::excess`].
     pub(super) fn join(&mut self, key: PoolKey, pin: Option<&'static str>) -> Option<Ticket> {
         let has_room = match pin {
             Some(_) => self.pinned < self.limits.pinned,
-            None => self
-                .pools
-                .get(&key)
-                .is_none_or(|pool| pool.size < self.limits.pool),
+            None => {
+                self.total() < self.limits.total
+                    && self
+                        .pools
+                        .get(&key)
+                        .is_none_or(|pool| pool.size < self.limits.pool)
+            }
         };
-        (has_room && self.total() < self.limits.total).then(|| {
+        has_room.then(|| {
             let ticket = self.add(key);
             self.set(ticket, Some(pin.map_or(State::Busy, State::Pinned)));
+            self.dispatch();
             ticket
         })
     }
@@ -292,7 +302,7 @@ impl Scheduler {
 
     /// Lets waiting sessions open connections, and asks idle ones for theirs.
     fn dispatch(&mut self) {
-        while self.waiting > 0
+        while self.waiting + self.excess() > 0
             && let Some((ticket, state)) = self.next_step()
         {
             self.wake(ticket, state);
@@ -320,7 +330,7 @@ impl Scheduler {
             pools()
                 .filter_map(|pool| pool.idle.first_key_value())
                 .min()
-                .filter(|_| shortage > freed)
+                .filter(|_| shortage + self.excess() > freed)
         };
         own.or_else(any).map(|(_, ticket)| (*ticket, State::Asked))
     }
@@ -375,6 +385,7 @@ mod tests {
             for (step, pool, pick) in steps {
                 let key = (None, [pool; 32]);
                 let ticket = scheduler.claims.keys().cycle().nth(pick).copied().unwrap_or_default();
+                let allowed = scheduler.excess() + usize::from(step == 0 && pick < 20);
                 match (step, scheduler.state(ticket)) {
                     (0, _) => drop(scheduler.join(key, (pick < 20).then_some("locks"))),
                     (1, _) => drop(scheduler.enqueue(key, Claim { thread: pick % 2, can_log_in: pick > 20 })),
@@ -384,14 +395,14 @@ mod tests {
                     (5, Some(State::Pinned(_))) => drop(scheduler.release(ticket, 0)),
                     _ => cooperate(&mut scheduler, ticket),
                 }
-                prop_assert!(scheduler.total() <= LIMITS.total && scheduler.pinned <= LIMITS.pinned);
+                prop_assert!(scheduler.excess() <= allowed && scheduler.pinned <= LIMITS.pinned);
                 prop_assert!(scheduler.pools.values().all(|pool| pool.size <= LIMITS.pool));
             }
             let tickets: Vec<Ticket> = scheduler.claims.keys().copied().collect();
             for ticket in tickets.repeat(4 * tickets.len()) {
                 cooperate(&mut scheduler, ticket);
             }
-            prop_assert_eq!(scheduler.waiting, 0, "{:?}", scheduler);
+            prop_assert_eq!(scheduler.waiting + scheduler.excess(), 0, "{:?}", scheduler);
             tickets.into_iter().for_each(|ticket| scheduler.leave(ticket));
             prop_assert!(scheduler.pools.is_empty());
         }

@@ -27,6 +27,10 @@ use tokio::io::AsyncWriteExt;
 const RECHECK_MS: u64 = 1_000;
 /// How long a session beyond the limit of pinned connections may keep a connection that others need, ms.
 const EXCESS_PIN_MS: u64 = 5_000;
+/// A client whose last request followed the previous response within this time is given as long for its next one, ms.
+const PROMPT_MS: u64 = 2;
+/// How often it may keep others waiting in this way before it has to queue again.
+const EXTRA_TURNS: u8 = 3;
 /// How long a closed connection counts while its backend is still running a query.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -40,6 +44,38 @@ pub(crate) struct PooledSession {
     /// The scheduler takes the session for idle.
     is_offered: bool,
     pin: Option<PinState>,
+    burst: Burst,
+}
+
+/// Lets a client that sends transactions in quick succession run a few of them before the connection is reset.
+#[derive(Default)]
+struct Burst {
+    idle_since: Option<Moment>,
+    is_prompt: bool,
+    turns: u8,
+    timer: Option<Pin<Box<tokio::time::Sleep>>>,
+}
+
+impl Burst {
+    fn note_request(&mut self) {
+        if let Some(since) = self.idle_since.take() {
+            (self.is_prompt, self.timer) = (clock::now().since(since) <= PROMPT_MS, None);
+        }
+    }
+
+    /// Whether another request is expected soon enough to wait for it.
+    fn continues(&mut self, context: &mut Context<'_>) -> bool {
+        let is_recent = self
+            .idle_since
+            .is_some_and(|since| clock::now().since(since) <= PROMPT_MS);
+        if self.timer.is_none() && self.is_prompt && is_recent && self.turns < EXTRA_TURNS {
+            self.turns += 1;
+            self.timer = Some(Box::pin(tokio::time::sleep(Duration::from_millis(PROMPT_MS))));
+        }
+        self.timer
+            .as_mut()
+            .is_some_and(|timer| timer.as_mut().poll(context).is_pending())
+    }
 }
 
 enum Attachment {
@@ -107,11 +143,13 @@ impl PooledSession {
             attachment: Attachment::Login,
             is_offered: false,
             pin: None,
+            burst: Burst::default(),
         })
     }
 
     /// Records that a request is sent to the server.
     pub(crate) fn note_request(&mut self) {
+        self.burst.note_request();
         if let (true, Attachment::Attached(slot)) = (std::mem::take(&mut self.is_offered), &self.attachment) {
             slot.with(Scheduler::withdraw);
         }
@@ -129,6 +167,15 @@ impl Relay {
             .is_some_and(|pooled| matches!(pooled.attachment, Attachment::Detached(..)))
     }
 
+    /// Whether the session is pooled, and no pool counts its connection yet. Only its log-in may use that.
+    pub(crate) fn awaits_admission(&self) -> bool {
+        self.tracker.is_some()
+            && self
+                .pooled
+                .as_ref()
+                .is_some_and(|pooled| matches!(pooled.attachment, Attachment::Login | Attachment::Surplus))
+    }
+
     fn is_gate_shut(&self) -> bool {
         self.server.epoch.is_some_and(|epoch| !self.proxy.is_open(epoch))
     }
@@ -142,7 +189,7 @@ impl Relay {
         self.fixed = self.fixed.filter(|_| is_shut);
         let Some(tracker) = self.tracker.as_mut().filter(|tracker| !tracker.is_lost()) else {
             let why = self.tracker.as_ref().map_or(Fixed::NotFollowed, |_| Fixed::Lost);
-            return if pooled.pin.is_some() {
+            return if pooled.pin.as_mut().is_some_and(|pin| !pin.is_due(context)) {
                 Ok(false)
             } else {
                 self.pin(why).map(|()| true)
@@ -159,7 +206,7 @@ impl Relay {
             Attachment::Surplus => None,
             Attachment::Attached(slot) => Some(slot),
         };
-        if !is_quiet || !self.inbox.is_empty() || !tracker.is_releasable() {
+        if !is_quiet || slot.is_some() && !self.inbox.is_empty() || !tracker.is_releasable() {
             return Ok(false);
         }
         if tracker.take_definitions() {
@@ -170,8 +217,12 @@ impl Relay {
                 return Ok(false);
             }
             pooled.is_offered = true;
+            pooled.burst.idle_since.get_or_insert_with(clock::now);
             if slot.is_some_and(|slot| !slot.with(Scheduler::offer)) && !pooled.options.always_releases {
                 pooled.pin = None;
+                return Ok(false);
+            }
+            if pooled.pin.is_none() && !pooled.options.always_releases && pooled.burst.continues(context) {
                 return Ok(false);
             }
         }
@@ -210,7 +261,9 @@ impl Relay {
         else {
             return false;
         };
-        (pooled.attachment, self.client.login) = (Attachment::Attached(slot), None);
+        slot.server
+            .with(None, |state| state.logins.extend(self.client.login.take()));
+        pooled.attachment = Attachment::Attached(slot);
         true
     }
 
@@ -225,6 +278,8 @@ impl Relay {
             return Err(End::Closed);
         };
         pooled.options = self.proxy.options.latest().pool.unwrap_or(pooled.options);
+        pooled.burst.note_request();
+        pooled.burst.turns = 0;
         let mut acquisition = Acquisition {
             pool: pooled.pool.clone(),
             options: pooled.options,
@@ -247,7 +302,10 @@ impl Relay {
 
     /// Cancels the request that waits for a connection, if there is one.
     pub(crate) fn cancel_waiting(&mut self) -> Result<(), End> {
-        if self.suspension.take().is_some() {
+        if self.is_detached() {
+            self.suspension = None;
+        }
+        if !self.inbox.is_empty() {
             match canceled_while_waiting(&std::mem::take(&mut self.inbox)) {
                 Some(response) => self.to_client.extend(response),
                 None => return Err(self.dismiss(Refusal::CanceledWaiting.to_message())),
@@ -323,7 +381,7 @@ impl Relay {
             Ok(session) => self.release(session, passed.is_empty()),
             Err(why) => {
                 self.track_server(&mut passed).ok_or(End::ProtocolViolation)?;
-                self.to_client = passed;
+                self.to_client.extend(passed);
                 self.pin(why)?;
             }
         }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The maximum size of the prepared statements kept per session, in bytes.
 pub(super) const STATEMENT_BYTES: usize = 256 << 10;
 /// The maximum size of the SET statements kept per session, in bytes.
-const SETTING_BYTES: usize = 8 << 10;
+const SETTING_BYTES: usize = 20 << 10;
 /// The maximum number of settings with an unknown value per session.
 pub(super) const MOST_UNKNOWN: usize = 32;
 

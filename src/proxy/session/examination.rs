@@ -29,6 +29,8 @@ pub enum Scope {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Examined {
     pub(super) scope: Scope,
+    /// One of the settings is reserved for superusers, and the user is none.
+    pub(super) is_privileged: bool,
     pub(super) settings: Vec<Setting>,
     /// What restores the role that was set with SET ROLE.
     pub(super) role: Option<Setting>,
@@ -137,7 +139,8 @@ impl Examination {
                 self.found.role = (value != b"none").then(|| (kind.into(), set_config(kind, value).into()));
                 return Some(());
             }
-            b"setting" | b"named" => {
+            b"setting" | b"privileged" | b"named" => {
+                self.found.is_privileged |= kind == b"privileged";
                 let call = if kind == b"named" {
                     set_if_different(name, value)
                 } else {
@@ -173,7 +176,8 @@ fn query(changed: &[u8], user: &[u8], scope: Scope) -> Vec<u8> {
          UNION ALL SELECT CASE WHEN pg_catalog.nameeq(session_user, ",
         user,
         b") THEN 'role' ELSE 'user' END, '', pg_catalog.current_setting('role')",
-        b" UNION ALL SELECT 'setting', name, setting FROM pg_catalog.pg_settings \
+        b" UNION ALL SELECT CASE WHEN context = 'superuser' AND NOT (SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = session_user) \
+           THEN 'privileged' ELSE 'setting' END, name, setting FROM pg_catalog.pg_settings \
            WHERE source = 'session' AND name !~ '^transaction_' \
          UNION ALL SELECT CASE WHEN from_sql THEN 'prepared' ELSE 'statement' END, name, '' \
            FROM pg_catalog.pg_prepared_statements WHERE name <> 'matriarch_examination' \

@@ -99,7 +99,10 @@ impl SessionTracker {
         let mut others = self.server.marks;
         others.remove(Fixed::Role);
         others.remove(Fixed::Settings);
+        // The role may have allowed a setting that the user cannot repeat.
+        let is_built_in = |name: &[u8]| !name.contains(&b'.') && !matches!(name, b"role" | b"search_path");
         if others.first().is_some()
+            || self.server.marks.has(Fixed::Role) && self.server.changed().any(is_built_in)
             || self
                 .server
                 .pooling
@@ -117,7 +120,7 @@ impl SessionTracker {
     /// # Errors
     /// The session has state that pins it to its connection.
     pub fn correct(&mut self, mut found: Examined) -> Result<SessionState, Fixed> {
-        if let Some(why) = found.fixed {
+        if let Some(why) = found.fixed.or(found.is_privileged.then_some(Fixed::Settings)) {
             return Err(why);
         }
         if let Some(pooling) = self.server.pooling.as_ref().filter(|_| found.scope == Scope::All) {
@@ -190,11 +193,10 @@ impl SessionTracker {
         let Some((pooling, (tag, _))) = self.server.pooling.as_mut().zip(split_string(body)) else {
             return;
         };
-        pooling.awaits_execution = false;
         let object = tag
             .strip_prefix(b"CREATE ")
             .or_else(|| tag.strip_prefix(b"ALTER "));
-        pooling.has_defined |= object.is_some_and(|object| DEFINITIONS.contains(&object));
+        pooling.has_defined |= tag == b"DO" || object.is_some_and(|object| DEFINITIONS.contains(&object));
         if matches!(tag, b"DEALLOCATE ALL" | b"DISCARD ALL") {
             self.server.forget_statements();
         }

@@ -43,6 +43,8 @@ pub(super) struct Queue {
     bytes: usize,
     /// Messages were sent that need a Sync.
     unsynced: bool,
+    /// At least the number of Bind, Describe and Execute messages that have not been answered.
+    steps: usize,
     /// The server is receiving COPY data and ignores a Sync until it ends.
     copying: bool,
     /// Requests and answers did not match, or there were too many. The queue then never counts as empty again.
@@ -114,7 +116,7 @@ impl Queue {
 
     /// Whether the proxy can insert the messages for one statement.
     pub(super) fn has_room(&self) -> bool {
-        !self.lost && self.requests.len() + 2 < DEEPEST
+        !self.lost && self.requests.len() + 4 < DEEPEST
     }
 
     /// Whether the next ParseComplete or CloseComplete answers the proxy.
@@ -134,6 +136,24 @@ impl Queue {
     /// Records a message without an entry of its own that needs a Sync.
     pub(super) fn go_on(&mut self) {
         self.unsynced = true;
+    }
+
+    /// Records a Bind, Describe or Execute.
+    pub(super) fn begin_step(&mut self) {
+        self.steps += 1;
+        self.go_on();
+    }
+
+    /// Processes a message that ends the answer to one of them, unless it belongs to a Query.
+    pub(super) fn end_step(&mut self) {
+        self.steps = self
+            .steps
+            .saturating_sub(usize::from(self.requests.front() != Some(&Request::Query)));
+    }
+
+    /// Lets a Query take the place of the missing Sync if everything before it is answered, as after a prepare in asyncpg.
+    pub(super) fn waive_sync(&mut self) {
+        self.unsynced &= self.steps > 0 || !self.requests.is_empty();
     }
 
     /// Processes ParseComplete. Returns the body of the Parse if the statement is named.
@@ -177,6 +197,9 @@ impl Queue {
         }
         if self.requests.is_empty() && self.requests.capacity() > ROOM {
             self.requests = VecDeque::new();
+        }
+        if self.is_empty() {
+            self.steps = 0;
         }
         destroys
     }

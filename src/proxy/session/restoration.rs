@@ -101,8 +101,11 @@ impl SessionTracker {
             self.server.closed(b"");
         }
         // After an error the server ignores everything up to the next Sync.
-        if !self.queue.has_room() || self.last_is_error && !self.queue.awaits_ready() {
+        if self.queue.is_lost() || self.last_is_error && !self.queue.awaits_ready() {
             return true;
+        }
+        if !self.queue.has_room() {
+            return self.await_responses(to_server);
         }
         match (kind, first) {
             (b'B', _) => return self.restore(second, to_server, to_client),
@@ -118,6 +121,14 @@ impl SessionTracker {
             _ => {}
         }
         true
+    }
+
+    /// Makes the server send what it has buffered. Returns `false`: the client's message has to wait.
+    fn await_responses(&mut self, to_server: &mut Vec<u8>) -> bool {
+        if !self.restoration(|it| std::mem::replace(&mut it.is_flushed, true)) {
+            push_message(to_server, b'H', &[]);
+        }
+        false
     }
 
     fn precede_text(&mut self, text: &[u8], to_server: &mut Vec<u8>) {
@@ -157,10 +168,7 @@ impl SessionTracker {
             return true;
         };
         if self.queue.mentions(name) || self.from_server.expects_description() || !self.is_at_boundary() {
-            if !self.restoration(|it| std::mem::replace(&mut it.is_flushed, true)) {
-                push_message(to_server, b'H', &[]);
-            }
-            return false;
+            return self.await_responses(to_server);
         }
         self.queue.go_on();
         self.queue.ask(Request::Inserted(Inserted::Close, name.into()));

@@ -144,6 +144,9 @@ impl SessionTracker {
         };
         match kind {
             b'Q' | b'F' => {
+                if !self.last_is_error && !self.from_server.expects_description() {
+                    self.queue.waive_sync();
+                }
                 self.queue.ask(Request::Query);
             }
             b'S' => {
@@ -162,7 +165,7 @@ impl SessionTracker {
             b'C' => {
                 self.queue.ask(asked.unwrap_or(Request::Close(None)));
             }
-            b'B' | b'D' | b'E' => self.queue.go_on(),
+            b'B' | b'D' | b'E' => self.queue.begin_step(),
             b'c' | b'f' => self.queue.copied(),
             b'X' => self.terminated = true,
             _ => {}
@@ -214,6 +217,12 @@ impl SessionTracker {
 
     /// Processes a complete message of the server. `body` is empty unless the kind is read.
     fn server_message(&mut self, kind: u8, body: &[u8]) -> Result<(), ProtocolViolation> {
+        if b"2TnCIs".contains(&kind) {
+            self.queue.end_step();
+        }
+        if let (Some(pooling), b'C' | b's' | b'E') = (&mut self.server.pooling, kind) {
+            pooling.awaits_execution = false;
+        }
         match kind {
             b'Z' => return self.ready(body),
             b'K' => {

@@ -1,7 +1,7 @@
 //! How long one writing client waits in a switchover or failover, with and without other load, in quorum mode.
 //!
-//! The floor uses the same servers, data and load while the cluster is paused: a script stops or kills the primary, promotes a
-//! standby and points the other standby to it, and the client connects directly.
+//! The floor uses the same servers, data and load without the daemons: a script stops or kills the primary, promotes a standby and
+//! points the other standby to it, and the client connects directly.
 
 use super::{Arguments, seconds, spread, spread_counts, switchover};
 use matriarch::clock::boot_ns;
@@ -79,7 +79,7 @@ async fn pause(nodes: &[&Node], port: u16, event: impl Future<Output = ()>) -> f
     };
     tokio::select! {
         () = write => {}
-        done = tokio::time::timeout(Duration::from_secs(HEAL_S), run) => done.expect("writes resume"),
+        done = tokio::time::timeout(Duration::from_secs(60), run) => done.expect("writes resume"),
     }
     seconds(longest.get())
 }
@@ -124,16 +124,45 @@ async fn idle_sessions(
     child
 }
 
-async fn set_pause(cluster: &TestCluster, command: &str) {
-    let mut run = Command::new(matriarch_chaos::node::matriarch_binary());
-    let output = run
-        .arg("-c")
-        .arg(cluster.nodes[0].file())
-        .args([command, "--wait"])
-        .output()
-        .await
-        .expect("the command runs");
-    assert!(output.status.success(), "{output:?}");
+/// Makes a server that no daemon manages follow `upstream` from its next start or reload.
+fn follow(node: &Node, upstream: &Node) {
+    let text = format!(
+        "primary_conninfo = '{}'\nprimary_slot_name = ''\nsynchronous_standby_names = 'ANY 1 (*)'\nwal_keep_size = 1GB\n\
+         wal_retrieve_retry_interval = 100ms\n",
+        conninfo(upstream)
+    );
+    std::fs::write(node.data_dir().join("postgresql.auto.conf"), text).expect("the settings are written");
+}
+
+fn conninfo(node: &Node) -> String {
+    format!(
+        "host={} port={POSTGRES_PORT} user=postgres password={PASSWORD} sslmode=disable",
+        node.ip
+    )
+}
+
+/// Removes the lock file of a killed postmaster, which may not have been reaped yet.
+fn remove_lock(node: &Node) {
+    std::fs::remove_file(node.data_dir().join("postmaster.pid")).expect("the lock file is removed");
+}
+
+/// Starts a server without its daemon.
+fn start_plain(node: &Node, primary: &Node) {
+    let (data, signal) = (node.data_dir(), node.data_dir().join("standby.signal"));
+    follow(node, primary);
+    std::fs::write(&signal, "").expect("the signal file is written");
+    if node.name == primary.name {
+        std::fs::remove_file(signal).expect("the signal file is removed");
+    }
+    // pg_rewind copies the configuration files.
+    plain::start(
+        &data,
+        &format!(
+            "-h {} -k '' -c hba_file={}",
+            node.ip,
+            node.dir.with_file_name("floor.hba").display()
+        ),
+    );
 }
 
 /// What an operator's script would do. Its commits wait for the remaining standby too.
@@ -143,13 +172,30 @@ async fn by_script(old: &Node, [new, other]: &[Client; 2], kills: bool) {
         old.postgres.sql("CHECKPOINT").await.expect("a checkpoint");
     }
     processes::send(postmaster, if kills { Signal::SIGKILL } else { Signal::SIGINT });
-    while !new
-        .query("SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'", &[])
-        .await
-        .expect("the standby runs")
-        .is_empty()
-    {
-        sleep(POLL).await;
+    let mut received = Vec::new();
+    for standby in [new, other] {
+        let ended = "SELECT (pg_last_wal_receive_lsn() - '0/0')::int8 WHERE NOT EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming')";
+        received.push(loop {
+            match standby.query_opt(ended, &[]).await.expect("the standby runs") {
+                Some(row) => break row.get::<_, i64>(0),
+                None => sleep(POLL).await,
+            }
+        });
+    }
+    // Otherwise the other standby could not follow the new timeline.
+    if received[1] > received[0] {
+        new.batch_execute("SELECT pg_reload_conf()")
+            .await
+            .expect("the reload");
+        let behind = format!("SELECT WHERE pg_last_wal_receive_lsn() - '0/0' < {}", received[1]);
+        while new
+            .query_opt(&behind, &[])
+            .await
+            .expect("the standby runs")
+            .is_some()
+        {
+            sleep(POLL).await;
+        }
     }
     new.batch_execute("SELECT pg_promote(false)")
         .await
@@ -160,45 +206,113 @@ async fn by_script(old: &Node, [new, other]: &[Client; 2], kills: bool) {
         .expect("the reload");
 }
 
-async fn trial(cluster: &TestCluster, is_loaded: bool, kills: bool, is_floor: bool) -> f64 {
-    cluster.await_whole(HEAL_S).await;
-    let (from, _) = cluster.await_leader_elsewhere(HEAL_S).await;
-    let others = cluster.others(from);
-    let [old, new, other] = [from, others[0], others[1]].map(|node| &cluster.nodes[node]);
-    let port = if is_floor { POSTGRES_PORT } else { RW };
+/// Starts the other load, which ends when the result is dropped.
+async fn load(cluster: &TestCluster, primary: &Node, port: u16, is_loaded: bool) -> Vec<Child> {
     let mut load = Vec::new();
     if is_loaded {
-        load.push(idle_sessions(cluster, old, (POSTGRES_PORT, "disable"), 200, HEAL_S).await);
-        load.push(pgbench(old, port, "disable", "-c 8 -R 600 -T 300 -M prepared"));
+        load.push(idle_sessions(cluster, primary, (POSTGRES_PORT, "disable"), 200, HEAL_S).await);
+        load.push(pgbench(
+            primary,
+            port,
+            "disable",
+            "-c 8 -R 600 -T 300 -M prepared",
+        ));
     }
     sleep(Duration::from_secs(if is_loaded { 5 } else { 1 })).await;
-    if !is_floor {
-        let event = async {
-            if kills {
-                old.postgres.kill_postmaster()
-            } else {
-                cluster.switch_over(from, others[0]).await
-            }
-        };
-        return pause(&[other], port, event).await;
+    load
+}
+
+async fn trial(cluster: &TestCluster, is_loaded: bool, kills: bool) -> f64 {
+    cluster.await_whole(HEAL_S).await;
+    let (from, _) = cluster.await_leader_elsewhere(HEAL_S).await;
+    let (old, others) = (&cluster.nodes[from], cluster.others(from));
+    let _load = load(cluster, old, RW, is_loaded).await;
+    let event = async {
+        if kills {
+            old.postgres.kill_postmaster()
+        } else {
+            cluster.switch_over(from, others[0]).await
+        }
+    };
+    pause(&[&cluster.nodes[others[1]]], RW, event).await
+}
+
+/// Afterwards the node after `from` is the primary.
+async fn floor_trial(cluster: &TestCluster, from: usize, is_loaded: bool, kills: bool) -> f64 {
+    let [old, new, other] = [0, 1, 2].map(|step| &cluster.nodes[(from + step) % 3]);
+    let replayed = "SELECT count(*) FROM pg_stat_replication WHERE pg_current_wal_lsn() - replay_lsn < 1e6";
+    cluster
+        .until("two standbys", 60, async || {
+            old.postgres.sql(replayed).await.as_deref() == Ok("2")
+        })
+        .await;
+    let _load = load(cluster, old, POSTGRES_PORT, is_loaded).await;
+    let standbys = [
+        connect(&[new], POSTGRES_PORT).await,
+        connect(&[other], POSTGRES_PORT).await,
+    ]
+    .map(|client| client.expect("the standbys run"));
+    follow(other, new);
+    follow(new, other);
+    let measured = pause(&[old, new], POSTGRES_PORT, by_script(old, &standbys, kills)).await;
+    cluster
+        .until("the old primary's exit", 60, async || {
+            old.postgres.processes().is_empty()
+        })
+        .await;
+    if kills {
+        standbys[0]
+            .batch_execute("CHECKPOINT")
+            .await
+            .expect("a checkpoint");
+        remove_lock(old);
+        plain::run(
+            "pg_rewind",
+            &[
+                "-N",
+                "-D",
+                &old.data_dir().display().to_string(),
+                "--source-server",
+                &conninfo(new),
+            ],
+        );
     }
-    set_pause(cluster, "pause").await;
-    let standbys = [connect(&[new], port).await, connect(&[other], port).await]
-        .map(|client| client.expect("the standbys run"));
-    let conninfo = other
-        .postgres
-        .sql("SHOW primary_conninfo")
-        .await
-        .expect("its upstream")
-        .replace(&old.ip.to_string(), &new.ip.to_string());
-    other
-        .postgres
-        .sql(&format!("ALTER SYSTEM SET primary_conninfo = $${conninfo}$$"))
-        .await
-        .expect("the new upstream");
-    let measured = pause(&[old, new], port, by_script(old, &standbys, kills)).await;
-    set_pause(cluster, "resume").await;
+    start_plain(old, new);
     measured
+}
+
+/// Adds the table rows for one cluster, whose daemons are then killed for the floor.
+async fn measure_rows(
+    cluster: &mut TestCluster,
+    rows: &[(&str, bool, bool)],
+    trials: usize,
+    text: &mut String,
+) {
+    let mut ours = Vec::new();
+    for (name, is_loaded, kills) in rows.iter().flat_map(|row| vec![*row; trials]) {
+        ours.push(trial(cluster, is_loaded, kills).await);
+        eprintln!("{name}: {:.3} s", ours[ours.len() - 1]);
+    }
+    let mut primary = cluster.await_whole(HEAL_S).await;
+    for node in cluster.others(primary).into_iter().chain([primary]) {
+        cluster.nodes[node].kill_whole();
+        remove_lock(&cluster.nodes[node]);
+    }
+    std::fs::write(
+        cluster.dir().join("floor.hba"),
+        "host all,replication all all md5\n",
+    )
+    .expect("the rules are written");
+    (0..3).for_each(|step| start_plain(&cluster.nodes[(primary + step) % 3], &cluster.nodes[primary]));
+    for ((name, is_loaded, kills), ours) in rows.iter().zip(ours.chunks(trials)) {
+        let mut floor = Vec::new();
+        for _ in 0..trials {
+            floor.push(floor_trial(cluster, primary, *is_loaded, *kills).await);
+            primary += 1;
+        }
+        eprintln!("{name}, floor: {floor:.3?} s");
+        let _ = writeln!(text, "| {name} | {} | {} |", spread(ours), spread(&floor));
+    }
 }
 
 /// How many of 190 idle TLS sessions a switchover ends while the CPUs are saturated.
@@ -303,23 +417,7 @@ pub(crate) async fn measure(arguments: &Arguments) -> String {
                     .await;
             }
         }
-        for (name, is_loaded, kills) in rows {
-            let mut pauses = [Vec::new(), Vec::new()];
-            for is_floor in [false, true].repeat(*trials) {
-                let measured = trial(&cluster, *is_loaded, *kills, is_floor).await;
-                eprintln!(
-                    "{name}{}: {measured:.3} s",
-                    if is_floor { " (floor)" } else { "" }
-                );
-                pauses[usize::from(is_floor)].push(measured);
-            }
-            let _ = writeln!(
-                text,
-                "| {name} | {} | {} |",
-                spread(&pauses[0]),
-                spread(&pauses[1])
-            );
-        }
+        measure_rows(&mut cluster, rows, *trials, &mut text).await;
     }
     if "primary cut off".contains(only)
         && let pauses @ [_, ..] = &cut_off(*trials)[..]
