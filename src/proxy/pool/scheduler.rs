@@ -48,7 +48,7 @@ enum State {
 /// What becomes of a connection that a session can do without.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Release {
-    /// Nobody needs it any more.
+    /// No other session needs it.
     Keep,
     /// This claim gets it.
     Pass(Ticket),

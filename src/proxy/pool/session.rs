@@ -388,7 +388,7 @@ impl Relay {
         Ok(())
     }
 
-    /// Gives up the connection, unless nobody needs it any more.
+    /// Gives up the connection, unless no other session needs it.
     fn release(&mut self, session: SessionState, is_reusable: bool) {
         // A cancel request that was addressed to this backend may still be on its way.
         let is_reusable = !self.registration.signal.leave_backend() && is_reusable && !self.is_gate_shut();
