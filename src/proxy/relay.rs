@@ -4,7 +4,8 @@
 //! what the other side does not accept at once is kept in the session, and until that is written nothing more is read from its
 //! source. A slow reader thus slows down its own server, and costs at most one buffer.
 //!
-//! A session is suspended in two cases. A completion that may not be on any standby is held back until one has it. An idle
+//! Apart from pooling, a session is suspended in two cases.
+//! A completion that may not be on any standby is held back until one has it. An idle
 //! session whose primary stops or fails is moved to the next one; until then its client's requests are held back. If the
 //! session cannot be moved, the client gets one error: its request may have been committed (40003), or certainly was not (57P01).
 //!
