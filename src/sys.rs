@@ -476,15 +476,17 @@ pub fn hand_down_capabilities(command: &mut std::process::Command) {
 /// Permanently removes the capabilities that only the daemon and the guard need from the calling thread, and from the threads that it
 /// starts afterwards. `CAP_NET_BIND_SERVICE` stays, for ports below 1024.
 pub fn drop_daemon_capabilities() -> io::Result<()> {
-    /// `CAP_NET_ADMIN`, `CAP_NET_RAW`, `CAP_IPC_LOCK` and `CAP_SYS_NICE`.
-    const DROPPED: u32 = 1 << 12 | 1 << 13 | 1 << 14 | 1 << 23;
+    /// `CAP_NET_ADMIN`, `CAP_NET_RAW`, `CAP_IPC_LOCK` and `CAP_SYS_NICE`; `CAP_CHECKPOINT_RESTORE`.
+    const DROPPED: [u32; 2] = [1 << 12 | 1 << 13 | 1 << 14 | 1 << 23, 1 << (40 - 32)];
     // `_LINUX_CAPABILITY_VERSION_3`, and 0 for the calling thread.
     let mut header: [u32; 2] = [0x2008_0522, 0];
     // The effective, permitted and inheritable sets, for capabilities 0 to 31 and 32 to 63.
     let mut sets = [[0_u32; 3]; 2];
     // SAFETY: both arrays have the layout that capget(2) specifies for this version, and outlive the call.
     Errno::result(unsafe { libc::syscall(libc::SYS_capget, header.as_mut_ptr(), sets.as_mut_ptr()) })?;
-    sets[0] = sets[0].map(|set| set & !DROPPED);
+    for (half, dropped) in sets.iter_mut().zip(DROPPED) {
+        *half = half.map(|set| set & !dropped);
+    }
     // SAFETY: as above.
     Errno::result(unsafe { libc::syscall(libc::SYS_capset, header.as_mut_ptr(), sets.as_ptr()) })?;
     Ok(())

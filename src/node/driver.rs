@@ -289,6 +289,8 @@ impl Driver {
     fn begin_probes(&mut self) {
         let Some(ops) = &self.parts.ops else { return };
         let (publish, probed) = watch::channel(Probed::default());
+        self.workers
+            .spawn(probe::free_memory_late(probed.clone(), ops.guard.watch()));
         self.inputs.probed = probed;
         tokio::spawn(probe::run(
             (ops.postgres.clone(), ops.session.clone()),

@@ -9,7 +9,8 @@
 use super::core::Probed;
 use crate::clock;
 use crate::cluster::{Moment, Settings, Timeline};
-use crate::postgres::{Postgres, PostgresError, Probe, ServerStatus, Session};
+use crate::guard::GuardState;
+use crate::postgres::{Postgres, PostgresError, Probe, ServerStatus, Session, retain_memory};
 use matriarch_raft::{Awaited, Latest};
 use std::pin::pin;
 use std::sync::Arc;
@@ -213,5 +214,22 @@ async fn ask(session: Session) -> Result<Probe, PostgresError> {
     tokio::select! {
         answer = first => answer,
         answer = session.probe_within(LOST) => answer,
+    }
+}
+
+/// Keeps the shared memory of each postmaster until all its processes have exited, and then frees it: see [`retain_memory`].
+pub async fn free_memory_late(mut probed: watch::Receiver<Probed>, mut guard: watch::Receiver<GuardState>) {
+    let mut last = None;
+    while probed
+        .when(|probed| probed.probe.is_some() && probed.postmaster != last)
+        .await
+        .is_ok()
+    {
+        last = probed.latest().postmaster;
+        let memory = tokio::task::spawn_blocking(move || last.and_then(retain_memory)).await;
+        let _ = guard
+            .when(|guard| guard.postmaster != last && (guard.clean || guard.postmaster.is_some()))
+            .await;
+        tokio::task::spawn_blocking(move || drop(memory));
     }
 }

@@ -75,7 +75,7 @@ pub use scripts::{CommandError, words};
 pub use server::postmaster::Postmaster;
 pub use server::progress::Progress;
 pub use server::run_dirs::RUN_DIRS;
-pub use server::shared_memory::free_below as free_memory_below;
+pub use server::shared_memory::{free_below as free_memory_below, retain_memory};
 pub use server::start_log::StartLog;
 pub use server::status::ServerStatus;
 pub use server::wal_senders::Streams;

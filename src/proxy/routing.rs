@@ -6,6 +6,7 @@ use crate::cluster::{
     PostgresState, Report, Role, State,
 };
 use crate::config::{Pooling, PostgresConfig, Proxy};
+use crate::decide::lease::STOP_MARGIN_MS;
 use std::path::PathBuf;
 
 /// Each proxy may use one in `SHARE` of a server's connections for log-ins in progress, within the bounds `LOGINS`.
@@ -280,13 +281,14 @@ pub(super) struct Isolation {
 }
 
 impl Isolation {
-    /// Whether the node has had no contact with a leader for one `ttl`, and knows no valid lease.
+    /// Whether the node has had no contact with a leader for as long as a primary runs without one, and knows no lease that lets one run.
     pub(super) fn observe(&mut self, facts: &Facts) -> bool {
         let (now, ttl_ms) = (facts.loop_at, facts.state.ttl_ms.max(facts.settings.ttl_ms));
         if now.since(std::mem::replace(&mut self.loop_at, now)) > ttl_ms / 2 {
             self.running_since = now;
         }
-        now.since(facts.last_seen.max(self.running_since)) >= ttl_ms && facts.writer_lease.until <= now
+        let soon = now.plus(STOP_MARGIN_MS);
+        soon.since(facts.last_seen.max(self.running_since)) >= ttl_ms && facts.writer_lease.until <= soon
     }
 }
 

@@ -62,6 +62,35 @@ async fn said_once(cluster: &TestCluster, new: usize, passed_over: usize, since:
     assert_eq!(other.matches(&follows).count(), 1, "{other}");
 }
 
+/// A daemon holds the shared memory of its running server, if it has the capability, and never that of an earlier one.
+async fn holds_only_current_memory(cluster: &TestCluster, node: usize) {
+    let segments = |dir: String| -> Vec<u64> {
+        let links = std::fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
+        links
+            .filter(|link| {
+                link.read_link()
+                    .is_ok_and(|target| target.ends_with("zero (deleted)"))
+            })
+            .filter_map(|link| Some(std::os::unix::fs::MetadataExt::ino(&link.metadata().ok()?)))
+            .collect()
+    };
+    let node = &cluster.nodes[node];
+    let is_current = |pid| {
+        segments(format!("/proc/{pid}/map_files")) == segments(format!("/proc/{}/fd", node.daemon_pid()))
+    };
+    cluster
+        .until(
+            "the daemon holds the current shared memory",
+            RETURN_S,
+            async || node.postgres.postmaster_pid().is_some_and(is_current),
+        )
+        .await;
+}
+
 async fn moves_without_a_loss(mode: Option<&'static str>) {
     let cluster = grown(mode).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
@@ -110,6 +139,7 @@ async fn moves_without_a_loss(mode: Option<&'static str>) {
     }
     let history = cluster.latest(old, "/history").await;
     assert!(history.contains("(switchover)\""), "{history}");
+    holds_only_current_memory(&cluster, old).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

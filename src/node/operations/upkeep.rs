@@ -1,6 +1,7 @@
 //! What a server needs while it serves, and what is read of one that does not run. Interrupted, it is done again.
 
 use super::{fork_of, permanent_slots, upgrade};
+use crate::clock;
 use crate::cluster::{Failure, Lsn, MemberName, Timeline, transient};
 use crate::config;
 use crate::node::core::{Before, LogicalSlots, Operation, OperationResult, SlotWork};
@@ -13,6 +14,11 @@ use std::time::Duration;
 /// Attempts to drop the slot of a removed member, and the pause between them.
 const SLOT_ATTEMPTS: u32 = 20;
 const SLOT_PAUSE: Duration = Duration::from_millis(100);
+
+/// What clients change during a long checkpoint is left to the next one. So before a switchover, so many are written, or until one takes
+/// less than so many milliseconds.
+const CHECKPOINTS: u32 = 3;
+const SHORT_CHECKPOINT_MS: u64 = 100;
 
 /// Inspects the data directory; with `founding` also the configuration for a cluster bootstrapped from it.
 pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<OperationResult, Failure> {
@@ -193,7 +199,13 @@ pub(super) async fn sync_standby_slots(ops: &PostgresOps, work: SlotWork) -> Res
 /// Writes a checkpoint, so that the one at shutdown is short, and waits until the next primary `to` is streaming. A
 /// standby that is just reconnecting (commits now wait for it, so it changes its name) would miss the end of the WAL.
 pub(super) async fn prepare(ops: &PostgresOps, before: Before) -> Result<(), Failure> {
-    ops.session.checkpoint().await?;
+    for _ in 0..CHECKPOINTS {
+        let begun = clock::now();
+        ops.session.checkpoint().await?;
+        if !matches!(before, Before::Switchover(..)) || clock::now().since(begun) < SHORT_CHECKPOINT_MS {
+            break;
+        }
+    }
     match before {
         Before::Restart => {}
         Before::Restore(epoch) => Box::pin(super::restore::prepare(ops, epoch)).await?,

@@ -7,6 +7,8 @@
 
 use crate::postgres::files;
 use crate::sys;
+use nix::fcntl::OFlag;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 /// How many levels below a directory are searched for data directories.
@@ -16,6 +18,26 @@ const HEADER_BYTES: usize = 28;
 const CONTROL_MAGIC: u32 = 0x9a50_3d32;
 /// The size of a `dsm_control_item` in bytes.
 const ITEM_BYTES: usize = 40;
+
+/// Opens the main shared memory of a running postmaster, so that it is freed only when the result is dropped; blocking. Otherwise the
+/// server's last process frees it as it exits, which takes about 0.2 s per GB and delays the next primary.
+///
+/// `None` without `CAP_CHECKPOINT_RESTORE` (proc_pid_map_files(5)), and for huge pages, which are freed quickly and are needed for the
+/// next start. The descriptor gives no access to the contents.
+pub fn retain_memory(postmaster: i32) -> Option<OwnedFd> {
+    let mappings = std::fs::read_dir(format!("/proc/{postmaster}/map_files")).ok()?;
+    let is_anonymous = |path: &PathBuf| {
+        path.read_link()
+            .is_ok_and(|target| target == Path::new("/dev/zero (deleted)"))
+    };
+    let path = mappings.flatten().map(|entry| entry.path()).find(is_anonymous)?;
+    nix::fcntl::open(
+        &path,
+        OFlag::O_PATH | OFlag::O_CLOEXEC,
+        nix::sys::stat::Mode::empty(),
+    )
+    .ok()
+}
 
 /// Frees the shared memory of the last postmaster of this data directory, unless it is in use.
 pub(crate) fn free(data_dir: &Path) {

@@ -51,8 +51,8 @@ pub const AS_SERVICE: [&str; 6] = [
     "--reuid=postgres",
     "--regid=postgres",
     "--init-groups",
-    "--inh-caps=-all,+sys_nice,+ipc_lock,+net_admin,+net_raw",
-    "--ambient-caps=-all,+sys_nice,+ipc_lock,+net_admin,+net_raw",
+    "--inh-caps=-all,+sys_nice,+ipc_lock,+net_admin,+net_raw,+checkpoint_restore",
+    "--ambient-caps=-all,+sys_nice,+ipc_lock,+net_admin,+net_raw,+checkpoint_restore",
 ];
 
 /// The parts of the production profile outside the first site's nodes.
