@@ -1,6 +1,6 @@
 # Development commands. Only the Rust toolchain is required; .ci/prepare installs the other dependencies.
 
-.PHONY: check demo deb rpm tarball test test-versions test-upgrade test-drivers lint bench bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore bench-sites chaos chaos-restore chaos-sim prepare
+.PHONY: check demo deb rpm tarball test test-versions test-upgrade test-drivers test-pooling lint bench bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore bench-sites chaos chaos-restore chaos-sim prepare
 
 # Run a three-node cluster on this machine, with a live status table and the PIDs to kill. Ctrl-C stops everything.
 demo: prepare
@@ -50,6 +50,14 @@ test-drivers: prepare
 	cargo test -p matriarch-chaos --test drivers --locked -- --nocapture
 	POOLING=1 cargo test -p matriarch-chaos --test drivers --locked -- --nocapture
 	PGBOUNCER=$$(.ci/pgbouncer) STREAMS=$(STREAMS) cargo test -p matriarch-chaos --test differential --locked -- --nocapture
+
+# Run the test suites of psycopg, asyncpg and PostgreSQL directly, through a pool that changes the connection after every transaction, and
+# through PgBouncer, and compare the outcomes. ONLY=asyncpg selects a suite.
+test-pooling: prepare
+	@.ci/prepare drivers || true
+	cargo build --profile integration --locked --bin matriarch
+	MATRIARCH_BIN=$(CURDIR)/target/integration/matriarch PGBOUNCER=$$(.ci/pgbouncer) \
+	  cargo test -p matriarch-chaos --test differential --locked -- --ignored --nocapture suites::$(ONLY)
 
 # Build a package in target/package for Linux with glibc 2.28 or later, including the systemd unit, manual page, shell completions and
 # examples.

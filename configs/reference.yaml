@@ -57,7 +57,7 @@ proxy:
   #sslrootcert: /etc/matriarch/ca.crt
   # When idle sessions are moved to the new primary. `always`: also after a failover, when the session state cannot be read from the former primary. `switchover`: only if the session state was read from the former primary. `never`: they are terminated with SQLSTATE 57P01.
   move_sessions: always
-  # `session`: every client has its own server connection. `transaction`: clients share server connections between transactions. A change applies to new sessions.
+  # `session`: no pooling; a server connection is closed with its client. `transaction`: clients share server connections between transactions. A change applies to new sessions.
   pool_mode: session
   # With transaction pooling: maximum number of connections from this proxy to one server for each combination of user, database and startup options, not counting pinned ones.
   default_pool_size: 20
@@ -67,7 +67,7 @@ proxy:
   #max_pinned_connections: 25
   # With transaction pooling: maximum time a query waits for a server connection before the client is disconnected.
   query_wait_timeout: 120s
-  # With transaction pooling: whether all sessions of a database are pinned if it has a function whose effect on session state cannot be determined, such as one with dynamic SQL. If false, custom parameters that only such a function sets are lost between transactions.
+  # With transaction pooling: whether all sessions of a database are pinned if it has a function whose effect on session state cannot be determined, such as one with dynamic SQL. If false, custom parameters that only such a function sets are lost between transactions, and state that DISCARD ALL does not reset can reach another session.
   pin_on_unknown_code: true
   # With transaction pooling: whether a session gives up its server connection after every transaction, even if no other session needs it. This is slow, and intended for testing applications.
   debug_always_release: false

@@ -60,6 +60,9 @@ impl AccessRule {
             users: names(users, &[])?,
             network: match Allowed::parse(address) {
                 _ if address == "all" => None,
+                Ok(Allowed::Network(network)) if network.addr().to_canonical() != network.addr() => {
+                    return Err(invalid("IPv4 clients match only an address in IPv4 notation"));
+                }
                 Ok(Allowed::Network(network)) => Some((network.addr(), network.prefix_len())),
                 _ => return Err(invalid("the address must be an IP address, a network or all")),
             },
@@ -136,6 +139,7 @@ mod tests {
             "host all +staff all reject",
             "host sameuser all all reject",
             "host all all samenet reject",
+            "host all all ::ffff:10.0.0.0/104 reject",
             "host all all all md5",
             "local all all allow",
         ] {

@@ -23,6 +23,7 @@ use super::session::{
     encode, fatal_error, first_message, nonce,
 };
 use super::state::ProxyState;
+use super::superuser::Profile;
 use crate::cluster::Epoch;
 use matriarch_raft::{Awaited, Latest};
 use std::io;
@@ -40,10 +41,7 @@ const SASL_ENDS: u32 = 12;
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub(crate) credentials: Credentials,
-    /// The settings that `ALTER ROLE` and `ALTER DATABASE` apply at log-in.
-    pub(crate) settings: String,
-    /// See [`super::superuser::RoleRecord::role`].
-    pub(crate) role: String,
+    pub(crate) profile: Profile,
     /// Whether the proxy can repeat the log-in without `proxy.auth_file`.
     pub(crate) is_repeatable: bool,
 }
@@ -139,8 +137,7 @@ impl Authentication<'_> {
                 Credentials::Key(_) => true,
             },
             credentials,
-            settings: role_record.settings.clone(),
-            role: role_record.role.clone(),
+            profile: role_record.profile,
         };
         let known = |credentials| Ok(Authenticated::Done(Some(identity(credentials))));
         match (code, role_record.stored) {

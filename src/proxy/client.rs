@@ -12,7 +12,7 @@
 //! down (57P03). It then looks for another one for as long as the client may wait; the client notices only the delay.
 
 use super::authentication::{Authenticated, Authentication, Identity, Rejection};
-use super::error_response::Refusal;
+use super::error_response::{Refusal, access_denied};
 use super::first_packet::{self, ConnectionRequest, Parsed};
 use super::logins::Login;
 use super::pool::PooledSession;
@@ -258,7 +258,7 @@ impl Handshake {
         self.deadline.with(self.client.encrypt(clients, request)).await
     }
 
-    /// Finds a server that answers the client's packet. `Err(None)` if the client has closed the connection.
+    /// Finds a server that answers the client's packet. `Err(None)` if the connection is closed.
     async fn find_server(
         &mut self,
         request: &ConnectionRequest,
@@ -267,13 +267,19 @@ impl Handshake {
         if let Some(refusal) = self.refusal {
             return Err(Some(refusal));
         }
-        if *request == ConnectionRequest::Startup
-            && !self.is_admitted(
+        if *request == ConnectionRequest::Startup {
+            let (is_encrypted, login) = (
                 self.client.stream.is_encrypted(),
                 server::identity(packet).filter(|_| has_utf8_database(packet)),
-            )
-        {
-            return Err(Some(Refusal::Access));
+            );
+            if !self.is_admitted(is_encrypted, login) {
+                self.client.stream.close_with(&access_denied(
+                    self.client.from,
+                    login.unwrap_or_default(),
+                    is_encrypted,
+                ));
+                return Err(None);
+            }
         }
         if self.slots.is_none() {
             let slots = ConnectionSlots::take(&self.proxy, &self.options, self.client.from);

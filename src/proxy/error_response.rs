@@ -29,8 +29,6 @@ pub(crate) enum Refusal {
     Deposed,
     /// The proxy is shutting down.
     Stopping,
-    /// `proxy.access` rejects the client.
-    Access,
     /// No pooled connection became free in time.
     PoolTimeout,
     /// A pipeline was canceled while it waited for a pooled connection.
@@ -48,7 +46,7 @@ impl Refusal {
             Self::CanceledWaiting => "57014",
             Self::UnsupportedVersion => "0A000",
             Self::InvalidLayout | Self::EarlyData => "08P01",
-            Self::Superuser | Self::Replication | Self::Access => "28000",
+            Self::Superuser | Self::Replication => "28000",
             Self::Deposed | Self::Stopping | Self::ReplicaGone => "57P01",
         }
     }
@@ -64,7 +62,6 @@ impl Refusal {
             Self::InvalidLayout => "invalid startup packet layout: expected terminator as last byte",
             Self::Superuser => "the proxy accepts superuser connections only from the local host",
             Self::Replication => "the proxy accepts replication connections only from the local host",
-            Self::Access => "proxy.access rejects connections from this address for this user and database",
             Self::PoolTimeout => {
                 "terminating connection because no server connection became available in time"
             }
@@ -104,7 +101,7 @@ impl Refusal {
             Self::ReplicaGone | Self::CanceledWaiting => {
                 Some("The query was not executed. Reconnect to the database.")
             }
-            Self::InvalidLayout | Self::EarlyData | Self::Access => None,
+            Self::InvalidLayout | Self::EarlyData => None,
         }
     }
 
@@ -112,6 +109,19 @@ impl Refusal {
     pub(crate) fn to_message(self) -> Vec<u8> {
         fatal_error(self.code(), self.message(), None, self.hint())
     }
+}
+
+/// The error for a client that `proxy.access` rejects, worded like that for pg_hba.conf.
+pub(crate) fn access_denied(
+    from: std::net::IpAddr,
+    (user, database): (&str, &str),
+    is_encrypted: bool,
+) -> Vec<u8> {
+    let encryption = if is_encrypted { "SSL" } else { "no" };
+    let message = format!(
+        "proxy.access rejects connection for host \"{from}\", user \"{user}\", database \"{database}\", {encryption} encryption"
+    );
+    fatal_error("28000", &message, None, None)
 }
 
 /// The complete messages in these bytes, and the rest.

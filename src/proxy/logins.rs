@@ -2,7 +2,7 @@
 //!
 //! Logged-in sessions are not counted, since an application has hundreds. If all slots are taken, a client waits for one, because
 //! a log-in takes milliseconds; the next slot goes to the address with the fewest. A client that has not answered its server for
-//! a second loses its slot if another one needs it. Clients on this machine have slots of their own, for operators and health
+//! too long loses its slot if another one needs it. Clients on this machine have slots of their own, for operators and health
 //! checks.
 
 use crate::clock;
@@ -17,6 +17,9 @@ use tokio::sync::oneshot;
 
 /// A client that answers within this time never loses its slot, in milliseconds.
 const ANSWER_MS: u64 = 1_000;
+/// The same with fewer than so many slots, as with pooling. These are all taken whenever an application starts, and a busy client can
+/// need seconds to compute its SCRAM proof.
+const FEW_SLOTS: (usize, u64) = (8, 5_000);
 /// The interval for checking whether a slot can be taken away.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -71,8 +74,13 @@ impl LoginQueue {
         let group = (is_local, 0)..=(is_local, u64::MAX);
         let most = self.waiting.range(group.clone()).next()?.1.most;
         if self.count(|origin| origin.is_local == is_local) >= most {
+            let answer_ms = if most < FEW_SLOTS.0 {
+                FEW_SLOTS.1
+            } else {
+                ANSWER_MS
+            };
             let is_evictable = |slot: &LoginSlot| {
-                let is_late = slot.asked_at.is_some_and(|at| now.since(at) >= ANSWER_MS);
+                let is_late = slot.asked_at.is_some_and(|at| now.since(at) >= answer_ms);
                 is_late && slot.origin.is_local == is_local
             };
             let oldest = self.slots.iter().find(|(_, slot)| is_evictable(slot));
@@ -217,7 +225,7 @@ mod tests {
         there[0].set_waiting_for_client(true);
         let before = clock::now();
         assert!(same.await.is_some());
-        assert!(clock::now().since(before) >= ANSWER_MS - 100);
+        assert!(clock::now().since(before) >= FEW_SLOTS.1 - 100);
         assert!(
             there[0]
                 .unless_evicted(std::future::pending::<Option<()>>())

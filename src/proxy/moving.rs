@@ -17,7 +17,7 @@ use super::session::{
 };
 use super::state::ProxyState;
 use super::stream::Stream;
-use super::superuser::Scan;
+use super::superuser::{Profile, Scan};
 use crate::cluster::{Endpoint, Epoch, Moment};
 use matriarch_raft::{Awaited, Latest};
 use std::io;
@@ -39,6 +39,11 @@ pub(super) const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest wait for a turn to log in. With a distant server, the round trips take longer than the CPU time that turns save.
 const TURN_TIMEOUT: Duration = Duration::from_millis(750);
 
+/// The limit of concurrent log-ins, also after that wait. On a saturated server, more would time out and be repeated.
+const MAX_LOGINS: usize = 24;
+/// The longest wait for one of them to end.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// How long sessions without a request leave a new primary to those with one.
 const IDLE_DELAY: Duration = Duration::from_millis(250);
 
@@ -47,6 +52,7 @@ const IDLE_DELAY: Duration = Duration::from_millis(250);
 pub(crate) struct LoginTurns {
     waiting_clients: Semaphore,
     idle_clients: Semaphore,
+    all_clients: Semaphore,
 }
 
 impl Default for LoginTurns {
@@ -54,6 +60,7 @@ impl Default for LoginTurns {
         Self {
             waiting_clients: Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)),
             idle_clients: Semaphore::new(1),
+            all_clients: Semaphore::new(MAX_LOGINS),
         }
     }
 }
@@ -169,6 +176,8 @@ pub(crate) async fn move_session(
             turn = turn => turn,
             () = requested(&demand) => None,
         };
+        // The time in this queue does not count as a wait for a primary.
+        let _login = tokio::time::timeout(QUEUE_TIMEOUT, proxy.login_turns.all_clients.acquire()).await;
         let second = tokio::time::timeout(hold, find_primary(&proxy, &mut session, &mut old, true)).await;
         second.unwrap_or(Ok(None))?.ok_or(MoveError::Timeout)
     };
@@ -236,7 +245,7 @@ fn has_renewed_lease(before: Lease, now: Lease, epoch: Epoch) -> bool {
     now.epoch == epoch && renewed
 }
 
-/// `None` if there is a primary, but the session has neither a request nor its turn.
+/// `None` if there is a primary, but the session has not logged in there, and it is not its turn.
 async fn find_primary(
     proxy: &Arc<ProxyState>,
     session: &mut MovingSession,
@@ -296,7 +305,7 @@ async fn find_primary(
         if let Some(why) = old.unless_examined {
             return Err(MoveError::Fixed(why));
         }
-        if !has_turn && !old.demand.latest() {
+        if !has_turn && early.as_ref().is_none_or(|early| early.endpoint != primary) {
             old.stream = None;
             return Ok(None);
         }
@@ -504,7 +513,7 @@ impl PreparedSession {
 }
 
 /// Makes one attempt; `Err(None)` if the server could not be reached.
-pub(super) async fn log_in(
+async fn log_in(
     proxy: &Arc<ProxyState>,
     endpoint: &Endpoint,
     at: At,
@@ -523,17 +532,32 @@ async fn has_same_settings(
     endpoint: &Endpoint,
     session: &MovingSession,
 ) -> Result<(), Option<LoginError>> {
-    let (user, database) = server::identity(session.state.startup()).ok_or(None)?;
-    let role = proxy.superuser.role(proxy, endpoint, user, database).await;
-    if role.ok_or(None)?.settings != session.identity.settings {
-        let what = "the configuration set by ALTER ROLE or ALTER DATABASE";
-        return Err(Some(LoginError::Differs(what.to_owned())));
+    let (now, then) = (
+        session.profile_at(proxy, endpoint).await.ok_or(None)?,
+        session.identity.profile,
+    );
+    if (now.settings, now.tuning) != (then.settings, then.tuning) {
+        return Err(Some(LoginError::OtherDefaults));
     }
     Ok(())
 }
 
+impl MovingSession {
+    /// What a log-in at this server gets now; `None` if that cannot be read.
+    pub(super) async fn profile_at(&self, proxy: &ProxyState, endpoint: &Endpoint) -> Option<Profile> {
+        let (user, database) = server::identity(self.state.startup())?;
+        Some(
+            proxy
+                .superuser
+                .role(proxy, endpoint, user, database)
+                .await?
+                .profile,
+        )
+    }
+}
+
 impl LoginAttempt {
-    async fn begin(
+    pub(super) async fn begin(
         proxy: &Arc<ProxyState>,
         endpoint: &Endpoint,
         at: At,

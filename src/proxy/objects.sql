@@ -4,7 +4,8 @@ WITH stateful AS (
     -- Built-in functions that change session state, or run SQL that they are given as text.
     SELECT oid, prosrc FROM pg_proc
     WHERE oid < 16384
-        AND proname ~ '^(set_config$|setseed$|pg_(try_)?advisory_(un)?lock|query_to_xml|ts_stat$|ts_rewrite$)'
+        AND proname ~ '^(set_config$|setseed$|pg_(try_)?advisory_(un)?lock|query_to_xml|ts_stat$|ts_rewrite$|'
+            'pg_(backup_start|start_backup|replication_origin_session_setup|.*ical_replication_slot)$)'
 ), pattern AS (
     -- How a stored expression refers to one of them, or to the view pg_settings.
     SELECT ':funcid (' || string_agg(oid::text, '|') || ') |:relid ' || 'pg_settings'::regclass::oid || ' ' AS stateful

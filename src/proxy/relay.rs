@@ -399,6 +399,9 @@ impl Relay {
                 Poll::Ready(Err(_)) => return Poll::Ready(Err(End::Closed)),
                 Poll::Pending => return Poll::Pending,
             };
+            if matches!(bytes, [] | [b'X', 0, 0, 0, 4]) && self.release_at_end() {
+                return Poll::Ready(Err(End::Closed));
+            }
             if bytes.is_empty() {
                 // The client may have closed only its sending side and still wait for an answer.
                 if !self.awaits_answer() {
@@ -446,11 +449,12 @@ impl Relay {
         }
         SHARED.with_borrow_mut(|shared| {
             let bytes = ready!(read(&mut self.client.stream, shared, context));
-            // The end of the stream is read again after the move.
-            if self.pooled.is_none()
-                && bytes.as_ref().is_ok_and(|bytes| bytes.is_empty())
-                && self.inbox.first().is_some_and(|kind| *kind != b'X')
-            {
+            // The end of the stream is read again after the move, or after the connection has been passed on.
+            let is_deferred = match self.pooled {
+                Some(_) => self.suspension.is_some() && !self.is_detached(),
+                None => self.inbox.first().is_some_and(|kind| *kind != b'X'),
+            };
+            if is_deferred && bytes.as_ref().is_ok_and(|bytes| bytes.is_empty()) {
                 return Poll::Pending;
             }
             let bytes = bytes.ok().filter(|bytes| !bytes.is_empty()).ok_or(End::Closed)?;

@@ -232,6 +232,8 @@ pub(crate) struct ProxyState {
     pub(crate) users: watch::Sender<Arc<Userlist>>,
     /// The newest message for the operator.
     pub(crate) note: watch::Sender<String>,
+    /// The recent ones, and when each was sent.
+    noted: Mutex<HashMap<String, Moment>>,
     /// The TLS configuration towards clients and servers.
     pub(crate) tls: watch::Sender<Arc<Tls>>,
     /// The proxy's own connections to the servers.
@@ -328,14 +330,16 @@ impl ProxyState {
         clock::now().since(Moment(self.daemon_heard_at.load(Ordering::Relaxed)))
     }
 
-    /// Reports a message to the operator, unless it equals the last one.
+    /// Reports a message to the operator, unless it was reported recently or too many others were.
     pub(crate) fn note_once(&self, note: String) {
-        self.note.send_if_modified(|known| {
-            *known != note && {
-                *known = note;
-                true
-            }
-        });
+        const INTERVAL_MS: u64 = 600_000;
+        const MAX_NOTES: usize = 100;
+        let (mut noted, now) = (lock(&self.noted), clock::now());
+        noted.retain(|_, at| now.since(*at) < INTERVAL_MS);
+        if noted.len() < MAX_NOTES && !noted.contains_key(&note) {
+            noted.insert(note.clone(), now);
+            self.note.send_replace(note);
+        }
     }
 
     /// The current lease.

@@ -16,6 +16,7 @@ use crate::cluster::{Endpoint, Epoch, Moment};
 use crate::postgres::{SCAN_APPLICATION, connect_as};
 use crate::tls::client::{Verification, client_config};
 use matriarch_raft::Latest;
+use sha2::{Digest, Sha256};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -34,20 +35,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_REFUSED_MS: u64 = 5_000;
 
 const SYSTEM_IDENTIFIER: &str = "SELECT system_identifier FROM pg_catalog.pg_control_system()";
-/// Reads the role's stored password, the settings that it gets at log-in, the server settings that change query results, and
-/// whether the role is a superuser.
-const ROLE: &str = "SELECT role.rolpassword, \
-     (SELECT pg_catalog.string_agg(one.setconfig::text, ' ' ORDER BY one.setdatabase, one.setrole) \
-      FROM pg_catalog.pg_db_role_setting AS one \
-      WHERE one.setrole IN (0, role.oid) AND one.setdatabase IN (0, database.oid)), \
-     (SELECT pg_catalog.string_agg(pg_catalog.current_setting(name), ' ') \
-      FROM pg_catalog.unnest(ARRAY['bytea_output', 'extra_float_digits', 'default_transaction_isolation', \
-        'default_text_search_config', 'lc_monetary', 'lc_numeric', 'lc_time', 'session_replication_role', \
-        'timezone_abbreviations', 'transform_null_equals', 'xmlbinary', 'xmloption']) AS name), \
-     coalesce(role.rolsuper, false), pg_catalog.concat_ws(' ', role.oid, role.rolsuper) \
-     FROM (SELECT $1::text AS name, $2::text AS database) AS asked \
-     LEFT JOIN pg_catalog.pg_authid AS role ON role.rolname = asked.name \
-     LEFT JOIN pg_catalog.pg_database AS database ON database.datname = asked.database";
+const ROLE: &str = include_str!("role.sql");
 /// A role with only pg_monitor cannot read passwords; the proxy then does not know how users log in.
 const SEES_PASSWORDS: &str = "SELECT pg_catalog.has_table_privilege('pg_catalog.pg_authid', 'SELECT')";
 const OBJECTS: &str = include_str!("objects.sql");
@@ -67,12 +55,22 @@ const APPLICATION: &str = "matriarch proxy";
 pub(crate) struct RoleRecord {
     /// The stored form of the role's password.
     pub(crate) stored: Stored,
-    /// The settings with which the role's sessions begin.
-    pub(crate) settings: String,
     /// Whether the role is a superuser.
     pub(crate) is_superuser: bool,
-    /// Its OID and superuser status. A connection keeps both when the role is altered, or replaced under the same name.
-    pub(crate) role: String,
+    pub(crate) profile: Profile,
+}
+
+/// Digests of what a connection keeps from the time of its log-in. Only connections with equal profiles share a pool.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Profile {
+    /// The stored password. A client that knew an earlier one must not get a connection that was opened with this one.
+    pub(crate) password: [u8; 32],
+    /// The defaults that can change the result of a query.
+    pub(crate) settings: [u8; 32],
+    /// The other defaults from `ALTER ROLE` and `ALTER DATABASE`: for logging, timeouts, memory and the planner.
+    pub(crate) tuning: [u8; 32],
+    /// The role's OID and superuser status.
+    pub(crate) role: [u8; 32],
 }
 
 /// An open connection and its prepared query for roles.
@@ -141,11 +139,17 @@ impl SuperuserConnections {
                 }
             };
             let text = |column| row.try_get::<_, Option<String>>(column).ok().flatten();
+            let [password, settings, tuning, role] =
+                [0, 2, 3, 4].map(|column| Sha256::digest(text(column).unwrap_or_default()).into());
             return Some(RoleRecord {
                 stored: text(0).map_or(Stored::Nothing, |text| stored(&text)),
-                settings: [text(1), text(2)].map(Option::unwrap_or_default).join("; "),
-                is_superuser: row.try_get(3).unwrap_or_default(),
-                role: text(4).unwrap_or_default(),
+                is_superuser: row.try_get(1).unwrap_or_default(),
+                profile: Profile {
+                    password,
+                    settings,
+                    tuning,
+                    role,
+                },
             });
         }
         None

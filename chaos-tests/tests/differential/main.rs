@@ -13,6 +13,7 @@
 )]
 
 mod pooling;
+mod suites;
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::cluster::give_to_postgres;

@@ -27,6 +27,13 @@ impl Session {
             .unwrap_or_default()
     }
 
+    fn terminate_backends(&mut self, user: &str) {
+        let terminate = format!(
+            "SELECT count(pg_terminate_backend(pid)), pg_sleep(0.01) FROM pg_stat_activity WHERE usename = '{user}'"
+        );
+        assert!((0..3_000).any(|_| self.value(&terminate).starts_with('0')));
+    }
+
     fn cancel(&self) {
         let mut stream = std::net::TcpStream::connect(self.stream.peer_addr().unwrap()).unwrap();
         stream
@@ -41,7 +48,15 @@ impl Worker {
         Session::open((self.at[0], self.port), &self.user, &self.proxied)
     }
 
-    fn await_counter(&self, name: &str, least: u64) {
+    pub(super) fn pool_summary(&self) -> String {
+        let [assigned, opened, pins, terminated] = ["assigned", "opened", "pins", "terminated"]
+            .map(|name| self.proxy.counter(&format!("pool/{name}")));
+        format!(
+            "{assigned} changes of connection, {opened} to a new one; {pins} pins; {terminated} sessions terminated"
+        )
+    }
+
+    pub(super) fn await_counter(&self, name: &str, least: u64) {
         let is_reached = |_| {
             std::thread::sleep(Duration::from_millis(20));
             self.proxy.counter(name) >= least
@@ -167,12 +182,7 @@ fn pooled_tenants_get_the_same_results_as_direct_sessions() {
         );
         // Pinning every session would pass too.
         worker.await_counter("pool/assigned", 5 * TENANTS * count);
-        let [assigned, opened, pins, terminated] = ["assigned", "opened", "pins", "terminated"]
-            .map(|name| worker.proxy.counter(&format!("pool/{name}")));
-        println!(
-            "{} sessions: {assigned} changes of connection, {opened} to a new one; {pins} pins; {terminated} terminated",
-            count * TENANTS
-        );
+        println!("{} sessions: {}", count * TENANTS, worker.pool_summary());
     }
     if std::env::var_os("PGBOUNCER").is_some() {
         let mut worker = server.worker(2, json!({}));
@@ -357,7 +367,12 @@ fn a_cancel_request_reaches_only_its_session(worker: &Worker) {
     admin.ask("SELECT pg_advisory_lock(7)");
     first.ask("BEGIN");
     first.send(&[(b'Q', b"SELECT pg_advisory_xact_lock(7); COMMIT\0".to_vec())]);
-    second.send(&[(b'Q', b"INSERT INTO rows VALUES (1)\0".to_vec())]);
+    // asyncpg does not wait for the server before it sends the data.
+    second.send(&[
+        (b'Q', b"COPY rows (n) FROM STDIN\0".to_vec()),
+        (b'd', b"1\n".to_vec()),
+        (b'c', Vec::new()),
+    ]);
     // The counter may still show an earlier wait.
     std::thread::sleep(Duration::from_millis(600));
     worker.await_counter("pool/waiting", 1);
@@ -425,6 +440,93 @@ async fn the_server_decides_on_every_login(worker: &Worker) {
     for client in clients.iter().rev() {
         client.query("SELECT 1", &[]).await.unwrap();
     }
+    admin.terminate_backends("secret");
+    let current = connect("new").await.unwrap();
+    current.query("SELECT 1", &[]).await.unwrap();
+    assert!(
+        clients[1].query("SELECT 1", &[]).await.is_err(),
+        "the old password still gives access"
+    );
+}
+
+#[test]
+fn connections_with_other_defaults_are_not_shared() {
+    let server = Server::start();
+    let worker = server.worker(0, options(&[]));
+    let (mut admin, user) = (worker.admin("postgres"), &worker.user);
+    let [mut old, mut holder] = [(); 2].map(|()| worker.pooled());
+    holder.ask("SELECT");
+    admin.ask(&format!(
+        "ALTER DATABASE {} SET lock_timeout = 777",
+        worker.proxied
+    ));
+    admin.terminate_backends(user);
+    assert_eq!(old.value("SHOW lock_timeout"), "777ms");
+    admin.ask(&format!("ALTER DATABASE {} RESET lock_timeout", worker.proxied));
+    assert_eq!(worker.pooled().value("SHOW lock_timeout"), "0");
+    admin.ask(&format!("ALTER ROLE {user} SET role other"));
+    admin.terminate_backends(user);
+    assert_eq!(holder.value("SELECT current_user"), "57P01");
+    let mut granted = worker.pooled();
+    assert_eq!(granted.value("SELECT current_user"), "other");
+    admin.ask(&format!("REVOKE other FROM {user}"));
+    assert_eq!(&worker.pooled().value("SELECT current_user"), user);
+}
+
+#[test]
+fn clients_that_disconnect_pass_their_connection_on() {
+    const CLIENTS: usize = 30;
+    let server = Server::start();
+    let worker = server.worker(0, options(&[]));
+    let (mut holder, sessions) = (worker.pooled(), [(); CLIENTS].map(|()| worker.pooled()));
+    holder.ask("BEGIN");
+    let run = |mut session: Session| {
+        // A client that sends transactions in quick succession keeps its connection for a moment.
+        session.ask("SELECT");
+        let backend = session.value("SELECT pg_backend_pid()");
+        session.send(&[(b'X', Vec::new())]);
+        backend
+    };
+    let clients = sessions.map(|session| std::thread::spawn(move || run(session)));
+    worker.await_counter("pool/waiting", CLIENTS as u64);
+    holder.ask("COMMIT");
+    let backends = std::collections::BTreeSet::from(clients.map(|client| client.join().unwrap()));
+    assert!(backends.len() < CLIENTS / 2, "{backends:?}");
+}
+
+#[test]
+fn state_that_is_hard_to_list_is_neither_lost_nor_passed_on() {
+    let server = Server::start();
+    let mut options = options(&[]);
+    options["allow_superusers"] = true.into();
+    let worker = server.worker(0, options);
+    let cases = [
+        (
+            "SELECT pg_replication_origin_create('o'), pg_replication_origin_session_setup('o')",
+            "SELECT pg_replication_origin_session_is_setup()",
+        ),
+        (
+            "SELECT pg_create_physical_replication_slot('s', false, true)",
+            "SELECT active_pid = pg_backend_pid() FROM pg_replication_slots",
+        ),
+        (
+            "SET dynamic_library_path = x; SET ROLE other",
+            "RESET ROLE; SELECT current_setting('dynamic_library_path') = 'x'",
+        ),
+        (
+            "CREATE FUNCTION never(text, text) RETURNS bool LANGUAGE sql AS 'SELECT false'; \
+             CREATE OPERATOR public.= (FUNCTION = never, LEFTARG = text, RIGHTARG = text); SET search_path = public, pg_catalog; \
+             SET work_mem = 777; SELECT pg_backend_pid()",
+            "SELECT texteq(current_setting('work_mem'), '777kB')",
+        ),
+    ];
+    let found = cases.map(|(state, has_state)| {
+        let [mut owner, mut other] =
+            [(); 2].map(|()| Session::open((worker.at[0], worker.port), "postgres", "postgres"));
+        assert_eq!(code(&owner.ask(state)), None);
+        [other.value(has_state), owner.value(has_state)]
+    });
+    assert_eq!(found, [["f", "t"]; 4]);
 }
 
 fn unseen_state_never_reaches_another_session(worker: &mut Worker) {

@@ -10,18 +10,33 @@ use crate::proxy::moving::{self, LOGIN_TIMEOUT, LoginAttempt, MovingSession};
 use crate::proxy::server::route_changed;
 use crate::proxy::session::{
     At, BackendState, Effects, Examined, Fixed, Login, LoginError, Scope, SessionState, fatal_error,
-    required_scope,
+    required_scope, shared_options,
 };
 use crate::proxy::state::{ProxyState, SessionSignal};
 use crate::proxy::stream::Stream;
-use crate::proxy::superuser::Scan;
+use crate::proxy::superuser::{Profile, Scan};
 use matriarch_raft::{Awaited, Latest};
+use sha2::{Digest, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
 /// The first and the longest pause before a server that did not accept a connection is tried again.
 const RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(640));
+
+/// The digest in a [`PoolKey`].
+pub(super) fn login_digest(startup: &[u8], is_encrypted: bool, profile: Profile) -> [u8; 32] {
+    let profile = [profile.password, profile.settings, profile.tuning, profile.role];
+    Sha256::digest(
+        [
+            profile.as_flattened(),
+            &[u8::from(is_encrypted)],
+            &shared_options(startup),
+        ]
+        .concat(),
+    )
+    .into()
+}
 
 /// The pool of a session at one server.
 pub(super) struct Membership {
@@ -248,12 +263,7 @@ impl Acquisition {
         let (routes, endpoint) = (proxy.routes.latest(), &pool.scan.server);
         let why =
             if pool.key.0.is_some() || routes.ro.contains(endpoint) || routes.rw.as_ref() == Some(endpoint) {
-                match timeout(
-                    LOGIN_TIMEOUT,
-                    Box::pin(moving::log_in(proxy, endpoint, at(pool.key.0), &self.session)),
-                )
-                .await
-                {
+                match timeout(LOGIN_TIMEOUT, Box::pin(self.open(proxy))).await {
                     Ok(Ok((stream, state))) => {
                         proxy.pools.opened.add(1);
                         self.claim.can_log_in = true;
@@ -273,6 +283,39 @@ impl Acquisition {
         } else {
             Err(why)
         }
+    }
+
+    /// Opens a connection for the session's pool. `Err(None)` if the server could not be reached, or the session has changed its pool.
+    async fn open(&mut self, proxy: &Arc<ProxyState>) -> Result<(Stream, BackendState), Option<LoginError>> {
+        let pool = self.pool.clone();
+        let endpoint = &pool.scan.server;
+        let before = self.session.profile_at(proxy, endpoint).await.ok_or(None)?;
+        // After a change of the password, only a successful log-in admits the session to another pool.
+        if before.password == self.session.identity.profile.password {
+            self.follow(proxy, before)?;
+        }
+        let opened = LoginAttempt::begin(proxy, endpoint, at(pool.key.0), &self.session)
+            .await?
+            .finish()
+            .await?;
+        let after = self.session.profile_at(proxy, endpoint).await;
+        self.follow(proxy, after.filter(|after| *after == before).ok_or(None)?)?;
+        Ok(opened)
+    }
+
+    /// Checks that a connection with this profile belongs to the session's pool. If not, the session changes to the right pool, unless
+    /// its queries could have other results there.
+    fn follow(&mut self, proxy: &ProxyState, profile: Profile) -> Result<(), Option<LoginError>> {
+        let Membership { key, scan, .. } = &*self.pool;
+        let digest = login_digest(self.session.state.startup(), self.session.is_encrypted, profile);
+        if digest == key.1 {
+            return Ok(());
+        }
+        if profile.settings != self.session.identity.profile.settings {
+            return Err(Some(LoginError::OtherDefaults));
+        }
+        self.pool = Membership::new(proxy, &scan.server, (key.0, digest), &scan.database);
+        Err(None)
     }
 
     /// Resets a connection and restores the session on it. After any error the connection is closed.

@@ -67,8 +67,9 @@ impl Objects {
         };
         if effects.is_hidden() && pins_unknown {
             proxy.note_once(format!(
-                "sessions in database \"{}\" cannot be pooled: {} may change session state that cannot be read back. Hint: if it does \
-                 not, set proxy.pin_on_unknown_code to false",
+                "sessions in database \"{}\" cannot be pooled: {} may change session state that cannot be read back. Sessions beyond \
+                 proxy.max_pinned_connections can be terminated. Hint: if no such object in any database keeps session state, set \
+                 proxy.pin_on_unknown_code to false",
                 scan.database,
                 effects.object().escape_debug()
             ));

@@ -1,6 +1,6 @@
 //! The relay's part in pooling: when a session releases its connection, is pinned to it, or waits for another.
 
-use super::handover::{Acquired, Acquisition, Finding, Inspection, Membership, Unserved};
+use super::handover::{Acquired, Acquisition, Finding, Inspection, Membership, Unserved, login_digest};
 use super::scheduler::Scheduler;
 use super::{Claim, Release, Slot, Vacated};
 use crate::clock;
@@ -11,12 +11,11 @@ use crate::proxy::moving::MovingSession;
 use crate::proxy::relay::{Relay, Suspension, read_more};
 use crate::proxy::server::identity;
 use crate::proxy::session::{
-    Fixed, LoginError, SessionState, canceled_while_waiting, encode, fatal_error, shared_options,
+    Cancellation, Fixed, LoginError, SessionState, canceled_while_waiting, encode, fatal_error,
 };
 use crate::proxy::session_end::{End, NotMovedReason};
 use crate::proxy::stream::Stream;
 use matriarch_raft::Latest;
-use sha2::{Digest, Sha256};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Context;
@@ -124,13 +123,14 @@ enum Step {
 impl PooledSession {
     /// Adds a session that is logging in to its pool. `startup` is empty if it cannot be read.
     pub(crate) fn new(relay: &Relay, options: PoolOptions, startup: &[u8]) -> Box<Self> {
-        let mut digest = Sha256::new().chain_update([u8::from(relay.client.stream.is_encrypted())]);
-        if let Some(identity) = &relay.client.identity {
-            digest.update(format!("{}\0{}\0", identity.role, identity.settings));
-        }
+        let profile = relay.client.identity.as_ref().map(|identity| identity.profile);
         let key = (
             relay.server.epoch,
-            digest.chain_update(shared_options(startup)).finalize().into(),
+            login_digest(
+                startup,
+                relay.client.stream.is_encrypted(),
+                profile.unwrap_or_default(),
+            ),
         );
         let (_, database) = identity(startup).unwrap_or_default();
         Box::new(Self {
@@ -302,14 +302,14 @@ impl Relay {
 
     /// Cancels the request that waits for a connection, if there is one.
     pub(crate) fn cancel_waiting(&mut self) -> Result<(), End> {
+        match canceled_while_waiting(&self.inbox) {
+            Cancellation::Ignored => return Ok(()),
+            Cancellation::Answered(response) => self.to_client.extend(response),
+            Cancellation::Impossible => return Err(self.dismiss(Refusal::CanceledWaiting.to_message())),
+        }
+        self.inbox = Vec::new();
         if self.is_detached() {
             self.suspension = None;
-        }
-        if !self.inbox.is_empty() {
-            match canceled_while_waiting(&std::mem::take(&mut self.inbox)) {
-                Some(response) => self.to_client.extend(response),
-                None => return Err(self.dismiss(Refusal::CanceledWaiting.to_message())),
-            }
         }
         Ok(())
     }
@@ -325,6 +325,12 @@ impl Relay {
                         Unserved::Refused(Refusal::PoolTimeout) => self.proxy.pools.timeouts.add(1),
                         _ => self.proxy.pools.terminated.add(1),
                     }
+                    if let Unserved::Login(why) = &why {
+                        self.proxy.note_once(format!(
+                            "terminated a pooled session that could not be restored: {}",
+                            why.to_string().replace(char::is_control, " ")
+                        ));
+                    }
                     self.dismiss(why.to_message())
                 }),
         }
@@ -337,7 +343,9 @@ impl Relay {
         ) else {
             return Err(Unserved::Login(LoginError::Fixed(Fixed::Statements)));
         };
-        if !Arc::ptr_eq(&pooled.pool, &acquisition.pool) {
+        if (&self.server.endpoint, self.server.epoch)
+            != (&acquisition.pool.scan.server, acquisition.pool.key.0)
+        {
             self.counters.moved.add(1);
             (self.server.endpoint, self.server.epoch) =
                 (acquisition.pool.scan.server.clone(), acquisition.pool.key.0);
@@ -412,6 +420,28 @@ impl Relay {
             Release::Keep if !pooled.options.always_releases => self.note_keys(),
             _ => self.leave(Attachment::Detached(Box::new(session), false)),
         }
+    }
+
+    /// Passes the connection of a client that disconnects to a waiting session, if the reset removes all state that it can have.
+    /// Returns whether the session has given it up.
+    pub(crate) fn release_at_end(&mut self) -> bool {
+        let is_settled = self.is_quiet() && self.suspension.is_none();
+        let (Some(pooled), Some(tracker)) = (&self.pooled, &mut self.tracker) else {
+            return false;
+        };
+        let Membership { objects, scan, .. } = &*pooled.pool;
+        if tracker.take_definitions() {
+            objects.invalidate();
+        }
+        if is_settled
+            && objects
+                .recent(scan.epoch, 2)
+                .is_some_and(|effects| !effects.is_hidden())
+            && let Ok(session) = tracker.movable_if_examined()
+        {
+            self.release(session, true);
+        }
+        self.is_detached()
     }
 
     /// Continues without a connection that is lost, if the tracked state suffices; returns whether it does.
@@ -492,6 +522,9 @@ impl Relay {
             return Ok(());
         }
         self.proxy.pools.terminated.add(1);
+        self.proxy.note_once(format!(
+            "terminated a pooled session that exceeded proxy.max_pinned_connections: {why}"
+        ));
         Err(self.dismiss(fatal_error(
             "53300",
             "terminating connection because too many sessions are pinned to a server connection",

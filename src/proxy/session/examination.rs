@@ -54,19 +54,19 @@ pub struct Examination {
 impl Examination {
     /// Starts the query; the returned bytes have to be sent to the server.
     pub fn new(session: &SessionState, scope: Scope) -> (Self, Vec<u8>) {
-        let is_asked = |name: &&[u8]| {
-            name.contains(&b'.')
-                || scope == Scope::Named && *name != b"role" && !name.starts_with(b"transaction_")
-        };
-        let names: BTreeSet<_> = session
-            .changed
-            .iter()
-            .map(|name| &**name)
-            .filter(is_asked)
-            .collect();
-        let names: Vec<_> = names.into_iter().map(literal).collect();
+        let names = session.changed.iter().map(|name| &**name);
+        let (asked, listed): (BTreeSet<_>, _) = names
+            .filter(|name| name.contains(&b'.') || *name != b"role" && !name.starts_with(b"transaction_"))
+            .partition(|name| name.contains(&b'.') || scope == Scope::Named);
+        let [asked, listed] = [asked, listed].map(|names| {
+            names
+                .into_iter()
+                .map(literal)
+                .collect::<Vec<_>>()
+                .join(&b", "[..])
+        });
         let user = literal(session.user().unwrap_or_default().as_bytes());
-        let query = query(&names.join(&b", "[..]), &user, scope);
+        let query = query(&asked, &listed, &user, scope);
         let mut out = Vec::new();
         let close = |out: &mut _| push_message(out, b'C', &[b"S", NAME, &[0]]);
         // An interrupted query may have left its statement.
@@ -166,31 +166,27 @@ impl Examination {
     }
 }
 
-/// Builds the query. `changed` holds names of settings: PostgreSQL does not list custom settings that no library has defined.
-/// The names are in the client's encoding, which need not be UTF-8.
-fn query(changed: &[u8], user: &[u8], scope: Scope) -> Vec<u8> {
+/// Builds the query. The settings in `asked` are read by name, because PostgreSQL does not list custom ones. Those in `listed` must be
+/// visible to the current role. The names are in the client's encoding, which need not be UTF-8.
+fn query(asked: &[u8], listed: &[u8], user: &[u8], scope: Scope) -> Vec<u8> {
     let mut parts: Vec<&[u8]> = vec![
         b"SELECT 'named', name, pg_catalog.current_setting(name, true) FROM pg_catalog.unnest(ARRAY[",
-        changed,
+        asked,
         b"]::pg_catalog.text[]) AS name WHERE pg_catalog.current_setting(name, true) IS NOT NULL \
          UNION ALL SELECT CASE WHEN pg_catalog.nameeq(session_user, ",
         user,
         b") THEN 'role' ELSE 'user' END, '', pg_catalog.current_setting('role')",
-        b" UNION ALL SELECT CASE WHEN context = 'superuser' AND NOT (SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = session_user) \
-           THEN 'privileged' ELSE 'setting' END, name, setting FROM pg_catalog.pg_settings \
-           WHERE source = 'session' AND name !~ '^transaction_' \
-         UNION ALL SELECT CASE WHEN from_sql THEN 'prepared' ELSE 'statement' END, name, '' \
-           FROM pg_catalog.pg_prepared_statements WHERE name <> 'matriarch_examination' \
-         UNION ALL SELECT 'locks', '', '' FROM pg_catalog.pg_locks \
-           WHERE locktype = 'advisory' AND pid = pg_catalog.pg_backend_pid() \
-         UNION ALL SELECT 'temporary', '', '' FROM pg_catalog.pg_depend \
-           WHERE refclassid = 'pg_catalog.pg_namespace'::pg_catalog.regclass \
-             AND refobjid = pg_catalog.pg_my_temp_schema() \
-         UNION ALL SELECT 'listens', '', '' FROM pg_catalog.pg_listening_channels() \
-         UNION ALL SELECT 'cursor', '', '' FROM pg_catalog.pg_cursors WHERE is_holdable",
     ];
-    if scope == Scope::Named {
-        parts.pop();
+    if scope == Scope::All {
+        parts.push(include_bytes!("examination.sql"));
+    }
+    if !listed.is_empty() {
+        parts.extend([
+            b"UNION ALL SELECT 'user', '', '' WHERE CASE WHEN pg_catalog.textne(pg_catalog.current_setting('role'), 'none') THEN \
+              NOT pg_catalog.arraycontains(ARRAY(SELECT pg_catalog.lower(name) FROM pg_catalog.pg_settings), ARRAY[",
+            listed,
+            b"]) END",
+        ]);
     }
     parts.concat()
 }

@@ -32,6 +32,7 @@ use postgres_protocol::authentication::sasl::{ChannelBinding, ScramSha256};
 
 /// The maximum length of a server's message during the log-in, in bytes.
 const MOST: usize = 1 << 20;
+const RESET: &[u8] = b"DISCARD ALL\0";
 
 /// Why a session could not log in at another server.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -53,6 +54,11 @@ pub enum LoginError {
     /// The server differs from the previous one.
     #[error("{0} differs on the new server")]
     Differs(String),
+    /// A new connection has other defaults than the session had.
+    #[error(
+        "the configuration of the server, or that set by ALTER ROLE or ALTER DATABASE, has changed since the login"
+    )]
+    OtherDefaults,
     /// The session has state that cannot be restored.
     #[error("{0}")]
     Fixed(Fixed),
@@ -115,6 +121,8 @@ pub enum Step {
 enum Stage {
     /// The server authenticates the user.
     Authenticating,
+    /// The connection of a pooled session is being reset.
+    Resetting,
     /// The state is being restored.
     Repeating {
         /// The number of ReadyForQuery messages still to come.
@@ -183,8 +191,8 @@ impl Login {
     /// Restores a session on a connection that another session has left, after resetting it. The returned bytes are sent first.
     pub fn reuse(session: SessionState, server: BackendState, at: At) -> (Self, Vec<u8>) {
         let (mut login, _) = Self::new(session, Credentials::None, at);
-        (login.server, login.admitted) = (server, true);
-        (login, encode(b'Q', &[b"DISCARD ALL\0"]))
+        (login.server, login.admitted, login.stage) = (server, true, Stage::Resetting);
+        (login, encode(b'Q', &[RESET]))
     }
 
     /// Continues after the promotion. The returned bytes make the server report whether it is the primary.
@@ -380,7 +388,13 @@ impl Login {
             return Err(LoginError::ProtocolViolation);
         }
         match &mut self.stage {
-            Stage::Authenticating => {
+            // A login trigger may have created state that the session has since removed.
+            Stage::Authenticating if self.session.own.is_some() => {
+                push_message(out, b'Q', &[RESET]);
+                self.stage = Stage::Resetting;
+                return Ok(false);
+            }
+            Stage::Authenticating | Stage::Resetting => {
                 let missing = self.session.missing_at(&self.server, self.at)?;
                 let ready = missing.push(out);
                 let types: Vec<_> = missing

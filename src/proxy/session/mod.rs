@@ -75,7 +75,7 @@ pub use frame::{ProtocolViolation, encode, first_message};
 pub use key::BackendKey;
 pub use login::{At, Login, LoginError, Step};
 pub use marks::Fixed;
-pub use pooling::{canceled_while_waiting, required_scope};
+pub use pooling::{Cancellation, canceled_while_waiting, required_scope};
 pub use proofs::{Answer, Batch, Proofs, Ticket};
 pub use scram::{
     ClientKey, PLAIN as PLAIN_SCRAM, PLUS as PLUS_SCRAM, ScramClient, ScramError, ScramServer, Verifier,

@@ -50,17 +50,32 @@ pub fn required_scope(suspected: Option<Scope>, effects: &Effects) -> Option<Sco
     }
 }
 
-/// The response to requests that are canceled before any server has seen them; `None` unless they are exactly one query.
-pub fn canceled_while_waiting(mut requests: &[u8]) -> Option<Vec<u8>> {
-    loop {
-        let (kind, body) = first_message(requests)?;
-        requests = requests.get(5 + body.len()..)?;
-        if matches!(kind, b'Q' | b'S' | b'F') {
+/// The effect of a cancel request on requests that no server has seen.
+pub enum Cancellation {
+    /// They execute nothing, and keep waiting.
+    Ignored,
+    /// They are one query, and this is its response.
+    Answered(Vec<u8>),
+    /// The later ones may depend on the first, which could be a BEGIN.
+    Impossible,
+}
+
+/// Cancels requests that wait for a connection.
+pub fn canceled_while_waiting(mut requests: &[u8]) -> Cancellation {
+    let mut kinds = Vec::new();
+    while let Some((kind, body)) = first_message(requests) {
+        requests = requests.get(5 + body.len()..).unwrap_or_default();
+        // A server ignores COPY data after an error.
+        kinds.extend(Some(kind).filter(|kind| !b"dcf".contains(kind)));
+    }
+    match kinds.iter().position(|kind| b"QSF".contains(kind)) {
+        _ if !requests.is_empty() => Cancellation::Impossible,
+        Some(end) if end + 1 == kinds.len() => {
             let canceled = error("ERROR", "57014", "canceling statement due to user request", []);
-            return requests
-                .is_empty()
-                .then(|| [canceled, encode(b'Z', &[b"I"])].concat());
+            Cancellation::Answered([canceled, encode(b'Z', &[b"I"])].concat())
         }
+        _ if kinds.iter().any(|kind| b"QEF".contains(kind)) => Cancellation::Impossible,
+        _ => Cancellation::Ignored,
     }
 }
 

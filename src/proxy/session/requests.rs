@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 
 /// The length of a function's OID, in bytes.
 const OID: usize = 4;
+/// PostgreSQL's `FirstNormalObjectId`.
+const FIRST_USER_OID: u32 = 16_384;
 
 /// The requests between two moments at which the session is idle.
 #[derive(Debug, Default)]
@@ -108,8 +110,11 @@ impl Requests {
             b'F' => {
                 let body = std::mem::take(&mut self.body);
                 let function = body.first_chunk::<OID>().map(|oid| u32::from_be_bytes(*oid));
-                if !function.is_some_and(is_of_large_objects) {
-                    server.marks.add(Fixed::Calls);
+                match function {
+                    Some(oid) if is_of_large_objects(oid) => {}
+                    Some(FIRST_USER_OID..) => server.marks.add(Fixed::Calls),
+                    // It may be set_config(), and the arguments are not read.
+                    _ => server.marks.add(Fixed::Hidden),
                 }
                 None
             }

@@ -98,7 +98,7 @@ impl Load {
 
     /// Runs it through this target; `None` if the target cannot carry it.
     pub(super) fn run(&self, target: &Target, seconds: usize, tls: bool) -> Result<Option<Outcome>, Error> {
-        // pgbench counts the time that its clients take to connect.
+        // The time limit of pgbench includes the time that its clients take to connect.
         let seconds = seconds + self.clients / 100;
         let cpu = || target.pid.map_or(0, |pid| processes::usage(pid).cpu_ns);
         let logs = tempfile::tempdir().map_err(|error| error.to_string())?;

@@ -21,6 +21,8 @@ const POOLING: &str = "pooling";
 
 /// Of one run of pgbench.
 const SECONDS: usize = 1;
+/// Longer, because Matriarch begins each run with new backends and PgBouncer does not.
+const POOLING_SECONDS: usize = 3;
 
 /// How much is measured.
 pub(crate) struct Extent {
@@ -62,7 +64,13 @@ pub(crate) async fn measure(extent: &Extent) -> Result<String, Error> {
 }
 
 /// Every load through every target in turn, in an order that rotates.
-fn run(extent: &Extent, loads: Vec<Load>, targets: &[&Target], rounds: usize) -> Result<Vec<Row>, Error> {
+fn run(
+    extent: &Extent,
+    loads: Vec<Load>,
+    targets: &[&Target],
+    rounds: usize,
+    seconds: usize,
+) -> Result<Vec<Row>, Error> {
     let mut rows = Vec::new();
     for load in loads {
         if load
@@ -77,7 +85,7 @@ fn run(extent: &Extent, loads: Vec<Load>, targets: &[&Target], rounds: usize) ->
         for (place, row) in rows.iter_mut().enumerate() {
             for turn in 0..targets.len() {
                 let target = (turn + round + place) % targets.len();
-                let outcome = row.load.run(targets[target], SECONDS, extent.tls)?;
+                let outcome = row.load.run(targets[target], seconds, extent.tls)?;
                 row.outcomes[target].push(outcome);
             }
             eprintln!("round {}/{rounds}: {}", round + 1, row.load.name());
@@ -91,7 +99,7 @@ async fn pooling(extent: &Extent) -> Result<String, Error> {
     let site = Site::open(false)?;
     let poolers = site.poolers()?;
     let (targets, rounds) = (poolers.each_ref(), if extent.quick { 1 } else { 3 });
-    let rows = run(extent, Load::for_poolers(), &targets, rounds)?;
+    let rows = run(extent, Load::for_poolers(), &targets, rounds, POOLING_SECONDS)?;
     let mut text = format!(
         "Transaction pooling on 20 connections ({rounds} rounds; PgBouncer in transactions/s, the others as ratio to it in the same \
          round): median (min-max)\n\n{}\nProcessor time of the pooler, ms per 10,000 transactions\n\n{}\n",
@@ -134,7 +142,7 @@ fn duel(extent: &Extent, rounds: usize) -> Result<String, Error> {
          (middle half)\n\n| load | transactions/s | processor time of a transaction |\n|---|---|---|\n",
         if extent.quick { " QUICK=1" } else { "" }
     );
-    for row in run(extent, Load::all(extent.quick), &targets, rounds)? {
+    for row in run(extent, Load::all(extent.quick), &targets, rounds, SECONDS)? {
         let ratios = |of: fn(&Outcome) -> f64| {
             let pairs = row.outcomes[0].iter().zip(&row.outcomes[1]);
             let ratio = |(ours, theirs): (&Option<Outcome>, &Option<Outcome>)| {
@@ -163,7 +171,7 @@ fn loads(extent: &Extent) -> Result<String, Error> {
     let site = Site::open(extent.tls)?;
     let targets: Vec<&Target> = site.targets.iter().collect();
     let rounds = if extent.quick { 4 } else { 7 };
-    let rows = run(extent, Load::all(extent.quick), &targets, rounds)?;
+    let rows = run(extent, Load::all(extent.quick), &targets, rounds, SECONDS)?;
     let mut text = format!(
         "`make bench-proxy{}{}` ({rounds} rounds of {SECONDS} s, interleaved; direct in transactions/s, the others as ratio to \
          it in the same round): median (min-max)\n\n{}\n\
