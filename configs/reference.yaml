@@ -71,7 +71,7 @@ proxy:
   pin_on_unknown_code: true
   # With transaction pooling: whether a session gives up its server connection after every transaction, even if no other session needs it. This is slow, and intended for testing applications.
   debug_always_release: false
-  # Which clients may connect, by their real address: lines in the format of pg_hba.conf with the method `allow` or `reject`. The first matching line decides; a client that matches none is rejected. The server's pg_hba.conf applies in addition. Default: all clients.
+  # Which clients may connect, by their real address: lines like those of pg_hba.conf, with unquoted names or `all`, a CIDR address, and the method `allow` or `reject`. The first matching line decides; a client that matches none is rejected. The server's pg_hba.conf applies in addition. Default: all clients.
   #access: ["host all app 10.0.0.0/24 allow"]
   # Addresses or networks of load balancers whose connections start with a PROXY protocol version 2 header, which carries the client's address.
   #proxy_protocol: [10.0.0.5]

@@ -514,8 +514,8 @@ fn state_that_is_hard_to_list_is_neither_lost_nor_passed_on() {
             "RESET ROLE; SELECT current_setting('dynamic_library_path') = 'x'",
         ),
         (
-            "CREATE FUNCTION never(text, text) RETURNS bool LANGUAGE sql AS 'SELECT false'; \
-             CREATE OPERATOR public.= (FUNCTION = never, LEFTARG = text, RIGHTARG = text); SET search_path = public, pg_catalog; \
+            "CREATE FUNCTION public.never(text, text) RETURNS bool LANGUAGE sql AS 'SELECT false'; \
+             CREATE OPERATOR public.= (FUNCTION = public.never, LEFTARG = text, RIGHTARG = text); SET search_path = public, pg_catalog; \
              SET work_mem = 777; SELECT pg_backend_pid()",
             "SELECT texteq(current_setting('work_mem'), '777kB')",
         ),
