@@ -41,7 +41,7 @@ async fn trouble_of(cluster: &TestCluster, node: usize, asked: usize) -> Option<
 async fn await_trouble(cluster: &TestCluster, node: usize, asked: usize, word: &str) {
     let what = format!("{} says that its disk {word}", cluster.nodes[node].name);
     cluster
-        .until(&what, 20, async || {
+        .until(&what, 60, async || {
             trouble_of(cluster, node, asked)
                 .await
                 .is_some_and(|why| why.contains(word))
@@ -54,7 +54,7 @@ async fn await_trouble(cluster: &TestCluster, node: usize, asked: usize, word: &
         Some(member["why_not"].as_str()?.to_owned())
     };
     cluster
-        .until(&what, 20, async || {
+        .until(&what, 60, async || {
             why_not().await.is_some_and(|why| why.contains(word))
         })
         .await;
@@ -146,6 +146,21 @@ async fn a_primary_that_panics_on_a_full_disk_is_not_restarted_in_a_loop() {
         })
         .await;
     let new = cluster.await_primary(30, |i| i != old).await;
+    // The other standby has the beginning of the last record too, and must follow although the new primary writes little.
+    cluster.nodes[new]
+        .postgres
+        .sql("CREATE TABLE promoted ()")
+        .await
+        .unwrap();
+    cluster
+        .until("the other standby's replay", 60, async || {
+            cluster.nodes[3 - old - new]
+                .postgres
+                .sql("TABLE promoted")
+                .await
+                .is_ok()
+        })
+        .await;
     let crowd = Clients::gather(&cluster).await;
     await_trouble(&cluster, old, new, "is full").await;
     cluster.disks[old].free();

@@ -44,7 +44,7 @@ pub(super) async fn promote(
             ops.session.reload().await?;
         }
         make_whole(&ops, &wanted).await?;
-        verify_wal(&ops, min_lsn.unwrap_or_default())
+        let is_replayed = verify_wal(&ops, min_lsn.unwrap_or_default())
             .await
             .map_err(Failure::transient)?;
         ops.postgres.wal().reserve_timelines(current, target)?;
@@ -57,6 +57,9 @@ pub(super) async fn promote(
         if early.is_err() {
             server_slots.ensure(&slots).await?;
         }
+        if !is_replayed && let Err(why) = ops.session.skip_incomplete_record().await {
+            tracing::warn!("{why}");
+        }
         drop_incomplete(&ops, incomplete).await;
         set_standby_signal(&ops).await?;
         Ok(Some(target))
@@ -66,17 +69,18 @@ pub(super) async fn promote(
 
 /// Verifies that recovery will not end before `min` or at a damaged record: replay has passed both, or the WAL in between is
 /// readable, whichever is known first. Replay itself is not awaited, because a pause or a delay ends only with the promotion.
-async fn verify_wal(ops: &PostgresOps, min: Lsn) -> Result<(), MissingWal> {
+/// Returns whether all received WAL has been replayed.
+async fn verify_wal(ops: &PostgresOps, min: Lsn) -> Result<bool, MissingWal> {
     let mut probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
     let (wal, received) = (ops.postgres.wal(), probe.received.unwrap_or_default());
     let mut reading = std::pin::pin!(wal.verify_replayable(probe.replayed, min, received));
     while probe.replayed < Some(min.max(received)) {
         if let Ok(result) = tokio::time::timeout(ASK_EVERY, &mut reading).await {
-            return result;
+            return result.map(|()| false);
         }
         probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Drops copies of logical slots that cannot be decoded from; their consumers get an error until an operator recreates them.

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 /// Long enough to read all WAL since the last checkpoint.
 const DEADLINE: Duration = Duration::from_secs(120);
-/// Reading starts this many bytes before the hint, which may lie inside a large record.
-const BEFORE_HINT: u64 = 256 * 1024;
+/// Reading starts this many bytes before the hint, and further back if no complete record begins there.
+const BEFORE_HINT: [u64; 3] = [256 << 10, 2 << 20, 32 << 20];
 /// Sizes in bytes of the header of a segment's first page and of every other page.
 const HEADERS: (u64, u64) = (40, 24);
 
@@ -158,8 +158,10 @@ impl Wal {
         hint: Option<Lsn>,
     ) -> Result<Option<Lsn>, PostgresError> {
         let near = hint
-            .map(|hint| hint.0.saturating_sub(BEFORE_HINT))
-            .filter(|near| *near > control.redo.0);
+            .into_iter()
+            .flat_map(|hint| BEFORE_HINT.map(|bytes| hint.0.saturating_sub(bytes)))
+            .filter(|near| *near > control.redo.0)
+            .collect::<Vec<_>>();
         for from in near.into_iter().chain([control.redo.0]) {
             let Some((start, stop)) = contiguous_range(own, from, control.segment) else {
                 continue;
