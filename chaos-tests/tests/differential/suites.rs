@@ -83,9 +83,10 @@ fn compare(suite: &str) {
             .filter(|name| direct.get(*name) != outcomes.get(*name))
             .collect();
         println!(
-            "{suite}, {route:?}: {} of {} tests differ",
+            "{suite}, {route:?}: {} of {} tests differ, including {} that did not run",
             names.len(),
-            direct.len()
+            direct.len(),
+            names.iter().filter(|name| !outcomes.contains_key(**name)).count()
         );
         names
     };
