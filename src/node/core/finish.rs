@@ -24,8 +24,6 @@ const INSPECT_RETRY_MS: u64 = 5_000;
 const TIDY_RETRY_MS: u64 = 10_000;
 /// Pause before logical slots are copied again, ms: it takes a restart of the standby.
 const COPY_SLOTS_RETRY_MS: u64 = 60_000;
-/// Pause between a promotion and its checkpoint, ms. The first commits would otherwise compete with it for the disk.
-const FIRST_CHECKPOINT_MS: u64 = 300;
 /// Shortest time without promotion after `pre_promote` has refused one, ms.
 const DECLINED_MS: u64 = 10_000;
 /// Attempts to read the WAL after which [`NO_WAL`] is reported.
@@ -202,10 +200,7 @@ impl Core {
         }
         self.health.spared.succeeded();
         let is_promotion = matches!(operation, Operation::Promote { .. });
-        if is_promotion {
-            self.retries
-                .postpone(Kind::Maintain, seen.now.plus(FIRST_CHECKPOINT_MS));
-        } else {
+        if !is_promotion {
             self.server.checkpointed = Some(epoch);
         }
         if matches!(operation, Operation::Bootstrap { .. } | Operation::Adopt { .. }) {

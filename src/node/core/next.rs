@@ -354,7 +354,7 @@ impl Core {
         let proof = proves.then(|| self.replication.owed_proof(seen, epoch)).flatten();
         let checkpoint = self.server.checkpointed != Some(epoch);
         let work = self.slots.due_on_primary(seen, &self.ledger, !checkpoint);
-        let is_urgent = !checkpoint && work.as_ref().is_some_and(|work| self.slots.has_newcomer(work));
+        let is_urgent = work.as_ref().is_some_and(|work| self.slots.has_newcomer(work));
         let is_due =
             is_urgent || (checkpoint || work.is_some()) && self.retries.may(Kind::Maintain, seen.now);
         let chores = is_due.then(|| Operation::MaintainPrimary {
