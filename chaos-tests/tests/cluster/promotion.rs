@@ -85,6 +85,59 @@ async fn queries_that_block_replay_on_both_standbys_do_not_block_a_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_incomplete_record_on_the_other_standby_does_not_block_commits() {
+    let (mut cluster, old) = strict_cluster().await;
+    let (next, other) = (cluster.others(old)[0], cluster.others(old)[1]);
+    let server = |node: usize| &cluster.nodes[node].postgres;
+    let sender = async |node: usize| -> i32 {
+        let query = format!(
+            "SELECT pid FROM pg_stat_replication WHERE application_name = '{}'",
+            cluster.nodes[node].name
+        );
+        server(old).sql(&query).await.unwrap().parse().unwrap()
+    };
+    let senders = (sender(next).await, sender(other).await);
+    let writer = session(
+        &cluster.nodes[old],
+        "SELECT pg_switch_wal(); CREATE TABLE earlier ()",
+    )
+    .await;
+    // The writer fails at the next segment, as on a full disk, and the postmaster does not notice.
+    let current = server(old)
+        .sql("SELECT pg_walfile_name(pg_current_wal_insert_lsn())")
+        .await
+        .unwrap();
+    let number = u128::from_str_radix(&current, 16).unwrap() + 1;
+    let segment = cluster.nodes[old]
+        .data_dir()
+        .join(format!("pg_wal/{number:024X}"));
+    let _ = std::fs::remove_file(&segment);
+    std::fs::create_dir(segment).unwrap();
+    cluster.await_streaming(next, RETURN_S).await;
+    processes::freeze(senders.0);
+    processes::freeze(server(old).postmaster_pid().unwrap());
+    writer
+        .batch_execute("SELECT pg_logical_emit_message(false, '', repeat('x', 30000000))")
+        .await
+        .unwrap_err();
+    processes::send(senders.1, nix::sys::signal::Signal::SIGHUP);
+    let has_fragment = "SELECT pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn() > 1e6 AND (pg_last_wal_receive_lsn() - '0/0') % 16777216 = 0";
+    cluster
+        .until("a part of the record", RETURN_S, async || {
+            server(other).sql(has_fragment).await.as_deref() == Ok("t")
+        })
+        .await;
+    cluster.nodes[old].kill_whole();
+
+    let new = cluster.await_primary(FAILOVER_S, |node| node != old).await;
+    cluster.nodes[new]
+        .postgres
+        .sql("CREATE TABLE acknowledged ()")
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_wal_receiver_blocks_neither_a_standby_nor_an_election() {
     let (mut cluster, first) = strict_cluster().await;
     let crowd = Clients::gather(&cluster).await;

@@ -32,8 +32,9 @@ pub(super) async fn promote(
     if let Err(why) = ops.scripts().pre_promote(&wanted.settings).await {
         return OperationResult::Declined(epoch, why.to_string());
     }
+    let others = successors.clone();
     let patience = StartDeadline::new(ops.effective(&wanted.settings).pg_ctl_timeout_s, move || {
-        successors.exist()
+        others.exist()
     });
     let work = async {
         let archiver = Archiver::new(ops.postgres.clone(), ops.session.clone());
@@ -44,7 +45,7 @@ pub(super) async fn promote(
             ops.session.reload().await?;
         }
         make_whole(&ops, &wanted).await?;
-        let is_replayed = verify_wal(&ops, min_lsn.unwrap_or_default())
+        let (received, is_replayed) = verify_wal(&ops, min_lsn.unwrap_or_default())
             .await
             .map_err(Failure::transient)?;
         ops.postgres.wal().reserve_timelines(current, target)?;
@@ -57,7 +58,12 @@ pub(super) async fn promote(
         if early.is_err() {
             server_slots.ensure(&slots).await?;
         }
-        if !is_replayed && let Err(why) = ops.session.skip_incomplete_record().await {
+        let fragment = successors
+            .longest_fragment(received)
+            .or((!is_replayed).then_some(received));
+        if let Some(end) = fragment
+            && let Err(why) = ops.session.skip_incomplete_record(end).await
+        {
             tracing::warn!("{why}");
         }
         drop_incomplete(&ops, incomplete).await;
@@ -69,18 +75,18 @@ pub(super) async fn promote(
 
 /// Verifies that recovery will not end before `min` or at a damaged record: replay has passed both, or the WAL in between is
 /// readable, whichever is known first. Replay itself is not awaited, because a pause or a delay ends only with the promotion.
-/// Returns whether all received WAL has been replayed.
-async fn verify_wal(ops: &PostgresOps, min: Lsn) -> Result<bool, MissingWal> {
+/// Returns the end of the received WAL, and whether all of it has been replayed.
+async fn verify_wal(ops: &PostgresOps, min: Lsn) -> Result<(Lsn, bool), MissingWal> {
     let mut probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
     let (wal, received) = (ops.postgres.wal(), probe.received.unwrap_or_default());
     let mut reading = std::pin::pin!(wal.verify_replayable(probe.replayed, min, received));
     while probe.replayed < Some(min.max(received)) {
         if let Ok(result) = tokio::time::timeout(ASK_EVERY, &mut reading).await {
-            return result.map(|()| false);
+            return result.map(|()| (received, false));
         }
         probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
     }
-    Ok(true)
+    Ok((received, true))
 }
 
 /// Drops copies of logical slots that cannot be decoded from; their consumers get an error until an operator recreates them.

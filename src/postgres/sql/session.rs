@@ -3,7 +3,7 @@
 
 use super::connections::OpenConnection;
 use super::spare_connections::Purpose;
-use crate::cluster::MemberName;
+use crate::cluster::{Lsn, MemberName};
 use crate::postgres::{Connections, Postgres, PostgresError, Probe, Slots};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -89,22 +89,22 @@ impl Session {
             .await
     }
 
-    /// Makes a promoted server write past the last segment boundary in the incomplete record that it had received, if there is one. A
-    /// standby with the same fragment asks for the new timeline from that boundary on, and is refused until it exists.
-    pub async fn skip_incomplete_record(&self) -> Result<(), PostgresError> {
+    /// Makes a promoted server write past the last segment boundary before `received`, the end of an incomplete record. A standby
+    /// with that fragment asks for the new timeline from that boundary on, and is refused until it exists.
+    pub async fn skip_incomplete_record(&self, received: Lsn) -> Result<(), PostgresError> {
         const SWITCH: &str = "SELECT pg_catalog.pg_logical_emit_message(false, 'matriarch', 'promotion'), pg_catalog.pg_switch_wal() \
              FROM pg_catalog.pg_control_init() WHERE pg_catalog.pg_current_wal_flush_lsn() - '0/0' <= \
-             pg_catalog.div(pg_catalog.pg_last_wal_receive_lsn() - '0/0', bytes_per_wal_segment) * bytes_per_wal_segment";
+             pg_catalog.div($1::int8, bytes_per_wal_segment) * bytes_per_wal_segment";
         let work = async {
             while !self
                 .connections
-                .rows("switch the WAL segment", SWITCH, &[])
+                .rows("switch the WAL segment", SWITCH, &[&received.0.cast_signed()])
                 .await?
                 .is_empty()
             {}
             Ok(())
         };
-        with_timeout("switching WAL segments", STATEMENT_TIMEOUT, work).await
+        with_timeout("switching WAL segments", 6 * STATEMENT_TIMEOUT, work).await
     }
 
     /// Reloads the server's configuration and waits until this session has seen the new load time: a later probe then shows
