@@ -53,6 +53,8 @@ struct LoginSlot {
 struct Waiting {
     origin: Origin,
     most: usize,
+    /// Its place in the queue: `LoginQueue::next` at its arrival, or when a log-in from its address last lost its slot.
+    turn: u64,
     granted: oneshot::Sender<Login>,
 }
 
@@ -69,7 +71,7 @@ impl LoginQueue {
     }
 
     /// The next client to get a slot, if one is free or can be taken away: the first to arrive from the address with the fewest
-    /// slots.
+    /// slots. An address whose client has lost a slot goes to the end of the queue.
     fn pick(&mut self, is_local: bool, now: Moment) -> Option<Waiting> {
         let group = (is_local, 0)..=(is_local, u64::MAX);
         let most = self.waiting.range(group.clone()).next()?.1.most;
@@ -85,12 +87,15 @@ impl LoginQueue {
             };
             let oldest = self.slots.iter().find(|(_, slot)| is_evictable(slot));
             let oldest = oldest.map(|(number, _)| *number)?;
-            self.slots.remove(&oldest);
+            let silent = self.slots.remove(&oldest)?.origin;
+            for one in self.waiting.values_mut().filter(|one| one.origin == silent) {
+                one.turn = self.next + 1;
+            }
         }
         let next = self
             .waiting
             .range(group)
-            .min_by_key(|(_, one)| self.count(|origin| *origin == one.origin));
+            .min_by_key(|(_, one)| (self.count(|origin| *origin == one.origin), one.turn));
         let number = *next?.0;
         self.waiting.remove(&number)
     }
@@ -109,15 +114,16 @@ impl Logins {
         most: usize,
     ) -> Option<Login> {
         let (granted, mut grant) = oneshot::channel();
-        let waiting = Waiting {
-            origin: Origin { from, is_local },
-            most: most.max(1),
-            granted,
-        };
         let number = {
             let mut queue = self.lock();
             queue.next += 1;
             let number = (is_local, queue.next);
+            let waiting = Waiting {
+                origin: Origin { from, is_local },
+                most: most.max(1),
+                turn: queue.next,
+                granted,
+            };
             queue.waiting.insert(number, waiting);
             number
         };
@@ -239,5 +245,17 @@ mod tests {
                 .is_some()
         );
         drop(other);
+    }
+
+    #[tokio::test]
+    async fn an_address_whose_login_was_evicted_goes_to_the_end_of_the_queue() {
+        let logins = Arc::new(Logins::default());
+        let acquire = |last: u8| Box::pin(logins.acquire(IpAddr::from([192, 0, 2, last]), false, 1));
+        let silent = acquire(1).await.unwrap();
+        silent.set_waiting_for_client(true);
+        let (mut same, mut other) = (acquire(1), acquire(2));
+        assert!((&mut same).now_or_never().is_none() && (&mut other).now_or_never().is_none());
+        logins.grant_slots(clock::now().plus(FEW_SLOTS.1));
+        assert!(other.now_or_never().is_some());
     }
 }
