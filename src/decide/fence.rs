@@ -253,9 +253,10 @@ fn has_agreed_history(view: &View<'_>, member: &Member) -> bool {
             && named(view, name).is_ok()
 }
 
-/// A member at the preferred site whose promise is about to arrive.
+/// A member at the preferred site whose promise is about to arrive. It is awaited for `ttl`, because on busy machines every promise is slow.
 fn awaited_at_preferred_site<'a>(view: &'a View<'_>, epoch: Epoch) -> Option<&'a MemberName> {
-    (view.now.since(view.held_since) < view.with_distance(PROOF_WAIT_MS)).then_some(())?;
+    (view.now.since(view.held_since) < view.with_distance(view.state.ttl_ms.max(view.settings.ttl_ms)))
+        .then_some(())?;
     let is_on_time = |name| {
         view.fresh(name)
             .is_some_and(|heard| view.now.since(heard.at) < view.max_report_age_ms())
