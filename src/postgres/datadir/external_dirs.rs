@@ -14,7 +14,7 @@
 //! at any point and repeated.
 
 use crate::postgres::{Postgres, PostgresError, files, slot_name};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -381,13 +381,12 @@ impl ExternalDirs {
     fn other_server_using(&self, place: &Path) -> Option<PathBuf> {
         let id = |path: &Path| fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()));
         let (wanted, own) = (id(place)?, id(&self.postgres.setup().real_data_dir()));
-        let mut seen = BTreeSet::new();
+        // Every process of a server is checked, since any of them may exit meanwhile.
         for entry in fs::read_dir("/proc").ok()?.flatten() {
             let process = entry.path();
             let dir = process.join("cwd");
             let Ok(shown) = fs::read_link(&dir) else { continue };
-            // Servers in containers may have different data directories of the same name.
-            if !seen.insert((shown.clone(), id(&dir))) || id(&dir) == own {
+            if id(&dir) == own {
                 continue;
             }
             let version = files::read(&dir.join("PG_VERSION")).ok().flatten();
