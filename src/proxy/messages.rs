@@ -137,7 +137,7 @@ pub struct Routes {
     pub all: Vec<Endpoint>,
     /// The addresses for writers of the other nodes' proxies.
     pub peers: Vec<String>,
-    /// While no gate is open: the next primary, which already accepts log-ins as a standby.
+    /// The next primary, which already accepts log-ins as a standby. With `rw`, a switchover is being prepared.
     pub next: Option<Endpoint>,
     /// The system identifier of the cluster: another server may answer at the primary's address.
     pub system_id: Option<u64>,

@@ -287,7 +287,7 @@ async fn find_primary(
             if old.unless_examined.is_none() {
                 tokio::select! {
                     biased;
-                    _ = routes.when(|routes| routes.next.as_ref() != Some(&next)) => continue,
+                    _ = routes.when(|routes| routes.rw.is_some() || routes.next.as_ref() != Some(&next)) => continue,
                     () = requested(&old.demand) => {}
                 }
                 early = prepare(proxy, &mut routes, &next, session).await;

@@ -23,6 +23,7 @@ use super::session::{
 use super::session_end::End;
 use super::state::{Counters, ProxyState, Registration};
 use super::stream::Stream;
+use super::superuser;
 use crate::config::MoveSessions;
 use matriarch_raft::Latest;
 use std::cell::RefCell;
@@ -187,6 +188,12 @@ impl Relay {
         }
         if self.server.is_deposed(&self.proxy) {
             return (!self.start_move(MoveCause::Deposed, &[])).then_some(End::Deposed);
+        }
+        if self.pooled.is_none()
+            && self.server.epoch.is_some()
+            && let Some(tracker) = self.tracker.as_ref().filter(|tracker| tracker.is_ready())
+        {
+            superuser::prepare_switchover(&self.proxy, tracker.startup());
         }
         let idle = self.tracker.as_ref().is_some_and(|tracker| tracker.is_idle());
         match stopping {

@@ -220,7 +220,7 @@ pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) 
     let rw = held
         .filter(|(holder, epoch)| gate(facts, heard, holder) == Some(*epoch))
         .and_then(|(holder, _)| info(holder));
-    let next = if rw.is_none() { next(state) } else { None };
+    let next = next(state).filter(|next| rw.is_none_or(|primary| primary.name != **next));
     // A log-in at a pooler says nothing about the server behind it, so no session logs in there early.
     let next = next.and_then(info).filter(|info| info.pooler.is_none());
     let position = held.and_then(|(_, epoch)| position(facts, epoch));
@@ -429,7 +429,11 @@ mod tests {
             asked: Revision(1),
         };
         Arc::make_mut(&mut facts.state).switchover = Some(switchover);
-        assert_eq!(routes(&facts, None, None).next, None, "the primary still serves");
+        assert_eq!(
+            routes(&facts, None, None).next,
+            server,
+            "the primary still serves"
+        );
         Arc::make_mut(&mut facts.members)[0].report.serves = false;
         assert_eq!(routes(&facts, None, None).next, server);
         let info = |facts: &mut Facts, pooler| {

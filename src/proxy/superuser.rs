@@ -13,9 +13,10 @@ use super::state::{ProxyState, lock};
 use super::stream::is_local;
 use crate::clock;
 use crate::cluster::{Endpoint, Epoch, Moment};
+use crate::config::MoveSessions;
 use crate::postgres::{SCAN_APPLICATION, connect_as};
 use crate::tls::client::{Verification, client_config};
-use matriarch_raft::Latest;
+use matriarch_raft::{Awaited, Latest};
 use sha2::{Digest, Sha256};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -45,6 +46,10 @@ const MAX_OBJECTS: u16 = 20_000;
 const SCAN_VALID_MS: u64 = 5_000;
 /// How long the connection of a scan stays open if sessions have to be examined again. A switchover waits for it.
 const SCAN_LINGER: Duration = Duration::from_millis(50);
+/// The number of databases for which a switchover is prepared; each takes a connection at both servers.
+const PREPARED_DATABASES: usize = 4;
+/// How long the connection for an expected scan is kept.
+const PREPARATION_LIFETIME: Duration = Duration::from_secs(30);
 /// The interval at which a scan asks whether its server has been promoted.
 const PROMOTION_POLL: Duration = Duration::from_millis(10);
 /// The `application_name` of the other connections.
@@ -109,6 +114,8 @@ type ScanResult = (Moment, Arc<OnceCell<Arc<Effects>>>);
 pub(crate) struct SuperuserConnections {
     servers: Mutex<HashMap<Option<Endpoint>, Arc<tokio::sync::Mutex<State>>>>,
     scans: Mutex<HashMap<Scan, ScanResult>>,
+    /// The scans that will follow a switchover which is being prepared, with their connections once these are open.
+    expected: Mutex<HashMap<(Endpoint, String), Option<Client>>>,
 }
 
 impl SuperuserConnections {
@@ -227,6 +234,52 @@ impl SuperuserConnections {
     }
 }
 
+/// If a switchover is being prepared, does for the database in `startup` what clients would otherwise wait for: scans the old primary,
+/// and connects to the next. An object that is created afterwards is found by the scan of the new primary, which alone permits a move.
+pub(crate) fn prepare_switchover(proxy: &Arc<ProxyState>, startup: &[u8]) -> Option<()> {
+    let (routes, options) = (proxy.routes.latest(), proxy.options.latest());
+    let key = (routes.next.clone()?, server::identity(startup)?.1.to_owned());
+    let old = Scan {
+        server: routes.rw.clone()?,
+        epoch: routes.epoch,
+        database: key.1.clone(),
+        is_old_primary: true,
+    };
+    let asker = options
+        .asker
+        .clone()
+        .filter(|_| options.move_sessions != MoveSessions::Never)?;
+    let mut expected = lock(&proxy.superuser.expected);
+    (expected.len() < PREPARED_DATABASES && !expected.contains_key(&key))
+        .then(|| expected.insert(key.clone(), None))?;
+    let proxy = proxy.clone();
+    tokio::spawn(async move {
+        let (shared, mut news) = (&proxy.superuser, proxy.routes.subscribe());
+        let scan_old = async {
+            // Custom parameters are read back while the connection of a scan delays the shutdown, so that scan is repeated.
+            if let Ok(effects) = scan(&proxy, &old, false).await
+                && !effects.sets_custom_parameters()
+            {
+                lock(&shared.scans)
+                    .entry(old)
+                    .or_insert((clock::now(), Arc::new(Arc::new(effects).into())));
+            }
+        };
+        let connect_next = async {
+            if let Ok(client) = connect(&asker, Some(&key.0), &key.1, APPLICATION, routes.system_id).await {
+                // This fills the caches of the backend.
+                read_effects(&client).await;
+                lock(&shared.expected).insert(key.clone(), Some(client));
+            }
+        };
+        let is_over = news.when(|routes| routes.rw.is_some() && routes.next.as_ref() != Some(&key.0));
+        let work = async { tokio::join!(scan_old, connect_next, shared.to(&proxy, &key.0), is_over) };
+        let _ = tokio::time::timeout(PREPARATION_LIFETIME, Box::pin(work)).await;
+        lock(&shared.expected).remove(&key);
+    });
+    Some(())
+}
+
 /// Why the objects of a database were not read.
 pub(crate) enum ScanError {
     /// No server accepted the connection.
@@ -256,7 +309,16 @@ pub(crate) async fn scan(
         .ok_or(ScanError::Unreachable)?;
     let system = proxy.routes.latest().system_id;
     for server in [Some(&scan.server), None] {
-        let connecting = connect(&asker, server, &scan.database, SCAN_APPLICATION, system);
+        let key = (scan.server.clone(), scan.database.clone());
+        let prepared = lock(&proxy.superuser.expected)
+            .get_mut(&key)
+            .and_then(Option::take);
+        let connecting = async {
+            match prepared.filter(|client| awaits_promotion && !client.is_closed()) {
+                Some(client) => Ok(client),
+                None => connect(&asker, server, &scan.database, SCAN_APPLICATION, system).await,
+            }
+        };
         let Ok(Ok(client)) = tokio::time::timeout(TIMEOUT, connecting).await else {
             continue;
         };

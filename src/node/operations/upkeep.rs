@@ -19,6 +19,10 @@ const SLOT_PAUSE: Duration = Duration::from_millis(100);
 /// less than so many milliseconds.
 const CHECKPOINTS: u32 = 3;
 const SHORT_CHECKPOINT_MS: u64 = 100;
+/// After a checkpoint of this length no other is written, since the switchover has a deadline; milliseconds.
+const LONG_CHECKPOINT_MS: u64 = 10_000;
+/// The time that the proxies get to connect to the next primary while this one still serves.
+const PROXY_LEAD: Duration = Duration::from_millis(300);
 
 /// Inspects the data directory; with `founding` also the configuration for a cluster bootstrapped from it.
 pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<OperationResult, Failure> {
@@ -199,10 +203,15 @@ pub(super) async fn sync_standby_slots(ops: &PostgresOps, work: SlotWork) -> Res
 /// Writes a checkpoint, so that the one at shutdown is short, and waits until the next primary `to` is streaming. A
 /// standby that is just reconnecting (commits now wait for it, so it changes its name) would miss the end of the WAL.
 pub(super) async fn prepare(ops: &PostgresOps, before: Before) -> Result<(), Failure> {
+    if matches!(before, Before::Switchover(..)) && ops.settings.config.proxy.is_some() {
+        tokio::time::sleep(PROXY_LEAD).await;
+    }
     for _ in 0..CHECKPOINTS {
         let begun = clock::now();
         ops.session.checkpoint().await?;
-        if !matches!(before, Before::Switchover(..)) || clock::now().since(begun) < SHORT_CHECKPOINT_MS {
+        if !matches!(before, Before::Switchover(..))
+            || !(SHORT_CHECKPOINT_MS..LONG_CHECKPOINT_MS).contains(&clock::now().since(begun))
+        {
             break;
         }
     }

@@ -386,6 +386,11 @@ impl SessionTracker {
         SessionState::of(&self.startup, &self.server)
     }
 
+    /// The client's StartupMessage.
+    pub fn startup(&self) -> &[u8] {
+        &self.startup
+    }
+
     /// Continues the session at another connection, which has everything that the client relies on. Returns what the client has to be
     /// told: another version.
     #[must_use]
