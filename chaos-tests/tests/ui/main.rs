@@ -12,7 +12,7 @@
 mod browser;
 
 use browser::Browser;
-use matriarch_chaos::{FORM_S, TestCluster};
+use matriarch_chaos::{FORM_S, Options, TestCluster};
 
 /// Longest wait for anything the page should show.
 const PATIENCE_S: u64 = 60;
@@ -31,7 +31,14 @@ async fn the_web_ui_shows_the_primary_and_follows_a_failover() {
         matriarch_chaos::skipped!("no Chromium is installed, so the web page was not looked at");
         return;
     };
-    let mut cluster = TestCluster::three().await;
+    let mut cluster = TestCluster::grown(
+        3,
+        Options {
+            sections: "proxy: {listen: '{ip}', pool_mode: transaction}\n".to_owned(),
+            ..Options::default()
+        },
+    )
+    .await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     cluster.await_whole(FORM_S).await;
     let witness = cluster.others(old)[0];
@@ -45,6 +52,8 @@ async fn the_web_ui_shows_the_primary_and_follows_a_failover() {
     page.until("two replicas that stream", PATIENCE_S, streaming);
     let usage = "[...document.querySelectorAll('#members .usage')].every(e => /connections\\n.* free/.test(e.textContent))";
     page.until("connections and disk space", PATIENCE_S, usage);
+    let pools = "!document.getElementById('pooling').hidden && document.getElementById('pools').innerText.split('\\n').length === 3";
+    page.until("the pools of all members", PATIENCE_S, pools);
     // The lines move: every member's has points, and more of them after a while.
     let lines = "[...document.querySelectorAll('svg.lag .line')].every(e => e.getAttribute('d').split('L').length > 8)";
     page.until("three moving lines", PATIENCE_S, lines);

@@ -104,7 +104,7 @@ impl Load {
         let logs = tempfile::tempdir().map_err(|error| error.to_string())?;
         let mut command = Command::new(plain::bin_dir().join("pgbench"));
         command
-            .args(["-n", "-U", "postgres"])
+            .args(["-n", "-P", "1", "-U", "postgres"])
             .args(["-h", &target.at.to_string(), "-p", &target.port.to_string()])
             .args(["-T", &seconds.to_string(), "-c", &self.clients.to_string()])
             .args(["-j", &self.clients.min(2).to_string()])
@@ -132,7 +132,8 @@ impl Load {
         if !output.status.success() {
             return Err(trouble().into());
         }
-        let tps = value("tps = ").ok_or_else(trouble)?;
+        let steady = steady_tps(&String::from_utf8_lossy(&output.stderr));
+        let tps = steady.or_else(|| value("tps = ")).ok_or_else(trouble)?;
         let done = value("number of transactions actually processed: ").ok_or_else(trouble)?;
         let (p50_us, p99_us) = latencies(logs.path());
         Ok(Some(Outcome {
@@ -142,6 +143,14 @@ impl Load {
             p99_us,
         }))
     }
+}
+
+/// The mean rate in the second half of pgbench's progress reports, if there are at least four.
+fn steady_tps(progress: &str) -> Option<f64> {
+    let rate = |line: &str| line.strip_prefix("progress: ")?.split(' ').nth(2)?.parse().ok();
+    let rates: Vec<f64> = progress.lines().filter_map(rate).collect();
+    let late = &rates[rates.len() / 2..];
+    (rates.len() >= 4).then(|| late.iter().sum::<f64>() / late.len() as f64)
 }
 
 /// Median and 99th percentile of what pgbench has logged here.

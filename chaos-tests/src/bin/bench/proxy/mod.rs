@@ -21,8 +21,8 @@ const POOLING: &str = "pooling";
 
 /// Of one run of pgbench.
 const SECONDS: usize = 1;
-/// Longer, because Matriarch begins each run with new backends and PgBouncer does not.
-const POOLING_SECONDS: usize = 3;
+/// Only the second half counts, because Matriarch begins each run with new backends and PgBouncer does not.
+const POOLING_SECONDS: usize = 6;
 
 /// How much is measured.
 pub(crate) struct Extent {
