@@ -13,15 +13,15 @@ check: prepare
 	cargo fmt --all -- --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 	cargo test --workspace --locked --lib --test architecture
-	cargo run --locked -p matriarch-chaos --bin simulator -- --runs 30
+	cargo run --locked -p matriarch-simulator -- --runs 30
 
 # Run all tests. The integration tests use target/integration/matriarch, so it is built first. Major upgrade tests need a newer PostgreSQL.
 test: prepare
 	@.ci/prepare drivers || true
 	@.ci/versions 13 18 >/dev/null || true
 	@.ci/seaweedfs || true
-	cargo build --workspace --all-targets --locked
-	cargo build --profile integration --locked --bin matriarch
+	cargo build --profile integration --locked -p matriarch -p matriarch-simulator
+	target/integration/simulator --check
 	@.ci/test
 
 # Run the cluster tests on every PostgreSQL major version that is installed or can be downloaded. ONLY=slots:: selects a subset.
@@ -144,7 +144,7 @@ bench-proxy: prepare
 # Run seeded cluster simulations. SEEDS=100 runs fewer seeds.
 SEEDS ?= 10000
 chaos-sim:
-	cargo build --release -p matriarch-chaos --bin simulator
+	cargo build --release -p matriarch-simulator
 	target/release/simulator --runs $(SEEDS)
 	target/release/simulator --runs $(SEEDS) --scenario upgradestep
 	target/release/simulator --runs $(SEEDS) --scenario upgrademix

@@ -48,7 +48,7 @@
 //! - **duty**: what a node has to do by what is agreed. **verdict**: what the leader's rules say.
 //!
 //! Below this crate stand `raft/` (agreement; it carries opaque bytes) and `storage/` (a durable log); neither knows PostgreSQL.
-//! `chaos-tests/` holds the tests on real clusters (`tests/cluster`), the simulator (`src/simulator`), random faults on real clusters
+//! `chaos-tests/` holds the tests on real clusters (`tests/cluster`), the simulator (`simulator`), random faults on real clusters
 //! (`src/chaos`) and the benchmarks (`src/bin/bench`).
 //!
 //! What concerns the whole cluster has a file of the same name in several folders. A switchover: `cli` asks, `api::requests` takes the

@@ -51,7 +51,6 @@ pub mod postgres;
 pub mod processes;
 pub mod rest;
 pub mod s3;
-pub mod simulator;
 pub mod sink;
 mod sys;
 pub mod watchdog_device;

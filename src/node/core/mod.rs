@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Every step recomputes the duty from what is true now; events only make it happen sooner. `node/driver.rs` collects what
-//! is seen and carries out the actions. The simulator (`chaos-tests/src/simulator`) does the same with a modelled world.
+//! is seen and carries out the actions. The simulator (`chaos-tests/simulator`) does the same with a modelled world.
 
 mod action;
 pub mod answer;

@@ -1,11 +1,21 @@
-//! The second simulator: three hundred seeds keep every promise, and one seed is one run.
+//! Simulations that must violate no guarantee.
 
-use matriarch_chaos::simulator::{self, Case, Disturbance, Mutation, Scenario, Script};
+use matriarch_simulator::{self as simulator, Case, Disturbance, Mutation, Scenario, Script};
 
-/// Seeds that every build runs; `make chaos-simulator` runs ten thousand.
+/// Seeds that every build runs; `make chaos-sim` runs ten thousand.
 const SEEDS: u64 = 300;
 
-#[test]
+/// Each panics if it fails.
+pub(crate) const CHECKS: &[fn()] = &[
+    three_hundred_simulations_violate_no_invariant,
+    regression_seeds_violate_no_invariant,
+    the_same_seed_gives_the_same_simulation,
+    major_upgrades_violate_no_invariant,
+    the_loss_of_a_site_violates_no_invariant,
+    undisturbed_procedures_succeed,
+    every_phase_survives_every_disturbance,
+];
+
 fn three_hundred_simulations_violate_no_invariant() {
     let mut commits = 0;
     let mut gates = 0;
@@ -15,7 +25,7 @@ fn three_hundred_simulations_violate_no_invariant() {
         let simulation = simulator::run(seed, Mutation::No, false);
         assert_eq!(
             simulation.broken, None,
-            "seed {seed} ({}); target/debug/simulator --seed {seed} replays it",
+            "seed {seed} ({}); `simulator --seed {seed}` replays it",
             simulation.told
         );
         commits += simulation.acknowledged;
@@ -64,7 +74,6 @@ const REGRESSIONS: [(Option<Scenario>, u64); 16] = [
     (Some(Scenario::OrdersMix), 26),
 ];
 
-#[test]
 fn regression_seeds_violate_no_invariant() {
     for (scenario, seed) in REGRESSIONS {
         let simulation = match scenario {
@@ -75,7 +84,6 @@ fn regression_seeds_violate_no_invariant() {
     }
 }
 
-#[test]
 fn the_same_seed_gives_the_same_simulation() {
     for seed in [3, 77, 1_234] {
         let (first, second) = (
@@ -93,7 +101,6 @@ fn the_same_seed_gives_the_same_simulation() {
     }
 }
 
-#[test]
 fn major_upgrades_violate_no_invariant() {
     for scenario in [Scenario::UpgradeStep, Scenario::UpgradeMix] {
         let mut upgrades = 0;
@@ -109,7 +116,6 @@ fn major_upgrades_violate_no_invariant() {
     }
 }
 
-#[test]
 fn the_loss_of_a_site_violates_no_invariant() {
     for scenario in [Scenario::DomainLost, Scenario::DomainMix] {
         for seed in 1..=SEEDS / 15 {
@@ -130,7 +136,6 @@ fn phases(seed: u64, case: Case) -> Vec<String> {
     simulation.phases
 }
 
-#[test]
 fn undisturbed_procedures_succeed() {
     let expected = [
         "wait restart wait restart wait switchover wait restart verify Succeeded",
@@ -153,7 +158,6 @@ fn undisturbed_procedures_succeed() {
 }
 
 /// Every node fails, and every other procedure is requested, in every phase of every procedure.
-#[test]
 fn every_phase_survives_every_disturbance() {
     let mut cases = Vec::new();
     for script in Script::ALL {

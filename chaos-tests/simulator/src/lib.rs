@@ -32,13 +32,20 @@
 //! a machine that comes back has a boot-time clock that begins anew. Clocks run up to 0.5 % wrong.
 //!
 //! **Inversions.** [`Mutation`] leaves a protection out, by bending the model or what goes into and out of the judgement.
-//! Each must break a promise within a stated number of runs (`tests/simulator_mutations.rs`); the same scenarios with nothing left
+//! Each must break a promise within a stated number of runs (`simulator --check`); the same scenarios with nothing left
 //! out are part of the ordinary runs.
 //!
 //! **Caveats.** Raft's storage never fails and syncs at once. Records carry an identity that PostgreSQL's do not, so a
 //! copy that streams over another past is seen at the connection. The operations and the guard are *models* of
 //! `src/node/operations` and `src/guard`: a defect there is the real tests' to find. A machine that stands still as a whole is
 //! tried in the synchronous modes only: otherwise it needs its watchdog.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "this crate is test code: an expectation that fails ends the run with its message"
+)]
 
 mod archive;
 mod clients;

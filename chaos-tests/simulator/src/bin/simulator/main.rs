@@ -1,16 +1,22 @@
-//! `make chaos-simulator`: runs of the simulator, in order of their seeds; a seed alone tells its run.
+//! `make chaos-sim`: runs of the simulator, in order of their seeds; a seed alone tells its run.
 #![allow(
     clippy::disallowed_methods,
     reason = "it measures how fast it simulates; nothing simulated asks this clock"
 )]
 
+mod invariants;
+mod mutations;
+
 use clap::Parser;
-use matriarch_chaos::simulator::{self, Mutation, Scenario, Simulation};
+use matriarch_simulator::{self as simulator, Mutation, Scenario, Simulation};
 use std::time::Instant;
 
 /// Runs the real judgement over simulated worlds.
 #[derive(Parser)]
 struct Arguments {
+    /// Run the fixed set of simulations and mutations that is part of `make test`.
+    #[arg(long, exclusive = true)]
+    check: bool,
     /// How many runs.
     #[arg(long, default_value_t = 1_000)]
     runs: u64,
@@ -30,6 +36,22 @@ struct Arguments {
 
 fn main() {
     let arguments = Arguments::parse();
+    if arguments.check {
+        std::thread::scope(|scope| {
+            for check in invariants::CHECKS {
+                scope.spawn(check);
+            }
+            for (mutation, promises) in mutations::EXPECTED {
+                scope.spawn(|| mutations::breaks(*mutation, promises));
+            }
+        });
+        println!(
+            "{} checks passed, and {} mutations were detected",
+            invariants::CHECKS.len(),
+            mutations::EXPECTED.len()
+        );
+        return;
+    }
     if arguments.mutation == "all" {
         for mutation in Mutation::ALL {
             tried(mutation, arguments.first, arguments.runs);
