@@ -20,6 +20,7 @@ test: prepare
 	@.ci/prepare drivers || true
 	@.ci/versions 13 18 >/dev/null || true
 	@.ci/seaweedfs || true
+	cargo build --workspace --all-targets --locked
 	cargo build --profile integration --locked -p matriarch -p matriarch-simulator
 	target/integration/simulator --check
 	@.ci/test
