@@ -37,6 +37,8 @@ use crate::cluster::{
 
 /// How long to wait for the proof before a returned last primary is started again.
 const PROOF_WAIT_MS: u64 = 300;
+/// How long the promise of a reachable member at the preferred site is awaited. On busy machines every promise is slow.
+const PREFERRED_SITE_WAIT_MS: u64 = 2_000;
 /// If the last primary has much WAL to replay, the proof may take this many times the estimated replay time (a busy
 /// machine slows both), at most `REDO_WAIT_MAX_MS`.
 const REDO_WAIT_FACTOR: u64 = 4;
@@ -253,10 +255,9 @@ fn has_agreed_history(view: &View<'_>, member: &Member) -> bool {
             && named(view, name).is_ok()
 }
 
-/// A member at the preferred site whose promise is about to arrive. It is awaited for `ttl`, because on busy machines every promise is slow.
+/// A member at the preferred site whose promise is about to arrive.
 fn awaited_at_preferred_site<'a>(view: &'a View<'_>, epoch: Epoch) -> Option<&'a MemberName> {
-    (view.now.since(view.held_since) < view.with_distance(view.state.ttl_ms.max(view.settings.ttl_ms)))
-        .then_some(())?;
+    (view.now.since(view.held_since) < view.with_distance(PREFERRED_SITE_WAIT_MS)).then_some(())?;
     let is_on_time = |name| {
         view.fresh(name)
             .is_some_and(|heard| view.now.since(heard.at) < view.max_report_age_ms())

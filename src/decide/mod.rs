@@ -12,6 +12,7 @@ mod collation;
 pub mod duty;
 pub mod fence;
 mod followers;
+pub mod fragment;
 pub mod lease;
 pub mod lines;
 mod pause;

@@ -240,7 +240,7 @@ pub(crate) fn prepare_switchover(proxy: &Arc<ProxyState>, startup: &[u8]) -> Opt
     let (routes, options) = (proxy.routes.latest(), proxy.options.latest());
     let key = (routes.next.clone()?, server::identity(startup)?.1.to_owned());
     let old = Scan {
-        server: routes.rw.clone()?,
+        server: routes.primary()?.clone(),
         epoch: routes.epoch,
         database: key.1.clone(),
         is_old_primary: true,

@@ -36,6 +36,7 @@ use super::core::{LeaderAnswer, Operation, OperationResult, Stop};
 use super::postgres_ops::PostgresOps;
 use crate::clock;
 use crate::cluster::{Epoch, Failure, Fork, Lsn, MemberName, Timeline, transient};
+use crate::decide::fragment;
 use crate::guard::GuardError;
 use crate::postgres::{PostgresError, Probe, Progress, ServerStatus};
 use matriarch_raft::{Awaited, Latest};
@@ -66,20 +67,8 @@ impl Successors {
         self.answer.latest().has_successor(&self.me, clock::now())
     }
 
-    /// The end of the longest incomplete record that a standby may have after `end`, if that can be in a later segment.
     fn longest_fragment(&self, end: Lsn) -> Option<Lsn> {
-        const SMALLEST_SEGMENT: u64 = 1 << 20;
-        const LARGEST_RECORD: u64 = 1 << 30;
-        let answer = self.answer.latest();
-        let servers = answer
-            .digest
-            .iter()
-            .filter_map(|seen| seen.report.postgres.as_ref());
-        let received = servers
-            .filter(|server| server.replayed <= Some(end))
-            .filter_map(|server| server.received);
-        let possible = (end.0 + 1).next_multiple_of(SMALLEST_SEGMENT)..end.0 + LARGEST_RECORD;
-        received.filter(|received| possible.contains(&received.0)).max()
+        fragment::longest(end, self.answer.latest().digest.iter().map(|seen| &seen.report))
     }
 }
 

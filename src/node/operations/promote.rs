@@ -11,7 +11,7 @@ use crate::clock;
 use crate::cluster::{Epoch, Failure, Lsn, MemberName, Timeline, transient};
 use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{Archiver, MissingWal, SlotFiles};
+use crate::postgres::{Archiver, MissingWal, Probe, SlotFiles};
 use std::time::Duration;
 
 /// Timeout for the end of a WAL stream, ms; it usually takes 100 ms.
@@ -58,8 +58,10 @@ pub(super) async fn promote(
         if early.is_err() {
             server_slots.ensure(&slots).await?;
         }
+        // Only commits that wait for standbys justify this delay.
         let fragment = successors
             .longest_fragment(received)
+            .filter(|_| wanted.names.is_some())
             .or((!is_replayed).then_some(received));
         if let Some(end) = fragment
             && let Err(why) = ops.session.skip_incomplete_record(end).await
@@ -79,14 +81,16 @@ pub(super) async fn promote(
 async fn verify_wal(ops: &PostgresOps, min: Lsn) -> Result<(Lsn, bool), MissingWal> {
     let mut probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
     let (wal, received) = (ops.postgres.wal(), probe.received.unwrap_or_default());
+    // A server that has not streamed since its start has no receive position.
+    let end = |probe: &Probe| probe.received.max(probe.replayed).unwrap_or_default();
     let mut reading = std::pin::pin!(wal.verify_replayable(probe.replayed, min, received));
     while probe.replayed < Some(min.max(received)) {
         if let Ok(result) = tokio::time::timeout(ASK_EVERY, &mut reading).await {
-            return result.map(|()| (received, false));
+            return result.map(|()| (end(&probe), false));
         }
         probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
     }
-    Ok((received, true))
+    Ok((end(&probe), true))
 }
 
 /// Drops copies of logical slots that cannot be decoded from; their consumers get an error until an operator recreates them.

@@ -94,7 +94,7 @@ impl Session {
     pub async fn skip_incomplete_record(&self, received: Lsn) -> Result<(), PostgresError> {
         const SWITCH: &str = "SELECT pg_catalog.pg_logical_emit_message(false, 'matriarch', 'promotion'), pg_catalog.pg_switch_wal() \
              FROM pg_catalog.pg_control_init() WHERE pg_catalog.pg_current_wal_flush_lsn() - '0/0' <= \
-             pg_catalog.div($1::int8, bytes_per_wal_segment) * bytes_per_wal_segment";
+             pg_catalog.div(greatest($1::int8, pg_catalog.pg_last_wal_receive_lsn() - '0/0'), bytes_per_wal_segment) * bytes_per_wal_segment";
         let work = async {
             while !self
                 .connections
