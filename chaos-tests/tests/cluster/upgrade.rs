@@ -3,6 +3,7 @@
 
 use crate::{Clients, FAILOVER_S, RETURN_S, matriarch};
 use matriarch_chaos::cluster::give_to_postgres;
+use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::{FORM_S, Options, TestCluster, plain, processes};
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
@@ -156,6 +157,25 @@ async fn major_upgrade_cutover_and_rollback() {
     sql("ALTER DATABASE frozen SET default_transaction_read_only = on")
         .await
         .unwrap();
+    // Versions quote these names differently, and bytea_output changes how a trigger's arguments are printed.
+    sql("CREATE EXTENSION hstore; CREATE ROLE json; CREATE TABLE json_query (json_exists json); GRANT SELECT ON json_query TO json, kept; \
+         CREATE TRIGGER t BEFORE UPDATE ON counted FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger('x'); \
+         ALTER DATABASE postgres SET bytea_output = escape")
+        .await
+        .unwrap();
+    sql("ALTER DATABASE frozen SET client_encoding = LATIN1; CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN END'; \
+         CREATE EVENT TRIGGER audit ON sql_drop EXECUTE FUNCTION audit(); ALTER EVENT TRIGGER audit ENABLE ALWAYS")
+        .await
+        .unwrap();
+    let (code, said) = operator.try_say(&format!("check --to {new}")).await;
+    let obstacles = ["latin1 for database frozen", "in each version (audit)"];
+    assert!(
+        code != 0 && obstacles.iter().all(|text| said.contains(text)),
+        "{said}"
+    );
+    sql("ALTER DATABASE frozen SET client_encoding = UNICODE; ALTER EVENT TRIGGER audit ENABLE")
+        .await
+        .unwrap();
     let has_parameter_privileges = old >= 15;
     if has_parameter_privileges {
         sql("GRANT ALTER SYSTEM ON PARAMETER archive_command TO app")
@@ -198,7 +218,9 @@ async fn major_upgrade_cutover_and_rollback() {
     sql("REVOKE CREATE ON DATABASE postgres FROM promoted CASCADE; ALTER ROLE promoted SUPERUSER")
         .await
         .unwrap();
-    sql("COMMENT ON ROLE app IS 'it''s late'").await.unwrap();
+    sql("COMMENT ON ROLE app IS 'it''s late'; ALTER DATABASE postgres RESET bytea_output; ALTER DATABASE frozen IS_TEMPLATE true")
+        .await
+        .unwrap();
     if has_parameter_privileges {
         let change = "REVOKE ALTER SYSTEM ON PARAMETER archive_command FROM app; GRANT SET ON PARAMETER log_statement, my.own TO app";
         sql(change).await.unwrap();
@@ -294,8 +316,9 @@ async fn major_upgrade_cutover_and_rollback() {
         assert_eq!(version(&cluster).await, expected);
         operator.await_ready(&cluster).await;
         let carried = "SELECT concat_ws(' ', current_setting('work_mem'), (SELECT count(*) FROM cache), \
-                       has_database_privilege('app', 'postgres', 'CREATE'), has_database_privilege('app', 'postgres', 'TEMP'))";
-        assert_eq!(ask(&cluster, carried).await, "7MB 0 t f");
+                       has_database_privilege('app', 'postgres', 'CREATE'), has_database_privilege('app', 'postgres', 'TEMP'), \
+                       (SELECT datistemplate FROM pg_database WHERE datname = 'frozen'))";
+        assert_eq!(ask(&cluster, carried).await, "7MB 0 t f t");
         let delegated = "SELECT string_agg(grantee::regrole::text, ' ') FROM pg_database, aclexplode(datacl) \
                          WHERE datname = 'postgres' AND grantor IN ('admin'::regrole, 'promoted'::regrole)";
         assert_eq!(ask(&cluster, delegated).await, "kept");
@@ -382,6 +405,7 @@ async fn major_upgrade_cutover_and_rollback() {
 async fn rollback_is_possible_again_after_a_failover() {
     let mut options = Options {
         postgresql: "  config_dir: {dir}/etc\n".to_owned(),
+        sections: "proxy: {listen: '{ip}', allow_superusers: true, pool_mode: transaction}\n".to_owned(),
         ..logical()
     };
     // More than a target instance asks for.
@@ -399,9 +423,20 @@ async fn rollback_is_possible_again_after_a_failover() {
                   CREATE TABLE parted (id int REFERENCES parent) PARTITION BY LIST (id); CREATE TABLE part PARTITION OF parted DEFAULT; \
                   INSERT INTO parted VALUES (1)";
     ask(&cluster, tables).await;
+    ask(&cluster, "CREATE EXTENSION citext").await;
     let crowd = Clients::gather(&cluster).await;
     operator.say(&format!("start --to {new}")).await;
+    let address = format!(
+        "host={} port=5000 user=postgres password={PASSWORD}",
+        cluster.nodes[0].ip
+    );
+    let (pooled, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls)
+        .await
+        .unwrap();
+    tokio::spawn(connection);
+    let typed = pooled.prepare("SELECT $1::citext").await.unwrap();
     operator.say("cutover --force").await;
+    assert_eq!(pooled.execute(&typed, &[&"a"]).await.unwrap(), 1);
     operator.await_ready(&cluster).await;
     let lost = cluster.await_whole(RETURN_S).await;
     let second = format!(

@@ -155,6 +155,12 @@ async fn what_is_not_a_row_is_carried_over_or_refused() {
         .is_refused("cutover --force", "function public.answer() was changed")
         .await;
     privileged.sql("CREATE OR REPLACE FUNCTION answer() RETURNS int LANGUAGE sql AS 'SELECT 1'");
+    shop.sql("CLUSTER outbox USING outbox_xid");
+    operator.await_ready(&cluster).await;
+    operator
+        .is_refused("cutover --force", "index public.outbox_xid was changed")
+        .await;
+    privileged.sql("SET session_replication_role = replica; ALTER TABLE outbox SET WITHOUT CLUSTER");
     server
         .with("dbname=template1")
         .sql("INSERT INTO defaults VALUES (1)");

@@ -78,13 +78,15 @@ impl UpgradeData {
 
     /// The connection string of a server on this machine that follows the local one by logical replication, without a database.
     pub fn local_conninfo(&self) -> String {
+        // A subscriber asks for these itself only from version 15 on.
+        const OUTPUT: &str = "-c DateStyle=ISO -c IntervalStyle=postgres -c extra_float_digits=3";
         let setup = self.postgres.setup();
         let host = routes::hosts(setup).into_iter().next().unwrap_or_default();
         let user = quoted(&setup.superuser.username);
         let (host, passfile) = (quoted(&host), quoted(&setup.pgpass.to_string_lossy()));
         let port = setup.port;
         format!(
-            "host={host} port={port} user={user} passfile={passfile} application_name=matriarch_upgrade options='{PGOPTIONS}'"
+            "host={host} port={port} user={user} passfile={passfile} application_name=matriarch_upgrade options='{PGOPTIONS} {OUTPUT}'"
         )
     }
 

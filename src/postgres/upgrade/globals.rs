@@ -1,6 +1,6 @@
 //! Roles and what they may do with each database, which a major upgrade carries over by themselves: logical replication knows only rows.
 
-use super::{Contents, SHORT};
+use super::{Contents, NEUTRAL, SHORT, unquoted};
 use crate::postgres::PostgresError;
 use crate::postgres::sql::session::with_timeout;
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,7 +54,8 @@ UNION ALL
 SELECT format('membership of %I in %I%s%s', member, role, options, granted_by), '', '', '' FROM memberships
 UNION ALL
 SELECT format('the database %I', datname), '',
-  format('ALTER DATABASE %1$I OWNER TO %2$s; ALTER DATABASE %1$I CONNECTION LIMIT %3$s', datname, datdba::regrole, datconnlimit), ''
+  format('ALTER DATABASE %1$I OWNER TO %2$s; ALTER DATABASE %1$I CONNECTION LIMIT %3$s IS_TEMPLATE %4$s',
+    datname, datdba::regrole, datconnlimit, datistemplate::text), ''
   FROM pg_database WHERE datallowconn
 UNION ALL
 SELECT 'to ' || object, '',
@@ -163,7 +164,7 @@ impl Contents {
             (ADMIN, "''::text", OF_CREATOR)
         };
         let parameters = if older >= 15 { PARAMETERS } else { "" };
-        let sql = GLOBALS
+        let sql = format!("{NEUTRAL}; {GLOBALS}")
             .replace("OPTIONS", options)
             .replace("GRANTOR", grantor)
             .replace("OMITTED", omitted)
@@ -178,8 +179,10 @@ impl Contents {
 
     /// The names of the roles by their OIDs, which pg_upgrade preserves.
     async fn role_names(&self) -> Result<BTreeMap<String, String>, PostgresError> {
-        let sql = "SELECT oid::text, quote_ident(rolname) FROM pg_authid WHERE rolname !~ '^pg_'";
-        let rows = self.session.run_sql(None, "list the roles", sql, SHORT).await?;
+        let sql = format!(
+            "{NEUTRAL}; SELECT oid::text, quote_ident(rolname) FROM pg_authid WHERE rolname !~ '^pg_'"
+        );
+        let rows = self.session.run_sql(None, "list the roles", &sql, SHORT).await?;
         Ok(rows
             .into_iter()
             .filter_map(|row| <[String; 2]>::try_from(row).ok().map(Into::into))
@@ -194,7 +197,9 @@ impl Contents {
         for (oid, old) in &ours {
             if let Some(new) = theirs.get(oid).filter(|new| *new != old) {
                 return Err(PostgresError::Misconfigured(format!(
-                    "role {old} was renamed to {new} during the upgrade. Hint: rename it back until `matriarch upgrade finish`"
+                    "role {} was renamed to {} during the upgrade. Hint: rename it back until `matriarch upgrade finish`",
+                    unquoted(old),
+                    unquoted(new)
                 )));
             }
         }
@@ -234,7 +239,7 @@ impl Contents {
         match wanted.mismatch(&self.globals(older).await?) {
             Some(name) => Err(PostgresError::Misconfigured(format!(
                 "the roles and their settings differ between the versions: {}. Hint: undo that change, or repeat it as a superuser with options that both versions have",
-                name.trim_start_matches("with ")
+                unquoted(name.trim_start_matches("with "))
             ))),
             None => Ok(()),
         }

@@ -44,6 +44,10 @@ const LONG: Duration = Duration::from_secs(3_600);
 
 /// Begins a transaction's statements: the users' triggers and event triggers must not write because of them.
 const QUIET: &str = "SET LOCAL session_replication_role = replica";
+/// Begins a transaction whose output must not depend on the settings of its database, or on which words are key words in this version.
+const NEUTRAL: &str = "SET LOCAL jit = off; SET LOCAL search_path = pg_catalog; SET LOCAL quote_all_identifiers = on; SET LOCAL bytea_output = hex; \
+     SET LOCAL TimeZone = UTC; SET LOCAL DateStyle = ISO; SET LOCAL IntervalStyle = postgres; SET LOCAL extra_float_digits = 3; \
+     SET LOCAL lc_monetary = 'C'; SET LOCAL standard_conforming_strings = on";
 /// In how many databases statements run at a time.
 const AT_ONCE: usize = 4;
 
@@ -58,6 +62,40 @@ where
         all.extend(try_join_all(running).await?);
     }
     Ok(all)
+}
+
+/// Text with identifiers as every version would print it: without `pg_catalog.`, and with quotes only where their characters need them.
+/// The input has all identifiers quoted, except for the types that have their own syntax, such as `json` from version 17 on.
+fn unquoted(text: &str) -> String {
+    let is_plain = |name: &str| {
+        let is_letter = |c: char| c.is_ascii_lowercase() || c == '_';
+        name.starts_with(is_letter) && name.chars().all(|c| is_letter(c) || c.is_ascii_digit())
+    };
+    let text = text.replace("\"pg_catalog\".", "");
+    let parts: Vec<&str> = text.split('"').collect();
+    // A doubled quote leaves an empty part.
+    let is_doubled = |at: usize| (1..parts.len() - 1).contains(&at) && parts.get(at) == Some(&"");
+    let part = |(at, part): (usize, &&str)| {
+        if at % 2 == 0 || is_plain(part) && !is_doubled(at - 1) && !is_doubled(at + 1) {
+            (*part).to_owned()
+        } else {
+            format!("\"{part}\"")
+        }
+    };
+    parts.iter().enumerate().map(part).collect()
+}
+
+/// The rows of a result as text, with NULL as an empty string.
+fn rows_of(messages: &[SimpleQueryMessage]) -> Vec<Vec<String>> {
+    let row = |message: &SimpleQueryMessage| match message {
+        SimpleQueryMessage::Row(row) => Some(
+            (0..row.len())
+                .map(|at| row.get(at).unwrap_or_default().to_owned())
+                .collect(),
+        ),
+        _ => None,
+    };
+    messages.iter().filter_map(row).collect()
 }
 
 /// A database: its number and name.
@@ -77,16 +115,7 @@ impl Session {
                 Some(database) => self.connections.connect_to(database).await?,
                 None => self.connections.connect().await?.client,
             };
-            let messages = live.simple_query(sql).await.map_err(refused(what))?;
-            let row = |message: &SimpleQueryMessage| match message {
-                SimpleQueryMessage::Row(row) => Some(
-                    (0..row.len())
-                        .map(|at| row.get(at).unwrap_or_default().to_owned())
-                        .collect(),
-                ),
-                _ => None,
-            };
-            Ok(messages.iter().filter_map(row).collect())
+            Ok(rows_of(&live.simple_query(sql).await.map_err(refused(what))?))
         };
         with_timeout(what, timeout, work).await
     }
@@ -193,5 +222,25 @@ impl Contents {
             .run_sql(Some(database), what, sql, SHORT)
             .await?
             .concat())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn identifiers_do_not_depend_on_the_key_words_of_a_version() {
+        for (printed, expected) in [
+            (
+                r#""public"."json_query"("pg_catalog"."json")"#,
+                "public.json_query(json)",
+            ),
+            (r#""public"."json_query"(json)"#, "public.json_query(json)"),
+            (r#""a.b"."C" on "1a""#, r#""a.b"."C" on "1a""#),
+            (r#""a""b"."c""""#, r#""a""b"."c""""#),
+        ] {
+            assert_eq!(unquoted(printed), expected);
+        }
     }
 }

@@ -46,7 +46,7 @@ struct Check {
 }
 
 /// Asked once.
-const OF_SERVER: [Check; 14] = [
+const OF_SERVER: [Check; 15] = [
     Check {
         weight: Severity::Note,
         in_place: true,
@@ -99,6 +99,18 @@ const OF_SERVER: [Check; 14] = [
             WHERE (name, setting) IN (('array_nulls', 'off'), ('xmloption', 'document'))",
         sentence: "the setting {} changes how replicated values are read. Hint: set it only for the roles that need it, or use --in-place",
     },
+    // The initial copy of a subscription reads its rows in the worker's client_encoding.
+    Check {
+        weight: Severity::Stop,
+        in_place: false,
+        query: "SELECT DISTINCT format('%s for database %I', value, datname) FROM pg_database d, LATERAL (\
+            SELECT split_part(item, '=', 2) FROM pg_db_role_setting, unnest(setconfig) AS item \
+            WHERE setrole IN (0, 10) AND setdatabase IN (0, d.oid) AND item ~* '^client_encoding=' \
+            UNION SELECT setting FROM pg_file_settings WHERE lower(name) = 'client_encoding') AS settings (value) \
+            WHERE datallowconn AND encoding <> 0 AND pg_char_to_encoding(value) NOT IN (0, encoding)",
+        sentence: "client_encoding is set to {}, which would make logical replication convert text incorrectly. Hint: set it only for the \
+            roles of the applications, or use --in-place",
+    },
     Check {
         weight: Severity::Note,
         in_place: false,
@@ -150,7 +162,7 @@ const OF_SERVER: [Check; 14] = [
 ];
 
 /// Asked in every database.
-const OF_DATABASE: [Check; 15] = [
+const OF_DATABASE: [Check; 16] = [
     Check {
         weight: Severity::Note,
         in_place: false,
@@ -206,6 +218,13 @@ const OF_DATABASE: [Check; 15] = [
         query: "SELECT format('%I on %s', tgname, tgrelid::regclass) FROM pg_trigger WHERE tgenabled IN ('A', 'R')",
         sentence: "triggers that also fire for replicated rows and would run twice ({}). Hint: change them with ALTER TABLE ... \
          ENABLE TRIGGER",
+    },
+    Check {
+        weight: Severity::Block,
+        in_place: false,
+        query: "SELECT quote_ident(evtname) FROM pg_event_trigger WHERE evtenabled IN ('A', 'R') AND evtname !~ '^matriarch_upgrade'",
+        sentence: "event triggers that would fire for the commands of the upgrade, separately in each version ({}). Hint: change them \
+         with ALTER EVENT TRIGGER ... ENABLE",
     },
     Check {
         weight: Severity::Block,

@@ -1,7 +1,7 @@
 //! Tries an upgrade before anything depends on it: the schema in a scratch instance, a start with the real settings, and the
 //! expressions that are computed for replicated rows.
 
-use super::{Contents, LONG, QUIET, UpgradeData};
+use super::{Contents, LONG, QUIET, Schemas, UpgradeData, rows_of};
 use crate::postgres::run::Program;
 use crate::postgres::server::shared_memory;
 use crate::postgres::sql::connections::Connection;
@@ -58,6 +58,12 @@ impl PrivateServer {
             .map_err(refused("connect"))
     }
 
+    /// Runs statements on a new connection, and returns the rows as text.
+    pub(super) async fn rows(&self, database: &str, sql: &str) -> Result<Vec<Vec<String>>, PostgresError> {
+        let messages = self.connect(database).await?.simple_query(sql).await;
+        Ok(rows_of(&messages.map_err(refused("read the schema"))?))
+    }
+
     /// Creates its logical replication slots again, at the present end of its WAL.
     async fn renew_slots(&self) -> Result<(), PostgresError> {
         const SQL: &str = "SELECT database::text, format('SELECT pg_drop_replication_slot(%L); SELECT pg_create_logical_replication_slot(%1$L, %L, \
@@ -100,6 +106,13 @@ impl UpgradeData {
             }
             done => done,
         }
+    }
+
+    /// Starts the stopped server to read the objects of its databases.
+    pub async fn schemas(&self) -> Result<Schemas, PostgresError> {
+        let read = |server: PrivateServer| async move { server.schemas().await };
+        self.run_privately(&["fsync=off", "shared_buffers=128MB"], read)
+            .await
     }
 
     /// Restores the roles and the schemas of a running server into this empty database cluster of the same version, as pg_upgrade would.
@@ -156,11 +169,11 @@ impl UpgradeData {
     }
 
     /// Starts the server with these further settings, does `work`, and shuts the server down.
-    async fn run_privately<F: Future<Output = Result<(), PostgresError>>>(
+    async fn run_privately<T, F: Future<Output = Result<T, PostgresError>>>(
         &self,
         settings: &[&str],
         work: impl FnOnce(PrivateServer) -> F,
-    ) -> Result<(), PostgresError> {
+    ) -> Result<T, PostgresError> {
         let (postgres, scratch, is_ready) = (&self.postgres, files::Temporary::new(), Notify::new());
         let (dir, rules) = (postgres.data_dir(), scratch.0.join("pg_hba.conf"));
         files::make_private_dir(&scratch.0, postgres.owner())?;

@@ -11,5 +11,5 @@ SELECT tableoid, oid, relowner, coalesce(relacl, acldefault((CASE relkind WHEN '
   FROM pg_class c WHERE oid >= 16384 AND relkind IN ('r', 'p', 'v', 'm', 'f', 'S', 'c') AND relnamespace NOT IN (TABLE ignored_schemas)
 UNION ALL
 -- REINDEX CONCURRENTLY changes the OID, and may leave an invalid index.
-SELECT c.tableoid, oid, NULL, NULL, '', pg_get_indexdef(oid) FROM pg_class c JOIN pg_index ON indexrelid = oid
+SELECT c.tableoid, oid, NULL, NULL, '', concat_ws(' ', pg_get_indexdef(oid), indisclustered, indisreplident) FROM pg_class c JOIN pg_index ON indexrelid = oid
   WHERE oid >= 16384 AND relkind = 'i' AND indisvalid AND relnamespace NOT IN (TABLE ignored_schemas)

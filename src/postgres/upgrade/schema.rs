@@ -3,7 +3,8 @@
 //! Two versions print the same definition differently. So names, owners, privileges and columns are compared between the servers, and
 //! every definition with a record that its own server made when the two were known to be equal: before and after pg_upgrade.
 
-use super::{Contents, LONG, NAME, QUIET, SHORT, in_each};
+use super::rehearsal::PrivateServer;
+use super::{Contents, LONG, NAME, NEUTRAL, QUIET, SHORT, in_each, unquoted};
 use crate::postgres::PostgresError;
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -168,6 +169,7 @@ const IS_USERS: &str = "(oid >= 16384 OR oid = 2200)";
 /// The materialized views. A refresh always updates the row in pg_class.
 const VIEWS: &str =
     "SELECT oid::regclass, relispopulated, xmin FROM pg_class WHERE relkind = 'm' ORDER BY oid";
+const DATABASES: &str = "SELECT datname FROM pg_database WHERE datallowconn ORDER BY datname COLLATE \"C\"";
 /// How many differences an error names.
 const NAMED: usize = 5;
 
@@ -196,7 +198,7 @@ fn objects() -> String {
 /// A statement that records the definitions in the comment of an event trigger, where standbys have it and the other version does not.
 pub(super) fn record() -> String {
     format!(
-        "SET LOCAL jit = off; DO $d$ BEGIN EXECUTE format('COMMENT ON EVENT TRIGGER {NAME}_ddl IS %L', \
+        "{NEUTRAL}; DO $d$ BEGIN EXECUTE format('COMMENT ON EVENT TRIGGER {NAME}_ddl IS %L', \
          (SELECT json_object_agg(type || ' ' || identity, hash) FROM ({}) o)); END $d$",
         objects()
     )
@@ -219,7 +221,9 @@ fn version() -> String {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Object {
-    /// Empty if it has none of its own.
+    /// Its kind and identity as SQL.
+    quoted: String,
+    /// As SQL; empty if it has none of its own.
     owner: String,
     privileges: String,
     columns: String,
@@ -247,6 +251,26 @@ struct Schema {
 }
 
 impl Schema {
+    /// The schema with these rows of [`objects`].
+    fn new(database: &str, rows: Vec<Vec<String>>) -> Self {
+        let object = |row: Vec<String>| {
+            let [kind, identity, owner, privileges, columns, definition] = row.try_into().ok()?;
+            let object = Object {
+                quoted: format!("{kind} {identity}"),
+                owner,
+                privileges,
+                columns: unquoted(&columns),
+                definition,
+            };
+            Some((unquoted(&object.quoted), object))
+        };
+        Self {
+            database: database.to_owned(),
+            objects: rows.into_iter().filter_map(object).collect(),
+            ..Self::default()
+        }
+    }
+
     /// Each difference from the same database in another version, as a sentence. `majors` are the versions of the two.
     fn differences(&self, other: &Self, majors: (u32, u32)) -> Vec<String> {
         let mut found = Vec::new();
@@ -261,7 +285,10 @@ impl Schema {
             found.extend(match other.objects.get(name) {
                 Some(theirs) if theirs.owner != ours.owner => Some(format!(
                     "{name} is owned by {} in PostgreSQL {}, but by {} in PostgreSQL {}",
-                    ours.owner, majors.0, theirs.owner, majors.1
+                    unquoted(&ours.owner),
+                    majors.0,
+                    unquoted(&theirs.owner),
+                    majors.1
                 )),
                 Some(theirs) if theirs.privileges != ours.privileges => {
                     Some(format!("the privileges on {name} differ"))
@@ -277,8 +304,10 @@ impl Schema {
 
     /// The objects whose definition is not the recorded one.
     fn redefined<'a>(&'a self, record: &'a BTreeMap<String, String>) -> impl Iterator<Item = &'a String> {
-        let is_changed = |(name, object): &(&String, &Object)| {
-            record.get(*name).is_some_and(|was| *was != object.definition)
+        let is_changed = |(_, object): &(&String, &Object)| {
+            record
+                .get(&object.quoted)
+                .is_some_and(|was| *was != object.definition)
         };
         self.objects.iter().filter(is_changed).map(|(name, _)| name)
     }
@@ -300,7 +329,8 @@ impl Schema {
                 .get(*name)
                 .is_some_and(|theirs| theirs.owner != ours.owner)
         };
-        let alter = |(name, ours): (&String, &Object)| {
+        let alter = |(_, ours): (&String, &Object)| {
+            let name = &ours.quoted;
             let kinds = [
                 ("composite type ", "type "),
                 ("statistics object ", "statistics "),
@@ -326,11 +356,10 @@ pub struct Schemas(Vec<Schema>);
 impl Contents {
     /// The objects of every database, template1 included.
     pub async fn schemas(&self) -> Result<Schemas, PostgresError> {
-        let sql = "SELECT datname FROM pg_database WHERE datallowconn ORDER BY datname COLLATE \"C\"";
         let mut all = Vec::new();
         for name in self
             .session
-            .run_sql(None, "list the databases", sql, SHORT)
+            .run_sql(None, "list the databases", DATABASES, SHORT)
             .await?
             .concat()
         {
@@ -345,18 +374,6 @@ impl Contents {
                 .run_sql(Some(database), "read the schema", &sql, LONG)
                 .await
         };
-        let object = |row: Vec<String>| {
-            let [kind, identity, owner, privileges, columns, definition] = row.try_into().ok()?;
-            Some((
-                format!("{kind} {identity}"),
-                Object {
-                    owner,
-                    privileges,
-                    columns,
-                    definition,
-                },
-            ))
-        };
         let view = |row: Vec<String>| {
             let [name, is_populated, refreshed_by] = row.try_into().ok()?;
             Some(View {
@@ -365,19 +382,13 @@ impl Contents {
                 refreshed_by,
             })
         };
+        let version = read(version()).await?.concat().concat();
+        let schema = Schema::new(database, read(format!("{NEUTRAL}; {}", objects())).await?);
+        let views = read(VIEWS.to_owned()).await?;
         Ok(Schema {
-            database: database.to_owned(),
-            version: read(version()).await?.concat().concat(),
-            objects: read(format!("SET LOCAL jit = off; {}", objects()))
-                .await?
-                .into_iter()
-                .filter_map(object)
-                .collect(),
-            views: read(VIEWS.to_owned())
-                .await?
-                .into_iter()
-                .filter_map(view)
-                .collect(),
+            version,
+            views: views.into_iter().filter_map(view).collect(),
+            ..schema
         })
     }
 
@@ -435,21 +446,9 @@ impl Contents {
         (other, theirs): (&Self, &Schemas),
         majors: (u32, u32),
     ) -> Result<(), PostgresError> {
-        let mut found = Vec::new();
-        for (one, another, major) in [(ours, theirs, majors.0), (theirs, ours, majors.1)] {
-            let only = one
-                .0
-                .iter()
-                .filter(|schema| another.0.iter().all(|known| known.database != schema.database));
-            found.extend(only.map(|schema| {
-                format!(
-                    "database {} exists or accepts connections only in PostgreSQL {major}",
-                    schema.database
-                )
-            }));
-        }
+        let mut found = ours.differences(theirs, majors);
         for (one, another) in ours.pairs(theirs) {
-            let mut differences = one.differences(another, majors);
+            let mut differences = Vec::new();
             for (server, schema, major) in [(self, one, majors.0), (other, another, majors.1)]
                 .into_iter()
                 .filter(|_| one.database != "template1")
@@ -482,12 +481,9 @@ impl Contents {
         if found.is_empty() {
             return Ok(());
         }
-        let more = found.len().saturating_sub(NAMED);
-        found.truncate(NAMED);
-        found.extend((more > 0).then(|| format!("and {more} more")));
         Err(PostgresError::Misconfigured(format!(
             "the schemas of the two versions differ: {}. Hint: undo the change (see Troubleshooting in docs/upgrade.md)",
-            found.join("; ")
+            listed(found)
         )))
     }
 
@@ -510,7 +506,59 @@ impl Contents {
     }
 }
 
+/// The first differences as one sentence.
+fn listed(mut found: Vec<String>) -> String {
+    let more = found.len().saturating_sub(NAMED);
+    found.truncate(NAMED);
+    found.extend((more > 0).then(|| format!("and {more} more")));
+    found.join("; ")
+}
+
+impl PrivateServer {
+    /// The objects of every database.
+    pub(super) async fn schemas(&self) -> Result<Schemas, PostgresError> {
+        let (sql, mut all) = (format!("{NEUTRAL}; {}", objects()), Vec::new());
+        for name in self.rows("template1", DATABASES).await?.concat() {
+            all.push(Schema::new(&name, self.rows(&name, &sql).await?));
+        }
+        Ok(Schemas(all))
+    }
+}
+
 impl Schemas {
+    /// Fails unless the result of a rehearsal, `upgraded`, has these objects. `majors` are the two versions.
+    pub fn require_preserved(&self, upgraded: &Self, majors: (u32, u32)) -> Result<(), PostgresError> {
+        match self.differences(upgraded, majors) {
+            found if found.is_empty() => Ok(()),
+            found => Err(PostgresError::Misconfigured(format!(
+                "the schema differs after pg_upgrade: {}. Hint: drop or change these objects, or use --in-place, which does not compare them",
+                listed(found)
+            ))),
+        }
+    }
+
+    /// Each difference from another version, as a sentence.
+    fn differences(&self, other: &Self, majors: (u32, u32)) -> Vec<String> {
+        let mut found = Vec::new();
+        for (one, another, major) in [(self, other, majors.0), (other, self, majors.1)] {
+            let only = one
+                .0
+                .iter()
+                .filter(|schema| another.0.iter().all(|known| known.database != schema.database));
+            found.extend(only.map(|schema| {
+                format!(
+                    "database {} exists or accepts connections only in PostgreSQL {major}",
+                    schema.database
+                )
+            }));
+        }
+        for (one, another) in self.pairs(other) {
+            let differences = one.differences(another, majors).into_iter();
+            found.extend(differences.map(|why| format!("in database {}, {why}", one.database)));
+        }
+        found
+    }
+
     /// The databases that both have.
     fn pairs<'a>(&'a self, other: &'a Self) -> Vec<(&'a Schema, &'a Schema)> {
         let pair = |ours: &'a Schema| {
@@ -537,8 +585,9 @@ mod tests {
                 .try_into()
                 .unwrap();
             (
-                name,
+                name.clone(),
                 Object {
+                    quoted: name,
                     owner,
                     privileges,
                     columns: String::new(),

@@ -75,7 +75,7 @@ pub(super) async fn check(
             ..Target::new(ops, upgrade, settings.clone())
         };
         scratch.remove_scratch().await?;
-        let rehearsed = Box::pin(scratch.rehearse()).await;
+        let rehearsed = Box::pin(scratch.rehearse(in_place)).await;
         scratch.remove_scratch().await?;
         found.blocks.extend(
             rehearsed
@@ -92,7 +92,7 @@ pub(super) async fn check(
 
 impl Target {
     /// Upgrades a scratch instance that has the primary's schema and no rows, by the same steps as the real data.
-    async fn rehearse(&self) -> Result<(), Failure> {
+    async fn rehearse(&self, in_place: bool) -> Result<(), Failure> {
         let (old, new) = (self.place_of_copy()?, self.place()?);
         let options = || vec!["--no-sync".to_owned()];
         tokio::try_join!(self.initdb(&old, options()), self.initdb(&new, options()))?;
@@ -102,11 +102,19 @@ impl Target {
             .conf()
             .write(&self.conf_of(&old, &postgres).await?)
             .await?;
-        UpgradeData::of(&postgres)
-            .copy_schema(&self.main.postgres)
-            .await?;
+        let copy = UpgradeData::of(&postgres);
+        copy.copy_schema(&self.main.postgres).await?;
+        let before = match in_place {
+            true => None,
+            false => Some(Box::pin(copy.schemas()).await?),
+        };
         self.upgrade_copy("rehearsing pg_upgrade with an empty copy of the schema")
-            .await
+            .await?;
+        if let Some(before) = before {
+            let after = Box::pin(UpgradeData::of(&new.postgres()?).schemas()).await?;
+            before.require_preserved(&after, (self.upgrade.serving, self.upgrade.target))?;
+        }
+        Ok(())
     }
 
     async fn remove_scratch(&self) -> Result<(), Failure> {
