@@ -5,6 +5,7 @@ use super::listener::{Listeners, Workers};
 use super::messages::{Event, PROTOCOL, Request};
 use super::peers;
 use super::state::ProxyState;
+use super::switchover;
 use super::tls::TlsFiles;
 use super::users::Users;
 use crate::clock;
@@ -58,6 +59,7 @@ impl ControlLoop {
         let mut tick = tokio::time::interval(TICK);
         tokio::spawn(peers::run(self.proxy.clone()));
         tokio::spawn(commit_proof::run(self.proxy.clone()));
+        tokio::spawn(switchover::run(self.proxy.clone()));
         let mut notes = self.proxy.note.subscribe();
         loop {
             tokio::select! {

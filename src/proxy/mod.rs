@@ -114,6 +114,7 @@ mod state;
 mod stream;
 mod superuser;
 mod supervisor;
+mod switchover;
 mod tls;
 mod users;
 

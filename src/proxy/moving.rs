@@ -369,6 +369,7 @@ impl OldConnection {
         else {
             return;
         };
+        let _reading = proxy.reading_back.hold();
         let scan = Scan {
             server: self.endpoint.clone(),
             epoch: self.epoch,

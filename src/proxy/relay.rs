@@ -125,7 +125,13 @@ impl Future for Relay {
             }
             match (down, relay.forward_to_server(context)) {
                 (_, Poll::Ready(Err(end))) => return Poll::Ready(end),
-                (Poll::Pending, Poll::Pending) => return Poll::Pending,
+                (Poll::Pending, Poll::Pending) => {
+                    let is_moving = matches!(relay.suspension, Some(Suspension::Move(..)));
+                    let is_drained = is_moving || relay.is_detached() || relay.server.epoch.is_none();
+                    let signal = &relay.registration.signal;
+                    signal.is_drained.store(is_drained, Ordering::Release);
+                    return Poll::Pending;
+                }
                 _ => {}
             }
         }
@@ -398,6 +404,9 @@ impl Relay {
             } else {
                 Poll::Ready(Ok(()))
             };
+        }
+        if self.holds_pipeline_back() {
+            return Poll::Pending;
         }
         SHARED.with_borrow_mut(|shared| {
             let bytes = read(&mut self.client.stream, shared, context);

@@ -154,6 +154,8 @@ pub(crate) struct SessionSignal {
     notified: AtomicBool,
     /// The session waits for a newer lease.
     pub(crate) wants_lease: AtomicBool,
+    /// The session sends nothing more to its primary, other than to read its state back; or it is a reader.
+    pub(crate) is_drained: AtomicBool,
     /// A cancel request is about to be sent to the session's server, or has been.
     cancelled: AtomicBool,
     /// The session's backend, and whether a cancel request was addressed to it.
@@ -242,6 +244,8 @@ pub(crate) struct ProxyState {
     pub(crate) logins: Arc<Logins>,
     /// The log-ins of sessions that are moved.
     pub(crate) login_turns: super::moving::LoginTurns,
+    /// The sessions whose state is being read back from a primary that is about to stop.
+    pub(crate) reading_back: Counter,
     /// The server connections of pooled sessions.
     pub(crate) pools: super::pool::Pools,
     counters: Vec<Arc<Counters>>,
@@ -402,6 +406,12 @@ impl ProxyState {
             .values()
             .filter(|signal| whose(signal))
             .for_each(|signal| signal.notify());
+    }
+
+    /// Whether no session needs the primary any longer.
+    pub(crate) fn is_drained(&self) -> bool {
+        let is_drained = |signal: &Arc<SessionSignal>| signal.is_drained.load(Ordering::Acquire);
+        lock(&self.signals).values().all(is_drained) && self.reading_back.get() == 0
     }
 
     /// Registers a new session.

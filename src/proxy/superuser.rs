@@ -53,7 +53,7 @@ const PREPARATION_LIFETIME: Duration = Duration::from_secs(30);
 /// The interval at which a scan asks whether its server has been promoted.
 const PROMOTION_POLL: Duration = Duration::from_millis(10);
 /// The `application_name` of the other connections.
-const APPLICATION: &str = "matriarch proxy";
+pub(super) const APPLICATION: &str = "matriarch proxy";
 
 /// What a server stores about a role.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -273,7 +273,7 @@ pub(crate) fn prepare_switchover(proxy: &Arc<ProxyState>, startup: &[u8]) -> Opt
             }
         };
         let is_over = news.when(|routes| routes.rw.is_some() && routes.next.as_ref() != Some(&key.0));
-        let work = async { tokio::join!(scan_old, connect_next, shared.to(&proxy, &key.0), is_over) };
+        let work = async { tokio::join!(scan_old, connect_next, is_over) };
         let _ = tokio::time::timeout(PREPARATION_LIFETIME, Box::pin(work)).await;
         lock(&shared.expected).remove(&key);
     });

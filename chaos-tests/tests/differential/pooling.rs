@@ -227,8 +227,11 @@ fn state_follows_its_session_or_pins_it_within_the_limits() {
     let mut worker = server.worker(0, options(&[]));
     prepared_statements_behave_as_on_one_connection(&mut worker);
     unusual_requests_neither_pin_nor_end_a_session(&worker);
+    a_pipeline_that_is_never_empty_lets_others_in(&worker);
+    a_statement_is_not_read_in_another_encoding(&worker);
     a_cancel_request_reaches_only_its_session(&worker);
     the_configuration_applies_unless_the_session_overrides_it(&worker);
+    the_old_primary_is_told_when_its_sessions_have_left(&mut worker);
     sessions_without_a_connection_survive_a_failover(&mut worker);
     tokio::runtime::Runtime::new()
         .unwrap()
@@ -351,6 +354,57 @@ fn unusual_requests_neither_pin_nor_end_a_session(worker: &Worker) {
     let mut eager = Session::start((worker.at[0], worker.port), &worker.user, &worker.proxied);
     eager.ask("SELECT pg_backend_pid()");
     assert!(told(&eager.hear()).contains(&backend));
+}
+
+fn a_statement_is_not_read_in_another_encoding(worker: &Worker) {
+    let (mut first, mut second) = (worker.pooled(), worker.pooled());
+    let [Step::Say(parse), Step::Say(execute)] = ["P a=SELECT length('é')|S", "B a|S"].map(messages) else {
+        panic!()
+    };
+    first.say(&parse);
+    second.ask("SELECT");
+    first.ask("SET client_encoding = LATIN1");
+    assert_eq!(code(&first.say(&execute)).as_deref(), Some("26000"));
+}
+
+fn the_old_primary_is_told_when_its_sessions_have_left(worker: &mut Worker) {
+    let [old, next] = [0, 1].map(|step| (worker.at[(worker.epoch as usize + step) % 2], POSTGRES_PORT));
+    let (mut admin, mut busy) = (worker.admin("postgres"), worker.pooled());
+    let mut is_told = || {
+        std::thread::sleep(Duration::from_millis(20));
+        admin
+            .value("SELECT count(*) FROM pg_stat_activity WHERE application_name = 'matriarch proxy drained'")
+            == "1"
+    };
+    busy.ask("BEGIN");
+    for primary in [Some(old), None] {
+        worker.proxy.lead(worker.epoch, primary, Some(next));
+        assert!(!(0..20).any(|_| is_told()), "a transaction is open");
+    }
+    busy.ask("COMMIT");
+    assert!((0..400).any(|_| is_told()));
+    worker.proxy.lead(worker.epoch, Some(old), None);
+    assert!((0..400).any(|_| !is_told()), "the gate is open again");
+}
+
+fn a_pipeline_that_is_never_empty_lets_others_in(worker: &Worker) {
+    let (mut first, mut second) = (worker.pooled(), worker.pooled());
+    let Step::Say(request) = messages("P =SELECT pg_sleep(0.02)|B|S") else {
+        panic!()
+    };
+    (0..30).for_each(|_| first.send(&request));
+    assert_eq!(code(&first.hear()), None);
+    let waiting = std::thread::spawn(move || second.value("SELECT 1"));
+    let is_served = (0..1_500).any(|_| {
+        first.send(&request);
+        assert_eq!(code(&first.hear()), None);
+        waiting.is_finished()
+    });
+    assert!(
+        is_served && waiting.join().unwrap() == "1",
+        "the other session starves"
+    );
+    (1..30).for_each(|_| assert_eq!(code(&first.hear()), None));
 }
 
 fn a_cancel_request_reaches_only_its_session(worker: &Worker) {

@@ -20,10 +20,14 @@ pub(super) async fn fence(ops: &PostgresOps) -> Result<(), Failure> {
     ops.guard.kill_all().await.map_err(Failure::from)
 }
 
-/// Stops PostgreSQL for a switchover. `drains`: proxies hold back new transactions, so that running ones can finish.
-pub(super) async fn hand_over(ops: &PostgresOps, drains: bool, patience: Duration) -> Result<(), Failure> {
+/// Stops PostgreSQL once running transactions have finished; proxies hold back new ones. `proxies`: see [`Session::drain`](crate::postgres::Session::drain).
+pub(super) async fn hand_over(
+    ops: &PostgresOps,
+    proxies: Option<usize>,
+    patience: Duration,
+) -> Result<(), Failure> {
     let postmaster = ops.guard.watch().latest().postmaster;
-    if drains && let Err(why) = ops.session.drain(postmaster).await {
+    if let Err(why) = ops.session.drain(postmaster, proxies).await {
         tracing::debug!("{why}");
     }
     stop(ops, patience).await

@@ -67,6 +67,12 @@ impl Successors {
         self.answer.latest().has_successor(&self.me, clock::now())
     }
 
+    /// The number of members that have a proxy.
+    fn proxies(&self) -> usize {
+        let members = self.answer.latest().digest;
+        members.iter().filter(|seen| seen.report.proxy.is_some()).count()
+    }
+
     fn longest_fragment(&self, end: Lsn) -> Option<Lsn> {
         fragment::longest(end, self.answer.latest().digest.iter().map(|seen| &seen.report))
     }
@@ -79,7 +85,9 @@ pub(super) async fn run(
     successors: Successors,
     progress: watch::Sender<Option<String>>,
 ) -> OperationResult {
+    let (kind, begun) = (operation.kind(), clock::now());
     let result = perform(operation, ops, successors, progress).await;
+    tracing::debug!("operation {kind} took {} ms", clock::now().since(begun));
     result.unwrap_or_else(OperationResult::Failed)
 }
 
@@ -168,7 +176,10 @@ async fn perform(
         Operation::Stop(stop) => good(match stop {
             Stop::Standby { .. } => demote::stop(&ops, STOP_STANDBY).await,
             Stop::Leaving { patience_s } => demote::stop(&ops, Duration::from_secs(patience_s)).await,
-            Stop::Switchover { drains, .. } => demote::hand_over(&ops, drains, STOP_PRIMARY).await,
+            Stop::Switchover { drains: false, .. } => demote::stop(&ops, STOP_PRIMARY).await,
+            Stop::Switchover { .. } => {
+                demote::hand_over(&ops, Some(successors.proxies()), STOP_PRIMARY).await
+            }
             Stop::Restart(_) => {
                 ops.filter.forget_refused().await;
                 demote::stop(&ops, STOP_FOR_RESTART).await

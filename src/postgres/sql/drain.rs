@@ -1,6 +1,6 @@
 //! Waits for running transactions and logins to end before a switchover stops the server.
 
-use super::session::with_timeout;
+use super::session::{refused, with_timeout};
 use crate::clock;
 use crate::cluster::Moment;
 use crate::postgres::server::processes::children;
@@ -8,8 +8,8 @@ use crate::postgres::{PostgresError, Session};
 use std::time::Duration;
 
 /// Within this time every proxy has learned that the primary accepts no clients, and what the proxies forwarded before has
-/// begun.
-const GATE_PROPAGATION: Duration = Duration::from_millis(60);
+/// begun; milliseconds. It is not awaited if every proxy says that its sessions have left.
+const GATE_PROPAGATION_MS: u64 = 60;
 /// How long open transactions are awaited at least, in milliseconds; other clients wait for the next primary meanwhile. Those
 /// that are still open are then broken off, unless others keep ending.
 const MIN_WAIT_MS: u64 = 400;
@@ -21,33 +21,43 @@ const MAX_WAIT_MS: u64 = 2_000;
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How long logins are awaited, in milliseconds; a client that takes longer may be slow or no PostgreSQL client.
 const LOGIN_WAIT_MS: u64 = 100;
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(3);
 
 /// The `application_name` with which a proxy reads what it must ask the old primary about its sessions.
 pub const SCAN_APPLICATION: &str = "matriarch proxy scan";
 
-/// Counts the clients that are in a transaction or are beginning one, and the connections named `$1`.
-const BUSY_CLIENTS: &str = "SELECT count(*) FROM pg_catalog.pg_stat_activity WHERE backend_type = 'client backend' \
-     AND pid <> pg_catalog.pg_backend_pid() \
-     AND (state <> 'idle' AND application_name NOT LIKE 'matriarch%' OR application_name = $1)";
+/// The `application_name` of one connection of each proxy whose sessions have left the old primary.
+pub const DRAINED_APPLICATION: &str = "matriarch proxy drained";
+
+/// Counts the clients that are in a transaction or are beginning one, with the connections named `$1`; and those named `$2`.
+const BUSY_CLIENTS: &str = "SELECT count(*) FILTER (WHERE state <> 'idle' AND application_name NOT LIKE 'matriarch%' OR application_name = $1), \
+     count(*) FILTER (WHERE application_name = $2) FROM pg_catalog.pg_stat_get_activity(NULL) \
+     WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid()";
 
 impl Session {
-    /// Waits until no client is in a transaction or logging in, for 2 s at most. `postmaster` is the server's process id.
+    /// Waits until no client is in a transaction or logging in, for 2 s at most. `postmaster` is the server's process id, and
+    /// `proxies` the number of proxies, if they are expected to give notice.
     ///
     /// # Errors
     /// The server does not answer; the caller stops it all the same.
-    pub async fn drain(&self, postmaster: Option<i32>) -> Result<(), PostgresError> {
+    pub async fn drain(&self, postmaster: Option<i32>, proxies: Option<usize>) -> Result<(), PostgresError> {
         let work = async {
-            let ((), live) = tokio::join!(tokio::time::sleep(GATE_PROPAGATION), self.connections.connect());
-            let (live, begun) = (live?, clock::now());
+            let (what, begun) = (
+                "count the active sessions",
+                clock::now().plus(GATE_PROPAGATION_MS),
+            );
+            let live = self.connections.connect().await?.client;
+            let count = live.prepare(BUSY_CLIENTS).await.map_err(refused(what))?;
             let mut deadline = DrainDeadline::new(begun);
             loop {
-                let what = "count the active sessions";
-                let at_work: i64 = live
-                    .client
-                    .value(what, BUSY_CLIENTS, &[&SCAN_APPLICATION])
-                    .await?;
+                let row = live.query_one(&count, &[&SCAN_APPLICATION, &DRAINED_APPLICATION]);
+                let row = row.await.map_err(refused(what))?;
+                let [at_work, drained]: [i64; 2] = [0, 1].map(|column| row.get(column));
                 let now = clock::now();
+                if now < begun && proxies.is_none_or(|all| i64::try_from(all) != Ok(drained)) {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    continue;
+                }
                 let late = now.since(begun) >= LOGIN_WAIT_MS;
                 let is_logging_in = !late && postmaster.is_some_and(is_login_in_progress);
                 if at_work == 0 && !is_logging_in {

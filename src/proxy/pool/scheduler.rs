@@ -204,6 +204,11 @@ impl Scheduler {
         self.state(ticket) == Some(State::Waiting)
     }
 
+    /// Whether any session waits for a connection.
+    pub(super) fn is_contended(&self) -> bool {
+        self.waiting > 0
+    }
+
     /// Whether the pool of this claim has other connections.
     pub(super) fn has_others(&self, ticket: Ticket) -> bool {
         self.claims

@@ -176,6 +176,18 @@ impl Relay {
                 .is_some_and(|pooled| matches!(pooled.attachment, Attachment::Login | Attachment::Surplus))
     }
 
+    /// Whether further requests have to wait until the pipeline is empty: otherwise the session would never give up its connection.
+    pub(crate) fn holds_pipeline_back(&self) -> bool {
+        let pooled = self.pooled.as_ref().filter(|pooled| pooled.pin.is_none());
+        let (Some(Attachment::Attached(slot)), Some(tracker)) =
+            (pooled.map(|pooled| &pooled.attachment), &self.tracker)
+        else {
+            return false;
+        };
+        tracker.can_end_pipeline()
+            && (self.is_gate_shut() || slot.with(|scheduler, _| scheduler.is_contended()))
+    }
+
     fn is_gate_shut(&self) -> bool {
         self.server.epoch.is_some_and(|epoch| !self.proxy.is_open(epoch))
     }
@@ -337,11 +349,8 @@ impl Relay {
     }
 
     fn attach(&mut self, acquisition: Acquisition, (slot, stream, state): Acquired) -> Result<(), Unserved> {
-        let (Some(pooled), Some(tracker)) = (
-            &mut self.pooled,
-            self.tracker.as_mut().filter(|tracker| tracker.fits(&state)),
-        ) else {
-            return Err(Unserved::Login(LoginError::Fixed(Fixed::Statements)));
+        let (Some(pooled), Some(tracker)) = (&mut self.pooled, &mut self.tracker) else {
+            return Err(Unserved::Login(LoginError::Fixed(Fixed::NotFollowed)));
         };
         if (&self.server.endpoint, self.server.epoch)
             != (&acquisition.pool.scan.server, acquisition.pool.key.0)

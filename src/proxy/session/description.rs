@@ -15,17 +15,6 @@ pub(super) struct Description {
     columns: [u8; 32],
 }
 
-impl Description {
-    /// Whether a parameter has a type that is not built in.
-    pub(super) fn has_user_types(&self) -> bool {
-        const FIRST_NORMAL_OID: u32 = 16_384;
-        let (types, _) = self.parameters.get(2..).unwrap_or_default().as_chunks();
-        types
-            .iter()
-            .any(|oid| u32::from_be_bytes(*oid) >= FIRST_NORMAL_OID)
-    }
-}
-
 /// Computes a [`Description`] from ParameterDescription, then RowDescription or NoData.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DescriptionHasher {

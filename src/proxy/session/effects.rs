@@ -12,6 +12,14 @@ use std::collections::BTreeSet;
 
 /// The maximum number of custom parameters that are read back from a session.
 const MAX_NAMES: usize = 256;
+/// Setting this parameter seeds `random()` for the rest of the session, even with LOCAL.
+const SEED: &[u8] = b"seed";
+/// The parameters that a SECURITY DEFINER function can set, but that only superusers can read.
+const SUPERUSER_ONLY: [&[u8]; 3] = [
+    b"dynamic_library_path",
+    b"extension_control_path",
+    b"session_preload_libraries",
+];
 
 /// What an object can leave in a session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -155,6 +163,7 @@ impl Effects {
     /// Judges a call of set_config() by the tokens after its name.
     fn set_config(&mut self, after: &[Item]) -> Residue {
         match arguments(after).as_deref() {
+            Some([[Item::Literal(name), ..], _, _]) if name.eq_ignore_ascii_case(SEED) => Residue::Hidden,
             Some([_, _, [local]]) if local.is("true") => Residue::Nothing,
             Some([[Item::Literal(name)], _, _]) => self.parameter(name),
             // This is how PostgreSQL prints the definition of a view.
@@ -171,6 +180,10 @@ impl Effects {
 
     /// Judges a SET or RESET by the tokens after its first word.
     fn set(&mut self, mut after: &[Item]) -> Residue {
+        if matches!(after, [_, Item::Word(name) | Item::Quoted(name), ..] if name.eq_ignore_ascii_case(SEED))
+        {
+            return Residue::Hidden;
+        }
         if let [first, rest @ ..] = after
             && rest.first() != Some(&Item::Sign(b'.'))
         {
@@ -200,7 +213,7 @@ impl Effects {
     fn parameter(&mut self, name: &[u8]) -> Residue {
         let name = name.to_ascii_lowercase();
         // A name that is not ASCII may be spelled differently in the client's encoding.
-        if name == b"seed" || !name.is_ascii() {
+        if name == SEED || SUPERUSER_ONLY.contains(&&*name) || !name.is_ascii() {
             return Residue::Hidden;
         }
         if name.contains(&b'.') {

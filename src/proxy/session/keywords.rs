@@ -149,7 +149,7 @@ pub(super) fn is_harmless(word: &[u8]) -> bool {
 
 /// Whether this function leaves state that cannot be read back, or runs SQL that it is given as text.
 pub(super) fn hides_state(name: &[u8]) -> bool {
-    matches!(name, b"setseed" | b"ts_stat" | b"ts_rewrite" | b"pg_backup_start" | b"pg_start_backup" | b"pg_replication_origin_session_setup")
+    matches!(name, b"setseed" | b"isn_weak" | b"ts_stat" | b"ts_rewrite" | b"pg_backup_start" | b"pg_start_backup" | b"pg_replication_origin_session_setup")
         // The slot may be temporary.
         || name.starts_with(b"pg_") && name.ends_with(b"ical_replication_slot")
         || name.starts_with(b"dblink")

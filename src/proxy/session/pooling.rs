@@ -23,6 +23,9 @@ const DEFINITIONS: [&[u8]; 8] = [
     b"EXTENSION",
 ];
 
+/// After so many transactions in a pipeline, its client can be made to wait.
+const PIPELINED_PER_TURN: u8 = 4;
+
 /// The part of a [`BackendState`] that only pooled sessions have.
 #[derive(Debug, Default)]
 pub(super) struct PoolingState {
@@ -38,6 +41,8 @@ pub(super) struct PoolingState {
     pub(super) awaits_execution: bool,
     /// The session has created or changed one of the [`DEFINITIONS`].
     pub(super) has_defined: bool,
+    /// How many transactions have ended since the session was last idle.
+    pub(super) pipelined: u8,
     pub(super) restoration: Restoration,
 }
 
@@ -94,6 +99,14 @@ impl SessionTracker {
             .as_ref()
             .is_some_and(|pooling| pooling.awaits_execution);
         self.is_idle() && !self.has_pending_request() && !awaits_execution && !self.has_terminated()
+    }
+
+    /// Whether the client has had its turn in a pipeline, and will be idle if no further request is forwarded.
+    pub fn can_end_pipeline(&self) -> bool {
+        let pooling = self.server.pooling.as_ref();
+        pooling.is_some_and(|pooling| pooling.pipelined >= PIPELINED_PER_TURN)
+            && self.queue.is_draining()
+            && self.from_client.at_boundary()
     }
 
     /// Whether it will never be known again when the session is idle.
@@ -168,19 +181,6 @@ impl SessionTracker {
         server
     }
 
-    /// Whether the session's statements mean the same on this connection. After a major upgrade, user-defined types have other OIDs.
-    pub fn fits(&self, server: &BackendState) -> bool {
-        fn major(server: &BackendState) -> Option<&[u8]> {
-            server.parameters.get(b"server_version")?.get(..2)
-        }
-        server.parameters == self.server.parameters
-            || major(server) == major(&self.server)
-            || !self
-                .server
-                .statements()
-                .any(|one| one.description.has_user_types())
-    }
-
     /// Processes the body of a ParameterStatus.
     pub(super) fn parameter_reported(&mut self, body: &[u8]) {
         let Some((pooling, (name, _))) = self
@@ -193,12 +193,23 @@ impl SessionTracker {
             return;
         };
         pooling.has_unexplained_change |= !pooling.own.contains(&*name.to_ascii_lowercase());
-        // Statements are kept in the encoding in which the client sent them.
-        let is_ascii = |parse: &[u8]| parse.split(|byte| *byte == 0).take(2).all(<[u8]>::is_ascii);
         if name == b"client_encoding" {
             pooling.has_unexplained_change = true;
-            if !self.server.statements().all(|one| is_ascii(&one.parse)) {
-                self.server.marks.add(Fixed::Unreadable);
+            self.encoding_changed();
+        }
+    }
+
+    /// Statements and the names of parameters are kept in the encoding in which the client sent them, so they cannot be sent again.
+    fn encoding_changed(&mut self) {
+        let is_ascii = |parse: &[u8]| parse.split(|byte| *byte == 0).take(2).all(<[u8]>::is_ascii);
+        let affected = self.server.statements().filter(|one| !is_ascii(&one.parse));
+        let affected: Vec<Box<[u8]>> = affected.map(|one| one.name().into()).collect();
+        if !affected.is_empty() || !self.server.changed().all(<[u8]>::is_ascii) {
+            self.server.marks.add(Fixed::Unreadable);
+        }
+        for name in affected {
+            if self.server.absent(&name).is_some() {
+                self.server.closed(&name);
             }
         }
     }

@@ -57,6 +57,11 @@ impl Queue {
         self.requests.is_empty() && !self.unsynced && !self.copying && !self.lost
     }
 
+    /// Whether there are requests, and all of them will be answered without another message of the client.
+    pub(super) fn is_draining(&self) -> bool {
+        !self.requests.is_empty() && !self.unsynced && !self.copying && !self.lost
+    }
+
     /// Whether requests and answers did not match.
     pub(super) fn is_lost(&self) -> bool {
         self.lost

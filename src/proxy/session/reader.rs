@@ -186,13 +186,17 @@ impl Reader {
         };
         let change = match kind {
             _ if subject.idle => return,
+            // The seed of random() outlasts the transaction. As a key word it leaves the name empty.
+            StatementKind::Set if matches!(&*subject.name, b"" | b"seed") => {
+                return self.reading.marks.add(Fixed::Hidden);
+            }
             StatementKind::Set if subject.local => {
                 if subject.name.contains(&b'.') {
                     self.reading.touched.push(name());
                 }
                 return;
             }
-            StatementKind::Set if subject.name.is_empty() || self.text.len() > LONGEST => {
+            StatementKind::Set if self.text.len() > LONGEST => {
                 return self.reading.marks.add(Fixed::Hidden);
             }
             StatementKind::Set if subject.name == b"session characteristics" => {
@@ -407,6 +411,7 @@ impl Reader {
             Token::Sign(b')') if depth == config.depth => {
                 let config = self.statement.config.take();
                 match config.map(|config| (config.local, config.name)) {
+                    Some((_, Some(name))) if *name == *b"seed" => self.reading.marks.add(Fixed::Hidden),
                     Some((true, Some(name))) if name.contains(&b'.') => self.reading.touched.push(name),
                     Some((true, _)) | None => {}
                     Some((false, Some(name))) => self.reading.configured.push(name),

@@ -18,6 +18,8 @@ struct Exchange {
     texts: u32,
     /// The number of Execute messages.
     executions: u32,
+    /// Whether a Bind or Execute may refer to something other than the unnamed statement that this exchange has parsed.
+    runs_other: bool,
     /// Whether the last text was sent with Query.
     simple: bool,
     /// The number of statements in the last text.
@@ -53,18 +55,21 @@ pub(super) struct Requests {
     /// Whether the unnamed statement is kept like a named one.
     pub(super) keeps_unnamed: bool,
     begun: bool,
+    /// How many names at the beginning of a Bind or Execute have been found empty.
+    empty_names: usize,
     /// The body exceeds the maximum size, and none of it is kept.
     cut: bool,
     exchange: Exchange,
 }
 
 impl Requests {
-    /// Begins a Query, Parse, Close, Execute or FunctionCall message of the client.
+    /// Begins a message of the client.
     pub(super) fn begin(&mut self, kind: u8) {
         self.part = Part::Name;
         self.begun = false;
         self.named = false;
         self.cut = false;
+        self.empty_names = 0;
         if kind == b'Q' {
             self.part = Part::Text;
         }
@@ -75,6 +80,13 @@ impl Requests {
         match kind {
             b'Q' => self.text(bytes),
             b'P' => self.parse(bytes),
+            b'B' | b'E' => {
+                // Bind begins with the names of a portal and a statement, and Execute with that of a portal.
+                let unread = (1 + usize::from(kind == b'B')).saturating_sub(self.empty_names);
+                let is_named = bytes.iter().take(unread).any(|byte| *byte != 0);
+                self.exchange.runs_other |= is_named || self.exchange.texts == 0;
+                self.empty_names += unread.min(bytes.len());
+            }
             b'C' | b'F' => {
                 let most = if kind == b'F' { OID } else { STATEMENT_BYTES };
                 let room = most.saturating_sub(self.body.len());
@@ -214,7 +226,7 @@ impl Requests {
         let ran = if exchange.simple {
             exchange.executions == 0
         } else {
-            exchange.executions == 1 && exchange.statements == 1
+            exchange.executions == 1 && exchange.statements == 1 && !exchange.runs_other
         };
         if alone && ran && !exchange.failed && exchange.done == exchange.statements {
             for change in exchange.changes {

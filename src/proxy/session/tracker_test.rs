@@ -26,6 +26,7 @@ fn client(line: &str) -> Vec<u8> {
             format!("{name}\0{text}\0\0\0")
         }
         b'C' => format!("S{rest}\0"),
+        b'B' => format!("\0{rest}\0\0\0\0\0\0\0"),
         b'E' => "\0\0\0\0\0".to_owned(),
         _ => rest.to_owned(),
     };

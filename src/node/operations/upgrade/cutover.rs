@@ -241,7 +241,7 @@ pub(in crate::node) async fn change_version(
         if change.upgrade.is_in_place() {
             let tables = ops.session.contents().table_files().await?;
             let decoded = ops.session.contents().oldest_decoded().await?;
-            demote::hand_over(ops, true, STOP_IN_PLACE).await?;
+            demote::hand_over(ops, None, STOP_IN_PLACE).await?;
             if archives {
                 require_archived(ops, Duration::ZERO).await?;
             }
@@ -292,7 +292,7 @@ async fn hand_over(
     let began = clock::now();
     let elapsed_ms = || clock::now().since(began);
     let close = async {
-        if let Err(why) = old.drain(ops.guard.watch().latest().postmaster).await {
+        if let Err(why) = old.drain(ops.guard.watch().latest().postmaster, None).await {
             tracing::debug!("{why}");
         }
         let closed = DesiredConfig {
