@@ -29,8 +29,9 @@ const OWN_SETTINGS: [(&str, &str); 5] = [
     ("wal_writer_delay", "10ms"),
 ];
 /// While it runs, it also has no libraries, whose background workers run on the member's own instance already, and a log that the daemon
-/// can read.
-const RUNNING_SETTINGS: [(&str, &str); 9] = [
+/// can read. Replication workers must not convert text, whatever the files or the environment say.
+const RUNNING_SETTINGS: [(&str, &str); 10] = [
+    ("client_encoding", "SQL_ASCII"),
     ("shared_preload_libraries", ""),
     ("wal_retrieve_retry_interval", "500ms"),
     ("logging_collector", "off"),

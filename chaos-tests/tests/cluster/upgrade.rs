@@ -168,7 +168,7 @@ async fn major_upgrade_cutover_and_rollback() {
         .await
         .unwrap();
     let (code, said) = operator.try_say(&format!("check --to {new}")).await;
-    let obstacles = ["latin1 for database frozen", "in each version (audit)"];
+    let obstacles = ["latin1 for database frozen", "own commands (audit)"];
     assert!(
         code != 0 && obstacles.iter().all(|text| said.contains(text)),
         "{said}"
@@ -410,6 +410,8 @@ async fn rollback_is_possible_again_after_a_failover() {
     };
     // More than a target instance asks for.
     options.shared_parameters.push("max_worker_processes: 90");
+    // It must not apply to the workers that copy the rows.
+    options.parameters.push("client_encoding: LATIN1");
     let Some((mut cluster, operator, new)) = upgradable(options).await else {
         return;
     };
@@ -419,7 +421,7 @@ async fn rollback_is_possible_again_after_a_failover() {
             &format!("data_directory = '{}'\n", node.data_dir().display()),
         );
     }
-    let tables = "CREATE TABLE parent (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, r text); INSERT INTO parent (r) VALUES ('a'); \
+    let tables = "CREATE TABLE parent (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, r text); INSERT INTO parent (r) VALUES (chr(228)); \
                   CREATE TABLE parted (id int REFERENCES parent) PARTITION BY LIST (id); CREATE TABLE part PARTITION OF parted DEFAULT; \
                   INSERT INTO parted VALUES (1)";
     ask(&cluster, tables).await;
@@ -458,8 +460,8 @@ async fn rollback_is_possible_again_after_a_failover() {
     operator.say("rollback --force --verify").await;
     crowd.await_flow(&cluster).await;
     assert_eq!(version(&cluster).await, plain::major());
-    let found = "SELECT string_agg(r, '') || current_setting('work_mem') FROM parent JOIN parted USING (id)";
-    assert_eq!(ask(&cluster, found).await, "a7MB");
+    let found = "SELECT ascii(r) || ' ' || current_setting('work_mem') FROM parent JOIN parted USING (id)";
+    assert_eq!(ask(&cluster, found).await, "228 7MB");
     crowd
         .judge(&cluster)
         .await

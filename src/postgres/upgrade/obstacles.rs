@@ -103,13 +103,11 @@ const OF_SERVER: [Check; 15] = [
     Check {
         weight: Severity::Stop,
         in_place: false,
-        query: "SELECT DISTINCT format('%s for database %I', value, datname) FROM pg_database d, LATERAL (\
-            SELECT split_part(item, '=', 2) FROM pg_db_role_setting, unnest(setconfig) AS item \
-            WHERE setrole IN (0, 10) AND setdatabase IN (0, d.oid) AND item ~* '^client_encoding=' \
-            UNION SELECT setting FROM pg_file_settings WHERE lower(name) = 'client_encoding') AS settings (value) \
-            WHERE datallowconn AND encoding <> 0 AND pg_char_to_encoding(value) NOT IN (0, encoding)",
-        sentence: "client_encoding is set to {}, which would make logical replication convert text incorrectly. Hint: set it only for the \
-            roles of the applications, or use --in-place",
+        query: "SELECT DISTINCT format('%s for database %I', value, datname) FROM pg_database d \
+            JOIN pg_db_role_setting ON setrole IN (0, 10) AND setdatabase IN (0, d.oid), unnest(setconfig) AS item, split_part(item, '=', 2) AS value \
+            WHERE item ~* '^client_encoding=' AND datallowconn AND encoding <> 0 AND pg_char_to_encoding(value) NOT IN (0, encoding)",
+        sentence: "client_encoding is set to {}, which would make logical replication convert text incorrectly. Hint: reset it for the \
+            database and the superuser, and set it for the applications' roles instead; or use --in-place",
     },
     Check {
         weight: Severity::Note,
@@ -223,8 +221,8 @@ const OF_DATABASE: [Check; 16] = [
         weight: Severity::Block,
         in_place: false,
         query: "SELECT quote_ident(evtname) FROM pg_event_trigger WHERE evtenabled IN ('A', 'R') AND evtname !~ '^matriarch_upgrade'",
-        sentence: "event triggers that would fire for the commands of the upgrade, separately in each version ({}). Hint: change them \
-         with ALTER EVENT TRIGGER ... ENABLE",
+        sentence: "event triggers that would fire for the upgrade's own commands ({}). Hint: change them with ALTER EVENT TRIGGER \
+         ... ENABLE, without ALWAYS or REPLICA; or use --in-place",
     },
     Check {
         weight: Severity::Block,

@@ -531,7 +531,7 @@ impl Schemas {
         match self.differences(upgraded, majors) {
             found if found.is_empty() => Ok(()),
             found => Err(PostgresError::Misconfigured(format!(
-                "the schema differs after pg_upgrade: {}. Hint: drop or change these objects, or use --in-place, which does not compare them",
+                "pg_upgrade did not preserve the schema: {}. Hint: drop these objects, and re-create them after the upgrade",
                 listed(found)
             ))),
         }

@@ -240,12 +240,7 @@ async fn trial(cluster: &TestCluster, is_loaded: bool, kills: bool) -> f64 {
 /// Afterwards the node after `from` is the primary.
 async fn floor_trial(cluster: &TestCluster, from: usize, is_loaded: bool, kills: bool) -> f64 {
     let [old, new, other] = [0, 1, 2].map(|step| &cluster.nodes[(from + step) % 3]);
-    let replayed = "SELECT count(*) FROM pg_stat_replication WHERE pg_current_wal_lsn() - replay_lsn < 1e6";
-    cluster
-        .until("two standbys", 60, async || {
-            old.postgres.sql(replayed).await.as_deref() == Ok("2")
-        })
-        .await;
+    await_replay(cluster, old).await;
     let _load = load(cluster, old, POSTGRES_PORT, is_loaded).await;
     let standbys = [
         connect(&[new], POSTGRES_PORT).await,
@@ -281,13 +276,38 @@ async fn floor_trial(cluster: &TestCluster, from: usize, is_loaded: bool, kills:
     measured
 }
 
-/// Adds the table rows for one cluster, whose daemons are then killed for the floor.
+/// Loads the tables. Processes that have touched that many buffers take long to exit, so the floor needs the same preparation.
+async fn fill(cluster: &TestCluster, primary: usize, scale: u32) {
+    switchover::fill(cluster, primary, &scale.to_string()).await;
+    await_replay(cluster, &cluster.nodes[primary]).await;
+    for node in [primary].into_iter().chain(cluster.others(primary)) {
+        cluster
+            .until("a checkpoint", HEAL_S, async || {
+                cluster.nodes[node].postgres.sql("CHECKPOINT").await.is_ok()
+            })
+            .await;
+    }
+}
+
+async fn await_replay(cluster: &TestCluster, primary: &Node) {
+    let replayed = "SELECT count(*) FROM pg_stat_replication WHERE pg_current_wal_lsn() - replay_lsn < 1e6";
+    cluster
+        .until("two standbys", HEAL_S, async || {
+            primary.postgres.sql(replayed).await.as_deref() == Ok("2")
+        })
+        .await;
+}
+
+/// Adds the table rows for one cluster, whose daemons are then killed for the floor. `scale` is that of the other load, if there is any.
 async fn measure_rows(
     cluster: &mut TestCluster,
     rows: &[(&str, bool, bool)],
-    trials: usize,
+    (trials, scale): (usize, Option<u32>),
     text: &mut String,
 ) {
+    if let Some(scale) = scale {
+        fill(cluster, cluster.await_whole(HEAL_S).await, scale).await;
+    }
     let mut ours = Vec::new();
     for (name, is_loaded, kills) in rows.iter().flat_map(|row| vec![*row; trials]) {
         ours.push(trial(cluster, is_loaded, kills).await);
@@ -304,6 +324,10 @@ async fn measure_rows(
     )
     .expect("the rules are written");
     (0..3).for_each(|step| start_plain(&cluster.nodes[(primary + step) % 3], &cluster.nodes[primary]));
+    if let Some(scale) = scale {
+        await_replay(cluster, &cluster.nodes[primary]).await;
+        fill(cluster, primary, scale).await;
+    }
     for ((name, is_loaded, kills), ours) in rows.iter().zip(ours.chunks(trials)) {
         let mut floor = Vec::new();
         for _ in 0..trials {
@@ -406,18 +430,13 @@ pub(crate) async fn measure(arguments: &Arguments) -> String {
             .sql("CREATE TABLE probe ()")
             .await
             .expect("a table");
-        if rows[0].1 {
-            switchover::fill(&cluster, primary, &scale.to_string()).await;
-            cluster.await_whole(HEAL_S).await;
-            for node in [primary].into_iter().chain(cluster.others(primary)) {
-                cluster
-                    .until("a checkpoint", HEAL_S, async || {
-                        cluster.nodes[node].postgres.sql("CHECKPOINT").await.is_ok()
-                    })
-                    .await;
-            }
-        }
-        measure_rows(&mut cluster, rows, *trials, &mut text).await;
+        measure_rows(
+            &mut cluster,
+            rows,
+            (*trials, rows[0].1.then_some(*scale)),
+            &mut text,
+        )
+        .await;
     }
     if "primary cut off".contains(only)
         && let pauses @ [_, ..] = &cut_off(*trials)[..]
