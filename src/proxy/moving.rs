@@ -393,7 +393,10 @@ impl OldConnection {
 
     /// Corrects what is known about the session by what the old server lists.
     async fn correct(&mut self, session: &mut SessionState) {
-        if let Some(found) = examine(&mut self.stream, session, Scope::All).await {
+        if let Some(mut stream) = self.stream.take()
+            && let Some(found) = examine(&mut stream, session, Scope::All).await
+        {
+            self.stream = Some(stream);
             self.passed.extend_from_slice(&found.passed);
             if !found.is_refused {
                 self.unless_examined = session.correct(found).err();
@@ -412,14 +415,9 @@ impl OldConnection {
     }
 }
 
-/// Asks a server for the session's state. If it does not answer in time, its connection is dropped,
+/// Asks a server for the session's state. `None` if it does not answer in time: the connection cannot be used again,
 /// since an answer may be incomplete.
-pub(super) async fn examine(
-    connection: &mut Option<Stream>,
-    session: &SessionState,
-    scope: Scope,
-) -> Option<Examined> {
-    let mut stream = connection.take()?;
+pub(super) async fn examine(stream: &mut Stream, session: &SessionState, scope: Scope) -> Option<Examined> {
     let (mut examination, question) = Examination::new(session, scope);
     let asked = async {
         stream.send(&question).await.ok()?;
@@ -431,9 +429,7 @@ pub(super) async fn examine(
             }
         }
     };
-    let found = tokio::time::timeout(LOGIN_TIMEOUT, asked).await.ok().flatten()?;
-    *connection = Some(stream);
-    Some(found)
+    tokio::time::timeout(LOGIN_TIMEOUT, asked).await.ok().flatten()
 }
 
 /// Checks that no object of the database can have left state in the session that is not restored.
@@ -621,6 +617,12 @@ impl LoginAttempt {
                 },
             }
         }
+    }
+
+    /// Sends the first request on a connection that is already open, and runs the rest; `None` after any error.
+    pub(super) async fn resume(&mut self, request: &[u8]) -> Option<BackendState> {
+        self.stream.send(request).await.ok()?;
+        self.drive().await.ok()?
     }
 
     pub(super) async fn finish(mut self) -> Result<LoggedIn, Option<LoginError>> {

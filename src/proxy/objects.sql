@@ -1,9 +1,9 @@
 -- The user-defined objects of this database that may change session state: a description, and the definition as SQL or PL/pgSQL,
 -- which session/effects.rs reads. The definition is NULL if the code cannot be read.
-WITH stateful AS (
+WITH RECURSIVE stateful AS (
     -- Built-in functions that change session state, or run SQL that they are given as text.
     SELECT oid, prosrc FROM pg_proc
-    WHERE oid < 16384
+    WHERE oid < 16384 AND provolatile = 'v'
         AND proname ~ '^(set_config$|setseed$|pg_(try_)?advisory_(un)?lock|query_to_xml|ts_stat$|ts_rewrite$|'
             'pg_(backup_start|start_backup|replication_origin_session_setup|.*ical_replication_slot)$)'
 ), pattern AS (
@@ -19,6 +19,21 @@ WITH stateful AS (
         'hstore', 'intarray', 'ltree', 'moddatetime', 'pageinspect', 'pg_buffercache', 'pg_cron', 'pg_freespacemap',
         'pg_prewarm', 'pg_stat_statements', 'pg_trgm', 'pg_visibility', 'pg_walinspect', 'pgaudit', 'pgcrypto',
         'pgrowlocks', 'pgstattuple', 'plpgsql', 'postgis', 'postgres_fdw', 'unaccent', 'uuid-ossp', 'vector')
+), temporary (classid, objid) AS (
+    -- The objects in temporary schemas, and their parts. They pin the session that owns them.
+    SELECT classid, objid FROM pg_depend
+    WHERE refclassid = 'pg_namespace'::regclass
+        AND refobjid = ANY (ARRAY(SELECT oid FROM pg_namespace WHERE starts_with(nspname, 'pg_temp_')))
+    UNION
+    SELECT part.classid, part.objid FROM temporary AS whole, LATERAL (
+        SELECT classid, objid FROM pg_depend
+        WHERE refclassid = whole.classid AND refobjid = whole.objid AND deptype IN ('a', 'i') OFFSET 0) AS part
+), private AS (
+    -- Other sessions run their code only if a permanent object, such as a trigger, refers to one of them.
+    SELECT * FROM temporary WHERE NOT EXISTS (
+        SELECT FROM temporary AS used, LATERAL (
+            SELECT classid, objid FROM pg_depend WHERE refclassid = used.classid AND refobjid = used.objid OFFSET 0) AS referrer
+        WHERE (referrer.classid, referrer.objid) NOT IN (SELECT * FROM temporary))
 ), expression (catalog, oid, tree) AS (
     SELECT tableoid, oid, ev_action::text || ev_qual::text FROM pg_rewrite WHERE oid >= 16384
     UNION ALL SELECT tableoid, oid, adbin::text FROM pg_attrdef
@@ -42,7 +57,9 @@ WITH stateful AS (
         END
     FROM expression WHERE tree ~ (SELECT stateful FROM pattern)
     UNION ALL
-    SELECT proc.tableoid, proc.oid, CASE WHEN lanname IN ('sql', 'plpgsql') THEN prosrc END
+    SELECT proc.tableoid, proc.oid, CASE WHEN lanname IN ('sql', 'plpgsql')
+        -- That setting changes where a string ends.
+        AND NOT (strpos(prosrc, '\') > 0 AND concat(proconfig) ~ 'standard_conforming_strings') THEN prosrc END
     FROM pg_proc AS proc JOIN pg_language AS language ON language.oid = proc.prolang
     WHERE proc.oid >= 16384 AND (
         lanname NOT IN ('c', 'internal')
@@ -59,5 +76,5 @@ WITH stateful AS (
         && ARRAY(SELECT oid FROM stateful)
 )
 SELECT pg_describe_object(catalog, oid, 0), definition FROM object
-WHERE (catalog, oid) NOT IN (SELECT classid, objid FROM trusted)
+WHERE (catalog, oid) NOT IN (SELECT classid, objid FROM trusted UNION ALL SELECT * FROM private)
 LIMIT $1

@@ -582,6 +582,11 @@ impl Relay {
         };
         let was_ready = tracker.is_ready();
         let forward = tracker.backend(bytes).ok()?;
+        if let Some(pooled) = &self.pooled
+            && tracker.take_definitions()
+        {
+            pooled.note_definition();
+        }
         match &self.client.login {
             // The slot counts the connection until its pool does.
             Some(login) if tracker.is_ready() && self.pooled.is_some() => login.set_waiting_for_client(false),

@@ -51,7 +51,7 @@ const PREPARED_DATABASES: usize = 4;
 /// How long the connection for an expected scan is kept.
 const PREPARATION_LIFETIME: Duration = Duration::from_secs(30);
 /// The interval at which a scan asks whether its server has been promoted.
-const PROMOTION_POLL: Duration = Duration::from_millis(10);
+const PROMOTION_POLL: Duration = Duration::from_millis(5);
 /// The `application_name` of the other connections.
 pub(super) const APPLICATION: &str = "matriarch proxy";
 
@@ -402,8 +402,12 @@ impl From<tokio_postgres::Error> for Failure {
 }
 
 async fn is_primary(client: &Client) -> bool {
-    let answer = tokio::time::timeout(TIMEOUT, client.query_one("SELECT NOT pg_is_in_recovery()", &[])).await;
-    matches!(answer, Ok(Ok(row)) if row.try_get(0).unwrap_or(false))
+    let answer = tokio::time::timeout(
+        TIMEOUT,
+        client.query_typed("SELECT WHERE NOT pg_is_in_recovery()", &[]),
+    )
+    .await;
+    matches!(answer, Ok(Ok(rows)) if !rows.is_empty())
 }
 
 async fn connect(
@@ -419,7 +423,8 @@ async fn connect(
         .dbname(database)
         .application_name(application)
         // Users who can create functions in a database must not be able to have them run by us.
-        .options("-c search_path=pg_catalog -c statement_timeout=2000 -c jit=off -c local_preload_libraries= -c standard_conforming_strings=on");
+        .options("-c search_path=pg_catalog -c statement_timeout=2000 -c jit=off -c local_preload_libraries= -c standard_conforming_strings=on \
+            -c default_transaction_isolation=read\\ committed");
     if let Some(password) = &asker.password {
         config.password(password);
     }

@@ -40,6 +40,7 @@ async fn give_notice(proxy: &ProxyState, old: &Endpoint, epoch: Epoch) -> Option
     let mut routes = proxy.routes.subscribe();
     let client = proxy.superuser.to(proxy, old).await?;
     let has_changed = |routes: &Arc<Routes>| routes.epoch != epoch || routes.next.is_none();
+    // The leader cancels a switchover that does not proceed.
     let shut = routes.when(|routes| has_changed(routes) || routes.rw.is_none());
     shut.await.ok().filter(|routes| !has_changed(routes))?;
     let rename = async |name| {

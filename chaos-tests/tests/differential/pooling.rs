@@ -417,6 +417,10 @@ fn a_cancel_request_reaches_only_its_session(worker: &Worker) {
         backend,
         "a backend that may still get the signal was passed on"
     );
+    let [Step::Say(parse), Step::Say(close)] = ["P k=SELECT|S", "C k|P =SELECT|B|S"].map(messages) else {
+        panic!()
+    };
+    second.say(&parse);
     let mut admin = worker.admin(&worker.proxied);
     admin.ask("SELECT pg_advisory_lock(7)");
     first.ask("BEGIN");
@@ -432,8 +436,17 @@ fn a_cancel_request_reaches_only_its_session(worker: &Worker) {
     worker.await_counter("pool/waiting", 1);
     second.cancel();
     assert_eq!(code(&second.hear()).as_deref(), Some("57014"));
+    second.send(&close);
+    std::thread::sleep(Duration::from_millis(600));
+    worker.await_counter("pool/waiting", 1);
+    second.cancel();
+    assert_eq!(
+        Vec::from_iter(second.hear().iter().map(|(kind, _)| *kind)),
+        b"3EZ"
+    );
     drop(admin);
     assert_eq!(code(&first.hear()), None);
+    assert_eq!(code(&second.say(&parse)), None, "the statement was closed");
     assert_eq!(second.value("SELECT count(*) FROM rows"), "0");
 }
 
@@ -581,6 +594,66 @@ fn state_that_is_hard_to_list_is_neither_lost_nor_passed_on() {
         [other.value(has_state), owner.value(has_state)]
     });
     assert_eq!(found, [["f", "t"]; 4]);
+}
+
+#[test]
+fn other_sessions_cannot_hide_an_object_or_hold_up_the_pool() {
+    let server = Server::start();
+    let mut options = options(&[("size", json!(2))]);
+    options["allow_superusers"] = true.into();
+    let worker = server.worker(0, options);
+    let open = || Session::open((worker.at[0], worker.port), "postgres", "postgres");
+    let mut failed = Vec::new();
+    let mut check =
+        |name, found: String, expected: &str| failed.extend((found != expected).then_some((name, found)));
+
+    // One of the two connections stays in a serializable transaction, and the other changes hands.
+    let [mut creator, mut first, mut second] = [(); 3].map(|()| open());
+    creator.ask("CREATE SCHEMA mine");
+    creator.ask("BEGIN ISOLATION LEVEL SERIALIZABLE");
+    drop([&mut first, &mut second].map(|session| session.ask("SELECT")));
+    creator.ask("CREATE FUNCTION f() RETURNS text LANGUAGE sql AS $$SELECT set_config('k.v', 'x', false)$$; COMMIT AND CHAIN; SELECT");
+    first.ask("SELECT f()");
+    second.ask("SELECT");
+    check("COMMIT AND CHAIN", first.value("SHOW k.v"), "x");
+
+    let pid = "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_backend_pid(); COMMIT";
+    first.ask(
+        "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE, READ ONLY, DEFERRABLE",
+    );
+    let backend = first.value(pid);
+    check("DEFERRABLE, the next session", second.value(pid), &backend);
+    check("DEFERRABLE", first.value(pid), &backend);
+    check(
+        "the default",
+        first.value("SHOW default_transaction_isolation"),
+        "serializable",
+    );
+
+    let [mut first, mut second] = [(); 2].map(|()| open());
+    creator.ask("COMMIT; CREATE FUNCTION pg_temp.g() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN EXECUTE 'SELECT'; RETURN NULL; END$$");
+    creator.ask("BEGIN");
+    check("a temporary function", first.value(pid), &second.value(pid));
+    creator.ask(
+        "CREATE TABLE t (); CREATE TRIGGER g AFTER INSERT ON t EXECUTE FUNCTION pg_temp.g(); COMMIT; BEGIN",
+    );
+    check(
+        "its trigger",
+        (first.value(pid) != second.value(pid)).to_string(),
+        "true",
+    );
+    drop((first, second));
+
+    creator.ask(
+        r"DROP TABLE t; CREATE FUNCTION h() RETURNS void LANGUAGE plpgsql SET standard_conforming_strings = off AS $$BEGIN
+        PERFORM '\'', set_config('l.v', 'x', false); --'
+        END$$; COMMIT; BEGIN",
+    );
+    let [mut first, mut second] = [(); 2].map(|()| open());
+    first.ask("SELECT h()");
+    second.ask("SELECT");
+    check("standard_conforming_strings", first.value("SHOW l.v"), "x");
+    assert_eq!(failed, []);
 }
 
 fn unseen_state_never_reaches_another_session(worker: &mut Worker) {

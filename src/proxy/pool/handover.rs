@@ -1,15 +1,16 @@
 //! The two halves of a change of connection: the state of one session is read back, and that of the next is restored.
 
 use super::objects::Objects;
-use super::{Claim, PoolKey, Server, Slot, Vacated, shared};
+use super::{Claim, PoolKey, Scheduler, Server, Slot, Vacated, shared};
 use crate::cluster::{Endpoint, Epoch};
 use crate::config::MoveSessions;
 use crate::proxy::error_response::Refusal;
 use crate::proxy::messages::{PoolOptions, Routes};
 use crate::proxy::moving::{self, LOGIN_TIMEOUT, LoginAttempt, MovingSession};
+use crate::proxy::relay::read_more;
 use crate::proxy::server::route_changed;
 use crate::proxy::session::{
-    At, BackendState, Effects, Examined, Fixed, Login, LoginError, Scope, SessionState, fatal_error,
+    At, BackendState, Effects, Examined, Fixed, Login, LoginError, Scope, SessionState, encode, fatal_error,
     required_scope, shared_options,
 };
 use crate::proxy::state::{ProxyState, SessionSignal};
@@ -19,10 +20,26 @@ use matriarch_raft::{Awaited, Latest};
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
 /// The first and the longest pause before a server that did not accept a connection is tried again.
 const RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(640));
+
+/// How long a closed connection counts while its backend is still running a query.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Closes a connection, and keeps what counts it until its backend has reacted. `is_idle`: no request of a client is incomplete.
+pub(super) fn close(mut stream: Stream, is_idle: bool, counted: impl Send + 'static) {
+    tokio::spawn(timeout(EXIT_TIMEOUT, async move {
+        let _counted = counted;
+        if is_idle {
+            stream.send(&encode(b'X', &[])).await?;
+        }
+        stream.shutdown().await?;
+        read_more(&mut stream, &mut Vec::new()).await
+    }));
+}
 
 /// The digest in a [`PoolKey`].
 pub(super) fn login_digest(startup: &[u8], is_encrypted: bool, profile: Profile) -> [u8; 32] {
@@ -97,8 +114,9 @@ pub(super) struct Inspection {
     pub(super) suspected: Option<Scope>,
     /// The primary is about to stop.
     pub(super) is_urgent: bool,
-    /// `None` once the connection has failed.
-    pub(super) stream: Option<Stream>,
+    pub(super) stream: Stream,
+    /// The connection was lost or has not answered in time, and cannot be used again.
+    pub(super) has_failed: bool,
     /// Messages for the client that have arrived meanwhile.
     pub(super) passed: Vec<u8>,
 }
@@ -129,7 +147,11 @@ impl Inspection {
     }
 
     async fn examine(&mut self, session: &SessionState, scope: Scope) -> Finding {
+        if self.has_failed {
+            return Finding::Unknown;
+        }
         let Some(mut found) = Box::pin(moving::examine(&mut self.stream, session, scope)).await else {
+            self.has_failed = true;
             return Finding::Unknown;
         };
         self.passed.append(&mut found.passed);
@@ -255,10 +277,17 @@ impl Acquisition {
         }) else {
             return Ok(None);
         };
-        if let Some(vacated) = slot.granted().await
-            && let Ok(Some((stream, state))) = timeout(LOGIN_TIMEOUT, Box::pin(self.reuse(*vacated))).await
-        {
-            return Ok(Some((slot, stream, state)));
+        if let Some((mut attempt, reset)) = slot.granted().await.and_then(|vacated| self.reuse(*vacated)) {
+            match timeout(LOGIN_TIMEOUT, Box::pin(attempt.resume(&reset))).await {
+                Ok(Some(state)) => return Ok(Some((slot, attempt.stream, state))),
+                Ok(None) => {}
+                // The backend may be waiting for a lock, and must count until it has exited.
+                Err(_) => {
+                    slot.with(Scheduler::close);
+                    close(attempt.stream, false, slot);
+                    return Ok(None);
+                }
+            }
         }
         let (routes, endpoint) = (proxy.routes.latest(), &pool.scan.server);
         let why =
@@ -318,8 +347,8 @@ impl Acquisition {
         Err(None)
     }
 
-    /// Resets a connection and restores the session on it. After any error the connection is closed.
-    async fn reuse(&self, vacated: Vacated) -> Option<(Stream, BackendState)> {
+    /// Prepares to reset a connection and to restore the session on it; the returned bytes begin that.
+    fn reuse(&self, vacated: Vacated) -> Option<(Box<LoginAttempt>, Vec<u8>)> {
         let Vacated {
             mut stream,
             state,
@@ -329,8 +358,7 @@ impl Acquisition {
             stream.move_to_this_thread().ok()?;
         }
         let (login, reset) = Login::reuse(self.session.state.clone(), state, at(self.pool.key.0));
-        stream.send(&reset).await.ok()?;
-        LoginAttempt { stream, login }.finish().await.ok()
+        Some((Box::new(LoginAttempt { stream, login }), reset))
     }
 }
 

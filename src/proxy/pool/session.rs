@@ -1,6 +1,8 @@
 //! The relay's part in pooling: when a session releases its connection, is pinned to it, or waits for another.
 
-use super::handover::{Acquired, Acquisition, Finding, Inspection, Membership, Unserved, login_digest};
+use super::handover::{
+    Acquired, Acquisition, Finding, Inspection, Membership, Unserved, close, login_digest,
+};
 use super::scheduler::Scheduler;
 use super::{Claim, Release, Slot, Vacated};
 use crate::clock;
@@ -8,10 +10,10 @@ use crate::cluster::Moment;
 use crate::proxy::error_response::Refusal;
 use crate::proxy::messages::PoolOptions;
 use crate::proxy::moving::MovingSession;
-use crate::proxy::relay::{Relay, Suspension, read_more};
+use crate::proxy::relay::{Relay, Suspension};
 use crate::proxy::server::identity;
 use crate::proxy::session::{
-    Cancellation, Fixed, LoginError, SessionState, canceled_while_waiting, encode, fatal_error,
+    Cancellation, Fixed, LoginError, SessionState, canceled_while_waiting, fatal_error,
 };
 use crate::proxy::session_end::{End, NotMovedReason};
 use crate::proxy::stream::Stream;
@@ -20,7 +22,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Context;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
 
 /// A pinned session that was active is examined again after a quarter of the time for which it has been pinned, at most this, ms.
 const RECHECK_MS: u64 = 1_000;
@@ -30,8 +31,6 @@ const EXCESS_PIN_MS: u64 = 5_000;
 const PROMPT_MS: u64 = 2;
 /// How often it may keep others waiting in this way before it has to queue again.
 const EXTRA_TURNS: u8 = 3;
-/// How long a closed connection counts while its backend is still running a query.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The pooling state of one session.
 pub(crate) struct PooledSession {
@@ -147,6 +146,11 @@ impl PooledSession {
         })
     }
 
+    /// Records that the session has created or changed an object of its database.
+    pub(crate) fn note_definition(&self) {
+        self.pool.objects.invalidate();
+    }
+
     /// Records that a request is sent to the server.
     pub(crate) fn note_request(&mut self) {
         self.burst.note_request();
@@ -221,9 +225,6 @@ impl Relay {
         if !is_quiet || slot.is_some() && !self.inbox.is_empty() || !tracker.is_releasable() {
             return Ok(false);
         }
-        if tracker.take_definitions() {
-            pooled.pool.objects.invalidate();
-        }
         if !is_shut || self.fixed.is_some() {
             if pooled.pin.as_mut().is_some_and(|pin| !pin.is_due(context)) {
                 return Ok(false);
@@ -248,7 +249,8 @@ impl Relay {
             options: pooled.options,
             suspected: tracker.suspected_scope(),
             is_urgent: is_shut,
-            stream: Some(std::mem::replace(&mut self.server.stream, Stream::Lent)),
+            stream: std::mem::replace(&mut self.server.stream, Stream::Lent),
+            has_failed: false,
             passed: Vec::new(),
         };
         let proxy = self.proxy.clone();
@@ -316,7 +318,14 @@ impl Relay {
     pub(crate) fn cancel_waiting(&mut self) -> Result<(), End> {
         match canceled_while_waiting(&self.inbox) {
             Cancellation::Ignored => return Ok(()),
-            Cancellation::Answered(response) => self.to_client.extend(response),
+            // The connection that is being examined still has the statements.
+            Cancellation::Answered(_, closed) if !closed.is_empty() && !self.is_detached() => return Ok(()),
+            Cancellation::Answered(response, closed) => {
+                if let Some(tracker) = &mut self.tracker {
+                    closed.iter().for_each(|name| tracker.close_statement(name));
+                }
+                self.to_client.extend(response);
+            }
             Cancellation::Impossible => return Err(self.dismiss(Refusal::CanceledWaiting.to_message())),
         }
         self.inbox = Vec::new();
@@ -376,16 +385,22 @@ impl Relay {
             stream,
             mut passed,
             is_urgent,
+            has_failed,
             ..
         } = inspection;
-        let (Some(stream), Some(tracker)) = (stream, &mut self.tracker) else {
-            return if self.detach_unverified() {
-                Ok(())
-            } else {
-                Err(End::Lost)
-            };
-        };
         self.server.stream = stream;
+        let Some(tracker) = self.tracker.as_mut().filter(|_| !has_failed) else {
+            if self.detach_unverified() {
+                return Ok(());
+            }
+            self.proxy.pools.terminated.add(1);
+            return Err(self.dismiss(fatal_error(
+                "57P01",
+                "terminating connection because its server connection was lost or did not respond",
+                Some("The session was idle, and its state could not be read from the server."),
+                Some("Reconnect to the database."),
+            )));
+        };
         let verdict = match finding {
             Finding::AsTracked(session) => Ok(session),
             Finding::Listed(found) => tracker.correct(found),
@@ -435,13 +450,10 @@ impl Relay {
     /// Returns whether the session has given it up.
     pub(crate) fn release_at_end(&mut self) -> bool {
         let is_settled = self.is_quiet() && self.suspension.is_none();
-        let (Some(pooled), Some(tracker)) = (&self.pooled, &mut self.tracker) else {
+        let (Some(pooled), Some(tracker)) = (&self.pooled, &self.tracker) else {
             return false;
         };
         let Membership { objects, scan, .. } = &*pooled.pool;
-        if tracker.take_definitions() {
-            objects.invalidate();
-        }
         if is_settled
             && objects
                 .recent(scan.epoch, 2)
@@ -469,11 +481,6 @@ impl Relay {
 
     /// Closes the connection of a session that has ended.
     pub(crate) fn leave_pool(&mut self) {
-        if let Some((pooled, tracker)) = self.pooled.as_ref().zip(self.tracker.as_mut())
-            && tracker.take_definitions()
-        {
-            pooled.pool.objects.invalidate();
-        }
         self.leave(Attachment::Surplus);
     }
 
@@ -486,21 +493,14 @@ impl Relay {
             std::mem::replace(&mut pooled.attachment, next),
             self.client.login.take(),
         );
-        let mut stream = std::mem::replace(&mut self.server.stream, Stream::Lent);
+        let stream = std::mem::replace(&mut self.server.stream, Stream::Lent);
         if matches!(stream, Stream::Lent) || self.server.is_deposed(&self.proxy) {
             return;
         }
         if let Attachment::Attached(slot) = &counted.0 {
             slot.with(Scheduler::close);
         }
-        tokio::spawn(tokio::time::timeout(EXIT_TIMEOUT, async move {
-            let _counted = counted;
-            if is_idle {
-                stream.send(&encode(b'X', &[])).await?;
-            }
-            stream.shutdown().await?;
-            read_more(&mut stream, &mut Vec::new()).await
-        }));
+        close(stream, is_idle, counted);
     }
 
     /// Keeps the connection for this session. [`Fixed::Busy`] means that its state is unknown for now.

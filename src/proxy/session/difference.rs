@@ -5,7 +5,7 @@ use super::description::describe;
 use super::frame::push_message;
 use super::login::{At, LoginError};
 use super::reader::Setting;
-use super::state::{SessionState, Statement};
+use super::state::{SessionState, Statement, needs_read_committed};
 
 /// The reported settings that a session can change. The others describe the server.
 const SETTABLE: [&[u8]; 9] = [
@@ -20,6 +20,9 @@ const SETTABLE: [&[u8]; 9] = [
     b"standard_conforming_strings",
 ];
 
+/// Sets the isolation level of the current transaction. Unlike SET TRANSACTION, it does not warn outside of a transaction block.
+pub(super) const READ_COMMITTED: &[u8] = b"SET transaction_isolation = 'read committed'";
+
 /// What a connection lacks of a session.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Difference<'a> {
@@ -30,6 +33,8 @@ pub(super) struct Difference<'a> {
     unreported: Vec<Setting>,
     /// The named statements that are not prepared there.
     pub(super) statements: Vec<&'a Statement>,
+    /// See [`needs_read_committed`].
+    needs_read_committed: bool,
 }
 
 impl SessionState {
@@ -70,6 +75,7 @@ impl SessionState {
             settings: settings.collect(),
             unreported,
             statements: statements.collect(),
+            needs_read_committed: self.needs_read_committed() || needs_read_committed(&server.parameters),
         })
     }
 }
@@ -98,11 +104,15 @@ impl SessionState {
 impl Difference<'_> {
     /// Appends the messages that restore everything; returns how many ReadyForQuery messages will answer them.
     pub(super) fn push(&self, out: &mut Vec<u8>) -> usize {
+        let isolation = match self.needs_read_committed {
+            true => [READ_COMMITTED, b"; "].concat(),
+            false => Vec::new(),
+        };
         for (name, value) in &self.reported {
-            push_message(out, b'Q', &[&set_config(name, value), &[0]]);
+            push_message(out, b'Q', &[&isolation, &set_config(name, value), &[0]]);
         }
         for (_, text) in self.settings.iter().copied().chain(&self.unreported) {
-            push_message(out, b'Q', &[text, &[0]]);
+            push_message(out, b'Q', &[&isolation, text, &[0]]);
         }
         for statement in &self.statements {
             push_message(out, b'P', &[&statement.parse]);

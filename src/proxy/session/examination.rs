@@ -4,7 +4,7 @@
 //! restored on another server prevents the move ([`Fixed`]). The query uses a named statement and portal, so that the client's
 //! unnamed ones are kept.
 
-use super::difference::{literal, set_config, set_if_different};
+use super::difference::{READ_COMMITTED, literal, set_config, set_if_different};
 use super::frame::{Framer, Piece, ProtocolViolation, push_message};
 use super::marks::Fixed;
 use super::notice::field;
@@ -71,10 +71,14 @@ impl Examination {
         let close = |out: &mut _| push_message(out, b'C', &[b"S", NAME, &[0]]);
         // An interrupted query may have left its statement.
         close(&mut out);
-        push_message(&mut out, b'P', &[NAME, &[0], &query, &[0, 0, 0]]);
-        push_message(&mut out, b'B', &[NAME, &[0], NAME, &[0, 0, 0, 0, 0, 0, 0]]);
-        push_message(&mut out, b'E', &[NAME, &[0, 0, 0, 0, 0]]);
-        close(&mut out);
+        let isolation = session.needs_read_committed().then_some(READ_COMMITTED);
+        for text in isolation.into_iter().chain([&*query]) {
+            push_message(&mut out, b'P', &[NAME, &[0], text, &[0, 0, 0]]);
+            push_message(&mut out, b'B', &[NAME, &[0], NAME, &[0, 0, 0, 0, 0, 0, 0]]);
+            push_message(&mut out, b'E', &[NAME, &[0, 0, 0, 0, 0]]);
+            push_message(&mut out, b'C', &[b"P", NAME, &[0]]);
+            close(&mut out);
+        }
         push_message(&mut out, b'S', &[]);
         let found = Examined {
             scope,

@@ -24,7 +24,7 @@ use super::key::BackendKey;
 use super::marks::Fixed;
 use super::notice::field;
 use super::scram::{PLAIN, ScramClient, nonce};
-use super::state::SessionState;
+use super::state::{SessionState, needs_read_committed};
 use super::userlist::Credentials;
 use md5::{Digest, Md5};
 use postgres_protocol::authentication::md5_hash;
@@ -33,6 +33,8 @@ use postgres_protocol::authentication::sasl::{ChannelBinding, ScramSha256};
 /// The maximum length of a server's message during the log-in, in bytes.
 const MOST: usize = 1 << 20;
 const RESET: &[u8] = b"DISCARD ALL\0";
+/// Precedes the reset, which undoes it. The reset cannot share a transaction with another statement.
+const BEFORE_RESET: &[u8] = b"SET default_transaction_isolation = 'read committed'\0";
 
 /// Why a session could not log in at another server.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,6 +42,9 @@ pub enum LoginError {
     /// The server requires credentials that the proxy does not have.
     #[error("the server requires {0}, which the proxy cannot provide for this user")]
     Secret(&'static str),
+    /// The server has sent another salt, as it also does for an expired password.
+    #[error("the user's password has changed or expired since the login")]
+    OtherPassword,
     /// The server did not prove that it knows the password, or violated SCRAM.
     #[error("authentication failed: {0}")]
     Scram(String),
@@ -121,8 +126,8 @@ pub enum Step {
 enum Stage {
     /// The server authenticates the user.
     Authenticating,
-    /// The connection of a pooled session is being reset.
-    Resetting,
+    /// The connection of a pooled session is being reset. The number of ReadyForQuery messages that precede that of the reset.
+    Resetting(u8),
     /// The state is being restored.
     Repeating {
         /// The number of ReadyForQuery messages still to come.
@@ -191,8 +196,19 @@ impl Login {
     /// Restores a session on a connection that another session has left, after resetting it. The returned bytes are sent first.
     pub fn reuse(session: SessionState, server: BackendState, at: At) -> (Self, Vec<u8>) {
         let (mut login, _) = Self::new(session, Credentials::None, at);
-        (login.server, login.admitted, login.stage) = (server, true, Stage::Resetting);
-        (login, encode(b'Q', &[RESET]))
+        (login.server, login.admitted) = (server, true);
+        let mut out = Vec::new();
+        login.reset(&mut out);
+        (login, out)
+    }
+
+    fn reset(&mut self, out: &mut Vec<u8>) {
+        let is_preceded = needs_read_committed(&self.server.parameters);
+        if is_preceded {
+            push_message(out, b'Q', &[BEFORE_RESET]);
+        }
+        push_message(out, b'Q', &[RESET]);
+        self.stage = Stage::Resetting(is_preceded.into());
     }
 
     /// Continues after the promotion. The returned bytes make the server report whether it is the primary.
@@ -332,7 +348,7 @@ impl Login {
                             .hear(rest)
                             .map_err(|_| LoginError::ProtocolViolation)?,
                     ) {
-                        return Err(LoginError::Secret("a password other than the one used at login"));
+                        return Err(LoginError::OtherPassword);
                     }
                     push_message(out, b'p', &[scram_client.prove(Some(key)).as_bytes()]);
                 }
@@ -390,11 +406,14 @@ impl Login {
         match &mut self.stage {
             // A login trigger may have created state that the session has since removed.
             Stage::Authenticating if self.session.own.is_some() => {
-                push_message(out, b'Q', &[RESET]);
-                self.stage = Stage::Resetting;
+                self.reset(out);
                 return Ok(false);
             }
-            Stage::Authenticating | Stage::Resetting => {
+            Stage::Resetting(before @ 1..) => {
+                *before -= 1;
+                return Ok(false);
+            }
+            Stage::Authenticating | Stage::Resetting(0) => {
                 let missing = self.session.missing_at(&self.server, self.at)?;
                 let ready = missing.push(out);
                 let types: Vec<_> = missing

@@ -39,11 +39,20 @@ pub(super) struct PoolingState {
     pub(super) placeholders: BTreeSet<Box<[u8]>>,
     /// The unnamed statement is too long to be kept, and has not been executed.
     pub(super) awaits_execution: bool,
-    /// The session has created or changed one of the [`DEFINITIONS`].
+    /// The session's transaction has created or changed one of the [`DEFINITIONS`].
+    pub(super) is_defining: bool,
+    /// Such a transaction has ended.
     pub(super) has_defined: bool,
     /// How many transactions have ended since the session was last idle.
     pub(super) pipelined: u8,
     pub(super) restoration: Restoration,
+}
+
+impl PoolingState {
+    /// Records the end of a transaction, after which other sessions can use the objects that it has defined.
+    pub(super) fn transaction_ended(&mut self) {
+        self.has_defined |= std::mem::take(&mut self.is_defining);
+    }
 }
 
 /// What the server must be asked before a connection changes hands. `suspected` comes from [`SessionTracker::suspected_scope`].
@@ -59,17 +68,22 @@ pub fn required_scope(suspected: Option<Scope>, effects: &Effects) -> Option<Sco
 pub enum Cancellation {
     /// They execute nothing, and keep waiting.
     Ignored,
-    /// They are one query, and this is its response.
-    Answered(Vec<u8>),
+    /// They are one query, and this is its response. The statements were closed before the query, and have to be forgotten.
+    Answered(Vec<u8>, Vec<Box<[u8]>>),
     /// The later ones may depend on the first, which could be a BEGIN.
     Impossible,
 }
 
 /// Cancels requests that wait for a connection.
 pub fn canceled_while_waiting(mut requests: &[u8]) -> Cancellation {
-    let mut kinds = Vec::new();
+    let (mut kinds, mut response, mut closed) = (Vec::new(), Vec::new(), Vec::new());
     while let Some((kind, body)) = first_message(requests) {
         requests = requests.get(5 + body.len()..).unwrap_or_default();
+        if let (b'C', true, Some((target, _))) = (kind, kinds.is_empty(), split_string(body)) {
+            closed.extend(target.strip_prefix(b"S").map(Box::from));
+            response.extend(encode(b'3', &[]));
+            continue;
+        }
         // A server ignores COPY data after an error.
         kinds.extend(Some(kind).filter(|kind| !b"dcf".contains(kind)));
     }
@@ -77,7 +91,7 @@ pub fn canceled_while_waiting(mut requests: &[u8]) -> Cancellation {
         _ if !requests.is_empty() => Cancellation::Impossible,
         Some(end) if end + 1 == kinds.len() => {
             let canceled = error("ERROR", "57014", "canceling statement due to user request", []);
-            Cancellation::Answered([canceled, encode(b'Z', &[b"I"])].concat())
+            Cancellation::Answered([response, canceled, encode(b'Z', &[b"I"])].concat(), closed)
         }
         _ if kinds.iter().any(|kind| b"QEF".contains(kind)) => Cancellation::Impossible,
         _ => Cancellation::Ignored,
@@ -114,12 +128,17 @@ impl SessionTracker {
         self.queue.is_lost()
     }
 
-    /// Whether the session has created or changed a function, view or similar object since the last call.
+    /// Whether the session has ended a transaction that created or changed a function, view or similar object since the last call.
     pub fn take_definitions(&mut self) -> bool {
         self.server
             .pooling
             .as_mut()
             .is_some_and(|pooling| std::mem::take(&mut pooling.has_defined))
+    }
+
+    /// Forgets a prepared statement of a session that has no connection.
+    pub fn close_statement(&mut self, name: &[u8]) {
+        self.server.closed(name);
     }
 
     /// What the session's own requests make it necessary to read back.
@@ -222,7 +241,10 @@ impl SessionTracker {
         let object = tag
             .strip_prefix(b"CREATE ")
             .or_else(|| tag.strip_prefix(b"ALTER "));
-        pooling.has_defined |= tag == b"DO" || object.is_some_and(|object| DEFINITIONS.contains(&object));
+        pooling.is_defining |= tag == b"DO" || object.is_some_and(|object| DEFINITIONS.contains(&object));
+        if tag == b"COMMIT" {
+            pooling.transaction_ended();
+        }
         if matches!(tag, b"DEALLOCATE ALL" | b"DISCARD ALL") {
             self.server.forget_statements();
         }

@@ -91,6 +91,11 @@ impl SessionState {
         self.changed.iter().any(|name| name.contains(&b'.'))
     }
 
+    /// See [`needs_read_committed`].
+    pub(super) fn needs_read_committed(&self) -> bool {
+        needs_read_committed(&self.parameters)
+    }
+
     /// The client's original StartupMessage.
     pub fn startup(&self) -> &[u8] {
         &self.startup
@@ -100,6 +105,14 @@ impl SessionState {
     pub fn user(&self) -> Option<&str> {
         std::str::from_utf8(option(&self.startup, b"user")?).ok()
     }
+}
+
+/// Whether the proxy's own statements must not run at the session's default isolation level, which is not reported. At SERIALIZABLE they
+/// fail on a standby, and a read-only DEFERRABLE transaction waits for other sessions. PostgreSQL 13 reports neither condition.
+pub(super) fn needs_read_committed(parameters: &Parameters) -> bool {
+    [&b"default_transaction_read_only"[..], b"in_hot_standby"]
+        .iter()
+        .any(|name| parameters.get(name) != Some(b"off"))
 }
 
 /// The value of an option in a StartupMessage: length, version, then pairs of strings. As in PostgreSQL, the last of several

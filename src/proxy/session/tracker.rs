@@ -289,6 +289,7 @@ impl SessionTracker {
         self.server.status = Some(*status);
         self.last_is_error = false;
         if let (Some(pooling), b'I') = (&mut self.server.pooling, status) {
+            pooling.transaction_ended();
             pooling.pipelined = match self.queue.is_empty() {
                 true => 0,
                 false => pooling.pipelined.saturating_add(1),

@@ -52,6 +52,8 @@ fn login() -> Vec<u8> {
         "R",
         "S client_encoding=UTF8",
         "S standard_conforming_strings=on",
+        "S in_hot_standby=off",
+        "S default_transaction_read_only=off",
         "S TimeZone=UTC",
         "K",
         "Z I",
