@@ -555,7 +555,13 @@ pub fn check_cluster(settings: &Settings) -> Result<(), Refusal> {
 /// # Errors
 /// `to` is not newer, or not supported.
 pub fn check_versions(from: u32, to: u32) -> Result<(), Refusal> {
-    if to <= from || !MAJORS.contains(&to) {
+    if to > *MAJORS.end() {
+        return Err(refusal!(
+            "PostgreSQL {to} is not supported; this version of Matriarch accepts versions up to {}",
+            MAJORS.end()
+        ));
+    }
+    if to <= from {
         return Err(refusal!(
             "cannot upgrade from PostgreSQL {from} to {to}: the target must be a newer major version"
         ));
