@@ -222,6 +222,8 @@ pub struct PostgresReport {
     pub wal_end: Option<WalEnd>,
     /// The end of its WAL is being read.
     pub reading_wal: bool,
+    /// The primary's postmaster has crashed, and many of its processes have yet to exit.
+    pub has_many_orphans: bool,
     /// It is stopped, and the daemon did not see it run as primary up to that stop: its disk may have been exchanged.
     pub found_stopped: bool,
     /// It has WAL that the primary lacks on the same timeline.
@@ -259,6 +261,7 @@ impl PostgresReport {
             || self.fork != next.fork
             || (self.wal_end, self.reading_wal, self.diverged)
                 != (next.wal_end, next.reading_wal, next.diverged)
+            || self.has_many_orphans != next.has_many_orphans
             || self.checkpointed != next.checkpointed
             || self.streamed_in != next.streamed_in
             || self.replication_state != next.replication_state

@@ -18,14 +18,14 @@
 //!
 //! No clock, lease or watchdog is part of the proof. The old primary may be paused, cut off or arbitrarily slow; its
 //! guard ends it when its lease expires. So fencing may begin as soon as the primary seems to be gone: after
-//! `fence_after` of silence, or at once if its node refuses the connections of all members that report and these are a
-//! majority. A committed fence is never undone: if the last primary returns before another is proven, it starts again
+//! `fence_after` of silence; at once if its node refuses the connections of all members that report and these are a
+//! majority; or while the many processes of a crashed server exit. A committed fence is never undone: if the last primary returns before another is proven, it starts again
 //! in a new epoch. `fence_after: 0` uses the same proof, but only after the lease has expired.
 
 use super::archive::last_free_disk;
 use super::candidate::{Candidate, named, rank, with_losses, withheld};
 use super::redo;
-use super::rules::{Verdict, next_timeline, promote, propose, stand};
+use super::rules::{Verdict, next_timeline, prefers_restart, promote, propose, stand};
 use super::sites;
 use super::switchover;
 use super::sync;
@@ -61,6 +61,9 @@ pub(super) fn fence(view: &View<'_>) -> Option<Verdict> {
             format!("{name} stopped ({why}) and needs a long crash recovery")
         }
         Some((_, _, why)) => format!("{name} stopped ({why}) and cannot be restarted"),
+        None if is_slow_to_exit(view) => {
+            format!("primary {name} has crashed, and its processes are still exiting")
+        }
         None if refuses_connections(view, name, epoch) => format!("primary {name} refuses all connections"),
         None => format!("primary {name} is unreachable"),
     };
@@ -101,7 +104,7 @@ pub(super) fn unavailable_holder<'a>(view: &'a View<'_>) -> Option<(&'a MemberNa
     let held = view.state.primacy.held()?;
     let is_silent = view.fresh(held.0).is_none() || is_silent(view, held.0);
     let away = is_silent || has_lost_contact(view) || refuses_connections(view, held.0, held.1);
-    (view.ended().is_some() || away).then_some(held)
+    (view.ended().is_some() || away || is_slow_to_exit(view)).then_some(held)
 }
 
 /// How long the holder must be silent before it may be fenced, milliseconds.
@@ -135,7 +138,7 @@ fn may_begin(view: &View<'_>) -> bool {
     };
     let at_once = by_proof && !still_serves(view, name, epoch);
     let is_gone = is_silent(view, name) && at_once || refuses_connections(view, name, epoch);
-    view.ended().is_some() || is_gone || view.now >= patient_until
+    view.ended().is_some() || is_gone || is_slow_to_exit(view) || view.now >= patient_until
 }
 
 /// Whether a primary may be fenced before its lease expires: commits wait for standbys, `fence_after` is set and the
@@ -181,13 +184,30 @@ fn is_provable(view: &View<'_>) -> bool {
 /// Whether a standby would accept writes clearly sooner than the last primary, which is down and has much WAL to
 /// replay, and the others can prove without it what was acknowledged.
 pub(super) fn is_sooner(view: &View<'_>) -> bool {
-    let (Some(restart_ms), Some((last, _))) = (redo::restart_ms(view), view.state.primacy.last()) else {
+    redo::restart_ms(view)
+        .is_some_and(|restart_ms| can_replace(view, |ms| redo::is_clearly_sooner(ms, restart_ms)))
+}
+
+/// Whether the holder's postmaster has crashed, and a standby can take over before the end of the epoch would be reported. Where a
+/// crashed primary is preferably restarted, that report is awaited.
+fn is_slow_to_exit(view: &View<'_>) -> bool {
+    let postgres = view.holding().and_then(|heard| heard.report.postgres.as_ref());
+    postgres.is_some_and(|postgres| postgres.has_many_orphans)
+        && may_fence_early(view.state, view.settings)
+        && !prefers_restart(view)
+        && can_replace(view, |ms| ms <= redo::RESTART_MS)
+}
+
+/// Whether the others can prove without the last primary what was acknowledged, and one of them would be promoted soon enough, by
+/// its replay time in milliseconds.
+fn can_replace(view: &View<'_>, is_soon: impl Fn(u64) -> bool) -> bool {
+    let Some((last, _)) = view.state.primacy.last() else {
         return false;
     };
     let proves = |name: &MemberName, copy| name != last && running_copy(view, name, copy);
     let would_lead = |member: &&Member| member.info.name != *last && could_lead(view, member);
     let mut candidates = view.state.members.values().filter(would_lead);
-    let is_ready = |heard: &ReceivedReport| redo::is_clearly_sooner(redo::promotion_ms(heard), restart_ms);
+    let is_ready = |heard: &ReceivedReport| is_soon(redo::promotion_ms(heard));
     view.state.sync.is_on()
         && view.state.sync.met_by(proves)
         && candidates.any(|candidate| view.fresh(&candidate.info.name).is_some_and(is_ready))

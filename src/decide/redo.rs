@@ -6,6 +6,8 @@ use crate::cluster::{EpochClaim, Lsn};
 
 /// Replay speed on an ordinary disk, including the checkpoint at the end of crash recovery.
 const BYTES_PER_MS: u64 = 100_000;
+/// What a restart takes besides replay, and a promotion does not: creating shared memory and synchronizing the data directory.
+pub(super) const RESTART_MS: u64 = 200;
 /// An estimate must be shorter by this much to change the choice.
 const MARGIN_MS: u64 = 300;
 
@@ -20,7 +22,7 @@ pub(super) fn restart_ms(view: &View<'_>) -> Option<u64> {
     match heard.report.epoch_claim {
         EpochClaim::Ended { epoch: of, end, .. } if of == epoch => {
             let end = end.map(|end| end.lsn).or_else(|| furthest_standby(view))?;
-            Some(replay_ms(redo, end))
+            Some(RESTART_MS + replay_ms(redo, end))
         }
         _ => None,
     }

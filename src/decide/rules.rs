@@ -432,18 +432,21 @@ fn has_every_byte(view: &View<'_>) -> Option<Verdict> {
 /// A cluster that has kept a `ttl` of Patroni's is not built for primaries that move: its clients may take many seconds to find another
 /// one. So it keeps Patroni's habit, too, and a crashed server starts again where it was, unless that costs a tenth of the `ttl` more.
 fn stays_after_crash(view: &View<'_>, holder: &ReceivedReport, candidate: &Candidate) -> bool {
-    let is_patient =
-        view.settings.ttl_ms >= PATRONI_LEAST_TTL_MS && view.settings.primary_start_timeout_s > 0;
     let has_crashed = holder
         .report
         .postgres
         .as_ref()
         .is_some_and(|postgres| postgres.state == PostgresState::Crashed);
     let promotion_ms = view.fresh(&candidate.name).map_or(0, redo::promotion_ms);
-    is_patient
+    prefers_restart(view)
         && has_crashed
         && redo::restart_ms(view)
             .is_some_and(|restart_ms| restart_ms <= promotion_ms + view.settings.ttl_ms / 10)
+}
+
+/// See [`stays_after_crash`].
+pub(super) fn prefers_restart(view: &View<'_>) -> bool {
+    view.settings.ttl_ms >= PATRONI_LEAST_TTL_MS && view.settings.primary_start_timeout_s > 0
 }
 
 fn restart_in_place(view: &View<'_>) -> Option<Verdict> {
@@ -569,7 +572,7 @@ fn rising(view: &View<'_>) -> Option<Verdict> {
     let (name, epoch) = view.state.primacy.held()?;
     let postgres = heard.report.postgres.as_ref()?;
     let is_late = postgres.role != Role::Primary
-        && postgres.state != PostgresState::Starting
+        && !matches!(postgres.state, PostgresState::Starting | PostgresState::Stopping)
         && !view.state.primacy.is_standby()
         // It has begun its epoch, and is stopped for an upgrade or a restore.
  && view.state.cutover().is_none() && !view.state.is_stopping_for_restore();

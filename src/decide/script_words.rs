@@ -151,6 +151,7 @@ fn set_postgres(postgres: &mut PostgresReport, key: &str, value: &str) {
         "redo" => postgres.redo = Some(value.parse().unwrap()),
         "wal" => postgres.wal_end = (value != "none").then(|| wal_end(value)),
         "reading" => postgres.reading_wal = value != "no",
+        "orphans" => postgres.has_many_orphans = value != "no",
         "continues" => postgres.continues_replay = true,
         "found-stopped" => postgres.found_stopped = true,
         "lowered" => postgres.pending_restart = vec![(value.to_owned(), "2".to_owned(), "1".to_owned())],

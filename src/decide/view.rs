@@ -58,7 +58,7 @@ pub struct View<'a> {
     pub ttl_since: Moment,
     /// When the members last ran so late that the current lease length was needed.
     pub late_at: Moment,
-    /// When this node learnt of the current synchronous set.
+    /// When this node learned of the current synchronous set, of its proof, or of the completed promotion, whichever was last.
     pub sync_since: Moment,
     /// When this node learnt of the current switchover.
     pub switchover_since: Moment,

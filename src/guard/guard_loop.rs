@@ -371,6 +371,7 @@ impl GuardLoop {
             exits: self.processes.exits,
             last_exit: self.processes.last_exit,
             clean: self.processes.clean,
+            has_many_orphans: self.processes.has_many_orphans(),
             fencing: self.lease.fencing.is_some(),
             fenced: self.lease.fenced,
             armed: self.lease.armed,

@@ -151,6 +151,7 @@ impl Link {
                 exits,
                 last_exit: message.last_exit.map(Exit::from_wait_status).or(died_with_guard),
                 clean: message.clean,
+                has_many_orphans: message.has_many_orphans,
                 fencing: message.fencing,
                 fenced: message.fenced.max(state.fenced),
                 armed: message.armed,

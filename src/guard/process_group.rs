@@ -20,6 +20,13 @@ use std::time::Duration;
 
 /// The time between two rounds of a sweep, in milliseconds.
 pub(super) const ROUND_MS: u64 = 5;
+/// The longest such time, in milliseconds; well within the margin between SIGKILL and the deadline.
+const LONGEST_ROUND_MS: u64 = 50;
+/// A round is repeated one millisecond later for each of so many processes that it has found. The guard has real-time priority, and its
+/// scans would otherwise take a whole CPU from the processes that are exiting.
+const PROCESSES_PER_MS: u64 = 2;
+/// See [`ProcessGroup::has_many_orphans`]. A process takes a few milliseconds of CPU time to exit.
+const MANY_ORPHANS: usize = 40;
 /// How long PostgreSQL's logging collector may write the last messages after the postmaster's end, in milliseconds.
 const LOGGER_GRACE_MS: u64 = 100;
 
@@ -29,6 +36,19 @@ struct Sweep {
     kill_from: Moment,
     spare_logger_until: Moment,
     next_scan: Moment,
+    /// The most processes that a round has found.
+    found: usize,
+}
+
+impl Sweep {
+    /// When to scan again after a round that has signalled so many processes. A stronger signal is never postponed.
+    fn next_round(self, now: Moment, found: usize) -> Moment {
+        let pause_ms = u64::try_from(found).unwrap_or(0) / PROCESSES_PER_MS;
+        [self.kill_from, self.spare_logger_until]
+            .into_iter()
+            .filter(|at| *at > now)
+            .fold(now.plus(pause_ms.clamp(ROUND_MS, LONGEST_ROUND_MS)), Moment::min)
+    }
 }
 
 /// All processes of the data directory.
@@ -167,13 +187,24 @@ impl ProcessGroup {
             kill_from,
             spare_logger_until,
             next_scan: Moment(0),
+            found: 0,
         };
         let merged = self.sweep.map_or(new, |old| Sweep {
             kill_from: old.kill_from.min(new.kill_from),
             spare_logger_until: old.spare_logger_until.min(new.spare_logger_until),
-            next_scan: old.next_scan,
+            next_scan: if new.kill_from < old.kill_from {
+                new.next_scan
+            } else {
+                old.next_scan
+            },
+            found: old.found,
         });
         self.sweep = Some(merged);
+    }
+
+    /// Whether the postmaster has exited, and the sweep in progress has found many processes.
+    pub(super) fn has_many_orphans(&self) -> bool {
+        self.postmaster.is_none() && self.sweep.is_some_and(|sweep| sweep.found >= MANY_ORPHANS)
     }
 
     /// Whether a sweep is in progress.
@@ -192,7 +223,6 @@ impl ProcessGroup {
             // The end of every child wakes the guard; a scan each time would delay the end of the others.
             return false;
         }
-        sweep.next_scan = now.plus(ROUND_MS);
         let sweep = *sweep;
         let signal = if now >= sweep.kill_from {
             Signal::SIGKILL
@@ -207,6 +237,12 @@ impl ProcessGroup {
         }
         self.filter.spare_logger = now < sweep.spare_logger_until;
         let found = self.scanner.scan(&self.filter, Some(signal));
+        let count = found.as_ref().map_or(0, |found| *found);
+        self.sweep = Some(Sweep {
+            next_scan: sweep.next_round(now, count),
+            found: sweep.found.max(count),
+            ..sweep
+        });
         self.reap(now);
         let none = matches!(found, Ok(0)) && self.postmaster.is_none() && !self.filter.own_children;
         // A second scan finds a process that was forked behind the reader's position during the first.
@@ -307,4 +343,22 @@ fn locate(path: &Path) -> Option<FileId> {
     let path = CString::new(path.as_os_str().as_bytes()).ok()?;
     let root = File::open("/").ok()?;
     sys::file_id(root.as_fd(), &path).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_processes_are_scanned_less_often_but_killed_on_time() {
+        let sweep = Sweep {
+            kill_from: Moment(150),
+            spare_logger_until: Moment(0),
+            next_scan: Moment(0),
+            found: 0,
+        };
+        let next = |now, found| sweep.next_round(Moment(now), found).0;
+        assert_eq!([next(0, 3), next(0, 40), next(0, 5_000)], [5, 20, 50]);
+        assert_eq!([next(140, 5_000), next(150, 5_000)], [150, 200]);
+    }
 }

@@ -124,6 +124,8 @@ pub struct GuardState {
     pub last_exit: Option<Exit>,
     /// No process of the data directory is left. Without a postmaster this is checked every second, and when a daemon connects.
     pub clean: bool,
+    /// The postmaster has left so many processes that their exit takes longer than fencing its epoch.
+    pub has_many_orphans: bool,
     /// A fence is in progress.
     pub fencing: bool,
     /// The last epoch whose fence is complete, with every process reaped.

@@ -146,6 +146,8 @@ pub(super) struct StateMessage {
     /// The wait status of the last postmaster that ended.
     pub(super) last_exit: Option<i32>,
     pub(super) clean: bool,
+    #[serde(default)]
+    pub(super) has_many_orphans: bool,
     pub(super) fencing: bool,
     pub(super) fenced: Option<Epoch>,
     pub(super) armed: Option<(Epoch, Moment)>,

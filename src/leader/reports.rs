@@ -41,7 +41,8 @@ struct Inner {
     ttl: (u64, Moment),
     /// When the current lease length was last needed.
     late_at: Moment,
-    sync: (u64, Moment),
+    /// The serial number of the synchronous set, and whether it is settled and the promotion confirmed.
+    sync: ((u64, bool, bool), Moment),
     asked: (Revision, Moment),
     /// When this node learned of the phase of each running procedure, by the first revision of that phase.
     phases: BTreeMap<Revision, Moment>,
@@ -62,8 +63,10 @@ impl Inner {
             self.held = (state.epoch, now);
             self.withheld = None;
         }
-        if self.sync.0 != state.sync.serial {
-            self.sync = (state.sync.serial, now);
+        // The standbys cannot stream from a new primary before its promotion, and its proof shows that they do.
+        let sync = (state.sync.serial, state.sync.is_settled(), state.is_confirmed());
+        if self.sync.0 != sync {
+            self.sync = (sync, now);
         }
         let asked = state.switchover.as_ref().map_or(Revision(0), |asked| asked.asked);
         if self.asked.0 != asked {
@@ -250,7 +253,10 @@ impl MemberReports {
         }
         let first_said = old.filter(|old| ended(&old.report)).and_then(|old| old.ended_at);
         let ended_at = ended(&report).then(|| first_said.unwrap_or(now));
-        let important = old.is_none_or(|old| old.report.differs(&report));
+        // A standby's first report after the end of the epoch has its final position, even if that is unchanged.
+        let is_awaited =
+            |old: &ReceivedReport| inner.heard.values().any(|holder| holder.ended_at >= Some(old.at));
+        let important = old.is_none_or(|old| old.report.differs(&report) || is_awaited(old));
         let position = state
             .primacy
             .held()

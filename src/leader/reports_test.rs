@@ -544,3 +544,24 @@ fn same_name_nodes_without_a_peer_port_are_distinguished_by_id() {
     );
     assert!(is_namesake(&info(1, "a:1"), &info(1, "b:1")));
 }
+
+#[test]
+fn a_standby_has_its_whole_timeout_to_connect_after_a_slow_promotion() {
+    let mut leader = TestLeader::open();
+    let since = |leader: &TestLeader| {
+        let scenario = &leader.scenario;
+        let agreed = agreed(&scenario.state, &scenario.settings);
+        leader
+            .reports
+            .look(&agreed, scenario.now, 0, |view| view.sync_since)
+            .unwrap()
+    };
+    let confirmed = leader.scenario.state.primacy.clone();
+    if let crate::cluster::Primacy::Held { timeline, .. } = &mut leader.scenario.state.primacy {
+        *timeline = Some(Timeline(9));
+    }
+    since(&leader);
+    leader.advance(5_000);
+    leader.scenario.state.primacy = confirmed;
+    assert_eq!(since(&leader), leader.scenario.now);
+}

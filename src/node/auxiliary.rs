@@ -209,6 +209,7 @@ impl Auxiliary {
             elsewhere: None,
             slot_sync: Some(false),
             in_vain: false,
+            is_awaited: false,
             restore: crate::postgres::RestoreGate::Closed,
             closes: false,
             cluster: None,

@@ -184,6 +184,11 @@ impl PostgresOps {
         if wanted.in_vain {
             effective.search_seldom();
         }
+        if wanted.is_awaited {
+            // No recycled file exists for the first segment of a timeline, and clients would wait while it is filled with zeros.
+            let zero_fill = effective.parameters.entry("wal_init_zero".to_owned());
+            zero_fill.or_insert_with(|| "off".to_owned());
+        }
         let major = self.postgres.version().major;
         if let Some(on) = wanted.slot_sync
             && major >= SYNCHRONIZES_SLOTS

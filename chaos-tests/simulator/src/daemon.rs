@@ -442,6 +442,8 @@ pub fn guard_state(node: &Node) -> GuardState {
         connected: true,
         postmaster: node.pg.is_up().then_some(node.pg.pm as i32),
         clean: node.pg.proc == Proc::Down,
+        // Every other server is a large one.
+        has_many_orphans: node.pg.proc == Proc::Ending && node.pg.pm.is_multiple_of(2),
         fencing: guard.fencing.is_some(),
         fenced: guard.fenced,
         armed: guard.armed,

@@ -20,6 +20,39 @@ async fn the_postmaster_is_killed_and_no_acknowledged_row_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_crashed_primary_with_many_sessions_is_fenced_while_they_exit() {
+    let options = Options {
+        max_connections: 200,
+        ..Options::synchronous("quorum")
+    };
+    let cluster = TestCluster::grown(3, options).await;
+    let (old, _) = cluster.await_leader_elsewhere(20).await;
+    let server = &cluster.nodes[old].postgres;
+    let mut sessions = Vec::new();
+    for _ in 0..150 {
+        sessions.push(
+            server
+                .client_config()
+                .connect(tokio_postgres::NoTls)
+                .await
+                .unwrap(),
+        );
+    }
+    let crowd = Clients::gather(&cluster).await;
+    // Stopped backends do not exit by themselves before the guard has counted them.
+    let find = "SELECT string_agg(pid::text, ' ') FROM pg_stat_activity WHERE backend_type = 'client backend' AND query = ''";
+    for pid in server.sql(find).await.unwrap().split(' ') {
+        processes::send(pid.parse().unwrap(), nix::sys::signal::Signal::SIGSTOP);
+    }
+    server.kill_postmaster();
+    crowd.await_flow(&cluster).await;
+    crowd.judge(&cluster).await.0.demand_nothing_lost();
+    cluster.await_whole(RETURN_S).await;
+    let is_fenced = |node: &matriarch_chaos::Node| node.log().contains("its processes are still exiting");
+    assert!(cluster.nodes.iter().any(is_fenced));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backend_that_is_busy_when_its_postmaster_dies_blocks_nothing() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let old = cluster.await_primary(20, |_| true).await;

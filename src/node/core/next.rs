@@ -6,7 +6,7 @@ use super::observation::Observation;
 use super::operation::{Before, DesiredConfig, Kind, Operation, Slot, Source, Stop, VersionChange};
 use super::replication::{owed, wanted};
 use crate::cluster::{
-    AgedReport, DataMove, Endpoint, Epoch, Incarnation, Origin, RewindSource, Role, Timeline,
+    AgedReport, DataMove, Endpoint, Epoch, Incarnation, Origin, Quorum, RewindSource, Role, Timeline,
 };
 use crate::decide::duty::{Data, Duty, Process};
 use crate::decide::sync::may_acknowledge;
@@ -17,6 +17,9 @@ use crate::procedure::upgrade::standbys_needed;
 const LEAVE_S: u64 = 60;
 /// Time without an answer after which a server handles signals, whatever else it does, ms.
 const MUTE_MS: u64 = 1_000;
+
+/// Time after an election for which the start of a standby may be deferred, ms.
+const DEFER_START_MS: u64 = 1_000;
 
 /// Something to begin now.
 #[derive(Debug)]
@@ -234,6 +237,7 @@ impl Core {
         let alone = self.primary.is_gone(seen.now);
         DesiredConfig {
             restore: self.restore_gate(seen),
+            is_awaited: !seen.is_holder() && self.primary.is_awaited(seen.now),
             ..wanted(seen, upstream, &self.ledger, alone)
         }
     }
@@ -353,6 +357,9 @@ impl Core {
         let proves = self.under_way.proof.is_none() && self.retries.may(Kind::Prove, seen.now);
         let proof = proves.then(|| self.replication.owed_proof(seen, epoch)).flatten();
         let checkpoint = self.server.checkpointed != Some(epoch);
+        if checkpoint && self.primary.is_awaited(seen.now) {
+            return proof.into_iter().map(Step::Begin).collect();
+        }
         let work = self.slots.due_on_primary(seen, &self.ledger, !checkpoint);
         let is_urgent = work.as_ref().is_some_and(|work| self.slots.has_newcomer(work));
         let is_due =
@@ -456,6 +463,7 @@ impl Core {
         let wanted = self.configuration(seen, upstream.as_ref());
         let is_other = self.replication.configured.as_ref() != Some(&wanted);
         match self.process(seen) {
+            Process::Down if self.defers_start(seen) => None,
             Process::Down if self.retries.may(Kind::Start, seen.now) => self
                 .archive_remaining(seen)
                 .or(Some(Operation::StartStandby(wanted))),
@@ -497,6 +505,15 @@ impl Core {
             }
             _ => None,
         }
+    }
+
+    /// Whether clients are waiting for a new primary to prove other standbys. This one would only compete with those.
+    fn defers_start(&self, seen: &Observation) -> bool {
+        let is_needed =
+            |quorum: &Quorum| quorum.members.is_empty() || quorum.members.contains_key(&seen.config.name);
+        self.primary.is_awaited(seen.now)
+            && !seen.state.sync.current().is_some_and(is_needed)
+            && seen.now.since(self.primary.epoch_since()) < DEFER_START_MS
     }
 
     /// Ends the stream of a diverged standby, which must neither receive nor acknowledge the primary's WAL.

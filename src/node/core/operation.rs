@@ -29,6 +29,8 @@ pub struct DesiredConfig {
     pub slot_sync: Option<bool>,
     /// Whether there is no primary to stream from: frequent attempts would only fill the logs of both servers.
     pub in_vain: bool,
+    /// Whether a new primary accepts no clients until a standby streams from it.
+    pub is_awaited: bool,
     /// What `restore_command` may fetch.
     pub restore: crate::postgres::RestoreGate,
     /// Whether clients may only read, because another server is about to take over.

@@ -8,7 +8,7 @@
 //! lets it begin sooner (`decide/fence.rs`).
 
 use super::observation::Observation;
-use crate::cluster::{Endpoint, Epoch, Moment, Reachability};
+use crate::cluster::{Endpoint, Epoch, Moment, Origin, Reachability};
 
 /// Age after which the primary's report is late, ms: 1.5 default intervals.
 const LATE_MS: u64 = 300;
@@ -17,6 +17,9 @@ const HOLDS_MS: u64 = 400;
 /// Time without a primary after which standbys reconnect less often, ms. Most failovers take less, and this change of
 /// settings must not delay them.
 const ALONE_MS: u64 = 3_000;
+
+/// Time after a promotion in which the waiting clients usually resume, ms.
+const RESUME_MS: u64 = 300;
 
 /// Addresses of the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +39,8 @@ pub(super) struct PrimaryWatch {
     epoch_since: (Epoch, Moment),
     /// Since when a promotion has been in progress.
     unconfirmed_since: Option<Moment>,
+    /// When a promotion with synchronous standbys was last seen in progress.
+    promoting_at: Option<Moment>,
     /// The last result: the primary, its reachability, and when it was checked.
     found: Option<(Primary, Reachability, Moment)>,
     /// When the primary's newest report will be late, if that matters.
@@ -54,6 +59,7 @@ impl PrimaryWatch {
             served_at: now,
             epoch_since: (Epoch(0), Moment(0)),
             unconfirmed_since: None,
+            promoting_at: None,
             found: None,
             late_at: None,
             reaching: false,
@@ -75,6 +81,11 @@ impl PrimaryWatch {
     /// How long the current promotion has been in progress, ms.
     pub(super) fn unconfirmed_ms(&self, now: Moment) -> u64 {
         self.unconfirmed_since.map_or(0, |since| now.since(since))
+    }
+
+    /// Whether clients are waiting for a new primary and its first synchronous standby. Work that would compete with them is deferred.
+    pub(super) fn is_awaited(&self, now: Moment) -> bool {
+        self.promoting_at.is_some_and(|at| now.since(at) < RESUME_MS)
     }
 
     /// Whether there has been no primary to stream from for a while.
@@ -106,6 +117,10 @@ impl PrimaryWatch {
         }
         if seen.primary_endpoint(false).is_some() {
             self.served_at = now;
+        }
+        if self.unconfirmed_since.is_some() || !seen.state.is_confirmed() {
+            let is_promotion = matches!(seen.state.primacy.origin(), Some((Origin::Promotion, _)));
+            self.promoting_at = (is_promotion && seen.state.sync.is_on()).then_some(now);
         }
         self.unconfirmed_since = if seen.state.is_confirmed() {
             None

@@ -135,6 +135,7 @@ pub(super) fn wanted(
         elsewhere: elsewhere.cloned().map(Box::new),
         slot_sync: super::slots::synchronization(seen),
         in_vain: !seen.is_holder() && alone,
+        is_awaited: false,
         restore: crate::postgres::RestoreGate::Closed,
         closes: false,
         cluster: Some(Box::new(seen.state.cluster_info(&seen.config.scope))),

@@ -3,6 +3,7 @@
 use super::Core;
 use super::observation::Observation;
 use super::operation::{Operation, Stop};
+use super::server::PostmasterEnd;
 use crate::cluster::{
     BootstrapOffer, Code, Condition, EpochClaim, Lsn, MemberInfo, PostgresReport, PostgresState, Report,
     Revision, Role, Sender, WalEnd, WalSender, command,
@@ -336,6 +337,9 @@ impl Core {
             redo: redo.filter(|_| pid.is_none()),
             wal_end: self.wal_end(seen),
             reading_wal: self.is_reading_wal(seen),
+            has_many_orphans: seen.guard.has_many_orphans
+                && self.server.is_primary()
+                && self.server.ending == PostmasterEnd::Unasked,
             found_stopped: pid.is_none() && !self.wal.saw_primary,
             diverged: self.divergence().is_some(),
             continues_replay: self.continues_replay(seen),

@@ -52,8 +52,16 @@ pub(super) async fn promote(
         // Standbys cannot stream without their slots, and commits may wait for standbys. A standby can have slots too, so they
         // are created while it ends its recovery; if that fails, they are created again afterwards.
         let server_slots = ops.session.slots();
-        let (promoted, early) =
-            tokio::join!(end_recovery(&ops, patience, target), server_slots.ensure(&slots));
+        let meanwhile = async {
+            let early = server_slots.ensure(&slots).await;
+            if wanted.names.is_some()
+                && let Err(why) = ops.session.prepare_proof().await
+            {
+                tracing::debug!("{why}");
+            }
+            early
+        };
+        let (promoted, early) = tokio::join!(end_recovery(&ops, patience, target), meanwhile);
         promoted?;
         if early.is_err() {
             server_slots.ensure(&slots).await?;

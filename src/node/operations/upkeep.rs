@@ -203,15 +203,21 @@ pub(super) async fn sync_standby_slots(ops: &PostgresOps, work: SlotWork) -> Res
 /// Writes a checkpoint, so that the one at shutdown is short, and waits until the next primary `to` is streaming. A
 /// standby that is just reconnecting (commits now wait for it, so it changes its name) would miss the end of the WAL.
 pub(super) async fn prepare(ops: &PostgresOps, before: Before) -> Result<(), Failure> {
-    if matches!(before, Before::Switchover(..)) && ops.settings.config.proxy.is_some() {
+    let is_switchover = matches!(before, Before::Switchover(..));
+    if is_switchover && ops.settings.config.proxy.is_some() {
         tokio::time::sleep(PROXY_LEAD).await;
     }
-    for _ in 0..CHECKPOINTS {
+    for round in 0..CHECKPOINTS {
         let begun = clock::now();
-        ops.session.checkpoint().await?;
-        if !matches!(before, Before::Switchover(..))
-            || !(SHORT_CHECKPOINT_MS..LONG_CHECKPOINT_MS).contains(&clock::now().since(begun))
+        // This only saves time. It is not done before the last checkpoint: the standbys need a moment to receive the rest of the segment.
+        if is_switchover
+            && round + 1 < CHECKPOINTS
+            && let Err(why) = ops.session.leave_used_segment().await
         {
+            tracing::debug!("{why}");
+        }
+        ops.session.checkpoint().await?;
+        if !is_switchover || !(SHORT_CHECKPOINT_MS..LONG_CHECKPOINT_MS).contains(&clock::now().since(begun)) {
             break;
         }
     }

@@ -4,8 +4,7 @@
 //! A blocked startup process does not read the configuration again, so lowering `max_standby_streaming_delay` would not
 //! end a wait that has begun, and a new `primary_conninfo` has no effect until it has ended.
 
-use crate::postgres::sql::connections::query;
-use crate::postgres::sql::session::{PROBE_TIMEOUT, refused};
+use crate::postgres::sql::session::{PROBE_TIMEOUT, refused, with_timeout};
 use crate::postgres::{PostgresError, Session};
 
 /// Terminates the sessions that the startup process waits for. PostgreSQL names the holders of a lock only; for the other
@@ -52,8 +51,8 @@ impl Session {
     }
 
     async fn pids(&self, what: &'static str, sql: &str) -> Result<Vec<i32>, PostgresError> {
-        let connecting = async { Ok(self.connections.connect().await?.client) };
-        let rows = query(connecting, PROBE_TIMEOUT, what, sql, &[]).await?;
+        let reading = self.connections.rows(what, sql, &[]);
+        let rows = with_timeout(&format!("the statement to {what}"), PROBE_TIMEOUT, reading).await?;
         let pids: Result<_, _> = rows.iter().map(|row| row.try_get(0)).collect();
         pids.map_err(refused(what))
     }

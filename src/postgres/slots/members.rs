@@ -1,7 +1,6 @@
 //! Creates, advances and drops the members' physical replication slots on the local server.
 
 use crate::cluster::{Lsn, MemberName};
-use crate::postgres::sql::session::{STATEMENT_TIMEOUT, refused, with_timeout};
 use crate::postgres::{Connections, PostgresError, slot_name};
 use std::sync::Arc;
 
@@ -49,17 +48,15 @@ impl Slots {
             "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots \
              WHERE slot_name = ANY($1::text[]::name[]) AND slot_type = 'physical' AND NOT active AND ({USELESS}{holds_back})"
         );
-        let work = async {
-            let live = self.connections.connect().await?;
-            let dropped = live.client.execute(&drop, &[&names]).await;
-            dropped.map_err(refused("drop a replication slot"))?;
-            for slot in names {
-                let made = live.client.execute(CREATE, &[slot]).await;
-                made.map_err(refused("create a replication slot"))?;
-            }
-            Ok(())
-        };
-        with_timeout("creating replication slots", STATEMENT_TIMEOUT, work).await
+        self.connections
+            .rows("drop a replication slot", &drop, &[&names])
+            .await?;
+        for slot in names {
+            self.connections
+                .rows("create a replication slot", CREATE, &[slot])
+                .await?;
+        }
+        Ok(())
     }
 
     /// Advances members' slots that are not in use to these positions.

@@ -8,7 +8,7 @@ use crate::postgres::{Postgres, PostgresError, Probe};
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio_postgres::types::{FromSqlOwned, ToSql};
@@ -33,7 +33,11 @@ pub struct Connections {
     /// The routes to the server, the preferred one first.
     routes: RwLock<Vec<Route>>,
     pub(super) spares: Mutex<SpareConnections>,
-    /// `None` if every statement gets a new connection.
+    /// The connection of the last [`Self::rows`], unless a statement is using it.
+    idle: Mutex<Option<Arc<Connection>>>,
+    /// The connection for the next proof, and the `synchronous_standby_names` with which its backend started.
+    ahead: Mutex<Option<(String, Arc<Connection>)>>,
+    /// `None` unless all statements share a connection for each database.
     pub(super) reused: Option<Mutex<Reused>>,
 }
 
@@ -43,6 +47,8 @@ impl Connections {
             data_dir: postgres.data_dir().to_owned(),
             routes: RwLock::new(routes(postgres.setup(), postgres.owner())),
             spares: Mutex::default(),
+            idle: Mutex::default(),
+            ahead: Mutex::default(),
             reused: None,
         }
     }
@@ -53,20 +59,49 @@ impl Connections {
             routes(postgres.setup(), postgres.owner());
     }
 
+    pub(super) fn ahead(&self) -> MutexGuard<'_, Option<(String, Arc<Connection>)>> {
+        self.ahead.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// A connection for short statements: a new one, or a spare one if the server rejects logins.
     pub(crate) async fn connect(&self) -> Result<OpenConnection, PostgresError> {
         self.connect_for(Purpose::Short).await
     }
 
-    /// Runs one short statement on the connection of [`Self::connect`], and returns its rows.
+    /// Runs one short statement, and returns its rows. It must leave no state in the session and be safe to repeat.
+    ///
+    /// The connection is kept for the next such statement, because a failover needs a dozen and starting a backend takes longer than any
+    /// of them. It is never used by two statements at once, and is closed after an error or a timeout.
     pub(crate) async fn rows(
         &self,
         what: &'static str,
         sql: &str,
         parameters: &Parameters<'_>,
     ) -> Result<Vec<Row>, PostgresError> {
-        let connecting = async { Ok(self.connect().await?.client) };
-        query(connecting, STATEMENT_TIMEOUT, what, sql, parameters).await
+        let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let work = async {
+            let mut kept = idle().take();
+            loop {
+                let (connection, is_new, is_shared) = match kept.take() {
+                    Some(connection) => (connection, false, false),
+                    None => self.connect().await.map(|new| (new.client, true, new.is_spare))?,
+                };
+                match connection.query(sql, parameters).await {
+                    Ok(rows) => {
+                        *idle() = Some(connection).filter(|_| !is_shared);
+                        return Ok(rows);
+                    }
+                    // The server may have closed the kept connection unnoticed.
+                    Err(why)
+                        if !is_new
+                            && why
+                                .as_db_error()
+                                .is_none_or(|why| why.code().code().starts_with("57P")) => {}
+                    Err(why) => return Err(refused(what)(why)),
+                }
+            }
+        };
+        with_timeout(&format!("the statement to {what}"), STATEMENT_TIMEOUT, work).await
     }
 
     /// A connection to another database than the usual one.

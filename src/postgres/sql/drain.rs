@@ -1,6 +1,7 @@
 //! Waits for running transactions and logins to end before a switchover stops the server.
 
-use super::session::{refused, with_timeout};
+use super::connections::Parameters;
+use super::session::with_timeout;
 use crate::clock;
 use crate::cluster::Moment;
 use crate::postgres::server::processes::children;
@@ -21,7 +22,7 @@ const MAX_WAIT_MS: u64 = 2_000;
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How long logins are awaited, in milliseconds; a client that takes longer may be slow or no PostgreSQL client.
 const LOGIN_WAIT_MS: u64 = 100;
-const POLL_INTERVAL: Duration = Duration::from_millis(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The `application_name` with which a proxy reads what it must ask the old primary about its sessions.
 pub const SCAN_APPLICATION: &str = "matriarch proxy scan";
@@ -42,29 +43,17 @@ impl Session {
     /// The server does not answer; the caller stops it all the same.
     pub async fn drain(&self, postmaster: Option<i32>, proxies: Option<usize>) -> Result<(), PostgresError> {
         let work = async {
-            let (what, begun) = (
-                "count the active sessions",
-                clock::now().plus(GATE_PROPAGATION_MS),
-            );
-            let live = self.connections.connect().await?.client;
-            let count = live.prepare(BUSY_CLIENTS).await.map_err(refused(what))?;
-            let mut deadline = DrainDeadline::new(begun);
+            let (what, mut drain) = ("count the active sessions", Drain::new(clock::now(), proxies));
             loop {
-                let row = live.query_one(&count, &[&SCAN_APPLICATION, &DRAINED_APPLICATION]);
-                let row = row.await.map_err(refused(what))?;
-                let [at_work, drained]: [i64; 2] = [0, 1].map(|column| row.get(column));
-                let now = clock::now();
-                if now < begun && proxies.is_none_or(|all| i64::try_from(all) != Ok(drained)) {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                    continue;
-                }
-                let late = now.since(begun) >= LOGIN_WAIT_MS;
-                let is_logging_in = !late && postmaster.is_some_and(is_login_in_progress);
-                if at_work == 0 && !is_logging_in {
-                    return Ok(());
-                }
-                if deadline.has_passed(at_work, now) {
-                    tracing::info!("aborting {at_work} transactions that did not finish in time");
+                let names: &Parameters<'_> = &[&SCAN_APPLICATION, &DRAINED_APPLICATION];
+                let rows = self.connections.rows(what, BUSY_CLIENTS, names).await?;
+                let [at_work, drained]: [i64; 2] =
+                    [0, 1].map(|column| rows.iter().map(|row| row.get::<_, i64>(column)).sum());
+                let is_logging_in = || postmaster.is_some_and(is_login_in_progress);
+                if drain.is_over(at_work, drained, is_logging_in, clock::now()) {
+                    if at_work > 0 {
+                        tracing::info!("aborting {at_work} transactions that did not finish in time");
+                    }
                     return Ok(());
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -77,29 +66,38 @@ impl Session {
 /// Decides when to stop waiting: later on a busy server, where transactions wait for each other, than when none of them
 /// ends.
 #[derive(Debug)]
-struct DrainDeadline {
+struct Drain {
+    /// The number of notices that make the wait for `begun` unnecessary.
+    proxies: Option<i64>,
+    /// When every proxy is assumed to hold its clients.
     begun: Moment,
     fewest: i64,
     progress: Moment,
 }
 
-impl DrainDeadline {
-    fn new(begun: Moment) -> Self {
+impl Drain {
+    fn new(now: Moment, proxies: Option<usize>) -> Self {
         Self {
-            begun,
+            proxies: proxies.and_then(|all| i64::try_from(all).ok()),
+            begun: now.plus(GATE_PROPAGATION_MS),
             fewest: i64::MAX,
-            progress: begun,
+            progress: now,
         }
     }
 
-    /// Whether the wait is over, given `at_work` open transactions at `now`.
-    fn has_passed(&mut self, at_work: i64, now: Moment) -> bool {
+    /// Whether the wait is over, given `at_work` open transactions and the notices of `drained` proxies at `now`.
+    fn is_over(&mut self, at_work: i64, drained: i64, is_logging_in: impl Fn() -> bool, now: Moment) -> bool {
+        if now < self.begun && self.proxies != Some(drained) {
+            return false;
+        }
+        let spent = now.since(self.begun);
+        if at_work == 0 {
+            return spent >= LOGIN_WAIT_MS || !is_logging_in();
+        }
         if at_work < self.fewest {
             (self.fewest, self.progress) = (at_work, now);
         }
-        let stands = now.since(self.progress) >= STALLED_MS;
-        let spent = now.since(self.begun);
-        spent >= MAX_WAIT_MS || spent >= MIN_WAIT_MS && stands
+        spent >= MAX_WAIT_MS || spent >= MIN_WAIT_MS && now.since(self.progress) >= STALLED_MS
     }
 }
 
@@ -119,20 +117,31 @@ fn is_logging_in(title: &str) -> bool {
 mod tests {
     use super::*;
 
+    /// When the wait for three proxies ends, given the open transactions and the notices at each time, and when logins end.
+    fn end(at_work: impl Fn(u64) -> i64, drained: impl Fn(u64) -> i64, logins_until: u64) -> Option<u64> {
+        let mut drain = Drain::new(Moment(0), Some(3));
+        (0..5_000).find(|ms| drain.is_over(at_work(*ms), drained(*ms), || *ms < logins_until, Moment(*ms)))
+    }
+
     #[test]
     fn draining_waits_longer_for_a_busy_server_than_for_a_stalled_transaction() {
-        let over = |shown: &dyn Fn(u64) -> i64| {
-            let mut deadline = DrainDeadline::new(Moment(0));
-            let mut looks = (0..5_000).step_by(5);
-            looks.find(|ms| deadline.has_passed(shown(*ms), Moment(*ms)))
-        };
-        assert_eq!(over(&|_| 1), Some(MIN_WAIT_MS));
+        let over = |at_work: &dyn Fn(u64) -> i64| end(at_work, |_| 0, 0);
+        assert_eq!(over(&|_| 1), Some(GATE_PROPAGATION_MS + MIN_WAIT_MS));
         assert_eq!(over(&|ms| if ms < 300 { 2 } else { 1 }), Some(300 + STALLED_MS));
         // One transaction ends every 100 ms, of more than can end in time.
         assert_eq!(
             over(&|ms| 1_000 - i64::try_from(ms / 100).unwrap()),
-            Some(MAX_WAIT_MS)
+            Some(GATE_PROPAGATION_MS + MAX_WAIT_MS)
         );
+    }
+
+    #[test]
+    fn draining_ends_early_only_if_all_proxies_have_given_notice_and_no_client_is_busy() {
+        assert_eq!(end(|_| 0, |ms| if ms < 9 { 2 } else { 3 }, 0), Some(9));
+        assert_eq!(end(|_| 0, |_| 2, 0), Some(GATE_PROPAGATION_MS));
+        assert_eq!(end(|ms| i64::from(ms < 20), |_| 3, 0), Some(20));
+        assert_eq!(end(|_| 0, |_| 3, 30), Some(30));
+        assert_eq!(end(|_| 0, |_| 3, 999), Some(GATE_PROPAGATION_MS + LOGIN_WAIT_MS));
     }
 
     #[test]

@@ -2,11 +2,13 @@
 
 use super::connections::Connection;
 use super::session::{parse_lsn, refused, with_timeout};
+use crate::cluster::Lsn;
 use crate::postgres::{Connections, PostgresError, Session};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How often the standbys' positions are read.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Timeout of one read.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of one attempt; a standby that is disconnected may need several attempts.
@@ -43,37 +45,56 @@ impl Session {
     /// The proof polls the positions instead of committing synchronously: a cancelled commit leaves a backend that waits for
     /// ever.
     pub async fn prove(&self, proof: &Proof) -> Result<(), PostgresError> {
+        let ahead = self.connections.ahead().take();
         with_timeout(
             "waiting for confirmation from the synchronous standbys",
             ATTEMPT_TIMEOUT,
-            proof.attempt(&self.connections),
+            proof.attempt(&self.connections, ahead),
         )
         .await
+    }
+
+    /// Carries out step 1 of the next proof in advance, after a reload. The proof repeats it if it is for other names.
+    pub async fn prepare_proof(&self) -> Result<(), PostgresError> {
+        let work = async {
+            let live = self.connections.connect_new().await?.client;
+            let names = read_names(&live).await?;
+            // This fills the caches of the backend.
+            count_flushed(&live, &[], Lsn::default()).await?;
+            *self.connections.ahead() = Some((names, live));
+            Ok(())
+        };
+        with_timeout("connecting to the server", LOOK_TIMEOUT, work).await
     }
 
     /// Whether a standby has loaded an empty `primary_conninfo` and has no WAL receiver process, not even one that is still
     /// connecting, which `pg_stat_wal_receiver` does not show.
     pub async fn receives_nothing(&self) -> Result<bool, PostgresError> {
-        const SQL: &str = "SELECT pg_catalog.current_setting('primary_conninfo') = '' AND NOT EXISTS (SELECT FROM \
+        const SQL: &str = "SELECT WHERE pg_catalog.current_setting('primary_conninfo') = '' AND NOT EXISTS (SELECT FROM \
              pg_catalog.pg_stat_get_activity(NULL) WHERE backend_type = 'walreceiver')";
-        let work = async {
-            let live = self.connections.connect().await?.client;
-            live.value("query the WAL receiver", SQL, &[]).await
-        };
-        with_timeout("querying the WAL receiver", LOOK_TIMEOUT, work).await
+        let work = self.connections.rows("query the WAL receiver", SQL, &[]);
+        Ok(!with_timeout("querying the WAL receiver", LOOK_TIMEOUT, work)
+            .await?
+            .is_empty())
     }
 }
 
 impl Proof {
-    async fn attempt(&self, connections: &Connections) -> Result<(), PostgresError> {
-        const NAMES: &str = "SELECT pg_catalog.current_setting('synchronous_standby_names')";
+    async fn attempt(
+        &self,
+        connections: &Connections,
+        mut ahead: Option<(String, Arc<Connection>)>,
+    ) -> Result<(), PostgresError> {
         const FLUSHED: &str = "SELECT pg_catalog.pg_current_wal_flush_lsn()::text";
         let live = loop {
+            if let Some((names, live)) = ahead.take()
+                && names == self.names
+                && read_names(&live).await.is_ok_and(|now| now == names)
+            {
+                break live;
+            }
             let live = connections.connect().await?;
-            let names: String = live
-                .client
-                .value("read synchronous_standby_names", NAMES, &[])
-                .await?;
+            let names = read_names(&live.client).await?;
             if names == self.names && (!live.is_spare || is_answered(connections).await) {
                 break live.client;
             }
@@ -91,18 +112,29 @@ impl Proof {
         live.run("write a WAL record", mark).await?;
         let position: String = live.value("read the current WAL position", FLUSHED, &[]).await?;
         let mark = parse_lsn("read the current WAL position", &position)?;
-        const HAVE: &str = "SELECT count(DISTINCT lower(application_name)) FROM pg_catalog.pg_stat_replication \
-             WHERE lower(application_name) = ANY($1) AND state = 'streaming' AND flush_lsn >= $2::text::pg_lsn";
-        let members: Vec<String> = self.members.iter().map(|name| name.to_lowercase()).collect();
-        loop {
-            let what = "read the WAL positions of the standbys";
-            let have: i64 = live.value(what, HAVE, &[&members, &mark.to_string()]).await?;
-            if have >= i64::from(self.count) {
-                return Ok(());
-            }
+        while count_flushed(&live, &self.members, mark).await? < i64::from(self.count) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+        Ok(())
     }
+}
+
+async fn read_names(live: &Connection) -> Result<String, PostgresError> {
+    const NAMES: &str = "SELECT pg_catalog.current_setting('synchronous_standby_names')";
+    live.value("read synchronous_standby_names", NAMES, &[]).await
+}
+
+/// How many of these standbys are streaming and have flushed WAL up to `mark`.
+async fn count_flushed(live: &Connection, members: &[String], mark: Lsn) -> Result<i64, PostgresError> {
+    const HAVE: &str = "SELECT count(DISTINCT lower(application_name)) FROM pg_catalog.pg_stat_replication \
+         WHERE lower(application_name) = ANY($1) AND state = 'streaming' AND flush_lsn >= $2::text::pg_lsn";
+    let members: Vec<String> = members.iter().map(|name| name.to_lowercase()).collect();
+    live.value(
+        "read the WAL positions of the standbys",
+        HAVE,
+        &[&members, &mark.to_string()],
+    )
+    .await
 }
 
 /// Whether a new backend answers, even by rejecting the login.

@@ -8,8 +8,9 @@ use crate::postgres::{Connections, Postgres, PostgresError, Probe, Slots};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio_postgres::Row;
+use tokio_postgres::error::SqlState;
 
 /// Timeout of a probe; a server that needs longer is unhealthy.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,6 +27,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// between two checks.
 const RELOAD_TIMEOUT: Duration = Duration::from_millis(500);
 const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// How long a statement waits for the kept connection; about as long as opening another one takes on a busy machine.
+const KEPT_WAIT: Duration = Duration::from_millis(30);
 
 /// A SQL session with the local server as its superuser.
 #[derive(Clone)]
@@ -68,17 +72,17 @@ impl Session {
         self.probe_within(PROBE_TIMEOUT).await
     }
 
-    /// Reads the state of the server with this timeout. Other statements do not wait for the result.
+    /// Reads the state of the server with this timeout. Other statements do not wait long for the result.
     pub async fn probe_within(&self, timeout: Duration) -> Result<Probe, PostgresError> {
         let work = async {
-            let kept = self.kept.lock().await.take();
-            let mut live = match kept.filter(|live| !live.client.is_closed()) {
-                Some(live) => live,
-                None => self.connections.connect().await?,
-            };
-            let answer = live.probe().await.map_err(refused("probe the server"))?;
-            *self.kept.lock().await = Some(live);
-            Ok(answer)
+            let mut kept = self.borrow().await;
+            let mut live = self.take(&mut kept).await?;
+            let answer = live.probe().await;
+            // Recovery may end during the query, just when clients would have to wait for a new connection.
+            let is_race =
+                |why: &tokio_postgres::Error| why.code() == Some(&SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE);
+            *kept = Some(live).filter(|_| answer.as_ref().err().is_none_or(is_race));
+            answer.map_err(refused("probe the server"))
         };
         with_timeout("probing the local PostgreSQL server", timeout, work).await
     }
@@ -107,13 +111,24 @@ impl Session {
         with_timeout("switching WAL segments", 6 * STATEMENT_TIMEOUT, work).await
     }
 
+    /// Begins a new WAL segment if more than 1 MB of the current one is used. After a promotion, standbys fetch the current segment
+    /// from its beginning, on the old and on the new timeline, before they can acknowledge a commit.
+    pub async fn leave_used_segment(&self) -> Result<(), PostgresError> {
+        const SWITCH: &str = "SELECT pg_catalog.pg_switch_wal() \
+             FROM pg_catalog.pg_walfile_name_offset(pg_catalog.pg_current_wal_insert_lsn()) WHERE file_offset > 1 << 20";
+        self.connections
+            .rows("switch the WAL segment", SWITCH, &[])
+            .await
+            .map(drop)
+    }
+
     /// Reloads the server's configuration and waits until this session has seen the new load time: a later probe then shows
     /// the settings that were written, unless somebody else changed them.
     pub async fn reload(&self) -> Result<(), PostgresError> {
         const AT: &str = "SELECT pg_catalog.pg_conf_load_time()::text";
         let what = "reload the server configuration";
         let work = async {
-            let mut kept = self.kept.lock().await;
+            let mut kept = self.borrow().await;
             let mut live = self.take(&mut kept).await?;
             // The server may have closed the kept connection unnoticed; then a new one is used.
             let before = match live.text(AT).await {
@@ -151,12 +166,10 @@ impl Session {
 
     /// Waits until this member streams from the local server, for one second at most.
     pub async fn await_stream(&self, member: &MemberName) -> Result<(), PostgresError> {
-        const STREAMS: &str = "SELECT EXISTS (SELECT FROM pg_catalog.pg_stat_replication \
-             WHERE lower(application_name) = lower($1) AND state = 'streaming')";
+        const STREAMS: &str = "SELECT FROM pg_catalog.pg_stat_replication WHERE lower(application_name) = lower($1) AND state = 'streaming'";
         let work = async {
-            let live = self.connections.connect().await?;
             let (what, name) = ("list the WAL senders", member.as_str());
-            while !live.client.value::<bool>(what, STREAMS, &[&name]).await? {
+            while self.connections.rows(what, STREAMS, &[&name]).await?.is_empty() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(())
@@ -192,7 +205,7 @@ impl Session {
 
     async fn execute(&self, what: &'static str, sql: &str) -> Result<(), PostgresError> {
         let work = async {
-            let mut kept = self.kept.lock().await;
+            let mut kept = self.borrow().await;
             // The server may have closed the kept connection unnoticed; then a new one is used.
             if let Some(live) = kept.take().filter(|live| !live.client.is_closed()) {
                 match live.client.batch_execute(sql).await {
@@ -209,6 +222,14 @@ impl Session {
             Ok(())
         };
         with_timeout(what, STATEMENT_TIMEOUT, work).await
+    }
+
+    /// The place of the kept connection. If a statement keeps it for long, an empty place that nothing else uses.
+    async fn borrow(&self) -> OwnedMutexGuard<Option<OpenConnection>> {
+        match tokio::time::timeout(KEPT_WAIT, self.kept.clone().lock_owned()).await {
+            Ok(kept) => kept,
+            Err(_) => Arc::new(Mutex::new(None)).lock_owned().await,
+        }
     }
 
     /// Takes the kept connection or opens a new one. The caller puts it back only after success: a connection that failed,

@@ -218,7 +218,8 @@ async fn load(cluster: &TestCluster, primary: &Node, port: u16, is_loaded: bool)
             "-c 8 -R 600 -T 300 -M prepared",
         ));
     }
-    sleep(Duration::from_secs(if is_loaded { 5 } else { 1 })).await;
+    // One standby was restarted by the previous trial, and its daemon is busy with its first checks for a few seconds.
+    sleep(Duration::from_secs(5)).await;
     load
 }
 
