@@ -120,6 +120,7 @@ impl GuardLoop {
         self.page.set_heartbeat(self.ticks);
         let now = clock::now();
         self.processes.reap(now);
+        self.processes.anticipate_exit(now);
         self.enforce(now);
         let deadline = self.lease.armed.map_or(Moment(0), |(_, deadline)| deadline);
         if self.lease.fencing.is_some() && now < deadline.plus(FENCE_EXCLUSIVE_MS) {

@@ -64,6 +64,8 @@ pub(super) struct ProcessGroup {
     pub(super) postmaster: Option<i32>,
     /// The adopted postmaster. It is not a child; the process that started it reaps it.
     adopted: Option<OwnedFd>,
+    /// The postmaster was seen to be exiting, and is not reaped yet.
+    is_exiting: bool,
     pub(super) exits: u64,
     pub(super) last_exit: Option<i32>,
     /// The last scan found no process.
@@ -83,6 +85,7 @@ impl ProcessGroup {
             sweep: None,
             postmaster: None,
             adopted: None,
+            is_exiting: false,
             exits: 0,
             last_exit: None,
             clean: true,
@@ -117,8 +120,18 @@ impl ProcessGroup {
         }
     }
 
+    /// Begins the sweep if the postmaster is exiting. A large server takes long to exit, and longer if it has to share the CPUs with the
+    /// backends that notice it; they also exit sooner if they are killed.
+    pub(super) fn anticipate_exit(&mut self, now: Moment) {
+        let is_watched = !self.released && self.adopted.is_none() && self.sweep.is_none();
+        if is_watched && self.postmaster.is_some_and(|pid| self.scanner.is_exiting(pid)) {
+            self.is_exiting = true;
+            self.begin_sweep(now, now.plus(LOGGER_GRACE_MS));
+        }
+    }
+
     fn postmaster_ended(&mut self, status: Option<i32>, now: Moment) {
-        self.postmaster = None;
+        (self.postmaster, self.is_exiting) = (None, false);
         self.exits += 1;
         self.last_exit = status;
         if !self.released {
@@ -202,9 +215,10 @@ impl ProcessGroup {
         self.sweep = Some(merged);
     }
 
-    /// Whether the postmaster has exited, and the sweep in progress has found many processes.
+    /// Whether the postmaster has exited or is exiting, and the sweep in progress has found many processes.
     pub(super) fn has_many_orphans(&self) -> bool {
-        self.postmaster.is_none() && self.sweep.is_some_and(|sweep| sweep.found >= MANY_ORPHANS)
+        (self.postmaster.is_none() || self.is_exiting)
+            && self.sweep.is_some_and(|sweep| sweep.found >= MANY_ORPHANS)
     }
 
     /// Whether a sweep is in progress.
@@ -313,7 +327,7 @@ impl ProcessGroup {
         let program = plan.spec.program.display();
         let failed = |error| Refusal::Failed(format!("could not start {program}: {error}"));
         let launched = launch(plan, inherited).map_err(failed)?;
-        self.postmaster = Some(launched.pid);
+        (self.postmaster, self.is_exiting) = (Some(launched.pid), false);
         self.adopted = None;
         self.filter.own_children = true;
         self.clean = false;

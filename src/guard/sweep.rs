@@ -88,6 +88,17 @@ impl ProcessScanner {
         }
     }
 
+    /// Whether the kernel has begun to end this process. It runs no code of its own any more.
+    pub(super) fn is_exiting(&self, pid: i32) -> bool {
+        let mut path = [0; 16];
+        let named = write!(path.as_mut_slice(), "{pid}").is_ok();
+        let name = CStr::from_bytes_until_nul(&path).ok().filter(|_| named);
+        let process = name.and_then(|name| Process::open(self.proc.as_fd(), name, pid));
+        process
+            .and_then(|process| process.flags())
+            .is_some_and(|flags| flags & libc::PF_EXITING != 0)
+    }
+
     /// Whether a scan would find this process.
     pub(super) fn would_match(&self, pid: i32, filter: &ProcessFilter) -> bool {
         let name = CString::new(pid.to_string()).unwrap_or_default();
@@ -192,12 +203,28 @@ impl Process {
     /// The parent of the process; `None` for a zombie, which needs `waitpid` and no signal.
     fn parent(&self) -> Option<i32> {
         let mut buffer = [0; 512];
-        let stat = self.text(c"stat", &mut buffer);
-        let after_name = stat.iter().rposition(|byte| *byte == b')')?;
-        let mut fields = stat.get(after_name + 1..)?.split(|byte| *byte == b' ').skip(1);
+        let mut fields = self.status(&mut buffer)?;
         let state = fields.next()?;
         let parent = number(fields.next()?)?;
         (state != b"Z" && state != b"X").then_some(parent)
+    }
+
+    /// The kernel's flags word.
+    fn flags(&self) -> Option<i32> {
+        let mut buffer = [0; 512];
+        let flags = self.status(&mut buffer)?.nth(6)?;
+        std::str::from_utf8(flags)
+            .ok()?
+            .parse()
+            .ok()
+            .map(u32::cast_signed)
+    }
+
+    /// The fields of proc_pid_stat(5) from the state on.
+    fn status<'b>(&self, buffer: &'b mut [u8]) -> Option<impl Iterator<Item = &'b [u8]> + use<'b>> {
+        let stat = self.text(c"stat", buffer);
+        let after_name = stat.iter().rposition(|byte| *byte == b')')?;
+        Some(stat.get(after_name + 1..)?.split(|byte| *byte == b' ').skip(1))
     }
 
     fn is_logger(&self) -> bool {
@@ -259,6 +286,21 @@ mod tests {
             innocent.kill().unwrap();
             innocent.wait().unwrap();
         }
+    }
+
+    #[test]
+    fn a_process_is_exiting_only_after_it_was_killed() {
+        let scanner = ProcessScanner::new().unwrap();
+        let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+        let pid = i32::try_from(child.id()).unwrap();
+        nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), Signal::SIGSTOP).unwrap();
+        assert!(!scanner.is_exiting(pid));
+        child.kill().unwrap();
+        assert!((0..10_000).any(|_| {
+            std::thread::sleep(std::time::Duration::from_millis(1));
+            scanner.is_exiting(pid)
+        }));
+        child.wait().unwrap();
     }
 
     #[test]
