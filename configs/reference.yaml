@@ -61,7 +61,7 @@ proxy:
   pool_mode: session
   # With transaction pooling: maximum number of connections from this proxy to one server for each combination of user, database and startup options, not counting pinned ones.
   default_pool_size: 20
-  # With transaction pooling: maximum number of pooled and pinned connections from this proxy to one server. Default: a share of max_connections that leaves room for the other nodes' proxies and for Matriarch itself.
+  # With transaction pooling: maximum number of pooled and pinned connections from this proxy to one server. Default: a share of PostgreSQL's max_connections that leaves room for the other nodes' proxies and for Matriarch itself.
   #max_server_connections: 50
   # With transaction pooling: maximum number of connections to one server that are reserved for a session because of its state, such as LISTEN or a temporary table. Default: half of max_server_connections.
   #max_pinned_connections: 25

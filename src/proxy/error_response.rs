@@ -84,9 +84,9 @@ impl Refusal {
                 Some("Reconnect, and retry any transaction that was in progress.")
             }
             Self::TooMany => Some("The limit is proxy.max_connections."),
-            Self::TooManyLogins => {
-                Some("The database servers or their authentication service may be responding slowly.")
-            }
+            Self::TooManyLogins => Some(
+                "Retry the connection. Check for bursts of connections, clients that stall during authentication, and a slow authentication service.",
+            ),
             Self::TooManyFromAddress => Some("The limit is proxy.max_connections_per_client."),
             Self::UnsupportedVersion => Some("Use protocol version 3."),
             Self::Superuser => Some(
@@ -96,7 +96,7 @@ impl Refusal {
                 "pg_hba.conf sees only the proxy's address. Connect directly to the PostgreSQL port, or set proxy.allow_replication.",
             ),
             Self::PoolTimeout => Some(
-                "The query was not executed. See proxy.query_wait_timeout, proxy.default_pool_size and proxy.max_server_connections.",
+                "The query was not executed. Check for long transactions and pinned sessions, or increase proxy.default_pool_size and proxy.max_server_connections. The timeout is proxy.query_wait_timeout.",
             ),
             Self::ReplicaGone | Self::CanceledWaiting => {
                 Some("The query was not executed. Reconnect to the database.")

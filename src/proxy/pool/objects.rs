@@ -68,8 +68,9 @@ impl Objects {
         if effects.is_hidden() && pins_unknown {
             proxy.note_once(format!(
                 "sessions in database \"{}\" cannot be pooled: {} may change session state that cannot be read back. Sessions beyond \
-                 proxy.max_pinned_connections can be terminated. Hint: if no such object in any database keeps session state, set \
-                 proxy.pin_on_unknown_code to false",
+                 proxy.max_pinned_connections can be terminated. Other objects may also prevent pooling. Hint: setting \
+                 proxy.pin_on_unknown_code to false enables pooling, but state created by such objects in any database can then be \
+                 lost or passed to another session",
                 scan.database,
                 effects.object().escape_debug()
             ));

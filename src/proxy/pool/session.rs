@@ -531,14 +531,15 @@ impl Relay {
             return Ok(());
         }
         self.proxy.pools.terminated.add(1);
+        let database = pooled.pool.scan.database.escape_debug();
         self.proxy.note_once(format!(
-            "terminated a pooled session that exceeded proxy.max_pinned_connections: {why}"
+            "terminated a session in database \"{database}\" because proxy.max_pinned_connections was reached: {why}"
         ));
         Err(self.dismiss(fatal_error(
             "53300",
             "terminating connection because too many sessions are pinned to a server connection",
             Some(&format!("The session cannot share its server connection: {why}.")),
-            Some("The limits are proxy.max_pinned_connections and proxy.max_server_connections."),
+            Some("Remove the cause of the pinning, connect to PostgreSQL directly, or increase proxy.max_pinned_connections and proxy.max_server_connections."),
         )))
     }
 }

@@ -43,7 +43,9 @@ pub enum LoginError {
     #[error("the server requires {0}, which the proxy cannot provide for this user")]
     Secret(&'static str),
     /// The server has sent another salt, as it also does for an expired password.
-    #[error("the user's password has changed or expired since the login")]
+    #[error(
+        "the user's password was changed, was set again to the same value, or has expired since the login"
+    )]
     OtherPassword,
     /// The server did not prove that it knows the password, or violated SCRAM.
     #[error("authentication failed: {0}")]
@@ -318,7 +320,7 @@ impl Login {
             }
             3 | 5 if self.untrusted => {
                 return Err(LoginError::Secret(
-                    "a cleartext or MD5 password over an unverified connection (proxy.sslmode is not verify-full)",
+                    "a cleartext or MD5 password over an unverified connection (use SCRAM, or set proxy.sslmode to verify-ca or verify-full)",
                 ));
             }
             3 => {
