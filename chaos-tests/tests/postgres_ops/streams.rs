@@ -222,13 +222,11 @@ async fn the_switchover_candidate_is_awaited_until_it_streams() {
     // A stream that comes back meanwhile is seen. A machine that is too slow for it within the second may try again.
     let ours =
         "pg_stat_activity WHERE application_name = 'matriarch' AND query LIKE '%lower(application_name)%'";
-    let has_looked = format!("{ours} AND state = 'idle'");
     let mut outcomes = Vec::new();
     while outcomes.len() < 5 && !matches!(outcomes.last(), Some(Ok(()))) {
         let before =
             || count("pg_stat_replication WHERE application_name = 'node-1' AND state = 'streaming'");
         until("the stream", 20, async || before().await == 1).await;
-        until("the end of earlier looks", 10, async || count(ours).await == 0).await;
         let receives = |process: &processes::Process| process.title().contains("walreceiver");
         let of_standby = processes::of(standby.data_dir());
         let postmaster = of_standby.into_iter().find(receives).unwrap().parent;
@@ -240,6 +238,8 @@ async fn the_switchover_candidate_is_awaited_until_it_streams() {
             client.query_one(end, &[]).await.unwrap().get::<_, bool>(0),
             "its stream was ended"
         );
+        let since: String = client.query_one("SELECT now()::text", &[]).await.unwrap().get(0);
+        let has_looked = format!("{ours} AND state = 'idle' AND query_start > '{since}'");
         let (session, next) = (session.clone(), next.clone());
         let waiting = tokio::spawn(async move { session.await_stream(&next).await });
         until("a look in vain", 10, async || {
