@@ -19,8 +19,9 @@
 //! No clock, lease or watchdog is part of the proof. The old primary may be paused, cut off or arbitrarily slow; its
 //! guard ends it when its lease expires. So fencing may begin as soon as the primary seems to be gone: after
 //! `fence_after` of silence; at once if its node refuses the connections of all members that report and these are a
-//! majority; or while the many processes of a crashed server exit. A committed fence is never undone: if the last primary returns before another is proven, it starts again
-//! in a new epoch. `fence_after: 0` uses the same proof, but only after the lease has expired.
+//! majority; or while the many processes of a crashed server exit. A committed fence is never undone: if the last primary
+//! returns before another is proven, it starts again in a new epoch. `fence_after: 0` uses the same proof, but only after the
+//! lease has expired.
 
 use super::archive::last_free_disk;
 use super::candidate::{Candidate, named, rank, with_losses, withheld};
