@@ -221,7 +221,7 @@ fn stream(seed: u64) -> Vec<Step> {
                     "ALTER TABLE rows ALTER at TYPE timestamptz",
                     "ALTER TABLE rows ALTER at TYPE timestamp",
                     "ALTER TABLE rows ADD IF NOT EXISTS more int",
-                    "CREATE OR REPLACE TRIGGER leaves AFTER INSERT ON rows FOR EACH ROW EXECUTE FUNCTION leaves()",
+                    "DROP TRIGGER IF EXISTS leaves ON rows; CREATE TRIGGER leaves AFTER INSERT ON rows FOR EACH ROW EXECUTE FUNCTION leaves()",
                 ])
                 .to_owned(),
             ),
@@ -244,6 +244,8 @@ struct Session {
     status: u8,
     /// The body of BackendKeyData.
     key: Vec<u8>,
+    /// The body of the last ParameterStatus of each name.
+    reported: std::collections::BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl Session {
@@ -259,6 +261,7 @@ impl Session {
             inbox: Vec::new(),
             status: b'?',
             key: Vec::new(),
+            reported: Default::default(),
         };
         let head = [length.to_be_bytes(), [0, 3, 0, 0]].concat();
         session
@@ -303,6 +306,14 @@ impl Session {
                 match kind {
                     b'Z' => self.status = body[0],
                     b'K' => self.key.clone_from(&body),
+                    b'S' => {
+                        let name = body.split(|byte| *byte == 0).next().unwrap().to_vec();
+                        let is_repeated = self.reported.insert(name, body.clone()).as_ref() == Some(&body);
+                        // PostgreSQL 13 also reports a value that was set without being changed.
+                        if is_repeated && matriarch_chaos::plain::major() == 13 {
+                            continue;
+                        }
+                    }
                     b'G' => {
                         let rows = b"3\t2026-12-21 12:00\n".to_vec();
                         let mut more = self.say(&[(b'd', rows), (b'c', Vec::new())]);

@@ -311,7 +311,12 @@ fn prepared_statements_behave_as_on_one_connection(worker: &mut Worker) {
             "Q SELECT current_user",
         ],
         &[
-            "Q CREATE FUNCTION f() RETURNS text RETURN set_config('new.name', 'x', false)",
+            match matriarch_chaos::plain::major() {
+                13 => {
+                    "Q CREATE FUNCTION f() RETURNS text LANGUAGE sql AS $$SELECT set_config('new.name', 'x', false)$$"
+                }
+                _ => "Q CREATE FUNCTION f() RETURNS text RETURN set_config('new.name', 'x', false)",
+            },
             "Q SELECT f()",
             "Q SHOW new.name",
         ],

@@ -305,6 +305,29 @@ async fn a_session_that_cannot_be_moved_reports_the_reason() {
 }
 
 #[tokio::test]
+async fn restoring_statements_does_not_wait_for_a_deferrable_snapshot() {
+    let site = Site::new();
+    let server = primary(&site).await;
+    let mut session = Session::open(&server, "scram").await;
+    let parsed = [(b'P', "mine\0SELECT 1\0\0\0"), (b'S', "")];
+    session.say(&parsed).await;
+    session
+        .ask("SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE, READ ONLY, DEFERRABLE")
+        .await;
+    let mut writer = Session::open(&server, "scram").await;
+    // The tracker is bypassed, because it would wait for the end of the transaction.
+    let begin = message(
+        b'Q',
+        "BEGIN ISOLATION LEVEL SERIALIZABLE; SELECT txid_current()\0",
+    );
+    writer.stream.write_all(&begin).await.unwrap();
+    writer.stream.read_u8().await.unwrap();
+    session.take_to(&server, TRUST, Credentials::None).await.unwrap();
+    let shown = session.ask("SHOW transaction_isolation").await;
+    assert!(shown.contains("serializable"), "{shown:?}");
+}
+
+#[tokio::test]
 async fn a_session_is_not_moved_to_a_standby() {
     let site = Site::new();
     let server = primary(&site).await;

@@ -23,6 +23,9 @@ const SETTABLE: [&[u8]; 9] = [
 /// Sets the isolation level of the current transaction. Unlike SET TRANSACTION, it does not warn outside of a transaction block.
 pub(super) const READ_COMMITTED: &[u8] = b"SET transaction_isolation = 'read committed'";
 
+/// Fails on a standby, and has no lasting effect on a primary. It replaces `in_hot_standby`, which PostgreSQL 13 does not report.
+pub(super) const REQUIRE_PRIMARY: &[u8] = b"SET transaction_read_only = off\0";
+
 /// What a connection lacks of a session.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Difference<'a> {
@@ -113,6 +116,13 @@ impl Difference<'_> {
         }
         for (_, text) in self.settings.iter().copied().chain(&self.unreported) {
             push_message(out, b'Q', &[&isolation, text, &[0]]);
+        }
+        if self.needs_read_committed && !self.statements.is_empty() {
+            // Parsing takes a snapshot. Everything up to the Sync is one transaction.
+            push_message(out, b'P', &[&[0], READ_COMMITTED, &[0; 3]]);
+            push_message(out, b'B', &[&[0; 8]]);
+            push_message(out, b'E', &[&[0; 5]]);
+            push_message(out, b'C', &[b"S\0"]);
         }
         for statement in &self.statements {
             push_message(out, b'P', &[&statement.parse]);

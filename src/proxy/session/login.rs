@@ -19,6 +19,7 @@
 
 use super::backend::BackendState;
 use super::description::{Description, DescriptionHasher};
+use super::difference::REQUIRE_PRIMARY;
 use super::frame::{Framer, Piece, ProtocolViolation, encode, push_message};
 use super::key::BackendKey;
 use super::marks::Fixed;
@@ -216,7 +217,15 @@ impl Login {
     /// Continues after the promotion. The returned bytes make the server report whether it is the primary.
     pub fn arrive(&mut self) -> Vec<u8> {
         self.at = At::Primary;
-        encode(b'S', &[])
+        match self.has_to_ask_for_role() {
+            true => encode(b'Q', &[REQUIRE_PRIMARY]),
+            false => encode(b'S', &[]),
+        }
+    }
+
+    /// Whether the server has to be the primary, and does not report whether it is.
+    fn has_to_ask_for_role(&self) -> bool {
+        self.at == At::Primary && self.server.parameters.get(b"in_hot_standby").is_none()
     }
 
     /// Marks the server as one that has not proven its identity.
@@ -258,6 +267,12 @@ impl Login {
     /// Processes one message; returns whether the log-in is complete.
     fn hear(&mut self, kind: u8, body: &[u8], out: &mut Vec<u8>) -> Result<bool, LoginError> {
         match kind {
+            b'E' if self.has_to_ask_for_role()
+                && field(body, b'C') == Some(b"0A000")
+                && field(body, b'R') == Some(b"call_bool_check_hook") =>
+            {
+                return Err(LoginError::Standby);
+            }
             b'E' => {
                 let text = |kind| String::from_utf8_lossy(field(body, kind).unwrap_or_default()).into_owned();
                 return Err(LoginError::Refused {
@@ -279,7 +294,7 @@ impl Login {
             b'Z' if self.admitted => return self.ready(body, out),
             b'1' => self.described = Some(DescriptionHasher::default()),
             b't' | b'T' | b'n' if self.described.is_some() => self.describe(kind, body)?,
-            b'C' | b'T' | b'D' => {}
+            b'C' | b'T' | b'D' | b'2' | b'3' => {}
             _ => return Err(LoginError::ProtocolViolation),
         }
         Ok(false)
@@ -416,8 +431,12 @@ impl Login {
                 return Ok(false);
             }
             Stage::Authenticating | Stage::Resetting(0) => {
+                let asks = self.has_to_ask_for_role();
+                if asks {
+                    push_message(out, b'Q', &[REQUIRE_PRIMARY]);
+                }
                 let missing = self.session.missing_at(&self.server, self.at)?;
-                let ready = missing.push(out);
+                let ready = usize::from(asks) + missing.push(out);
                 let types: Vec<_> = missing
                     .statements
                     .iter()
