@@ -44,6 +44,20 @@ async fn a_new_cluster_answers() {
 }
 
 #[tokio::test]
+async fn only_a_segment_with_more_than_a_megabyte_of_wal_is_left_before_a_switchover() {
+    let site = Site::new();
+    let primary = site.primary(0).await;
+    let segment = "SELECT div(pg_current_wal_insert_lsn() - '0/0', 16 << 20)::int8";
+    for (bytes, switches) in [(100_000, 0), (2_000_000, 1)] {
+        let write = format!("SELECT pg_logical_emit_message(true, 'test', repeat('x', {bytes}))");
+        primary.sql(&format!("SELECT pg_switch_wal(); {write}")).await;
+        let before = primary.number(segment).await;
+        primary.session.leave_used_segment().await.unwrap();
+        assert_eq!(primary.number(segment).await - before, switches, "{bytes} bytes");
+    }
+}
+
+#[tokio::test]
 async fn user_defined_functions_cannot_shadow_system_functions() {
     let site = Site::new();
     let primary = site.primary(0).await;

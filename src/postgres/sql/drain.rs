@@ -30,9 +30,11 @@ pub const SCAN_APPLICATION: &str = "matriarch proxy scan";
 /// The `application_name` of one connection of each proxy whose sessions have left the old primary.
 pub const DRAINED_APPLICATION: &str = "matriarch proxy drained";
 
-/// Counts the clients that are in a transaction or are beginning one, with the connections named `$1`; and those named `$2`.
+/// Counts the clients that are in a transaction or are beginning one, with the connections named `$1`; and the proxies' connections
+/// named `$2`, a name that an ordinary user could take too.
 const BUSY_CLIENTS: &str = "SELECT count(*) FILTER (WHERE state <> 'idle' AND application_name NOT LIKE 'matriarch%' OR application_name = $1), \
-     count(*) FILTER (WHERE application_name = $2) FROM pg_catalog.pg_stat_get_activity(NULL) \
+     count(*) FILTER (WHERE application_name = $2 AND pg_catalog.pg_has_role(usesysid, 'pg_monitor', 'USAGE')) \
+     FROM pg_catalog.pg_stat_get_activity(NULL) \
      WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid()";
 
 impl Session {

@@ -2,13 +2,14 @@
 
 use super::connections::Connection;
 use super::session::{parse_lsn, refused, with_timeout};
-use crate::cluster::Lsn;
+use crate::clock;
+use crate::cluster::{Lsn, Moment};
 use crate::postgres::{Connections, PostgresError, Session};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often the standbys' positions are read.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The shortest and the longest interval between two polls, in milliseconds.
+const POLL_MS: (u64, u64) = (2, 50);
 /// Timeout of one read.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of one attempt; a standby that is disconnected may need several attempts.
@@ -86,6 +87,7 @@ impl Proof {
         mut ahead: Option<(String, Arc<Connection>)>,
     ) -> Result<(), PostgresError> {
         const FLUSHED: &str = "SELECT pg_catalog.pg_current_wal_flush_lsn()::text";
+        let begun = clock::now();
         let live = loop {
             if let Some((names, live)) = ahead.take()
                 && names == self.names
@@ -98,7 +100,7 @@ impl Proof {
             if names == self.names && (!live.is_spare || is_answered(connections).await) {
                 break live.client;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            pause(begun).await;
         };
         if self.count == 0 {
             return Ok(());
@@ -113,10 +115,16 @@ impl Proof {
         let position: String = live.value("read the current WAL position", FLUSHED, &[]).await?;
         let mark = parse_lsn("read the current WAL position", &position)?;
         while count_flushed(&live, &self.members, mark).await? < i64::from(self.count) {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            pause(begun).await;
         }
         Ok(())
     }
+}
+
+/// Sleeps for a twentieth of the time since `begun`, so that backing off prolongs a wait by 5 % at most.
+async fn pause(begun: Moment) {
+    let ms = (clock::now().since(begun) / 20).clamp(POLL_MS.0, POLL_MS.1);
+    tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
 async fn read_names(live: &Connection) -> Result<String, PostgresError> {
@@ -159,8 +167,9 @@ async fn end_streams(live: &Connection, names: &[String]) -> Result<(), Postgres
         .map_err(refused("terminate a WAL sender"))?;
     let pids: Result<Vec<i32>, _> = rows.iter().map(|row| row.try_get(0)).collect();
     let pids = pids.map_err(refused("terminate a WAL sender"))?;
+    let begun = clock::now();
     while live.value::<i64>("list the WAL senders", LEFT, &[&pids]).await? != 0 {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        pause(begun).await;
     }
     Ok(())
 }
