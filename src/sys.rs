@@ -575,3 +575,21 @@ pub fn send_frame(interface: u32, frame: &[u8]) -> io::Result<()> {
     };
     checked(sent)
 }
+
+/// How many retransmissions or probes in a row the peer of a TCP socket has not acknowledged; zero if that cannot be read.
+pub(crate) fn unanswered_packets(socket: BorrowedFd<'_>) -> u8 {
+    // The first four fields of `struct tcp_info`.
+    let (mut info, mut length) = ([0_u8; 4], 4);
+    // SAFETY: the kernel writes at most `length` bytes to `info`.
+    unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            info.as_mut_ptr().cast(),
+            &raw mut length,
+        );
+    }
+    let [_state, _congestion, retransmissions, probes] = info;
+    retransmissions.max(probes)
+}

@@ -83,6 +83,7 @@ mod wire;
 pub use handle::{Guard, GuardOptions};
 pub use launch::hidden_variables;
 pub use nix::sys::signal::Signal;
+pub(crate) use process_group::signal_all;
 pub use state::{
     Exit, GuardError, GuardState, Messenger, StartSpec, WatchdogDriver, WatchdogFault, WatchdogOrder,
     WatchdogState,

@@ -347,6 +347,12 @@ impl ProcessGroup {
     }
 }
 
+/// Signals every PostgreSQL process of a data directory once, for a daemon whose guard hangs; blocking.
+pub(crate) fn signal_all(data_dir: PathBuf, signal: Signal) -> io::Result<usize> {
+    let mut group = ProcessGroup::new(Some(data_dir))?;
+    group.scanner.scan(&group.filter, Some(signal))
+}
+
 /// Whether a process has ended. Runs during the fence, so it allocates nothing and never waits.
 fn has_ended(process: &OwnedFd) -> bool {
     let mut end = [PollFd::new(process.as_fd(), PollFlags::POLLIN)];

@@ -5,7 +5,7 @@ use crate::cluster::{
     Revision, Settings, State, Vote,
 };
 use crate::decide::rules::{self, Verdict};
-use crate::decide::view::{ReceivedReport, SilentHolder, View, follows, streams};
+use crate::decide::view::{ReceivedReport, SilentHolder, View, follows, leads, streams};
 use crate::decide::vip::{self, VipGrant};
 use crate::decide::{candidate, lease, sites};
 use crate::procedure;
@@ -41,7 +41,8 @@ struct Inner {
     ttl: (u64, Moment),
     /// When the current lease length was last needed.
     late_at: Moment,
-    /// The serial number of the synchronous set, and whether it is settled and the promotion confirmed.
+    /// The serial number of the synchronous set, and whether it is settled and the promotion confirmed; and when that last changed, or
+    /// the primary's server last came up.
     sync: ((u64, bool, bool), Moment),
     asked: (Revision, Moment),
     /// When this node learned of the phase of each running procedure, by the first revision of that phase.
@@ -110,6 +111,19 @@ impl Inner {
             .held()
             .filter(|(holder, _)| *holder == report.member());
         let Some((holder, epoch)) = holder else { return };
+        // No standby can stream from a server that is starting, so their timeout counts from its end.
+        let run = |report: &Report| {
+            let postgres = report.postgres.as_ref().filter(|_| leads(state, report, epoch));
+            postgres.map(|postgres| postgres.postmaster_start_time.clone())
+        };
+        if run(report).is_some()
+            && self
+                .heard
+                .get(holder)
+                .is_some_and(|old| run(&old.report) != run(report))
+        {
+            self.sync.1 = now;
+        }
         let before = self
             .heard
             .get(holder)

@@ -565,3 +565,23 @@ fn a_standby_has_its_whole_timeout_to_connect_after_a_slow_promotion() {
     leader.scenario.state.primacy = confirmed;
     assert_eq!(since(&leader), leader.scenario.now);
 }
+
+#[test]
+fn a_standby_has_its_whole_timeout_to_connect_after_a_slow_start_of_the_primary() {
+    let mut leader = TestLeader::open();
+    leader.hear("a", |report| {
+        report.postgres.as_mut().unwrap().state = crate::cluster::PostgresState::Starting;
+    });
+    leader.advance(5_000);
+    let started = leader.scenario.now;
+    for _ in 0..2 {
+        leader.hear("a", |_| {});
+        leader.advance(200);
+    }
+    let scenario = &leader.scenario;
+    let agreed = agreed(&scenario.state, &scenario.settings);
+    let since = leader
+        .reports
+        .look(&agreed, scenario.now, 0, |view| view.sync_since);
+    assert_eq!(since, Some(started));
+}

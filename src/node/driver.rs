@@ -496,7 +496,16 @@ impl Driver {
             Action::Kill { pid, hard } => {
                 let signal = if hard { Signal::SIGKILL } else { Signal::SIGQUIT };
                 // The process may have ended, or the guard may have recovered: neither is an error.
-                let _ = nix::sys::signal::kill(Pid::from_raw(pid), signal);
+                let _ = pid.map(|pid| nix::sys::signal::kill(Pid::from_raw(pid), signal));
+                // A postmaster that is dead or stopped passes no signal on, and a busy backend could still commit.
+                if let Some(dir) = self
+                    .parts
+                    .ops
+                    .as_ref()
+                    .map(|ops| ops.postgres.data_dir().to_owned())
+                {
+                    tokio::task::spawn_blocking(move || crate::guard::signal_all(dir, signal));
+                }
             }
             beside => self.carry_out_beside(beside),
         }

@@ -83,7 +83,7 @@ pub use setup::{Login, ServerConf, Setup, Upstream, slot_name};
 pub use slots::members::Slots;
 pub use slots::permanent::{LogicalSlotState, SlotFiles, SlotPlace, SlotPlaces};
 pub use sql::connections::Connections;
-pub use sql::drain::{DRAINED_APPLICATION, SCAN_APPLICATION};
+pub use sql::drain::{AWAITED_QUERY, DRAINED_APPLICATION, SCAN_APPLICATION};
 pub use sql::measure::{Activity, ConfigurationFiles};
 pub use sql::probe::{InForce, Probe, ProbedSlot};
 pub use sql::proof::Proof;
@@ -159,7 +159,7 @@ impl Postgres {
         &self.inner.programs
     }
 
-    fn data_dir(&self) -> &Path {
+    pub(crate) fn data_dir(&self) -> &Path {
         &self.inner.setup.data_dir
     }
 

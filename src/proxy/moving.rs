@@ -393,8 +393,9 @@ impl OldConnection {
 
     /// Corrects what is known about the session by what the old server lists.
     async fn correct(&mut self, session: &mut SessionState) {
+        let scope = self.unless_examined.map_or(Scope::All, |_| Scope::Required);
         if let Some(mut stream) = self.stream.take()
-            && let Some(found) = examine(&mut stream, session, Scope::All).await
+            && let Some(found) = examine(&mut stream, session, scope).await
         {
             self.stream = Some(stream);
             self.passed.extend_from_slice(&found.passed);

@@ -42,6 +42,10 @@ const BUFFER: usize = 32 << 10;
 /// The size of one read while a connection begins, in bytes.
 const STARTUP_BUFFER: usize = 2 << 10;
 
+/// After so many retransmissions, which take 13 s on a local network, a server counts as unreachable. The kernel would try for 15 minutes.
+/// `TCP_USER_TIMEOUT` is not used, because it also ends a session whose server does not read while it waits for a lock.
+const LOST_PACKETS: u8 = 6;
+
 /// SQLSTATEs of a server that shuts down or terminates the session, and of a pooler that has lost its server.
 const SERVER_CLOSED: [&[u8]; 3] = [b"57P01", b"57P02", b"08P01"];
 
@@ -130,6 +134,9 @@ impl Future for Relay {
                     let is_drained = is_moving || relay.is_detached() || relay.server.epoch.is_none();
                     let signal = &relay.registration.signal;
                     signal.is_drained.store(is_drained, Ordering::Release);
+                    signal
+                        .waiting
+                        .store(relay.has_pending_request().into(), Ordering::Relaxed);
                     return Poll::Pending;
                 }
                 _ => {}
@@ -194,6 +201,15 @@ impl Relay {
         }
         if self.server.is_deposed(&self.proxy) {
             return (!self.start_move(MoveCause::Deposed, &[])).then_some(End::Deposed);
+        }
+        if self.has_pending_request() {
+            // No answer would be forwarded, and the client's keepalives reach only this proxy.
+            if self.server.epoch.is_some() && self.proxy.routes.latest().is_isolated {
+                return Some(End::Deposed);
+            }
+            if self.server.stream.unanswered_packets() >= LOST_PACKETS {
+                return Some(self.end_of_server());
+            }
         }
         if self.pooled.is_none()
             && self.server.epoch.is_some()

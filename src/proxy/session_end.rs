@@ -109,7 +109,7 @@ impl Relay {
     }
 
     /// Whether a request is unanswered. An answer that is withheld may be that of a commit.
-    fn has_pending_request(&self) -> bool {
+    pub(super) fn has_pending_request(&self) -> bool {
         let tracker = self.tracker.as_ref().filter(|tracker| tracker.is_ready());
         tracker.is_some_and(|tracker| tracker.has_pending_request() || !self.to_client.is_empty())
     }

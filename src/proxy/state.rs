@@ -13,7 +13,7 @@ use matriarch_raft::Latest;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
@@ -156,6 +156,8 @@ pub(crate) struct SessionSignal {
     pub(crate) wants_lease: AtomicBool,
     /// The session sends nothing more to its primary, other than to read its state back; or it is a reader.
     pub(crate) is_drained: AtomicBool,
+    /// Zero unless a request is unanswered; then 1, and one more for each [tick](ProxyState::tick) without any traffic.
+    pub(crate) waiting: AtomicU8,
     /// A cancel request is about to be sent to the session's server, or has been.
     cancelled: AtomicBool,
     /// The session's backend, and whether a cancel request was addressed to it.
@@ -398,6 +400,18 @@ impl ProxyState {
     pub(crate) fn stop(&self, at_once: bool) {
         self.stopping.send_replace(Some(at_once));
         self.notify(|_| true);
+    }
+
+    /// Lets the sessions that have waited for their server for several calls check whether an answer can still arrive.
+    pub(crate) fn tick(&self) {
+        const TICKS: u8 = 3;
+        let count = |ticks: u8| (ticks > 0).then(|| ticks.saturating_add(1));
+        self.notify(|signal| {
+            let before = signal
+                .waiting
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, count);
+            before.is_ok_and(|ticks| ticks >= TICKS)
+        });
     }
 
     fn notify(&self, whose: impl Fn(&SessionSignal) -> bool) {

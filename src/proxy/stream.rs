@@ -61,6 +61,15 @@ impl Stream {
         }
     }
 
+    /// How many retransmissions or probes in a row the peer has not acknowledged.
+    pub(crate) fn unanswered_packets(&self) -> u8 {
+        match self {
+            Self::Plain(stream) => crate::sys::unanswered_packets(stream.as_fd()),
+            Self::Encrypted(side) => crate::sys::unanswered_packets(side.stream.get_ref().0.stream.as_fd()),
+            Self::Lent => 0,
+        }
+    }
+
     /// Registers the socket with this thread's reactor instead of another's.
     pub(crate) fn move_to_this_thread(&mut self) -> io::Result<()> {
         let stream = match self {

@@ -167,7 +167,27 @@ async fn the_daemon_stops_postgresql_itself_when_the_guard_is_stalled() {
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;
     let guard = cluster.nodes[old].guard_pid().expect("a guard runs");
+    // A stopped postmaster passes no signal on, and this backend does not notice its death.
+    let (busy, connection) = cluster.nodes[old]
+        .postgres
+        .client_config()
+        .connect(tokio_postgres::NoTls)
+        .await
+        .unwrap();
+    tokio::spawn(connection);
+    tokio::spawn(async move {
+        busy.batch_execute("DO $$ BEGIN LOOP PERFORM 1; END LOOP; END $$")
+            .await
+    });
+    let is_busy = "SELECT count(*) FROM pg_stat_activity WHERE state = 'active' AND query LIKE 'DO %'";
+    let postgres = &cluster.nodes[old].postgres;
+    cluster
+        .until("a busy backend", 20, async || {
+            postgres.sql(is_busy).await.as_deref() == Ok("1")
+        })
+        .await;
     processes::freeze(guard);
+    processes::freeze(postgres.postmaster_pid().unwrap());
     cluster
         .until("the end of PostgreSQL", 20, async || {
             cluster.nodes[old].postgres.processes().is_empty()

@@ -87,10 +87,10 @@ pub enum Action {
     SaveConfiguration(String),
     /// Log which program uses PostgreSQL's port, if one does.
     LogPortOwner,
-    /// Stop the postmaster without its guard, which hangs.
+    /// Stop PostgreSQL without its guard, which hangs.
     Kill {
-        /// The postmaster.
-        pid: i32,
+        /// The postmaster, unless the guard has seen it exit.
+        pid: Option<i32>,
         /// Whether it has had time to stop its processes.
         hard: bool,
     },

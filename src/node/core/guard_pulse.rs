@@ -16,7 +16,7 @@ pub(super) struct GuardPulse {
     /// The number of its ticks, and when it last changed.
     ticks: (u64, Moment),
     /// The postmaster that is being stopped without the guard, and since when.
-    killing: Option<(i32, Moment)>,
+    killing: Option<(Option<i32>, Moment)>,
 }
 
 impl GuardPulse {
@@ -40,9 +40,10 @@ impl GuardPulse {
         if now.since(self.ticks.1) <= STILL_MS.max(seen.state.ttl_ms / 4) {
             return true;
         }
-        let Some(pid) = seen.guard.postmaster else {
+        let pid = seen.guard.postmaster;
+        if pid.is_none() && seen.guard.clean {
             return false;
-        };
+        }
         if self.killing.is_none() {
             actions.error("the guard process is unresponsive; stopping PostgreSQL without it");
         }

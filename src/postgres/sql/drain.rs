@@ -30,10 +30,15 @@ pub const SCAN_APPLICATION: &str = "matriarch proxy scan";
 /// The `application_name` of one connection of each proxy whose sessions have left the old primary.
 pub const DRAINED_APPLICATION: &str = "matriarch proxy drained";
 
+/// The beginning of a proxy's query without whose result a session would be ended. Many run at once and end together, so they count as
+/// progress while they run.
+pub const AWAITED_QUERY: &str = "/* matriarch: session state */ ";
+
 /// Counts the clients that are in a transaction or are beginning one, with the connections named `$1`; and the proxies' connections
-/// named `$2`, a name that an ordinary user could take too.
+/// named `$2`, a name that an ordinary user could take too; and the running queries that begin with `$3`.
 const BUSY_CLIENTS: &str = "SELECT count(*) FILTER (WHERE state <> 'idle' AND application_name NOT LIKE 'matriarch%' OR application_name = $1), \
-     count(*) FILTER (WHERE application_name = $2 AND pg_catalog.pg_has_role(usesysid, 'pg_monitor', 'USAGE')) \
+     count(*) FILTER (WHERE application_name = $2 AND pg_catalog.pg_has_role(usesysid, 'pg_monitor', 'USAGE')), \
+     count(*) FILTER (WHERE state <> 'idle' AND pg_catalog.starts_with(query, $3)) \
      FROM pg_catalog.pg_stat_get_activity(NULL) \
      WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid()";
 
@@ -47,11 +52,14 @@ impl Session {
         let work = async {
             let (what, mut drain) = ("count the active sessions", Drain::new(clock::now(), proxies));
             loop {
-                let names: &Parameters<'_> = &[&SCAN_APPLICATION, &DRAINED_APPLICATION];
+                let names: &Parameters<'_> = &[&SCAN_APPLICATION, &DRAINED_APPLICATION, &AWAITED_QUERY];
                 let rows = self.connections.rows(what, BUSY_CLIENTS, names).await?;
-                let [at_work, drained]: [i64; 2] =
-                    [0, 1].map(|column| rows.iter().map(|row| row.get::<_, i64>(column)).sum());
+                let [at_work, drained, awaited]: [i64; 3] =
+                    [0, 1, 2].map(|column| rows.iter().map(|row| row.get::<_, i64>(column)).sum());
                 let is_logging_in = || postmaster.is_some_and(is_login_in_progress);
+                if awaited > 0 {
+                    drain.progress = clock::now();
+                }
                 if drain.is_over(at_work, drained, is_logging_in, clock::now()) {
                     if at_work > 0 {
                         tracing::info!("aborting {at_work} transactions that did not finish in time");

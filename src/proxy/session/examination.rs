@@ -23,6 +23,8 @@ pub enum Scope {
     /// Everything that it lists.
     #[default]
     All,
+    /// The same for a session that cannot be moved otherwise. A switchover waits longer for it.
+    Required,
 }
 
 /// The session's state, as the server listed it.
@@ -181,7 +183,10 @@ fn query(asked: &[u8], listed: &[u8], user: &[u8], scope: Scope) -> Vec<u8> {
         user,
         b") THEN 'role' ELSE 'user' END, '', pg_catalog.current_setting('role')",
     ];
-    if scope == Scope::All {
+    if scope == Scope::Required {
+        parts.insert(0, crate::postgres::AWAITED_QUERY.as_bytes());
+    }
+    if scope != Scope::Named {
         parts.push(include_bytes!("examination.sql"));
     }
     if !listed.is_empty() {
