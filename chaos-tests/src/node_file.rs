@@ -24,6 +24,8 @@ pub struct Options {
     pub round_trip_ms: u64,
     /// In the production profile: transaction pooling with pools of this size.
     pub pool_size: Option<usize>,
+    /// In the production profile: Matriarch takes the backups, instead of the operator's own pgBackRest configuration.
+    pub takes_backups: bool,
     /// Only the witness votes: the others have no `self_addr`.
     pub only_witness_votes: bool,
     /// `synchronous_mode`, where the file names one.
@@ -67,6 +69,7 @@ impl Default for Options {
             sites: &[],
             round_trip_ms: 0,
             pool_size: None,
+            takes_backups: false,
             only_witness_votes: false,
             synchronous_mode: None,
             disk_mib: None,

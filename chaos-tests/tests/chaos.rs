@@ -20,6 +20,7 @@ use matriarch_chaos::chaos::production::server::Server;
 use matriarch_chaos::chaos::run::{self, Plan};
 use matriarch_chaos::chaos::testbed::{Profile, Testbed, Tool, in_testbed, in_testbed_with, seconds};
 use matriarch_chaos::chaos::verdict::{Mode, UndoneFault};
+use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::writer::{self, Writer};
 use matriarch_chaos::{Options, oracle};
 use std::time::Duration;
@@ -44,6 +45,7 @@ fn plan() -> Plan {
         ttl_ms: TTL_MS,
         loud: true,
         upgrade: None,
+        is_soak: false,
     }
 }
 
@@ -390,4 +392,44 @@ async fn damage_to_each_copy_is_reported(testbed: &Testbed, production: &Product
             of_part.any(|finding| finding.message.contains(server) && finding.message.contains(problem));
         assert!(is_found, "{part:?} did not report \"{problem}\": {findings:#?}");
     }
+}
+
+#[test]
+fn a_request_at_a_proxy_that_cannot_reach_the_primary_gets_an_error() {
+    let options = Options {
+        sections: "proxy: {listen: '{ip}', allow_superusers: true}\n".to_owned(),
+        ..Options::synchronous("quorum")
+    };
+    in_testbed(options, "cut-proxy", Some(Tool::Nft), async |testbed| {
+        testbed.grow().await.unwrap();
+        for is_isolated in [true, false] {
+            let cluster = &testbed.cluster;
+            cluster.await_whole(HEALTH_S).await;
+            let (primary, leader) = cluster.await_leader_elsewhere(HEALTH_S).await;
+            let node = 3 - primary - leader;
+            let target = format!(
+                "host={} port=5000 user=postgres password={PASSWORD}",
+                cluster.nodes[node].ip
+            );
+            let (client, connection) = tokio_postgres::connect(&target, tokio_postgres::NoTls)
+                .await
+                .unwrap();
+            tokio::spawn(connection);
+            client.batch_execute("BEGIN").await.unwrap();
+            let peers = [primary].into_iter().chain(is_isolated.then_some(leader));
+            let ways: Vec<_> = peers
+                .flat_map(|peer| Direction::both(Port::Node(node), Port::Node(peer)))
+                .collect();
+            testbed.network.cut("proxy", &ways).unwrap();
+            let begun = boot_ns();
+            let answer = tokio::time::timeout(Duration::from_secs(130), client.batch_execute("COMMIT")).await;
+            let error = answer.expect("an answer").unwrap_err();
+            eprintln!(
+                "isolated: {is_isolated}; an error after {:.1} s",
+                seconds(boot_ns() - begun)
+            );
+            assert_eq!(error.code().map(|code| code.code()), Some("40003"), "{error:?}");
+            testbed.network.heal("proxy").unwrap();
+        }
+    });
 }

@@ -16,7 +16,7 @@ use matriarch_chaos::chaos::production::site_switches;
 use matriarch_chaos::chaos::run::{self, Plan, Run};
 use matriarch_chaos::chaos::testbed::{Profile, Testbed};
 use matriarch_chaos::chaos::verdict::Mode;
-use matriarch_chaos::chaos::{report, upgrade};
+use matriarch_chaos::chaos::{report, soak, upgrade};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -63,6 +63,12 @@ struct Arguments {
     /// Turn on transaction pooling, with pools of this size.
     #[arg(long, conflicts_with = "profile")]
     pool_size: Option<usize>,
+    /// Let Matriarch take the backups, and add the operator commands for backups and restores.
+    #[arg(long, conflicts_with = "profile")]
+    backups: bool,
+    /// Make a soak run: see chaos-tests/src/chaos/soak.rs. A chart of the resources is written beside the page.
+    #[arg(long, requires = "backups", conflicts_with_all = ["sites", "round_trip", "site_switches"])]
+    soak: bool,
     /// Only these faults and operator commands, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
@@ -119,6 +125,7 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
     let options = Options {
         ttl: TTL_S,
         pool_size: arguments.pool_size,
+        takes_backups: arguments.backups,
         synchronous_mode: mode.setting(),
         ..Options::default()
     };
@@ -149,6 +156,7 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
             .max(2_000),
         loud: true,
         upgrade: arguments.upgrade,
+        is_soak: arguments.soak,
     };
     eprintln!(
         "chaos of seed {seed}, mode {mode:?}, PostgreSQL {}, {} minutes, {}",
@@ -199,13 +207,26 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
     keep_logs(&testbed, arguments, &page);
     let outcome = outcome?;
     std::fs::write(&page, report::page(&outcome)).map_err(|error| format!("{}: {error}", page.display()))?;
+    if arguments.soak {
+        let chart = soak::chart(
+            &outcome.resources,
+            &outcome.acknowledged,
+            (outcome.begun, outcome.ended),
+        );
+        std::fs::write(page.with_extension("svg"), chart)?;
+    }
     tell(&outcome, &page);
     Ok(outcome.is_good())
 }
 
 fn names() -> impl Iterator<Item = &'static str> {
     let faults = Fault::ALL.iter().map(|fault| fault.name());
-    faults.chain(Action::ALL.iter().map(|action| action.name()))
+    faults.chain(
+        Action::ALL
+            .iter()
+            .chain(Action::WITH_BACKUPS)
+            .map(|action| action.name()),
+    )
 }
 
 /// The faults and operator commands that `--only` and `--except` leave.
@@ -228,6 +249,7 @@ fn selection(arguments: &Arguments) -> Result<(Vec<Fault>, Vec<Action>), Error> 
         .filter(|fault| is_selected(fault.name()));
     let actions = Action::ALL
         .iter()
+        .chain(Action::WITH_BACKUPS.iter().filter(|_| arguments.backups))
         .copied()
         .filter(|action| is_selected(action.name()));
     Ok((faults.collect(), actions.collect()))

@@ -52,6 +52,7 @@ pub mod run;
 pub mod schedule;
 pub mod serial;
 pub mod session;
+pub mod soak;
 pub mod testbed;
 pub mod upgrade;
 pub mod verdict;

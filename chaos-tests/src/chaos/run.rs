@@ -10,6 +10,7 @@ use crate::chaos::production::application::Disturbance;
 use crate::chaos::production::operator::{Action, Operator};
 use crate::chaos::production::workload::Workload;
 use crate::chaos::schedule::{self, Entry};
+use crate::chaos::soak::{self, Soak};
 use crate::chaos::testbed::{Testbed, seconds};
 use crate::chaos::upgrade::Upgrader;
 use crate::chaos::verdict::{self, Mode, UndoneFault, Verdict};
@@ -46,6 +47,8 @@ pub struct Plan {
     pub loud: bool,
     /// The major version that an operator upgrades to meanwhile.
     pub upgrade: Option<u32>,
+    /// Whether it is a [soak run](soak).
+    pub is_soak: bool,
 }
 
 /// What came of it.
@@ -66,6 +69,8 @@ pub struct Run {
     pub missed: Vec<String>,
     /// What was seen of the nodes.
     pub samples: Vec<Sample>,
+    /// The resources of the nodes in a soak run.
+    pub resources: Vec<soak::Sample>,
     /// Ends of all acknowledged commits.
     pub acknowledged: Vec<u64>,
     /// Intervals between acknowledgements, longest first.
@@ -145,6 +150,9 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
     let stretch = if plan.upgrade.is_some() { 3 } else { 1 };
     let mut entries = schedule::draw(plan.seed, length_ms / stretch, &kinds);
     entries.iter_mut().for_each(|entry| entry.at_ms *= stretch);
+    if plan.is_soak {
+        entries = soak::schedule(plan.seed, length_ms, &kinds);
+    }
     testbed.grow().await?;
     if let Some(production) = &mut testbed.production {
         production.start(&testbed.cluster).await?;
@@ -156,9 +164,11 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
         .production
         .as_ref()
         .map(|production| Workload::start(production, plan));
+    let soak = plan.is_soak.then(|| Soak::start(&testbed.cluster));
+    let delay = plan.length * 2 / 3 * u32::from(plan.is_soak);
     let mut upgrader = plan
         .upgrade
-        .map(|to| Upgrader::start(&testbed.cluster, testbed.production.as_ref(), to));
+        .map(|to| Upgrader::start(&testbed.cluster, testbed.production.as_ref(), to, delay));
     let mut stage = Stage {
         testbed,
         begun: boot_ns(),
@@ -193,6 +203,10 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
     let changes = upgrader.map(|upgrader| upgrader.renumber(&mut history));
     let (begun, ended) = (stage.begun, boot_ns());
     let samples = watch.stop();
+    let resources = match soak {
+        Some(soak) => soak.stop().await,
+        None => Vec::new(),
+    };
     let (faults, missed, said, disturbances) = (stage.healed, stage.missed, stage.said, stage.disturbances);
     let stopped = match workload {
         Some(workload) => Some(workload.stop(disturbances).await),
@@ -238,6 +252,13 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
             remaining.join("; ")
         },
     );
+    if plan.is_soak {
+        soak::judge(&resources, seconds(ended - begun), &mut verdict);
+        let restored = soak::restore_and_roll_back(testbed, plan.seed).await;
+        verdict
+            .violations
+            .extend(restored.err().map(|why| why.to_string()));
+    }
     Ok(Run {
         seed: plan.seed,
         mode: plan.mode,
@@ -247,6 +268,7 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
         skipped,
         missed,
         samples,
+        resources,
         acknowledged,
         gaps,
         verdict,

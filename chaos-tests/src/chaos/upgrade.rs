@@ -43,7 +43,8 @@ pub struct Upgrader {
 
 /// The backup that the new version needs.
 struct NewBackup {
-    archive: Archive,
+    /// `None` if Matriarch takes the backups.
+    archive: Option<Archive>,
     /// The members, each with its node's directory.
     members: Vec<(Server, PathBuf)>,
 }
@@ -55,7 +56,9 @@ impl NewBackup {
             format!("NOT pg_is_in_recovery() AND current_setting('server_version_num')::int / 10000 = {to}");
         for (server, dir) in &self.members {
             if matches!(server.holds("postgres", &condition).await, Ok(true)) {
-                let (archive, dir) = (self.archive.clone(), dir.clone());
+                let (Some(archive), dir) = (self.archive.clone(), dir.clone()) else {
+                    return true;
+                };
                 let work = move || archive.upgrade_stanza(&dir).and_then(|()| archive.back_up(&dir));
                 let taken = tokio::task::spawn_blocking(work)
                     .await
@@ -69,11 +72,11 @@ impl NewBackup {
 }
 
 impl Upgrader {
-    /// Begins an upgrade to this version.
-    pub fn start(cluster: &TestCluster, production: Option<&Production>, to: u32) -> Self {
+    /// Begins an upgrade to this version after `delay`.
+    pub fn start(cluster: &TestCluster, production: Option<&Production>, to: u32, delay: Duration) -> Self {
         let dirs = cluster.nodes.iter().map(|node| node.dir.clone());
         let backup = production.map(|production| NewBackup {
-            archive: production.archive.clone(),
+            archive: Some(production.archive.clone()).filter(|_| !cluster.options.takes_backups),
             members: production.members.iter().cloned().zip(dirs).collect(),
         });
         let files: Vec<PathBuf> = cluster.nodes.iter().map(crate::Node::file).collect();
@@ -81,6 +84,7 @@ impl Upgrader {
         let _ = asks.send((0, from));
         let task = tokio::spawn(async move {
             let mut is_backed_up = false;
+            tokio::time::sleep(delay).await;
             for file in files.iter().cycle() {
                 tokio::time::sleep(Duration::from_millis(500)).await;
                 if let Some(backup) = backup.as_ref().filter(|_| !is_backed_up) {

@@ -48,6 +48,8 @@ impl Archive {
         };
         fs::create_dir(&archive.dir)?;
         give_to_postgres(&archive.dir);
+        fs::create_dir(archive.dir.join("repository"))?;
+        give_to_postgres(&archive.dir.join("repository"));
         let script = format!(
             "#!/bin/sh\n\
              if [ -e {dir}/failing ]; then exit 1; fi\n\
@@ -85,6 +87,18 @@ impl Archive {
             format!("{program} archive-push %p"),
             format!("{program} archive-get %f \"%p\""),
         ))
+    }
+
+    /// The `backup` section of a node file that uses this repository, with intervals of minutes.
+    pub fn section(&self) -> serde_json::Value {
+        serde_json::json!({
+            "repository": self.dir.join("repository"),
+            "binary": self.dir.join("pgbackrest"),
+            "stanza": "main",
+            "interval": "5min",
+            "full_interval": "15min",
+            "test_interval": "15min",
+        })
     }
 
     fn run(&self, dir: &Path, arguments: &[&str]) -> Result<(), Error> {

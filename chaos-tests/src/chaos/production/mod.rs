@@ -99,7 +99,9 @@ impl Production {
     pub async fn start(&mut self, cluster: &TestCluster) -> Result<(), Error> {
         let index = self.primary().await?;
         let primary = &self.members[index];
-        self.archive.create_stanza(&cluster.nodes[index])?;
+        if !cluster.options.takes_backups {
+            self.archive.create_stanza(&cluster.nodes[index])?;
+        }
         let role = format!(
             "CREATE EXTENSION amcheck; CREATE ROLE {} LOGIN PASSWORD '{}'",
             application::USER,
@@ -116,7 +118,12 @@ impl Production {
             );
             primary.query(database, &schema).await?;
         }
-        self.archive.back_up(&cluster.nodes[index].dir)?;
+        if cluster.options.takes_backups {
+            let back_up = async || self.terminals[index].run("backup now").await.map(Some);
+            poll("the first backup", Duration::from_secs(FORM_S), back_up).await?;
+        } else {
+            self.archive.back_up(&cluster.nodes[index].dir)?;
+        }
         // An upgrade refuses subscribers, so there is none until it is finished.
         if !is_upgraded(cluster) {
             self.subscriber.start(cluster, &self.members).await?;

@@ -172,6 +172,14 @@ impl<'a> NodeFiles<'a> {
             postgresql["parameters"][name] = json!(value);
             postgresql["bin_dir"] = json!(plain::bin_dir_of(plain::major()).unwrap_or_else(plain::bin_dir));
         }
+        if cluster.options.takes_backups {
+            postgresql["parameters"]["archive_command"] = json!("/bin/true");
+            postgresql
+                .as_object_mut()
+                .expect("it is a section")
+                .remove("recovery_conf");
+            file["backup"] = self.archive.section();
+        }
         Ok(())
     }
 

@@ -9,6 +9,7 @@ use crate::cluster::TestCluster;
 use crate::node::{Node, matriarch_binary};
 use crate::rest::RestApi;
 use matriarch::clock::boot_ns;
+use matriarch::procedure::status::{Procedures, RunState};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,10 +40,22 @@ pub enum Action {
     Reload,
     /// `pause`, and `resume` two seconds later.
     Pause,
+    /// `backup now`.
+    Backup,
+    /// `backup verify`.
+    RestoreTest,
+    /// `restore --side-copy`, and `restore finish`.
+    SideCopy,
+    /// `restore --no-cutover`, and `restore finish`.
+    Restore,
 }
 
 impl Action {
-    /// All kinds.
+    /// The kinds that need a `backup` section.
+    pub const WITH_BACKUPS: &'static [Self] =
+        &[Self::Backup, Self::RestoreTest, Self::SideCopy, Self::Restore];
+
+    /// All other kinds.
     pub const ALL: &'static [Self] = &[
         Self::Switchover,
         Self::Failover,
@@ -65,6 +78,10 @@ impl Action {
             Self::EditConfig => "operator-edit-config",
             Self::Reload => "operator-reload",
             Self::Pause => "operator-pause",
+            Self::Backup => "operator-backup",
+            Self::RestoreTest => "operator-restore-test",
+            Self::SideCopy => "operator-side-copy",
+            Self::Restore => "operator-restore",
         }
     }
 
@@ -81,6 +98,10 @@ impl Action {
             ),
             Self::Reload => format!("reload {SCOPE} --force"),
             Self::Pause => format!("pause {SCOPE}"),
+            Self::Backup => "backup now".to_owned(),
+            Self::RestoreTest => "backup verify".to_owned(),
+            Self::SideCopy => "restore --to latest --side-copy".to_owned(),
+            Self::Restore => "restore --to latest --no-cutover".to_owned(),
         }
     }
 }
@@ -235,7 +256,27 @@ async fn execute(action: Action, terminals: &[Terminal], mut rng: Rng) -> Result
         tokio::time::sleep(PAUSED).await;
         resume(terminals).await?;
     }
+    if matches!(action, Action::SideCopy | Action::Restore) {
+        finish_restore(terminals).await?;
+    }
     outcome.map(|_| command)
+}
+
+/// Deletes the copy of a restore, which may exist although its command has failed.
+async fn finish_restore(terminals: &[Terminal]) -> Result<(), Error> {
+    for terminal in terminals.iter().cycle().take(60) {
+        let _ = terminal.run("restore finish --force").await;
+        if let Some((200, list)) = terminal.rest.latest("/procedures").await
+            && let Ok(Procedures { procedures, .. }) = serde_json::from_str(&list)
+            && !procedures.iter().any(|one| {
+                one.restore.is_some() && matches!(one.state, RunState::Running | RunState::Waiting)
+            })
+        {
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    Err("a restore could not be finished".into())
 }
 
 /// Resumes the cluster, and confirms that with a linearizable read. Faults may prevent it for a while.

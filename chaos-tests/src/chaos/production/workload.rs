@@ -109,6 +109,19 @@ impl Finished {
             "operator commands that succeeded",
             format!("{succeeded} of {}", self.commands.len()),
         );
+        for action in Action::ALL.iter().chain(Action::WITH_BACKUPS) {
+            let (good, bad): (Vec<_>, Vec<_>) = self
+                .commands
+                .iter()
+                .filter(|command| command.action == *action)
+                .partition(|command| command.succeeded);
+            // Faults prevent some commands, but a kind that never works has not been tested.
+            if good.is_empty() && bad.len() >= 10 {
+                verdict
+                    .violations
+                    .push(format!("{} failed all {} times", action.name(), bad.len()));
+            }
+        }
         let errors = production.rebuild_followers(cluster, PATIENCE).await;
         verdict.violations.extend(errors.iter().map(ToString::to_string));
         verdict.count("rebuilds of the subscriber", production.subscriber.rebuilds());
