@@ -1,6 +1,6 @@
 # Development commands. Only the Rust toolchain is required; .ci/prepare installs the other dependencies.
 
-.PHONY: check demo deb rpm tarball test test-versions test-upgrade test-drivers test-pooling lint bench bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore bench-sites chaos chaos-restore chaos-sim prepare
+.PHONY: check demo release deb rpm tarball test test-compat test-versions test-upgrade test-drivers test-pooling lint bench bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore bench-sites chaos chaos-restore chaos-sim soak prepare
 
 # Run a three-node cluster on this machine, with a live status table and the PIDs to kill. Ctrl-C stops everything.
 demo: prepare
@@ -33,6 +33,15 @@ test-versions: prepare
 	  PG_BIN=$$bin PATH=$$bin:$$PATH cargo test -p matriarch-chaos --test cluster --locked -- $(ONLY); \
 	done
 
+# Build the commit FROM, update a loaded cluster from it to the working tree node by node, and downgrade it again. While the versions are
+# mixed, each fails over to the other and sends it a Raft snapshot.
+test-compat: prepare
+	@.ci/prepare chaos || true
+	@set -e; previous=$$(.ci/compat "$(FROM)"); set -x; \
+	cargo build --profile integration --locked --bin matriarch; \
+	PREVIOUS_BIN=$$previous MATRIARCH_BIN=$(CURDIR)/target/integration/matriarch \
+	  cargo test -p matriarch-chaos --test cluster --locked -- --ignored --nocapture update::
+
 # Run the long upgrade tests: awkward schemas in ten databases, a hundred databases, and an upgrade in place on several volumes.
 # With DUMP=file, a file of pg_dumpall, compare its dumps across a cutover and a rollback instead. TO=19 sets the target version.
 test-upgrade: prepare
@@ -59,6 +68,10 @@ test-pooling: prepare
 	cargo build --profile integration --locked --bin matriarch
 	MATRIARCH_BIN=$(CURDIR)/target/integration/matriarch PGBOUNCER=$$(.ci/pgbouncer) \
 	  cargo test -p matriarch-chaos --test differential --locked -- --ignored --nocapture suites::$(ONLY)
+
+# Build all three packages of the checked-out commit, and their checksums, in target/release-VERSION.
+release:
+	@.ci/release
 
 # Build a package in target/package for Linux with glibc 2.28 or later, including the systemd unit, manual page, shell completions and
 # examples.
@@ -177,6 +190,19 @@ chaos: prepare
 	target/release/chaos --minutes $(MINUTES) --mode $(MODE) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
 	  $(if $(EXCEPT),--except $(EXCEPT)) $(if $(SITES),--sites $(SITES)) $(if $(POOL_SIZE),--pool-size $(POOL_SIZE)) $(if $(PROFILE),--profile $(PROFILE)) \
 	  $(if $(UPGRADE),--upgrade $(UPGRADE)) $(if $(ROUND_TRIP),--round-trip $(ROUND_TRIP)) $(if $(SITE_SWITCHES),--site-switches $(SITE_SWITCHES))
+
+# Run the production profile with backups and pooling for 90 minutes, with faults, every procedure and the audit. Requires root. The last
+# 10 minutes are site switches, which need a second cluster. The report and a chart are written to target/soak. SOAK_MINUTES=15 is shorter.
+SOAK_MINUTES ?= 80
+soak: prepare
+	@.ci/prepare chaos
+	@.ci/versions $(TO)
+	cargo build --release --locked --bin matriarch
+	cargo build --profile integration --locked -p matriarch-chaos --bin chaos
+	@set -e; mkdir -p target/soak; PGBACKREST=$$(.ci/pgbackrest $(TO)); export PGBACKREST MATRIARCH_BIN=$(CURDIR)/target/release/matriarch; \
+	options="--mode $(MODE) --pool-size 4 --backups $(if $(SEED),--seed $(SEED))"; set -x; \
+	target/integration/chaos $$options --soak --minutes $(SOAK_MINUTES) --upgrade $(TO) --report target/soak/soak.html; \
+	target/integration/chaos $$options --site-switches 22 --report target/soak/sites.html
 
 prepare:
 	@.ci/prepare

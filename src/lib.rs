@@ -72,6 +72,8 @@ pub mod cluster;
 pub mod config;
 pub mod daemon;
 pub mod decide;
+#[cfg(test)]
+mod formats;
 pub mod guard;
 pub mod health;
 mod helper;

@@ -36,6 +36,8 @@ pub struct Node {
     pub postgres: Postgres,
     /// Environment variables for its daemon, from the next start on.
     pub environment: Vec<(&'static str, PathBuf)>,
+    /// The node's own binary, once one was installed.
+    installed: Option<PathBuf>,
     daemon: Option<Child>,
     home: Option<Box<dyn NodeHost>>,
     /// Its daemon begins a session, as a service does.
@@ -57,6 +59,7 @@ impl Node {
             ip,
             dir,
             environment: Vec::new(),
+            installed: None,
             daemon: None,
             home,
             is_service: false,
@@ -75,11 +78,7 @@ impl Node {
         if self.is_service {
             words.push("setsid".to_owned());
         }
-        let binary = self
-            .home
-            .as_ref()
-            .map_or_else(matriarch_binary, |home| home.binary());
-        words.push(binary.display().to_string());
+        words.push(self.binary().display().to_string());
         let mut command = Command::new(&words[0]);
         command
             .args(&words[1..])
@@ -94,6 +93,34 @@ impl Node {
             None => command.spawn(),
         };
         self.daemon = Some(child.expect("the daemon starts"));
+    }
+
+    /// The binary that the next daemon runs.
+    pub fn binary(&self) -> PathBuf {
+        let shared = || {
+            self.home
+                .as_ref()
+                .map_or_else(matriarch_binary, |home| home.binary())
+        };
+        self.installed.clone().unwrap_or_else(shared)
+    }
+
+    /// Installs a copy of this binary as a package manager does: running processes keep the previous file.
+    pub fn install(&mut self, binary: &Path) {
+        let path = self
+            .dir
+            .with_file_name(format!("bin-{}", self.name))
+            .join("matriarch");
+        let new = path.with_extension("new");
+        // A child process copies it: a file that this process has open for writing can be inherited, and then cannot be executed.
+        let copied = Command::new("install").arg("-D").args([binary, &new]).status();
+        assert!(
+            copied.is_ok_and(|status| status.success()),
+            "{} is copied",
+            binary.display()
+        );
+        std::fs::rename(new, &path).expect("the binary is replaced");
+        self.installed = Some(path);
     }
 
     /// The node file.

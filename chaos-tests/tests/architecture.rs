@@ -117,7 +117,9 @@ fn modules_use_only_lower_layers() {
     };
     let mut wrong = Vec::new();
     for (file, number, line) in code_lines("src") {
-        if ["src/lib.rs", "src/main.rs"].contains(&file.as_str()) {
+        if ["src/lib.rs", "src/main.rs", "src/build.rs"].contains(&file.as_str())
+            || file.starts_with("src/formats/")
+        {
             continue;
         }
         let own = file.strip_prefix("src/").and_then(layer);
@@ -173,4 +175,34 @@ fn error_type(arguments: &str) -> &str {
         }
     }
     ""
+}
+
+/// The text of every Rust file of the repository.
+fn all_code(dir: &Path) -> String {
+    let text = |path: PathBuf| match path.file_name().and_then(|name| name.to_str()) {
+        Some("target" | "node_modules" | ".git") => String::new(),
+        _ if path.is_dir() => all_code(&path),
+        Some(name) if name.ends_with(".rs") => std::fs::read_to_string(&path).expect("a source file"),
+        _ => String::new(),
+    };
+    let entries = dir.read_dir().expect("a directory").flatten();
+    entries.map(|entry| text(entry.path())).collect()
+}
+
+#[test]
+fn the_tests_that_the_guarantees_name_exist() {
+    let code = all_code(&root());
+    for page in ["docs/guarantees.md", "SECURITY.md"] {
+        let text = std::fs::read_to_string(root().join(page)).expect("the page");
+        let quoted = text.split('`').skip(1).step_by(2);
+        let names: Vec<&str> = quoted.filter_map(|name| Some(name.split_once("::")?.1)).collect();
+        let missing = names
+            .iter()
+            .filter(|name| !code.contains(&format!("fn {name}()")));
+        let missing: Vec<_> = missing.collect();
+        assert!(
+            names.len() > 20 && missing.is_empty(),
+            "{page} names tests that do not exist: {missing:?}"
+        );
+    }
 }

@@ -70,9 +70,17 @@ const MATRIARCH_ONLY: [&str; 16] = [
     "man",
 ];
 
+/// The version of this program, and the commit from which it was built.
+const VERSION: &str = concat!(
+    env!("CARGO_PKG_VERSION"),
+    " (commit ",
+    env!("MATRIARCH_COMMIT"),
+    ")"
+);
+
 /// High availability for PostgreSQL: one daemon per node, no external services.
 #[derive(Debug, Parser)]
-#[command(name = "matriarch", version, propagate_version = false)]
+#[command(name = "matriarch", version = VERSION, propagate_version = false)]
 pub struct Cli {
     #[command(flatten)]
     target: Target,

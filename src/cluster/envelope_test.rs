@@ -52,6 +52,19 @@ fn recorded_values_are_read_without_loss() {
 }
 
 #[test]
+fn the_formats_are_frozen() {
+    use crate::formats::assert_frozen;
+    assert_frozen::<Act>("act");
+    assert_frozen::<Command>("command");
+    assert_frozen::<Outcome>("outcome");
+    assert_frozen::<State>("state");
+    assert_frozen::<crate::cluster::Report>("report");
+    assert_frozen::<PeerMessage>("peer_message");
+    assert_frozen::<PeerReply>("peer_reply");
+    assert_frozen::<crate::cluster::ClusterInfo>("cluster_info");
+}
+
+#[test]
 fn every_command_has_a_recorded_value() {
     // serde lists the variants of an enum only in this error.
     let error = serde_json::from_str::<Act>("\"?\"").unwrap_err().to_string();

@@ -120,6 +120,7 @@ pub async fn run(config: Config, journal: Logging, threads: Threads) -> Result<(
     let config = Arc::new(config);
     binary()?;
     let dir = config.raft.data_dir.clone();
+    Ledger::refuse_downgrade(&dir)?;
     prepare(&dir).map_err(|source| DaemonError::Directory {
         path: dir.clone(),
         source,

@@ -208,4 +208,10 @@ mod tests {
             "exited with code 1"
         );
     }
+
+    #[test]
+    fn the_format_is_frozen() {
+        crate::formats::assert_frozen::<Request>("guard_request");
+        crate::formats::assert_frozen::<Event>("guard_event");
+    }
 }

@@ -122,3 +122,13 @@ async fn tell(courier: Arc<MessageSender>, peer: String, message: Arc<PeerMessag
         tokio::time::sleep(PAUSE).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_format_is_frozen() {
+        crate::formats::assert_frozen::<Note>("fence_note");
+    }
+}

@@ -9,6 +9,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 const FILE: &str = "node.json";
+/// The format of the Raft directory as a whole. A release raises it in the file before it stores or starts anything that the previous
+/// release cannot use (docs/design.md, section 12).
 const VERSION: u32 = 1;
 
 /// An operation on the data directory that leaves unusable data if interrupted.
@@ -117,6 +119,18 @@ pub enum LedgerError {
         /// What is wrong.
         why: String,
     },
+    /// A newer release has used the directory in a way that excludes a downgrade.
+    #[error(
+        "cannot downgrade to Matriarch {}: {path} has format {found}, and this version supports only format {VERSION}. Nothing was \
+         changed. Hint: install the newer version again",
+        env!("CARGO_PKG_VERSION")
+    )]
+    Newer {
+        /// The file.
+        path: PathBuf,
+        /// Its format.
+        found: u64,
+    },
     /// The thread that writes it was lost.
     #[error("could not write the node state file node.json: {0}")]
     Lost(String),
@@ -129,8 +143,20 @@ pub struct Ledger {
 }
 
 impl Ledger {
+    /// Fails if the Raft directory has a newer format. Other problems are left to [`Self::open`].
+    pub fn refuse_downgrade(dir: &Path) -> Result<(), LedgerError> {
+        let path = dir.join(FILE);
+        let facts: serde_json::Value =
+            serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
+        match facts.get("version").and_then(serde_json::Value::as_u64) {
+            Some(found) if found > VERSION.into() => Err(LedgerError::Newer { path, found }),
+            _ => Ok(()),
+        }
+    }
+
     /// Reads the file; without one the facts are new.
     pub fn open(dir: &Path) -> Result<(Self, Facts), LedgerError> {
+        Self::refuse_downgrade(dir)?;
         let (path, ledger) = (dir.join(FILE), Self { dir: dir.to_owned() });
         match fs::read(&path) {
             Ok(bytes) => {
@@ -222,5 +248,10 @@ mod tests {
         fs::write(dir.path().join(FILE), b"{").unwrap();
         let why = Ledger::open(dir.path()).err().unwrap().to_string();
         assert!(why.contains("node.json is damaged"), "{why}");
+    }
+
+    #[test]
+    fn the_format_is_frozen() {
+        crate::formats::assert_frozen::<Facts>("ledger");
     }
 }

@@ -475,3 +475,13 @@ impl SettingsFilter {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_format_is_frozen() {
+        crate::formats::assert_frozen::<LastStart>("last_start");
+    }
+}

@@ -144,4 +144,9 @@ mod tests {
             ["/", "/srv/pg data"].map(PathBuf::from).into()
         );
     }
+
+    #[test]
+    fn the_format_is_frozen() {
+        crate::formats::assert_frozen::<Record>("volumes");
+    }
 }

@@ -235,4 +235,10 @@ mod tests {
             }))
         );
     }
+
+    #[test]
+    fn the_format_is_frozen() {
+        crate::formats::assert_frozen::<Request>("proxy_request");
+        crate::formats::assert_frozen::<Event>("proxy_event");
+    }
 }

@@ -56,10 +56,11 @@ pub(crate) async fn answer(proxy: &ProxyState, stream: &mut Stream) {
     let _ = Channel::new(stream).send(&status, DEADLINE).await;
 }
 
-/// Asks the other proxies whenever the daemon is silent. Never returns.
+/// Asks the other proxies whenever the daemon is silent, and drives [`ProxyState::tick`]. Never returns.
 pub(crate) async fn run(proxy: Arc<ProxyState>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
+        proxy.tick();
         let known = proxy.routes.latest();
         if proxy.daemon_silent_ms() < SILENT_MS || known.peers.is_empty() {
             continue;
@@ -181,5 +182,10 @@ mod tests {
         // A proxy without a daemon knows no better whose gate is open.
         let (found, lease) = merge(&known, vec![status(2, 2, 500, false)], Moment(0)).unwrap();
         assert_eq!((found.rw, lease.until), (Some(at(1)), Moment(500)));
+    }
+
+    #[test]
+    fn the_format_is_frozen() {
+        crate::formats::assert_frozen::<PeerStatus>("proxy_peer_status");
     }
 }

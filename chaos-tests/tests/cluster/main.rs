@@ -55,6 +55,7 @@ mod subscriber;
 mod switchover;
 mod synchronous;
 mod unknown;
+mod update;
 mod upgrade;
 mod upgrade_schemas;
 mod upgrade_volumes;

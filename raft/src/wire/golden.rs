@@ -1,5 +1,5 @@
-//! The bytes of every stored and sent type, one by one, in golden.txt. A changed line there breaks files that exist and
-//! peers that run: raise the type's version instead. MATRIARCH_RECORD=1 writes the file anew.
+//! The bytes of every stored and sent type, in golden.txt. Existing files and running peers depend on them, so values are only added:
+//! `MATRIARCH_RECORD=1` appends the new ones.
 
 use proptest::prelude::*;
 
@@ -265,18 +265,30 @@ fn stored_and_sent_types_keep_their_encoding() {
     handshake(&mut text);
     requests(&mut text);
     responses(&mut text);
-    if std::env::var_os("MATRIARCH_RECORD").is_some() {
-        std::fs::write(
-            concat!(env!("CARGO_MANIFEST_DIR"), "/src/wire/golden.txt"),
-            &text.0,
-        )
-        .unwrap();
-        return;
+    let (ours, recorded) = (text.0.as_str(), include_str!("golden.txt"));
+    for (value, bytes) in values(recorded) {
+        assert!(
+            values(ours).any(|(_, ours)| ours == bytes),
+            "the encoding of {value} has changed"
+        );
     }
-    for (ours, recorded) in text.0.lines().zip(include_str!("golden.txt").lines()) {
-        assert_eq!(ours, recorded);
+    let added = values(ours).filter(|(_, ours)| values(recorded).all(|(_, bytes)| bytes != *ours));
+    let added: String = added
+        .map(|(value, bytes)| format!("{value}\n{bytes}\n"))
+        .collect();
+    if !added.is_empty() {
+        assert!(
+            std::env::var_os("MATRIARCH_RECORD").is_some(),
+            "golden.txt lacks:\n{added}"
+        );
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/src/wire/golden.txt");
+        std::fs::write(file, recorded.to_owned() + &added).unwrap();
     }
-    assert_eq!(text.0.lines().count(), include_str!("golden.txt").lines().count());
+}
+
+/// The values of a golden text: the line that describes each, and the line with its bytes.
+fn values(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.lines().step_by(2).zip(text.lines().skip(1).step_by(2))
 }
 
 #[test]

@@ -107,6 +107,8 @@ impl Findings {
 }
 
 fn machine(findings: &mut Findings, config: &Config) {
+    let downgrade = crate::node::ledger::Ledger::refuse_downgrade(&config.raft.data_dir);
+    findings.errors.extend(downgrade.err().map(|why| why.to_string()));
     let postgres = config
         .postgresql
         .as_ref()

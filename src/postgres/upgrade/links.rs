@@ -401,4 +401,9 @@ mod tests {
             assert!(below(Path::new("/data"), Path::new(path)).is_err(), "{path}");
         }
     }
+
+    #[test]
+    fn the_format_is_frozen() {
+        crate::formats::assert_frozen::<Manifest>("upgrade_manifest");
+    }
 }

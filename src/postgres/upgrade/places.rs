@@ -336,4 +336,9 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn the_format_is_frozen() {
+        crate::formats::assert_frozen::<Exchange>("upgrade_exchange");
+    }
 }

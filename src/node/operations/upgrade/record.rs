@@ -85,3 +85,13 @@ pub(super) fn exchanged(config: &Config, generation: Revision) -> Result<(), Fai
     )
     .map(drop)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_format_is_frozen() {
+        crate::formats::assert_frozen::<TargetRecord>("upgrade_target");
+    }
+}
