@@ -3,7 +3,7 @@
 use crate::{Clients, FAILOVER_S, RETURN_S, matriarch};
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::node_file::PASSWORD;
-use matriarch_chaos::{Node, Options, Pinned, TestCluster, Writer, processes, writer};
+use matriarch_chaos::{Node, Options, Pinned, TestCluster, Writer, oracle, processes, writer};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -171,6 +171,25 @@ async fn load(cluster: &TestCluster) -> Clients {
     clients
 }
 
+/// Checks that no commit was lost, and returns their number. The client of the proxies does not know its node, and is judged separately.
+async fn verify(cluster: &TestCluster, clients: Clients) -> usize {
+    let mut commits = 0;
+    for writes in [
+        clients.writer.stop().await,
+        Pinned::stop_all(clients.pinned).await,
+    ] {
+        let verdict = oracle::judge(
+            cluster,
+            cluster.await_primary(FAILOVER_S, |_| true).await,
+            &writes,
+        )
+        .await;
+        verdict.demand_nothing_lost();
+        commits += verdict.acked;
+    }
+    commits
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs another build: make test-compat FROM=REF"]
 async fn a_loaded_cluster_is_updated_and_downgraded_node_by_node() {
@@ -182,8 +201,7 @@ async fn a_loaded_cluster_is_updated_and_downgraded_node_by_node() {
         eprintln!("installing {}", binary.display());
         roll(&mut cluster, &binary, &clients).await;
     }
-    let (verdict, _) = clients.judge(&cluster).await;
-    verdict.demand_nothing_lost();
+    let commits = verify(&cluster, clients).await;
     let (code, text) = command(&cluster.nodes[0], "backup verify").await;
     assert_eq!(code, 0, "{text}");
     for node in &cluster.nodes {
@@ -200,7 +218,7 @@ async fn a_loaded_cluster_is_updated_and_downgraded_node_by_node() {
             .find(|line| signs.iter().any(|sign| line.contains(sign)));
         assert_eq!(unread, None, "{}", node.name);
     }
-    eprintln!("{} commits were acknowledged, and none was lost", verdict.acked);
+    eprintln!("{commits} commits were acknowledged, and none was lost");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -245,5 +263,5 @@ async fn a_downgrade_is_refused_before_anything_is_changed_and_an_update_replace
     assert!(code == 1 && text.contains("cannot downgrade"), "{text}");
     assert!(before == files(&cluster.nodes[standby].dir));
     clients.await_flow(&cluster).await;
-    clients.judge(&cluster).await.0.demand_nothing_lost();
+    verify(&cluster, clients).await;
 }
