@@ -30,8 +30,10 @@ use tokio::task::JoinSet;
 /// The beginnings of the names of the faults that end none of Matriarch's processes.
 const SPARING: &str = "kill-postmaster kill-backend stop- freeze- cut- isolate- one-way- half-open ring lossy slow- delay switchover clock- hung-";
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval of changes of the dynamic configuration. A Raft snapshot follows every 5,000 log entries.
-const CHANGE_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval at which each node changes the dynamic configuration. A Raft snapshot follows every 5,000 log entries.
+const CHANGE_INTERVAL: Duration = Duration::from_millis(250);
+/// The changes are made only in every other period of this length, because `edit-config` refuses to overwrite a concurrent one.
+const CHANGE_PERIOD_NS: u64 = 30_000_000_000;
 /// From this length on, in seconds, a run must pass three Raft snapshots.
 const LONG_RUN_S: f64 = 3_600.0;
 const PATIENCE: Duration = Duration::from_secs(600);
@@ -140,17 +142,16 @@ impl Soak {
                     tokio::time::sleep(SAMPLE_INTERVAL).await;
                 }
             });
-            let interval = CHANGE_INTERVAL * u32::try_from(cluster.nodes.len()).unwrap();
             tasks.spawn(async move {
                 loop {
                     let change = format!(
                         r#"{{"maximum_lag_on_failover": {}}}"#,
                         (1 << 20) + boot_ns() % 9_973
                     );
-                    let _ = tokio::join!(
-                        rest.send("PATCH", "/config", &change),
-                        tokio::time::sleep(interval)
-                    );
+                    if (boot_ns() / CHANGE_PERIOD_NS).is_multiple_of(2) {
+                        let _ = rest.send("PATCH", "/config", &change).await;
+                    }
+                    tokio::time::sleep(CHANGE_INTERVAL).await;
                 }
             });
         }
