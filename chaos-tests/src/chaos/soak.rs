@@ -264,10 +264,6 @@ pub async fn restore_and_roll_back(testbed: &mut Testbed, seed: u64) -> Result<(
         })
         .await?;
     }
-    poll("the end of the restore", PATIENCE, async || {
-        terminals[0].run("restore finish --force").await.map(Some)
-    })
-    .await?;
     Ok(())
 }
 
