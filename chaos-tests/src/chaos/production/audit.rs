@@ -224,7 +224,14 @@ impl Audit<'_> {
         self.production.archive.restore(dir)?;
         let (server, data) = (Server::local("the restore", POSTGRES_PORT + 2), dir.join("data"));
         let ident = format!("ident_file={}/pg_ident.conf", data.display());
-        server.start(&data, &["ssl=off", "synchronous_standby_names=", &ident])?;
+        // See "Cutover" in docs/upgrade.md.
+        let is_upgraded =
+            std::fs::read_to_string(data.join("PG_VERSION"))?.trim() != crate::plain::major().to_string();
+        let hot_standby = format!("hot_standby={}", !is_upgraded);
+        server.start(
+            &data,
+            &["ssl=off", "synchronous_standby_names=", &ident, &hot_standby],
+        )?;
         let (path, pg_ctl) = (data.display().to_string(), pg_ctl(&data)?);
         let is_open = poll("the end of recovery", REPLAY, async || {
             if matches!(
