@@ -12,15 +12,17 @@ const KEPT_ENTRIES: usize = 1_200;
 /// More than it applies between two snapshots.
 const MOST_ENTRIES: usize = 12_000;
 
-/// Three nodes with pooling proxies and a backup repository, each with its own copy of the binary.
-async fn cluster_of(binary: &Path) -> TestCluster {
+/// Three nodes with pooling proxies, each with its own copy of the binary.
+async fn cluster_of(binary: &Path, has_backups: bool) -> TestCluster {
     let options = Options {
         sections: "proxy: {listen: '{ip}', allow_superusers: true, pool_mode: transaction}\n".to_owned(),
         max_connections: 100,
         ..Options::synchronous("quorum")
     };
     let mut cluster = TestCluster::new(3, options);
-    cluster.use_repository(None);
+    if has_backups {
+        cluster.use_repository(None);
+    }
     for node in &mut cluster.nodes {
         node.install(binary);
         node.start();
@@ -195,7 +197,7 @@ async fn verify(cluster: &TestCluster, clients: Clients) -> usize {
 async fn a_loaded_cluster_is_updated_and_downgraded_node_by_node() {
     let previous =
         PathBuf::from(std::env::var_os("PREVIOUS_BIN").expect("PREVIOUS_BIN names the other build"));
-    let mut cluster = cluster_of(&previous).await;
+    let mut cluster = cluster_of(&previous, true).await;
     let clients = load(&cluster).await;
     for binary in [matriarch_binary(), previous] {
         eprintln!("installing {}", binary.display());
@@ -223,7 +225,7 @@ async fn a_loaded_cluster_is_updated_and_downgraded_node_by_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_downgrade_is_refused_before_anything_is_changed_and_an_update_replaces_every_process() {
-    let mut cluster = cluster_of(&matriarch_binary()).await;
+    let mut cluster = cluster_of(&matriarch_binary(), false).await;
     let clients = load(&cluster).await;
     let standby = cluster.others(cluster.await_whole(RETURN_S).await)[0];
     cluster.nodes[standby].install(&matriarch_binary());
