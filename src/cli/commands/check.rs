@@ -10,6 +10,7 @@ use crate::cluster::SyncMode;
 use crate::config::{self, Config, PemContent, PemFile, Problem, Secret, WatchdogMode};
 use crate::daemon;
 use crate::node::PostgresOps;
+use crate::node::ledger::{Ledger, LedgerError};
 use crate::postgres::{DataDir, Postgres};
 use clap::Args;
 use nix::unistd::{AccessFlags, access};
@@ -107,8 +108,12 @@ impl Findings {
 }
 
 fn machine(findings: &mut Findings, config: &Config) {
-    let downgrade = crate::node::ledger::Ledger::refuse_downgrade(&config.raft.data_dir);
-    findings.errors.extend(downgrade.err().map(|why| why.to_string()));
+    match Ledger::open(&config.raft.data_dir) {
+        Ok(_) => {}
+        // This user may not be the daemon's.
+        Err(why @ LedgerError::Io { .. }) => findings.notes.push(format!("not checked: {why}")),
+        Err(why) => findings.errors.push(why.to_string()),
+    }
     let postgres = config
         .postgresql
         .as_ref()
