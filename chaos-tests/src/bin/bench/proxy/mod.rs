@@ -34,7 +34,7 @@ pub(crate) struct Extent {
     pub(crate) only: String,
     /// Clients and servers encrypt.
     pub(crate) tls: bool,
-    /// Only Matriarch and HAProxy, so many rounds: what differs by less than a machine's noise shows in pairs.
+    /// Only Matriarch and HAProxy (PgBouncer for pooling), so many rounds: what differs by less than a machine's noise shows in pairs.
     pub(crate) duel: Option<usize>,
 }
 
@@ -48,7 +48,21 @@ struct Row {
 pub(crate) async fn measure(extent: &Extent) -> Result<String, Error> {
     matriarch_chaos::crowd::raise_limit();
     if let Some(rounds) = extent.duel {
-        return duel(extent, rounds);
+        let site = Site::open(extent.tls)?;
+        if extent.only.starts_with(POOLING) {
+            let [peer, _, ours] = site.poolers()?;
+            return duel(
+                extent,
+                Load::for_poolers(),
+                [&ours, &peer],
+                (rounds, POOLING_SECONDS),
+            );
+        }
+        let find = |name| site.targets.iter().find(|target| target.name == name);
+        let (ours, peer) = find("Matriarch")
+            .zip(find("HAProxy"))
+            .ok_or("HAProxy is not installed".to_owned())?;
+        return duel(extent, Load::all(extent.quick), [ours, peer], (rounds, SECONDS));
     }
     let mut text = String::new();
     if !extent.tls && (extent.only.is_empty() || extent.only.starts_with(POOLING)) {
@@ -129,20 +143,19 @@ async fn pooling(extent: &Extent) -> Result<String, Error> {
     Ok(text)
 }
 
-/// Matriarch against HAProxy, as ratios within a round.
-fn duel(extent: &Extent, rounds: usize) -> Result<String, Error> {
-    let site = Site::open(extent.tls)?;
-    let targets: Vec<&Target> = site
-        .targets
-        .iter()
-        .filter(|target| ["Matriarch", "HAProxy"].contains(&target.name))
-        .collect();
+/// Matriarch against one peer, as ratios within a round.
+fn duel(
+    extent: &Extent,
+    loads: Vec<Load>,
+    targets: [&Target; 2],
+    (rounds, seconds): (usize, usize),
+) -> Result<String, Error> {
     let mut text = format!(
-        "`make bench-proxy{} DUEL={rounds}` ({rounds} rounds of {SECONDS} s; Matriarch as ratio to HAProxy in the same round): median \
-         (middle half)\n\n| load | transactions/s | processor time of a transaction |\n|---|---|---|\n",
-        if extent.quick { " QUICK=1" } else { "" }
+        "{rounds} rounds of {seconds} s; Matriarch as ratio to {} in the same round: median (middle half)\n\n\
+         | load | transactions/s | processor time of a transaction |\n|---|---|---|\n",
+        targets[1].name
     );
-    for row in run(extent, Load::all(extent.quick), &targets, rounds, SECONDS)? {
+    for row in run(extent, loads, &targets, rounds, seconds)? {
         let ratios = |of: fn(&Outcome) -> f64| {
             let pairs = row.outcomes[0].iter().zip(&row.outcomes[1]);
             let ratio = |(ours, theirs): (&Option<Outcome>, &Option<Outcome>)| {
