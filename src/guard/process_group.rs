@@ -25,6 +25,9 @@ const LONGEST_ROUND_MS: u64 = 50;
 /// A round is repeated one millisecond later for each of so many processes that it has found. The guard has real-time priority, and its
 /// scans would otherwise take a whole CPU from the processes that are exiting.
 const PROCESSES_PER_MS: u64 = 2;
+/// The longest time between two rounds, in milliseconds, once two complete rounds have sent SIGKILL: the second found what was forked
+/// during the first. Later rounds only find programs that the killed processes had started, and the end of the last child begins one.
+const LONGEST_KILLED_MS: u64 = 250;
 /// See [`ProcessGroup::has_many_orphans`]. A process takes a few milliseconds of CPU time to exit.
 const MANY_ORPHANS: usize = 40;
 /// How long PostgreSQL's logging collector may write the last messages after the postmaster's end, in milliseconds.
@@ -38,16 +41,22 @@ struct Sweep {
     next_scan: Moment,
     /// The most processes that a round has found.
     found: usize,
+    /// The number of complete rounds that have sent SIGKILL.
+    kills: u32,
 }
 
 impl Sweep {
     /// When to scan again after a round that has signalled so many processes. A stronger signal is never postponed.
     fn next_round(self, now: Moment, found: usize) -> Moment {
-        let pause_ms = u64::try_from(found).unwrap_or(0) / PROCESSES_PER_MS;
+        let found = u64::try_from(found).unwrap_or(0);
+        let pause_ms = match self.kills {
+            0 | 1 => (found / PROCESSES_PER_MS).clamp(ROUND_MS, LONGEST_ROUND_MS),
+            _ => found.clamp(ROUND_MS, LONGEST_KILLED_MS),
+        };
         [self.kill_from, self.spare_logger_until]
             .into_iter()
             .filter(|at| *at > now)
-            .fold(now.plus(pause_ms.clamp(ROUND_MS, LONGEST_ROUND_MS)), Moment::min)
+            .fold(now.plus(pause_ms), Moment::min)
     }
 }
 
@@ -201,6 +210,7 @@ impl ProcessGroup {
             spare_logger_until,
             next_scan: Moment(0),
             found: 0,
+            kills: 0,
         };
         let merged = self.sweep.map_or(new, |old| Sweep {
             kill_from: old.kill_from.min(new.kill_from),
@@ -210,7 +220,7 @@ impl ProcessGroup {
             } else {
                 old.next_scan
             },
-            found: old.found,
+            ..old
         });
         self.sweep = Some(merged);
     }
@@ -237,7 +247,7 @@ impl ProcessGroup {
             // The end of every child wakes the guard; a scan each time would delay the end of the others.
             return false;
         }
-        let sweep = *sweep;
+        let mut sweep = *sweep;
         let signal = if now >= sweep.kill_from {
             Signal::SIGKILL
         } else {
@@ -252,11 +262,11 @@ impl ProcessGroup {
         self.filter.spare_logger = now < sweep.spare_logger_until;
         let found = self.scanner.scan(&self.filter, Some(signal));
         let count = found.as_ref().map_or(0, |found| *found);
-        self.sweep = Some(Sweep {
-            next_scan: sweep.next_round(now, count),
-            found: sweep.found.max(count),
-            ..sweep
-        });
+        sweep.kills = sweep
+            .kills
+            .saturating_add((signal == Signal::SIGKILL && found.is_ok()).into());
+        (sweep.next_scan, sweep.found) = (sweep.next_round(now, count), sweep.found.max(count));
+        self.sweep = Some(sweep);
         self.reap(now);
         let none = matches!(found, Ok(0)) && self.postmaster.is_none() && !self.filter.own_children;
         // A second scan finds a process that was forked behind the reader's position during the first.
@@ -376,9 +386,12 @@ mod tests {
             spare_logger_until: Moment(0),
             next_scan: Moment(0),
             found: 0,
+            kills: 1,
         };
         let next = |now, found| sweep.next_round(Moment(now), found).0;
         assert_eq!([next(0, 3), next(0, 40), next(0, 5_000)], [5, 20, 50]);
         assert_eq!([next(140, 5_000), next(150, 5_000)], [150, 200]);
+        let killed = |found| Sweep { kills: 2, ..sweep }.next_round(Moment(200), found).0;
+        assert_eq!([killed(3), killed(200), killed(5_000)], [205, 400, 450]);
     }
 }

@@ -230,6 +230,10 @@ pub async fn free_memory_late(mut probed: watch::Receiver<Probed>, mut guard: wa
         let _ = guard
             .when(|guard| guard.postmaster != last && (guard.clean || guard.postmaster.is_some()))
             .await;
-        tokio::task::spawn_blocking(move || drop(memory));
+        // The runtime's threads have real-time priority, and would take a CPU from whatever continues on this machine.
+        let _ = std::thread::Builder::new().spawn(move || {
+            crate::sys::be_nice(19);
+            drop(memory);
+        });
     }
 }

@@ -110,14 +110,15 @@ pub(super) async fn promise(
 /// Waits until the server has no WAL receiver in two consecutive checks: one that was requested but has not started yet
 /// is invisible.
 pub(super) async fn received_nothing(ops: &PostgresOps, bound: Moment) -> Result<(), Failure> {
-    let mut quiet = 0;
-    while quiet < 2 {
+    let mut was_quiet = false;
+    loop {
         if clock::now() >= bound {
             return Err(transient!("timed out waiting for the WAL receiver to stop"));
         }
-        let nothing = ops.session.receives_nothing().await?;
-        quiet = if nothing { quiet + 1 } else { 0 };
+        let is_quiet = ops.session.receives_nothing().await?;
+        if std::mem::replace(&mut was_quiet, is_quiet) && is_quiet {
+            return Ok(());
+        }
         tokio::time::sleep(ASK_EVERY).await;
     }
-    Ok(())
 }
