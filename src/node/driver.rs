@@ -173,6 +173,8 @@ pub struct Driver {
     /// PostgreSQL's programs with the node file in force, for the tasks beside the loop.
     postgres: watch::Sender<Option<Postgres>>,
     jobs: [Option<Job>; 4],
+    /// The last scan for [`Action::Kill`], which is repeated for as long as the guard hangs.
+    sweep: Option<JoinHandle<()>>,
     callbacks: Callbacks,
     archive: ArchiveTask,
     monitor: Monitor,
@@ -230,6 +232,7 @@ impl Driver {
             results: sender,
             postmaster,
             jobs: Default::default(),
+            sweep: None,
             callbacks: Callbacks::default(),
             archive: ArchiveTask::start(&Handle::current(), &parts.config.raft.data_dir),
             monitor: Monitor::start(&Handle::current()),
@@ -498,13 +501,17 @@ impl Driver {
                 // The process may have ended, or the guard may have recovered: neither is an error.
                 let _ = pid.map(|pid| nix::sys::signal::kill(Pid::from_raw(pid), signal));
                 // A postmaster that is dead or stopped passes no signal on, and a busy backend could still commit.
-                if let Some(dir) = self
-                    .parts
-                    .ops
-                    .as_ref()
-                    .map(|ops| ops.postgres.data_dir().to_owned())
+                if let Some(ops) = &self.parts.ops
+                    && self.sweep.as_ref().is_none_or(JoinHandle::is_finished)
                 {
-                    tokio::task::spawn_blocking(move || crate::guard::signal_all(dir, signal));
+                    let dir = ops.postgres.data_dir().to_owned();
+                    self.sweep = Some(tokio::task::spawn_blocking(move || {
+                        if let Err(why) = crate::guard::signal_all(dir, signal) {
+                            tracing::error!(
+                                "could not stop the processes of PostgreSQL, which may still accept writes: {why}"
+                            );
+                        }
+                    }));
                 }
             }
             beside => self.carry_out_beside(beside),

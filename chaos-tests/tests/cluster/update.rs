@@ -264,6 +264,9 @@ async fn a_downgrade_is_refused_before_anything_is_changed_and_an_update_replace
     let (code, text) = matriarch(&["run", file.to_str().unwrap()]).await;
     assert!(code == 1 && text.contains("cannot downgrade"), "{text}");
     assert!(before == files(&cluster.nodes[standby].dir));
+    std::fs::write(raft.join("node.json"), "{").unwrap();
+    let (code, text) = matriarch(&["check", file.to_str().unwrap()]).await;
+    assert!(code == 1 && text.contains("node.json is damaged"), "{text}");
     clients.await_flow(&cluster).await;
     verify(&cluster, clients).await;
 }

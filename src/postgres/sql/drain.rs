@@ -57,10 +57,7 @@ impl Session {
                 let [at_work, drained, awaited]: [i64; 3] =
                     [0, 1, 2].map(|column| rows.iter().map(|row| row.get::<_, i64>(column)).sum());
                 let is_logging_in = || postmaster.is_some_and(is_login_in_progress);
-                if awaited > 0 {
-                    drain.progress = clock::now();
-                }
-                if drain.is_over(at_work, drained, is_logging_in, clock::now()) {
+                if drain.is_over([at_work, drained, awaited], is_logging_in, clock::now()) {
                     if at_work > 0 {
                         tracing::info!("aborting {at_work} transactions that did not finish in time");
                     }
@@ -95,8 +92,13 @@ impl Drain {
         }
     }
 
-    /// Whether the wait is over, given `at_work` open transactions and the notices of `drained` proxies at `now`.
-    fn is_over(&mut self, at_work: i64, drained: i64, is_logging_in: impl Fn() -> bool, now: Moment) -> bool {
+    /// Whether the wait is over, given the counts of [`BUSY_CLIENTS`] at `now`.
+    fn is_over(
+        &mut self,
+        [at_work, drained, awaited]: [i64; 3],
+        is_logging_in: impl Fn() -> bool,
+        now: Moment,
+    ) -> bool {
         if now < self.begun && self.proxies != Some(drained) {
             return false;
         }
@@ -104,8 +106,8 @@ impl Drain {
         if at_work == 0 {
             return spent >= LOGIN_WAIT_MS || !is_logging_in();
         }
-        if at_work < self.fewest {
-            (self.fewest, self.progress) = (at_work, now);
+        if at_work < self.fewest || awaited > 0 {
+            (self.fewest, self.progress) = (self.fewest.min(at_work), now);
         }
         spent >= MAX_WAIT_MS || spent >= MIN_WAIT_MS && now.since(self.progress) >= STALLED_MS
     }
@@ -130,7 +132,13 @@ mod tests {
     /// When the wait for three proxies ends, given the open transactions and the notices at each time, and when logins end.
     fn end(at_work: impl Fn(u64) -> i64, drained: impl Fn(u64) -> i64, logins_until: u64) -> Option<u64> {
         let mut drain = Drain::new(Moment(0), Some(3));
-        (0..5_000).find(|ms| drain.is_over(at_work(*ms), drained(*ms), || *ms < logins_until, Moment(*ms)))
+        (0..5_000).find(|ms| {
+            drain.is_over(
+                [at_work(*ms), drained(*ms), 0],
+                || *ms < logins_until,
+                Moment(*ms),
+            )
+        })
     }
 
     #[test]
@@ -143,6 +151,16 @@ mod tests {
             over(&|ms| 1_000 - i64::try_from(ms / 100).unwrap()),
             Some(GATE_PROPAGATION_MS + MAX_WAIT_MS)
         );
+    }
+
+    #[test]
+    fn draining_waits_while_a_proxy_reads_the_state_of_sessions() {
+        let end = |until| {
+            let mut drain = Drain::new(Moment(0), None);
+            (0..5_000).find(|ms| drain.is_over([9, 0, i64::from(*ms <= until)], || false, Moment(*ms)))
+        };
+        assert_eq!(end(900), Some(900 + STALLED_MS));
+        assert_eq!(end(9_000), Some(GATE_PROPAGATION_MS + MAX_WAIT_MS));
     }
 
     #[test]
