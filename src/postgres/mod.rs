@@ -87,6 +87,7 @@ pub use sql::drain::{AWAITED_QUERY, DRAINED_APPLICATION, SCAN_APPLICATION};
 pub use sql::measure::{Activity, ConfigurationFiles};
 pub use sql::probe::{InForce, Probe, ProbedSlot};
 pub use sql::proof::Proof;
+pub use sql::routes::DISABLE_TIMEOUTS;
 pub(crate) use sql::routes::connect_as;
 pub use sql::session::Session;
 pub use upgrade::{

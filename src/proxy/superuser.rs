@@ -14,7 +14,7 @@ use super::stream::is_local;
 use crate::clock;
 use crate::cluster::{Endpoint, Epoch, Moment};
 use crate::config::MoveSessions;
-use crate::postgres::{SCAN_APPLICATION, connect_as};
+use crate::postgres::{DISABLE_TIMEOUTS, SCAN_APPLICATION, connect_as};
 use crate::tls::client::{Verification, client_config};
 use matriarch_raft::{Awaited, Latest};
 use sha2::{Digest, Sha256};
@@ -176,6 +176,14 @@ impl SuperuserConnections {
                 async || match self::scan(proxy, scan, !scan.is_old_primary).await {
                     // The query is expensive, so a failure is a result too.
                     Err(ScanError::Failed) => Ok(Arc::new(unread_effects())),
+                    Err(ScanError::Rejected) => {
+                        let mut unknown = Effects::default();
+                        unknown.add(
+                            "an object that could not be read because the proxy's login was rejected",
+                            None,
+                        );
+                        Ok(Arc::new(unknown))
+                    }
                     scanned => scanned.map(Arc::new),
                 },
             );
@@ -284,6 +292,8 @@ pub(crate) fn prepare_switchover(proxy: &Arc<ProxyState>, startup: &[u8]) -> Opt
 pub(crate) enum ScanError {
     /// No server accepted the connection.
     Unreachable,
+    /// Every server rejected the login. Sessions should not wait for that to change.
+    Rejected,
     /// The query has failed or timed out, or there are too many objects.
     Failed,
 }
@@ -308,6 +318,7 @@ pub(crate) async fn scan(
         .clone()
         .ok_or(ScanError::Unreachable)?;
     let system = proxy.routes.latest().system_id;
+    let mut is_rejected = true;
     for server in [Some(&scan.server), None] {
         let key = (scan.server.clone(), scan.database.clone());
         let prepared = lock(&proxy.superuser.expected)
@@ -319,7 +330,9 @@ pub(crate) async fn scan(
                 None => connect(&asker, server, &scan.database, SCAN_APPLICATION, system).await,
             }
         };
-        let Ok(Ok(client)) = tokio::time::timeout(TIMEOUT, connecting).await else {
+        let connected = tokio::time::timeout(TIMEOUT, connecting).await;
+        is_rejected &= matches!(connected, Ok(Err(Failure::Refused)));
+        let Ok(Ok(client)) = connected else {
             continue;
         };
         // A standby may not have replayed the creation of an object yet.
@@ -349,7 +362,11 @@ pub(crate) async fn scan(
         }
         return Ok(effects);
     }
-    Err(ScanError::Unreachable)
+    Err(if is_rejected {
+        ScanError::Rejected
+    } else {
+        ScanError::Unreachable
+    })
 }
 
 /// Reads and judges the objects of the connection's database; `None` if that fails or there are too many.
@@ -437,6 +454,7 @@ async fn connect(
     if system.is_some_and(|system| system != found.cast_unsigned()) {
         return Err(Failure::Refused);
     }
+    client.batch_execute(DISABLE_TIMEOUTS).await?;
     Ok(client)
 }
 

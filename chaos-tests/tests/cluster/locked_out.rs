@@ -8,12 +8,25 @@ use nix::sys::signal::Signal;
 const CONNECTIONS: &str = "SELECT count(*) >= 3 FROM pg_stat_activity WHERE application_name = 'matriarch'";
 
 /// From now on every log-in of its daemon is refused.
-fn lock_out(node: &Node) {
+pub(crate) async fn lock_out(cluster: &TestCluster, node: &Node) {
+    cluster
+        .until("a daemon's connections", RETURN_S, async || {
+            node.postgres.sql(CONNECTIONS).await.as_deref() == Ok("t")
+        })
+        .await;
     let known = "username: postgres\n      password: ";
     let text = std::fs::read_to_string(node.file()).unwrap();
     assert!(text.contains(known), "{text}");
     std::fs::write(node.file(), text.replace(known, &format!("{known}not-"))).unwrap();
     processes::send(node.daemon_pid(), Signal::SIGHUP);
+    cluster
+        .until("an alarm", RETURN_S, async || {
+            let metrics = node.rest.get("/metrics").await.unwrap_or_default().1;
+            let refused =
+                |line: &str| line.starts_with("matriarch_postgres_login_refused{") && line.ends_with(" 1");
+            metrics.lines().any(refused)
+        })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -22,21 +35,7 @@ async fn failover_works_while_postgresql_refuses_new_logins() {
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;
     for node in &cluster.nodes {
-        cluster
-            .until("a daemon's connections", RETURN_S, async || {
-                node.postgres.sql(CONNECTIONS).await.as_deref() == Ok("t")
-            })
-            .await;
-        lock_out(node);
-        cluster
-            .until("an alarm", RETURN_S, async || {
-                let metrics = node.rest.get("/metrics").await.unwrap_or_default().1;
-                let refused = |line: &str| {
-                    line.starts_with("matriarch_postgres_login_refused{") && line.ends_with(" 1")
-                };
-                metrics.lines().any(refused)
-            })
-            .await;
+        lock_out(&cluster, node).await;
     }
     let explained = cluster.nodes[old]
         .rest

@@ -99,6 +99,36 @@ async fn tenant_session(primary: &Node, node: &Node) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changes_to_the_superuser_neither_cancel_a_switchover_nor_hold_its_clients() {
+    const OWN: &str = "SELECT string_agg(pid::text, ' ' ORDER BY pid) FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
+    let cluster = TestCluster::grown(3, options(None, Some("quorum"))).await;
+    let old = cluster.await_whole(RETURN_S).await;
+    let (new, primary) = (cluster.others(old)[0], &cluster.nodes[old].postgres);
+    listening(&cluster).await;
+    if primary.sql("SHOW idle_session_timeout").await.is_ok() {
+        let change = "ALTER ROLE postgres SET idle_session_timeout = 1000; \
+             SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE application_name LIKE 'matriarch%'";
+        primary.sql(change).await.unwrap();
+        listening(&cluster).await;
+        let before = primary.sql(OWN).await.unwrap();
+        primary.sql("SELECT pg_sleep(2)").await.unwrap();
+        assert_eq!(primary.sql(OWN).await.unwrap(), before);
+        primary.sql("ALTER ROLE postgres RESET ALL").await.unwrap();
+    }
+    primary.sql("CREATE ROLE app LOGIN PASSWORD 'app'").await.unwrap();
+    let mut config = through(&cluster.nodes[new]);
+    let (client, connection) = config.user("app").password("app").connect(NoTls).await.unwrap();
+    tokio::spawn(connection);
+    for node in &cluster.nodes {
+        crate::locked_out::lock_out(&cluster, node).await;
+    }
+    cluster.switch_over(old, new).await;
+    // `hold_timeout` is 30 s.
+    let answer = tokio::time::timeout(Duration::from_secs(8), client.batch_execute("SELECT")).await;
+    assert!(answer.is_ok(), "the session is neither moved nor ended");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_sessions_survive_switchover_and_failover() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut cluster = TestCluster::grown(3, options(Some(file.path()), None)).await;

@@ -23,6 +23,11 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 const SETTINGS: &str = "-c role=none -c search_path=pg_catalog -c statement_timeout=0 -c lock_timeout=0 -c default_transaction_read_only=off \
     -c default_transaction_isolation=read\\ committed -c idle_in_transaction_session_timeout=0 -c local_preload_libraries=";
 
+/// Disables the timeouts that older servers do not know, and would reject at login.
+pub const DISABLE_TIMEOUTS: &str = "SELECT pg_catalog.set_config('idle_session_timeout', '0', false) \
+    WHERE pg_catalog.current_setting('idle_session_timeout', true) <> '0'; \
+    SELECT pg_catalog.set_config('transaction_timeout', '0', false) WHERE pg_catalog.current_setting('transaction_timeout', true) <> '0'";
+
 /// A way to connect to the local server.
 #[derive(Clone)]
 pub(super) struct Route {
@@ -75,7 +80,7 @@ impl Route {
             other_server: true,
             code: None,
         };
-        let connection = if let Some(socket) = &self.socket {
+        let (connection, is_verified) = if let Some(socket) = &self.socket {
             let stream = connect_as(socket, self.owner)
                 .await
                 .map_err(|why| why.to_string())?;
@@ -84,15 +89,15 @@ impl Route {
                 return Err(refusal(&OtherServer(listener)));
             }
             let connection = Connection::spawn(self.config.connect_raw(stream, NoTls).await?);
-            if listener.is_some() {
-                return Ok(connection);
-            }
-            connection
+            (connection, listener.is_some())
         } else {
-            Box::pin(self.connect_tcp()).await?
+            (Box::pin(self.connect_tcp()).await?, false)
         };
-        let proof = identity::verify_server(&connection, postmaster, data_dir).await;
-        proof.map_err(|other_server| refusal(&other_server))?;
+        if !is_verified {
+            let proof = identity::verify_server(&connection, postmaster, data_dir).await;
+            proof.map_err(|other_server| refusal(&other_server))?;
+        }
+        connection.batch_execute(DISABLE_TIMEOUTS).await?;
         Ok(connection)
     }
 

@@ -45,13 +45,6 @@ impl SpareConnections {
     }
 }
 
-/// Disables `idle_session_timeout` for this connection; PostgreSQL 13 does not know the setting.
-async fn disable_idle_timeout(live: &OpenConnection) -> Result<(), PostgresError> {
-    const STAY: &str = "SELECT pg_catalog.set_config(name, '0', false) FROM pg_catalog.pg_settings \
-         WHERE name = 'idle_session_timeout'";
-    live.client.run("disable idle_session_timeout", STAY).await
-}
-
 impl Connections {
     fn with_spares<T>(&self, work: impl FnOnce(&mut SpareConnections) -> T) -> T {
         work(&mut self.spares.lock().unwrap_or_else(PoisonError::into_inner))
@@ -107,13 +100,6 @@ impl Connections {
         loop {
             match with_timeout("logging in", STATEMENT_TIMEOUT, self.log_in()).await {
                 Ok(live) => {
-                    // If the setting fails, the server may close the connection; the next call replaces it.
-                    let _ = with_timeout(
-                        "disabling idle_session_timeout",
-                        STATEMENT_TIMEOUT,
-                        disable_idle_timeout(&live),
-                    )
-                    .await;
                     if self.with_spares(|spares| spares.add(live.client)) {
                         return;
                     }

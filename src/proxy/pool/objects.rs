@@ -63,7 +63,7 @@ impl Objects {
                 effects
             }
             (Err(ScanError::Failed), _) => superuser::unread_effects(),
-            (Err(ScanError::Unreachable), _) => return None,
+            (Err(ScanError::Unreachable | ScanError::Rejected), _) => return None,
         };
         if effects.is_hidden() && pins_unknown {
             proxy.note_once(format!(
