@@ -332,8 +332,9 @@ fn bootstrap_under_way(view: &View<'_>) -> Option<Verdict> {
     }
     let over = view.failover_at();
     (view.now < over).then(|| {
-        Verdict::Wait(format!(
-            "{name} became unreachable while creating the database cluster"
-        ))
+        Verdict::Wait(match view.fresh(name) {
+            Some(_) => format!("waiting for {name} to begin"),
+            None => format!("{name} became unreachable while creating the database cluster"),
+        })
     })
 }

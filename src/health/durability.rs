@@ -229,6 +229,7 @@ pub(super) fn summary(evidence: &Evidence<'_>) -> String {
     let state = &evidence.facts.state;
     match state.sync.current() {
         _ if state.primacy.is_standby() => "not applicable: a standby cluster accepts no writes".to_owned(),
+        None if state.system_id.is_none() => "unknown until the database cluster has been created".to_owned(),
         None => "asynchronous replication: a failover can lose the latest commits".to_owned(),
         Some(quorum) if quorum.is_blocked() => "no commit is acknowledged until a standby streams".to_owned(),
         Some(quorum) if quorum.count == 0 => format!("commits are acknowledged by {} alone", quorum.primary),
