@@ -20,7 +20,7 @@ use crate::certificates::{CertificateWatch, Changes};
 use crate::clock;
 use crate::cluster::{Facts, Report, Settings, State};
 use crate::config::{Config, PostgresConfig, RaftConfig, Renewal};
-use crate::guard::{Guard, GuardError, GuardOptions};
+use crate::guard::{Guard, GuardError, GuardOptions, Signal};
 use crate::leader::{self, ClusterRequests, ForwardedRequests, MemberReports, PeerService};
 use crate::log::Logging;
 use crate::node::core::{LeaderAnswer, Unfit};
@@ -34,7 +34,7 @@ use crate::node::reporter::Reporter;
 use crate::node::vip_lease::VipLease;
 use crate::node::{Driver, LoopExit, NodeError, NodeParts, PostgresOps, failsafe};
 use crate::notify;
-use crate::postgres::{PostgresError, only_root_can_change};
+use crate::postgres::{Postgres, PostgresError, only_root_can_change};
 use crate::proxy::ProxySupervisor;
 use crate::sys;
 use crate::vip;
@@ -50,6 +50,9 @@ use tokio::task::JoinHandle;
 
 /// Time that the REST API gets to finish open responses.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(2);
+/// How long a primary may run while its guard does not answer a starting daemon. With systemd's restart delay, this ends before the
+/// default lease does.
+const GUARD_SILENCE: Duration = Duration::from_millis(800);
 /// Time that the proxy gets to end its sessions and exit.
 const PROXY_DEADLINE: Duration = Duration::from_secs(8);
 
@@ -241,7 +244,17 @@ async fn attach_guard(
         data_dir: Some(section.data_dir.clone()),
         exe: binary()?,
     };
-    let guard = Guard::attach(options).await?;
+    let mut attaching = std::pin::pin!(Guard::attach(options));
+    let guard = match tokio::time::timeout(GUARD_SILENCE, &mut attaching).await {
+        Ok(attached) => attached,
+        // A server that has not been adopted yet holds no lease.
+        Err(_) if ledger.is_newcomer() => attaching.await,
+        Err(_) => {
+            let postgres = PostgresOps::check(config, section)?;
+            let _ = tokio::task::spawn_blocking(move || kill_unguarded(&postgres)).await;
+            attaching.await
+        }
+    }?;
     // A running PostgreSQL is adopted if this node never belonged to a cluster; otherwise a guard that died has left it, and
     // it is stopped.
     let state = guard.watch().latest();
@@ -256,6 +269,26 @@ async fn attach_guard(
         }
     }
     Ok(Some(guard))
+}
+
+/// Kills PostgreSQL unless it is known to be a standby; blocking. A guard that does not answer may not enforce the lease either.
+fn kill_unguarded(postgres: &Postgres) {
+    if postgres
+        .data()
+        .control()
+        .is_ok_and(|control| control.state == "in archive recovery")
+    {
+        return;
+    }
+    // The second scan finds a process that was forked during the first.
+    let kill = || crate::guard::signal_all(postgres.data_dir().to_owned(), Signal::SIGKILL);
+    match kill().and_then(|found| kill().map(|_| found)) {
+        Ok(0) => {}
+        Ok(_) => tracing::error!("the guard process is unresponsive; PostgreSQL was killed without it"),
+        Err(why) => tracing::error!(
+            "the guard process is unresponsive, and PostgreSQL may still accept writes: {why}. Hint: stop PostgreSQL manually"
+        ),
+    }
 }
 
 /// Adopts the PostgreSQL that runs in the data directory, without a restart. The ledger records that first: a restarted

@@ -204,3 +204,30 @@ async fn the_daemon_stops_postgresql_itself_when_the_guard_is_stalled() {
     cluster.await_streaming(old, RETURN_S).await;
     crowd.judge(&cluster).await.0.demand_sound();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_starting_daemon_kills_a_primary_whose_guard_is_frozen_and_spares_a_standby() {
+    let mut cluster = TestCluster::three().await;
+    let primary = cluster.await_whole(RETURN_S).await;
+    for node in [cluster.others(primary)[0], primary] {
+        let guard = cluster.nodes[node].guard_pid().expect("a guard runs");
+        processes::freeze(guard);
+        cluster.nodes[node].kill_daemon();
+        cluster.nodes[node].start();
+        let daemon = cluster.nodes[node].daemon_pid();
+        cluster
+            .until("the daemon's exit", 60, async || !processes::is_alive(daemon))
+            .await;
+        // Its last threads may still be exiting.
+        while cluster.nodes[node].exit().is_none() {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(
+            cluster.nodes[node].postgres.processes().is_empty(),
+            node == primary
+        );
+        processes::thaw(guard);
+        cluster.nodes[node].start();
+        cluster.await_streaming(node, RETURN_S).await;
+    }
+}
