@@ -381,7 +381,7 @@ impl OldConnection {
             tokio::select! {
                 biased;
                 _ = routes.when(|routes| routes.epoch != scan.epoch || routes.rw.is_some()) => None,
-                effects = proxy.superuser.effects(proxy, &scan) => effects,
+                effects = proxy.superuser.effects(proxy, &scan) => effects.ok(),
             }
         };
         let ((), effects) = tokio::join!(self.correct(session), effects);
@@ -447,7 +447,7 @@ async fn is_allowed(
         database: database.to_owned(),
         is_old_primary: false,
     };
-    let effects = proxy.superuser.effects(proxy, &scan).await.ok_or(None)?;
+    let effects = proxy.superuser.effects(proxy, &scan).await?;
     effects.allow(session).map_err(|why| {
         let object = effects.object().escape_debug();
         proxy.note_once(format!(
@@ -531,7 +531,7 @@ async fn has_same_settings(
     session: &MovingSession,
 ) -> Result<(), Option<LoginError>> {
     let (now, then) = (
-        session.profile_at(proxy, endpoint).await.ok_or(None)?,
+        session.profile_at(proxy, endpoint).await?,
         session.identity.profile,
     );
     if (now.settings, now.tuning) != (then.settings, then.tuning) {
@@ -541,16 +541,21 @@ async fn has_same_settings(
 }
 
 impl MovingSession {
-    /// What a log-in at this server gets now; `None` if that cannot be read.
-    pub(super) async fn profile_at(&self, proxy: &ProxyState, endpoint: &Endpoint) -> Option<Profile> {
-        let (user, database) = server::identity(self.state.startup())?;
-        Some(
-            proxy
+    /// What a log-in at this server gets now; `Err(None)` if that cannot be read yet.
+    pub(super) async fn profile_at(
+        &self,
+        proxy: &ProxyState,
+        endpoint: &Endpoint,
+    ) -> Result<Profile, Option<LoginError>> {
+        let (user, database) = server::identity(self.state.startup()).ok_or(None)?;
+        match proxy.superuser.role(proxy, endpoint, user, database).await {
+            Some(role) => Ok(role.profile),
+            None => Err(proxy
                 .superuser
-                .role(proxy, endpoint, user, database)
-                .await?
-                .profile,
-        )
+                .is_rejected(endpoint)
+                .await
+                .then_some(LoginError::ProxyRejected)),
+        }
     }
 }
 

@@ -3,7 +3,7 @@ SELECT role.rolpassword, coalesce(role.rolsuper, false),
     concat(defaults.settings, (
         -- The server's settings that change query results and are not reported.
         SELECT string_agg(current_setting(name), ' ')
-        FROM unnest(ARRAY['bytea_output', 'extra_float_digits', 'default_transaction_isolation', 'default_text_search_config',
+        FROM unnest(ARRAY['bytea_output', 'extra_float_digits', 'default_text_search_config',
             'lc_monetary', 'lc_numeric', 'lc_time', 'session_replication_role', 'timezone_abbreviations', 'transform_null_equals',
             'xmlbinary', 'xmloption']) AS name)),
     defaults.tuning,

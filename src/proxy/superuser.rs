@@ -8,7 +8,7 @@
 use super::auth_filter::{AuthFilter, AuthFilterTls};
 use super::messages::ProxyRole;
 use super::server;
-use super::session::{Effects, Stored, Verifier};
+use super::session::{Effects, LoginError, Stored, Verifier};
 use super::state::{ProxyState, lock};
 use super::stream::is_local;
 use crate::clock;
@@ -93,6 +93,8 @@ enum State {
     Open(Connection),
     /// The last attempt failed; the next one is made at this time or later.
     Closed(Moment),
+    /// The same after the server has rejected the login.
+    Rejected(Moment),
 }
 
 /// A scan of the objects of one database.
@@ -122,6 +124,11 @@ impl SuperuserConnections {
     /// The connection to this server.
     pub(crate) async fn to(&self, proxy: &ProxyState, server: &Endpoint) -> Option<Arc<Client>> {
         Some(self.connection(proxy, Some(server)).await?.client)
+    }
+
+    /// Whether this server has rejected the last login.
+    pub(crate) async fn is_rejected(&self, server: &Endpoint) -> bool {
+        matches!(*self.state(Some(server)).lock().await, State::Rejected(_))
     }
 
     /// Reads a role from this server or, if that fails, from the local one.
@@ -162,9 +169,8 @@ impl SuperuserConnections {
         None
     }
 
-    /// What the objects of a database can leave in a session; `None` if no server can be reached. Sessions that are moved
-    /// together share one scan.
-    pub(crate) async fn effects(&self, proxy: &ProxyState, scan: &Scan) -> Option<Arc<Effects>> {
+    /// What the objects of a database can leave in a session. Sessions that are moved together share one scan.
+    pub(crate) async fn effects(&self, proxy: &ProxyState, scan: &Scan) -> Result<Arc<Effects>, ScanError> {
         let cell = {
             let (mut all, now) = (lock(&self.scans), clock::now());
             all.retain(|_, (begun, _)| now.since(*begun) < SCAN_VALID_MS);
@@ -176,18 +182,10 @@ impl SuperuserConnections {
                 async || match self::scan(proxy, scan, !scan.is_old_primary).await {
                     // The query is expensive, so a failure is a result too.
                     Err(ScanError::Failed) => Ok(Arc::new(unread_effects())),
-                    Err(ScanError::Rejected) => {
-                        let mut unknown = Effects::default();
-                        unknown.add(
-                            "an object that could not be read because the proxy's login was rejected",
-                            None,
-                        );
-                        Ok(Arc::new(unknown))
-                    }
                     scanned => scanned.map(Arc::new),
                 },
             );
-        scanning.await.ok().cloned()
+        scanning.await.cloned()
     }
 
     /// Removes a failed connection, unless it has already been replaced.
@@ -208,7 +206,7 @@ impl SuperuserConnections {
         let mut state = state.lock().await;
         match &*state {
             State::Open(connection) if !connection.client.is_closed() => return Some(connection.clone()),
-            State::Closed(until) if clock::now() < *until => return None,
+            State::Closed(until) | State::Rejected(until) if clock::now() < *until => return None,
             _ => {}
         }
         let asker = proxy.options.latest().asker.clone()?;
@@ -232,7 +230,7 @@ impl SuperuserConnections {
         let connected = tokio::time::timeout(TIMEOUT, connecting).await;
         *state = match connected.unwrap_or(Err(Failure::Network)) {
             Ok(connection) => State::Open(connection),
-            Err(Failure::Refused) => State::Closed(begun.plus(RETRY_REFUSED_MS)),
+            Err(Failure::Refused) => State::Rejected(begun.plus(RETRY_REFUSED_MS)),
             Err(Failure::Network) => State::Closed(clock::now().plus(clock::now().since(begun))),
         };
         match &*state {
@@ -292,10 +290,17 @@ pub(crate) fn prepare_switchover(proxy: &Arc<ProxyState>, startup: &[u8]) -> Opt
 pub(crate) enum ScanError {
     /// No server accepted the connection.
     Unreachable,
-    /// Every server rejected the login. Sessions should not wait for that to change.
+    /// The server rejected the login, and the local one could not answer instead.
     Rejected,
     /// The query has failed or timed out, or there are too many objects.
     Failed,
+}
+
+impl From<ScanError> for Option<LoginError> {
+    /// `None` if a session should wait for another attempt.
+    fn from(error: ScanError) -> Self {
+        matches!(error, ScanError::Rejected).then_some(LoginError::ProxyRejected)
+    }
 }
 
 /// The effects of objects that could not be read.
@@ -318,7 +323,7 @@ pub(crate) async fn scan(
         .clone()
         .ok_or(ScanError::Unreachable)?;
     let system = proxy.routes.latest().system_id;
-    let mut is_rejected = true;
+    let mut is_rejected = false;
     for server in [Some(&scan.server), None] {
         let key = (scan.server.clone(), scan.database.clone());
         let prepared = lock(&proxy.superuser.expected)
@@ -331,7 +336,7 @@ pub(crate) async fn scan(
             }
         };
         let connected = tokio::time::timeout(TIMEOUT, connecting).await;
-        is_rejected &= matches!(connected, Ok(Err(Failure::Refused)));
+        is_rejected |= server.is_some() && matches!(connected, Ok(Err(Failure::Refused)));
         let Ok(Ok(client)) = connected else {
             continue;
         };
@@ -440,8 +445,8 @@ async fn connect(
         .dbname(database)
         .application_name(application)
         // Users who can create functions in a database must not be able to have them run by us.
-        .options("-c search_path=pg_catalog -c statement_timeout=2000 -c jit=off -c local_preload_libraries= -c standard_conforming_strings=on \
-            -c default_transaction_isolation=read\\ committed");
+        .options("-c role=none -c search_path=pg_catalog -c statement_timeout=2000 -c jit=off -c local_preload_libraries= \
+            -c lock_timeout=0 -c standard_conforming_strings=on -c default_transaction_isolation=read\\ committed");
     if let Some(password) = &asker.password {
         config.password(password);
     }

@@ -100,8 +100,15 @@ async fn tenant_session(primary: &Node, node: &Node) -> Client {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changes_to_the_superuser_neither_cancel_a_switchover_nor_hold_its_clients() {
+    for pool_mode in ["session", "transaction"] {
+        let mut options = options(None, Some("quorum"));
+        options.sections += &format!("  pool_mode: {pool_mode}\n");
+        change_the_superuser(TestCluster::grown(3, options).await).await;
+    }
+}
+
+async fn change_the_superuser(cluster: TestCluster) {
     const OWN: &str = "SELECT string_agg(pid::text, ' ' ORDER BY pid) FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
-    let cluster = TestCluster::grown(3, options(None, Some("quorum"))).await;
     let old = cluster.await_whole(RETURN_S).await;
     let (new, primary) = (cluster.others(old)[0], &cluster.nodes[old].postgres);
     listening(&cluster).await;

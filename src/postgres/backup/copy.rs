@@ -58,7 +58,7 @@ const SETTINGS: [(&str, &str); 12] = [
     ("restart_after_crash", "off"),
 ];
 /// Overrides what roles and databases set. As a replica, the session fires no event triggers.
-const SESSION: &str = "-c role=none -c statement_timeout=0 -c lock_timeout=0 -c default_transaction_read_only=off -c session_replication_role=replica -c search_path=pg_catalog -c local_preload_libraries=";
+const SESSION: &str = "-c role=none -c default_transaction_read_only=off -c session_replication_role=replica -c search_path=pg_catalog -c local_preload_libraries=";
 const CHECK_INDEXES: &str = "SELECT bt_index_check(c.oid) FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid JOIN pg_am a ON a.oid = c.relam \
     WHERE a.amname = 'btree' AND c.relkind = 'i' AND c.relpersistence = 'p' AND i.indisvalid AND i.indisready";
 /// amcheck reads tables since PostgreSQL 14.
@@ -406,13 +406,7 @@ impl BackupCopy {
             .host_path(&self.socket_dir)
             .port(self.port)
             .user(&self.repository.postgres.setup().superuser.username);
-        let more: String = [
-            (14, " -c idle_session_timeout=0"),
-            (17, " -c transaction_timeout=0"),
-        ]
-        .into_iter()
-        .filter_map(|(since, option)| (self.repository.postgres.version().major >= since).then_some(option))
-        .collect();
+        let more = self.repository.postgres.version().without_timeouts();
         config
             .dbname(database)
             // A copy from the time of an upgrade has a frozen schema for all other names.

@@ -173,9 +173,10 @@ impl Repository {
         let program = self
             .command(name, deadline)
             .arg(format!("--pg1-socket-path={socket}"));
-        Ok(program
-            .env("PGPASSWORD", password)
-            .env("PGOPTIONS", "-c statement_timeout=0"))
+        Ok(program.env("PGPASSWORD", password).env(
+            "PGOPTIONS",
+            format!("-c role=none{}", self.postgres.version().without_timeouts()),
+        ))
     }
 
     /// Runs a command and passes on each line of its output.

@@ -136,7 +136,10 @@ impl Rewind<'_> {
     }
 
     async fn pg_rewind(&self, dir: &Path) -> Result<(), (PostgresError, bool)> {
-        let program = Program::new("pg_rewind", DEADLINE).arg("-D").arg(dir);
+        let program = Program::new("pg_rewind", DEADLINE)
+            .arg("-D")
+            .arg(dir)
+            .env("PGOPTIONS", self.postgres.version().without_timeouts());
         let setup = self.postgres.setup();
         let program = setup
             .with_connection(program, "--source-server", Remote::Rewind, self.from)

@@ -15,7 +15,7 @@ use crate::proxy::session::{
 };
 use crate::proxy::state::{ProxyState, SessionSignal};
 use crate::proxy::stream::Stream;
-use crate::proxy::superuser::{Profile, Scan};
+use crate::proxy::superuser::{Profile, Scan, ScanError};
 use matriarch_raft::{Awaited, Latest};
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
@@ -83,9 +83,9 @@ impl Membership {
         proxy: &ProxyState,
         options: PoolOptions,
         is_old_primary: bool,
-    ) -> Option<Arc<Effects>> {
+    ) -> Result<Arc<Effects>, ScanError> {
         if let Some(effects) = self.objects.recent(self.scan.epoch, 1) {
-            return Some(effects);
+            return Ok(effects);
         }
         let scan = Scan {
             is_old_primary,
@@ -134,7 +134,7 @@ impl Inspection {
                 None
             }
         };
-        let (early, Some(effects)) = tokio::join!(early, effects) else {
+        let (early, Ok(effects)) = tokio::join!(early, effects) else {
             return Finding::Unknown;
         };
         let has_new_names = effects.add_names_to(&mut session);
@@ -265,8 +265,9 @@ impl Acquisition {
     async fn attempt(&mut self, proxy: &Arc<ProxyState>) -> Result<Option<Acquired>, Unserved> {
         let pool = self.pool.clone();
         if self.is_unverified {
-            let Some(effects) = pool.effects(proxy, self.options, false).await else {
-                return Ok(None);
+            let effects = match pool.effects(proxy, self.options, false).await {
+                Ok(effects) => effects,
+                Err(why) => return Option::from(why).map_or(Ok(None), |why| Err(Unserved::Login(why))),
             };
             effects
                 .allow(&self.session.state)
@@ -318,7 +319,7 @@ impl Acquisition {
     async fn open(&mut self, proxy: &Arc<ProxyState>) -> Result<(Stream, BackendState), Option<LoginError>> {
         let pool = self.pool.clone();
         let endpoint = &pool.scan.server;
-        let before = self.session.profile_at(proxy, endpoint).await.ok_or(None)?;
+        let before = self.session.profile_at(proxy, endpoint).await?;
         // After a change of the password, only a successful log-in admits the session to another pool.
         if before.password == self.session.identity.profile.password {
             self.follow(proxy, before)?;
@@ -327,7 +328,7 @@ impl Acquisition {
             .await?
             .finish()
             .await?;
-        let after = self.session.profile_at(proxy, endpoint).await;
+        let after = self.session.profile_at(proxy, endpoint).await.ok();
         self.follow(proxy, after.filter(|after| *after == before).ok_or(None)?)?;
         Ok(opened)
     }

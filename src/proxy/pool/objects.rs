@@ -38,20 +38,20 @@ impl Objects {
             .then(|| last.effects.clone())
     }
 
-    /// The current effects; `None` if the server cannot be reached.
+    /// The current effects.
     pub(super) async fn effects(
         &self,
         proxy: &ProxyState,
         scan: &Scan,
         pins_unknown: bool,
-    ) -> Option<Arc<Effects>> {
+    ) -> Result<Arc<Effects>, ScanError> {
         let _turn = match (proxy.pools.scanning.try_lock(), self.recent(scan.epoch, 2)) {
             (Ok(turn), _) => turn,
-            (Err(_), Some(effects)) => return Some(effects),
+            (Err(_), Some(effects)) => return Ok(effects),
             (Err(_), None) => proxy.pools.scanning.lock().await,
         };
         if let Some(effects) = self.recent(scan.epoch, 1) {
-            return Some(effects);
+            return Ok(effects);
         }
         let ((changes, last), begun) = (lock(&self.0).clone(), clock::now());
         let mut effects = match (superuser::scan(proxy, scan, false).await, last) {
@@ -63,7 +63,7 @@ impl Objects {
                 effects
             }
             (Err(ScanError::Failed), _) => superuser::unread_effects(),
-            (Err(ScanError::Unreachable | ScanError::Rejected), _) => return None,
+            (Err(why), _) => return Err(why),
         };
         if effects.is_hidden() && pins_unknown {
             proxy.note_once(format!(
@@ -85,6 +85,6 @@ impl Objects {
             at,
             interval_ms,
         });
-        Some(effects)
+        Ok(effects)
     }
 }

@@ -67,6 +67,9 @@ pub enum LoginError {
         "the configuration of the server, or that set by ALTER ROLE or ALTER DATABASE, has changed since the login"
     )]
     OtherDefaults,
+    /// The proxy cannot read the role or the objects of the database.
+    #[error("the server rejects the proxy's own login, so the session's state cannot be verified")]
+    ProxyRejected,
     /// The session has state that cannot be restored.
     #[error("{0}")]
     Fixed(Fixed),
