@@ -284,7 +284,9 @@ fn kill_unguarded(postgres: &Postgres) {
     let kill = || crate::guard::signal_all(postgres.data_dir().to_owned(), Signal::SIGKILL);
     match kill().and_then(|found| kill().map(|_| found)) {
         Ok(0) => {}
-        Ok(_) => tracing::error!("the guard process is unresponsive; PostgreSQL was killed without it"),
+        Ok(_) => {
+            tracing::error!("the guard process did not respond at startup; the daemon killed PostgreSQL")
+        }
         Err(why) => tracing::error!(
             "the guard process is unresponsive, and PostgreSQL may still accept writes: {why}. Hint: stop PostgreSQL manually"
         ),

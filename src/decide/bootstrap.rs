@@ -333,7 +333,7 @@ fn bootstrap_under_way(view: &View<'_>) -> Option<Verdict> {
     let over = view.failover_at();
     (view.now < over).then(|| {
         Verdict::Wait(match view.fresh(name) {
-            Some(_) => format!("waiting for {name} to begin"),
+            Some(_) => format!("waiting for {name} to begin creating the database cluster"),
             None => format!("{name} became unreachable while creating the database cluster"),
         })
     })
