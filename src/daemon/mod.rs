@@ -273,11 +273,7 @@ async fn attach_guard(
 
 /// Kills PostgreSQL unless it is known to be a standby; blocking. A guard that does not answer may not enforce the lease either.
 fn kill_unguarded(postgres: &Postgres) {
-    if postgres
-        .data()
-        .control()
-        .is_ok_and(|control| control.state == "in archive recovery")
-    {
+    if postgres.data().control().is_ok_and(|control| control.standby) {
         return;
     }
     // The second scan finds a process that was forked during the first.

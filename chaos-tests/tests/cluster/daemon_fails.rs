@@ -214,14 +214,15 @@ async fn a_starting_daemon_kills_a_primary_whose_guard_is_frozen_and_spares_a_st
         processes::freeze(guard);
         cluster.nodes[node].kill_daemon();
         cluster.nodes[node].start();
-        let daemon = cluster.nodes[node].daemon_pid();
-        cluster
-            .until("the daemon's exit", 60, async || !processes::is_alive(daemon))
-            .await;
-        // Its last threads may still be exiting.
-        while cluster.nodes[node].exit().is_none() {
-            tokio::task::yield_now().await;
-        }
+        let exit = async {
+            let mut polls = tokio::time::interval(std::time::Duration::from_millis(20));
+            while cluster.nodes[node].exit().is_none() {
+                polls.tick().await;
+            }
+        };
+        tokio::time::timeout(std::time::Duration::from_secs(60), exit)
+            .await
+            .expect("the daemon exits");
         assert_eq!(
             cluster.nodes[node].postgres.processes().is_empty(),
             node == primary
