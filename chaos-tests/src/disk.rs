@@ -11,7 +11,7 @@ pub fn unavailable() -> Option<String> {
     if !nix::unistd::Uid::effective().is_root() {
         return Some("small disks need root".to_owned());
     }
-    let tools = ["mkfs.ext4", "mount", "umount", "fallocate"];
+    let tools = ["mkfs.ext4", "mount", "umount", "fallocate", "fsfreeze"];
     let missing = tools
         .into_iter()
         .find(|tool| Command::new(tool).arg("--version").output().is_err());
@@ -28,6 +28,15 @@ pub fn unavailable() -> Option<String> {
 pub struct Disk {
     at: PathBuf,
     image: PathBuf,
+}
+
+/// See [`Disk::stall`].
+pub struct Stall<'a>(&'a Disk);
+
+impl Drop for Stall<'_> {
+    fn drop(&mut self) {
+        run("fsfreeze", &["--unfreeze", &text(&self.0.at)]);
+    }
 }
 
 impl Disk {
@@ -76,6 +85,12 @@ impl Disk {
     pub fn set_read_only(&self, read_only: bool) {
         let options = if read_only { "remount,ro" } else { "remount,rw" };
         run("mount", &["-o", options, &text(&self.at)]);
+    }
+
+    /// Blocks every write until the result is dropped.
+    pub fn stall(&self) -> Stall<'_> {
+        run("fsfreeze", &["--freeze", &text(&self.at)]);
+        Stall(self)
     }
 
     /// Unmounts it; no process may use it.

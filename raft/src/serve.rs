@@ -1,10 +1,13 @@
 //! Processes the requests of an authenticated peer.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use openraft::type_config::TypeConfigExt;
 use tokio::time::{Instant, timeout};
 
 use crate::fork;
@@ -17,7 +20,7 @@ use crate::propose;
 use crate::store::log::LogStore;
 use crate::types::{Entry, Raft, Snapshot, SnapshotMeta, TypeConfig, Vote, metrics};
 use crate::wire::message::{
-    AppendAnswer, AppendBytes, BallotBytes, FormationState, PieceBytes, Request, Response,
+    AppendAnswer, AppendBytes, BallotBytes, FormationState, Lane, PieceBytes, Request, Response,
 };
 use crate::wire::stored::{EntryBytes, SnapshotHead, VoteBytes};
 
@@ -25,10 +28,13 @@ use crate::wire::stored::{EntryBytes, SnapshotHead, VoteBytes};
 const WORK: Duration = Duration::from_secs(30);
 /// Size limit of a received snapshot in bytes.
 const SNAPSHOT_LIMIT: u64 = 1 << 30;
+/// How long the response to a heartbeat waits for the disk.
+const HEARTBEAT_DISK_WAIT: Duration = Duration::from_millis(10);
 
 /// The state of a connection: the peer, and the snapshot it is sending.
 pub(crate) struct Session {
     pub(crate) peer: Peer,
+    lane: Lane,
     incoming: Option<Incoming>,
 }
 
@@ -40,8 +46,12 @@ struct Incoming {
 }
 
 impl Session {
-    pub(crate) fn new(peer: Peer) -> Session {
-        Session { peer, incoming: None }
+    pub(crate) fn new(peer: Peer, lane: Lane) -> Session {
+        Session {
+            peer,
+            lane,
+            incoming: None,
+        }
     }
 
     /// Processes a request and returns the response.
@@ -105,7 +115,11 @@ impl Session {
                 if previous.is_some() || !request.entries.is_empty() {
                     self.check_history(node, raft, &request, previous)?;
                 }
-                let answer = raft.append_entries(request).await.map_err(|e| e.to_string())?;
+                let answer = match self.lane == Lane::Heartbeat && request.entries.is_empty() {
+                    true => heartbeat(raft, request).await,
+                    false => raft.append_entries(request).await,
+                };
+                let answer = answer.map_err(|e| e.to_string())?;
                 if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
                     node.heard(at);
                 }
@@ -224,6 +238,32 @@ impl Session {
             vote: (&answer.vote).into(),
         })
     }
+}
+
+/// Processes a heartbeat without waiting for entries that are still being synced.
+///
+/// openraft responds only after all earlier writes, so a stalled disk would end the leadership and with it the primary's lease. The response
+/// says only that this node has accepted the vote since the request arrived and has the previous entry. Both must be durable already.
+async fn heartbeat(
+    raft: &Raft,
+    request: AppendEntriesRequest<TypeConfig>,
+) -> Result<AppendEntriesResponse<TypeConfig>, RaftError<TypeConfig>> {
+    let (vote, previous, arrived) = (request.vote, request.prev_log_id, TypeConfig::now());
+    let mut response = pin!(raft.append_entries(request));
+    if let Ok(response) = timeout(HEARTBEAT_DISK_WAIT, &mut response).await {
+        return response;
+    }
+    let flushed = raft.watch_log_progress().get();
+    if flushed.is_some_and(|flushed| flushed.vote == vote && flushed.last_log_id >= previous)
+        && raft
+            .with_raft_state(move |state| {
+                *state.vote_ref() == vote && state.vote_last_modified() >= Some(arrived)
+            })
+            .await?
+    {
+        return Ok(AppendEntriesResponse::Success);
+    }
+    response.await
 }
 
 fn append_request(append: AppendBytes) -> Result<AppendEntriesRequest<TypeConfig>, String> {

@@ -18,6 +18,7 @@ mod clients;
 mod daemon_fails;
 mod data_dir;
 mod disk_full;
+mod disk_stall;
 mod external_dirs;
 mod external_stop;
 mod failsafe;

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use matriarch_storage::{Done, Entry, Log, Meta, Snapshot, StorageError};
+use tokio::time::Instant;
 
 use crate::model::rng::SeededRng;
 use crate::model::world::{Mutation, World};
@@ -84,6 +85,8 @@ struct State {
     waiting: VecDeque<(u64, Done)>,
     /// Number of crashes. Only a handle that was opened after the last one may read and write.
     life: u64,
+    /// No appended entry is synced before this time.
+    stalled_until: Option<Instant>,
 }
 
 impl State {
@@ -124,6 +127,11 @@ impl Disk {
         waiting
             .into_iter()
             .for_each(|(_, done)| done(Err(StorageError::Closed)));
+    }
+
+    /// Delays the sync of the entries that are appended during this time until its end.
+    pub(crate) fn stall(&self, duration: Duration) {
+        self.state().stalled_until = Some(Instant::now() + duration);
     }
 
     /// Replaces the disk by an empty one.
@@ -207,11 +215,14 @@ impl Log for Handle {
             return done(Ok(()));
         }
         state.waiting.push_back((number, done));
+        let stalled = state
+            .stalled_until
+            .map_or(Duration::ZERO, |end| end - Instant::now());
         drop(state);
         let pause = Duration::from_millis(self.world.dice().within(0, 4));
         let (disk, life) = (self.disk.clone(), self.life);
         tokio::spawn(async move {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(stalled + pause).await;
             let mut state = disk.state();
             if state.life == life {
                 let callbacks = state.sync(number);

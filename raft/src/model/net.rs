@@ -124,7 +124,7 @@ fn arrive(world: &Arc<World>, from: usize, to: usize, hello: Hello, bytes: &[u8]
     let request: Request = open(bytes).unwrap();
     let (world, served) = (world.clone(), node.clone());
     node.spawn(async move {
-        let response = Session::new(peer).serve(&served, request).await;
+        let response = Session::new(peer, hello.lane).serve(&served, request).await;
         go_back(&world, to, from, reply, Ok(response));
     });
 }

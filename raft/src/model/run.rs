@@ -28,6 +28,11 @@ pub(crate) struct Outcome {
 
 /// Performs the run of a seed. Every fourth run has five voters, the others three.
 pub(crate) fn run(seed: u64, mutation: Mutation) -> Outcome {
+    run_with(seed, mutation, play)
+}
+
+/// Like [`run`], with another script.
+pub(crate) fn run_with(seed: u64, mutation: Mutation, play: impl AsyncFnOnce(&Arc<World>)) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -126,7 +131,7 @@ fn set_cut(world: &World, from: usize, to: usize) {
 
 async fn inject_fault(world: &Arc<World>) {
     let count = world.count();
-    let what = match (world.mutation, world.dice().below(17)) {
+    let what = match (world.mutation, world.dice().below(19)) {
         // The mutation only shows if a new leader is elected while the old one may still believe that it leads.
         (Mutation::NotConfirmed, any) => 10 + any % 2 * 4,
         (_, any) => any,
@@ -183,6 +188,12 @@ async fn inject_fault(world: &Arc<World>) {
             match world.leader() {
                 Some(site) if world.dice().chance(700) => world.crash(site),
                 _ => {}
+            }
+        }
+        15 | 16 => {
+            let duration = Duration::from_millis(world.dice().within(20, 1500));
+            for site in (0..count).filter(|_| world.dice().chance(600)) {
+                world.stall(site, duration);
             }
         }
         14 => hand_over_and_cut(world).await,

@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::model::run::{Outcome, run};
+use crate::group::Group;
+use crate::model::run::{Outcome, run, run_with};
 use crate::model::world::Mutation;
 
 /// Number of runs, unless `MODEL_SEEDS` is set.
@@ -74,6 +75,32 @@ fn a_seed_replays_exactly() {
             );
         }
         assert_eq!(first.trace.len(), second.trace.len());
+    }
+}
+
+#[test]
+fn a_leadership_is_confirmed_while_any_disks_are_stalled() {
+    for stalled in 1..8 {
+        let outcome = run_with(0, Mutation::Nothing, async |world| {
+            (0..3).for_each(|site| world.start(site));
+            assert!(world.whole(Duration::from_secs(6)).await);
+            let leader = world.leader().unwrap();
+            for site in (0..3).filter(|site| stalled >> site & 1 == 1) {
+                world.stall(site, Duration::from_secs(10));
+            }
+            tokio::spawn(world.clone().client(leader));
+            let node = world.living(leader).unwrap();
+            let group = Group { node };
+            for _ in 0..100 {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                let confirmed = group.confirm_by_heartbeat().await;
+                assert!(
+                    confirmed.is_ok(),
+                    "disks {stalled:03b}, leader {leader}: {confirmed:?}"
+                );
+            }
+        });
+        assert!(outcome.broken.is_none(), "{}", describe(0, &outcome, 200));
     }
 }
 

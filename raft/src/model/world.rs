@@ -288,6 +288,13 @@ impl World {
         self.judge().forgets(site);
     }
 
+    /// Stalls the disk of a site.
+    pub(crate) fn stall(&self, site: usize, duration: Duration) {
+        self.judge()
+            .note(&format!("the disk of node{site} stalls for {duration:?}"));
+        self.sites()[site].disk.stall(duration);
+    }
+
     /// Called when a node has voted for another one.
     pub(crate) fn voted(self: &Arc<World>, site: usize) {
         if !self.trap.swap(false, Ordering::SeqCst) {

@@ -177,7 +177,7 @@ async fn handshake(node: &Arc<Node>, tcp: TcpStream) -> Result<(Session, auth::F
     };
     node.place.introduce(peer.clone());
     node.pools.reset_backoff(&peer.addr);
-    Ok((Session::new(peer), frames))
+    Ok((Session::new(peer, hello.lane), frames))
 }
 
 /// After a member closed a connection, checks whether its port still accepts one; `Group::refusing` shows the result.
