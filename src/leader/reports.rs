@@ -167,7 +167,7 @@ pub struct Evaluation {
     pub verdict: Verdict,
     /// The Raft vote under which this node led.
     pub vote: Vote,
-    /// The holder's epoch has ended and nothing is decided yet: the standbys' newest positions are needed.
+    /// The holder's epoch has ended, or is about to in a switchover, and nothing is decided yet: the standbys' newest positions are needed.
     pub wants_news: bool,
     /// The holder is silent: the leader needs to know whether its PostgreSQL still serves.
     pub holder_late: bool,
@@ -413,9 +413,13 @@ impl MemberReports {
             ((_, Verdict::Wait(_)), Some(next)) => (next.rule, Verdict::Propose(next.act, next.reason)),
             (decided, _) => decided,
         };
-        let wants_news = view
-            .ended()
-            .is_some_and(|(heard, ..)| heard.ended_at == Some(heard.at));
+        let holder = state.primacy.holder().and_then(|holder| view.fresh(holder));
+        let is_ending = state.switchover.is_some()
+            && holder.is_some_and(|heard| heard.report.postgres.as_ref().is_some_and(|it| it.reading_wal));
+        let wants_news = is_ending
+            || view
+                .ended()
+                .is_some_and(|(heard, ..)| heard.ended_at == Some(heard.at));
         let reason = match &verdict {
             Verdict::Wait(reason) | Verdict::Propose(_, reason) => reason.clone(),
         };

@@ -31,6 +31,8 @@ const OLDEST_EVERY_MS: u64 = 5_000;
 /// Time from the first answer to the first test of a new login, and the interval of further tests, ms.
 const FIRST_LOG_IN_MS: u64 = 2_000;
 const LOG_IN_EVERY_MS: u64 = 30_000;
+/// How long the shared memory of a stopped server is kept, unless another one starts; longer than a change of primary takes.
+const FREE_MEMORY_AFTER: Duration = Duration::from_secs(2);
 
 /// Reads what the server's files say beside its answer: the beginning of its newest timeline, and of its oldest WAL. A disk
 /// may hang while the server answers, so nothing waits for this.
@@ -217,7 +219,7 @@ async fn ask(session: Session) -> Result<Probe, PostgresError> {
     }
 }
 
-/// Keeps the shared memory of each postmaster until all its processes have exited, and then frees it: see [`retain_memory`].
+/// Keeps the shared memory of each postmaster until shortly after all its processes have exited, and then frees it: see [`retain_memory`].
 pub async fn free_memory_late(mut probed: watch::Receiver<Probed>, mut guard: watch::Receiver<GuardState>) {
     let mut last = None;
     while probed
@@ -230,6 +232,9 @@ pub async fn free_memory_late(mut probed: watch::Receiver<Probed>, mut guard: wa
         let _ = guard
             .when(|guard| guard.postmaster != last && (guard.clean || guard.postmaster.is_some()))
             .await;
+        // Otherwise a program that is being started to read the end of the WAL could inherit the last reference, and would have to free it.
+        let restarted = guard.when(|guard| guard.postmaster.is_some());
+        let _ = tokio::time::timeout(FREE_MEMORY_AFTER, restarted).await;
         // The runtime's threads have real-time priority, and would take a CPU from whatever continues on this machine.
         let _ = std::thread::Builder::new().spawn(move || {
             crate::sys::be_nice(19);

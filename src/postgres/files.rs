@@ -124,6 +124,12 @@ pub(crate) fn only_root_can_change(path: &Path) -> bool {
 /// Creates a file that must not exist yet, with mode 0600. It belongs to the owner from its creation where the directory's
 /// permissions allow it.
 pub(super) fn create(path: &Path, text: impl AsRef<[u8]>, owner: Option<Owner>) -> Result<(), PostgresError> {
+    create_without_sync(path, text.as_ref(), owner)?
+        .sync_all()
+        .map_err(PostgresError::file("write the file", path))
+}
+
+fn create_without_sync(path: &Path, text: &[u8], owner: Option<Owner>) -> Result<File, PostgresError> {
     let open = || {
         OpenOptions::new()
             .write(true)
@@ -132,10 +138,9 @@ pub(super) fn create(path: &Path, text: impl AsRef<[u8]>, owner: Option<Owner>) 
             .open(path)
     };
     let mut file = access(path, open).map_err(PostgresError::file("create the file", path))?;
-    file.write_all(text.as_ref())
-        .and_then(|()| file.sync_all())
+    file.write_all(text)
         .map_err(PostgresError::file("write the file", path))?;
-    chown(path, owner)
+    chown(path, owner).map(|()| file)
 }
 
 /// Replaces a file atomically and durably.
@@ -144,6 +149,18 @@ pub(super) fn replace(path: &Path, text: &str, owner: Option<Owner>) -> Result<(
     remove_file(&fresh)?;
     create(&fresh, text, owner)?;
     rename(&fresh, path)
+}
+
+/// Replaces a file atomically; after a power failure it may be incomplete.
+pub(super) fn replace_without_sync(
+    path: &Path,
+    text: &str,
+    owner: Option<Owner>,
+) -> Result<(), PostgresError> {
+    let fresh = with_suffix(path, ".matriarch-tmp");
+    remove_file(&fresh)?;
+    create_without_sync(&fresh, text.as_bytes(), owner)?;
+    access(&fresh, || fs::rename(&fresh, path)).map_err(PostgresError::file("rename it", &fresh))
 }
 
 /// Replaces a file if its text differs; returns whether it did.

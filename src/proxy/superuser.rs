@@ -341,18 +341,17 @@ pub(crate) async fn scan(
             continue;
         };
         // A standby may not have replayed the creation of an object yet.
-        if server.is_none() && !is_primary(&client).await {
+        if server.is_none() && !Recovery::of(&client).await.is_some_and(|now| now.has_ended) {
             continue;
         }
-        let promoted = async {
-            while awaits_promotion && !client.is_closed() && !is_primary(&client).await {
-                tokio::time::sleep(PROMOTION_POLL).await;
-            }
+        let early = match awaits_promotion {
+            true => tokio::time::timeout(TIMEOUT, read_during_promotion(&client)).await,
+            false => Ok(None),
         };
-        tokio::time::timeout(TIMEOUT, promoted)
-            .await
-            .map_err(|_| ScanError::Unreachable)?;
-        let read = tokio::time::timeout(2 * TIMEOUT, read_effects(&client)).await;
+        let read = match early.map_err(|_| ScanError::Unreachable)? {
+            Some(effects) => Ok(Some(effects)),
+            None => tokio::time::timeout(2 * TIMEOUT, read_effects(&client)).await,
+        };
         let failure = if client.is_closed() {
             ScanError::Unreachable
         } else {
@@ -372,6 +371,22 @@ pub(crate) async fn scan(
     } else {
         ScanError::Unreachable
     })
+}
+
+/// Waits until the server is a primary or the connection is closed. Reads the objects meanwhile, and returns the result if the server has
+/// replayed nothing since.
+async fn read_during_promotion(client: &Client) -> Option<Effects> {
+    let mut early = None;
+    while !client.is_closed() {
+        match Recovery::of(client).await {
+            Some(now) if now.has_ended => return early.filter(|(at, _)| *at == now.replayed)?.1,
+            Some(now) if now.is_caught_up && early.is_none() => {
+                early = Some((now.replayed, read_effects(client).await));
+            }
+            _ => tokio::time::sleep(PROMOTION_POLL).await,
+        }
+    }
+    None
 }
 
 /// Reads and judges the objects of the connection's database; `None` if that fails or there are too many.
@@ -423,13 +438,27 @@ impl From<tokio_postgres::Error> for Failure {
     }
 }
 
-async fn is_primary(client: &Client) -> bool {
-    let answer = tokio::time::timeout(
-        TIMEOUT,
-        client.query_typed("SELECT WHERE NOT pg_is_in_recovery()", &[]),
-    )
-    .await;
-    matches!(answer, Ok(Ok(rows)) if !rows.is_empty())
+/// The state of a server's recovery.
+struct Recovery {
+    has_ended: bool,
+    /// The end of the replayed WAL; it does not change after a promotion.
+    replayed: Option<String>,
+    /// All received WAL has been replayed.
+    is_caught_up: bool,
+}
+
+impl Recovery {
+    async fn of(client: &Client) -> Option<Self> {
+        const SQL: &str = "SELECT NOT pg_is_in_recovery(), pg_last_wal_replay_lsn()::text, \
+            (pg_last_wal_replay_lsn() >= pg_last_wal_receive_lsn()) IS TRUE";
+        let rows = tokio::time::timeout(TIMEOUT, client.query_typed(SQL, &[])).await;
+        let row = rows.ok()?.ok()?.pop()?;
+        Some(Self {
+            has_ended: row.try_get(0).ok()?,
+            replayed: row.try_get(1).ok()?,
+            is_caught_up: row.try_get(2).ok()?,
+        })
+    }
 }
 
 async fn connect(

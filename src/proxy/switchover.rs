@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The interval at which the sessions are checked after the gate was shut.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The time limit of the notice, and of withdrawing it.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(10);
 

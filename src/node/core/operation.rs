@@ -2,10 +2,11 @@
 
 use crate::cluster::{
     DataMove, Endpoint, Epoch, Failure, Fork, Incarnation, Lsn, MemberName, Moment, Promise, Revision,
-    Settings, StandbyCluster, SyncProof, Timeline, Upgrade, WalEnd,
+    Settings, StandbyCluster, SyncProof, Timeline, Upgrade, WalEnd, waits_for_standbys,
 };
+use crate::decide::sync::NOBODY;
 use crate::node::core::slots::{LogicalSlots, SlotWork};
-use crate::postgres::{ClusterHistory, DataDir, Proof, Remaining, Tablespace, Upstream, WalOnDisk};
+use crate::postgres::{ClusterHistory, DataDir, Probe, Proof, Remaining, Tablespace, Upstream, WalOnDisk};
 use crate::procedure::upgrade::duty::{TargetDuty, TargetOutcome};
 use serde::Serialize;
 use std::sync::Arc;
@@ -43,6 +44,20 @@ impl DesiredConfig {
     /// Whether commits do not wait for standbys under this configuration.
     pub(super) fn is_nameless(&self) -> bool {
         self.names.as_ref().is_none_or(String::is_empty)
+    }
+
+    /// Whether a standby may be promoted before this configuration is in force. Until then it acknowledges no commit, sends nothing to
+    /// a logical consumer, and publishes the same to other clusters.
+    pub fn may_follow_promotion(&self, standby: &Probe) -> bool {
+        let found = &standby.in_force;
+        let published = self
+            .cluster
+            .as_ref()
+            .and_then(|info| serde_json::to_string(info).ok());
+        found.names == format!("\"{NOBODY}\"")
+            && waits_for_standbys(&found.commits)
+            && standby.logical_slots.is_empty()
+            && found.cluster == published
     }
 }
 

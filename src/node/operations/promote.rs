@@ -1,10 +1,10 @@
 //! A standby becomes primary.
 //!
 //! Begins when the leader has granted an epoch and reserved a timeline. The server refuses writes until the end of its
-//! recovery, and its commits wait for the agreed standbys from the first one on. An interruption uses the epoch up: a
+//! recovery, and no commit is acknowledged without the agreed standbys. An interruption uses the epoch up: a
 //! restarted daemon goes on only with a primary that has reached the reserved timeline, and stops any other.
 
-use super::follow::received_nothing;
+use super::follow::{self, received_nothing};
 use super::start_deadline::StartDeadline;
 use super::{ASK_EVERY, Successors, fork_of, in_epoch, until};
 use crate::clock;
@@ -39,13 +39,17 @@ pub(super) async fn promote(
     let work = async {
         let archiver = Archiver::new(ops.postgres.clone(), ops.session.clone());
         archiver.prepare_promotion().await?;
-        if wanted.names.is_some() {
-            // `synchronous_standby_names` must be in force before anything can be written.
-            ops.configure(&wanted).await?;
-            ops.session.reload().await?;
-        }
         make_whole(&ops, &wanted).await?;
-        let (received, is_replayed) = verify_wal(&ops, min_lsn.unwrap_or_default())
+        let probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
+        let configure = async || match wanted.names {
+            Some(_) => follow::configure(&ops, &wanted, true).await,
+            None => Ok(()),
+        };
+        let may_overlap = wanted.may_follow_promotion(&probe);
+        if !may_overlap {
+            configure().await?;
+        }
+        let (received, is_replayed) = verify_wal(&ops, probe, min_lsn.unwrap_or_default())
             .await
             .map_err(Failure::transient)?;
         ops.postgres.wal().reserve_timelines(current, target)?;
@@ -53,16 +57,19 @@ pub(super) async fn promote(
         // are created while it ends its recovery; if that fails, they are created again afterwards.
         let server_slots = ops.session.slots();
         let meanwhile = async {
+            if may_overlap {
+                configure().await?;
+            }
             let early = server_slots.ensure(&slots).await;
             if wanted.names.is_some()
                 && let Err(why) = ops.session.prepare_proof().await
             {
                 tracing::debug!("{why}");
             }
-            early
+            Ok::<_, Failure>(early)
         };
-        let (promoted, early) = tokio::join!(end_recovery(&ops, patience, target), meanwhile);
-        promoted?;
+        ops.session.promote().await?;
+        let ((), early) = tokio::try_join!(await_promotion(&ops, patience, target), meanwhile)?;
         if early.is_err() {
             server_slots.ensure(&slots).await?;
         }
@@ -86,8 +93,7 @@ pub(super) async fn promote(
 /// Verifies that recovery will not end before `min` or at a damaged record: replay has passed both, or the WAL in between is
 /// readable, whichever is known first. Replay itself is not awaited, because a pause or a delay ends only with the promotion.
 /// Returns the end of the received WAL, and whether all of it has been replayed.
-async fn verify_wal(ops: &PostgresOps, min: Lsn) -> Result<(Lsn, bool), MissingWal> {
-    let mut probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
+async fn verify_wal(ops: &PostgresOps, mut probe: Probe, min: Lsn) -> Result<(Lsn, bool), MissingWal> {
     let (wal, received) = (ops.postgres.wal(), probe.received.unwrap_or_default());
     // A server that has not streamed since its start has no receive position.
     let end = |probe: &Probe| probe.received.max(probe.replayed).unwrap_or_default();
@@ -133,12 +139,11 @@ pub(super) async fn resume(
     Ok(OperationResult::Promoted(epoch, fork_of(ops, timeline).await))
 }
 
-async fn end_recovery(
+async fn await_promotion(
     ops: &PostgresOps,
     mut patience: StartDeadline,
     target: Timeline,
 ) -> Result<(), Failure> {
-    ops.session.promote().await?;
     let probe = until(ops, &mut patience, "the end of recovery", |probe| {
         !probe.in_recovery
     })
@@ -163,8 +168,7 @@ async fn make_whole(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), Fai
         upstream: None,
         ..wanted.clone()
     };
-    ops.configure(&alone).await?;
-    ops.session.reload().await?;
+    follow::configure(ops, &alone, true).await?;
     received_nothing(ops, clock::now().plus(STREAM_END_MS)).await?;
     ops.remove_half_segments().await
 }

@@ -225,6 +225,8 @@ pub(super) async fn prepare(ops: &PostgresOps, before: Before) -> Result<(), Fai
         Before::Restart => {}
         Before::Restore(epoch) => Box::pin(super::restore::prepare(ops, epoch)).await?,
         Before::Switchover(_, to) => {
+            // The shutdown would wait for their backends to exit.
+            ops.session.connections.close_spares();
             if let Err(why) = ops.session.await_stream(&to).await {
                 // Whether it has received all WAL is checked after this server has stopped, as always.
                 tracing::warn!("{to} is not streaming: {why}");

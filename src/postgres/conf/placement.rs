@@ -50,7 +50,12 @@ impl ConfFiles {
         for name in FILES {
             if let Some(text) = files::read(&self.postgres.setup().config_dir.join(name))? {
                 let kept = self.postgres.data_dir().join(format!("{name}.backup"));
-                files::replace_changed(&kept, &text, self.postgres.owner())?;
+                if name != "postgresql.conf" {
+                    files::replace_changed(&kept, &text, self.postgres.owner())?;
+                } else if files::read(&kept)?.as_ref() != Some(&text) {
+                    // It changes in every failover, and is never restored.
+                    files::replace_without_sync(&kept, &text, self.postgres.owner())?;
+                }
             }
         }
         Ok(())

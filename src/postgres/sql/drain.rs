@@ -22,7 +22,7 @@ const MAX_WAIT_MS: u64 = 2_000;
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How long logins are awaited, in milliseconds; a client that takes longer may be slow or no PostgreSQL client.
 const LOGIN_WAIT_MS: u64 = 100;
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The `application_name` with which a proxy reads what it must ask the old primary about its sessions.
 pub const SCAN_APPLICATION: &str = "matriarch proxy scan";

@@ -113,6 +113,15 @@ impl Connections {
         }
     }
 
+    /// Closes the spare connections until they are next renewed, unless logins are being rejected.
+    pub fn close_spares(&self) {
+        self.with_spares(|spares| {
+            if spares.refused.is_none() {
+                *spares = SpareConnections::default();
+            }
+        });
+    }
+
     /// Opens a new connection and records whether the server rejects the login.
     pub(super) async fn log_in(&self) -> Result<OpenConnection, PostgresError> {
         let answer = self.connect_new().await;
