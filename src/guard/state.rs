@@ -146,7 +146,9 @@ pub enum GuardError {
     #[error("lost the connection to the guard before it responded")]
     Lost,
     /// The request may or may not have been carried out, and the guard does not answer.
-    #[error("the guard did not respond to `{what}` within {ms} ms")]
+    #[error(
+        "the guard did not respond to `{what}` within {ms} ms. Hint: if it is suspended or stays unresponsive, kill it"
+    )]
     TimedOut {
         /// The request.
         what: &'static str,

@@ -27,7 +27,11 @@ async fn stalled_disks_do_not_cost_the_primary_its_lease() {
     let follower = 3 - primary - leader;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     let clients = Clients::gather(&cluster).await;
-    for stalled in [vec![leader, follower], vec![primary, follower], vec![primary, leader, follower]] {
+    for stalled in [
+        vec![leader, follower],
+        vec![primary, follower],
+        vec![primary, leader, follower],
+    ] {
         let stalls: Vec<_> = stalled.iter().map(|node| cluster.disks[*node].stall()).collect();
         let change = format!(r#"{{"retry_timeout": {}}}"#, 10 + stalled.len());
         let write = cluster.nodes[leader].rest.send("PATCH", "/config", &change);

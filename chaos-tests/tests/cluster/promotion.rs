@@ -252,6 +252,69 @@ async fn a_promotion_interrupted_after_writing_its_history_file_is_discarded() {
     crowd.judge(&cluster).await.0.demand_nothing_lost();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promoted_server_acknowledges_nothing_before_its_quorum_is_in_force() {
+    let cluster = TestCluster::grown(3, with_held_promotions(Options::synchronous("quorum"))).await;
+    for is_altered in [false, true] {
+        let old = cluster.await_whole(RETURN_S).await;
+        await_quorum(&cluster, old, 2).await;
+        let candidate = cluster.others(old)[0];
+        let (node, logged) = (&cluster.nodes[candidate], cluster.nodes[candidate].log().len());
+        let hold = node.dir.join("hold");
+        std::fs::write(&hold, "").unwrap();
+        let disturb = async {
+            await_election(&cluster, candidate, logged).await;
+            if is_altered {
+                node.postgres
+                    .sql("ALTER SYSTEM SET synchronous_standby_names = ''")
+                    .await
+                    .unwrap();
+                node.postgres.sql("SELECT pg_reload_conf()").await.unwrap();
+                let is_empty = async || {
+                    node.postgres
+                        .sql("SHOW synchronous_standby_names")
+                        .await
+                        .as_deref()
+                        == Ok("")
+                };
+                cluster.until("the reload", RETURN_S, is_empty).await;
+            }
+            // The daemon reads this file before it reloads the configuration, and blocks on a FIFO of that name.
+            let fifo = node.data_dir().join("postgresql.conf.backup");
+            std::fs::remove_file(&fifo).unwrap();
+            nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
+            matriarch_chaos::cluster::give_to_postgres(&fifo);
+            std::fs::remove_file(&hold).unwrap();
+            let open = async || tokio::net::unix::pipe::OpenOptions::new().open_sender(&fifo).ok();
+            let _blocker = cluster.find("the blocked write", RETURN_S, open).await;
+            let is_promoted =
+                async || node.postgres.sql("SELECT pg_is_in_recovery()").await.as_deref() == Ok("f");
+            if is_altered {
+                tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+                assert!(!is_promoted().await, "promoted without synchronous standbys");
+            } else {
+                cluster.until("the promotion", RETURN_S, is_promoted).await;
+                assert_commit_waits(&cluster, node, "CREATE TABLE early ()").await;
+            }
+            std::fs::remove_file(fifo).unwrap();
+        };
+        tokio::join!(cluster.switch_over(old, candidate), disturb);
+        node.postgres
+            .sql("CREATE TABLE late (); DROP TABLE late")
+            .await
+            .unwrap();
+    }
+}
+
+async fn assert_commit_waits(cluster: &TestCluster, node: &Node, statement: &str) {
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    let waits = async || node.postgres.sql(waiting).await.as_deref() == Ok("1");
+    tokio::select! {
+        answer = node.postgres.sql(statement) => assert!(answer.is_err(), "the commit was acknowledged alone"),
+        () = cluster.until("the commit waits for a standby", FAILOVER_S, waits) => {}
+    }
+}
+
 /// A site of one node with the table `rows`, a standby cluster that follows it, and its leader.
 async fn two_sites(options: Options) -> (TestCluster, TestCluster, usize) {
     let first = TestCluster::grown(1, Options::calm()).await;
@@ -304,12 +367,7 @@ async fn a_standby_leader_that_is_cut_off_during_its_promotion_acknowledges_noth
     let server = &second.nodes[leader].postgres;
     let promoted = async || server.sql("SELECT pg_is_in_recovery()").await.as_deref() == Ok("f");
     second.until("the promotion", FAILOVER_S, promoted).await;
-    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-    let waits = async || server.sql(waiting).await.as_deref() == Ok("1");
-    tokio::select! {
-        answer = server.sql("INSERT INTO rows VALUES (1)") => assert!(answer.is_err(), "the commit was acknowledged alone"),
-        () = second.until("the commit waits for a standby", FAILOVER_S, waits) => {}
-    }
+    assert_commit_waits(&second, &second.nodes[leader], "INSERT INTO rows VALUES (1)").await;
 
     second.nodes[leader].kill_whole();
     frozen

@@ -122,10 +122,20 @@ async fn change_the_superuser(cluster: TestCluster) {
         assert_eq!(primary.sql(OWN).await.unwrap(), before);
         primary.sql("ALTER ROLE postgres RESET ALL").await.unwrap();
     }
-    primary.sql("CREATE ROLE app LOGIN PASSWORD 'app'").await.unwrap();
+    // The default role cannot read pg_authid, which pooling and TLS logins need.
+    let change = "CREATE ROLE app LOGIN PASSWORD 'app'; ALTER ROLE postgres SET role = app";
+    primary.sql(change).await.unwrap();
+    let reconnect = "SET ROLE NONE; SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
+    primary.sql(reconnect).await.unwrap();
     let mut config = through(&cluster.nodes[new]);
     let (client, connection) = config.user("app").password("app").connect(NoTls).await.unwrap();
     tokio::spawn(connection);
+    primary
+        .sql("SET ROLE NONE; ALTER ROLE postgres RESET ALL")
+        .await
+        .unwrap();
+    let reads_passwords = "SELECT bool_or(query ~ 'rolpassword') FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
+    assert_eq!(primary.sql(reads_passwords).await.as_deref(), Ok("t"));
     for node in &cluster.nodes {
         crate::locked_out::lock_out(&cluster, node).await;
     }

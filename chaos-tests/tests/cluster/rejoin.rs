@@ -63,6 +63,9 @@ async fn an_old_primary_with_unreplicated_rows_is_rewound() {
         cluster.await_streaming(node, RETURN_S).await;
     }
     let (old, new) = diverge(&mut cluster).await;
+    // pg_rewind's connection is idle during the recovery. The parameter exists since PostgreSQL 14.
+    let timeout = "ALTER ROLE ALL SET idle_session_timeout = 2000";
+    let _ = cluster.nodes[new].postgres.sql(timeout).await;
     let logged = cluster.nodes[old].log().len();
     cluster.nodes[old].start();
     recover_slowly(&cluster, old).await;

@@ -66,7 +66,9 @@ install_matriarch() {
 }
 
 sql() { on $N1 "psql -XAt 'host=10.0.0.100 user=app connect_timeout=3' -c \"$1\""; }
-primary() { on $N1 'matriarch list -f tsv' | awk -F '\t' '$4 == "Leader" { sub(/:.*/, "", $3); print $3 }'; }
+listed_primary() { on $N1 'matriarch list -f tsv' | awk -F '\t' '$4 == "Leader" { sub(/:.*/, "", $3); print $3 }' | grep .; }
+# No leader is listed until a restarted daemon has probed its server.
+primary() { for _ in $(seq 100); do listed_primary && return; sleep 0.2; done; fail "no primary is listed"; }
 voters() { [ "$(on $N1 'matriarch member list -f tsv' | grep -cE $'\t(voter|leader)\t')" = "$1" ]; }
 reports() { (on "$1" "matriarch $2" 2>&1 || true) | grep -F -- "$3"; }
 

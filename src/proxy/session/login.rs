@@ -68,7 +68,10 @@ pub enum LoginError {
     )]
     OtherDefaults,
     /// The proxy cannot read the role or the objects of the database.
-    #[error("the server rejects the proxy's own login, so the session's state cannot be verified")]
+    #[error(
+        "the server rejects the proxy's own login, so the session's state cannot be verified. Hint: check \
+        pg_hba.conf and the password in the node file, then run `matriarch reload`"
+    )]
     ProxyRejected,
     /// The session has state that cannot be restored.
     #[error("{0}")]
