@@ -140,6 +140,7 @@ codes! {
     CollationMismatch "collation-mismatch" Resources Warning "install the primary's versions of the C library, the locales and ICU there";
     CollationVersionChanged "collation-version-changed" Resources Warning "once all members have the same libraries, run REINDEX, then ALTER DATABASE ... REFRESH COLLATION VERSION";
     HbaMismatch "hba-mismatch" Resources Warning "make postgresql.pg_hba the same on all members, and run `matriarch reload`";
+    ConfigurationInvalid "configuration-invalid" Resources Critical "correct the file, and run `matriarch reload`; until then a failover may not complete";
     HbaInvalid "hba-invalid" Resources Critical "correct the file before PostgreSQL is restarted";
     TlsFileUnusable "tls-file-unusable" Resources Critical "correct the file before PostgreSQL or the daemon is restarted";
     ConfigurationMismatch "configuration-mismatch" Resources Warning "make the node files the same, and reload or restart the member";

@@ -116,6 +116,8 @@ pub struct ServerMeasurements {
     pub hba_digest: String,
     /// The first invalid line of pg_hba.conf.
     pub hba_error: Option<String>,
+    /// Describes the error because of which the server can neither reload its configuration nor start again.
+    pub configuration_error: Option<String>,
     /// Keys of the dynamic configuration that have another value here, each with the place of that value; a few at most.
     pub overridden: Vec<String>,
 }

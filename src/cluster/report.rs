@@ -222,7 +222,7 @@ pub struct PostgresReport {
     pub wal_end: Option<WalEnd>,
     /// The end of its WAL is being read.
     pub reading_wal: bool,
-    /// The primary's postmaster has crashed, and many of its processes have yet to exit.
+    /// The primary's postmaster has crashed, and its processes are many or slow to exit.
     pub has_many_orphans: bool,
     /// It is stopped, and the daemon did not see it run as primary up to that stop: its disk may have been exchanged.
     pub found_stopped: bool,

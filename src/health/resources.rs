@@ -102,6 +102,9 @@ fn check_server(server: &ServerMeasurements, is_leader: bool, found: &mut Vec<Co
             ),
         );
     }
+    if let Some(error) = &server.configuration_error {
+        add(Code::ConfigurationInvalid, error.clone());
+    }
     if let Some(error) = &server.hba_error {
         add(
             Code::HbaInvalid,

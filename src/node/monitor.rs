@@ -302,6 +302,7 @@ struct ServerMemory {
     archive: Waits,
     generation: String,
     files: ConfigurationFiles,
+    configuration_error: Option<String>,
     files_due: Moment,
 }
 
@@ -315,7 +316,11 @@ impl ServerMemory {
     ) -> Result<ServerMeasurements, PostgresError> {
         let activity = ops.session.activity().await?;
         let now = clock::now();
-        if activity.generation != self.generation || now >= self.files_due {
+        if activity.generation != self.generation
+            || now >= self.files_due
+            || self.configuration_error.is_some()
+        {
+            self.configuration_error = ops.session.configuration_error().await?;
             self.files = ops.session.configuration_files().await?;
             (self.generation, self.files_due) = (activity.generation, now.plus(SLOW_MS));
         }
@@ -343,6 +348,7 @@ impl ServerMemory {
             is_read_only: server.is_read_only || self.files.is_read_only,
             hba_digest: self.files.hba_digest.clone(),
             hba_error: self.files.hba_error.clone(),
+            configuration_error: self.configuration_error.clone(),
             overridden: overridden_settings(section, &input.settings, &self.files.altered)
                 .take(5)
                 .collect(),

@@ -164,6 +164,12 @@ impl PostgresOps {
         self.configure_recovery(wanted, None).await
     }
 
+    /// Writes the configuration of a running server, and fails unless the server loads it.
+    pub async fn configure_verified(&self, wanted: &DesiredConfig) -> Result<(), Failure> {
+        self.configure(wanted).await?;
+        Ok(self.session.reload_verified().await?)
+    }
+
     /// Like [`configure`](Self::configure), with recovery parameters for the restore of a backup.
     pub async fn configure_recovery(
         &self,

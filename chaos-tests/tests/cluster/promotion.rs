@@ -2,6 +2,7 @@
 
 use crate::standby_cluster::{following, standby_leader};
 use crate::{Clients, FAILOVER_S, RETURN_S};
+use matriarch::cluster::Code;
 use matriarch_chaos::{FORM_S, Node, Options, TestCluster, processes};
 use tokio_postgres::{Client, NoTls};
 
@@ -304,6 +305,39 @@ async fn a_promoted_server_acknowledges_nothing_before_its_quorum_is_in_force() 
             .await
             .unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_cannot_reload_its_configuration_is_reported_and_not_promoted() {
+    let cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
+    let old = cluster.await_whole(RETURN_S).await;
+    await_quorum(&cluster, old, 2).await;
+    let clients = Clients::gather(&cluster).await;
+    let candidate = cluster.others(old)[0];
+    let node = &cluster.nodes[candidate];
+    let file = node.data_dir().join("postgresql.base.conf");
+    let valid = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(&file, format!("{valid}wrok_mem = 8MB\n")).unwrap();
+    let body = format!(
+        r#"{{"leader": "{}", "candidate": "{}"}}"#,
+        cluster.nodes[old].name, node.name
+    );
+    node.rest.order("POST", "/switchover", &body).await;
+    clients.await_flow(&cluster).await;
+    assert_eq!(
+        node.postgres.sql("SELECT pg_is_in_recovery()").await.as_deref(),
+        Ok("t")
+    );
+    let is_reported = async || {
+        let mut conditions = node.rest.conditions().await.into_iter().flatten();
+        conditions.any(|it| it.code == Code::ConfigurationInvalid && it.to_string().contains("base.conf:"))
+    };
+    cluster.until("the condition", RETURN_S, is_reported).await;
+    std::fs::write(&file, valid).unwrap();
+    let primary = cluster.await_whole(RETURN_S).await;
+    cluster.switch_over(primary, candidate).await;
+    clients.await_flow(&cluster).await;
+    clients.judge(&cluster).await.0.demand_nothing_lost();
 }
 
 async fn assert_commit_waits(cluster: &TestCluster, node: &Node, statement: &str) {

@@ -143,6 +143,7 @@ impl Core {
                 self.actions
                     .warn(format!("stopping PostgreSQL immediately: {why}"));
                 self.callbacks.expect_stop(false);
+                self.server.killed_at.get_or_insert(now);
                 self.server.trouble = Some(format!("was stopped because {why}"));
             }
             Operation::Stop(stop) => self.begin_stop(stop, seen),

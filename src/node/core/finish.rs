@@ -221,7 +221,7 @@ impl Core {
             .info(format!("primary (epoch {epoch}): accepting writes"));
     }
 
-    /// Handles a refusal by `pre_promote`, before anything was changed: the standby continues as one.
+    /// Handles a promotion that was refused, for example by `pre_promote`, before anything was changed: the standby continues as one.
     fn on_declined(&mut self, epoch: Epoch, why: String, seen: &Observation) {
         self.actions.warn(format!("not promoted (epoch {epoch}): {why}"));
         let spared_ms = seen.settings.ttl_ms.max(DECLINED_MS);
@@ -319,6 +319,7 @@ impl Core {
             }
             Operation::Clone { .. } => self.retries.clones = self.retries.clones.saturating_add(1),
             Operation::Resume { .. } => self.begin(Operation::Fence(why), seen),
+            Operation::Stop(_) => self.server.killed_at = self.server.killed_at.or(Some(seen.now)),
             // Only a person can make room for the database cluster.
             Operation::Clear => self.actions.push(Action::Exit(Err(Unfit::Misplaced(why)))),
             Operation::Rewind { .. } if seen.effective.remove_on_rewind_failure != Some(false) => {

@@ -42,6 +42,14 @@ pub fn info(config: &Config, raft_id: u64, ledger: &Facts) -> MemberInfo {
     }
 }
 
+/// Why this standby could not make its commits wait for a quorum after a promotion.
+fn cannot_load_quorum(seen: &Observation) -> Option<String> {
+    seen.probe()
+        .filter(|probe| probe.in_recovery && seen.state.sync.is_on())?;
+    let server = seen.monitoring.measurements.as_ref()?.server.as_ref()?;
+    server.configuration_error.clone()
+}
+
 impl Core {
     /// This node's report.
     pub(super) fn report(&self, seen: &Observation) -> Report {
@@ -143,6 +151,7 @@ impl Core {
             unagreed.map(|_| "its data is from an incomplete rebuild of the standby cluster".to_owned());
         unfit
             .or_else(|| seen.server.barred.clone())
+            .or_else(|| cannot_load_quorum(seen))
             .or(unagreed)
             .or(late)
             .or_else(|| self.divergence())
@@ -187,6 +196,10 @@ impl Core {
                 (Some(epoch), false) => EpochClaim::Holding { epoch },
                 _ => EpochClaim::None,
             };
+        }
+        if running == Some(epoch) && self.server.is_unkillable(seen.now) {
+            // The end of the epoch cannot be reported, so its lease must expire.
+            return EpochClaim::None;
         }
         if running == Some(epoch) || self.ledger.used < epoch {
             return EpochClaim::Holding { epoch };
@@ -337,7 +350,7 @@ impl Core {
             redo: redo.filter(|_| pid.is_none()),
             wal_end: self.wal_end(seen),
             reading_wal: self.is_reading_wal(seen),
-            has_many_orphans: seen.guard.has_many_orphans
+            has_many_orphans: (seen.guard.has_many_orphans || self.server.has_leftovers(seen.now))
                 && self.server.is_primary()
                 && self.server.ending == PostmasterEnd::Unasked,
             found_stopped: pid.is_none() && !self.wal.saw_primary,

@@ -5,6 +5,8 @@ use crate::cluster::{Epoch, Moment, PostgresState};
 
 /// Time after which processes left by a stopped PostgreSQL are killed, ms.
 const LEFTOVERS_MS: u64 = 500;
+/// Time after which killed processes count as stuck in the kernel, ms.
+const UNKILLABLE_MS: u64 = 5_000;
 
 /// The local PostgreSQL as this node has run it.
 #[derive(Debug, Default)]
@@ -25,6 +27,8 @@ pub(super) struct Server {
     pub(super) ending: PostmasterEnd,
     /// Since when processes of a stopped PostgreSQL have been left.
     pub(super) ending_since: Option<Moment>,
+    /// When the processes of the running epoch were first killed.
+    pub(super) killed_at: Option<Moment>,
     /// Whether the WAL left from its last time as primary has been offered to the archive.
     pub(super) has_archived_remaining: bool,
     /// The present problem, for people.
@@ -56,8 +60,13 @@ impl Server {
     /// Records the beginning of an epoch in which this node becomes primary.
     pub(super) fn begin(&mut self, epoch: Epoch) {
         self.running = Some(epoch);
-        self.has_archived_remaining = false;
+        (self.has_archived_remaining, self.killed_at) = (false, None);
         (self.promoted_in, self.trouble, self.ended) = (None, None, None);
+    }
+
+    /// Whether the processes of the running epoch do not exit although they were killed, as on a disk that does not respond.
+    pub(super) fn is_unkillable(&self, now: Moment) -> bool {
+        self.killed_at.is_some_and(|at| now.since(at) > UNKILLABLE_MS)
     }
 
     /// Whether processes of a stopped PostgreSQL are left for too long. A guard ends those of its own postmaster within

@@ -66,7 +66,11 @@ pub(super) async fn promise(
     ops.configure(wanted).await?;
     let (mut hint, mut received) = (near, None);
     if running {
-        ops.session.reload().await?;
+        if let Err(why) = ops.session.reload_verified().await
+            && !ops.session.receives_nothing().await?
+        {
+            return Err(why.into());
+        }
         let bound = clock::now().plus(STREAM_END_MS);
         let ended = |probe: &Probe| probe.in_recovery && probe.wal_receiver.is_none();
         let probe = until(

@@ -4,7 +4,7 @@
 //! recovery, and no commit is acknowledged without the agreed standbys. An interruption uses the epoch up: a
 //! restarted daemon goes on only with a primary that has reached the reserved timeline, and stops any other.
 
-use super::follow::{self, received_nothing};
+use super::follow::received_nothing;
 use super::start_deadline::StartDeadline;
 use super::{ASK_EVERY, Successors, fork_of, in_epoch, until};
 use crate::clock;
@@ -32,6 +32,14 @@ pub(super) async fn promote(
     if let Err(why) = ops.scripts().pre_promote(&wanted.settings).await {
         return OperationResult::Declined(epoch, why.to_string());
     }
+    let checked = match wanted.names {
+        Some(_) => ops.session.configuration_error().await.ok(),
+        None => None,
+    };
+    let can_reload = checked == Some(None);
+    if let Some(error) = checked.flatten() {
+        return OperationResult::Declined(epoch, error);
+    }
     let others = successors.clone();
     let patience = StartDeadline::new(ops.effective(&wanted.settings).pg_ctl_timeout_s, move || {
         others.exist()
@@ -42,10 +50,10 @@ pub(super) async fn promote(
         make_whole(&ops, &wanted).await?;
         let probe = ops.session.probe_within(PROBE_TIMEOUT).await?;
         let configure = async || match wanted.names {
-            Some(_) => follow::configure(&ops, &wanted, true).await,
+            Some(_) => ops.configure_verified(&wanted).await,
             None => Ok(()),
         };
-        let may_overlap = wanted.may_follow_promotion(&probe);
+        let may_overlap = can_reload && wanted.may_follow_promotion(&probe);
         if !may_overlap {
             configure().await?;
         }
@@ -168,7 +176,7 @@ async fn make_whole(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<(), Fai
         upstream: None,
         ..wanted.clone()
     };
-    follow::configure(ops, &alone, true).await?;
+    ops.configure_verified(&alone).await?;
     received_nothing(ops, clock::now().plus(STREAM_END_MS)).await?;
     ops.remove_half_segments().await
 }

@@ -122,9 +122,42 @@ impl Session {
             .map(drop)
     }
 
-    /// Reloads the server's configuration and waits until this session has seen the new load time: a later probe then shows
-    /// the settings that were written, unless somebody else changed them.
+    /// Reloads the server's configuration and waits briefly until this session has seen the new load time: a later probe then shows
+    /// the settings that were written, unless somebody else changed them or the files contain an error.
     pub async fn reload(&self) -> Result<(), PostgresError> {
+        self.try_reload().await.map(drop)
+    }
+
+    /// Like [`Self::reload`], for settings on which safety depends.
+    ///
+    /// # Errors
+    /// Also if the server has not loaded its files.
+    pub async fn reload_verified(&self) -> Result<(), PostgresError> {
+        let work = async {
+            while !self.try_reload().await? {
+                if let Ok(Some(error)) = self.configuration_error().await {
+                    return Err(PostgresError::Misconfigured(error));
+                }
+            }
+            Ok(())
+        };
+        with_timeout("reloading the server configuration", STATEMENT_TIMEOUT, work).await
+    }
+
+    /// Describes the error because of which the server would load none of its configuration files.
+    pub async fn configuration_error(&self) -> Result<Option<String>, PostgresError> {
+        const ERROR: &str = "SELECT concat('PostgreSQL cannot load its configuration: ', sourcefile || ':' || sourceline || ': ', error) \
+             FROM pg_catalog.pg_file_settings WHERE error IS NOT NULL AND NOT EXISTS (SELECT FROM pg_catalog.pg_file_settings WHERE applied) \
+             ORDER BY seqno LIMIT 1";
+        let rows = self
+            .connections
+            .rows("check the configuration files", ERROR, &[])
+            .await?;
+        Ok(rows.first().map(|row| row.get(0)))
+    }
+
+    /// Returns whether the load time has changed.
+    async fn try_reload(&self) -> Result<bool, PostgresError> {
         const AT: &str = "SELECT pg_catalog.pg_conf_load_time()::text";
         let what = "reload the server configuration";
         let work = async {
@@ -144,13 +177,14 @@ impl Session {
                 .await?;
             // The load time never changes if the files contain an error.
             let load_time_changed = async {
-                while live.text(AT).await.is_ok_and(|at| at == before) {
+                while live.text(AT).await.ok()? == before {
                     tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
                 }
+                Some(())
             };
-            let _ = tokio::time::timeout(RELOAD_TIMEOUT, load_time_changed).await;
+            let changed = tokio::time::timeout(RELOAD_TIMEOUT, load_time_changed).await;
             *kept = Some(live);
-            Ok(())
+            Ok(changed == Ok(Some(())))
         };
         with_timeout(what, STATEMENT_TIMEOUT, work).await
     }

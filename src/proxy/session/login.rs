@@ -426,9 +426,13 @@ impl Login {
         if body != b"I" {
             return Err(LoginError::ProtocolViolation);
         }
+        let version = self.server.parameters.get(b"server_version");
+        let may_run_trigger = version.is_some_and(|version| version >= b"17".as_slice());
         match &mut self.stage {
-            // A login trigger may have created state that the session has since removed.
-            Stage::Authenticating if self.session.own.is_some() => {
+            // A login trigger (PostgreSQL 17 and later) may have created state that the session has since removed.
+            Stage::Authenticating
+                if self.session.own.is_some() || self.session.is_examined && may_run_trigger =>
+            {
                 self.reset(out);
                 return Ok(false);
             }

@@ -299,8 +299,7 @@ async fn hand_over(
             closes: true,
             ..wanted.clone()
         };
-        ops.configure(&closed).await?;
-        ops.session.reload().await?;
+        ops.configure_verified(&closed).await?;
         old.replication().end_clients().await.map_err(Failure::from)
     };
     let look = async {
