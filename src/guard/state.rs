@@ -147,7 +147,7 @@ pub enum GuardError {
     Lost,
     /// The request may or may not have been carried out, and the guard does not answer.
     #[error(
-        "the guard did not respond to `{what}` within {ms} ms. Hint: if it is suspended or stays unresponsive, kill it"
+        "the guard did not respond to `{what}` within {ms} ms. Hint: if it stays unresponsive, kill it with SIGKILL; this also stops PostgreSQL on this node"
     )]
     TimedOut {
         /// The request.
