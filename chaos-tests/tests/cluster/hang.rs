@@ -92,16 +92,29 @@ async fn a_recovery_longer_than_the_hang_timeout_is_not_treated_as_a_hang() {
     let options = Options::calm().with("primary_hang_timeout: 1");
     let cluster = TestCluster::grown(1, options).await;
     let node = &cluster.nodes[0];
-    node.postgres
-        .sql("CREATE TABLE much AS SELECT n, n::text AS t FROM generate_series(1, 300000) AS n")
-        .await
-        .unwrap();
+    node.postgres.sql("CHECKPOINT").await.unwrap();
+    // Recovery reads this file, and blocks on a FIFO of that name until it is caught.
+    let origins = node.data_dir().join("pg_logical/replorigin_checkpoint");
+    let contents = std::fs::read(&origins).unwrap();
+    std::fs::remove_file(&origins).unwrap();
+    nix::unistd::mkfifo(&origins, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    matriarch_chaos::cluster::give_to_postgres(&origins);
     node.postgres.kill_postmaster();
     let replays = |process: &processes::Process| process.title().contains(": startup");
     let startup = catch_who(&cluster, 0, "recovery", replays).await;
     let (postmaster, logged) = (node.postgres.postmaster_pid(), node.log().len());
     tokio::time::sleep(Duration::from_secs(HANG_S * 2)).await;
     processes::thaw(startup);
+    let open = async || {
+        tokio::net::unix::pipe::OpenOptions::new()
+            .open_sender(&origins)
+            .ok()
+    };
+    let mut fifo = cluster.find("the blocked recovery", RETURN_S, open).await;
+    tokio::io::AsyncWriteExt::write_all(&mut fifo, &contents)
+        .await
+        .unwrap();
+    drop(fifo);
     cluster.await_primary(RETURN_S, |_| true).await;
     // It was ended in the moment in which it succeeded.
     tokio::time::sleep(Duration::from_secs(1)).await;
