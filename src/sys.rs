@@ -460,17 +460,22 @@ pub fn keep_capabilities() {
 /// Hands them down to a program of ours: the guard needs real-time priority, and a daemon that restarts itself needs all.
 pub fn hand_down_capabilities(command: &mut std::process::Command) {
     use std::os::unix::process::CommandExt;
-    /// More than there are; the kernel refuses what it does not know, and what this process has not got.
-    const ALL: libc::c_ulong = 64;
     let raise = || {
-        for capability in 0..ALL {
-            // SAFETY: as above; it is async-signal-safe, allocates nothing and takes no lock.
-            unsafe { libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_RAISE, capability, 0, 0) };
-        }
+        raise_ambient_capabilities();
         Ok(())
     };
     // SAFETY: between fork and exec the closure makes system calls only.
     unsafe { command.pre_exec(raise) };
+}
+
+/// Makes this process keep its capabilities when it executes a program; for a child between fork and exec.
+pub fn raise_ambient_capabilities() {
+    /// More than there are; the kernel refuses what it does not know, and what this process has not got.
+    const ALL: libc::c_ulong = 64;
+    for capability in 0..ALL {
+        // SAFETY: prctl with these arguments reads no memory; it is async-signal-safe, allocates nothing and takes no lock.
+        unsafe { libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_RAISE, capability, 0, 0) };
+    }
 }
 
 /// Permanently removes the capabilities that only the daemon and the guard need from the calling thread, and from the threads that it

@@ -86,6 +86,8 @@ fn send(messenger: &Messenger, epoch: Epoch, position: Lsn, inherited: &Inherite
             // If this fails, relative paths in the node file are wrong, which the messenger reports itself.
             let _ = nix::unistd::chdir(dir.as_c_str());
             sys::default_signals();
+            // It removes the virtual IP.
+            sys::raise_ambient_capabilities();
             sys::close_on_exec_from(3);
             let Err(errno) = nix::unistd::execve(&program, &args, &env);
             say(format_args!(

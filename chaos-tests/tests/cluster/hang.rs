@@ -111,6 +111,7 @@ async fn a_recovery_longer_than_the_hang_timeout_is_not_treated_as_a_hang() {
             .ok()
     };
     let mut fifo = cluster.find("the blocked recovery", RETURN_S, open).await;
+    std::fs::remove_file(&origins).unwrap();
     tokio::io::AsyncWriteExt::write_all(&mut fifo, &contents)
         .await
         .unwrap();

@@ -127,15 +127,20 @@ async fn change_the_superuser(cluster: TestCluster) {
     primary.sql(change).await.unwrap();
     let reconnect = "SET ROLE NONE; SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
     primary.sql(reconnect).await.unwrap();
-    let mut config = through(&cluster.nodes[new]);
-    let (client, connection) = config.user("app").password("app").connect(NoTls).await.unwrap();
-    tokio::spawn(connection);
+    let reads_passwords = "SET ROLE NONE; SELECT bool_or(query ~ 'rolpassword') FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
+    let log_in = async || {
+        let mut config = through(&cluster.nodes[new]);
+        let (client, connection) = config.user("app").password("app").connect(NoTls).await.ok()?;
+        tokio::spawn(connection);
+        (primary.sql(reads_passwords).await.ok()? == "t").then_some(client)
+    };
+    let client = cluster
+        .find("a login with the stored password", RETURN_S, log_in)
+        .await;
     primary
         .sql("SET ROLE NONE; ALTER ROLE postgres RESET ALL")
         .await
         .unwrap();
-    let reads_passwords = "SELECT bool_or(query ~ 'rolpassword') FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
-    assert_eq!(primary.sql(reads_passwords).await.as_deref(), Ok("t"));
     for node in &cluster.nodes {
         crate::locked_out::lock_out(&cluster, node).await;
     }

@@ -106,6 +106,14 @@ run "$(primary)" 'install.md|6. Test failover|2'
 await "the failover" reports $N1 explain 'epoch 2'
 check
 run $N1 'install.md|6. Test failover|3'
+
+# The virtual IP is removed although the daemon hangs, and although the service does not run as root.
+hung=$(primary)
+on "$hung" "kill -STOP \$(cat /run/matriarch.pid)"
+await "the guard's notification" grep -F 'fence-notice: the primary' "$WORK"/journal.*
+! grep -F 'fence-notice: vip:' "$WORK"/journal.* || fail "the virtual IP was not removed"
+on "$hung" "kill -CONT \$(cat /run/matriarch.pid)"
+check
 on $N1 "journalctl() { :; }; $(block 'runbook.md|Runbook|1')"
 
 # A node file that would lock out replication changes nothing.
