@@ -4,18 +4,14 @@ use crate::{Clients, FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Node, Options, TestCluster, processes};
 use nix::sys::signal::Signal;
 
+/// What a healthy daemon holds: the connections of its probes and of short statements, and two spares.
+const CONNECTIONS: &str = "SELECT count(*) >= 4 FROM pg_stat_activity WHERE application_name = 'matriarch' AND backend_start < now() - interval '1 s'";
+
 /// From now on every log-in of its daemon is refused.
 pub(crate) async fn lock_out(cluster: &TestCluster, node: &Node) {
-    // A reload renews the two spare connections.
-    let now = node.postgres.sql("SELECT now()").await.unwrap();
-    processes::send(node.daemon_pid(), Signal::SIGHUP);
-    let renewed = format!(
-        "SELECT DISTINCT true FROM pg_stat_activity WHERE application_name = 'matriarch' AND state = 'idle' \
-         AND backend_start > '{now}' GROUP BY query HAVING count(*) >= 2"
-    );
     cluster
-        .until("the spare connections", RETURN_S, async || {
-            node.postgres.sql(&renewed).await.as_deref() == Ok("t")
+        .until("a daemon's connections", RETURN_S, async || {
+            node.postgres.sql(CONNECTIONS).await.as_deref() == Ok("t")
         })
         .await;
     let known = "username: postgres\n      password: ";
