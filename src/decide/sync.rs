@@ -33,8 +33,8 @@ use crate::cluster::{
 };
 use std::cmp::Reverse;
 
-/// In `synchronous_standby_names` it blocks all commits; no member can have this name.
-pub const NOBODY: &str = "(nobody)";
+/// A value of `synchronous_standby_names` that blocks all commits, because no member can have this name.
+pub const BLOCKING_NAMES: &str = "\"(nobody)\"";
 
 /// Patroni's name for the same, which monitoring looks for, while `synchronous_mode_strict` waits for a standby.
 const STRICT: &str = "__patroni_strict_sync_replica_placeholder__";
@@ -47,7 +47,7 @@ const STALL_TRIPS: u64 = 6;
 /// The value of `synchronous_standby_names` for a quorum.
 pub fn names(quorum: &Quorum, mode: SyncMode) -> String {
     if quorum.is_blocked() {
-        return format!("\"{NOBODY}\"");
+        return BLOCKING_NAMES.to_owned();
     }
     if quorum.count == 0 {
         return String::new();
@@ -78,7 +78,7 @@ pub fn is_agreed(found: &str, sync: &Sync, primary: &MemberName) -> bool {
         let modes = [SyncMode::On, SyncMode::Quorum];
         modes.iter().any(|mode| names(quorum, *mode) == found)
     };
-    let is_blocked = found == format!("\"{NOBODY}\"")
+    let is_blocked = found == BLOCKING_NAMES
         || [SyncMode::On, SyncMode::Quorum]
             .into_iter()
             .any(|mode| strict(mode) == found);

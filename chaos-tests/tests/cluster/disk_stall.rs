@@ -58,7 +58,10 @@ async fn stalled_disks_do_not_cost_the_primary_its_lease() {
         vec![primary, leader, follower],
     ] {
         let stalls: Vec<_> = stalled.iter().map(|node| cluster.disks[*node].stall()).collect();
-        let change = format!(r#"{{"retry_timeout": {}}}"#, 10 + stalled.len());
+        let change = format!(
+            r#"{{"retry_timeout": {}}}"#,
+            10 + stalled.iter().map(|node| 1 << node).sum::<u32>()
+        );
         let write = cluster.nodes[leader].rest.send("PATCH", "/config", &change);
         let _ = tokio::join!(write, tokio::time::sleep(STALL));
         drop(stalls);

@@ -4,7 +4,7 @@ use crate::cluster::{
     DataMove, Endpoint, Epoch, Failure, Fork, Incarnation, Lsn, MemberName, Moment, Promise, Revision,
     Settings, StandbyCluster, SyncProof, Timeline, Upgrade, WalEnd, waits_for_standbys,
 };
-use crate::decide::sync::NOBODY;
+use crate::decide::sync::BLOCKING_NAMES;
 use crate::node::core::slots::{LogicalSlots, SlotWork};
 use crate::postgres::{ClusterHistory, DataDir, Probe, Proof, Remaining, Tablespace, Upstream, WalOnDisk};
 use crate::procedure::upgrade::duty::{TargetDuty, TargetOutcome};
@@ -54,7 +54,7 @@ impl DesiredConfig {
             .cluster
             .as_ref()
             .and_then(|info| serde_json::to_string(info).ok());
-        found.names == format!("\"{NOBODY}\"")
+        found.names == BLOCKING_NAMES
             && waits_for_standbys(&found.commits)
             && standby.logical_slots.is_empty()
             && found.cluster == published

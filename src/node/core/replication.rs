@@ -167,7 +167,7 @@ fn names(seen: &Observation) -> Option<String> {
     let is_own = |quorum: &&Quorum| seen.is_holder() && quorum.primary == seen.config.name;
     Some(match seen.state.sync.current().filter(is_own) {
         Some(quorum) => sync::written(quorum, &seen.settings),
-        None => format!("\"{}\"", sync::NOBODY),
+        None => sync::BLOCKING_NAMES.to_owned(),
     })
 }
 
