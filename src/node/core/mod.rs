@@ -448,6 +448,9 @@ impl Core {
         } else {
             self.server.ending_since.get_or_insert(seen.now);
         }
+        if seen.guard.connected && seen.guard.postmaster.is_none() && self.server.is_end_unasked() {
+            self.server.killed_at.get_or_insert(seen.now);
+        }
         if process == Process::Down
             && self.under_way.is_idle()
             && let Some(epoch) = self.server.running.take()

@@ -3,7 +3,6 @@
 use super::Core;
 use super::observation::Observation;
 use super::operation::{Operation, Stop};
-use super::server::PostmasterEnd;
 use crate::cluster::{
     BootstrapOffer, Code, Condition, EpochClaim, Lsn, MemberInfo, PostgresReport, PostgresState, Report,
     Revision, Role, Sender, WalEnd, WalSender, command,
@@ -197,7 +196,7 @@ impl Core {
                 _ => EpochClaim::None,
             };
         }
-        if running == Some(epoch) && self.server.is_unkillable(seen.now) {
+        if running == Some(epoch) && self.server.is_end_stuck(seen.now) {
             // The end of the epoch cannot be reported, so its lease must expire.
             return EpochClaim::None;
         }
@@ -351,8 +350,7 @@ impl Core {
             wal_end: self.wal_end(seen),
             reading_wal: self.is_reading_wal(seen),
             has_many_orphans: (seen.guard.has_many_orphans || self.server.has_leftovers(seen.now))
-                && self.server.is_primary()
-                && self.server.ending == PostmasterEnd::Unasked,
+                && self.server.is_end_unasked(),
             found_stopped: pid.is_none() && !self.wal.saw_primary,
             diverged: self.divergence().is_some(),
             continues_replay: self.continues_replay(seen),

@@ -5,8 +5,8 @@ use crate::cluster::{Epoch, Moment, PostgresState};
 
 /// Time after which processes left by a stopped PostgreSQL are killed, ms.
 const LEFTOVERS_MS: u64 = 500;
-/// Time after which killed processes count as stuck in the kernel, ms.
-const UNKILLABLE_MS: u64 = 5_000;
+/// Time after which the end of a killed server counts as stuck in the kernel, ms.
+const STUCK_MS: u64 = 5_000;
 
 /// The local PostgreSQL as this node has run it.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(super) struct Server {
     pub(super) ending: PostmasterEnd,
     /// Since when processes of a stopped PostgreSQL have been left.
     pub(super) ending_since: Option<Moment>,
-    /// When the processes of the running epoch were first killed.
+    /// When the postmaster of the running epoch crashed, or its processes were first killed.
     pub(super) killed_at: Option<Moment>,
     /// Whether the WAL left from its last time as primary has been offered to the archive.
     pub(super) has_archived_remaining: bool,
@@ -43,6 +43,11 @@ impl Server {
     /// Whether the postmaster is a verified primary.
     pub(super) fn is_primary(&self) -> bool {
         self.promoted_in.is_some() && self.promoted_in == self.running
+    }
+
+    /// Whether the postmaster is a verified primary that this node is not stopping.
+    pub(super) fn is_end_unasked(&self) -> bool {
+        self.is_primary() && self.ending == PostmasterEnd::Unasked
     }
 
     /// Whether this epoch, or a later one, has ended here.
@@ -64,9 +69,10 @@ impl Server {
         (self.promoted_in, self.trouble, self.ended) = (None, None, None);
     }
 
-    /// Whether the processes of the running epoch do not exit although they were killed, as on a disk that does not respond.
-    pub(super) fn is_unkillable(&self, now: Moment) -> bool {
-        self.killed_at.is_some_and(|at| now.since(at) > UNKILLABLE_MS)
+    /// Whether the running epoch does not end although its server was killed: on a disk that does not respond, the server's processes
+    /// cannot exit, and the daemon's own operations do not finish.
+    pub(super) fn is_end_stuck(&self, now: Moment) -> bool {
+        self.killed_at.is_some_and(|at| now.since(at) > STUCK_MS)
     }
 
     /// Whether processes of a stopped PostgreSQL are left for too long. A guard ends those of its own postmaster within
