@@ -278,8 +278,10 @@ impl TestCluster {
                 return None;
             }
         }
-        // Until a new synchronous set is settled, a failover may need the primary itself.
-        if self.nodes[primary].rest.explain("/sync/settled").await.as_deref() == Some("false") {
+        // Until a synchronous set with a standby is settled, a failover may need the primary itself.
+        let sync = self.nodes[primary].rest.get_json("/explain").await?["sync"].take();
+        let has_standby = self.nodes.len() - usize::from(self.options.witness.is_some()) > 1;
+        if sync["settled"] == false || (has_standby && sync["quorums"][0]["count"] == 0) {
             return None;
         }
         let largest_odd = match self.options.only_witness_votes {

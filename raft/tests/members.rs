@@ -67,7 +67,7 @@ async fn three(n: usize, removed: &Removed) -> Cluster {
     for (i, partners) in [(0, [1, 2]), (1, [0, 2]), (2, [0, 1])] {
         start(&mut cluster, i, &partners, removed).await;
     }
-    cluster.leader().await;
+    cluster.founded().await;
     cluster
 }
 
@@ -172,10 +172,17 @@ async fn a_removed_member_is_refused_until_it_is_added_again() {
     let gone = (leader + 1) % 3;
     let old = cluster.id(gone).await;
     removed.lock().unwrap().insert(format!("node{gone}"), old);
-    // Another membership change may be in progress.
-    let removal = async { while cluster.group(leader).remove(old).await.is_err() {} };
+    // Another membership change may be in progress, and the leader may change.
+    let removal = async {
+        loop {
+            let leader = cluster.leader().await;
+            if cluster.group(leader).remove(old).await.is_ok() {
+                return leader;
+            }
+        }
+    };
     let removal = tokio::time::timeout(common::STEP, removal).await;
-    removal.expect("its place in the membership was to be taken");
+    let leader = removal.expect("the member is removed");
     cluster
         .wait(leader, "two voters", |s| {
             s.voters.len() == 2 && s.learners.is_empty()
