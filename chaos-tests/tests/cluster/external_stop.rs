@@ -4,6 +4,17 @@ use crate::{Clients, RETURN_S};
 use matriarch_chaos::{Options, TestCluster, processes};
 use nix::sys::signal::Signal;
 
+/// Requests a smart shutdown while a session is open, so that only the daemon can complete it, and waits for the end.
+async fn stop_externally(cluster: &TestCluster, node: usize) {
+    let postmaster = cluster.nodes[node].postgres.postmaster_pid().unwrap();
+    let _idle = crate::promotion::session(&cluster.nodes[node], "SELECT").await;
+    processes::send(postmaster, Signal::SIGTERM);
+    let has_exited = async || !processes::is_alive(postmaster);
+    cluster
+        .until("the end of the old server", RETURN_S, has_exited)
+        .await;
+}
+
 /// SIGTERM: nobody new is let in, and whoever is there may stay for ever, the daemon's own session too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cluster_recovers_from_an_external_smart_shutdown() {
@@ -11,22 +22,23 @@ async fn the_cluster_recovers_from_an_external_smart_shutdown() {
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;
     for node in [old, cluster.others(old)[0]] {
-        let before = cluster.nodes[node].postgres.postmaster_pid().unwrap();
-        let (_idle, connection) = cluster.nodes[node]
-            .postgres
-            .client_config()
-            .connect(tokio_postgres::NoTls)
-            .await
-            .unwrap();
-        tokio::spawn(connection);
-        processes::send(before, Signal::SIGTERM);
-        cluster
-            .until("the end of the old server", RETURN_S, async || {
-                !processes::is_alive(before)
-            })
-            .await;
+        stop_externally(&cluster, node).await;
         crowd.await_flow(&cluster).await;
         cluster.await_whole(RETURN_S).await;
     }
     crowd.judge(&cluster).await.0.demand_nothing_lost();
+}
+
+/// The outcome must not depend on whether the daemon sees the shutdown in progress, as it does on a busy machine.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_patronis_ttl_a_primary_that_is_stopped_externally_restarts_in_place() {
+    let options = Options {
+        ttl: 30.0,
+        ..Options::default()
+    };
+    let cluster = TestCluster::grown(3, options).await;
+    let (old, _) = cluster.await_leader_elsewhere(20).await;
+    stop_externally(&cluster, old).await;
+    assert_eq!(cluster.await_whole(RETURN_S).await, old);
+    assert_eq!(cluster.told(old, "/timeline").await, "1");
 }

@@ -1,6 +1,6 @@
 //! What this node remembers of its postmaster: the epochs in which it was primary, and how the last one ended.
 
-use super::operation::RunningOperations;
+use super::operation::{Operation, RunningOperations, Stop};
 use crate::cluster::{Epoch, Moment, PostgresState};
 
 /// Time after which processes left by a stopped PostgreSQL are killed, ms.
@@ -98,7 +98,8 @@ pub(super) enum PostmasterEnd {
 impl PostmasterEnd {
     /// How the postmaster would end now.
     pub(super) fn now(under_way: &RunningOperations) -> Self {
-        if under_way.stops() {
+        let is_external = matches!(under_way.main(), Some(Operation::Stop(Stop::Begun)));
+        if under_way.stops() && !is_external {
             Self::Asked
         } else {
             Self::Unasked
