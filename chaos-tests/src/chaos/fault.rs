@@ -173,8 +173,7 @@ impl Fault {
             Self::DiskFull | Self::DiskDead | Self::PowerOne | Self::PowerTwo | Self::PowerAll => {
                 Some(Tool::Disk)
             }
-            Self::ClockJump | Self::ClockDrift => Some(Tool::Faketime),
-            Self::SyncPostgres | Self::SyncDaemon => Some(Tool::Preload),
+            Self::ClockJump | Self::ClockDrift | Self::SyncPostgres | Self::SyncDaemon => Some(Tool::Preload),
             _ => None,
         }
     }
@@ -376,7 +375,7 @@ impl InjectedFault {
                 UndoStep::LetIn(removed_member) => testbed.removed_members.push(*removed_member),
                 UndoStep::Sync(node, program) => {
                     testbed
-                        .syncs(*node)
+                        .preload(*node)
                         .map_or_else(|why| said.push(why.to_string()), |syncs| syncs.end(program));
                     // Only the daemon's fault held it down.
                     if *program == "matriarch" {
@@ -384,7 +383,11 @@ impl InjectedFault {
                     }
                     testbed.supervise();
                 }
-                UndoStep::SetClock(node) => said.extend(message(testbed.set_clock(*node, 0))),
+                UndoStep::SetClock(node) => said.extend(message(
+                    testbed
+                        .preload(*node)
+                        .and_then(|preload| preload.set_clock(0, 100)),
+                )),
             }
         }
         said

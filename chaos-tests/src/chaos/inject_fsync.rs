@@ -34,7 +34,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
         Fault::SyncPostgres => ("postgres", "PANIC:"),
         _ => ("matriarch", "Error:"),
     };
-    let syncs = testbed.syncs(node)?;
+    let syncs = testbed.preload(node)?;
     let mark = testbed.cluster.nodes[node].log().len();
     syncs.begin(program)?;
     if fault == Fault::SyncDaemon {

@@ -29,7 +29,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
         _ => {
             let node = fault::any(testbed, pick)?;
             let hours = [-24, -1, 1, 24][usize::try_from(pick / 8 % 4).unwrap()];
-            testbed.set_clock(node, hours * 3600)?;
+            testbed.preload(node)?.set_clock(hours * 3600, 100)?;
             let now = testbed.cluster.nodes[node]
                 .postgres
                 .sql("SELECT extract(epoch FROM now())::bigint")
@@ -37,7 +37,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
             let here = i64::try_from(matriarch::clock::wall_ms() / 1000).unwrap();
             let there = now.as_ref().ok().and_then(|text| text.parse::<i64>().ok());
             let Some(there) = there.filter(|there| (there - here - hours * 3600).abs() <= 60) else {
-                testbed.set_clock(node, 0)?;
+                testbed.preload(node)?.set_clock(0, 100)?;
                 return Err(format!("the clock did not jump: {now:?} at {here}").into());
             };
             let witness = format!("PostgreSQL's clock is {} s off", there - here);
@@ -55,7 +55,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
 pub async fn drift(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Error> {
     let node = fault::any(testbed, pick)?;
     let percent = [50, 80, 120, 200][usize::try_from(pick / 8 % 4).unwrap()];
-    testbed.set_pace(node, percent)?;
+    testbed.preload(node)?.set_clock(0, percent)?;
     match pace_of(testbed, node).await {
         Ok(pace) if (pace - f64::from(percent) / 100.0).abs() < 0.1 => {
             let witness = format!("PostgreSQL's clock runs at {pace:.2} of its pace");
@@ -68,7 +68,7 @@ pub async fn drift(testbed: &mut Testbed, pick: u64) -> Result<InjectedFault, Er
             ))
         }
         outcome => {
-            testbed.set_clock(node, 0)?;
+            testbed.preload(node)?.set_clock(0, 100)?;
             Err(format!("the clock did not drift: {outcome:?}, not {percent} %").into())
         }
     }

@@ -22,7 +22,6 @@
 pub mod cable;
 pub mod disk;
 mod error;
-pub mod failing_syncs;
 pub mod fault;
 pub mod final_state;
 pub mod freezer;
@@ -44,6 +43,7 @@ mod load_standby;
 mod losses;
 pub mod netns;
 pub mod network;
+pub mod preload;
 pub mod production;
 pub mod registers;
 pub mod report;

@@ -3,11 +3,11 @@
 use crate::chaos::Error;
 use crate::chaos::cable::{Cable, Delay};
 use crate::chaos::disk::{self, Disk};
-use crate::chaos::failing_syncs::FailingSyncs;
 use crate::chaos::freezer::Freezer;
 use crate::chaos::inject_membership::{self, RemovedMember};
 use crate::chaos::netns::Netns;
 use crate::chaos::network::{self, CLIENTS, NETWORK, Network};
+use crate::chaos::preload::Preload;
 use crate::chaos::production::archive::Archive;
 use crate::chaos::production::standby_site::StandbySite;
 use crate::chaos::production::{AS_SERVICE, Production};
@@ -39,8 +39,6 @@ pub enum Tool {
     Freezer,
     /// ext4 on loop devices.
     Disk,
-    /// libfaketime.
-    Faketime,
     /// A C compiler, for a library that is loaded before libc.
     Preload,
     /// The pgBackRest repository of the production profile.
@@ -85,7 +83,7 @@ pub struct Testbed {
     pub cuts: u32,
     /// The nodes' cables, while they are slow.
     pub cables: Vec<Cable>,
-    syncs: Vec<Option<Arc<FailingSyncs>>>,
+    preload: Vec<Option<Arc<Preload>>>,
     disks: Vec<Option<Weak<Disk>>>,
     freezers: Vec<Option<Arc<Freezer>>>,
 }
@@ -94,8 +92,7 @@ pub struct Testbed {
 struct Place {
     netns: Arc<Netns>,
     freezer: Option<Arc<Freezer>>,
-    clock: Option<String>,
-    syncs: Option<Arc<FailingSyncs>>,
+    preload: Option<Arc<Preload>>,
     prefix: Vec<String>,
     /// A copy of the binary for a daemon that does not run as root, and may be unable to read the original.
     copy: Option<PathBuf>,
@@ -113,8 +110,7 @@ impl Place {
         Self {
             netns,
             freezer: None,
-            clock: None,
-            syncs: None,
+            preload: None,
             prefix: prefix.iter().map(|word| (*word).to_owned()).collect(),
             copy,
             _disk: None,
@@ -128,17 +124,12 @@ impl NodeHost for Place {
     }
 
     fn prefix(&self) -> Vec<String> {
-        // Loaded only after the change of user: libfaketime creates a semaphore that no other user can open.
-        let syncs = self
-            .syncs
-            .iter()
-            .map(|syncs| syncs.library().display().to_string());
-        let libraries: Vec<String> = syncs
-            .chain(self.clock.iter().map(|_| FAKETIME.to_owned()))
-            .collect();
         let mut prefix = self.prefix.clone();
-        if !libraries.is_empty() {
-            prefix.extend(["env".to_owned(), format!("LD_PRELOAD={}", libraries.join(":"))]);
+        if let Some(preload) = &self.preload {
+            prefix.extend([
+                "env".to_owned(),
+                format!("LD_PRELOAD={}", preload.library().display()),
+            ]);
         }
         let Some(freezer) = &self.freezer else {
             return prefix;
@@ -150,15 +141,8 @@ impl NodeHost for Place {
     }
 
     fn spawn(&self, mut command: Command) -> std::io::Result<Child> {
-        if let Some(syncs) = &self.syncs {
-            command.env("EIO_DIR", syncs.marks());
-        }
-        if let Some(clock) = &self.clock {
-            command
-                .env("FAKETIME_TIMESTAMP_FILE", clock)
-                .env("FAKETIME_NO_CACHE", "1")
-                .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
-                .env("DONT_FAKE_MONOTONIC", "1");
+        if let Some(preload) = &self.preload {
+            command.env("PRELOAD_DIR", preload.marks());
         }
         if self.copy.is_some() {
             command.current_dir("/").env("HOME", "/nonexistent");
@@ -166,8 +150,6 @@ impl NodeHost for Place {
         self.netns.spawn(command)
     }
 }
-
-const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
 impl Testbed {
     /// Builds it and moves the calling thread among the clients: a runtime made by this thread afterwards lives there.
@@ -189,7 +171,7 @@ impl Testbed {
         // Mounts are this thread's and its children's alone, so that they end with them however they end.
         unshare(CloneFlags::CLONE_NEWNS).map_err(|error| format!("unshare of the mounts: {error}"))?;
         disk::run("mount", &["--make-rprivate", "/"])?;
-        // Killed processes leave shared memory behind: PostgreSQL's and libfaketime's.
+        // Killed PostgreSQL processes leave shared memory behind.
         disk::run("mount", &["-t", "tmpfs", "tmpfs", "/dev/shm"])?;
         let (sites, count) = (options.sites, options.sites.len().max(NODES));
         let network = Network::new(if has_standby_site { 2 * NODES } else { count })?;
@@ -218,14 +200,8 @@ impl Testbed {
         if !has_standby_site {
             missing.insert(Tool::StandbySite, "there is no second site".into());
         }
-        if !Path::new(FAKETIME).exists() {
-            missing.insert(Tool::Faketime, "libfaketime is not installed".into());
-        } else if !wanted.contains(&Tool::Faketime) {
-            missing.insert(Tool::Faketime, "wall clocks were not asked for".into());
-        }
-        let has_clocks = !missing.contains_key(&Tool::Faketime);
         let missing = RefCell::new(missing);
-        let (mut disks, mut freezers, mut syncs) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut disks, mut freezers, mut preload) = (Vec::new(), Vec::new(), Vec::new());
         let ips: Vec<_> = (0..count).map(network::ip).collect();
         let options = Options {
             network: NETWORK,
@@ -261,20 +237,14 @@ impl Testbed {
                 .map_err(|why| note(Tool::Freezer, why))
                 .ok()
                 .map(Arc::new);
-            let failing = wanted.contains(&Tool::Preload).then(|| failing_syncs(dir));
+            let failing = wanted.contains(&Tool::Preload).then(|| build_preload(dir));
             let failing = failing.and_then(|made| made.map_err(|why| note(Tool::Preload, why)).ok());
-            syncs.push(failing.clone());
+            preload.push(failing.clone());
             disks.push(disk.as_ref().map(Arc::downgrade));
             freezers.push(freezer.clone());
-            let clock = has_clocks.then(|| {
-                let path = dir.with_extension("clock").display().to_string();
-                std::fs::write(&path, "+0\n").expect("the clock's file is written");
-                path
-            });
             Some(Box::new(Place {
                 freezer,
-                clock,
-                syncs: failing,
+                preload: failing,
                 _disk: disk,
                 ..Place::new(network.node(i), profile, &prefix, dir)
             }))
@@ -294,7 +264,7 @@ impl Testbed {
             removed_members: Vec::new(),
             cuts: 0,
             cables,
-            syncs,
+            preload,
             disks,
             freezers,
         };
@@ -342,24 +312,11 @@ impl Testbed {
             .ok_or_else(|| "no control group of its own".into())
     }
 
-    /// What makes a node's syncs fail.
-    pub fn syncs(&self, node: usize) -> Result<Arc<FailingSyncs>, Error> {
-        self.syncs[node]
+    /// What makes a node's syncs fail and shifts its clock.
+    pub fn preload(&self, node: usize) -> Result<Arc<Preload>, Error> {
+        self.preload[node]
             .clone()
             .ok_or_else(|| "no library was built".into())
-    }
-
-    /// Has a node's wall clock differ from this machine's by so many seconds.
-    pub fn set_clock(&self, node: usize, offset_s: i64) -> Result<(), Error> {
-        let path = self.cluster.nodes[node].dir.with_extension("clock");
-        std::fs::write(path, format!("{offset_s:+}\n")).map_err(Error::from)
-    }
-
-    /// Has a node's wall clock run at so many percent of its pace from now on; `set_clock` sets it right.
-    pub fn set_pace(&self, node: usize, percent: u32) -> Result<(), Error> {
-        let path = self.cluster.nodes[node].dir.with_extension("clock");
-        let pace = f64::from(percent) / 100.0;
-        std::fs::write(path, format!("+0 x{pace}\n")).map_err(Error::from)
     }
 
     /// What a service manager does: a daemon that ended by itself is noted and started again.
@@ -397,10 +354,10 @@ impl Testbed {
 }
 
 /// Beside the node's directory, which is its disk.
-fn failing_syncs(dir: &Path) -> Result<Arc<FailingSyncs>, Error> {
+fn build_preload(dir: &Path) -> Result<Arc<Preload>, Error> {
     let home = dir.parent().ok_or("a directory without a parent")?;
-    let library = FailingSyncs::build(home)?;
-    FailingSyncs::new(library, dir.with_extension("eio")).map(Arc::new)
+    let library = Preload::build(home)?;
+    Preload::new(library, dir.with_extension("preload")).map(Arc::new)
 }
 
 /// Nanoseconds as seconds, for people.

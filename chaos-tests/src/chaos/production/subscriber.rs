@@ -114,7 +114,7 @@ impl Subscriber {
         ] {
             self.server.query(DATABASE, statement).await?;
         }
-        // A new slot waits for all open transactions. Under libfaketime a deadlock among abandoned ones may never be detected.
+        // A new slot waits for all open transactions. After a clock jump, a deadlock among abandoned ones may not be detected.
         let end_waiting = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
              WHERE wait_event_type = 'Lock' AND backend_xid IS NOT NULL AND datname = 'postgres'";
         let ended = primary.query("postgres", end_waiting).await?.len();

@@ -1,23 +1,23 @@
-//! Syncs of one program of one node that fail on demand, by a library that its processes load before libc.
+//! Failing syncs and a wrong wall clock on one node, by a library that its processes load before libc.
 
 use crate::chaos::Error;
 use crate::chaos::disk;
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-const SOURCE: &str = include_str!("failing_syncs.c");
+const SOURCE: &str = include_str!("preload.c");
 
 /// The switch of one node.
-pub struct FailingSyncs {
+pub struct Preload {
     library: PathBuf,
     marks: PathBuf,
 }
 
-impl FailingSyncs {
+impl Preload {
     /// Builds the library in this directory.
     pub fn build(dir: &Path) -> Result<PathBuf, Error> {
-        let (source, library) = (dir.join("failing_syncs.c"), dir.join("failing_syncs.so"));
+        let (source, library) = (dir.join("preload.c"), dir.join("preload.so"));
         fs::write(&source, SOURCE)?;
         let [input, output] = [&source, &library].map(|path| path.display().to_string());
         disk::run("cc", &["-shared", "-fPIC", "-O1", "-o", &output, &input, "-ldl"])?;
@@ -27,7 +27,19 @@ impl FailingSyncs {
     /// A switch whose marks lie in this directory, which is made.
     pub fn new(library: PathBuf, marks: PathBuf) -> Result<Self, Error> {
         fs::create_dir_all(&marks)?;
+        fs::write(marks.join("clock"), [0; 24])?;
         Ok(Self { library, marks })
+    }
+
+    /// From now on, the wall clock differs from this machine's by `offset_s` and runs at `percent` of its rate.
+    pub fn set_clock(&self, offset_s: i64, percent: u32) -> Result<(), Error> {
+        let now_ns = matriarch::clock::wall_ms().cast_signed() * 1_000_000;
+        let shift = [offset_s * 1_000_000_000, now_ns, i64::from(percent) - 100];
+        // The file is mapped, so it must not be truncated.
+        let file = fs::OpenOptions::new()
+            .write(true)
+            .open(self.marks.join("clock"))?;
+        Ok(file.write_all_at(shift.map(i64::to_ne_bytes).as_flattened(), 0)?)
     }
 
     /// What the node's processes load.
@@ -35,7 +47,7 @@ impl FailingSyncs {
         &self.library
     }
 
-    /// Where they look, as the library's variable `EIO_DIR` says it.
+    /// Where they look, as the library's variable `PRELOAD_DIR` says it.
     pub fn marks(&self) -> &Path {
         &self.marks
     }
