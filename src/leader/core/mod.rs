@@ -36,6 +36,9 @@ const POKE_REFUSED_EVERY_MS: u64 = 25;
 const REFUSAL_IS_NEW_MS: u64 = 500;
 /// Interval between attempts to transfer Raft leadership away from the primary's node.
 const TRANSFER_EVERY_MS: u64 = 5_000;
+/// How long a new leader waits before such a transfer. Its predecessor may be shutting down and still count as caught up, and no lease is
+/// renewed between a transfer that is not taken up and the next election.
+const NEW_LEADER_MS: u64 = 1_000;
 /// By how much another voter must be better placed to get the leadership, so that varying round trips do not move it back.
 const BETTER_BY_MS: u64 = 25;
 
@@ -113,6 +116,7 @@ pub struct Core {
     /// How many voters were given the lead for that reason.
     turn: usize,
     transferred_at: Moment,
+    leads_since: Option<Moment>,
     reachability: ReachabilityCheck,
     throttle: LogThrottle,
 }
@@ -141,6 +145,7 @@ impl Core {
         let Some(judgement) = judgement else {
             return self.follow(seen);
         };
+        self.leads_since.get_or_insert(seen.now);
         let refused = self.is_newly_refused(seen);
         self.wait_ms = Some(match judgement.changes_in_ms {
             _ if refused => POKE_REFUSED_EVERY_MS,
@@ -296,7 +301,8 @@ impl Core {
         // first lease would wait for the next leader.
         let settled = rule == crate::decide::rules::HEALTHY && seen.state.is_confirmed();
         let holder = seen.state.primacy.holder();
-        let is_due = settled && seen.now.since(self.transferred_at) > TRANSFER_EVERY_MS;
+        let is_new = seen.now.since(self.leads_since?) < NEW_LEADER_MS;
+        let is_due = settled && !is_new && seen.now.since(self.transferred_at) > TRANSFER_EVERY_MS;
         is_due.then_some(())?;
         let cost = |id: &u64| judgement.leader_costs.get(id).copied();
         let to = *seen
@@ -346,5 +352,45 @@ fn patience_ms(state: &State) -> u64 {
     match &state.switchover {
         Some(_) => TRANSFER_EVERY_MS + lease::move_at(Moment(0), None, state.wait_ttl_ms).0,
         None => TRANSFER_EVERY_MS,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::script::Scenario;
+
+    #[test]
+    fn a_new_leader_on_the_primarys_node_does_not_return_the_leadership_at_once() {
+        let cluster = Scenario::healthy_cluster(&["a", "b", "c"]);
+        let mut core = Core::default();
+        let mut transfers_after = |ms: u64| {
+            let evaluation = Evaluation {
+                rule: crate::decide::rules::HEALTHY,
+                verdict: Verdict::Wait(String::new()),
+                vote: crate::cluster::Vote { term: 1, node: 1 },
+                wants_news: false,
+                holder_late: false,
+                silent_holder: None,
+                calm: true,
+                changes_in_ms: None,
+                leader_costs: Default::default(),
+            };
+            let seen = LeaderObservation {
+                me: &MemberName::from("a"),
+                now: Moment(60_000 + ms),
+                wall_ms: 0,
+                state: &cluster.state,
+                settings: &cluster.settings,
+                caught_up: &[2],
+                holder_refuses: false,
+                waiting: None,
+            };
+            let actions = core.step(Some(evaluation), &seen);
+            actions
+                .iter()
+                .any(|action| matches!(action, Action::Transfer { .. }))
+        };
+        assert_eq!([0, 900, 1_000].map(&mut transfers_after), [false, false, true]);
     }
 }
