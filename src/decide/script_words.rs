@@ -49,6 +49,10 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
                 ..Default::default()
             });
         }
+        "proxy" => {
+            let down = crate::cluster::Condition::new(crate::cluster::Code::ProxyDown, "");
+            report.monitoring.conditions = Vec::from_iter((value == "down").then_some(down));
+        }
         "outdated" => {
             let measurements =
                 std::sync::Arc::make_mut(report.monitoring.measurements.get_or_insert_default());

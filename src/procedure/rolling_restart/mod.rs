@@ -16,7 +16,7 @@ use super::overlap::{Activity, admit};
 use super::restart_request::Request;
 use super::{Evidence, Limit, Phase, Proposal, Step, Waiting, data_members, list, refuse_in_pause, standbys};
 use crate::cluster::{
-    Act, MemberName, ProcedureOutcome, Refusal, Report, RestartPhase, Revision, RollingRestart, State,
+    Act, Code, MemberName, ProcedureOutcome, Refusal, Report, RestartPhase, Revision, RollingRestart, State,
     Switchover, SwitchoverUnderWay, SyncMode, Work, refusal,
 };
 use crate::decide::sites::is_local_standby;
@@ -437,13 +437,18 @@ fn all_healthy(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<(), 
         .chain(&restart.remaining)
         .chain(state.primacy.holder());
     for name in members.filter(|name| !state.is_removed(name)) {
-        let copy = healthy(evidence, name)?.info.incarnation;
+        let report = healthy(evidence, name)?;
         let should_count = is_quorum
             && Some(name) != state.primacy.holder()
             && state.member(name).is_some_and(may_acknowledge)
             && !is_local_standby(state, evidence.view.settings, name);
-        if should_count && !state.sync.acknowledges(name, copy) {
+        if should_count && !state.sync.acknowledges(name, report.info.incarnation) {
             return Err(Waiting(format!("{name} is not a synchronous standby yet")));
+        }
+        // A proxy that was down before does not prevent the restart that may repair it.
+        let conditions = &report.monitoring.conditions;
+        if restart.restarted.contains(name) && conditions.iter().any(|it| it.code == Code::ProxyDown) {
+            return Err(Waiting(format!("the proxy of {name} is not running")));
         }
     }
     Ok(())
