@@ -156,17 +156,49 @@ fn the_virtual_ip_follows_the_primary() {
                     .await
                     .expect("the session has survived");
             }
-            // Everything of the node is killed and nobody is left to remove the address: who comes back does.
+            // Every process of the node is killed, so only the kernel can remove the address.
             testbed.cluster.nodes[third].kill_whole();
             testbed
                 .cluster
                 .await_primary(FAILOVER_S, |node| node != third)
                 .await;
-            assert!(has(testbed, third, ADDRESS), "who removed it?");
-            testbed.cluster.nodes[third].start();
-            testbed.cluster.await_whole(RETURN_S).await;
             let last = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
             await_at(testbed, last).await;
+            // A neighbor that has learned the address from the former holder is corrected.
+            let wrong = format!(
+                "neigh replace {ADDRESS} dev eth0 lladdr {} nud reachable",
+                hardware(testbed, third)
+            );
+            assert!(
+                Command::new("ip")
+                    .args(wrong.split(' '))
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+            let is_corrected = async || neighbour(ADDRESS) == hardware(testbed, last);
+            testbed
+                .cluster
+                .until("another announcement", FAILOVER_S, is_corrected)
+                .await;
+            // In a pause, the address stays without a daemon.
+            testbed.cluster.nodes[third].start();
+            assert_eq!(testbed.cluster.await_whole(RETURN_S).await, last);
+            testbed.cluster.nodes[last]
+                .rest
+                .send("PATCH", "/config", r#"{"pause": true}"#)
+                .await;
+            let is_permanent = async || {
+                let listed = testbed
+                    .network
+                    .node(last)
+                    .run("ip", &["addr", "show", "to", ADDRESS]);
+                listed.unwrap().contains("valid_lft forever")
+            };
+            testbed
+                .cluster
+                .until("an address without a lifetime", FAILOVER_S, is_permanent)
+                .await;
         },
     );
 }
@@ -385,7 +417,7 @@ async fn moves_by_word_alone(testbed: &mut Testbed, address: &str) {
     };
     knows(testbed, first, true).await;
     testbed.cluster.nodes[first].kill_whole();
-    // As long as nobody is there to do it, the machine that was left behind keeps the address: an operator removes it.
+    // Until its lifetime ends, the former holder would answer for the address.
     testbed
         .network
         .node(first)

@@ -114,9 +114,6 @@ impl Link {
     /// least one; `u64::MAX` means never. If the address exists, its lifetime starts again.
     pub async fn add(&self, vip: &Vip, valid_ms: u64) -> Result<bool, LinkError> {
         let is_there = self.has(vip).await?;
-        if is_there && valid_ms == u64::MAX {
-            return Ok(false);
-        }
         let mut request = self.handle.address().add(self.index, vip.address, vip.prefix);
         if vip.address.is_ipv6() {
             // The previous holder is fenced; duplicate address detection would only cost a second.
@@ -126,15 +123,14 @@ impl Link {
                 .attributes
                 .push(AddressAttribute::Flags(AddressFlags::Nodad));
         }
-        if valid_ms != u64::MAX {
-            let seconds = u32::try_from((valid_ms / 1_000).max(1)).unwrap_or(u32::MAX);
-            let mut validity = CacheInfo::default();
-            (validity.ifa_valid, validity.ifa_preferred) = (seconds, seconds);
-            let attributes = &mut request.message_mut().attributes;
-            attributes.push(AddressAttribute::CacheInfo(validity));
-            request = request.replace();
-        }
+        // For the kernel, `u32::MAX` means never.
+        let seconds = u32::try_from((valid_ms / 1_000).max(1)).unwrap_or(u32::MAX);
+        let mut validity = CacheInfo::default();
+        (validity.ifa_valid, validity.ifa_preferred) = (seconds, seconds);
+        let attributes = &mut request.message_mut().attributes;
+        attributes.push(AddressAttribute::CacheInfo(validity));
         request
+            .replace()
             .execute()
             .await
             .map_err(self.refused("add the virtual IP"))?;

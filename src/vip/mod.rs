@@ -16,8 +16,8 @@
 //!
 //! Two nodes must not have it at once. The lease ensures that: the address is removed when fencing begins, `STOP_MARGIN_MS`
 //! before the lease ends, and the next primary opens its gate after that. A daemon that hangs cannot remove anything; then the
-//! messenger that the guard starts once PostgreSQL has ended (`matriarch fence-notice`) removes the address first. Only if daemon
-//! and guard are killed together does it stay, with no server behind it, until the daemon is back.
+//! messenger that the guard starts once PostgreSQL has ended (`matriarch fence-notice`) removes the address first. If that fails
+//! too, the kernel removes it when its lifetime ends, `GRACE_MS` after the lease. In a pause, neither of them ends.
 //!
 //! In a synchronous mode the next primary does not wait for the lease to end. A primary that is cut off from the other nodes but
 //! not from its clients then keeps the address until its lease ends, and clients near it get stale reads until then.
@@ -41,7 +41,7 @@ pub use link::interface_name;
 
 use crate::clock;
 use crate::cluster::{Facts, Moment, PostgresState, Role};
-use crate::decide::lease::STOP_MARGIN_MS;
+use crate::decide::lease::{STOP_MARGIN_MS, is_endless};
 use crate::log::WarnOnce;
 use matriarch_raft::Awaited;
 use std::sync::Arc;
@@ -57,8 +57,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CHECK_EVERY_MS: u64 = 1_000;
 /// How often the lifetime of a proxy's address is renewed.
 const RENEW_EVERY_MS: u64 = 300;
-/// When the address is announced, counted from when it was added. Repeated because packets get lost and switches learn late.
-const ANNOUNCE_AT_MS: [u64; 4] = [0, 100, 1_000, 5_000];
+/// How long the primary's address outlives its lease if no process removes it. A late renewal must not cost a healthy primary its address.
+const GRACE_MS: u64 = 10_000;
+/// The intervals before the announcements. They are repeated because packets get lost and switches learn late. The last interval repeats
+/// for ever: a neighbor may have learned the address from a former holder that could not remove it in time.
+const ANNOUNCE_AFTER_MS: [u64; 4] = [0, 100, 900, 4_000];
 
 /// How long the proxy has to close its connections when the daemon stops, in milliseconds.
 const STOP_LINGER_MS: u64 = 1_000;
@@ -85,10 +88,18 @@ pub fn is_serving(facts: &Facts, now: Moment) -> bool {
     facts.gate_open && facts.has_lease(now.plus(STOP_MARGIN_MS))
 }
 
-/// For how many milliseconds this node may have the address, if at all; `u64::MAX` until fencing begins.
+/// The lifetime of the primary's address in milliseconds, for a lease that ends at `until`; `u64::MAX` if it is endless.
+fn lifetime_ms(until: Moment, now: Moment) -> u64 {
+    match is_endless(until, now) {
+        true => u64::MAX,
+        false => until.since(now) + GRACE_MS,
+    }
+}
+
+/// The lifetime in milliseconds with which this node may have the address, if at all.
 fn validity_ms(role: VipRole, facts: &Facts, until: Moment, now: Moment) -> Option<u64> {
     match role {
-        VipRole::Primary => is_serving(facts, now).then_some(u64::MAX),
+        VipRole::Primary => is_serving(facts, now).then(|| lifetime_ms(until, now)),
         VipRole::Proxy => {
             let left = until.since(now);
             // With less time left, the next renewal might come too late.
@@ -158,7 +169,7 @@ pub async fn keep(
                 let may_linger = known
                     .as_deref()
                     .is_some_and(|facts| may_linger(facts, until, now));
-                may_linger.then_some(u64::MAX)
+                may_linger.then(|| lifetime_ms(until, now))
             }
             _ => None,
         };
@@ -240,7 +251,9 @@ struct VipManager {
     link: Option<Link>,
     held: Option<bool>,
     listed_at: Moment,
-    taken_at: Moment,
+    /// Whether the address was last added without a lifetime.
+    is_permanent: bool,
+    announced_at: Moment,
     announced: usize,
     last_warning: WarnOnce,
 }
@@ -252,7 +265,8 @@ impl VipManager {
             link: None,
             held: None,
             listed_at: Moment(0),
-            taken_at: Moment(0),
+            is_permanent: false,
+            announced_at: Moment(0),
             announced: 0,
             last_warning: WarnOnce::default(),
         }
@@ -289,10 +303,15 @@ impl VipManager {
     /// Adds the address for `validity_ms`, or removes it if `None`, and announces it when due.
     async fn apply(&mut self, validity_ms: Option<u64>, now: Moment) {
         let every_ms = match validity_ms {
-            Some(u64::MAX) | None => CHECK_EVERY_MS,
-            Some(_) => RENEW_EVERY_MS,
+            Some(..GRACE_MS) => RENEW_EVERY_MS,
+            _ => CHECK_EVERY_MS,
         };
-        if self.held != Some(validity_ms.is_some()) || now.since(self.listed_at) >= every_ms {
+        let is_permanent = validity_ms == Some(u64::MAX);
+        let was_permanent = std::mem::replace(&mut self.is_permanent, is_permanent);
+        if self.held != Some(validity_ms.is_some())
+            || is_permanent != was_permanent
+            || now.since(self.listed_at) >= every_ms
+        {
             match self.update_address(validity_ms, now).await {
                 Ok(()) => self.last_warning.clear(),
                 Err(error) => self.last_warning.warn(error.to_string()),
@@ -336,7 +355,7 @@ impl VipManager {
             (_, false, _) => {}
         }
         if wanted && (changed || self.held != Some(true)) {
-            (self.taken_at, self.announced) = (now, 0);
+            self.announced = 0;
         }
         self.held = Some(wanted);
         self.listed_at = now;
@@ -344,13 +363,11 @@ impl VipManager {
     }
 
     async fn announce(&mut self, now: Moment) {
-        let due = ANNOUNCE_AT_MS
-            .get(self.announced)
-            .is_some_and(|after| now.since(self.taken_at) >= *after);
-        if !due {
+        let after_ms = ANNOUNCE_AFTER_MS.get(self.announced).or(ANNOUNCE_AFTER_MS.last());
+        if after_ms.is_some_and(|after_ms| now.since(self.announced_at) < *after_ms) {
             return;
         }
-        self.announced = self.announced.saturating_add(1);
+        (self.announced_at, self.announced) = (now, self.announced.saturating_add(1));
         if let Some(link) = &self.link
             && let Err(error) = announce::announce(&self.vip, link).await
         {
