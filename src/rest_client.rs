@@ -111,6 +111,9 @@ impl<'a> ApiRequest<'a> {
     }
 }
 
+/// Marks a response that was requested with `no-cache`, but whose currency no Raft leader has confirmed.
+pub(crate) const STALE_HEADER: &str = "matriarch-stale";
+
 /// A node's response.
 #[derive(Clone, Debug)]
 pub(crate) struct ApiResponse {
@@ -118,6 +121,8 @@ pub(crate) struct ApiResponse {
     /// The body; of an HTML error page only its message.
     pub(crate) text: String,
     pub(crate) tag: Option<String>,
+    /// See [`STALE_HEADER`].
+    pub(crate) is_stale: bool,
     /// How an order has ended; several outcomes share one of Patroni's status codes.
     pub(crate) outcome: Option<ResultCode>,
     /// The procedure that an order has started or changed, and the revision from which on that shows.
@@ -305,6 +310,7 @@ where
         let value = |name: &str| answer.headers().get(name)?.to_str().ok();
         let number = |name| Some(Revision(value(name)?.rsplit('/').next()?.parse().ok()?));
         let tag = value("etag").map(str::to_owned);
+        let is_stale = value(STALE_HEADER).is_some();
         let outcome = value(ResultCode::HEADER).and_then(|word| serde_json::from_value(word.into()).ok());
         let procedure = number("location").zip(number(Procedures::REVISION_HEADER));
         let body = Limited::new(answer.into_body(), MAX_BODY)
@@ -315,6 +321,7 @@ where
             status,
             text: error_message(&String::from_utf8_lossy(&body.to_bytes())).to_owned(),
             tag,
+            is_stale,
             outcome,
             procedure,
         })

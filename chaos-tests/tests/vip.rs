@@ -186,7 +186,7 @@ fn the_virtual_ip_follows_the_primary() {
             assert_eq!(testbed.cluster.await_whole(RETURN_S).await, last);
             testbed.cluster.nodes[last]
                 .rest
-                .send("PATCH", "/config", r#"{"pause": true}"#)
+                .order("PATCH", "/config", r#"{"pause": true}"#)
                 .await;
             let is_permanent = async || {
                 let listed = testbed

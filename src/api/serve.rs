@@ -16,6 +16,7 @@ use super::tls::{Tls, TlsError, TlsOptions, tls};
 use super::wire::{BodyKind, Reply};
 use crate::clock;
 use crate::cluster::{Facts, Moment, Revision};
+use crate::rest_client::STALE_HEADER;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
@@ -450,14 +451,13 @@ impl ApiState {
         }
     }
 
-    /// Waits until this node shows everything that was agreed before the request. Without a leader it shows what it knows.
-    async fn wait_for_latest(&self) {
+    /// Waits until this node shows everything that was agreed before the request. Returns whether that was confirmed in time.
+    async fn wait_for_latest(&self) -> bool {
         let shown = async {
-            if let Some(revision) = self.operator.look().await {
-                self.wait_for_revision(revision).await;
-            }
+            self.wait_for_revision(self.operator.look().await?).await;
+            Some(())
         };
-        let _ = tokio::time::timeout(FRESHNESS_TIMEOUT, shown).await;
+        tokio::time::timeout(FRESHNESS_TIMEOUT, shown).await == Ok(Some(()))
     }
 
     /// Waits until this node shows the change it was just asked for, because scripts query the result next.
@@ -519,9 +519,8 @@ async fn respond(
     if let Some(response) = api.streams.page(request.method(), request.uri().path(), phase) {
         return response;
     }
-    if wants_latest(&request) {
-        api.wait_for_latest().await;
-    } else if is_role_probe(request.method(), request.uri().path()) {
+    let is_stale = wants_latest(&request) && !api.wait_for_latest().await;
+    if is_role_probe(request.method(), request.uri().path()) {
         api.wait_for_role().await;
     }
     let facts = api.facts.latest();
@@ -553,7 +552,8 @@ async fn respond(
         },
     };
     let reply = answer(&api_request, &api.identity, facts.as_deref());
-    build_response(reply, &api.settings.latest().headers)
+    let response = build_response(reply, &api.settings.latest().headers);
+    (is_stale.then_some([(STALE_HEADER, "true")]), response).into_response()
 }
 
 /// The hosts in the members' API URLs.

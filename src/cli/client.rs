@@ -30,6 +30,8 @@ pub(super) struct Answer {
     pub(super) url: String,
     /// `ETag` of the document, if the node sent one.
     pub(super) tag: Option<String>,
+    /// Whether the document may lack changes that were made before the request.
+    pub(super) is_stale: bool,
 }
 
 impl Client {
@@ -53,12 +55,7 @@ impl Client {
         let mut failures = Vec::new();
         for (at, url) in self.urls.iter().enumerate() {
             match self.read(url, path).await {
-                Ok((document, tag)) => {
-                    let answer = Answer {
-                        document,
-                        url: url.clone(),
-                        tag,
-                    };
+                Ok(answer) => {
                     self.urls.swap(0, at);
                     return Ok(answer);
                 }
@@ -70,14 +67,21 @@ impl Client {
 
     /// Fetches a document from one node, or says why that failed.
     pub(super) async fn get_from(&self, url: &str, path: &str) -> Result<Value, RequestError> {
-        self.read(url, path).await.map(|(document, _)| document)
+        self.read(url, path).await.map(|answer| answer.document)
     }
 
-    async fn read(&self, url: &str, path: &str) -> Result<(Value, Option<String>), RequestError> {
+    async fn read(&self, url: &str, path: &str) -> Result<Answer, RequestError> {
         let reply = self.send(url, &ApiRequest::get(path)).await?;
         Err(RequestError::Unknown(match reply.status {
             200 => match serde_json::from_str(&reply.text) {
-                Ok(document) => return Ok((document, reply.tag)),
+                Ok(document) => {
+                    return Ok(Answer {
+                        document,
+                        url: url.to_owned(),
+                        tag: reply.tag,
+                        is_stale: reply.is_stale,
+                    });
+                }
                 Err(_) => "response is not valid JSON".to_owned(),
             },
             503 if matches!(path, "/procedures" | "/site") => {

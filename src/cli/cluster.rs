@@ -1,6 +1,6 @@
 //! The cluster that a command acts on, as one of its nodes reports it.
 
-use super::args::target::Target;
+use super::args::target::{ClusterAddress, Target};
 use super::client::{Answer, Client};
 use super::document::{array, flag, text};
 use super::error::{CliError, refused};
@@ -15,6 +15,8 @@ use tokio::task::JoinSet;
 pub(super) struct Cluster {
     client: Client,
     document: Value,
+    /// Whether the node that was asked first could not confirm that it is up to date.
+    is_stale: bool,
     system_id: Option<String>,
 }
 
@@ -55,7 +57,7 @@ impl Cluster {
         console: &mut Console<'_>,
     ) -> Result<Self, CliError> {
         let address = target.resolve(console)?;
-        let found = Self::of_client(Client::new(&address)).await?;
+        let found = Self::connect(&address, console).await?;
         found.named(wanted.or(address.scope.as_deref()))
     }
 
@@ -67,7 +69,7 @@ impl Cluster {
         console: &mut Console<'_>,
     ) -> Result<Self, CliError> {
         let address = target.resolve(console)?;
-        let found = Self::of_client(Client::new(&address)).await?;
+        let found = Self::connect(&address, console).await?;
         let all = ["members", "unreachable"].map(|list| array(&found.document, list));
         let is_member = |name: &&str| {
             *name != found.name()
@@ -86,6 +88,24 @@ impl Cluster {
         }
     }
 
+    async fn connect(address: &ClusterAddress, console: &mut Console<'_>) -> Result<Self, CliError> {
+        let found = Self::of_client(Client::new(address)).await?;
+        if found.is_stale {
+            console.note("Warning: the node has no response from the Raft leader, so its information may be out of date");
+        }
+        Ok(found)
+    }
+
+    /// Must be checked before the document is taken as proof that there is nothing to do.
+    pub(super) fn require_current(&self) -> Result<(), CliError> {
+        match self.is_stale {
+            true => Err(refused!(
+                "the current state of the cluster is unknown; nothing was changed. Hint: check `matriarch status`, and try again"
+            )),
+            false => Ok(()),
+        }
+    }
+
     fn named(self, wanted: Option<&str>) -> Result<Self, CliError> {
         match wanted.filter(|wanted| *wanted != self.name()) {
             Some(wanted) => Err(refused!(
@@ -98,7 +118,7 @@ impl Cluster {
 
     /// The cluster that the client's nodes belong to.
     pub(super) async fn of_client(mut client: Client) -> Result<Self, CliError> {
-        let document = members_document(&mut client).await?;
+        let (document, is_stale) = members_document(&mut client).await?;
         for member in array(&document, "members") {
             client.add_node(text(member, "api_url"));
         }
@@ -108,12 +128,13 @@ impl Cluster {
             system_id: system_id.map(str::to_owned),
             client,
             document,
+            is_stale,
         })
     }
 
     /// Fetches the `/cluster` document again.
     pub(super) async fn refresh(&mut self) -> Result<(), CliError> {
-        self.document = members_document(&mut self.client).await?;
+        (self.document, self.is_stale) = members_document(&mut self.client).await?;
         Ok(())
     }
 
@@ -204,7 +225,8 @@ impl Cluster {
     }
 }
 
-async fn members_document(client: &mut Client) -> Result<Value, CliError> {
+/// The best `/cluster` document, and whether the first one was stale.
+async fn members_document(client: &mut Client) -> Result<(Value, bool), CliError> {
     let answer = client.get("/cluster").await?;
     let is_list = |document: &Value| matches!(document.get("members"), Some(Value::Array(_)));
     if !is_list(&answer.document) {
@@ -214,7 +236,7 @@ async fn members_document(client: &mut Client) -> Result<Value, CliError> {
         });
     }
     if answer.document.get("trouble").is_none() {
-        return Ok(answer.document);
+        return Ok((answer.document, answer.is_stale));
     }
     // That node is isolated, or there is no majority: then no other node has a better document.
     let others = ["members", "unreachable"].map(|list| array(&answer.document, list));
@@ -229,10 +251,10 @@ async fn members_document(client: &mut Client) -> Result<Value, CliError> {
             && !array(&document, "members").is_empty()
             && document.get("trouble").is_none()
         {
-            return Ok(document);
+            return Ok((document, answer.is_stale));
         }
     }
-    Ok(answer.document)
+    Ok((answer.document, answer.is_stale))
 }
 
 fn member(value: &Value) -> Member {

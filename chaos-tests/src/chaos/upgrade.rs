@@ -83,7 +83,7 @@ impl Upgrader {
         let (from, (asks, asked)) = (plain::major(), mpsc::unbounded_channel());
         let _ = asks.send((0, from));
         let task = tokio::spawn(async move {
-            let mut is_backed_up = false;
+            let (mut is_backed_up, mut last_line) = (false, String::new());
             tokio::time::sleep(delay).await;
             for file in files.iter().cycle() {
                 tokio::time::sleep(Duration::from_millis(500)).await;
@@ -104,10 +104,15 @@ impl Upgrader {
                     _ => continue,
                 };
                 let _ = asks.send((boot_ns(), next));
-                eprintln!(
+                let answer = say(file, &words).await;
+                let line = format!(
                     "upgrade {words}: {}",
-                    say(file, &words).await.lines().last().unwrap_or("no answer")
+                    answer.lines().last().unwrap_or("no answer")
                 );
+                if line != last_line {
+                    eprintln!("{line}");
+                }
+                last_line = line;
             }
         });
         Self {

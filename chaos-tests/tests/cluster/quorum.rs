@@ -64,6 +64,9 @@ async fn nobody_is_called_the_leader(cluster: &TestCluster, last: usize, lost: &
                 && list.matches("| unreachable").count() == 2
         })
         .await;
+    // This node cannot know whether the others have paused the cluster.
+    let resumed = shown("resume").await;
+    assert!(resumed.contains("state of the cluster is unknown"), "{resumed}");
     let explained = shown("explain").await;
     assert!(explained.contains(&format!("none: {sentence}")), "{explained}");
     let page = cluster.find("the page's data", 20, async || {

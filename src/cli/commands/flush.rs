@@ -60,6 +60,7 @@ impl Flush {
         for member in &members {
             let (name, action) = (&member.name, "flush scheduled restart");
             if !member.scheduled_restart {
+                cluster.require_current()?;
                 console.say(&format!("No scheduled restart for member {name}"))?;
                 continue;
             }
@@ -89,6 +90,7 @@ impl Flush {
 
 async fn switchover(cluster: &Cluster, console: &mut Console<'_>) -> Result<CommandStatus, CliError> {
     if !cluster.plans_switchover() {
+        cluster.require_current()?;
         console.say("No pending scheduled switchover")?;
         return Ok(CommandStatus::Success);
     }

@@ -33,6 +33,7 @@ impl Pause {
     ) -> Result<CommandStatus, CliError> {
         let mut cluster = Cluster::find(target, self.cluster.as_deref(), console).await?;
         if cluster.is_paused() == paused {
+            cluster.require_current()?;
             let state = if paused { "already" } else { "not" };
             return Err(refused!("Cluster is {state} paused"));
         }

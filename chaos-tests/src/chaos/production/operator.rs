@@ -279,16 +279,12 @@ async fn finish_restore(terminals: &[Terminal]) -> Result<(), Error> {
     Err("a restore could not be finished".into())
 }
 
-/// Resumes the cluster, and confirms that with a linearizable read. Faults may prevent it for a while.
+/// Resumes the cluster. Faults may prevent it for a while.
 async fn resume(terminals: &[Terminal]) -> Result<(), Error> {
     for terminal in terminals.iter().cycle().take(60) {
-        if terminal.run(&format!("resume {SCOPE}")).await.is_ok() {
-            return Ok(());
-        }
-        if let Some((200, config)) = terminal.rest.latest("/config").await
-            && serde_json::from_str::<serde_json::Value>(&config).is_ok_and(|config| config["pause"] != true)
-        {
-            return Ok(());
+        match terminal.run(&format!("resume {SCOPE}")).await {
+            Err(error) if !error.to_string().contains("Cluster is not paused") => {}
+            _ => return Ok(()),
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
