@@ -1,6 +1,6 @@
 # Development commands. Only the Rust toolchain is required; .ci/prepare installs the other dependencies.
 
-.PHONY: check demo release deb rpm tarball test test-compat test-versions test-upgrade test-drivers test-pooling lint bench bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore bench-sites chaos chaos-restore chaos-sim soak prepare
+.PHONY: check demo release deb rpm tarball test test-compat test-versions test-upgrade test-drivers test-pooling lint bench bench-all bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore bench-sites chaos chaos-restore chaos-sim soak prepare
 
 # Run a three-node cluster on this machine, with a live status table and the PIDs to kill. Ctrl-C stops everything.
 demo: prepare
@@ -88,17 +88,26 @@ lint:
 	elif cargo deny fetch db; then cargo deny --locked check; \
 	else echo "Could not fetch the advisory database; skipping advisories."; cargo deny --locked check bans licenses sources; fi
 
-# Measure failover downtime, lost commits and lower bounds, and print a Markdown table. TRIALS=20 runs more trials; MODE=off uses
-# asynchronous replication. A second table shows the pauses under load with 2 GB of data (16 GB of memory and of disk).
-# PEERS=1 also measures Patroni with etcd and HAProxy, and downloads their packages; with TRIALS=2 this takes 8 minutes.
-TRIALS ?= 10
+# Measure the write pauses of switchovers and failovers, idle and under load with 2 GB of data (16 GB of memory and of disk). SCALE=0
+# omits the load; TRIALS=20 runs more trials; MODE=off uses asynchronous replication.
+# PEERS=1 instead compares with Patroni, etcd and HAProxy, and downloads their packages.
+TRIALS ?= 5
 MODE ?= quorum
+SCALE ?= 137
 bench: prepare
 	$(if $(PEERS),@.ci/prepare chaos)
 	cargo build --release --bin matriarch
 	cargo build --release -p matriarch-chaos --bin bench
-	target/release/bench --trials $(TRIALS) --mode $(MODE) $(if $(PEERS),--peers)
-	$(if $(PEERS),,target/release/bench --pauses --trials $(TRIALS) --scale 137)
+	target/release/bench --trials $(TRIALS) --mode $(MODE) $(if $(PEERS),--peers,--scale $(SCALE))
+
+# Run all measurements of docs/benchmarks.md, and write the results to target/bench. Requires root.
+bench-all: prepare
+	@.ci/prepare chaos
+	@.ci/versions 18
+	@.ci/seaweedfs || true
+	cargo build --release --locked --bin matriarch
+	cargo build --release --locked -p matriarch-chaos --bin bench
+	@.ci/benchmarks $(ONLY)
 
 # Measure planned switchovers while pgbench runs through the proxies.
 bench-switchover: prepare

@@ -1,9 +1,6 @@
-//! `make bench`: how long writes stand still, what is lost, and what an idle node costs, on real PostgreSQL.
+//! `make bench`: how long writes are interrupted, and what a node and its proxy cost, on real PostgreSQL.
 //!
-//! One client commits one numbered row after another, as libpq does it with all hosts and
-//! `target_session_attrs=read-write` (10 ms between attempts). The gap is the longest interval between two
-//! acknowledged commits around the fault. A pinned client per node shows whether two nodes ever accept writes at once.
-//! Two floors come from the same run: promotion until the first commit on two plain servers, and the ttl.
+//! Without options it measures the write pauses (`pauses.rs`). `docs/benchmarks.md` has the results of `make bench-all`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -13,8 +10,7 @@
 )]
 
 mod calm;
-mod failover;
-mod floor;
+mod chart;
 mod heartbeats;
 mod idle;
 mod pauses;
@@ -27,13 +23,13 @@ mod upgrade;
 use clap::Parser;
 use matriarch_chaos::chaos::Error;
 
-/// Measures failover gaps, lost rows and idle cost of Matriarch on this machine.
+/// Measures the write pauses of switchovers and failovers on this machine, idle and under load, beside plain PostgreSQL.
 #[derive(Parser)]
 struct Arguments {
     /// Trials for each fault.
     #[arg(long, default_value_t = 10)]
     trials: usize,
-    /// Length of a lease in seconds.
+    /// With `--idle` or `--calm`: length of a lease in seconds.
     #[arg(long, default_value_t = 2.0)]
     ttl: f64,
     /// `synchronous_mode`: off, on or quorum.
@@ -42,6 +38,9 @@ struct Arguments {
     /// Only the faults, or with `--peers` the systems, with `--calm` the loads, whose name contains this.
     #[arg(long, default_value = "")]
     only: String,
+    /// Also write the pauses to this file as an SVG chart.
+    #[arg(long)]
+    chart: Option<std::path::PathBuf>,
     /// Measure memory, processor time and log entries of an idle cluster instead.
     #[arg(long)]
     idle: bool,
@@ -66,9 +65,6 @@ struct Arguments {
     /// Measure planned switchovers under pgbench that comes through the proxies instead.
     #[arg(long)]
     switchover: bool,
-    /// Measure the pauses of switchovers and failovers under load instead, beside plain PostgreSQL.
-    #[arg(long)]
-    pauses: bool,
     /// Connections of that pgbench.
     #[arg(long, default_value_t = 100)]
     clients: usize,
@@ -84,7 +80,7 @@ struct Arguments {
     /// Measure restores instead.
     #[arg(long)]
     restore: bool,
-    /// With `--upgrade`, `--restore` or `--pauses`: size of pgbench's tables, 15 MB each.
+    /// Size of pgbench's tables, in units of 15 MB. With 0, the pauses are not measured under load.
     #[arg(long, default_value_t = 65)]
     scale: u32,
     /// Measure what saturated processors do to a healthy cluster instead.
@@ -130,9 +126,6 @@ async fn main() {
         println!("{}", upgrade::measure(&arguments, to).await);
         return;
     }
-    if arguments.pauses {
-        return println!("{}", pauses::measure(&arguments).await);
-    }
     if arguments.restore {
         return println!("{}", restore::measure(arguments.trials, arguments.scale).await);
     }
@@ -141,14 +134,7 @@ async fn main() {
         println!("{table}");
         return;
     }
-    let floor = floor::promotion(arguments.trials).await;
-    let mut rows = Vec::new();
-    for fault in failover::Fault::ALL {
-        if fault.name().contains(&arguments.only) {
-            rows.push(failover::measure(fault, &arguments.mode, arguments.ttl, arguments.trials).await);
-        }
-    }
-    println!("{}", report(&arguments, &floor, &rows));
+    println!("{}", pauses::measure(&arguments).await);
 }
 
 fn show(table: Result<String, Error>) {
@@ -161,40 +147,18 @@ fn show(table: Result<String, Error>) {
     }
 }
 
-/// The table for the README, with the command that makes it.
-fn report(arguments: &Arguments, floor: &[f64], rows: &[failover::Row]) -> String {
-    let mut text = format!(
-        "`make bench` (synchronous_mode {}, trials {}, ttl {} s, the Raft leader beside a replica, fsync on); median (min-max)\n\n\
-         | fault | write gap, s | acknowledged rows lost | two nodes accepting writes | old primary streams again, s |\n\
-         |---|---|---|---|---|\n",
-        arguments.mode, arguments.trials, arguments.ttl
-    );
-    for row in rows {
-        text.push_str(&format!(
-            "| {} | {} | {} | {} | {} |\n",
-            row.fault.name(),
-            spread(&row.gaps_s),
-            spread_counts(&row.lost),
-            row.overlaps,
-            spread(&row.returns_s)
-        ));
-    }
-    text.push_str(&format!(
-        "| *floor: promotion until the first commit* | {} | | | |\n",
-        spread(floor)
-    ));
-    text.push_str(&format!("| *floor: ttl* | {:.2} | | | |\n", arguments.ttl));
-    text
-}
-
-/// Median and extremes of measurements in seconds.
-fn spread(values: &[f64]) -> String {
+/// The minimum, the median and the maximum.
+fn summary(values: &[f64]) -> Option<[f64; 3]> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    match (sorted.first(), sorted.last()) {
-        (Some(least), Some(most)) => format!("{:.2} ({least:.2}-{most:.2})", middle(&sorted)),
-        _ => "not measured".to_owned(),
-    }
+    Some([*sorted.first()?, middle(&sorted), *sorted.last()?])
+}
+
+/// Median and extremes of measurements in seconds; empty if there are none.
+fn spread(values: &[f64]) -> String {
+    summary(values).map_or_else(String::new, |[least, median, most]| {
+        format!("{median:.2} ({least:.2}-{most:.2})")
+    })
 }
 
 fn middle(sorted: &[f64]) -> f64 {

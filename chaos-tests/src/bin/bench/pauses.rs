@@ -1,8 +1,9 @@
-//! How long one writing client waits in a switchover or failover, with and without other load, in quorum mode.
+//! How long one writing client waits in a switchover or failover, with and without other load.
 //!
 //! The floor uses the same servers, data and load without the daemons: a script stops or kills the primary, promotes a standby and
 //! points the other standby to it, and the client connects directly.
 
+use super::chart::{self, Measured, Row};
 use super::{Arguments, seconds, spread, spread_counts, switchover};
 use matriarch::clock::boot_ns;
 use matriarch_chaos::addresses::POSTGRES_PORT;
@@ -13,6 +14,7 @@ use matriarch_chaos::{Node, Options, TestCluster, certificate, plain, processes}
 use nix::sys::signal::Signal;
 use std::cell::Cell;
 use std::fmt::Write;
+use std::net::Ipv4Addr;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::{Child, Command};
@@ -23,19 +25,35 @@ const RW: u16 = 5_000;
 const HEAL_S: u64 = 300;
 const POLL: Duration = Duration::from_millis(5);
 
-fn options() -> Options {
+/// What happens to the primary.
+#[derive(Clone, Copy, PartialEq)]
+enum Event {
+    Switchover,
+    PostmasterKilled,
+    NodeKilled,
+    DaemonStopped,
+}
+
+const EVENTS: [(&str, Event); 4] = [
+    ("switchover", Event::Switchover),
+    ("postmaster killed", Event::PostmasterKilled),
+    ("node killed", Event::NodeKilled),
+    ("daemon hangs", Event::DaemonStopped),
+];
+
+fn options(mode: &str) -> Options {
     Options {
         sections: "proxy: {listen: '{ip}', allow_superusers: true}\n".to_owned(),
-        synchronous_mode: Some("quorum"),
+        synchronous_mode: ["on", "quorum"].into_iter().find(|known| *known == mode),
         max_connections: 300,
         services: true,
         ..Options::default()
     }
 }
 
-/// Connects to the first of these nodes that accepts writes.
-async fn connect(nodes: &[&Node], port: u16) -> Option<Client> {
-    let hosts: Vec<String> = nodes.iter().map(|node| node.ip.to_string()).collect();
+/// Connects to the first of these hosts that accepts the connection.
+async fn connect(hosts: &[Ipv4Addr], port: u16) -> Option<Client> {
+    let hosts: Vec<String> = hosts.iter().map(ToString::to_string).collect();
     let target = format!(
         "host={} port={port} user=postgres password={PASSWORD}",
         hosts.join(",")
@@ -45,12 +63,12 @@ async fn connect(nodes: &[&Node], port: u16) -> Option<Client> {
     Some(client)
 }
 
-/// The longest time between two commits of a client that reconnects at once, seconds.
-async fn pause(nodes: &[&Node], port: u16, event: impl Future<Output = ()>) -> f64 {
-    let (last, longest) = (Cell::new(None), Cell::new(0));
+/// The longest time between two commits of a client that reconnects at once, in seconds, and the number of its commits.
+async fn pause(hosts: &[Ipv4Addr], port: u16, event: impl Future<Output = ()>) -> (f64, usize) {
+    let (last, longest, commits) = (Cell::new(None), Cell::new(0), Cell::new(0));
     let write = async {
         loop {
-            let client = connect(nodes, port).await;
+            let client = connect(hosts, port).await;
             while let Some(client) = client.as_ref().filter(|client| !client.is_closed()) {
                 if client
                     .batch_execute("INSERT INTO probe DEFAULT VALUES")
@@ -58,6 +76,7 @@ async fn pause(nodes: &[&Node], port: u16, event: impl Future<Output = ()>) -> f
                     .is_ok()
                 {
                     let now = boot_ns();
+                    commits.set(commits.get() + 1);
                     longest.set(longest.get().max(now - last.replace(Some(now)).unwrap_or(now)));
                 }
                 sleep(POLL).await;
@@ -81,7 +100,7 @@ async fn pause(nodes: &[&Node], port: u16, event: impl Future<Output = ()>) -> f
         () = write => {}
         done = tokio::time::timeout(Duration::from_secs(60), run) => done.expect("writes resume"),
     }
-    seconds(longest.get())
+    (seconds(longest.get()), commits.get())
 }
 
 fn pgbench(node: &Node, port: u16, sslmode: &str, arguments: &str) -> Child {
@@ -207,50 +226,79 @@ async fn by_script(old: &Node, [new, other]: &[Client; 2], kills: bool) {
 }
 
 /// Starts the other load, which ends when the result is dropped.
-async fn load(cluster: &TestCluster, primary: &Node, port: u16, is_loaded: bool) -> Vec<Child> {
+async fn load(
+    cluster: &TestCluster,
+    primary: &Node,
+    (entry, port): (&Node, u16),
+    is_loaded: bool,
+) -> Vec<Child> {
     let mut load = Vec::new();
     if is_loaded {
         load.push(idle_sessions(cluster, primary, (POSTGRES_PORT, "disable"), 200, HEAL_S).await);
-        load.push(pgbench(
-            primary,
-            port,
-            "disable",
-            "-c 8 -R 600 -T 300 -M prepared",
-        ));
+        load.push(pgbench(entry, port, "disable", "-c 8 -R 600 -T 300 -M prepared"));
     }
     // One standby was restarted by the previous trial, and its daemon is busy with its first checks for a few seconds.
     sleep(Duration::from_secs(5)).await;
     load
 }
 
-async fn trial(cluster: &TestCluster, is_loaded: bool, kills: bool) -> f64 {
+/// In the synchronous modes, a lost commit ends the benchmark.
+async fn trial(cluster: &mut TestCluster, event: Event, is_loaded: bool) -> f64 {
     cluster.await_whole(HEAL_S).await;
     let (from, _) = cluster.await_leader_elsewhere(HEAL_S).await;
     let (old, others) = (&cluster.nodes[from], cluster.others(from));
-    let _load = load(cluster, old, RW, is_loaded).await;
-    let event = async {
-        if kills {
-            old.postgres.kill_postmaster()
-        } else {
-            cluster.switch_over(from, others[0]).await
+    old.postgres
+        .sql("DELETE FROM probe")
+        .await
+        .expect("the primary runs");
+    let load = load(cluster, old, (&cluster.nodes[others[0]], RW), is_loaded).await;
+    let proxy = [cluster.nodes[others[1]].ip];
+    let happen = async {
+        match event {
+            Event::Switchover => cluster.switch_over(from, others[0]).await,
+            Event::PostmasterKilled => cluster.nodes[from].postgres.kill_postmaster(),
+            Event::NodeKilled => cluster.nodes[from].kill_whole(),
+            Event::DaemonStopped => {
+                cluster.nodes[from].freeze_daemon();
+                // Its PostgreSQL accepts writes until it is fenced.
+                let has_moved = async || {
+                    cluster.nodes[others[0]].rest.is_primary().await
+                        || cluster.nodes[others[1]].rest.is_primary().await
+                };
+                cluster.until("another primary", HEAL_S, has_moved).await;
+            }
         }
     };
-    pause(&[&cluster.nodes[others[1]]], RW, event).await
+    let (measured, commits) = pause(&proxy, RW, happen).await;
+    drop(load);
+    match event {
+        Event::NodeKilled => cluster.nodes[from].start(),
+        Event::DaemonStopped => cluster.nodes[from].thaw_daemon(),
+        Event::Switchover | Event::PostmasterKilled => {}
+    }
+    if cluster.options.synchronous_mode.is_some() {
+        let primary = &cluster.nodes[cluster.await_whole(HEAL_S).await].postgres;
+        let are_kept = primary
+            .sql(&format!("SELECT count(*) >= {commits} FROM probe"))
+            .await;
+        assert_eq!(are_kept.as_deref(), Ok("t"), "acknowledged commits were lost");
+    }
+    measured
 }
 
 /// Afterwards the node after `from` is the primary.
 async fn floor_trial(cluster: &TestCluster, from: usize, is_loaded: bool, kills: bool) -> f64 {
     let [old, new, other] = [0, 1, 2].map(|step| &cluster.nodes[(from + step) % 3]);
     await_replay(cluster, old).await;
-    let _load = load(cluster, old, POSTGRES_PORT, is_loaded).await;
+    let _load = load(cluster, old, (old, POSTGRES_PORT), is_loaded).await;
     let standbys = [
-        connect(&[new], POSTGRES_PORT).await,
-        connect(&[other], POSTGRES_PORT).await,
+        connect(&[new.ip], POSTGRES_PORT).await,
+        connect(&[other.ip], POSTGRES_PORT).await,
     ]
     .map(|client| client.expect("the standbys run"));
     follow(other, new);
     follow(new, other);
-    let measured = pause(&[old, new], POSTGRES_PORT, by_script(old, &standbys, kills)).await;
+    let (measured, _) = pause(&[old.ip, new.ip], POSTGRES_PORT, by_script(old, &standbys, kills)).await;
     cluster
         .until("the old primary's exit", 60, async || {
             old.postgres.processes().is_empty()
@@ -299,20 +347,32 @@ async fn await_replay(cluster: &TestCluster, primary: &Node) {
         .await;
 }
 
-/// Adds the table rows for one cluster, whose daemons are then killed for the floor. `scale` is that of the other load, if there is any.
-async fn measure_rows(
-    cluster: &mut TestCluster,
-    rows: &[(&str, bool, bool)],
-    (trials, scale): (usize, Option<u32>),
-    text: &mut String,
-) {
-    if let Some(scale) = scale {
-        fill(cluster, cluster.await_whole(HEAL_S).await, scale).await;
+/// Measures these events on a new cluster, whose daemons are then killed for the floor.
+async fn measure_events(arguments: &Arguments, events: &[(&str, Event)], is_loaded: bool) -> Vec<Measured> {
+    let mut cluster = TestCluster::new(3, options(&arguments.mode));
+    let buffers = if is_loaded { "4GB" } else { "128MB" };
+    cluster.edit_files(|text| text.replace("shared_buffers: 16MB", &format!("shared_buffers: {buffers}")));
+    cluster.nodes.iter_mut().for_each(Node::start);
+    let primary = cluster.await_whole(HEAL_S).await;
+    cluster.nodes[primary]
+        .postgres
+        .sql("CREATE TABLE probe ()")
+        .await
+        .expect("a table");
+    if is_loaded {
+        fill(&cluster, primary, arguments.scale).await;
     }
-    let mut ours = Vec::new();
-    for (name, is_loaded, kills) in rows.iter().flat_map(|row| vec![*row; trials]) {
-        ours.push(trial(cluster, is_loaded, kills).await);
-        eprintln!("{name}: {:.3} s", ours[ours.len() - 1]);
+    let mut all = Vec::new();
+    for (name, event) in events {
+        let mut measured = Measured::default();
+        for _ in 0..arguments.trials {
+            measured.pauses.push(trial(&mut cluster, *event, is_loaded).await);
+        }
+        eprintln!("{name}: {:.3?} s", measured.pauses);
+        all.push(measured);
+    }
+    if arguments.mode == "off" {
+        return all;
     }
     let mut primary = cluster.await_whole(HEAL_S).await;
     for node in cluster.others(primary).into_iter().chain([primary]) {
@@ -325,19 +385,27 @@ async fn measure_rows(
     )
     .expect("the rules are written");
     (0..3).for_each(|step| start_plain(&cluster.nodes[(primary + step) % 3], &cluster.nodes[primary]));
-    if let Some(scale) = scale {
-        await_replay(cluster, &cluster.nodes[primary]).await;
-        fill(cluster, primary, scale).await;
+    if is_loaded {
+        await_replay(&cluster, &cluster.nodes[primary]).await;
+        fill(&cluster, primary, arguments.scale).await;
     }
-    for ((name, is_loaded, kills), ours) in rows.iter().zip(ours.chunks(trials)) {
-        let mut floor = Vec::new();
-        for _ in 0..trials {
-            floor.push(floor_trial(cluster, primary, *is_loaded, *kills).await);
+    // The script detects no failure, so it is no floor for the other events.
+    let has_floor = |event| matches!(event, Event::Switchover | Event::PostmasterKilled);
+    for ((name, event), measured) in events
+        .iter()
+        .zip(&mut all)
+        .filter(|((_, event), _)| has_floor(*event))
+    {
+        for _ in 0..arguments.trials {
+            let kills = *event == Event::PostmasterKilled;
+            measured
+                .floor
+                .push(floor_trial(&cluster, primary, is_loaded, kills).await);
             primary += 1;
         }
-        eprintln!("{name}, floor: {floor:.3?} s");
-        let _ = writeln!(text, "| {name} | {} | {} |", spread(ours), spread(&floor));
+        eprintln!("{name}, floor: {:.3?} s", measured.floor);
     }
+    all
 }
 
 /// How many of 190 idle TLS sessions a switchover ends while the CPUs are saturated.
@@ -364,9 +432,9 @@ async fn ended_sessions(cluster: &TestCluster) -> usize {
 }
 
 /// The primary is cut off from its peers, and the client lists its proxy first.
-fn cut_off(trials: usize) -> Vec<f64> {
+fn cut_off(trials: usize, mode: &str) -> Vec<f64> {
     let mut pauses = Vec::new();
-    in_testbed(options(), "the partition", Some(Tool::Nft), async |testbed| {
+    in_testbed(options(mode), "the partition", Some(Tool::Nft), async |testbed| {
         testbed.grow().await.expect("a cluster");
         let (cluster, network) = (&testbed.cluster, &testbed.network);
         for _ in 0..trials {
@@ -384,10 +452,11 @@ fn cut_off(trials: usize) -> Vec<f64> {
                 .flat_map(|other| Direction::both(Port::Node(from), Port::Node(*other)))
                 .collect();
             pauses.push(
-                pause(&nodes, RW, async {
+                pause(&nodes.map(|node| node.ip), RW, async {
                     network.cut("peers", &ways).expect("the cut")
                 })
-                .await,
+                .await
+                .0,
             );
             network.heal("peers").expect("the network heals");
         }
@@ -398,58 +467,47 @@ fn cut_off(trials: usize) -> Vec<f64> {
 /// Measures the rows whose name contains `--only`, and returns the table.
 pub(crate) async fn measure(arguments: &Arguments) -> String {
     let Arguments {
-        trials, scale, only, ..
+        trials, mode, only, ..
     } = arguments;
-    let mut text = format!(
-        "`bench --pauses --trials {trials} --scale {scale}`; median (min-max)\n\n| situation | pause, s | floor, s |\n|---|---|---|\n"
-    );
-    let rows = [
-        ("switchover, one client", false, false),
-        ("switchover under load", true, false),
-        ("postmaster killed under load", true, true),
-    ];
-    let rows: Vec<_> = rows
+    let events: Vec<_> = EVENTS
         .into_iter()
-        .filter(|(name, ..)| name.contains(only))
+        .filter(|(name, _)| name.contains(only))
         .collect();
-    for rows in rows.chunk_by(|one, next| one.1 == next.1) {
-        let mut cluster = TestCluster::new(3, options());
-        cluster.edit_files(|text| {
-            text.replace(
-                "shared_buffers: 16MB",
-                if rows[0].1 {
-                    "shared_buffers: 4GB"
-                } else {
-                    "shared_buffers: 128MB"
-                },
-            )
-        });
-        cluster.nodes.iter_mut().for_each(Node::start);
-        let primary = cluster.await_whole(HEAL_S).await;
-        cluster.nodes[primary]
-            .postgres
-            .sql("CREATE TABLE probe ()")
-            .await
-            .expect("a table");
-        measure_rows(
-            &mut cluster,
-            rows,
-            (*trials, rows[0].1.then_some(*scale)),
-            &mut text,
-        )
-        .await;
+    let mut rows: Vec<Row> = events.iter().map(|(name, _)| Row::new(name)).collect();
+    for is_loaded in [false, true] {
+        if !events.is_empty() && (!is_loaded || arguments.scale > 0) {
+            for (row, measured) in rows
+                .iter_mut()
+                .zip(measure_events(arguments, &events, is_loaded).await)
+            {
+                row.loads[usize::from(is_loaded)] = measured;
+            }
+        }
     }
-    if "primary cut off".contains(only)
-        && let pauses @ [_, ..] = &cut_off(*trials)[..]
-    {
-        let _ = writeln!(text, "| primary cut off | {} | |", spread(pauses));
+    if "primary cut off".contains(only) {
+        let mut row = Row::new("primary cut off");
+        row.loads[0].pauses = cut_off(*trials, mode);
+        rows.push(row);
+    }
+    let mut text = format!(
+        "Write pause in seconds, synchronous_mode {mode}, {trials} trials; median (min-max)\n\n\
+         | event | idle | floor | under load | floor |\n|---|---|---|---|---|\n"
+    );
+    for Row { name, loads } in &rows {
+        let cells = loads
+            .iter()
+            .flat_map(|load| [spread(&load.pauses), spread(&load.floor)]);
+        let _ = writeln!(text, "| {name} | {} |", Vec::from_iter(cells).join(" | "));
+    }
+    if let Some(path) = &arguments.chart {
+        std::fs::write(path, chart::draw(&rows)).expect("the chart is written");
     }
     if "idle TLS sessions".contains(only) {
         let mut cluster = TestCluster::new(
             3,
             Options {
                 parameters: certificate::PARAMETERS.to_vec(),
-                ..options()
+                ..options(mode)
             },
         );
         certificate::give_to(&cluster);
