@@ -9,6 +9,7 @@ use crate::cluster::TestCluster;
 use crate::node::{Node, matriarch_binary};
 use crate::rest::RestApi;
 use matriarch::clock::boot_ns;
+use matriarch::cluster::RestoreMode;
 use matriarch::procedure::status::{Procedures, RunState};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -269,7 +270,10 @@ async fn finish_restore(terminals: &[Terminal]) -> Result<(), Error> {
         if let Some((200, list)) = terminal.rest.latest("/procedures").await
             && let Ok(Procedures { procedures, .. }) = serde_json::from_str(&list)
             && !procedures.iter().any(|one| {
-                one.restore.is_some() && matches!(one.state, RunState::Running | RunState::Waiting)
+                one.restore
+                    .as_ref()
+                    .is_some_and(|restore| restore.mode != RestoreMode::Test)
+                    && matches!(one.state, RunState::Running | RunState::Waiting)
             })
         {
             return Ok(());
