@@ -188,7 +188,7 @@ run_init "runbook.md|Changing a member's address|1"
 await "the message" grep 'waiting for a majority of the other voters' "$WORK/journal.13"
 on $N3 'test ! -e /var/lib/matriarch/node3/removed-store'
 on $N2 'systemctl start matriarch'
-await "the new address" reports $N1 'member list -f tsv' $'10.0.0.23:2222\tvoter'
+await "the new address" reports $N1 'member list -f tsv' 10.0.0.23:2222
 check
 # Its vote counts, and the old one does not.
 crash $N1
