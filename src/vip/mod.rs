@@ -370,6 +370,8 @@ impl VipManager {
         (self.announced_at, self.announced) = (now, self.announced.saturating_add(1));
         if let Some(link) = &self.link
             && let Err(error) = announce::announce(&self.vip, link).await
+            // Each renewal clears `last_warning`, so the periodic announcements would repeat the warning for ever.
+            && self.announced <= ANNOUNCE_AFTER_MS.len()
         {
             self.last_warning.warn(format!(
                 "vip: could not announce virtual IP {}: {error}",

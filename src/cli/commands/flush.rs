@@ -55,12 +55,14 @@ impl Flush {
             force: self.force,
         };
         let members = selection.resolve(&cluster, console)?;
+        if members.iter().any(|member| !member.scheduled_restart) {
+            cluster.require_current()?;
+        }
         confirm_members(console, self.force, "flush scheduled restarts of", &members, "")?;
         let mut result = CommandStatus::Success;
         for member in &members {
             let (name, action) = (&member.name, "flush scheduled restart");
             if !member.scheduled_restart {
-                cluster.require_current()?;
                 console.say(&format!("No scheduled restart for member {name}"))?;
                 continue;
             }

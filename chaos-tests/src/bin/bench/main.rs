@@ -1,6 +1,6 @@
 //! `make bench`: how long writes are interrupted, and what a node and its proxy cost, on real PostgreSQL.
 //!
-//! Without options it measures the write pauses (`pauses.rs`). `docs/benchmarks.md` has the results of `make bench-all`.
+//! Without options it measures the write pauses (`pauses.rs`). `make bench-all` runs all measurements.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
