@@ -48,6 +48,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
+pub(crate) use systemd::throttle_restart;
+
 /// Time that the REST API gets to finish open responses.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a primary may run while its guard does not answer a starting daemon. With systemd's restart delay, this ends before the

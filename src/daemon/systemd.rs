@@ -8,6 +8,17 @@ use sd_notify::NotifyState;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The shortest life of a daemon that exits with an error under systemd.
+const SHORTEST_LIFE: Duration = Duration::from_secs(5);
+
+/// Delays the exit of a daemon that has failed soon after its start; blocking. The unit restarts the daemon after 0.3 s, so that a crash
+/// causes no failover. A permanent error, such as an invalid node file, would otherwise be logged three times a second.
+pub(crate) fn throttle_restart(lived: Duration) {
+    if std::env::var_os("NOTIFY_SOCKET").is_some() {
+        std::thread::sleep(SHORTEST_LIFE.saturating_sub(lived));
+    }
+}
+
 /// The REST API is open.
 pub(crate) fn ready() {
     tell(&[NotifyState::Ready, NotifyState::MainPid(std::process::id())]);

@@ -31,7 +31,7 @@ use tokio::task::JoinSet;
 const SPARING: &str = "kill-postmaster kill-backend stop- freeze- cut- isolate- one-way- half-open ring lossy slow- delay switchover clock- hung-";
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval at which each node changes the dynamic configuration. A Raft snapshot follows every 5,000 log entries.
-const CHANGE_INTERVAL: Duration = Duration::from_millis(250);
+const CHANGE_INTERVAL: Duration = Duration::from_millis(200);
 /// The changes are made only in every other period of this length, because `edit-config` refuses to overwrite a concurrent one.
 const CHANGE_PERIOD_NS: u64 = 30_000_000_000;
 /// From this length on, in seconds, a run must pass three Raft snapshots.

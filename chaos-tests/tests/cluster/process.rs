@@ -86,6 +86,19 @@ async fn systemd_is_notified_of_state_changes_and_the_log_file_records_the_shutd
     assert!(log.contains("stopping PostgreSQL first"), "{log}");
 }
 
+#[test]
+fn under_systemd_a_daemon_that_cannot_start_delays_its_exit() {
+    let started = std::time::Instant::now();
+    let output = Command::new(matriarch_binary())
+        .args(["run", "/nonexistent/node.yml"])
+        .env("NOTIFY_SOCKET", "/nonexistent/notify")
+        .output()
+        .unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(output.stderr.starts_with(b"Error: "), "{output:?}");
+    assert!(started.elapsed() >= Duration::from_secs(5));
+}
+
 /// Everything that any process of the cluster shows in the list of processes, until the flag is set.
 fn watch_processes(
     dir: std::path::PathBuf,
