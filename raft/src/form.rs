@@ -86,9 +86,10 @@ const SHOW_AFTER: Duration = Duration::from_secs(5);
 const ASK: Duration = Duration::from_millis(500);
 /// Deadline of a request for admission, which waits for a quorum.
 const ADMISSION: Duration = Duration::from_secs(4);
-/// Log entries between two snapshots. `KEPT` of them stay in the log for followers that are slightly behind.
-const SNAPSHOT_EVERY: u64 = if cfg!(test) { 60 } else { 5_000 };
-const KEPT: u64 = SNAPSHOT_EVERY / 5;
+/// Log entries between two snapshots. A start applies up to this many again, and on the primary it must end before the lease does.
+const SNAPSHOT_EVERY: u64 = if cfg!(test) { 60 } else { 100 };
+/// Entries before a snapshot that stay in the log. A follower that is behind by fewer has its log compared with the leader's.
+const KEPT: u64 = if cfg!(test) { 12 } else { 1_000 };
 
 /// The contents of the store at the start.
 pub(crate) struct StoredState {
@@ -457,7 +458,7 @@ pub(crate) fn config(lease_ms: u64) -> Config {
         max_in_snapshot_log_to_keep: KEPT,
         purge_batch_size: 256,
         // Greater than the snapshot interval; otherwise every short delay of a follower would cost a snapshot.
-        replication_lag_threshold: SNAPSHOT_EVERY * 2,
+        replication_lag_threshold: KEPT * 10,
         backoff: "50ms 100ms ... 500ms".to_owned(),
         // With five voters (three may become five), a leader without a quorum could hold two followers forever.
         quorum_loss_probe_interval: Some(lease_ms * 2),

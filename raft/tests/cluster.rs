@@ -9,10 +9,12 @@
 
 mod common;
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use common::{Cluster, logs};
-use matriarch_raft::{AskError, Latest, ProposeError};
+use matriarch_raft::{AskError, Halt, Latest, Lead, Machine, ProposeError, recover};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_bootstrap_and_a_follower_forwards_a_proposal() {
@@ -324,6 +326,42 @@ async fn without_password_and_certificates_only_loopback_is_accepted() {
     );
 }
 
+/// A state machine that counts the calls of `apply`, and stores nothing.
+struct Counter(Arc<AtomicUsize>);
+
+impl Machine for Counter {
+    fn apply(&mut self, _lead: Lead, _command: &[u8]) -> Result<Vec<u8>, Halt> {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        Ok(Vec::new())
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn restore(&mut self, _bytes: &[u8]) -> Result<(), Halt> {
+        Ok(())
+    }
+}
+
+/// A restarted daemon must be back before the lease expires, however old its cluster is.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_replays_only_the_most_recent_entries() {
+    let mut cluster = Cluster::with_long_timeouts(1);
+    cluster.start(0).await;
+    cluster.founded().await;
+    for _ in 0..450 {
+        cluster.group(0).propose(b"command".to_vec()).await.unwrap();
+    }
+    cluster.close().await;
+    let (settings, replayed) = (cluster.settings(0), Arc::new(AtomicUsize::new(0)));
+    let machine = Box::new(Counter(replayed.clone()));
+    let recovery = tokio::task::spawn_blocking(move || recover(&settings, machine, |_, state| Ok(state)));
+    recovery.await.unwrap().unwrap();
+    let replayed = replayed.load(Ordering::Relaxed);
+    assert!((1..200).contains(&replayed), "{replayed} entries were replayed");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_missed_purged_entries_gets_a_snapshot() {
     logs();
@@ -339,7 +377,7 @@ async fn a_node_that_missed_purged_entries_gets_a_snapshot() {
     for n in 0..64u32 {
         let group = cluster.group(leader).clone();
         proposals.spawn(async move {
-            for m in 0..100u32 {
+            for m in 0..25u32 {
                 // A retry may commit the command twice, which is harmless here.
                 let command = [n.to_le_bytes(), m.to_le_bytes()].concat();
                 while group.propose(command.clone()).await.is_err() {}

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// More Raft log entries than a leader keeps before its snapshot.
-const KEPT_ENTRIES: usize = 1_200;
-/// More than it applies between two snapshots.
+const KEPT_ENTRIES: usize = 1_400;
+/// More than any build applies between two snapshots.
 const MOST_ENTRIES: usize = 12_000;
 
 /// Three nodes with pooling proxies, each with its own copy of the binary.
