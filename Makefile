@@ -26,9 +26,10 @@ test: prepare
 	@.ci/test
 
 # Run the cluster tests on every PostgreSQL major version that is installed or can be downloaded. ONLY=slots:: selects a subset.
+# VERSIONS="13 18" selects the versions; each takes about 20 minutes.
 test-versions: prepare
-	cargo build --workspace --locked
-	@set -e; for bin in $$(.ci/versions); do \
+	cargo build --profile integration --locked -p matriarch -p matriarch-simulator
+	@set -e; export MATRIARCH_BIN=$(CURDIR)/target/integration/matriarch; for bin in $$(.ci/versions $(VERSIONS)); do \
 	  echo "=== $$($$bin/postgres --version)"; \
 	  PG_BIN=$$bin PATH=$$bin:$$PATH cargo test -p matriarch-chaos --test cluster --locked -- $(ONLY); \
 	done

@@ -28,9 +28,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 /// The beginnings of the names of the faults that end none of Matriarch's processes.
-const SPARING: &str = "kill-postmaster kill-backend stop- freeze- cut- isolate- one-way- half-open ring lossy slow- delay switchover clock- hung-";
+const SPARING: &str = "kill-postmaster kill-backend stop-daemon stop-guard stop-postmaster freeze- cut- isolate- one-way- half-open ring lossy \
+                       slow-link delay switchover clock-";
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval at which each node changes the dynamic configuration. A Raft snapshot follows every 5,000 log entries.
+/// The interval at which each node changes the dynamic configuration.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(200);
 /// The changes are made only in every other period of this length, because `edit-config` refuses to overwrite a concurrent one.
 const CHANGE_PERIOD_NS: u64 = 30_000_000_000;
