@@ -26,12 +26,13 @@ test: prepare
 	@.ci/test
 
 # Run the cluster tests on every PostgreSQL major version that is installed or can be downloaded. ONLY=slots:: selects a subset.
-# VERSIONS="13 18" selects the versions; each takes about 20 minutes.
+# VERSIONS="13 18" selects the versions; each takes about 15 minutes.
 test-versions: prepare
 	cargo build --profile integration --locked -p matriarch -p matriarch-simulator
-	@set -e; export MATRIARCH_BIN=$(CURDIR)/target/integration/matriarch; for bin in $$(.ci/versions $(VERSIONS)); do \
+	@set -e; for bin in $$(.ci/versions $(VERSIONS)); do \
 	  echo "=== $$($$bin/postgres --version)"; \
-	  PG_BIN=$$bin PATH=$$bin:$$PATH cargo test -p matriarch-chaos --test cluster --locked -- $(ONLY); \
+	  pgbackrest=$$(.ci/pgbackrest $$(basename $${bin%/bin})); \
+	  PGBACKREST=$$pgbackrest PG_BIN=$$bin PATH=$$bin:$$PATH .ci/test --test cluster -- $(ONLY); \
 	done
 
 # Build the commit FROM, update a loaded cluster from it to the working tree node by node, and downgrade it again. While the versions are
