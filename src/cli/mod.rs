@@ -264,14 +264,14 @@ fn run(arguments: &[OsString], console: &mut Console<'_>) -> u8 {
             return u8::try_from(usage.exit_code()).unwrap_or(USAGE);
         }
     };
-    let (is_daemon, started) = (matches!(cli.command, Command::Run(_)), std::time::Instant::now());
+    let (is_daemon, started) = (matches!(cli.command, Command::Run(_)), crate::clock::now());
     match cli.command.execute(&cli.target, console) {
         Ok(code) => code,
         Err(CliError::OutputClosed) => 0,
         Err(error) => {
             error::print_error(console.notes, &error);
             if is_daemon {
-                crate::daemon::throttle_restart(started.elapsed());
+                crate::daemon::throttle_restart(started);
             }
             match error {
                 CliError::Usage(_) => USAGE,

@@ -3,6 +3,7 @@
 //! Without systemd there is no socket to notify, which is no error.
 
 use crate::clock;
+use crate::cluster::Moment;
 use crate::node::held_lease::HeldLease;
 use sd_notify::NotifyState;
 use std::sync::Arc;
@@ -13,8 +14,9 @@ const SHORTEST_LIFE: Duration = Duration::from_secs(5);
 
 /// Delays the exit of a daemon that has failed soon after its start; blocking. The unit restarts the daemon after 0.3 s, so that a crash
 /// causes no failover. A permanent error, such as an invalid node file, would otherwise be logged three times a second.
-pub(crate) fn throttle_restart(lived: Duration) {
+pub(crate) fn throttle_restart(started: Moment) {
     if std::env::var_os("NOTIFY_SOCKET").is_some() {
+        let lived = Duration::from_millis(clock::now().since(started));
         std::thread::sleep(SHORTEST_LIFE.saturating_sub(lived));
     }
 }
