@@ -32,7 +32,8 @@ test-versions: prepare
 	@set -e; for bin in $$(.ci/versions $(VERSIONS)); do \
 	  echo "=== $$($$bin/postgres --version)"; \
 	  pgbackrest=$$(.ci/pgbackrest $$(basename $${bin%/bin})); \
-	  PGBACKREST=$$pgbackrest PG_BIN=$$bin PATH=$$bin:$${pgbackrest%/*}:$$PATH .ci/test --test cluster -- $(ONLY); \
+	  [ "$$pgbackrest" = "$$(command -v pgbackrest)" ] || PATH=$${pgbackrest%/*}:$$PATH; \
+	  PGBACKREST=$$pgbackrest PG_BIN=$$bin PATH=$$bin:$$PATH .ci/test --test cluster -- $(ONLY); \
 	done
 
 # Build the commit FROM, update a loaded cluster from it to the working tree node by node, and downgrade it again. While the versions are
