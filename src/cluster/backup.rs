@@ -316,6 +316,12 @@ pub struct RepositoryStatus {
     pub test_interval_ms: u64,
 }
 
+/// Whether a backup or a restore test is dated more than its interval after the present, so that its age is unknown. An interval of 0 means
+/// that there is no schedule. All values are milliseconds.
+pub fn is_in_future(at_ms: u64, now_ms: u64, interval_ms: u64) -> bool {
+    interval_ms > 0 && at_ms.saturating_sub(now_ms) > interval_ms
+}
+
 impl State {
     /// The running restores of every mode.
     pub fn restores(&self) -> impl Iterator<Item = (&Procedure, &Restore)> {

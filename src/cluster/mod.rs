@@ -39,7 +39,7 @@ pub mod wal_check;
 pub use archive::{ArchiveReport, WalFile};
 pub use backup::{
     Backup, BackupRecord, BackupRequest, RESTORE_RULE, RecoveryTarget, Replaced, RepositoryStatus, Restore,
-    RestoreAttempt, RestoreMode, RestorePhase, RestorePlan, RestoredCopy, TestedBackup, utc,
+    RestoreAttempt, RestoreMode, RestorePhase, RestorePlan, RestoredCopy, TestedBackup, is_in_future, utc,
 };
 pub use command::{Act, Command, Outcome, Vote};
 pub use condition::{Code, Condition, Severity, Topic};

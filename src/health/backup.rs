@@ -1,7 +1,9 @@
 //! Is there a recent backup, and has a restore been tested?
 
 use super::Evidence;
-use crate::cluster::{Code, Condition, Failure, ProcedureOutcome, RepositoryStatus, RestorePhase, Work, utc};
+use crate::cluster::{
+    Code, Condition, Failure, ProcedureOutcome, RepositoryStatus, RestorePhase, Work, is_in_future, utc,
+};
 use serde::{Deserialize, Serialize};
 
 /// The state of the backups. Times are milliseconds since 1970; what is unknown or does not exist is `None`.
@@ -94,8 +96,17 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
         );
     };
     // One period may pass before the next run begins, and that run needs time too.
-    let is_overdue =
-        |at_ms: u64, interval_ms: u64| interval_ms > 0 && now_ms.saturating_sub(at_ms) > 2 * interval_ms;
+    let is_overdue = |at_ms: u64, interval_ms: u64| {
+        (interval_ms > 0 && now_ms.saturating_sub(at_ms) > 2 * interval_ms)
+            || is_in_future(at_ms, now_ms, interval_ms)
+    };
+    let dated = |what: &str, at_ms: u64| match at_ms > now_ms {
+        true => format!(
+            "the last {what} is dated {}, which is in the future. Hint: check the clocks of all nodes",
+            utc(at_ms)
+        ),
+        false => format!("the last {what} is from {}", utc(at_ms)),
+    };
     match (&status.last, &state.backups.tested) {
         (None, _) => {
             return add(
@@ -103,19 +114,17 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
                 "the repository has no backup from which this cluster can be recovered".to_owned(),
             );
         }
-        (Some((_, at_ms)), _) if is_overdue(*at_ms, status.interval_ms) => add(
-            Code::BackupMissing,
-            format!("the last backup is from {}", utc(*at_ms)),
-        ),
+        (Some((_, at_ms)), _) if is_overdue(*at_ms, status.interval_ms) => {
+            add(Code::BackupMissing, dated("backup", *at_ms))
+        }
         _ if state.backups.test_failure.is_some() || status.test_interval_ms == 0 => {}
         (_, None) => add(
             Code::RestoreNotTested,
             "no restore has been tested yet".to_owned(),
         ),
-        (_, Some(tested)) if is_overdue(tested.at_ms, status.test_interval_ms) => add(
-            Code::RestoreNotTested,
-            format!("the last restore test is from {}", utc(tested.at_ms)),
-        ),
+        (_, Some(tested)) if is_overdue(tested.at_ms, status.test_interval_ms) => {
+            add(Code::RestoreNotTested, dated("restore test", tested.at_ms))
+        }
         _ => {}
     }
     if let Some(segment) = &status.gap {

@@ -4,8 +4,8 @@ use super::assess;
 use crate::api::fixtures::{NOW, facts, make_synchronous, name, recorded};
 use crate::cluster::{
     ArchiverStatus, ClusterRole, Facts, Lsn, Measurements, Moment, Origin, Pause, PostgresReport, Primacy,
-    Report, RewindSource, Role, ServerMeasurements, Severity, StandbyCluster, SyncMode, Timeline,
-    UpstreamReport, Usage, WalEnd,
+    Report, RepositoryStatus, RewindSource, Role, ServerMeasurements, Severity, StandbyCluster, SyncMode,
+    TestedBackup, Timeline, UpstreamReport, Usage, WalEnd,
 };
 use std::fmt::Write;
 use std::sync::Arc;
@@ -108,6 +108,24 @@ fn archiver(facts: &mut Facts, stalled_ms: u64, failed: Option<&str>) {
     });
 }
 
+/// Daily backups and restore tests, of which the last are dated so many days from now.
+fn backups(facts: &mut Facts, backup_days: i64, test_days: i64) {
+    const DAY_MS: u64 = 86_400_000;
+    let at = |days| 20_000_u64.saturating_add_signed(days) * DAY_MS;
+    report(facts, 0).monitoring.repository = Some(Arc::new(RepositoryStatus {
+        read_ms: Some(at(0)),
+        last: Some(("aF".to_owned(), at(backup_days))),
+        interval_ms: DAY_MS,
+        test_interval_ms: DAY_MS,
+        ..RepositoryStatus::default()
+    }));
+    Arc::make_mut(&mut facts.state).backups.tested = Some(TestedBackup {
+        label: "aF".to_owned(),
+        at_ms: at(test_days),
+        duration_ms: 0,
+    });
+}
+
 /// A description, the expected status, and the change to a sound cluster in quorum mode.
 type Situation = (&'static str, Severity, fn(&mut Facts));
 
@@ -122,6 +140,11 @@ const SITUATIONS: &[Situation] = {
         ("a witness", Ok, become_witness),
         ("a standby cluster", Ok, become_standby_cluster),
         ("one failure of archive_command", Ok, |f| archiver(f, 2_000, Some("000000010000000000000005"))),
+        ("recent backups", Ok, |f| backups(f, -1, -1)),
+        ("an old backup", Warning, |f| backups(f, -3, 0)),
+        ("a backup is dated in the future", Warning, |f| backups(f, 365, 0)),
+        ("an old restore test", Warning, |f| backups(f, 0, -3)),
+        ("a restore test is dated in the future", Warning, |f| backups(f, 0, 365)),
         ("a witness in strict mode", Warning, |f| { become_witness(f); Arc::make_mut(&mut f.settings).synchronous_mode_strict = true; }),
         ("one machine is off", Warning, |f| { leave_quorum(f, 2); Arc::make_mut(&mut f.members)[2].age_ms = 60_000; }),
         ("a long ttl does not hide that", Warning, |f| { Arc::make_mut(&mut f.settings).ttl_ms = 30_000; Arc::make_mut(&mut f.members)[2].age_ms = 5_000; }),

@@ -29,14 +29,19 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
         _ => {
             let node = fault::any(testbed, pick)?;
             let hours = [-24, -1, 1, 24][usize::try_from(pick / 8 % 4).unwrap()];
-            testbed.preload(node)?.set_clock(hours * 3600, 100)?;
+            // After a backup that is dated in the future, pgBackRest refuses full backups until that time, and the audit needs one.
+            let offset_s = match hours * 3600 {
+                ahead if ahead > 0 && testbed.cluster.options.takes_backups => 120,
+                offset_s => offset_s,
+            };
+            testbed.preload(node)?.set_clock(offset_s, 100)?;
             let now = testbed.cluster.nodes[node]
                 .postgres
                 .sql("SELECT extract(epoch FROM now())::bigint")
                 .await;
             let here = i64::try_from(matriarch::clock::wall_ms() / 1000).unwrap();
             let there = now.as_ref().ok().and_then(|text| text.parse::<i64>().ok());
-            let Some(there) = there.filter(|there| (there - here - hours * 3600).abs() <= 60) else {
+            let Some(there) = there.filter(|there| (there - here - offset_s).abs() <= 60) else {
                 testbed.preload(node)?.set_clock(0, 100)?;
                 return Err(format!("the clock did not jump: {now:?} at {here}").into());
             };

@@ -69,14 +69,21 @@ async fn backups_are_taken_tested_and_restored_across_a_failover() {
     let repository = cluster.dir().join("repository");
     let more = format!("  passphrase: {PASSPHRASE}\n  retention_full: 1\n  options: {{job-retry: 0}}\n");
     cluster.use_repository(Some(&format!("  repository: {}\n{more}", repository.display())));
-    cluster
-        .nodes
-        .iter_mut()
-        .for_each(matriarch_chaos::node::Node::start);
+    for node in &mut cluster.nodes {
+        node.environment.push(("TZ", "<+14>-14".into()));
+        node.start();
+    }
     let first = cluster.await_whole(RETURN_S).await;
     // Health requires the first backup and its test.
     await_healthy(&cluster, first).await;
     assert!(run(&cluster, first, 0, &["status"]).await.contains("last passed"));
+    // A label in local time would make pgBackRest refuse the backups of a node that is further west.
+    let label = entries(&repository.join("backup/main"), |name| name.ends_with('F')).remove(0);
+    let soon = matriarch::clock::timestamp(matriarch::clock::wall_ms() + 60_000);
+    assert!(
+        label < label.with_file_name(soon.strftime("%Y%m%d-%H%M%S").to_string()),
+        "{label:?}"
+    );
 
     let old = &cluster.nodes[first].postgres;
     // What the owner of a database may set does not prevent its test.

@@ -203,7 +203,10 @@ impl Repository {
 
     /// An error message of pgBackRest; it is permanent unless it describes an outage.
     pub(super) fn failure(&self, what: &str, message: &str) -> Failure {
-        let why = self.printable(message);
+        let mut why = self.printable(message);
+        if why.contains("is not later than latest backup label") {
+            why += ". Hint: check the clocks of all nodes; labels are in UTC, and if the latest one is far in the future, set another backup.stanza";
+        }
         match OUTAGES.iter().any(|outage| why.contains(outage)) {
             true => transient!("{what}: {why}"),
             false => permanent!("{what}: {why}"),
@@ -420,6 +423,8 @@ impl Repository {
         let program = self
             .connected("backup", LONG)
             .await?
+            // The label is the local time, and must sort after the labels that other nodes have written.
+            .env("TZ", "UTC")
             .args([kind, &format!("--annotation={ANNOTATION}=tablespaces{oids}")]);
         self.run(program, |_| ()).await?;
         let newest = self.stanza().await?.and_then(|mut stanza| stanza.backups.pop());

@@ -182,7 +182,14 @@ impl Catalog {
             .or_else(|| lacks_history.then(|| WalFile::History(self.timeline).name(0)))
     }
 
-    /// The backup from which to recover to a target.  The position of a restore point is not known, so its recovery begins with the oldest
+    /// Whether a backup is dated before one that precedes it in the WAL. One of the two clocks was wrong, so it may contain commits from
+    /// after its date.
+    fn is_misdated(&self, backup: &BackupInfo) -> bool {
+        self.usable()
+            .any(|other| other.wal.end <= backup.wal.start && other.start_ms > backup.start_ms)
+    }
+
+    /// The backup from which to recover to a target. The position of a restore point is not known, so its recovery begins with the oldest
     /// backup of the window.
     ///
     /// # Errors
@@ -195,7 +202,9 @@ impl Catalog {
             ));
         };
         let is_before = |backup: &&BackupInfo| match target {
-            RecoveryTarget::Time(us) => backup.stop_ms.cast_signed().saturating_mul(1_000) <= *us,
+            RecoveryTarget::Time(us) => {
+                backup.stop_ms.cast_signed().saturating_mul(1_000) <= *us && !self.is_misdated(backup)
+            }
             RecoveryTarget::Lsn(lsn) => backup.wal.end <= *lsn,
             RecoveryTarget::Name(_) => self.window() == Some(backup),
             RecoveryTarget::Latest | RecoveryTarget::End(_) => true,

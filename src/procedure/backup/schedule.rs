@@ -1,7 +1,7 @@
 //! What is due, and what may expire. Both follow from the contents of the repository, so a new primary continues without a handover.
 
 use super::catalog::{BackupInfo, Catalog};
-use crate::cluster::{BackupRequest, RestoreMode, State, Work};
+use crate::cluster::{BackupRequest, RestoreMode, State, Work, is_in_future};
 use crate::config::BackupConfig;
 use std::collections::BTreeSet;
 
@@ -33,11 +33,11 @@ pub fn due(
     state: &State,
     now: &Situation,
 ) -> Option<(BackupRequest, &'static str)> {
-    // Whether something that was last done at this time belongs to an earlier period.
+    // Whether something that was last done at this time belongs to an earlier period, or may do so.
     let is_old = |at_ms: u64, interval_ms: u64| {
         let anchor = config.start_ms.cast_signed() + SUNDAY_MS - now.utc_offset_ms;
         let period = |ms: u64| (ms.cast_signed() - anchor).checked_div_euclid(interval_ms.cast_signed());
-        period(at_ms) < period(now.wall_ms)
+        period(at_ms) < period(now.wall_ms) || is_in_future(at_ms, now.wall_ms, interval_ms)
     };
     if state
         .running()
@@ -77,6 +77,10 @@ pub fn due(
             .is_some_and(|last| last.label != newest.label && last.timeline < catalog.timeline)
         {
             return backup(false, "the last backup does not lead to the current timeline");
+        }
+        // pgBackRest accepts only a label that sorts after the last one, which begins with the date of its full backup.
+        if is_in_future(newest.start_ms, now.wall_ms, config.interval_ms) {
+            return backup(!newest.is_full(), "the last backup is dated in the future");
         }
         if is_old(newest.start_ms, config.interval_ms) {
             return backup(false, "a backup is scheduled");

@@ -3,7 +3,9 @@
 use super::catalog::{BackupInfo, Catalog};
 use super::schedule::{Situation, due, retention};
 use super::stanza::judge;
-use crate::cluster::{Lsn, RecoveryTarget, RepositoryStatus, State, Timeline, WalFile};
+use crate::cluster::{
+    BackupRequest, Lsn, RecoveryTarget, RepositoryStatus, State, TestedBackup, Timeline, WalFile,
+};
 use crate::config::BackupConfig;
 
 const SEGMENT: u64 = 16 << 20;
@@ -56,6 +58,16 @@ fn a_backup_is_chosen_only_if_the_archive_leads_from_it_to_the_target() {
     assert!(chosen(0, lsn(9)).contains("after the end of the archived WAL"));
     assert!(chosen(2, lsn(3)).contains("000000010000000000000002 is missing"));
     assert!(chosen(5, lsn(8)).contains("000000020000000000000005 is missing"));
+}
+
+#[test]
+fn a_backup_that_is_dated_before_its_predecessor_is_not_chosen_for_a_time() {
+    let mut catalog = catalog(0);
+    (catalog.backups[0].start_ms, catalog.backups[0].stop_ms) = (50_000, 60_000);
+    let chosen = |target| catalog.choose(&target).ok().map(|backup| backup.label.as_str());
+    assert_eq!(chosen(RecoveryTarget::Time(70_000_000)), Some("aF"));
+    assert_eq!(chosen(RecoveryTarget::Time(10_000_000)), None);
+    assert_eq!(chosen(RecoveryTarget::Latest), Some("bI"));
 }
 
 #[test]
@@ -126,6 +138,43 @@ fn the_schedule_follows_local_time() {
         reason("2026-03-08T02:00+01", false),
         Some("a full backup is scheduled")
     );
+}
+
+#[test]
+fn a_date_in_the_future_does_not_suspend_the_schedule() {
+    const DAY_MS: u64 = 86_400_000;
+    const TODAY: u64 = 1_000;
+    let config = BackupConfig {
+        interval_ms: DAY_MS,
+        full_interval_ms: 7 * DAY_MS,
+        test_interval_ms: DAY_MS,
+        ..BackupConfig::default()
+    };
+    // The arguments are days after today.
+    let request = |backups: &[u64], tested: u64| {
+        let (mut catalog, mut state) = (catalog(0), State::default());
+        catalog.backups.truncate(backups.len());
+        for (backup, days) in catalog.backups.iter_mut().zip(backups) {
+            backup.start_ms = (TODAY + days) * DAY_MS;
+        }
+        state.backups.tested = Some(TestedBackup {
+            label: "aF".to_owned(),
+            at_ms: (TODAY + tested) * DAY_MS,
+            duration_ms: 0,
+        });
+        let now = Situation {
+            wall_ms: TODAY * DAY_MS,
+            ..Situation::default()
+        };
+        due(&catalog, &config, &state, &now).map(|(request, _)| request)
+    };
+    let backup = |is_full| Some(BackupRequest::Backup { is_full });
+    assert_eq!(request(&[0, 1], 1), None);
+    assert_eq!(request(&[0, 365], 0), backup(true));
+    assert_eq!(request(&[3], 0), backup(false));
+    assert_eq!(request(&[3, 0], 0), None);
+    assert_eq!(request(&[365, 0], 0), backup(true));
+    assert_eq!(request(&[0, 0], 365), Some(BackupRequest::test(None)));
 }
 
 #[test]
