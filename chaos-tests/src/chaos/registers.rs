@@ -21,12 +21,15 @@ pub fn check(ops: &[&RegisterOp], each_timeline: bool) -> Vec<String> {
 
 fn check_one(key: i64, world: i32, group: &[&RegisterOp]) -> Vec<String> {
     let mut wrong = Vec::new();
-    let mut values: BTreeMap<i64, i64> = BTreeMap::new();
-    for (value, version) in group.iter().filter_map(|op| op.saw) {
-        let known = *values.entry(version).or_insert(value);
-        if known != value {
+    let mut firsts: BTreeMap<i64, &RegisterOp> = BTreeMap::new();
+    for (op, (_, version)) in group.iter().filter_map(|op| Some((*op, op.saw?))) {
+        let first = *firsts.entry(version).or_insert(op);
+        if first.saw != op.saw {
+            let writer = group
+                .iter()
+                .find(|other| other.saw == first.saw && other.wrote.is_some());
             wrong.push(format!(
-                "register {key} (timeline {world}): version {version} is both {known} and {value}"
+                "register {key} (timeline {world}): version {version} has two values: {first:?} and {op:?}; the first was acknowledged to {writer:?}"
             ));
         }
     }

@@ -37,6 +37,8 @@ pub struct Sample {
     pub look: ClientView,
     /// Whether its `GET /status` was `ok`.
     pub claims_health: bool,
+    /// When that response arrived. A frozen node responds long after `at`.
+    pub answered_at: u64,
 }
 
 /// The watch while it goes on.
@@ -65,6 +67,7 @@ impl Watch {
                         node,
                         look,
                         claims_health,
+                        answered_at: boot_ns(),
                     });
                     tokio::time::sleep(PERIOD).await;
                 }
@@ -112,7 +115,7 @@ async fn look(api: &RestApi) -> ClientView {
 
 /// A fault that has lasted this long must be reported, ns.
 const REPORTED_AFTER: u64 = 10_000_000_000;
-/// A claim of health counts only if the fault went on for this long after the request was sent, ns.
+/// A claim of health counts only if the fault went on for this long after the response, ns.
 const ANSWER_TIME: u64 = 1_000_000_000;
 
 /// Checks that no node claimed health after ten seconds in which no commit was acknowledged, or in which one member neither served nor
@@ -134,12 +137,15 @@ pub fn false_health(samples: &[Sample], gaps: &[(u64, u64)]) -> (usize, Vec<Stri
     periods.retain(|((from, to), _)| to - from > REPORTED_AFTER + ANSWER_TIME);
     let violations = periods.iter().filter_map(|((from, to), what)| {
         let is_false = |sample: &&Sample| {
-            sample.claims_health && (from + REPORTED_AFTER..to - ANSWER_TIME).contains(&sample.at)
+            sample.claims_health
+                && sample.at >= from + REPORTED_AFTER
+                && sample.answered_at < to - ANSWER_TIME
         };
         let claim = samples.iter().find(is_false)?;
         Some(format!(
-            "node{} reported a healthy cluster after {} s in which {what}",
+            "node{} reported a healthy cluster at {} s, after {} s in which {what}",
             claim.node + 1,
+            (claim.at - samples.first()?.at.min(claim.at)) / 1_000_000_000,
             (claim.at - from) / 1_000_000_000
         ))
     });
@@ -174,6 +180,7 @@ mod tests {
     fn health_must_not_be_claimed_after_ten_seconds_of_a_fault() {
         let violations = |healthy_until: u64, look, gaps: &[(u64, u64)]| {
             let sample = |second: u64| Sample {
+                answered_at: second * 1_000_000_000,
                 at: second * 1_000_000_000,
                 node: 0,
                 look,
