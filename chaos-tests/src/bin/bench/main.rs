@@ -22,6 +22,7 @@ mod upgrade;
 
 use clap::Parser;
 use matriarch_chaos::chaos::Error;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Measures the write pauses of switchovers and failovers on this machine, idle and under load, beside plain PostgreSQL.
 #[derive(Parser)]
@@ -97,6 +98,17 @@ struct Arguments {
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() {
     let arguments = Arguments::parse();
+    let mut terminate = signal(SignalKind::terminate()).expect("a signal handler");
+    // Dropping the measurement stops its servers.
+    tokio::select! {
+        () = measure(arguments) => return,
+        _ = tokio::signal::ctrl_c() => {}
+        _ = terminate.recv() => {}
+    }
+    show(Err("interrupted".into()));
+}
+
+async fn measure(arguments: Arguments) {
     if arguments.idle {
         println!("{}", idle::measure(arguments.ttl, arguments.idle_seconds).await);
         return;
