@@ -102,7 +102,7 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
     };
     let dated = |what: &str, at_ms: u64| match at_ms > now_ms {
         true => format!(
-            "the last {what} is dated {}, which is in the future. Hint: check the clocks of all nodes",
+            "the last {what} is dated {}, which is in the future. Hint: check the clocks of all nodes; see Clocks in docs/backup.md",
             utc(at_ms)
         ),
         false => format!("the last {what} is from {}", utc(at_ms)),

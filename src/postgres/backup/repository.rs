@@ -205,7 +205,7 @@ impl Repository {
     pub(super) fn failure(&self, what: &str, message: &str) -> Failure {
         let mut why = self.printable(message);
         if why.contains("is not later than latest backup label") {
-            why += ". Hint: check the clocks of all nodes; labels are in UTC, and if the latest one is far in the future, set another backup.stanza";
+            why += ". Hint: check the clocks of all nodes, then wait until the latest label's date (UTC) or set another backup.stanza; see Clocks in docs/backup.md";
         }
         match OUTAGES.iter().any(|outage| why.contains(outage)) {
             true => transient!("{what}: {why}"),

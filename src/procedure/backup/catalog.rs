@@ -201,15 +201,19 @@ impl Catalog {
                 "the repository has no backup from which timeline {timeline} can be recovered. Hint: see `matriarch backup list`"
             ));
         };
+        let ends_by = |backup: &BackupInfo, us: i64| backup.stop_ms.cast_signed().saturating_mul(1_000) <= us;
         let is_before = |backup: &&BackupInfo| match target {
-            RecoveryTarget::Time(us) => {
-                backup.stop_ms.cast_signed().saturating_mul(1_000) <= *us && !self.is_misdated(backup)
-            }
+            RecoveryTarget::Time(us) => ends_by(backup, *us) && !self.is_misdated(backup),
             RecoveryTarget::Lsn(lsn) => backup.wal.end <= *lsn,
             RecoveryTarget::Name(_) => self.window() == Some(backup),
             RecoveryTarget::Latest | RecoveryTarget::End(_) => true,
         };
         let backup = self.usable().rfind(is_before).ok_or_else(|| {
+            if let RecoveryTarget::Time(us) = target
+                && let Some(misdated) = self.usable().rfind(|backup| ends_by(backup, *us))
+            {
+                return permanent!("no backup is known to precede {target}: backup {} is dated before its predecessor, so a clock was wrong. Hint: use an LSN as the target; see Clocks in docs/backup.md", misdated.label);
+            }
             let more = if self.is_upgraded { "; for backups from before a major upgrade, see Backups in docs/upgrade.md" } else { "" };
             permanent!("{target} is before the end of the oldest usable backup. Hint: the earliest target is {} (LSN {}){more}", utc(oldest.stop_ms), oldest.wal.end)
         })?;

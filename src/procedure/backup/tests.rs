@@ -66,7 +66,8 @@ fn a_backup_that_is_dated_before_its_predecessor_is_not_chosen_for_a_time() {
     (catalog.backups[0].start_ms, catalog.backups[0].stop_ms) = (50_000, 60_000);
     let chosen = |target| catalog.choose(&target).ok().map(|backup| backup.label.as_str());
     assert_eq!(chosen(RecoveryTarget::Time(70_000_000)), Some("aF"));
-    assert_eq!(chosen(RecoveryTarget::Time(10_000_000)), None);
+    let refusal = catalog.choose(&RecoveryTarget::Time(10_000_000)).unwrap_err();
+    assert!(refusal.to_string().contains("a clock was wrong"), "{refusal}");
     assert_eq!(chosen(RecoveryTarget::Latest), Some("bI"));
 }
 
