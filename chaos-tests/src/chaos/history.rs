@@ -106,6 +106,8 @@ pub struct History {
     pub totals: Vec<Total>,
     /// Lists read on standbys.
     pub standby_reads: Vec<StandbyRead>,
+    /// The clients that connect to a node without asking `/primary`.
+    pub direct_clients: Vec<u32>,
     /// Numbered rows.
     pub rows: Vec<Write>,
     /// Commits that were acknowledged with a warning that no standby has them; they count as unknown.

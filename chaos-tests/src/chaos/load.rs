@@ -78,8 +78,12 @@ impl Load {
         };
         let aims = [Destination::Primary, Destination::Primary].into_iter();
         for aim in aims.chain((0..cluster.data_nodes().len()).map(Destination::Node)) {
-            tasks.push(tokio::spawn(load_lists::client(crew.clone(), next(), aim)));
-            tasks.push(tokio::spawn(load_register::client(crew.clone(), next(), aim)));
+            let numbers = [next(), next()];
+            if aim != Destination::Primary {
+                crew.history.lock().unwrap().direct_clients.extend(numbers);
+            }
+            tasks.push(tokio::spawn(load_lists::client(crew.clone(), numbers[0], aim)));
+            tasks.push(tokio::spawn(load_register::client(crew.clone(), numbers[1], aim)));
         }
         for aim in [Destination::Primary, Destination::Primary] {
             tasks.push(tokio::spawn(load_bank::client(crew.clone(), next(), aim)));

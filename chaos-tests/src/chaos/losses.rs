@@ -2,6 +2,7 @@
 
 use crate::chaos::final_state::FinalState;
 use crate::chaos::history::{Call, History, OperationOutcome, Step};
+use crate::chaos::registers;
 use crate::chaos::verdict::{Mode, Verdict, fates_of_rows};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -49,11 +50,11 @@ fn lost_calls(history: &History, final_state: &FinalState, known: &HashSet<i64>)
     let transfers = history.transfers.iter().filter(|transfer| {
         transfer.call.fate == OperationOutcome::Ok && !final_state.ledger.contains_key(&transfer.id)
     });
-    let newest = |key: i64| final_state.registers.get(&key).map_or(0, |(_, version)| *version);
-    let registers = history.registers.iter().filter(|op| {
-        let version = op.saw.map_or(0, |(_, version)| version);
-        op.call.fate == OperationOutcome::Ok && op.wrote.is_some() && version > newest(op.key)
-    });
+    let is_discarded = registers::discarded(&history.registers, final_state);
+    let registers = history
+        .registers
+        .iter()
+        .filter(|op| op.call.fate == OperationOutcome::Ok && op.wrote.is_some() && is_discarded(op));
     lists
         .map(|txn| &txn.call)
         .chain(transfers.map(|transfer| &transfer.call))

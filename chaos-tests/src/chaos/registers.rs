@@ -1,7 +1,8 @@
 //! Registers: one value for each version, and versions that never go back for whoever looks later.
 
+use crate::chaos::final_state::FinalState;
 use crate::chaos::history::{OperationOutcome, RegisterOp};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 /// What is wrong. Where commits may be lost, each timeline is a world of its own.
 pub fn check(ops: &[&RegisterOp], each_timeline: bool) -> Vec<String> {
@@ -17,6 +18,24 @@ pub fn check(ops: &[&RegisterOp], each_timeline: bool) -> Vec<String> {
         .iter()
         .flat_map(|((key, world), group)| check_one(*key, *world, group))
         .collect()
+}
+
+/// Returns a test for whether the value that an operation saw was discarded in a change of primary.
+pub fn discarded<'a>(ops: &[RegisterOp], last: &'a FinalState) -> impl Fn(&RegisterOp) -> bool + use<'a> {
+    // For each key and version: the highest timeline on which it was seen, and its value there.
+    let mut newest: HashMap<(i64, i64), (i32, i64)> = HashMap::new();
+    for (op, (value, version)) in ops.iter().filter_map(|op| Some((op, op.saw?))) {
+        let seen = (op.call.timeline, value);
+        let entry = newest.entry((op.key, version)).or_insert(seen);
+        *entry = seen.max(*entry);
+    }
+    move |op| {
+        op.saw.is_some_and(|(value, version)| {
+            let (timeline, kept) = newest[&(op.key, version)];
+            let last_version = last.registers.get(&op.key).map_or(0, |(_, version)| *version);
+            version > last_version || (timeline > op.call.timeline && kept != value)
+        })
+    }
 }
 
 fn check_one(key: i64, world: i32, group: &[&RegisterOp]) -> Vec<String> {

@@ -2,9 +2,10 @@
 //!
 //! In a synchronous mode an acknowledged write exists exactly once afterwards, whatever happened. In async mode a change
 //! of primary may cost the newest ones: they are counted, their span in the WAL is bounded, and each timeline is checked
-//! as a world of its own. Two things are excused, counted and shown, never hidden: what a node acknowledges in the moment
+//! as a world of its own. Three documented limits are counted instead of being violations: what a node acknowledges in the moment
 //! in which it wakes from a freeze that stopped daemon and guard alike (without a watchdog nothing can prevent that in
-//! async mode), and reads that a deposed primary answered before its lease was over.
+//! async mode), reads that a deposed primary answered before its lease was over, and certain reads of commits that were
+//! never acknowledged.
 
 use crate::chaos::fault::{Fault, InjectedFault};
 use crate::chaos::final_state::FinalState;
@@ -148,6 +149,7 @@ pub fn check(
     ttl_ms: u64,
 ) -> Verdict {
     let mut verdict = Verdict::default();
+    let history = &without_reads_in_doubt(history, final_state, &mut verdict);
     let acknowledged = history.acknowledged();
     verdict.count("acknowledged commits", acknowledged.len());
     verdict.count("transactions on lists", history.lists.len());
@@ -168,6 +170,54 @@ pub fn check(
     money(history, final_state, &mut verdict);
     lists(history, final_state, &acknowledged, mode, ttl_ms, &mut verdict);
     verdict
+}
+
+/// Removes and counts the reads of commits that were never acknowledged and were then discarded, where section 6 of `docs/design.md`
+/// allows them: on a direct connection, or at the moment at which the writer's session ended.
+fn without_reads_in_doubt(history: &History, final_state: &FinalState, verdict: &mut Verdict) -> History {
+    let appends = history.lists.iter().flat_map(|txn| {
+        txn.steps.iter().filter_map(|step| match step {
+            Step::Append(_, value) => Some((*value, &txn.call)),
+            Step::Read(..) => None,
+        })
+    });
+    let sets = history
+        .registers
+        .iter()
+        .filter_map(|op| Some((op.wrote?, &op.call)));
+    let in_doubt: HashMap<i64, &Call> = appends
+        .chain(sets)
+        .filter(|(_, call)| call.fate == OperationOutcome::Unknown)
+        .collect();
+    let is_allowed = |read: &Call, value: i64| {
+        in_doubt.get(&value).is_some_and(|write| {
+            history.direct_clients.contains(&read.client)
+                || (read.node == write.node && read.begin.abs_diff(write.end) < LATE_NS)
+        })
+    };
+    let known: HashSet<i64> = final_state.lists.values().flatten().copied().collect();
+    let is_discarded = registers::discarded(&history.registers, final_state);
+    let mut kept = history.clone();
+    kept.lists.retain(|txn| {
+        let read = txn.steps.iter().flat_map(|step| match step {
+            Step::Read(_, seen) => seen.as_slice(),
+            Step::Append(..) => &[],
+        });
+        let mut lost = read.filter(|value| !known.contains(value)).peekable();
+        txn.writes() || lost.peek().is_none() || !lost.all(|value| is_allowed(&txn.call, *value))
+    });
+    kept.registers.retain(|op| {
+        op.wrote.is_some()
+            || !is_discarded(op)
+            || !op.saw.is_some_and(|(value, _)| is_allowed(&op.call, value))
+    });
+    let count = history.lists.len() - kept.lists.len() + history.registers.len() - kept.registers.len();
+    if count > 0 {
+        verdict.excused.push(format!(
+            "{count} reads saw a commit that was never acknowledged and was then discarded"
+        ));
+    }
+    kept
 }
 
 /// Never two nodes that acknowledge at once, never two on one timeline.

@@ -167,6 +167,49 @@ fn losing_a_value_that_was_read_is_a_violation_in_synchronous_modes() {
         Vec::<String>::new()
     );
     assert!(!violations(&history, &final_state(&[10]), &[], Mode::On).is_empty());
+    history.direct_clients.push(1);
+    assert!(violations(&history, &final_state(&[10]), &[], Mode::On).is_empty());
+}
+
+#[test]
+fn a_discarded_register_value_is_excused_only_if_it_was_in_doubt_and_read_past_the_gate() {
+    let found = |fate, read_ms, direct_clients: &[u32]| {
+        let op = |call, wrote, saw| RegisterOp {
+            call,
+            key: 0,
+            wrote,
+            saw,
+        };
+        let is_acknowledged = fate == OperationOutcome::Ok;
+        let history = History {
+            registers: vec![
+                op(
+                    call(0, 0, 1_000, fate, 1, 0),
+                    Some(7),
+                    is_acknowledged.then_some((7, 1)),
+                ),
+                op(
+                    call(0, read_ms, read_ms + 1, OperationOutcome::Ok, 1, 0),
+                    None,
+                    Some((7, 1)),
+                ),
+                op(
+                    call(1, 9_000, 9_001, OperationOutcome::Ok, 2, 0),
+                    Some(8),
+                    Some((8, 1)),
+                ),
+            ],
+            direct_clients: direct_clients.to_vec(),
+            ..History::default()
+        };
+        let mut last = final_state(&[]);
+        last.registers.insert(0, (8, 1));
+        violations(&history, &last, &[], Mode::Quorum).join("\n")
+    };
+    assert_eq!(found(OperationOutcome::Unknown, 5_000, &[1]), "");
+    assert_eq!(found(OperationOutcome::Unknown, 1_000, &[]), "");
+    assert!(found(OperationOutcome::Unknown, 5_000, &[]).contains("two values"));
+    assert!(found(OperationOutcome::Ok, 5_000, &[1]).contains("an acknowledged write is lost"));
 }
 
 #[test]

@@ -128,11 +128,12 @@ pub fn false_health(samples: &[Sample], gaps: &[(u64, u64)]) -> (usize, Vec<Stri
     for node in 0..=samples.iter().map(|sample| sample.node).max().unwrap_or(0) {
         let own: Vec<_> = samples.iter().filter(|sample| sample.node == node).collect();
         let works = |sample: &&Sample| matches!(sample.look, ClientView::Serving | ClientView::Streaming);
-        let faulty = own
-            .split(works)
-            .filter_map(|run| Some((run.first()?.at, run.last()?.at)));
-        periods
-            .extend(faulty.map(|period| (period, format!("node{} neither served nor streamed", node + 1))));
+        periods.extend(own.split(works).filter_map(|run| {
+            let mut looks: Vec<_> = run.iter().map(|sample| sample.look).collect();
+            looks.dedup();
+            let what = format!("node{} neither served nor streamed: {looks:?}", node + 1);
+            Some(((run.first()?.at, run.last()?.at), what))
+        }));
     }
     periods.retain(|((from, to), _)| to - from > REPORTED_AFTER + ANSWER_TIME);
     let violations = periods.iter().filter_map(|((from, to), what)| {
@@ -194,5 +195,20 @@ mod tests {
         assert_eq!(violations(9, ClientView::Other, &[]), 0);
         assert_eq!(violations(10, ClientView::Other, &[]), 1);
         assert_eq!(violations(20, ClientView::Serving, &[(0, 15_000_000_000)]), 1);
+    }
+
+    #[test]
+    fn a_response_that_arrives_after_the_fault_is_not_a_false_claim() {
+        let violations = |answered_s: u64| {
+            let sample = Sample {
+                at: 11_000_000_000,
+                answered_at: answered_s * 1_000_000_000,
+                node: 0,
+                look: ClientView::Serving,
+                claims_health: true,
+            };
+            false_health(&[sample], &[(0, 15_000_000_000)]).1.len()
+        };
+        assert_eq!((violations(12), violations(15)), (1, 0));
     }
 }
