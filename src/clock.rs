@@ -19,7 +19,7 @@ pub fn boot_ns() -> u64 {
     }
 }
 
-/// Wall time in milliseconds since 1970, for people; nothing compares it.
+/// Wall time in milliseconds since 1970, for display and schedules. No failover depends on it.
 pub fn wall_ms() -> u64 {
     #[allow(clippy::disallowed_methods, reason = "this is the one place")]
     std::time::SystemTime::now()

@@ -134,6 +134,7 @@ codes! {
     ConnectionsLow "connections-low" Resources Warning "close idle sessions, or raise the limit";
     XidAge "xid-age" Resources Warning "end old transactions, drop unused slots, and run VACUUM";
     CertificateExpiring "certificate-expiring" Resources Warning "replace the certificate";
+    ClockSkew "clock-skew" Resources Warning "synchronize the clocks of all members";
     VersionMismatch "version-mismatch" Resources Warning "finish the update on all members";
     VersionUntested "version-untested" Resources Warning "update Matriarch";
     BinaryOutdated "binary-outdated" Resources Warning "run `matriarch restart --rolling` after the update is installed on all members";

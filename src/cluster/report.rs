@@ -336,6 +336,9 @@ pub struct Report {
     pub run: u64,
     /// When it was sent, on the sender's clock; leases count from here.
     pub sent_at: Moment,
+    /// The sender's wall clock at that time, milliseconds since 1970; only for the health model.
+    #[serde(default)]
+    pub sent_wall_ms: Option<u64>,
     /// The revision that it has applied.
     pub revision: Revision,
     /// Its claim about its epoch.

@@ -154,7 +154,7 @@ pub(super) fn summary(outages: &Outages, found: &[Condition]) -> String {
 }
 
 /// A duration in its largest fitting unit.
-fn duration(seconds: u64) -> String {
+pub(super) fn duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7_200 => format!("{} min", seconds / 60),

@@ -1,7 +1,8 @@
 //! What is running out, or differs between members?
 
+use super::failover::duration;
 use super::{Evidence, list, measurements, running, server, size};
-use crate::cluster::{Code, Condition, Report, ServerMeasurements, Topic, Usage};
+use crate::cluster::{Code, Condition, MemberName, Report, ServerMeasurements, Topic, Usage};
 
 /// The share of a disk or of the connections from which it is reported, percent.
 const LOW_PERCENT: u64 = 90;
@@ -9,6 +10,8 @@ const LOW_PERCENT: u64 = 90;
 const CRITICAL_PERCENT: u64 = 97;
 /// Ages of transaction IDs that are a warning and critical. PostgreSQL stops assigning IDs shortly before 2^31.
 const XID_AGES: (u64, u64) = (1_000_000_000, 1_800_000_000);
+/// The difference between two wall clocks from which it is reported, milliseconds. It exceeds the delay of a report on a busy machine.
+const CLOCK_SKEW_MS: u64 = 5_000;
 
 pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut Vec<Condition>) {
     let all = measurements(report);
@@ -69,7 +72,27 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
     }
     if let Some(leader) = evidence.leader() {
         compare(report, leader, found);
+        found.extend(clock_skew(evidence, report.member(), leader.member()));
     }
+}
+
+/// Compares the wall clocks of a member and the leader. The ages of both reports refer to the same moment.
+fn clock_skew(evidence: &Evidence<'_>, member: &MemberName, leader: &MemberName) -> Option<Condition> {
+    let clock_ms = |name| {
+        let mut all = evidence.facts.members.iter();
+        let aged = all.find(|aged| aged.report.member() == name)?;
+        Some(aged.report.sent_wall_ms?.saturating_add(aged.age_ms))
+    };
+    let (own_ms, other_ms) = (clock_ms(member)?, clock_ms(leader)?);
+    let skew_ms = own_ms.abs_diff(other_ms);
+    (skew_ms >= CLOCK_SKEW_MS).then(|| {
+        let text = format!(
+            "its clock is {} {} that of {leader}, so backups and commits may have incorrect timestamps",
+            duration(skew_ms.saturating_add(500) / 1_000),
+            if own_ms > other_ms { "ahead of" } else { "behind" }
+        );
+        Condition::new(Code::ClockSkew, text)
+    })
 }
 
 fn check_server(server: &ServerMeasurements, is_leader: bool, found: &mut Vec<Condition>) {

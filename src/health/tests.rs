@@ -108,6 +108,13 @@ fn archiver(facts: &mut Facts, stalled_ms: u64, failed: Option<&str>) {
     });
 }
 
+/// The members' wall clocks in their last reports, in seconds.
+fn clocks(facts: &mut Facts, seconds: [u64; 3]) {
+    for (node, seconds) in seconds.into_iter().enumerate() {
+        report(facts, node).sent_wall_ms = Some(seconds * 1_000);
+    }
+}
+
 /// Daily backups and restore tests, of which the last are dated so many days from now.
 fn backups(facts: &mut Facts, backup_days: i64, test_days: i64) {
     const DAY_MS: u64 = 86_400_000;
@@ -140,6 +147,8 @@ const SITUATIONS: &[Situation] = {
         ("a witness", Ok, become_witness),
         ("a standby cluster", Ok, become_standby_cluster),
         ("one failure of archive_command", Ok, |f| archiver(f, 2_000, Some("000000010000000000000005"))),
+        ("clocks differ slightly, and a report is old", Ok, |f| { clocks(f, [100, 103, 94]); Arc::make_mut(&mut f.members)[2].age_ms = 2_500; }),
+        ("clocks differ", Warning, |f| clocks(f, [100, 3_700, 90])),
         ("recent backups", Ok, |f| backups(f, -1, -1)),
         ("an old backup", Warning, |f| backups(f, -3, 0)),
         ("a backup is dated in the future", Warning, |f| backups(f, 365, 0)),

@@ -125,6 +125,7 @@ impl Reporter {
     async fn ask(self, id: u64, own: bool, now: Moment) {
         let mut report = Report::clone(&self.report.latest());
         report.sent_at = now;
+        report.sent_wall_ms = Some(clock::wall_ms());
         report.late_ms = self.lateness.ms(now);
         let position = report.postgres.as_ref().and_then(|postgres| postgres.location);
         self.held_lease.note_position(position);

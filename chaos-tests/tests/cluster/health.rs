@@ -2,6 +2,7 @@
 
 use crate::{FAILOVER_S, RETURN_S, matriarch};
 use matriarch::cluster::Code;
+use matriarch_chaos::chaos::preload::Preload;
 use matriarch_chaos::{Node, Options, TestCluster};
 use tokio_postgres::NoTls;
 
@@ -169,6 +170,19 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
         code == 0 && text.matches("Reload request received").count() == 1,
         "{text}"
     );
+
+    let library = Preload::build(cluster.dir()).unwrap();
+    let clock = Preload::new(library, cluster.dir().join("clock")).unwrap();
+    cluster.nodes[other].kill_whole();
+    cluster.nodes[other].environment.extend([
+        ("LD_PRELOAD", clock.library().to_owned()),
+        ("PRELOAD_DIR", clock.marks().to_owned()),
+    ]);
+    cluster.nodes[other].start();
+    clock.set_clock(-630, 100).unwrap();
+    await_status(&cluster, asked, 1, "its clock is 10 min behind").await;
+    clock.set_clock(0, 100).unwrap();
+    await_healthy(&cluster, asked).await;
 
     // The prediction is true: with one machine off, the loss of the primary is an outage.
     cluster.nodes[other].kill_whole();

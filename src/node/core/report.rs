@@ -90,6 +90,7 @@ impl Core {
             info: info(config, seen.group.id, &self.ledger),
             run: self.run,
             sent_at: seen.now,
+            sent_wall_ms: None,
             revision: seen.state.revision,
             epoch_claim: self.epoch_claim(seen),
             awaits_lease: matches!(self.duty, Duty::AwaitLease(_)),
