@@ -530,6 +530,13 @@ pub struct AgedReport {
     pub age_ms: u64,
 }
 
+impl AgedReport {
+    /// The member's wall clock at the moment to which the age refers, milliseconds since 1970.
+    pub fn wall_ms(&self) -> Option<u64> {
+        Some(self.report.sent_wall_ms?.saturating_add(self.age_ms))
+    }
+}
+
 /// Permission to accept writes in one epoch until `sent_at + ttl` on the requesting node's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseGrant {

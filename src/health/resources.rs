@@ -80,8 +80,7 @@ pub(super) fn check_member(evidence: &Evidence<'_>, report: &Report, found: &mut
 fn clock_skew(evidence: &Evidence<'_>, member: &MemberName, leader: &MemberName) -> Option<Condition> {
     let clock_ms = |name| {
         let mut all = evidence.facts.members.iter();
-        let aged = all.find(|aged| aged.report.member() == name)?;
-        Some(aged.report.sent_wall_ms?.saturating_add(aged.age_ms))
+        all.find(|aged| aged.report.member() == name)?.wall_ms()
     };
     let (own_ms, other_ms) = (clock_ms(member)?, clock_ms(leader)?);
     let skew_ms = own_ms.abs_diff(other_ms);

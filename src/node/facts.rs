@@ -101,8 +101,13 @@ fn guard_status(seen: &Observation) -> GuardStatus {
 fn members(digest: &[AgedReport], own: &Report) -> Vec<AgedReport> {
     let others = digest.iter().filter(|seen| seen.report.member() != own.member());
     let mut members: Vec<AgedReport> = others.cloned().collect();
+    // Clocks are compared as of the moment at which the leader made its list.
+    let listed = digest.iter().find(|seen| seen.report.member() == own.member());
     members.push(AgedReport {
-        report: own.clone(),
+        report: Report {
+            sent_wall_ms: listed.and_then(AgedReport::wall_ms),
+            ..own.clone()
+        },
         age_ms: 0,
     });
     members

@@ -180,7 +180,9 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
     ]);
     cluster.nodes[other].start();
     clock.set_clock(-630, 100).unwrap();
-    await_status(&cluster, asked, 1, "its clock is 10 min behind").await;
+    for node in 0..3 {
+        await_status(&cluster, node, 1, "its clock is 10 min behind").await;
+    }
     clock.set_clock(0, 100).unwrap();
     await_healthy(&cluster, asked).await;
 
