@@ -322,6 +322,8 @@ pub struct InjectedFault {
     pub nodes: Vec<usize>,
     /// Nodes that must not acknowledge a write one ttl later, for as long as it lasts: without a majority.
     pub silent: Vec<usize>,
+    /// Whether the cluster was paused meanwhile, so that a primary on these nodes may have had no deadline.
+    pub overlaps_pause: bool,
     /// What undoes it.
     pub undo_steps: Vec<UndoStep>,
 }
@@ -332,6 +334,7 @@ impl InjectedFault {
         Self {
             fault,
             since: boot_ns(),
+            overlaps_pause: false,
             witness,
             nodes,
             silent: Vec::new(),

@@ -80,13 +80,14 @@ pub struct Verdict {
 
 impl Verdict {
     pub(crate) fn blame(&mut self, promise: &str, found: &[String]) {
-        if let Some(first) = found.first() {
-            let more = if found.len() > 1 {
-                format!(" (and {} more)", found.len() - 1)
-            } else {
-                String::new()
+        let (shown, rest) = found.split_at(found.len().min(3));
+        if !shown.is_empty() {
+            let more = match rest.len() {
+                0 => String::new(),
+                count => format!(" (and {count} more)"),
             };
-            self.violations.push(format!("{promise}: {first}{more}"));
+            self.violations
+                .push(format!("{promise}: {}{more}", shown.join("; ")));
         }
     }
 
@@ -168,7 +169,15 @@ pub fn check(
     silent(&acknowledged, faults, ttl_ms, &mut verdict);
     losses::check(history, final_state, mode, ttl_ms, &mut verdict);
     money(history, final_state, &mut verdict);
-    lists(history, final_state, &acknowledged, mode, ttl_ms, &mut verdict);
+    lists(
+        history,
+        final_state,
+        &acknowledged,
+        faults,
+        mode,
+        ttl_ms,
+        &mut verdict,
+    );
     verdict
 }
 
@@ -324,16 +333,26 @@ fn lists(
     history: &History,
     final_state: &FinalState,
     acknowledged: &[Call],
+    faults: &[UndoneFault],
     mode: Mode,
     ttl_ms: u64,
     verdict: &mut Verdict,
 ) {
     let firsts = first_of_each_timeline(acknowledged);
-    // A deposed primary may answer reads until its lease is over.
+    // A deposed primary may answer reads until its lease is over. A lease from a pause lasts until the node learns of its end.
+    let lease_ns = ttl_ms * 1_000_000 + SLACK_NS;
+    let missed_resume = |call: &Call| {
+        faults.iter().any(|UndoneFault { injected, over, .. }| {
+            injected.overlaps_pause
+                && injected.nodes.contains(&call.node)
+                && (injected.since..over + lease_ns).contains(&call.begin)
+        })
+    };
     let stale = |call: &Call| {
         let younger = firsts.range(call.timeline + 1..).map(|(_, end)| *end).min();
         call.timeline != 0
-            && younger.is_some_and(|end| call.end > end && call.begin < end + ttl_ms * 1_000_000 + SLACK_NS)
+            && younger
+                .is_some_and(|end| call.end > end && (call.begin < end + lease_ns || missed_resume(call)))
     };
     let kept: Vec<&ListTxn> = history
         .lists

@@ -63,6 +63,7 @@ impl Workload {
         {
             for healed in faults.iter_mut() {
                 if healed.injected.since <= pause.end && pause.begin <= healed.over {
+                    healed.injected.overlaps_pause = true;
                     healed.injected.silent.clear();
                 }
             }
