@@ -31,6 +31,7 @@ pub(super) struct System {
     // Before the cluster: fields are dropped in this order.
     balancer: Option<Running>,
     kind: Kind,
+    is_quorum: bool,
 }
 
 /// Waits; the error says what for.
@@ -78,6 +79,7 @@ impl System {
         let system = Self {
             balancer,
             kind: Kind::Ours(Box::new(cluster)),
+            is_quorum: mode == "quorum",
         };
         system.prepare().await
     }
@@ -94,6 +96,7 @@ impl System {
         let system = Self {
             balancer: Some(balancer),
             kind: Kind::Patroni(patroni),
+            is_quorum: mode == "quorum",
         };
         system.prepare().await
     }
@@ -171,8 +174,11 @@ impl System {
         };
         let cluster: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
         let members = cluster["members"].as_array().cloned().unwrap_or_default();
-        let streaming = members.iter().filter(|member| member["state"] == "streaming");
-        members.len() == 3 && streaming.count() == 2
+        // Patroni adds a standby to the quorum some cycles after it starts to stream, and promotes none before that.
+        let ready = members.iter().filter(|member| {
+            member["state"] == "streaming" && (!self.is_quorum || member["role"] == "quorum_standby")
+        });
+        members.len() == 3 && ready.count() == 2
     }
 
     async fn run(&self, node: usize, statement: &str) -> Result<(), Error> {
