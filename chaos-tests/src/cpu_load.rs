@@ -78,20 +78,22 @@ pub struct CpuLoad {
 
 impl CpuLoad {
     /// Begins it; queries go to `primary`.
-    pub fn begin(load: Load, cluster: &TestCluster, primary: usize) -> Self {
+    pub async fn begin(load: Load, cluster: &TestCluster, primary: usize) -> Self {
         let mut clients = JoinSet::new();
         let mut session = None;
         match load {
             Load::Queries(count) => {
+                // All log in before any starts: under the load, the logins would occupy this process for minutes.
+                let config = cluster.nodes[primary].postgres.client_config();
+                let mut connected = Vec::new();
                 for _ in 0..count {
-                    let config = cluster.nodes[primary].postgres.client_config();
-                    clients.spawn(async move {
-                        // Thrown out is thrown out: whoever came back would hide it.
-                        if let Ok((client, connection)) = config.connect(tokio_postgres::NoTls).await {
-                            tokio::spawn(connection);
-                            while client.batch_execute(QUERY).await.is_ok() {}
-                        }
-                    });
+                    let (client, connection) = config.connect(tokio_postgres::NoTls).await.expect("a login");
+                    tokio::spawn(connection);
+                    connected.push(client);
+                }
+                for client in connected {
+                    // A client does not reconnect, which would hide that it was disconnected.
+                    clients.spawn(async move { while client.batch_execute(QUERY).await.is_ok() {} });
                 }
             }
             Load::Processes(count) => {

@@ -31,7 +31,7 @@ async fn the_primary_keeps_its_lease_under_forty_busy_processes() {
     let (primary, _) = cluster.await_leader_elsewhere(PATIENCE_S).await;
     let epoch = cluster.told(primary, "/matriarch/epoch").await;
     let pid = cluster.nodes[primary].postgres.postmaster_pid();
-    let burden = CpuLoad::begin(Load::Processes(40), &cluster, primary);
+    let burden = CpuLoad::begin(Load::Processes(40), &cluster, primary).await;
     let client = Writer::start(&cluster);
     tokio::time::sleep(LOADED).await;
     client.await_flow(&cluster, 3, PATIENCE_S).await;

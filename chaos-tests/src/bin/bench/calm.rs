@@ -37,24 +37,31 @@ pub(crate) async fn measure(mode: &'static str, ttl: f64, load_seconds: u64, onl
     )
     .await;
     writer::prepare(&cluster).await;
-    let quiet = killed(&mut cluster).await;
+    let client = Writer::start(&cluster);
+    let (quiet, _) = killed(&mut cluster, client).await;
     let _ = writeln!(text, "| none | | | | {quiet:.2} |");
     for load in LOADS.into_iter().filter(|load| load.name().contains(only)) {
         let (primary, _) = cluster.await_leader_elsewhere(HEAL_S).await;
         let before = epoch(&cluster, primary).await;
-        let burden = CpuLoad::begin(load, &cluster, primary);
+        // The client connects first, because a login under the load can take longer than the whole period.
         let client = Writer::start(&cluster);
+        client.await_flow(&cluster, 1, HEAL_S).await;
+        let burden = CpuLoad::begin(load, &cluster, primary).await;
+        let since = boot_ns();
         tokio::time::sleep(Duration::from_secs(load_seconds)).await;
-        let writes = client.stop().await;
+        let rate = client.acked_since(since) as f64 / load_seconds as f64;
+        // Without a commit after the period, a stall at its end would not show as a gap.
+        client.await_flow(&cluster, 1, HEAL_S).await;
+        let until = boot_ns();
         let now = cluster.await_primary(HEAL_S, |_| true).await;
         let changes = epoch(&cluster, now).await.saturating_sub(before);
-        let gap = killed(&mut cluster).await;
+        let (gap, mut writes) = killed(&mut cluster, client).await;
         drop(burden);
-        let rate = writes.iter().filter(|write| write.is_acked()).count() as f64 / load_seconds as f64;
+        writes.retain(|write| write.ended <= until);
         let row = format!(
-            "| {} | {changes} | {:.2} | {rate:.0} | {gap:.2} |",
+            "| {} | {changes} | {:.2} | {rate:.1} | {gap:.2} |",
             load.name(),
-            longest_gap(&writes)
+            longest_gap_after(&writes, since)
         );
         eprintln!("{row}");
         let _ = writeln!(text, "{row}");
@@ -68,10 +75,9 @@ async fn epoch(cluster: &TestCluster, node: usize) -> u64 {
     told.and_then(|epoch| epoch.parse().ok()).unwrap_or(0)
 }
 
-/// Kills the primary's node with everything on it, and starts it again when writes flow.
-async fn killed(cluster: &mut TestCluster) -> f64 {
+/// Kills the primary's node with everything on it, and starts it again when writes flow. Returns the gap and all of the client's writes.
+async fn killed(cluster: &mut TestCluster, client: Writer) -> (f64, Vec<Write>) {
     let (primary, _) = cluster.await_leader_elsewhere(HEAL_S).await;
-    let client = Writer::start(cluster);
     client.await_flow(cluster, 20, HEAL_S).await;
     cpu_load::to_other_processors(&cluster.nodes[primary]);
     let since = boot_ns();
@@ -79,11 +85,7 @@ async fn killed(cluster: &mut TestCluster) -> f64 {
     client.await_flow(cluster, 5, HEAL_S).await;
     let writes = client.stop().await;
     cluster.nodes[primary].start();
-    longest_gap_after(&writes, since)
-}
-
-fn longest_gap(writes: &[Write]) -> f64 {
-    longest_gap_after(writes, 0)
+    (longest_gap_after(&writes, since), writes)
 }
 
 /// Counted from this moment on: under load a write may have waited long before it.
