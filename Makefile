@@ -103,7 +103,8 @@ bench: prepare
 	cargo build --release -p matriarch-chaos --bin bench
 	target/release/bench --trials $(TRIALS) --mode $(MODE) $(if $(PEERS),--peers,--scale $(SCALE))
 
-# Run all measurements of docs/benchmarks.md, and write the results to target/bench. Requires root.
+# Run all measurements of docs/benchmarks.md, and write the results to target/bench (100 minutes). Requires root.
+# ONLY="pauses idle" selects parts.
 bench-all: prepare
 	@.ci/prepare chaos
 	@.ci/versions 18
