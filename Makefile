@@ -26,7 +26,7 @@ test: prepare
 	@.ci/test
 
 # Run the cluster tests on every PostgreSQL major version that is installed or can be downloaded. ONLY=slots:: selects a subset.
-# VERSIONS="13 18" selects the versions; each takes about 15 minutes.
+# VERSIONS="13 18" selects the versions; each takes 15 to 30 minutes.
 test-versions: prepare
 	cargo build --profile integration --locked -p matriarch -p matriarch-simulator
 	@set -e; for bin in $$(.ci/versions $(VERSIONS)); do \
