@@ -104,7 +104,7 @@ bench: prepare
 	target/release/bench --trials $(TRIALS) --mode $(MODE) $(if $(PEERS),--peers,--scale $(SCALE))
 
 # Run all measurements of docs/benchmarks.md, and write the results to target/bench (100 minutes). Requires root.
-# ONLY="pauses idle" selects parts.
+# ONLY="pauses idle" selects benchmarks.
 bench-all: prepare
 	@.ci/prepare chaos
 	@.ci/versions 18

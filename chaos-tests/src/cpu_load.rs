@@ -5,7 +5,10 @@ use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 use tokio::task::JoinSet;
+
+const LOGIN_DEADLINE: Duration = Duration::from_secs(30);
 
 /// A second's work for one processor, more or less. The series stands in the select list: there it is counted row by row,
 /// in FROM it would be written to a temporary file first, and the disk would be the burden.
@@ -87,7 +90,8 @@ impl CpuLoad {
                 let config = cluster.nodes[primary].postgres.client_config();
                 let mut connected = Vec::new();
                 for _ in 0..count {
-                    let (client, connection) = config.connect(tokio_postgres::NoTls).await.expect("a login");
+                    let login = tokio::time::timeout(LOGIN_DEADLINE, config.connect(tokio_postgres::NoTls));
+                    let (client, connection) = login.await.expect("a login in time").expect("a login");
                     tokio::spawn(connection);
                     connected.push(client);
                 }
