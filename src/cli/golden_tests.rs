@@ -96,6 +96,16 @@ fn list_keeps_unreachable_members_and_shows_no_leader_without_a_majority() {
 }
 
 #[test]
+fn list_shows_a_silent_member_as_unreachable_before_a_long_ttl_has_passed() {
+    let mut facts = facts(1);
+    Arc::make_mut(&mut facts.settings).ttl_ms = 30_000;
+    Arc::make_mut(&mut facts.members)[2].age_ms = 4_000;
+    let text = list(&facts, false, Format::Pretty);
+    let row = text.lines().find(|line| line.starts_with("| node2")).unwrap();
+    assert!(row.contains("unreachable") && !row.contains("0/"), "{text}");
+}
+
+#[test]
 fn list_with_a_common_port_and_no_tags_prints_one_line_per_member() {
     let mut facts = facts(0);
     for (node, member) in Arc::make_mut(&mut facts.state).members.values_mut().enumerate() {

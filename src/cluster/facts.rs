@@ -129,6 +129,12 @@ impl Facts {
         settings.ttl_ms.max(Self::SILENT_MS)
     }
 
+    /// The age, in milliseconds, up to which a report is evidence of a member's health. It is independent of `ttl`: a long lease does
+    /// not make an old report true.
+    pub fn evidence_ms(settings: &Settings) -> u64 {
+        Self::SILENT_MS.max(3 * settings.report_interval_ms)
+    }
+
     /// Whether this node holds an unexpired lease at `now`.
     pub fn has_lease(&self, now: Moment) -> bool {
         now < self.lease.until

@@ -161,8 +161,7 @@ struct Evidence<'a> {
 
 impl<'a> Evidence<'a> {
     fn new(facts: &'a Facts, now: Moment) -> Self {
-        // Independent of `ttl`: a long lease does not make an old report true.
-        let limit_ms = Facts::SILENT_MS.max(3 * facts.settings.report_interval_ms);
+        let limit_ms = Facts::evidence_ms(&facts.settings);
         let is_current = facts.last_seen > Moment(0) && now.since(facts.last_seen) < limit_ms;
         let recent = facts.members.iter().filter(|aged| {
             let (name, report) = (aged.report.member(), &aged.report);

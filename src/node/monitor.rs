@@ -6,8 +6,8 @@ use super::disk;
 use super::postgres_ops::PostgresOps;
 use crate::clock;
 use crate::cluster::{
-    Collations, Endpoint, Failure, Lsn, Measurements, MemberName, Moment, PostgresState, ServerMeasurements,
-    Settings, waits_for_standbys,
+    Collations, Endpoint, Facts, Failure, Lsn, Measurements, MemberName, Moment, PostgresState,
+    ServerMeasurements, Settings, waits_for_standbys,
 };
 use crate::config::{Config, PostgresConfig, overridden_settings};
 use crate::decide::slots::is_promotable;
@@ -90,11 +90,9 @@ impl Monitor {
             .probe()
             .filter(|probe| probe.system_id.is_some() && probe.system_id == seen.state.system_id);
         let postmaster = probe.and(seen.guard.postmaster);
-        let others = seen
-            .answer
-            .digest
-            .iter()
-            .filter(|aged| aged.age_ms < VALID_MS && *aged.report.member() != seen.config.name);
+        let others = seen.answer.digest.iter().filter(|aged| {
+            aged.age_ms < Facts::evidence_ms(&seen.settings) && *aged.report.member() != seen.config.name
+        });
         let peers = others.filter_map(|aged| {
             let member = seen.state.member(aged.report.member())?;
             let is_source = is_promotable(member) || seen.state.primacy.holder() == Some(&member.info.name);
@@ -219,14 +217,15 @@ impl Task<'_> {
         }
     }
 
-    /// Tests a replication connection to each peer. A failure is reported when it repeats: the peer may have been stopping.
+    /// Tests a replication connection to each peer. A failure is reported once it is confirmed.
     async fn test_logins(&self) {
-        let (mut tested, mut due, mut failed) = (None, Moment(0), BTreeMap::new());
+        let (mut tested, mut due, mut failed) = (None, Moment(0), LoginFailures::default());
         loop {
             sleep(PAUSE).await;
             let Some(Input {
                 server: Some((ops, _)),
                 peers,
+                settings,
                 ..
             }) = self.inputs.latest()
             else {
@@ -236,18 +235,18 @@ impl Task<'_> {
             if situation == tested && clock::now() < due {
                 continue;
             }
-            let mut errors = BTreeMap::new();
+            let (begun, mut errors) = (clock::now(), BTreeMap::new());
             for (name, endpoint) in peers {
                 if let Err(why) = Box::pin(ops.postgres.check_replication_login(&endpoint)).await {
                     errors.insert(name, why.to_string().replace("psql failed: psql: error: ", ""));
                 }
             }
-            let is_confirmed = errors.keys().all(|name| failed.contains_key(name));
+            let is_confirmed = failed.confirm(errors.keys(), begun, Facts::evidence_ms(&settings));
             if is_confirmed {
                 self.publish(|all| all.replication_errors = Some(errors.clone()));
             }
             due = clock::now().plus(if errors.is_empty() { SLOW_MS } else { RETRY_MS });
-            (tested, failed) = (situation.filter(|_| is_confirmed), errors);
+            tested = situation.filter(|_| is_confirmed);
         }
     }
 
@@ -290,6 +289,25 @@ impl Task<'_> {
             read = databases;
             self.publish(|all| all.collations = Some(found));
         }
+    }
+}
+
+/// For each peer, the time since which replication logins have failed.
+#[derive(Default)]
+struct LoginFailures(BTreeMap<MemberName, Moment>);
+
+impl LoginFailures {
+    /// Records the failures of a test, and returns whether all have lasted for `evidence_ms`. A shorter one may be that of a peer that has
+    /// died, and whose last report still says that it runs.
+    fn confirm<'a>(
+        &mut self,
+        failed: impl Iterator<Item = &'a MemberName>,
+        now: Moment,
+        evidence_ms: u64,
+    ) -> bool {
+        let since = |name: &MemberName| (name.clone(), self.0.get(name).copied().unwrap_or(now));
+        self.0 = failed.map(since).collect();
+        self.0.values().all(|since| now.since(*since) >= evidence_ms)
     }
 }
 
@@ -412,4 +430,20 @@ fn directories(config: &Config) -> Vec<std::path::PathBuf> {
             .chain(tablespaces)
     });
     data.chain([config.raft.data_dir.clone()]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_failure_is_confirmed_only_after_the_report_of_a_dead_peer_has_expired() {
+        let (mut failures, peer) = (LoginFailures::default(), [crate::api::fixtures::name(1)]);
+        let mut confirm = |failed: &[MemberName], ms| failures.confirm(failed.iter(), Moment(ms), 3_000);
+        assert!(!confirm(&peer, 10_000));
+        assert!(!confirm(&peer, 12_000));
+        assert!(confirm(&peer, 14_000));
+        assert!(confirm(&[], 20_000));
+        assert!(!confirm(&peer, 50_000));
+    }
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 /// Timeout of a request: comparing all rows takes long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
-/// Upgrade PostgreSQL to another major version, with a cutover of about a second and an optional rollback.
+/// Upgrade PostgreSQL to another major version, with a cutover of a few seconds and an optional rollback.
 #[derive(Args, Debug)]
 pub struct UpgradeCommand {
     #[command(subcommand)]
@@ -59,7 +59,7 @@ enum Action {
         #[arg(long)]
         verify: bool,
     },
-    /// Cut over to the new version; clients are paused for about a second
+    /// Cut over to the new version; clients are paused for one to three seconds
     #[command(alias = "switch")]
     Cutover {
         /// Compare all rows first

@@ -44,7 +44,7 @@ impl Members<'_> {
     /// The table with each member below the one it streams from, the leader first.
     pub(crate) fn topology(&self, system_id: Option<&str>) -> String {
         let mut ordered = Vec::new();
-        let members = array(self.cluster, "members");
+        let members = current_members(self.cluster);
         let (leaders, others): (Vec<&Value>, Vec<&Value>) = members.iter().partition(|m| leads(m));
         for leader in &leaders {
             ordered.push(indented(leader, 0));
@@ -69,8 +69,8 @@ impl Members<'_> {
     }
 
     fn sheet(&self, system_id: Option<&str>, extended: bool, format: Format) -> ResultTable {
-        let gone = array(self.cluster, "unreachable");
-        let members: Vec<&Value> = array(self.cluster, "members").iter().chain(gone).collect();
+        let (listed, gone) = (current_members(self.cluster), array(self.cluster, "unreachable"));
+        let members: Vec<&Value> = listed.iter().chain(gone).collect();
         let with_port = shows_ports(&members);
         let mut rows: Vec<Vec<Value>> = members.iter().map(|m| self.row(m, with_port, format)).collect();
         rows.extend(
@@ -162,6 +162,31 @@ impl Members<'_> {
         }
         text_below
     }
+}
+
+/// The `members` of a `/cluster` document, which keeps a last report until `ttl` has passed, as Patroni's does. Those that the health
+/// model finds unreachable get that state instead.
+fn current_members(cluster: &Value) -> Vec<Value> {
+    const REPORTED: [&str; 5] = [
+        "timeline",
+        "receive_lsn",
+        "receive_lag",
+        "replay_lsn",
+        "replay_lag",
+    ];
+    let silent: Vec<_> = conditions(cluster)
+        .filter(|condition| condition.code == Code::MemberUnreachable)
+        .filter_map(|condition| condition.member)
+        .collect();
+    let mut members = array(cluster, "members").to_vec();
+    for member in &mut members {
+        let is_silent = silent.iter().any(|name| name.as_str() == text(member, "name"));
+        if let Some(fields) = member.as_object_mut().filter(|_| is_silent) {
+            fields.retain(|key, _| !REPORTED.contains(&key.as_str()));
+            fields.insert("state".to_owned(), "unreachable".into());
+        }
+    }
+    members
 }
 
 /// The conditions of a `/cluster` document, one line each. They are not part of the table, in which scripts count words like
