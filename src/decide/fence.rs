@@ -58,6 +58,9 @@ pub(super) fn fence(view: &View<'_>) -> Option<Verdict> {
     let (name, epoch) = unavailable_holder(view)?;
     may_begin(view).then_some(())?;
     let why = match view.ended() {
+        Some((_, None, why)) if is_sooner(view) && switchover::preferred(view).is_some() => {
+            format!("{name} stopped ({why}) and has not yet reported its final WAL position")
+        }
         Some((_, _, why)) if is_sooner(view) => {
             format!("{name} stopped ({why}) and needs a long crash recovery")
         }
@@ -218,7 +221,10 @@ fn can_replace(view: &View<'_>, is_soon: impl Fn(u64) -> bool) -> bool {
 fn should_await_promises(view: &View<'_>) -> bool {
     let waited = view.now.since(view.held_since.max(view.lead_since));
     let wait_ms = redo::restart_ms(view).map_or(0, |ms| (REDO_WAIT_FACTOR * ms).min(REDO_WAIT_MAX_MS));
-    waited < wait_ms && is_sooner(view)
+    // A restart would cancel a switchover for which the clients have already been disconnected.
+    let is_asked =
+        switchover::preferred(view).is_some() && waited < view.with_distance(switchover::CANDIDATE_WAIT_MS);
+    waited < wait_ms && is_sooner(view) || is_asked && can_replace(view, |_| true)
 }
 
 /// The members of which one more must report to know what was acknowledged; `None` if enough report.
@@ -392,7 +398,7 @@ pub(super) fn proven(view: &View<'_>) -> Option<Verdict> {
     {
         if should_await_promises(view) {
             return stand(format!(
-                "{holder} has all commits but needs a long crash recovery; waiting for the standbys to stop streaming from it"
+                "{holder} has all commits, but a standby should take over; waiting for the standbys to stop streaming from it"
             ));
         }
         let reason = "no other member that has all acknowledged commits can be promoted".to_owned();
