@@ -76,6 +76,39 @@ async fn take_backup(cluster: &TestCluster) {
         .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_right_after_a_failover_waits_for_the_first_checkpoint() {
+    let mut cluster = TestCluster::new(3, Options::synchronous("quorum"));
+    cluster.use_repository(None);
+    let old = start(&mut cluster).await;
+    let standbys = cluster.others(old).into_iter();
+    let checkpointers: Vec<_> = standbys
+        .flat_map(|standby| cluster.nodes[standby].postgres.processes())
+        .filter(|process| process.title().contains("checkpointer"))
+        .map(|process| process.pid)
+        .collect();
+    checkpointers.iter().copied().for_each(processes::freeze);
+    cluster.nodes[old].kill_whole();
+    let new = &cluster.nodes[cluster.await_primary(FAILOVER_S, |node| node != old).await];
+    let file = new.file().display().to_string();
+    let is_taken = async || matriarch(&["-c", &file, "backup", "now"]).await.0 == 0;
+    tokio::join!(cluster.until("a backup", RETURN_S, is_taken), async {
+        let waiting = "SELECT count(*) > 1 FROM pg_stat_activity WHERE wait_event = 'CheckpointStart'";
+        let both_wait = async || new.postgres.sql(waiting).await.is_ok_and(|answer| answer == "t");
+        cluster
+            .until(
+                "the promotion and the backup wait for a checkpoint",
+                RETURN_S,
+                both_wait,
+            )
+            .await;
+        checkpointers.into_iter().for_each(processes::thaw);
+    });
+    for node in &cluster.nodes {
+        assert!(!node.log().contains("the backup failed"), "{}", node.log_tail(40));
+    }
+}
+
 const COUNT: &str = "SELECT count(*) FROM t";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -89,6 +89,8 @@ async fn attempt(
                     .test_failure
                     .as_ref()
                     .is_some_and(Failure::is_permanent);
+            // pgBackRest fails unless pg_control has the current timeline, which it gets with the first checkpoint after a promotion.
+            input.ops.session.checkpoint().await?;
             let label = repository
                 .backup(&catalog, is_full, &input.tablespaces().await?)
                 .await?;
