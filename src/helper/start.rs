@@ -78,7 +78,7 @@ pub(crate) enum SpawnError {
     /// The machine may be overloaded; a retry may succeed.
     #[error("the {0} was started, but was not ready within {limit} s", limit = READY_TIMEOUT.as_secs())]
     Timeout(String),
-    /// The binary is missing or not executable.
+    /// The binary is not executable.
     #[error("could not execute {} as {what}: {source}", exe.display())]
     Exec {
         exe: PathBuf,
@@ -93,8 +93,18 @@ pub(crate) enum SpawnError {
 /// Starts a helper process, which detaches itself. Returns false if another one already runs.
 pub(crate) async fn spawn(exe: &Path, arguments: &[&OsStr]) -> Result<bool, SpawnError> {
     let what = arguments.first().unwrap_or(&OsStr::new("")).display().to_string();
-    let mut command = tokio::process::Command::new(exe);
-    command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
+    // A daemon without a guard can neither start nor stop PostgreSQL, so a missing binary must not keep it from getting one.
+    let program = if exe.exists() {
+        exe
+    } else {
+        Path::new("/proc/self/exe")
+    };
+    let mut command = tokio::process::Command::new(program);
+    command
+        .arg0(exe)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
     for (name, _) in std::env::vars_os().filter(|(name, _)| !may_inherit(name.as_bytes())) {
         command.env_remove(name);
     }

@@ -11,11 +11,14 @@ use crate::config::Config;
 use crate::helper::{self, Channel};
 use crate::postgres::Postgres;
 use matriarch_raft::{Awaited, Latest};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::ffi::OsStr;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::UnixStream;
 use tokio::sync::watch;
 
 /// The certificate of the local server is known within this time.
@@ -124,17 +127,21 @@ impl ProxySupervisor {
                 Some(helper::connect(&self.dir, NAMES).await?)
             }
         };
+        // A proxy that hangs sends no greeting.
+        let peer = found.as_ref().map(UnixStream::peer_cred).transpose()?;
+        self.pid
+            .send_replace(peer.and_then(|peer| peer.pid()).filter(|pid| *pid > 0));
         Ok(found.map(Channel::new))
     }
 
     /// Sends orders and processes events until the connection ends.
     async fn serve(&mut self, mut connection: Channel) -> Result<(), ProxyError> {
-        match connection.receive().await? {
-            Event::Greeting {
-                protocol: PROTOCOL,
-                pid,
-            } => drop(self.pid.send_replace(Some(pid))),
-            _ => return Err(ProxyError::Protocol),
+        tokio::select! {
+            biased;
+            greeting = connection.receive() => if !matches!(greeting?, Event::Greeting { protocol: PROTOCOL, .. }) {
+                return Err(ProxyError::Protocol);
+            },
+            _ = self.stop.when(|stop| *stop) => {}
         }
         let mut sent = SentState::default();
         loop {
@@ -244,12 +251,18 @@ impl ProxySupervisor {
         orders
     }
 
-    /// Tells the proxy to stop and waits until it has exited.
+    /// Tells the proxy to stop and waits until it has exited. One that hangs is killed, because it would keep its ports.
     async fn stop_proxy(&self, mut connection: Channel) -> io::Result<()> {
-        connection.send(&Request::Stop(DRAIN_MS), SEND).await?;
-        let ended = async { while connection.receive::<Event>().await.is_ok() {} };
-        if tokio::time::timeout(STOP_TIMEOUT, ended).await.is_err() {
-            tracing::warn!("the proxy process did not exit in time after the stop request");
+        let ended = async {
+            let _ = connection.send(&Request::Stop(DRAIN_MS), SEND).await;
+            while connection.receive::<Event>().await.is_ok() {}
+        };
+        // The connection is still open, so the process id is still that of the proxy.
+        if tokio::time::timeout(STOP_TIMEOUT, ended).await.is_err()
+            && let Some(pid) = self.pid.latest()
+        {
+            tracing::warn!("the proxy process did not exit in time after the stop request; killing it");
+            kill(Pid::from_raw(pid), Signal::SIGKILL)?;
         }
         Ok(())
     }

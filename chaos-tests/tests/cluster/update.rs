@@ -254,6 +254,11 @@ async fn a_downgrade_is_refused_before_anything_is_changed_and_an_update_replace
         (running.clone(), running.len())
     );
     set_format(1);
+    let is_proxy = |process: &processes::Process| process.args.get(1).is_some_and(|arg| arg == "proxy");
+    let proxy = processes::of(&cluster.nodes[standby].dir)
+        .into_iter()
+        .find(is_proxy);
+    processes::freeze(proxy.unwrap().pid);
     restart_rolling(&cluster, standby, &clients).await;
 
     cluster.await_whole(RETURN_S).await;
@@ -269,4 +274,16 @@ async fn a_downgrade_is_refused_before_anything_is_changed_and_an_update_replace
     assert!(code == 1 && text.contains("node.json is damaged"), "{text}");
     clients.await_flow(&cluster).await;
     verify(&cluster, clients).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_guard_is_replaced_while_the_binary_is_missing() {
+    let cluster = cluster_of(&matriarch_binary(), false).await;
+    let primary = &cluster.nodes[cluster.await_whole(RETURN_S).await];
+    let guard = primary.guard_pid();
+    std::fs::remove_file(primary.binary()).unwrap();
+    primary.kill_guard();
+    let is_replaced = async || primary.guard_pid().is_some_and(|new| Some(new) != guard);
+    cluster.until("a new guard", RETURN_S, is_replaced).await;
+    cluster.await_whole(RETURN_S).await;
 }

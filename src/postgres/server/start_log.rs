@@ -130,10 +130,10 @@ impl StartLog {
         let file = is_ours.then(open)?.ok()?;
         let mut log = Self::of(path, file);
         // What was forwarded already is a hole.
-        let begins = lseek(&log.file, 0, Whence::SeekData).unwrap_or(0);
-        log.file
-            .seek(SeekFrom::Start(u64::try_from(begins).unwrap_or(0)))
-            .ok()?;
+        let end = log.file.metadata().ok()?.len();
+        let data = lseek(&log.file, 0, Whence::SeekData).ok();
+        let begins = data.and_then(|at| u64::try_from(at).ok()).unwrap_or(end);
+        log.file.seek(SeekFrom::Start(begins)).ok()?;
         Some(log)
     }
 
@@ -148,6 +148,8 @@ impl StartLog {
         if self.file.read_to_end(&mut bytes).is_err() || bytes.is_empty() {
             return;
         }
+        // A hole that ends within a block is followed by zeros.
+        bytes.retain(|byte| *byte != 0);
         let _ = io::stderr().lock().write_all(&bytes);
         // The server keeps the file open. Without a name, the file disappears with its last reader and writer, even if all
         // are killed.
@@ -223,6 +225,28 @@ fn message(line: &str) -> Option<(&'static str, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_restarted_daemon_forwards_only_the_new_lines() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = StartLog::make(dir.path().join("matriarch-postgres-1"), None).unwrap();
+        let mut output = OpenOptions::new().append(true).open(&log.path).unwrap();
+        let mut server = std::process::Command::new("sleep");
+        let mut server = server
+            .arg("60")
+            .stderr(output.try_clone().unwrap())
+            .spawn()
+            .unwrap();
+        writeln!(output, "old").unwrap();
+        log.pass_on();
+        writeln!(output, "new").unwrap();
+        let found = StartLog::found(server.id().try_into().unwrap());
+        server.kill().unwrap();
+        server.wait().unwrap();
+        let mut log = found.unwrap();
+        log.pass_on();
+        assert_eq!(log.last_lines(), ["new"]);
+    }
 
     #[test]
     fn the_reason_is_the_last_error_with_what_led_to_it() {

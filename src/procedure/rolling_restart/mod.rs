@@ -120,7 +120,8 @@ pub fn start(view: &View<'_>, members: &[String], request: &Request) -> Result<P
     let others = || standbys(state).filter_map(|name| state.member(name));
     if remaining.contains(primary) && others().next().is_some() && !others().any(is_promotable) {
         return Err(refusal!(
-            "no standby may take over from {primary}. Hint: restart the primary without --rolling"
+            "no standby may take over from {primary}. Hint: restart the primary without --rolling, or, to update Matriarch, run \
+             `systemctl restart matriarch` on {primary}; both interrupt writes"
         ));
     }
     let restart = RollingRestart {
