@@ -171,6 +171,12 @@ impl Cluster {
         array(&self.document, "members").iter().map(member).collect()
     }
 
+    /// [`Self::members`], and also the witnesses and the unreachable members.
+    pub(super) async fn all_members(&self) -> Result<Vec<Member>, CliError> {
+        let answer = self.client.clone().get("/explain").await?;
+        Ok(array(&answer.document, "members").iter().map(member).collect())
+    }
+
     pub(super) fn leader(&self) -> Option<Member> {
         self.members().into_iter().find(Member::leads)
     }

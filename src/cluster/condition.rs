@@ -88,6 +88,7 @@ codes! {
     NoPrimary "no-primary" Writes Critical "run `matriarch explain`";
     CommitsBlocked "commits-blocked" Writes Critical "check the synchronous standbys and the primary's disk";
     ConnectionsExhausted "connections-exhausted" Writes Critical "close idle sessions, or raise max_connections";
+    ConnectionsFailing "connections-failing" Writes Warning "check the member's load, its PostgreSQL log, and whether its postmaster is suspended or hung; this condition does not trigger a failover";
     ReadOnly "read-only" Writes Critical "reset the parameter; pg_file_settings and \\drds in psql show where it is set";
     UpstreamNotFollowed "upstream-not-followed" Writes Critical "check the upstream cluster, and the PostgreSQL log of the standby leader";
     SiteSwitchPending "site-switch-pending" Writes Critical "complete or cancel the switch; `matriarch site list` shows its state";

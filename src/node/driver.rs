@@ -414,7 +414,7 @@ impl Driver {
             .conflict
             .as_ref()
             .map(|it| super::group_conflict::describe(it, &parts.config, &state));
-        let mut conditions = conditions(parts, &guard);
+        let mut conditions = conditions(parts, &guard, &self.inputs.probed.latest());
         conditions.extend(
             archive
                 .warnings
@@ -663,8 +663,8 @@ impl Driver {
     }
 }
 
-/// The problems of the certificates, the settings and the helper processes.
-fn conditions(parts: &NodeParts, guard: &GuardState) -> Vec<Condition> {
+/// The problems of the certificates, the settings, the helper processes and new connections.
+fn conditions(parts: &NodeParts, guard: &GuardState, probed: &Probed) -> Vec<Condition> {
     let certificates = parts.certificates.latest();
     let mut found: Vec<_> = certificates
         .warnings
@@ -691,6 +691,12 @@ fn conditions(parts: &NodeParts, guard: &GuardState) -> Vec<Condition> {
             .iter()
             .map(|text| Condition::new(Code::SettingRejected, text)),
     );
+    if let Some(probe) = probed.probe.as_ref().filter(|_| probed.failing_since.is_none())
+        && let Some(why) = ops.session.connections.unanswered()
+    {
+        let text = format!("PostgreSQL serves existing sessions, but new connections fail: {why}");
+        found.push(Condition::new(Code::ConnectionsFailing, text).critical_if(!probe.in_recovery));
+    }
     if !guard.connected {
         found.push(Condition::new(
             Code::GuardDown,

@@ -3,7 +3,7 @@
 use crate::{FAILOVER_S, RETURN_S, matriarch};
 use matriarch::cluster::Code;
 use matriarch_chaos::chaos::preload::Preload;
-use matriarch_chaos::{Node, Options, TestCluster};
+use matriarch_chaos::{Node, Options, TestCluster, processes};
 use tokio_postgres::NoTls;
 
 /// The exit code and the output of `matriarch status` with the file of this node.
@@ -93,6 +93,12 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
     }
     await_condition(&cluster, asked, 2, Code::ConnectionsExhausted).await;
     drop(sessions);
+    await_healthy(&cluster, asked).await;
+
+    let postmaster = cluster.nodes[primary].postgres.postmaster_pid().unwrap();
+    processes::freeze(postmaster);
+    await_condition(&cluster, asked, 2, Code::ConnectionsFailing).await;
+    processes::thaw(postmaster);
     await_healthy(&cluster, asked).await;
 
     sql("ALTER SYSTEM SET default_transaction_read_only = on").await;
@@ -190,6 +196,20 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
     cluster.nodes[other].kill_whole();
     let text = await_status(&cluster, asked, 1, "[member-unreachable]").await;
     assert!(text.contains("would not be a majority"), "{text}");
+    let (_, text) = matriarch(&["-c", &file, "list"]).await;
+    assert!(text.contains("| unreachable"), "{text}");
+    let is_noted = async || {
+        matriarch(&["-c", &file, "reload", "--force"])
+            .await
+            .1
+            .contains("was not reloaded")
+    };
+    cluster
+        .until("reload names the member that it skips", RETURN_S, is_noted)
+        .await;
+    let scope = cluster.nodes[asked].rest.patroni("/patroni/scope").await.unwrap();
+    let (code, text) = matriarch(&["-c", &file, "version", &scope]).await;
+    assert!(code == 1 && text.contains("failed to get version"), "{text}");
     cluster.nodes[primary].kill_whole();
     await_condition(&cluster, asked, 2, Code::NoMajority).await;
     cluster.nodes[asked].kill_whole();

@@ -194,9 +194,12 @@ async fn watch(
                 if status.state != RunState::Running || is_enough(&status) {
                     return Ok(status);
                 }
+                // A daemon that has just been restarted has no reports yet.
+                let is_informed = status.members.len() < 2 || status.members.values().any(Option::is_some);
                 let members = status
                     .members
                     .iter()
+                    .filter(|_| is_informed)
                     .map(|(name, progress)| (format!("  {name}"), step(progress.as_ref())));
                 for (subject, line) in [("Progress".to_owned(), status.description.clone())]
                     .into_iter()

@@ -2,6 +2,7 @@
 
 use super::restart::answered;
 use crate::cli::args::members::{MemberSelection, confirm_members};
+use crate::cli::args::program_name::ProgramName;
 use crate::cli::args::role::Role;
 use crate::cli::document::number;
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target};
@@ -67,6 +68,18 @@ impl Reload {
                 status => format!("Failed: reload for member {name}, status code={status}, ({text})"),
             })?;
             result = result.max(CommandStatus::from_success(reply.status < 300 && !is_invalid));
+        }
+        if self.member.is_empty() && self.role.is_none() && console.program == ProgramName::Matriarch {
+            let others = cluster.all_members().await.unwrap_or_default();
+            for other in others
+                .iter()
+                .filter(|other| members.iter().all(|member| member.name != other.name))
+            {
+                console.note(&format!(
+                    "note: {} was not reloaded, because it is a witness or unreachable. Hint: run `systemctl reload matriarch` there",
+                    other.name
+                ));
+            }
         }
         Ok(result)
     }

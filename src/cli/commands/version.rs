@@ -3,6 +3,7 @@
 use crate::api::CONTRACT;
 use crate::cli::args::program_name::{CommandStatus, ProgramName};
 use crate::cli::document::{number, text};
+use crate::cli::error::refused;
 use crate::cli::{CliError, Cluster, Console, Target};
 use clap::Args;
 use serde_json::Value;
@@ -28,8 +29,18 @@ impl Version {
         };
         console.say("")?;
         let cluster = Cluster::find(target, Some(cluster), console).await?;
+        let members = match console.program {
+            ProgramName::Patronictl => cluster.members(),
+            ProgramName::Matriarch => cluster.all_members().await?,
+        };
+        let is_unknown = |name: &&String| members.iter().all(|member| member.name != **name);
+        if let Some(name) = self.member.iter().find(is_unknown)
+            && console.program == ProgramName::Matriarch
+        {
+            return Err(refused!("{name} is not a member of cluster {}", cluster.name()));
+        }
         let mut well = true;
-        for member in cluster.members() {
+        for member in members {
             if !self.member.is_empty() && !self.member.contains(&member.name) {
                 continue;
             }
