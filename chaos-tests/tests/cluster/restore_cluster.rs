@@ -78,6 +78,10 @@ async fn take_backup(cluster: &TestCluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_right_after_a_failover_waits_for_the_first_checkpoint() {
+    if plain::major() >= 19 {
+        matriarch_chaos::skipped!("from PostgreSQL 19 on, a promotion waits for a suspended checkpointer");
+        return;
+    }
     let mut cluster = TestCluster::new(3, Options::synchronous("quorum"));
     cluster.use_repository(None);
     let old = start(&mut cluster).await;

@@ -38,11 +38,13 @@ async fn await_slots(cluster: &TestCluster, node: usize, names: &str) {
         .await;
 }
 
-/// Consumes the slot `cdc` until both standbys have a usable copy. PostgreSQL 17 and later copy no slot that stands still.
+/// Consumes the slot `cdc`. PostgreSQL 17 and later copy no slot that stands still.
+const ADVANCE: &str = "CHECKPOINT; SELECT pg_replication_slot_advance('cdc', pg_current_wal_lsn())";
+
+/// Consumes the slot `cdc` until both standbys have a usable copy.
 pub(super) async fn await_copies(cluster: &TestCluster, primary: usize) {
     let has_copies = async || {
-        let advance = "CHECKPOINT; SELECT pg_replication_slot_advance('cdc', pg_current_wal_lsn())";
-        let _ = cluster.nodes[primary].postgres.sql(advance).await;
+        let _ = cluster.nodes[primary].postgres.sql(ADVANCE).await;
         let copy = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc' AND NOT temporary";
         for standby in cluster.others(primary) {
             if cluster.nodes[standby].postgres.sql(copy).await.as_deref() != Ok("1") {
@@ -249,6 +251,9 @@ async fn a_standby_replaces_its_copy_of_a_slot_that_was_created_again() {
     await_slots(&cluster, primary, "cdc").await;
     cluster.nodes[standby].start();
     let plugin = "SELECT plugin FROM pg_replication_slots WHERE slot_name = 'cdc'";
-    let is_replaced = async || cluster.nodes[standby].postgres.sql(plugin).await.as_deref() == Ok("pgoutput");
+    let is_replaced = async || {
+        let _ = cluster.nodes[primary].postgres.sql(ADVANCE).await;
+        cluster.nodes[standby].postgres.sql(plugin).await.as_deref() == Ok("pgoutput")
+    };
     cluster.until("the copy is replaced", RETURN_S, is_replaced).await;
 }
