@@ -1,6 +1,6 @@
 # Development commands. Only the Rust toolchain is required; .ci/prepare installs the other dependencies.
 
-.PHONY: check demo release deb rpm tarball test test-compat test-versions test-upgrade test-drivers test-pooling lint bench bench-all bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore bench-sites chaos chaos-restore chaos-sim soak prepare
+.PHONY: check demo release deb rpm tarball test test-compat test-versions test-upgrade test-drivers test-pooling lint bench bench-all bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore bench-sites chaos chaos-restore chaos-sim soak harness prepare
 
 # Run a three-node cluster on this machine, with a live status table and the PIDs to kill. Ctrl-C stops everything.
 demo: prepare
@@ -97,53 +97,41 @@ lint:
 TRIALS ?= 5
 MODE ?= quorum
 SCALE ?= 137
-bench: prepare
+bench: harness
 	$(if $(PEERS),@.ci/prepare chaos)
-	cargo build --release --bin matriarch
-	cargo build --release -p matriarch-chaos --bin bench
-	target/release/bench --trials $(TRIALS) --mode $(MODE) $(if $(PEERS),--peers,--scale $(SCALE))
+	$(HARNESS)/bench --trials $(TRIALS) --mode $(MODE) $(if $(PEERS),--peers,--scale $(SCALE))
 
 # Run all measurements of docs/benchmarks.md, and write the results to target/bench (100 minutes). Requires root.
 # ONLY="pauses idle" selects benchmarks.
-bench-all: prepare
+bench-all: harness
 	@.ci/prepare chaos
 	@.ci/versions 18
 	@.ci/seaweedfs || true
-	cargo build --release --locked --bin matriarch
-	cargo build --release --locked -p matriarch-chaos --bin bench
-	@.ci/benchmarks $(ONLY)
+	@$(DAEMON) .ci/benchmarks $(ONLY)
 
 # Measure planned switchovers while pgbench runs through the proxies.
-bench-switchover: prepare
-	cargo build --release --bin matriarch
-	cargo build --release -p matriarch-chaos --bin bench
-	target/release/bench --switchover --trials $(TRIALS) --mode $(MODE)
+bench-switchover: harness
+	$(HARNESS)/bench --switchover --trials $(TRIALS) --mode $(MODE)
 
 # Run a healthy cluster on one saturated CPU: 70 and 300 busy queries, then the same numbers of processes plus a disk writer, for five
 # minutes each. Finally, the primary's node is killed as well. LOAD=30 shortens each phase to 30 seconds.
 LOAD ?= 300
-bench-calm: prepare
-	cargo build --release --bin matriarch
-	cargo build --release -p matriarch-chaos --bin bench
-	target/release/bench --calm --mode $(MODE) --load-seconds $(LOAD)
+bench-calm: harness
+	$(HARNESS)/bench --calm --mode $(MODE) --load-seconds $(LOAD)
 
 # Measure a major upgrade and its rollback under load, an in-place upgrade, and a cluster with 20 databases and 10,000 tables.
 # TO=18 sets the target version.
 TO ?= 18
-bench-upgrade: prepare
+bench-upgrade: harness
 	@.ci/versions $(TO)
-	cargo build --release --bin matriarch
-	cargo build --release -p matriarch-chaos --bin bench
-	target/release/bench --upgrade $(TO) --trials $(TRIALS) --mode $(MODE)
-	target/release/bench --upgrade $(TO) --trials 2 --mode $(MODE) --databases 20 --tables 10000 --scale 10 --quick
+	$(HARNESS)/bench --upgrade $(TO) --trials $(TRIALS) --mode $(MODE)
+	$(HARNESS)/bench --upgrade $(TO) --trials 2 --mode $(MODE) --databases 20 --tables 10000 --scale 10 --quick
 
 # Measure restores of a 2 GB database beside plain pgBackRest, their cutovers, and failovers while the repository hangs (15 GB of disk).
 RESTORES ?= 3
-bench-restore: prepare
+bench-restore: harness
 	@.ci/seaweedfs || true
-	cargo build --release --bin matriarch
-	cargo build --release -p matriarch-chaos --bin bench
-	target/release/bench --restore --scale 137 --trials $(RESTORES)
+	$(HARNESS)/bench --restore --scale 137 --trials $(RESTORES)
 
 # Measure commit latency and failover time for several layouts of sites. Requires root.
 bench-sites: prepare
@@ -152,21 +140,17 @@ bench-sites: prepare
 	MATRIARCH_BIN=$(CURDIR)/target/integration/matriarch cargo test -p matriarch-chaos --test sites --locked -- --ignored --nocapture
 
 # Measure the resource usage of an idle cluster: memory, CPU time and log entries.
-bench-idle: prepare
-	cargo build --release --bin matriarch
-	cargo build --release -p matriarch-chaos --bin bench
-	target/release/bench --idle
+bench-idle: harness
+	$(HARNESS)/bench --idle
 
 # Compare the overhead of the built-in proxy, HAProxy and pgBouncer (8 minutes; 3 minutes with QUICK=1).
 # DUEL=30 compares only the built-in proxy and HAProxy, in 30 paired runs (10 minutes).
 # ONLY=pooling compares only transaction pooling; with DUEL=15, only with PgBouncer's default mode, in 15 paired runs.
 # VISITS=1000000 runs more short-lived sessions. TLS=1 encrypts client and server connections.
 VISITS ?= 100000
-bench-proxy: prepare
+bench-proxy: harness
 	@.ci/prepare chaos
-	cargo build --release --bin matriarch
-	cargo build --release -p matriarch-chaos --bin bench
-	PGBOUNCER=$$(.ci/pgbouncer) target/release/bench --proxy --visits $(VISITS) $(if $(QUICK),--quick) $(if $(TLS),--tls) $(if $(DUEL),--duel $(DUEL)) $(if $(ONLY),--only "$(ONLY)")
+	PGBOUNCER=$$(.ci/pgbouncer) $(HARNESS)/bench --proxy --visits $(VISITS) $(if $(QUICK),--quick) $(if $(TLS),--tls) $(if $(DUEL),--duel $(DUEL)) $(if $(ONLY),--only "$(ONLY)")
 
 # Run seeded cluster simulations. SEEDS=100 runs fewer seeds.
 SEEDS ?= 10000
@@ -188,34 +172,37 @@ chaos-restore: prepare
 # ROUND_TRIP=30 uses two data sites and a witness that are so many milliseconds apart.
 # POOL_SIZE=1 turns on transaction pooling with pools of that size.
 # SITE_SWITCHES=22 instead switches so many times between two clusters, each time with a fault.
-# ONLY=kill-primary,cut-primary or EXCEPT=... selects faults (see target/release/chaos --list).
+# ONLY=kill-primary,cut-primary or EXCEPT=... selects faults (see target/harness/chaos --list).
 # PG=18 selects the PostgreSQL version. SITES=2 adds a standby cluster. PROFILE=bare runs only the three nodes.
 # UPGRADE=18 upgrades to that version during the run and takes a new backup; with PROFILE=bare, it upgrades and rolls back repeatedly.
 MINUTES ?= 2
-chaos: prepare
+chaos: harness
 	$(if $(UPGRADE),@.ci/versions $(UPGRADE))
 	@.ci/prepare chaos
-	cargo build --release --bin matriarch
-	cargo build --release -p matriarch-chaos --bin chaos
 	@set -e; $(if $(PG),PG_BIN=$$(.ci/versions $(PG)); test -n "$$PG_BIN"; PGBACKREST=$${PGBACKREST:-$$(.ci/pgbackrest $(PG))}; \
 	  export PG_BIN PGBACKREST PATH="$$PG_BIN:$$PATH";) \
 	$(if $(UPGRADE),$(if $(filter bare,$(PROFILE)),,PGBACKREST=$$(.ci/pgbackrest $(UPGRADE)); export PGBACKREST;)) \
-	target/release/chaos --minutes $(MINUTES) --mode $(MODE) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
+	$(HARNESS)/chaos --minutes $(MINUTES) --mode $(MODE) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
 	  $(if $(EXCEPT),--except $(EXCEPT)) $(if $(SITES),--sites $(SITES)) $(if $(POOL_SIZE),--pool-size $(POOL_SIZE)) $(if $(PROFILE),--profile $(PROFILE)) \
 	  $(if $(UPGRADE),--upgrade $(UPGRADE)) $(if $(ROUND_TRIP),--round-trip $(ROUND_TRIP)) $(if $(SITE_SWITCHES),--site-switches $(SITE_SWITCHES))
 
 # Run the production profile with backups and pooling for 90 minutes, with faults, every procedure and the audit. Requires root. The last
 # 10 minutes are site switches, which need a second cluster. The report and a chart are written to target/soak. SOAK_MINUTES=15 is shorter.
 SOAK_MINUTES ?= 80
-soak: prepare
+soak: harness
 	@.ci/prepare chaos
 	@.ci/versions $(TO)
-	cargo build --release --locked --bin matriarch
-	cargo build --profile integration --locked -p matriarch-chaos --bin chaos
-	@set -e; mkdir -p target/soak; PGBACKREST=$$(.ci/pgbackrest $(TO)); export PGBACKREST MATRIARCH_BIN=$(CURDIR)/target/release/matriarch; \
+	@set -e; mkdir -p target/soak; PGBACKREST=$$(.ci/pgbackrest $(TO)); export PGBACKREST; \
 	options="--mode $(MODE) --pool-size 4 --backups $(if $(SEED),--seed $(SEED))"; set -x; \
-	target/integration/chaos $$options --soak --minutes $(SOAK_MINUTES) --upgrade $(TO) --report target/soak/soak.html; \
-	target/integration/chaos $$options --site-switches 22 --report target/soak/sites.html
+	$(HARNESS)/chaos $$options --soak --minutes $(SOAK_MINUTES) --upgrade $(TO) --report target/soak/soak.html; \
+	$(HARNESS)/chaos $$options --site-switches 22 --report target/soak/sites.html
+
+# Build the programs `bench` and `chaos`, and the release binary that they run. BIN=file runs that binary instead, such as a packaged one.
+HARNESS = $(DAEMON) target/harness
+DAEMON = MATRIARCH_BIN=$(abspath $(or $(BIN),target/release/matriarch))
+harness: prepare
+	$(if $(BIN),,cargo build --release --locked --bin matriarch)
+	cargo build --profile harness --locked -p matriarch-chaos --bins
 
 prepare:
 	@.ci/prepare

@@ -63,6 +63,26 @@ pub use node_file::Options;
 pub use oracle::Verdict;
 pub use writer::{Pinned, Writer};
 
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Runs the main function of a test program, and fails if any task has panicked meanwhile. A client or checker that died unnoticed
+/// would otherwise leave a result that looks complete.
+pub fn fail_on_panic(main: impl FnOnce() -> ExitCode) -> ExitCode {
+    static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        HAS_PANICKED.store(true, Ordering::SeqCst);
+        report(panic);
+    }));
+    let code = main();
+    if HAS_PANICKED.load(Ordering::SeqCst) {
+        eprintln!("the result is invalid, because a task panicked");
+        return ExitCode::FAILURE;
+    }
+    code
+}
+
 /// Reports why the running test, or a part of it, cannot run on this machine. `make test` lists these lines at its end.
 #[macro_export]
 macro_rules! skipped {

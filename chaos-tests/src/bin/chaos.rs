@@ -97,14 +97,14 @@ fn main() -> ExitCode {
         }
         return ExitCode::SUCCESS;
     }
-    match check(&arguments) {
+    matriarch_chaos::fail_on_panic(|| match check(&arguments) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(why) => {
             eprintln!("chaos: {why}");
             ExitCode::from(2)
         }
-    }
+    })
 }
 
 fn check(arguments: &Arguments) -> Result<bool, Error> {

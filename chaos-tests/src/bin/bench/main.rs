@@ -22,6 +22,7 @@ mod upgrade;
 
 use clap::Parser;
 use matriarch_chaos::chaos::Error;
+use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Measures the write pauses of switchovers and failovers on this machine, idle and under load, beside plain PostgreSQL.
@@ -95,17 +96,22 @@ struct Arguments {
     idle_seconds: u64,
 }
 
+fn main() -> ExitCode {
+    matriarch_chaos::fail_on_panic(run)
+}
+
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() {
+async fn run() -> ExitCode {
     let arguments = Arguments::parse();
     let mut terminate = signal(SignalKind::terminate()).expect("a signal handler");
     // Dropping the measurement stops its servers.
     tokio::select! {
-        () = measure(arguments) => return,
+        () = measure(arguments) => return ExitCode::SUCCESS,
         _ = tokio::signal::ctrl_c() => {}
         _ = terminate.recv() => {}
     }
-    show(Err("interrupted".into()));
+    eprintln!("bench: interrupted");
+    ExitCode::FAILURE
 }
 
 async fn measure(arguments: Arguments) {

@@ -431,8 +431,9 @@ async fn ended_sessions(cluster: &TestCluster) -> usize {
         .count()
 }
 
-/// The primary is cut off from its peers, and the client lists its proxy first.
-fn cut_off(trials: usize, mode: &str) -> Vec<f64> {
+/// The primary is cut off from its peers. If `is_lost`, it is also cut off from the client, as in a power failure, and the client uses
+/// the proxies of the other nodes. Otherwise the client lists the primary's proxy first.
+fn cut_off(trials: usize, mode: &str, is_lost: bool) -> Vec<f64> {
     let mut pauses = Vec::new();
     in_testbed(options(mode), "the partition", Some(Tool::Nft), async |testbed| {
         testbed.grow().await.expect("a cluster");
@@ -449,10 +450,12 @@ fn cut_off(trials: usize, mode: &str) -> Vec<f64> {
                 .expect("a table");
             let ways: Vec<_> = others
                 .iter()
-                .flat_map(|other| Direction::both(Port::Node(from), Port::Node(*other)))
+                .map(|other| Port::Node(*other))
+                .chain(is_lost.then_some(Port::Clients))
+                .flat_map(|other| Direction::both(Port::Node(from), other))
                 .collect();
             pauses.push(
-                pause(&nodes.map(|node| node.ip), RW, async {
+                pause(&nodes.map(|node| node.ip)[usize::from(is_lost)..], RW, async {
                     network.cut("peers", &ways).expect("the cut")
                 })
                 .await
@@ -464,15 +467,13 @@ fn cut_off(trials: usize, mode: &str) -> Vec<f64> {
     pauses
 }
 
-/// Measures the rows whose name contains `--only`, and returns the table.
+/// Measures the rows whose name contains one of the comma-separated words of `--only`, and returns the table.
 pub(crate) async fn measure(arguments: &Arguments) -> String {
     let Arguments {
         trials, mode, only, ..
     } = arguments;
-    let events: Vec<_> = EVENTS
-        .into_iter()
-        .filter(|(name, _)| name.contains(only))
-        .collect();
+    let is_selected = |name: &str| only.split(',').any(|word| name.contains(word));
+    let events: Vec<_> = EVENTS.into_iter().filter(|(name, _)| is_selected(name)).collect();
     let mut rows: Vec<Row> = events.iter().map(|(name, _)| Row::new(name)).collect();
     for is_loaded in [false, true] {
         if !events.is_empty() && (!is_loaded || arguments.scale > 0) {
@@ -484,10 +485,12 @@ pub(crate) async fn measure(arguments: &Arguments) -> String {
             }
         }
     }
-    if "primary cut off".contains(only) {
-        let mut row = Row::new("primary cut off");
-        row.loads[0].pauses = cut_off(*trials, mode);
-        rows.push(row);
+    for (name, is_lost) in [("primary cut off", false), ("machine lost", true)] {
+        if is_selected(name) {
+            let mut row = Row::new(name);
+            row.loads[0].pauses = cut_off(*trials, mode, is_lost);
+            rows.push(row);
+        }
     }
     let mut text = format!(
         "Write pause in seconds, synchronous_mode {mode}, {trials} trials; median (min-max)\n\n\
@@ -502,7 +505,7 @@ pub(crate) async fn measure(arguments: &Arguments) -> String {
     if let Some(path) = &arguments.chart {
         std::fs::write(path, chart::draw(&rows)).expect("the chart is written");
     }
-    if "idle TLS sessions".contains(only) {
+    if is_selected("idle TLS sessions") {
         let mut cluster = TestCluster::new(
             3,
             Options {
