@@ -407,7 +407,7 @@ bootstrap:
       # Default for nodes that do not set postgresql.create_replica_methods. A method may be defined in either section.
       #create_replica_methods: [pgbackrest, basebackup]
     #standby_cluster:
-      # Host of the remote primary from which this cluster replicates as a read-only standby cluster; separate multiple hosts with commas. Remove the section to promote the cluster; add it to a running cluster to demote it.
+      # Host of the remote primary from which this cluster replicates as a read-only standby cluster; separate multiple hosts with commas. To change the role of a running cluster, see docs/standby-cluster.md.
       #host: 10.1.0.11
       # Port of the remote primary.
       #port: 5432
@@ -489,11 +489,12 @@ log:
 #   bootstrap.dcs.postgresql.create_replica_method -> bootstrap.dcs.postgresql.create_replica_methods
 
 # External DCS sections, which are no longer needed:
-#   etcd|etcd3|consul|zookeeper|exhibitor|kubernetes|citus
+#   etcd|etcd3|consul|zookeeper|exhibitor|kubernetes
 
 # Keys that are ignored with a warning:
 #   thread_pool_size: it is specific to Patroni's implementation
 #   thread_stack_size: it is specific to Patroni's implementation
+#   citus: Citus clusters are not supported; the coordinator is not updated when a worker fails over. Hint: do not migrate this cluster
 #   raft.min_timeout|max_timeout|connection_timeout|append_entries_period|connection_retry_time|leader_fallback_timeout: Raft timing is configured with heartbeat_interval, election_min and election_max
 #   restapi.request_queue_size: it is specific to Patroni's implementation
 #   restapi.thread_pool_size: it is specific to Patroni's implementation

@@ -166,7 +166,8 @@ pub(crate) const KEYS: &[Key] = &[
     used("namespace", Text, Default("/service"), "Patroni's key prefix in the DCS. Accepted for compatibility, but not used for storage.").variable(),
     other("thread_pool_size", Any, Ignored(OWN_SERVER)),
     other("thread_stack_size", Any, Ignored(OWN_SERVER)),
-    other("etcd|etcd3|consul|zookeeper|exhibitor|kubernetes|citus", Any, Store),
+    other("etcd|etcd3|consul|zookeeper|exhibitor|kubernetes", Any, Store),
+    other("citus", Any, Ignored("Citus clusters are not supported; the coordinator is not updated when a worker fails over. Hint: do not migrate this cluster")),
     // ---- proxy
     used("proxy.listen", Text, Default("0.0.0.0"), "Address on which the built-in proxy listens. The proxy is disabled without this section; `proxy: {}` enables it with all defaults."),
     used("proxy.rw", Text, Default("5000"), "Port, or host:port, for connections to the primary."),
@@ -372,7 +373,7 @@ pub(crate) const KEYS: &[Key] = &[
     other("bootstrap.dcs.postgresql.connect_address|proxy_address|listen|config_dir|data_dir|pgpass|authentication|bin_dir|bin_name|database|custom_conf|use_unix_socket|use_unix_socket_repl|krbsrvname", Any, Ignored(NODE_ONLY)),
     used("bootstrap.dcs.postgresql.create_replica_methods", List, Optional("[pgbackrest, basebackup]"), "Default for nodes that do not set postgresql.create_replica_methods. A method may be defined in either section."),
     other("bootstrap.dcs.postgresql.create_replica_method", List, OldName("bootstrap.dcs.postgresql.create_replica_methods")),
-    used("bootstrap.dcs.standby_cluster.host", Text, Optional("10.1.0.11"), "Host of the remote primary from which this cluster replicates as a read-only standby cluster; separate multiple hosts with commas. Remove the section to promote the cluster; add it to a running cluster to demote it."),
+    used("bootstrap.dcs.standby_cluster.host", Text, Optional("10.1.0.11"), "Host of the remote primary from which this cluster replicates as a read-only standby cluster; separate multiple hosts with commas. To change the role of a running cluster, see docs/standby-cluster.md."),
     used("bootstrap.dcs.standby_cluster.port", Text, Optional("5432"), "Port of the remote primary."),
     used("bootstrap.dcs.standby_cluster.primary_slot_name", Text, Optional("site_b"), "Replication slot on the remote primary. If not set, no slot is used."),
     used("bootstrap.dcs.standby_cluster.restore_command", Text, Optional("cp /archive/%f %p"), "Command that restores WAL from the remote cluster's archive, in addition to or instead of streaming."),
