@@ -2,6 +2,11 @@
 
 .PHONY: check demo release deb rpm tarball test test-compat test-versions test-upgrade test-drivers test-pooling lint bench bench-all bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore bench-sites chaos chaos-restore chaos-sim soak harness prepare
 
+# MATRIARCH_BIN=/absolute/path runs the long tests and the benchmarks on that binary, such as a packaged one. Otherwise they build the
+# daemon with the profile that is the argument of these two functions.
+build_daemon = $(if $(MATRIARCH_BIN),$(MATRIARCH_BIN) --version,cargo build --profile $(1) --locked --bin matriarch)
+daemon = MATRIARCH_BIN=$(or $(MATRIARCH_BIN),$(CURDIR)/target/$(1)/matriarch)
+
 # Run a three-node cluster on this machine, with a live status table and the PIDs to kill. Ctrl-C stops everything.
 demo: prepare
 	@[ -x target/demo/matriarch ] || echo "The first build takes about four minutes on two cores. Startup then takes ten seconds."
@@ -28,7 +33,7 @@ test: prepare
 # Run the cluster tests on every PostgreSQL major version that is installed or can be downloaded. ONLY=slots:: selects a subset.
 # VERSIONS="13 18" selects the versions; each takes 15 to 30 minutes.
 test-versions: prepare
-	cargo build --profile integration --locked -p matriarch -p matriarch-simulator
+	$(call build_daemon,integration)
 	@set -e; for bin in $$(.ci/versions $(VERSIONS)); do \
 	  echo "=== $$($$bin/postgres --version)"; \
 	  pgbackrest=$$(.ci/pgbackrest $$(basename $${bin%/bin})); \
@@ -41,17 +46,17 @@ test-versions: prepare
 test-compat: prepare
 	@.ci/prepare chaos || true
 	@set -e; previous=$$(.ci/compat "$(FROM)"); set -x; \
-	cargo build --profile integration --locked --bin matriarch; \
-	PREVIOUS_BIN=$$previous MATRIARCH_BIN=$(CURDIR)/target/integration/matriarch \
-	  cargo test -p matriarch-chaos --test cluster --locked -- --ignored --nocapture update::
+	$(call build_daemon,integration); \
+	PREVIOUS_BIN=$$previous $(call daemon,integration) \
+	  cargo test --workspace --test cluster --locked -- --ignored --nocapture update::
 
 # Run the long upgrade tests: awkward schemas in ten databases, a hundred databases, and an upgrade in place on several volumes.
 # With DUMP=file, a file of pg_dumpall, compare its dumps across a cutover and a rollback instead. TO=19 sets the target version.
 test-upgrade: prepare
 	@.ci/versions 17 18 $(TO)
-	cargo build --profile integration --locked --bin matriarch
-	MATRIARCH_BIN=$(CURDIR)/target/integration/matriarch TO=$(TO) $(if $(DUMP),DUMP=$(abspath $(DUMP))) \
-	  cargo test -p matriarch-chaos --test cluster --locked -- --ignored --nocapture $(if $(DUMP),a_dump_is,upgrade_ --skip a_dump_is)
+	$(call build_daemon,integration)
+	$(call daemon,integration) TO=$(TO) $(if $(DUMP),DUMP=$(abspath $(DUMP))) \
+	  cargo test --workspace --test cluster --locked -- --ignored --nocapture $(if $(DUMP),a_dump_is,upgrade_ --skip a_dump_is)
 
 # Test the sessions of each client driver across a switchover and a server crash. Then compare random statement streams run directly and
 # through a proxy that moves or pools the session (20 minutes). STREAMS=500 runs fewer streams.
@@ -60,17 +65,17 @@ test-drivers: prepare
 	@.ci/prepare all-drivers || true
 	cargo build --workspace --locked
 	cargo build --manifest-path chaos-tests/drivers/rust/Cargo.toml --locked
-	cargo test -p matriarch-chaos --test drivers --locked -- --nocapture
-	POOLING=1 cargo test -p matriarch-chaos --test drivers --locked -- --nocapture
-	PGBOUNCER=$$(.ci/pgbouncer) STREAMS=$(STREAMS) cargo test -p matriarch-chaos --test differential --locked -- --nocapture
+	cargo test --workspace --test drivers --locked -- --nocapture
+	POOLING=1 cargo test --workspace --test drivers --locked -- --nocapture
+	PGBOUNCER=$$(.ci/pgbouncer) STREAMS=$(STREAMS) cargo test --workspace --test differential --locked -- --nocapture
 
 # Run the test suites of psycopg, asyncpg and PostgreSQL directly, through a pool that changes the connection after every transaction, and
 # through PgBouncer, and compare the outcomes. ONLY=asyncpg selects a suite.
 test-pooling: prepare
 	@.ci/prepare drivers || true
-	cargo build --profile integration --locked --bin matriarch
-	MATRIARCH_BIN=$(CURDIR)/target/integration/matriarch PGBOUNCER=$$(.ci/pgbouncer) \
-	  cargo test -p matriarch-chaos --test differential --locked -- --ignored --nocapture suites::$(ONLY)
+	$(call build_daemon,integration)
+	$(call daemon,integration) PGBOUNCER=$$(.ci/pgbouncer) \
+	  cargo test --workspace --test differential --locked -- --ignored --nocapture suites::$(ONLY)
 
 # Build all three packages of the checked-out commit, and their checksums, in target/release-VERSION.
 release:
@@ -107,7 +112,7 @@ bench-all: harness
 	@.ci/prepare chaos
 	@.ci/versions 18
 	@.ci/seaweedfs || true
-	@$(DAEMON) .ci/benchmarks $(ONLY)
+	@.ci/benchmarks $(ONLY)
 
 # Measure planned switchovers while pgbench runs through the proxies.
 bench-switchover: harness
@@ -136,8 +141,8 @@ bench-restore: harness
 # Measure commit latency and failover time for several layouts of sites. Requires root.
 bench-sites: prepare
 	@.ci/prepare chaos
-	cargo build --profile integration --locked --bin matriarch
-	MATRIARCH_BIN=$(CURDIR)/target/integration/matriarch cargo test -p matriarch-chaos --test sites --locked -- --ignored --nocapture
+	$(call build_daemon,integration)
+	$(call daemon,integration) cargo test --workspace --test sites --locked -- --ignored --nocapture
 
 # Measure the resource usage of an idle cluster: memory, CPU time and log entries.
 bench-idle: harness
@@ -165,7 +170,7 @@ chaos-sim:
 # RESTORE_MODE=--in-place restores in place.
 chaos-restore: prepare
 	cargo build --workspace --locked
-	cargo test -p matriarch-chaos --test cluster --locked -- --ignored --nocapture --test-threads 1 restore_cluster::
+	cargo test --workspace --test cluster --locked -- --ignored --nocapture --test-threads 1 restore_cluster::
 
 # Run random faults and operator commands against a production-like cluster in its own network, then audit every copy of the data.
 # Requires root. SEED=7 repeats a schedule; MODE=async|on|quorum sets the replication mode.
@@ -197,11 +202,10 @@ soak: harness
 	$(HARNESS)/chaos $$options --soak --minutes $(SOAK_MINUTES) --upgrade $(TO) --report target/soak/soak.html; \
 	$(HARNESS)/chaos $$options --site-switches 22 --report target/soak/sites.html
 
-# Build the programs `bench` and `chaos`, and the release binary that they run. BIN=file runs that binary instead, such as a packaged one.
-HARNESS = $(DAEMON) target/harness
-DAEMON = MATRIARCH_BIN=$(abspath $(or $(BIN),target/release/matriarch))
+# Build the programs `bench` and `chaos`, and the release binary that they run.
+HARNESS = $(call daemon,release) target/harness
 harness: prepare
-	$(if $(BIN),,cargo build --release --locked --bin matriarch)
+	$(call build_daemon,release)
 	cargo build --profile harness --locked -p matriarch-chaos --bins
 
 prepare:
