@@ -494,7 +494,6 @@ log:
 # Keys that are ignored with a warning:
 #   thread_pool_size: it is specific to Patroni's implementation
 #   thread_stack_size: it is specific to Patroni's implementation
-#   citus: Citus clusters are not supported; the coordinator is not updated when a worker fails over. Hint: do not migrate this cluster
 #   raft.min_timeout|max_timeout|connection_timeout|append_entries_period|connection_retry_time|leader_fallback_timeout: Raft timing is configured with heartbeat_interval, election_min and election_max
 #   restapi.request_queue_size: it is specific to Patroni's implementation
 #   restapi.thread_pool_size: it is specific to Patroni's implementation

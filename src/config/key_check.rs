@@ -49,6 +49,7 @@ fn known(reader: &mut Reader, node: &Node, path: &str, key: &Key) {
         Support::Ignored(why) | Support::IgnoredGroup(why) => {
             reader.warn(path, format!("has no effect: {why}"))
         }
+        Support::Refused(why) => reader.problem(path, format!("is not supported: {why}")),
         Support::Store => {
             reader.warn(
                 path,

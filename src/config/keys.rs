@@ -82,6 +82,8 @@ pub(crate) enum Support {
     IgnoredGroup(&'static str),
     /// A section for an external store, which is not needed.
     Store,
+    /// An error, which says why it would be harmful to ignore the key.
+    Refused(&'static str),
 }
 
 /// A row of the table.
@@ -143,7 +145,7 @@ use Kind::{
 };
 use PemContent::{Certificate, PrivateKey, Revocations};
 use Presence::{Default, Optional, Required};
-use Support::{Ignored, IgnoredGroup, OldName, Store};
+use Support::{Ignored, IgnoredGroup, OldName, Refused, Store};
 
 const NODE_ONLY: &str = "it is read only from the postgresql section of the node's configuration file";
 const NOT_YET: &str = "it is not implemented";
@@ -167,7 +169,7 @@ pub(crate) const KEYS: &[Key] = &[
     other("thread_pool_size", Any, Ignored(OWN_SERVER)),
     other("thread_stack_size", Any, Ignored(OWN_SERVER)),
     other("etcd|etcd3|consul|zookeeper|exhibitor|kubernetes", Any, Store),
-    other("citus", Any, Ignored("Citus clusters are not supported; the coordinator is not updated when a worker fails over. Hint: do not migrate this cluster")),
+    other("citus", Any, Refused("the coordinator would not be updated when a worker fails over. Hint: do not migrate a Citus cluster")),
     // ---- proxy
     used("proxy.listen", Text, Default("0.0.0.0"), "Address on which the built-in proxy listens. The proxy is disabled without this section; `proxy: {}` enables it with all defaults."),
     used("proxy.rw", Text, Default("5000"), "Port, or host:port, for connections to the primary."),
