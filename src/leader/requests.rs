@@ -335,7 +335,10 @@ impl ClusterRequests {
             ClusterRequest::Add { member } => Ok(membership::add(state, member)),
             ClusterRequest::CancelSwitchover => switchover::cancel(state),
             ClusterRequest::CancelProcedure(id)
-                if state.switchover.as_ref().is_some_and(|asked| asked.asked == *id) =>
+                if state
+                    .switchover
+                    .as_ref()
+                    .is_some_and(|asked| asked.asked == *id && asked.under_way.is_none()) =>
             {
                 switchover::cancel(state)
             }

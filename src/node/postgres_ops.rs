@@ -22,7 +22,7 @@ use tokio::sync::watch;
 /// Timeout for the guard to accept a deadline; it usually takes 1 ms.
 const ENFORCED_WITHIN: Duration = Duration::from_millis(500);
 
-/// Interval of checks whether a standby delays a shutdown.
+/// Interval of checks whether a standby or a client delays a shutdown.
 const LOOK_AT_STREAMS: Duration = Duration::from_millis(250);
 
 /// Access to the local PostgreSQL.
@@ -412,10 +412,10 @@ impl PostgresOps {
     }
 
     /// Like [`gone_within`](Self::gone_within), for a server that is shutting down. Ends streams of standbys that receive
-    /// nothing, because they would delay it.
+    /// nothing and logins that have stalled, because they would delay it.
     pub async fn stops_within(&self, patience: Duration) -> bool {
         let bound = clock::now().plus(u64::try_from(patience.as_millis()).unwrap_or(u64::MAX));
-        let mut streams = Streams::default();
+        let (mut streams, mut logins) = (Streams::default(), Vec::new());
         loop {
             let left = Duration::from_millis(bound.since(clock::now()));
             if self.gone_within(left.min(LOOK_AT_STREAMS)).await {
@@ -431,9 +431,10 @@ impl PostgresOps {
             let look = move || {
                 server.wake_children(postmaster);
                 server.end_still_streams(postmaster, &mut streams, clock::now());
-                streams
+                server.end_stalled_logins(postmaster, &mut logins);
+                (streams, logins)
             };
-            streams = tokio::task::spawn_blocking(look).await.unwrap_or_default();
+            (streams, logins) = tokio::task::spawn_blocking(look).await.unwrap_or_default();
         }
     }
 

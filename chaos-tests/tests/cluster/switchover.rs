@@ -1,6 +1,7 @@
 //! An operator moves primacy: under writes, in every mode, to one who cannot come, by name, at a time.
 
 use crate::{Clients, FAILOVER_S, RETURN_S};
+use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::{Options, TestCluster, oracle, processes};
 
 async fn grown(mode: Option<&'static str>) -> TestCluster {
@@ -203,9 +204,9 @@ async fn a_switchover_to_a_stalled_candidate_loses_no_rows() {
     crowd.judge(&cluster).await.0.demand_nothing_lost();
 }
 
-/// A fast stop waits until every standby has the last record: one that takes nothing is not waited for.
+/// A fast shutdown waits until every standby has the last record, and until every client that connects meanwhile has been rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stalled_standby_that_is_not_the_candidate_does_not_delay_a_switchover() {
+async fn neither_another_stalled_standby_nor_a_stalled_login_blocks_a_switchover() {
     let cluster = grown(None).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;
@@ -214,7 +215,17 @@ async fn a_stalled_standby_that_is_not_the_candidate_does_not_delay_a_switchover
     crowd.await_flow(&cluster).await;
     let (begun, since) = (cluster.nodes[old].log().len(), matriarch::clock::boot_ns());
     let body = switchover(&cluster, old, to);
-    let answer = cluster.nodes[old].rest.order("POST", "/switchover", &body).await;
+    let node = &cluster.nodes[old];
+    let stall_login = async {
+        let is_stopping = async || {
+            std::fs::read_to_string(node.data_dir().join("postmaster.pid"))
+                .is_ok_and(|text| text.contains("stopping"))
+                || node.log_since(begun).contains("terminating WAL sender")
+        };
+        cluster.until("the shutdown", RETURN_S, is_stopping).await;
+        tokio::net::TcpStream::connect((node.ip, POSTGRES_PORT)).await
+    };
+    let (answer, _login) = tokio::join!(node.rest.order("POST", "/switchover", &body), stall_login);
     let expected = format!("Successfully switched over to \"{}\"", cluster.nodes[to].name);
     assert_eq!(answer, (200, expected), "{}", cluster.portrait().await);
     crowd.await_flow(&cluster).await;
@@ -264,6 +275,20 @@ async fn a_scheduled_switchover_is_shown_deleted_and_carried_out() {
     let at = at.await.expect("a time");
     let body = format!(r#"{{"leader": "{}", "scheduled_at": "{at}"}}"#, node.name);
     assert_eq!(node.rest.order("POST", "/switchover", &body).await.0, 202);
+    // While it waits for its checkpoint, it can no longer be canceled.
+    let mut children = node.postgres.processes().into_iter();
+    let checkpointer = children
+        .find(|child| child.title().contains("checkpointer"))
+        .unwrap()
+        .pid;
+    processes::freeze(checkpointer);
+    let has_begun = async || node.log().contains("starting switchover");
+    cluster.until("the switchover", FAILOVER_S, has_begun).await;
+    let listed: serde_json::Value = serde_json::from_str(&cluster.latest(old, "/procedures").await).unwrap();
+    let path = format!("/procedures/{}", listed["procedures"][0]["id"]);
+    let (_, text) = node.rest.order("DELETE", &path, "").await;
+    assert!(text.contains("has begun and cannot be canceled"), "{text}");
+    processes::thaw(checkpointer);
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
     cluster.await_whole(RETURN_S).await;
 }

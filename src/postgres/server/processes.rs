@@ -23,6 +23,29 @@ impl Postmaster {
             }
         }
     }
+
+    /// Terminates the backends of a server that is shutting down whose clients have sent no startup packet since the previous call;
+    /// blocking. `waiting` holds their process ids between calls. Before PostgreSQL 18, a connection that is opened during a shutdown
+    /// delays it by up to `authentication_timeout`.
+    pub fn end_stalled_logins(&self, postmaster: i32, waiting: &mut Vec<i32>) {
+        // A backend keeps the postmaster's title until it has read that packet.
+        let inherited = title(postmaster);
+        let before = std::mem::take(waiting);
+        for (pid, title) in children(postmaster) {
+            if Some(title) != inherited {
+                continue;
+            }
+            if before.contains(&pid) {
+                let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGTERM);
+            }
+            waiting.push(pid);
+        }
+    }
+}
+
+fn title(pid: i32) -> Option<String> {
+    let bytes = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// The process ids and titles of the children; blocking, some microseconds for each. Empty on a kernel that does not list
@@ -30,13 +53,9 @@ impl Postmaster {
 pub(crate) fn children(postmaster: i32) -> BTreeMap<i32, String> {
     let list = fs::read_to_string(format!("/proc/{postmaster}/task/{postmaster}/children"));
     let pids = list.unwrap_or_default();
-    let title = |pid: i32| {
-        let bytes = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        Some((pid, String::from_utf8_lossy(&bytes).into_owned()))
-    };
     pids.split_whitespace()
         .filter_map(|pid| pid.parse().ok())
-        .filter_map(title)
+        .filter_map(|pid| Some((pid, title(pid)?)))
         .collect()
 }
 
@@ -47,9 +66,8 @@ pub(crate) fn kill_orphans(data_dir: &std::path::Path) -> bool {
         return false;
     };
     let is_orphan = |pid: &i32| {
-        let title = || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == dir)
-            && title().starts_with(b"postgres: ")
+            && title(*pid).is_some_and(|title| title.starts_with("postgres: "))
     };
     let all = fs::read_dir("/proc").into_iter().flatten().flatten();
     let orphans = all
