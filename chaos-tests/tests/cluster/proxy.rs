@@ -225,7 +225,12 @@ async fn garbage_costs_a_counter(node: &Node) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_wait_through_a_failover_are_served_by_the_next_primary() {
-    let mut cluster = TestCluster::grown(3, options()).await;
+    // A login slot for each client: on a busy machine, their SCRAM proofs can take so long that some would be evicted.
+    let options = Options {
+        max_connections: 200,
+        ..options()
+    };
+    let mut cluster = TestCluster::grown(3, options).await;
     let old = cluster.await_whole(RETURN_S).await;
     listening(&cluster).await;
     writer::prepare(&cluster).await;
