@@ -9,6 +9,10 @@ use std::fs::OpenOptions;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
+
+/// A file in the directory of a node whose Raft directory was removed while it had the target instance of an upgrade.
+pub const FORGOT_TARGET: &str = "forgot-target";
 
 /// How a daemon is started where its node does not live on this machine's own network.
 pub trait NodeHost: Send + Sync {
@@ -154,6 +158,20 @@ impl Node {
         Some(status)
     }
 
+    /// Waits until the daemon has exited. Panics after a minute.
+    pub async fn await_exit(&mut self) -> ExitStatus {
+        let exit = async {
+            loop {
+                match self.exit() {
+                    Some(status) => return status,
+                    None => tokio::time::sleep(Duration::from_millis(20)).await,
+                }
+            }
+        };
+        let status = tokio::time::timeout(Duration::from_secs(60), exit).await;
+        status.unwrap_or_else(|_| panic!("{} did not exit:\n{}", self.name, self.log_tail(40)))
+    }
+
     /// Asks the daemon to end (SIGTERM), which stops PostgreSQL too; `exit` tells when it has.
     pub fn terminate(&self) {
         processes::send(self.daemon_pid(), Signal::SIGTERM);
@@ -214,6 +232,9 @@ impl Node {
         let left = processes::of(&self.dir);
         assert!(left.is_empty(), "{} still runs: {left:?}", self.name);
         std::fs::remove_dir_all(self.dir.join("raft")).expect("the Raft directory is removed");
+        if self.dir.join("data.second").exists() {
+            std::fs::write(self.dir.join(FORGOT_TARGET), "").expect("the marker is written");
+        }
     }
 
     /// Whether a daemon was started here and not yet found ended.

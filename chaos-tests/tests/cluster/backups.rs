@@ -142,12 +142,11 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
     // The mistake, and the moment before it.
     let before = sql(primary, "SELECT clock_timestamp()").await;
     sql(primary, "DROP TABLE kept").await;
-    sql(primary, "SELECT pg_switch_wal()").await;
-    let archived = "SELECT last_archived_wal IS NOT NULL AND last_archived_time > clock_timestamp() - interval '1 min' \
-                    FROM pg_stat_archiver";
+    let segment = sql(primary, "SELECT pg_walfile_name(pg_switch_wal())").await;
+    let archived = format!("SELECT last_archived_wal >= '{segment}' FROM pg_stat_archiver");
     cluster
         .until("the mistake is archived", RETURN_S, async || {
-            cluster.nodes[primary].postgres.sql(archived).await.as_deref() == Ok("t")
+            cluster.nodes[primary].postgres.sql(&archived).await.as_deref() == Ok("t")
         })
         .await;
     let timeline: u32 = cluster.told(primary, "/timeline").await.parse().unwrap();
@@ -160,7 +159,7 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
         })
         .await;
     for node in &mut cluster.nodes {
-        node.exit();
+        node.await_exit().await;
         std::fs::remove_dir_all(node.dir.join("raft")).unwrap();
     }
 

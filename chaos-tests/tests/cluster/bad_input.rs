@@ -9,18 +9,7 @@ use std::time::Duration;
 
 /// Waits until the daemon of a node has given up, and demands exit code 1 and a sentence that names `word`.
 async fn demand_refusal(cluster: &mut TestCluster, node: usize, word: &str) {
-    let deadline = matriarch::clock::boot_ns() + 30_000_000_000;
-    let status = loop {
-        if let Some(status) = cluster.nodes[node].exit() {
-            break status;
-        }
-        assert!(
-            matriarch::clock::boot_ns() < deadline,
-            "it was not refused\n{}",
-            cluster.portrait().await
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    };
+    let status = cluster.nodes[node].await_exit().await;
     assert_eq!(status.code(), Some(1), "exit status {status}");
     let log = cluster.nodes[node].log();
     let last = log.lines().last().unwrap_or_default();

@@ -147,13 +147,5 @@ async fn a_witness_holds_no_data_and_its_vote_allows_a_failover() {
     assert_ne!(new, 2, "a witness became primary");
     crowd.judge(&cluster).await.0.demand_sound();
     cluster.nodes[2].terminate();
-    let deadline = matriarch::clock::boot_ns() + 30_000_000_000;
-    while cluster.nodes[2].exit().is_none() {
-        assert!(
-            matriarch::clock::boot_ns() < deadline,
-            "SIGTERM did not end a witness\n{}",
-            cluster.portrait().await
-        );
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    cluster.nodes[2].await_exit().await;
 }

@@ -138,18 +138,7 @@ async fn daemon_shutdown_stops_postgresql_and_leaves_no_processes() {
     let crowd = Clients::gather(&cluster).await;
     cluster.nodes[old].terminate();
     crowd.await_flow(&cluster).await;
-    let deadline = matriarch::clock::boot_ns() + 30_000_000_000;
-    let status = loop {
-        if let Some(status) = cluster.nodes[old].exit() {
-            break status;
-        }
-        assert!(
-            matriarch::clock::boot_ns() < deadline,
-            "SIGTERM did not end it\n{}",
-            cluster.portrait().await
-        );
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    };
+    let status = cluster.nodes[old].await_exit().await;
     assert!(status.success(), "a daemon that was asked to end says {status}");
     cluster
         .until("nothing of it remains", 20, async || {
@@ -214,15 +203,7 @@ async fn a_starting_daemon_kills_a_primary_whose_guard_is_frozen_and_spares_a_st
         processes::freeze(guard);
         cluster.nodes[node].kill_daemon();
         cluster.nodes[node].start();
-        let exit = async {
-            let mut polls = tokio::time::interval(std::time::Duration::from_millis(20));
-            while cluster.nodes[node].exit().is_none() {
-                polls.tick().await;
-            }
-        };
-        tokio::time::timeout(std::time::Duration::from_secs(60), exit)
-            .await
-            .expect("the daemon exits");
+        cluster.nodes[node].await_exit().await;
         assert_eq!(
             cluster.nodes[node].postgres.processes().is_empty(),
             node == primary

@@ -69,7 +69,7 @@ async fn sessions_survive_daemon_restarts_while_paused() {
         node.terminate();
     }
     for node in &mut cluster.nodes {
-        daemon_exit(node).await;
+        node.await_exit().await;
     }
     // No daemon, no quorum, no lease: the primary goes on, for nobody fences it.
     let since = matriarch::clock::boot_ns();
@@ -114,7 +114,7 @@ async fn the_guard_releases_postgresql_when_the_daemon_exits_while_paused() {
         .collect();
     for node in &mut cluster.nodes {
         node.terminate();
-        daemon_exit(node).await;
+        node.await_exit().await;
         std::fs::remove_dir_all(node.dir.join("raft")).unwrap();
     }
     // Longer than a guard takes to notice.
@@ -137,14 +137,6 @@ async fn the_guard_releases_postgresql_when_the_daemon_exits_while_paused() {
         .await;
     assert!(guard.is_some() && given.postgres.postmaster_pid().is_some());
     given.postgres.sql("SELECT 1").await.unwrap();
-}
-
-async fn daemon_exit(node: &mut matriarch_chaos::node::Node) {
-    let until = matriarch::clock::boot_ns() + 20_000_000_000;
-    while node.exit().is_none() {
-        assert!(matriarch::clock::boot_ns() < until, "{} does not end", node.name);
-        tokio::time::sleep(Duration::from_millis(25)).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

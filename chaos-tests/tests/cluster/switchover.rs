@@ -225,7 +225,8 @@ async fn neither_another_stalled_standby_nor_a_stalled_login_blocks_a_switchover
         cluster.until("the shutdown", RETURN_S, is_stopping).await;
         tokio::net::TcpStream::connect((node.ip, POSTGRES_PORT)).await
     };
-    let (answer, _login) = tokio::join!(node.rest.order("POST", "/switchover", &body), stall_login);
+    let (answer, login) = tokio::join!(node.rest.order("POST", "/switchover", &body), stall_login);
+    let _login = login.expect("the frozen standby delays the shutdown by a second");
     let expected = format!("Successfully switched over to \"{}\"", cluster.nodes[to].name);
     assert_eq!(answer, (200, expected), "{}", cluster.portrait().await);
     crowd.await_flow(&cluster).await;
