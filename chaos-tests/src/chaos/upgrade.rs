@@ -7,7 +7,7 @@ use crate::chaos::history::History;
 use crate::chaos::production::Production;
 use crate::chaos::production::archive::Archive;
 use crate::chaos::production::server::Server;
-use crate::node::matriarch_binary;
+use crate::node::{FORGOT_TARGET, matriarch_binary};
 use crate::writer::Outcome;
 use crate::{Options, TestCluster, plain};
 use matriarch::clock::boot_ns;
@@ -105,6 +105,9 @@ impl Upgrader {
                 };
                 let _ = asks.send((boot_ns(), next));
                 let answer = say(file, &words).await;
+                for dir in files.iter().filter_map(|file| file.parent()) {
+                    remove_forgotten_target(dir, &answer);
+                }
                 let line = format!(
                     "upgrade {words}: {}",
                     answer.lines().last().unwrap_or("no answer")
@@ -163,6 +166,19 @@ impl Upgrader {
             .map(|call| call.timeline / TIMELINES)
             .collect();
         served.len().saturating_sub(1)
+    }
+}
+
+/// Follows docs/upgrade.md if `answer` refuses a target instance that the node in `dir` forgot with its Raft directory. Any other
+/// leftover stays, so that it fails the run.
+fn remove_forgotten_target(dir: &Path, answer: &str) {
+    let target = dir.join("data.second");
+    if answer.contains(&format!("{} already exists", target.display()))
+        && dir.join(FORGOT_TARGET).exists()
+        && std::fs::remove_dir_all(&target).is_ok()
+    {
+        let _ = std::fs::remove_file(dir.join(FORGOT_TARGET));
+        eprintln!("removed the incomplete target instance {}", target.display());
     }
 }
 
