@@ -124,6 +124,7 @@ impl Fixture {
                 (Some(proposal), _) => Ok(proposal),
                 (None, waits) => return format!("waits: {:?}", waits.into_values().collect::<Vec<_>>()),
             },
+            ["rule"] => return format!("{:?}", crate::decide::rules::plan(&view)),
             ["restart-pending"] => rolling_restart::start(
                 &view,
                 &[],

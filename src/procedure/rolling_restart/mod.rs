@@ -245,6 +245,8 @@ fn begin_next(restart: RollingRestart, evidence: &Evidence<'_>) -> Result<Step, 
     }
     let switchover = Switchover {
         from: Some(member),
+        // Named, because the promotion of any other member ends the rolling restart.
+        to: Some(to.clone()),
         under_way: Some(SwitchoverUnderWay {
             epoch: state.epoch,
             to: to.clone(),
