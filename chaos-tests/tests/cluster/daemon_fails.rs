@@ -175,8 +175,8 @@ async fn the_daemon_stops_postgresql_itself_when_the_guard_is_stalled() {
             postgres.sql(is_busy).await.as_deref() == Ok("1")
         })
         .await;
-    processes::freeze(guard);
     processes::freeze(postgres.postmaster_pid().unwrap());
+    processes::freeze(guard);
     cluster
         .until("the end of PostgreSQL", 20, async || {
             cluster.nodes[old].postgres.processes().is_empty()

@@ -146,6 +146,7 @@ async fn a_primary_that_panics_on_a_full_disk_is_not_restarted_in_a_loop() {
         })
         .await;
     let new = cluster.await_primary(30, |i| i != old).await;
+    await_trouble(&cluster, old, new, "is full").await;
     // The other standby has the beginning of the last record too, and must follow although the new primary writes little.
     cluster.nodes[new]
         .postgres
@@ -162,7 +163,6 @@ async fn a_primary_that_panics_on_a_full_disk_is_not_restarted_in_a_loop() {
         })
         .await;
     let crowd = Clients::gather(&cluster).await;
-    await_trouble(&cluster, old, new, "is full").await;
     cluster.disks[old].free();
     cluster.await_streaming(old, RETURN_S).await;
     crowd.judge(&cluster).await.0.demand_sound();
