@@ -162,6 +162,25 @@ impl State {
         self.timelines.last().map(|p| p.timeline).or(self.first)
     }
 
+    /// The history entry for the unconfirmed promotion, if `fork` begins the timeline that was reserved for it and is not
+    /// [short](Self::is_short).
+    pub fn unconfirmed_promotion(&self, fork: super::Fork) -> Option<Promotion> {
+        let (member, epoch) = self.primacy.last()?;
+        let is_reserved = self.primacy.origin() == Some((super::Origin::Promotion, Some(fork.timeline)));
+        // A fence may have been committed since.
+        let why = self.events.iter().rev().find(|event| event.epoch == epoch);
+        (is_reserved && !self.is_confirmed() && !self.is_short(fork)).then(|| Promotion {
+            timeline: fork.timeline,
+            parent: fork.parent,
+            switch: fork.switch,
+            member: member.clone(),
+            incarnation: self.member(member).and_then(|member| member.info.incarnation),
+            epoch,
+            rule: why.map(|event| event.rule.clone()).unwrap_or_default(),
+            at_ms: why.map(|event| event.at_ms).unwrap_or_default(),
+        })
+    }
+
     /// Whether the holder of primacy is known to have reached its assigned timeline.
     pub fn is_confirmed(&self) -> bool {
         match self.primacy.origin() {

@@ -5,9 +5,11 @@ use super::ids::MemberName;
 use super::member::Fitness;
 use super::pause::Pause;
 use super::primacy::{Origin, Primacy};
+use super::report::Fork;
 use super::state::State;
 use super::wal::Timeline;
 use super::wal_check::WalStatus;
+use super::{Refusal, refusal};
 
 /// Name of the rule in the history.
 const RULE: &str = "recovered";
@@ -45,6 +47,40 @@ impl State {
         }
     }
 
+    /// Makes the history end with `timeline`, on which the survivor's WAL ends; `fork` is from its history file. The majority may have
+    /// been lost between a promotion and its confirmation, and no member can become primary on a timeline other than the last.
+    ///
+    /// # Errors
+    /// The timeline is neither the last one nor that of an unconfirmed promotion.
+    pub fn confirm_timeline(
+        &mut self,
+        me: &MemberName,
+        timeline: Timeline,
+        fork: Option<Fork>,
+    ) -> Result<(), Refusal> {
+        let Some(last) = self
+            .timeline()
+            .filter(|last| *last != timeline && !self.primacy.is_standby())
+        else {
+            return Ok(());
+        };
+        let promotion = fork
+            .and_then(|fork| self.unconfirmed_promotion(fork))
+            .filter(|promotion| promotion.member == *me || promotion.parent == last)
+            .ok_or_else(|| {
+                refusal!(
+                    "the WAL of {me} ends on timeline {timeline}, but the cluster was on timeline {last}"
+                )
+            })?;
+        self.timelines.push(promotion);
+        Ok(())
+    }
+
+    /// Whether `me` is the last primary and has reached its timeline, so that it needs no promotion.
+    pub fn is_confirmed_primary(&self, me: &MemberName) -> bool {
+        self.primacy.last().is_some_and(|(holder, _)| holder == me) && self.is_confirmed()
+    }
+
     /// Continues with `me` alone. Every lease of an earlier epoch must have expired.
     pub fn survive(&mut self, me: &MemberName, at_ms: u64) {
         self.revision = self.revision.next();
@@ -62,7 +98,7 @@ impl State {
             return;
         }
         member.fitness = Fitness::Fit;
-        let kept = self.primacy.last().is_some_and(|(holder, _)| holder == me) && self.is_confirmed();
+        let kept = self.is_confirmed_primary(me);
         self.epoch = self.epoch.next();
         let (origin, timeline) = match kept {
             _ if self.primacy.is_standby() => (Origin::Standby, self.timeline()),
@@ -106,6 +142,37 @@ mod tests {
             assert_eq!(state.revision, Revision(before.revision.0 + 1));
             assert_eq!(state.members.len(), 3, "the others may come back");
         }
+    }
+
+    #[test]
+    fn the_timeline_of_the_survivors_wal_is_confirmed_or_refused() {
+        let mut elected = Scenario::healthy_cluster(&["a", "b", "c"]).state;
+        elected.survive(&"b".into(), 7);
+        let recover = |state: &State, me: &str, timeline| {
+            let (mut state, timeline) = (state.clone(), Timeline(timeline));
+            let fork = Fork {
+                timeline,
+                parent: Timeline(1),
+                switch: crate::cluster::Lsn(100),
+            };
+            state
+                .confirm_timeline(&me.into(), timeline, (timeline.0 > 1).then_some(fork))
+                .ok()?;
+            assert_eq!(state.timeline(), Some(timeline));
+            state.survive(&me.into(), 8);
+            Some(state)
+        };
+        for (me, timeline, expected) in [
+            ("b", 1, Some((Origin::Promotion, Some(Timeline(3))))),
+            ("b", 2, Some((Origin::Restart, Some(Timeline(2))))),
+            ("c", 2, Some((Origin::Promotion, Some(Timeline(3))))),
+            ("c", 3, None),
+        ] {
+            let origin = recover(&elected, me, timeline).and_then(|state| state.primacy.origin());
+            assert_eq!(origin, expected, "{me} on timeline {timeline}");
+        }
+        let confirmed = recover(&elected, "b", 2).unwrap();
+        assert!(recover(&confirmed, "c", 1).is_none());
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::lease;
 use super::rules::{Verdict, propose};
 use super::view::{ReceivedReport, View};
-use crate::cluster::{Act, Epoch, MemberName, Origin, PostgresState, Primacy, Promotion, Role};
+use crate::cluster::{Act, Epoch, MemberName, Origin, PostgresState, Primacy, Role};
 
 /// Members must run in time for this long before leases become shorter.
 const CALM_MS: u64 = 60_000;
@@ -119,42 +119,19 @@ pub(super) fn initialized(view: &View<'_>) -> Option<Verdict> {
 /// Applies also to a primary that has since died: commits on its timeline may have been acknowledged. The timeline
 /// was reserved for one member and epoch, so any member on it proves that the promotion completed.
 pub(super) fn promoted(view: &View<'_>) -> Option<Verdict> {
-    let (member, epoch) = view.state.primacy.last()?;
-    let Some((Origin::Promotion, Some(reserved))) = view.state.primacy.origin() else {
-        return None;
-    };
-    (!view.state.is_confirmed()).then_some(())?;
-    let fork = view.heard.values().filter_map(|heard| {
+    let proven = view.heard.values().filter_map(|heard| {
         let report = &view.fresh(heard.report.member())?.report;
         let postgres = report.postgres.as_ref()?;
-        let fork = postgres
-            .fork
-            .filter(|fork| fork.timeline == reserved && !view.state.is_short(*fork))?;
+        let promotion = view.state.unconfirmed_promotion(postgres.fork?)?;
         let still_standby = postgres.role == Role::Replica && postgres.state == PostgresState::Running;
-        let is_holder = report.member() == member;
-        let proves = if is_holder {
+        let proves = if *report.member() == promotion.member {
             !still_standby
         } else {
-            Some(fork.parent) == view.state.timeline()
+            Some(promotion.parent) == view.state.timeline()
         };
-        proves.then_some(fork)
+        proves.then_some(promotion)
     });
-    let fork = fork.min_by_key(|fork| fork.switch)?;
-    // A fence may have been committed since.
-    let why = view.state.events.iter().rev().find(|event| event.epoch == epoch);
-    let promotion = Promotion {
-        timeline: fork.timeline,
-        parent: fork.parent,
-        switch: fork.switch,
-        member: member.clone(),
-        incarnation: view
-            .state
-            .member(member)
-            .and_then(|member| member.info.incarnation),
-        epoch,
-        rule: why.map(|event| event.rule.clone()).unwrap_or_default(),
-        at_ms: why.map(|event| event.at_ms).unwrap_or_default(),
-    };
-    let reason = format!("timeline {} begins at {}", fork.timeline, fork.switch);
+    let promotion = proven.min_by_key(|promotion| promotion.switch)?;
+    let reason = format!("timeline {} begins at {}", promotion.timeline, promotion.switch);
     propose(Act::Promoted(promotion), reason)
 }

@@ -101,6 +101,62 @@ async fn two_empty_nodes_join_the_survivor_after_the_suggested_command_is_run() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_survivor_whose_promotion_was_never_confirmed_is_recovered() {
+    let options = Options {
+        postgresql:
+            "  pre_promote: sh -c 'touch {dir}/elected; while [ -e {dir}/elected ]; do sleep 0.05; done'\n"
+                .to_owned(),
+        ..Options::synchronous("quorum")
+    };
+    let mut cluster = TestCluster::grown(3, options).await;
+    let (primary, leader) = cluster.await_leader_elsewhere(FAILOVER_S).await;
+    let survivor = 3 - primary - leader;
+    await_synchronous(&cluster, primary, &cluster.others(primary)).await;
+    sql(
+        &cluster,
+        primary,
+        "CREATE TABLE t AS SELECT generate_series(1, 1000)",
+    )
+    .await;
+    let (node, elected) = (
+        &cluster.nodes[survivor],
+        cluster.nodes[survivor].dir.join("elected"),
+    );
+    let body = format!(
+        r#"{{"leader": "{}", "candidate": "{}"}}"#,
+        cluster.nodes[primary].name, node.name
+    );
+    tokio::select! {
+        answer = node.rest.order("POST", "/switchover", &body) => panic!("{answer:?}"),
+        () = cluster.until("the election", FAILOVER_S, async || elected.exists()) => {}
+    }
+    for node in [leader, primary] {
+        cluster.nodes[node].freeze_daemon();
+    }
+    std::fs::remove_file(elected).unwrap();
+    let is_promoted = async || {
+        node.log()
+            .contains("database system is ready to accept connections")
+    };
+    cluster.until("the promotion", FAILOVER_S, is_promoted).await;
+    cluster.nodes.iter_mut().for_each(Node::kill_whole);
+
+    let file = cluster.nodes[survivor].file().display().to_string();
+    let (done, said) = matriarch(&["recover", &file, "--force", "--accept-data-loss"]).await;
+    assert!(done, "{said}");
+    cluster.nodes[survivor].start();
+    cluster.await_primary(FAILOVER_S, |node| node == survivor).await;
+    for node in [leader, primary] {
+        cluster.nodes[node].wipe_raft();
+        cluster.nodes[node].start();
+    }
+    assert_eq!(cluster.await_whole(FORM_S).await, survivor);
+    for node in 0..3 {
+        assert_eq!(sql(&cluster, node, "SELECT count(*) FROM t").await, "1000");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_restored_from_a_snapshot_gets_a_new_identity_and_failover_works() {
     let mut cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
     let (primary, leader) = cluster.await_leader_elsewhere(FAILOVER_S).await;

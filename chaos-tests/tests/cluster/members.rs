@@ -291,6 +291,11 @@ async fn recovery_from_a_lost_majority_keeps_the_rows_and_refuses_the_old_member
         cluster.nodes[node].kill_whole();
     }
     let file = cluster.nodes[survivor].file().display().to_string();
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(&file, format!("{text}tags: {{nofailover: true}}\n")).unwrap();
+    let (done, said) = matriarch(&["recover", &file, "--force"]).await;
+    assert!(!done && said.contains("forbid its promotion"), "{said}");
+    std::fs::write(&file, text).unwrap();
     let (done, said) = matriarch(&["recover", &file]).await;
     assert!(!done, "nobody typed the name: {said}");
     assert!(said.contains("Make sure that the other nodes are down"), "{said}");

@@ -3,14 +3,16 @@
 //! The command edits the Raft directory, which the daemon must not have open, and contacts no other node. Acknowledged decisions and writes
 //! can be lost by it, so it says so and asks for the cluster's name.
 
-use crate::cli::{CliError, CommandStatus, Console, refused};
+use crate::cli::{CliError, CommandStatus, Console, block_on, refused};
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
-use crate::cluster::{MemberName, Pause, Settings, State};
-use crate::config;
+use crate::cluster::{Fork, MemberName, Pause, Settings, State, Timeline};
+use crate::config::{self, Config};
 use crate::daemon::{DaemonError, raft_settings};
 use crate::decide::lease;
+use crate::node::PostgresOps;
 use crate::node::machine::Replica;
+use crate::postgres::{DataDir, PostgresError};
 use clap::Args;
 use matriarch_raft::{Recovered, StartError};
 use std::path::PathBuf;
@@ -40,7 +42,7 @@ impl Recover {
         let (rules, _rules) = watch::channel(Arc::new(Settings::default()));
         let machine = Box::new(Replica::new(state, rules, true));
         let edit = |found: &Recovered, bytes: Vec<u8>| {
-            self.edit(console, &settings.cluster, &me, found, &bytes)
+            self.edit(console, &settings.cluster, &loaded.config, found, &bytes)
                 .map_err(|why| why.to_string())
         };
         let recovered = match matriarch_raft::recover(&settings, machine, edit) {
@@ -71,12 +73,34 @@ impl Recover {
         &self,
         console: &mut Console<'_>,
         cluster: &str,
-        me: &MemberName,
+        config: &Config,
         found: &Recovered,
         bytes: &[u8],
     ) -> Result<Vec<u8>, CliError> {
         let mut state: State = envelope::open(Kind::State, bytes)
             .map_err(|why| refused!("could not decode the cluster state: {why}"))?;
+        let me = &config.name;
+        let on_disk = block_on(async {
+            let read = read_timeline(config, &state).await;
+            read.map_err(|why| refused!("Nothing was changed: could not read the WAL of {me}: {why}"))
+        })?;
+        if let Some((timeline, fork)) = on_disk {
+            state.confirm_timeline(me, timeline, fork).map_err(|why| {
+                refused!(
+                    "Nothing was changed: {why}. Hint: recover from another node, or see \
+                     docs/runbook.md#the-survivor-is-on-another-timeline"
+                )
+            })?;
+        }
+        let needs_promotion =
+            on_disk.is_some() && !state.primacy.is_standby() && !state.is_confirmed_primary(me);
+        if needs_promotion && (config.tags.nofailover || config.tags.failover_priority <= 0) {
+            return Err(refused!(
+                "Nothing was changed: the tags of {me} forbid its promotion. Hint: remove tags.nofailover and tags.failover_priority \
+                 from {}, and stop the daemon if it is running",
+                self.file.display()
+            ));
+        }
         let lost = state.lost_with_others(me);
         let text = warning(cluster, me, &state, found, lost.as_deref());
         console.print(&text)?;
@@ -98,6 +122,27 @@ impl Recover {
         state.survive(me, clock::wall_ms());
         Ok(envelope::seal(Kind::State, &state))
     }
+}
+
+/// The timeline on which this node's WAL ends, and where it began. `None` without data, or if the cutover of an upgrade or a restore has
+/// yet to replace the data directory.
+async fn read_timeline(
+    config: &Config,
+    state: &State,
+) -> Result<Option<(Timeline, Option<Fork>)>, PostgresError> {
+    let Some(section) = &config.postgresql else {
+        return Ok(None);
+    };
+    let postgres = PostgresOps::check(config, section)?;
+    if !matches!(postgres.data().inspect()?, DataDir::Present(control) if Some(control.system_id) == state.system_id)
+    {
+        return Ok(None);
+    }
+    let wal = postgres.wal();
+    let timeline = wal.end(None).await?.map(|end| end.timeline);
+    Ok(timeline
+        .filter(|timeline| !(state.restores().next().is_some() && state.predates_restore(*timeline)))
+        .map(|timeline| (timeline, wal.fork_of(timeline))))
 }
 
 /// What the operator must make sure of, and what is lost.
