@@ -47,6 +47,13 @@ pub struct Tags {
     pub shown: String,
 }
 
+impl Tags {
+    /// Whether the member may be promoted: as in Patroni, a `failover_priority` below 1 means `nofailover`.
+    pub fn allow_promotion(&self) -> bool {
+        !self.nofailover && self.failover_priority > 0
+    }
+}
+
 impl Default for Tags {
     fn default() -> Self {
         Self {

@@ -2,21 +2,41 @@
 
 use super::history::Event;
 use super::ids::MemberName;
-use super::member::Fitness;
+use super::member::{Fitness, Tags};
 use super::pause::Pause;
 use super::primacy::{Origin, Primacy};
 use super::report::Fork;
 use super::state::State;
 use super::wal::Timeline;
 use super::wal_check::WalStatus;
-use super::{Refusal, refusal};
+use super::{Refusal, RestorePhase, refusal};
 
 /// Name of the rule in the history.
 const RULE: &str = "recovered";
+/// Timeline IDs that a recovery skips, because the other members may have used them without the survivor's knowledge.
+const SKIPPED_TIMELINES: u32 = 10;
+
+/// What the survivor's data directory holds.
+#[derive(Clone, Debug)]
+pub enum SurvivorData {
+    /// A witness has none.
+    Witness,
+    /// Nothing that can be started, for this reason.
+    Unusable(String),
+    /// A database cluster.
+    Present {
+        /// Its system identifier.
+        system_id: u64,
+        /// The timeline on which its WAL ends.
+        timeline: Timeline,
+        /// Where that timeline began, from its history file.
+        fork: Option<Fork>,
+    },
+}
 
 impl State {
     /// Why acknowledged commits may be missing on this survivor, according to the agreed state.
-    pub fn lost_with_others(&self, me: &MemberName) -> Option<String> {
+    fn lost_with_others(&self, me: &MemberName) -> Option<String> {
         let member = self.member(me)?;
         let copy = member.info.incarnation;
         member.info.postgres.as_ref()?;
@@ -47,66 +67,141 @@ impl State {
         }
     }
 
-    /// Makes the history end with `timeline`, on which the survivor's WAL ends; `fork` is from its history file. The majority may have
-    /// been lost between a promotion and its confirmation, and no member can become primary on a timeline other than the last.
-    ///
-    /// # Errors
-    /// The timeline is neither the last one nor that of an unconfirmed promotion.
-    pub fn confirm_timeline(
+    /// Makes the history end with `timeline`, on which the survivor's WAL ends, because no member can be promoted from any timeline but
+    /// the last. The survivor may have missed promotions, or have followed one that was never confirmed.
+    fn end_history_at(
         &mut self,
         me: &MemberName,
         timeline: Timeline,
         fork: Option<Fork>,
     ) -> Result<(), Refusal> {
-        let Some(last) = self
-            .timeline()
-            .filter(|last| *last != timeline && !self.primacy.is_standby())
-        else {
-            return Ok(());
-        };
-        let promotion = fork
+        if self.predates_restore(timeline) && self.restores().any(|(_, restore)| restore.replaced.is_some()) {
+            return Err(refusal!(
+                "the data of {me} is from before the restore that is in progress"
+            ));
+        }
+        let agreed = self.timelines.iter().position(|agreed| {
+            agreed.timeline == timeline
+                && fork.is_none_or(|fork| (fork.parent, fork.switch) == (agreed.parent, agreed.switch))
+        });
+        let unconfirmed = fork
             .and_then(|fork| self.unconfirmed_promotion(fork))
-            .filter(|promotion| promotion.member == *me || promotion.parent == last)
-            .ok_or_else(|| {
-                refusal!(
-                    "the WAL of {me} ends on timeline {timeline}, but the cluster was on timeline {last}"
-                )
-            })?;
-        self.timelines.push(promotion);
+            .filter(|promotion| promotion.member == *me || Some(promotion.parent) == self.timeline());
+        match (agreed, unconfirmed) {
+            (Some(last), _) => self.timelines.truncate(last + 1),
+            (None, Some(promotion)) => self.timelines.push(promotion),
+            _ if self.first == Some(timeline) => self.timelines.clear(),
+            _ => {
+                return Err(refusal!(
+                    "timeline {timeline} of {me} is not in the history of this cluster"
+                ));
+            }
+        }
         Ok(())
     }
 
-    /// Whether `me` is the last primary and has reached its timeline, so that it needs no promotion.
-    pub fn is_confirmed_primary(&self, me: &MemberName) -> bool {
-        self.primacy.last().is_some_and(|(holder, _)| holder == me) && self.is_confirmed()
+    /// Whether a committed cutover has yet to move this member's new data into its data directory.
+    fn awaits_new_data(&self, me: &MemberName, data: &SurvivorData) -> bool {
+        let is_superseded =
+            matches!(data, SurvivorData::Present { system_id, .. } if self.is_superseded(*system_id));
+        is_superseded && self.upgrade().is_some()
+            || self
+                .restores()
+                .any(|(_, restore)| restore.member == *me && restore.phase == RestorePhase::Exchange)
     }
 
-    /// Continues with `me` alone. Every lease of an earlier epoch must have expired.
-    pub fn survive(&mut self, me: &MemberName, at_ms: u64) {
-        self.revision = self.revision.next();
-        self.sync.quorums.clear();
-        self.sync.serial += 1;
-        self.switchover = None;
-        (self.min_wal, self.inherited_wal, self.lossless_since) = (None, None, None);
-        self.wal_checks.remove(me);
-        self.pause = Pause::Off;
-        let Some(member) = self.members.get_mut(me) else {
-            return;
+    /// How the survivor becomes the leader, with the history adjusted to its data. `None` for a witness, and before the database cluster
+    /// exists.
+    fn accept_data(&mut self, me: &MemberName, data: &SurvivorData) -> Result<Option<Origin>, Refusal> {
+        let Some(ours) = self.system_id else {
+            return Ok(None);
         };
-        // Without data, or before the database cluster exists, there is nothing to be primary of.
-        if member.info.incarnation.is_none() || self.system_id.is_none() {
-            return;
+        if self.awaits_new_data(me, data) {
+            let is_primary =
+                self.is_confirmed() && self.primacy.last().is_some_and(|(holder, _)| holder == me);
+            return Ok(Some(if is_primary {
+                Origin::Restart
+            } else {
+                Origin::Promotion
+            }));
         }
-        member.fitness = Fitness::Fit;
-        let kept = self.is_confirmed_primary(me);
-        self.epoch = self.epoch.next();
-        let (origin, timeline) = match kept {
-            _ if self.primacy.is_standby() => (Origin::Standby, self.timeline()),
-            true => (Origin::Restart, self.timeline()),
-            false => {
-                self.reserved = Timeline(self.reserved.0.saturating_add(1));
-                (Origin::Promotion, Some(self.reserved))
+        match data {
+            SurvivorData::Witness => Ok(None),
+            SurvivorData::Unusable(why) => Err(refusal!("{me} has no usable data: {why}")),
+            SurvivorData::Present { system_id, .. } if *system_id != ours => Err(refusal!(
+                "the data of {me} belongs to database cluster {system_id}, not {ours}"
+            )),
+            _ if self
+                .member(me)
+                .is_none_or(|member| member.info.incarnation.is_none()) =>
+            {
+                Err(refusal!("the data of {me} was never registered with the cluster"))
             }
+            _ if self.primacy.is_standby() => Ok(Some(Origin::Standby)),
+            SurvivorData::Present { timeline, fork, .. } => {
+                self.end_history_at(me, *timeline, *fork)?;
+                Ok(Some(Origin::Promotion))
+            }
+        }
+    }
+
+    /// The state in which `me` continues alone, and the known reasons to distrust its data. Commits can be lost even if there is none.
+    /// Every lease of an earlier epoch must expire before the state takes effect.
+    ///
+    /// # Errors
+    /// The member's data or tags would prevent it from becoming primary.
+    pub fn recovered(
+        &self,
+        me: &MemberName,
+        tags: &Tags,
+        data: &SurvivorData,
+        at_ms: u64,
+    ) -> Result<(Self, Vec<String>), Refusal> {
+        let mut next = self.clone();
+        let origin = next.accept_data(me, data)?;
+        if origin == Some(Origin::Promotion) && !tags.allow_promotion() {
+            return Err(refusal!(
+                "the tags of {me} forbid its promotion (nofailover or failover_priority)"
+            ));
+        }
+        let missed = self.timelines.get(next.timelines.len()).map(|missed| {
+            format!(
+                "{me} lacks all commits made since {} began timeline {}",
+                missed.member, missed.timeline
+            )
+        });
+        let collation = next.collation_mismatches.remove(me).map(|collation| {
+            format!(
+                "collation {collation} sorts differently on {me}, so the indexes that use it must be rebuilt"
+            )
+        });
+        let unchecked = self
+            .awaits_new_data(me, data)
+            .then(|| format!("a cutover is replacing the data of {me}, and the new data was not checked"));
+        next.revision = next.revision.next();
+        next.sync.quorums.clear();
+        next.sync.serial += 1;
+        next.switchover = None;
+        (next.min_wal, next.inherited_wal, next.lossless_since) = (None, None, None);
+        next.wal_checks.remove(me);
+        next.pause = Pause::Off;
+        if let Some(origin) = origin {
+            next.elect_survivor(me, origin, at_ms);
+        }
+        let warnings = [missed.or_else(|| self.lost_with_others(me)), collation, unchecked];
+        Ok((next, warnings.into_iter().flatten().collect()))
+    }
+
+    fn elect_survivor(&mut self, me: &MemberName, origin: Origin, at_ms: u64) {
+        if let Some(member) = self.members.get_mut(me) {
+            member.fitness = Fitness::Fit;
+        }
+        self.epoch = self.epoch.next();
+        let timeline = if origin == Origin::Promotion {
+            self.reserved = Timeline(self.reserved.0.saturating_add(SKIPPED_TIMELINES + 1));
+            Some(self.reserved)
+        } else {
+            self.timeline()
         };
         self.primacy = Primacy::Held {
             member: me.clone(),
@@ -128,69 +223,103 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{Quorum, Revision};
+    use crate::cluster::{Lsn, Quorum};
     use crate::decide::script::Scenario;
 
-    #[test]
-    fn a_replica_becomes_primary_on_a_new_timeline_and_the_primary_stays_on_its_own() {
-        for (name, origin) in [("a", Origin::Restart), ("b", Origin::Promotion)] {
-            let before = Scenario::healthy_cluster(&["a", "b", "c"]).state;
-            let mut state = before.clone();
-            state.survive(&name.into(), 7);
-            assert_eq!(state.primacy.held(), Some((&name.into(), before.epoch.next())));
-            assert_eq!(state.primacy.origin().map(|(origin, _)| origin), Some(origin));
-            assert_eq!(state.revision, Revision(before.revision.0 + 1));
-            assert_eq!(state.members.len(), 3, "the others may come back");
-        }
-    }
-
-    #[test]
-    fn the_timeline_of_the_survivors_wal_is_confirmed_or_refused() {
-        let mut elected = Scenario::healthy_cluster(&["a", "b", "c"]).state;
-        elected.survive(&"b".into(), 7);
-        let recover = |state: &State, me: &str, timeline| {
-            let (mut state, timeline) = (state.clone(), Timeline(timeline));
-            let fork = Fork {
-                timeline,
-                parent: Timeline(1),
-                switch: crate::cluster::Lsn(100),
-            };
-            state
-                .confirm_timeline(&me.into(), timeline, (timeline.0 > 1).then_some(fork))
-                .ok()?;
-            assert_eq!(state.timeline(), Some(timeline));
-            state.survive(&me.into(), 8);
-            Some(state)
-        };
-        for (me, timeline, expected) in [
-            ("b", 1, Some((Origin::Promotion, Some(Timeline(3))))),
-            ("b", 2, Some((Origin::Restart, Some(Timeline(2))))),
-            ("c", 2, Some((Origin::Promotion, Some(Timeline(3))))),
-            ("c", 3, None),
-        ] {
-            let origin = recover(&elected, me, timeline).and_then(|state| state.primacy.origin());
-            assert_eq!(origin, expected, "{me} on timeline {timeline}");
-        }
-        let confirmed = recover(&elected, "b", 2).unwrap();
-        assert!(recover(&confirmed, "c", 1).is_none());
-    }
-
-    #[test]
-    fn a_surviving_primary_with_missing_wal_is_reported_as_data_loss() {
+    fn healthy() -> State {
         let mut state = Scenario::healthy_cluster(&["a", "b", "c"]).state;
+        state.system_id = Some(1);
+        state
+    }
+
+    /// Data on a timeline that forked off the first at `switch`.
+    fn on(timeline: u32, switch: u64) -> SurvivorData {
+        let (timeline, parent, switch) = (Timeline(timeline), Timeline(1), Lsn(switch));
+        let fork = (timeline > parent).then_some(Fork {
+            timeline,
+            parent,
+            switch,
+        });
+        SurvivorData::Present {
+            system_id: 1,
+            timeline,
+            fork,
+        }
+    }
+
+    fn recover(state: &State, me: &str, data: &SurvivorData) -> Result<(State, Vec<String>), Refusal> {
+        state.recovered(&me.into(), &Tags::default(), data, 7)
+    }
+
+    #[test]
+    fn the_survivor_is_promoted_from_the_timeline_of_its_wal_or_refused() {
+        let healthy = healthy();
+        let elected = recover(&healthy, "b", &on(1, 0)).unwrap().0;
+        let confirmed = recover(&elected, "b", &on(12, 100)).unwrap().0;
+        let mut upgraded = healthy.clone();
+        (upgraded.system_id, upgraded.superseded) = (Some(2), [1].into());
+        let missing = SurvivorData::Unusable("it is empty".to_owned());
+        for (state, me, data, expected) in [
+            (&healthy, "a", on(1, 0), "1 to 12"),
+            (&healthy, "b", on(1, 0), "1 to 12"),
+            (&elected, "b", on(1, 0), "1 to 23"),
+            (&elected, "c", on(12, 100), "12 to 23"),
+            (&confirmed, "c", on(12, 100), "12 to 34"),
+            (
+                &confirmed,
+                "c",
+                on(1, 0),
+                "1 to 34; c lacks all commits made since b began timeline 12",
+            ),
+            (
+                &confirmed,
+                "c",
+                on(12, 99),
+                "timeline 12 of c is not in the history of this cluster",
+            ),
+            (
+                &elected,
+                "c",
+                on(2, 100),
+                "timeline 2 of c is not in the history of this cluster",
+            ),
+            (&healthy, "a", missing, "a has no usable data: it is empty"),
+            (
+                &upgraded,
+                "b",
+                on(1, 0),
+                "the data of b belongs to database cluster 1, not 2",
+            ),
+        ] {
+            let outcome = recover(state, me, &data).map(|(next, mut lines)| {
+                assert_eq!(next.primacy.held(), Some((&me.into(), state.epoch.next())));
+                assert_eq!(
+                    next.primacy.origin(),
+                    Some((Origin::Promotion, Some(next.reserved)))
+                );
+                lines.insert(0, format!("{} to {}", next.timeline().unwrap(), next.reserved));
+                lines.join("; ")
+            });
+            assert_eq!(outcome.unwrap_or_else(|refusal| refusal.message), expected);
+        }
+    }
+
+    #[test]
+    fn missing_wal_and_a_different_collation_are_reported_and_do_not_block_the_promotion() {
+        let mut state = healthy();
         let (me, end) = (MemberName::from("a"), crate::cluster::WalEnd::default());
-        assert_eq!(state.lost_with_others(&me), None);
         let copy = state.members[&me].info.incarnation.unwrap();
         let status = WalStatus::Lost { end, reached: end };
         state.check_wal(&me, Some(crate::cluster::WalCheck { copy, status }));
-        assert!(state.lost_with_others(&me).is_some());
+        state.collation_mismatches.insert(me, "de_DE".to_owned());
+        let (next, warnings) = recover(&state, "a", &on(1, 0)).unwrap();
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
+        assert!(next.wal_checks.is_empty() && next.collation_mismatches.is_empty());
     }
 
     #[test]
-    fn a_survivor_that_does_not_satisfy_the_quorum_is_reported_as_data_loss() {
-        let mut state = Scenario::healthy_cluster(&["a", "b", "c"]).state;
-        let me = MemberName::from("b");
-        assert_eq!(state.lost_with_others(&me), None);
+    fn a_survivor_that_does_not_satisfy_the_quorum_is_reported() {
+        let mut state = healthy();
         let copy = |name: &str| state.members[&MemberName::from(name)].info.incarnation;
         let members = ["b", "c"].map(|name| (MemberName::from(name), copy(name).unwrap()));
         let quorum = Quorum {
@@ -200,13 +329,9 @@ mod tests {
             count: 1,
         };
         state.sync.quorums.push(quorum);
-        assert!(state.lost_with_others(&me).is_some());
-        assert_eq!(
-            state.lost_with_others(&"a".into()),
-            None,
-            "the primary is in every set"
-        );
-        state.survive(&me, 7);
-        assert!(!state.sync.is_on());
+        for (me, expected) in [("a", 0), ("b", 1)] {
+            let (next, warnings) = recover(&state, me, &on(1, 0)).unwrap();
+            assert_eq!((warnings.len(), next.sync.is_on()), (expected, false));
+        }
     }
 }

@@ -498,7 +498,7 @@ async fn live(
         stop: proxy_ends,
     };
     let keeper = tokio::spawn(keeper.run());
-    let conflicts = log_conflicts(group.status(), config.clone(), state_seen.clone());
+    let conflicts = log_conflicts(group.status(), config.clone());
     let me = config.name.clone();
     let charge = ops.as_ref().map(|ops| GuardSettings {
         guard: ops.guard.clone(),

@@ -155,7 +155,7 @@ fn check_eligibility<'a>(
         return Err(refusal!("it is being removed from the cluster"));
     }
     let tags = &member.info.tags;
-    if tags.nofailover || tags.failover_priority <= 0 {
+    if !tags.allow_promotion() {
         return Err(refusal!("it has the tag nofailover"));
     }
     if view.state.is_confirmed()

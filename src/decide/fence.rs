@@ -261,8 +261,7 @@ fn may_lead<'a>(view: &'a View<'_>, member: &Member) -> Option<&'a ReceivedRepor
     let name = &member.info.name;
     let may = !member.is_witness()
         && !view.state.is_removed(name)
-        && !tags.nofailover
-        && tags.failover_priority > 0
+        && tags.allow_promotion()
         && last_free_disk(view, name).is_none()
         && (!view.state.collation_mismatches.contains_key(name) || switchover::preferred(view) == Some(name));
     let counts = may && has_agreed_history(view, member);

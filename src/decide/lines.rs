@@ -56,7 +56,7 @@ pub fn not_me<'a>(
         return Vec::new();
     }
     let (mine, theirs) = (&mine.info.tags, &theirs.info.tags);
-    if mine.nofailover || mine.failover_priority <= 0 {
+    if !mine.allow_promotion() {
         return vec![NOT_ALLOWED.to_owned()];
     }
     let postgres = |name: &MemberName| {

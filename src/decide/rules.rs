@@ -549,6 +549,10 @@ fn best_standby(view: &View<'_>) -> Option<Verdict> {
             "{name} stopped ({why}); waiting for the final WAL positions of the standbys"
         ));
     }
+    if best.name == *name && !has_more {
+        let reason = format!("{name} was elected before, and can be promoted now that it runs as a standby");
+        return promote(view, &best, reason);
+    }
     let missing = end.map_or("an unknown number of".to_owned(), |end| {
         best.last_lsn.behind(end.lsn).to_string()
     });

@@ -59,7 +59,7 @@ pub struct Slots {
 /// Whether a member may become primary, so that others would stream from it.
 pub fn is_promotable(member: &Member) -> bool {
     let tags = &member.info.tags;
-    !tags.nofailover && tags.failover_priority > 0 && !tags.nostream
+    tags.allow_promotion() && !tags.nostream
 }
 
 /// The slots of this node, as primary or as standby.

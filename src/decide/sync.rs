@@ -371,7 +371,7 @@ fn choose_quorum(
 /// data.
 pub fn may_acknowledge(member: &Member) -> bool {
     let tags = &member.info.tags;
-    let may_lead = !tags.nofailover && tags.failover_priority > 0;
+    let may_lead = tags.allow_promotion();
     !member.is_witness() && !tags.nosync && tags.sync_priority > 0 && may_lead
 }
 

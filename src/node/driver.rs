@@ -413,7 +413,7 @@ impl Driver {
         let conflict = status
             .conflict
             .as_ref()
-            .map(|it| super::group_conflict::describe(it, &parts.config, &state));
+            .map(|it| super::group_conflict::describe(it, &parts.config));
         let mut conditions = conditions(parts, &guard, &self.inputs.probed.latest());
         conditions.extend(
             archive

@@ -42,7 +42,7 @@ pub(super) fn facts(seen: &Observation, report: Arc<Report>, shown: &ExtraFacts<
     let conflict = shown.raft.conflict.as_ref().filter(|_| !is_answered);
     let conflict = conflict.map(|conflict| LeaderStatus {
         rule: "group-conflict".to_owned(),
-        reason: super::group_conflict::describe(conflict, &seen.config, state),
+        reason: super::group_conflict::describe(conflict, &seen.config),
         ..LeaderStatus::default()
     });
     let mut facts = Facts {

@@ -1,13 +1,12 @@
 //! Reports that nodes at the members' addresses do not belong to this node's Raft group, with the command that resolves it.
 
-use crate::cluster::State;
 use crate::config::Config;
-use matriarch_raft::{Awaited, Conflict, Latest, Status};
+use matriarch_raft::{Awaited, Conflict, Status};
 use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The message for an operator: what is wrong, and what to do.
-pub(super) fn describe(conflict: &Conflict, config: &Config, state: &State) -> String {
+pub(super) fn describe(conflict: &Conflict, config: &Config) -> String {
     match conflict {
         Conflict::MajorityLost {
             survivor,
@@ -15,13 +14,10 @@ pub(super) fn describe(conflict: &Conflict, config: &Config, state: &State) -> S
             with_data,
         } => {
             let hint = if *survivor == config.raft.self_addr {
-                let (loss, consent) = match state.lost_with_others(&config.name) {
-                    Some(_) => (", which may lack acknowledged commits", " --accept-data-loss"),
-                    None => ("", ""),
-                };
                 let file = config.path.display();
                 format!(
-                    "to continue with the data of {}{loss}, run `matriarch recover {file}{consent}` there",
+                    "to continue with the data of {}, which may lack acknowledged commits, run \
+                     `matriarch recover {file} --accept-data-loss` there",
                     config.name
                 )
             } else {
@@ -49,15 +45,11 @@ pub(super) fn describe(conflict: &Conflict, config: &Config, state: &State) -> S
 }
 
 /// Logs each new conflict. Runs until aborted.
-pub async fn log_conflicts(
-    mut status: watch::Receiver<Status>,
-    config: Arc<Config>,
-    state: watch::Receiver<Arc<State>>,
-) {
+pub async fn log_conflicts(mut status: watch::Receiver<Status>, config: Arc<Config>) {
     let mut logged = None;
     while let Ok(found) = status.when(|status| status.conflict != logged).await {
         if let Some(conflict) = &found.conflict {
-            tracing::error!("{}", describe(conflict, &config, &state.latest()));
+            tracing::error!("{}", describe(conflict, &config));
         }
         logged = found.conflict;
     }

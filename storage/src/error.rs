@@ -39,7 +39,7 @@ pub enum StorageError {
         expected: String,
     },
     /// Another process, or another handle of this one, has the store open.
-    #[error("{} is in use by another process. Hint: stop that process, or use another `raft.data_dir`", path.display())]
+    #[error("{} is in use by another process. Hint: stop the daemon that uses it; each node needs its own `raft.data_dir`", path.display())]
     Locked {
         /// The lock file.
         path: PathBuf,

@@ -104,7 +104,7 @@ async fn two_empty_nodes_join_the_survivor_after_the_suggested_command_is_run() 
 async fn a_survivor_whose_promotion_was_never_confirmed_is_recovered() {
     let options = Options {
         postgresql:
-            "  pre_promote: sh -c 'touch {dir}/elected; while [ -e {dir}/elected ]; do sleep 0.05; done'\n"
+            "  pre_promote: sh -c 'touch {dir}/elected; until [ -e {dir}/proceed ]; do sleep 0.05; done'\n"
                 .to_owned(),
         ..Options::synchronous("quorum")
     };
@@ -133,7 +133,7 @@ async fn a_survivor_whose_promotion_was_never_confirmed_is_recovered() {
     for node in [leader, primary] {
         cluster.nodes[node].freeze_daemon();
     }
-    std::fs::remove_file(elected).unwrap();
+    std::fs::write(node.dir.join("proceed"), "").unwrap();
     let is_promoted = async || {
         node.log()
             .contains("database system is ready to accept connections")
@@ -141,18 +141,59 @@ async fn a_survivor_whose_promotion_was_never_confirmed_is_recovered() {
     cluster.until("the promotion", FAILOVER_S, is_promoted).await;
     cluster.nodes.iter_mut().for_each(Node::kill_whole);
 
+    recover_and_rejoin(&mut cluster, survivor).await;
+}
+
+/// Recovers a stopped cluster from `survivor`, and checks that all nodes then have its 1,000 rows. Returns the command's output.
+async fn recover_and_rejoin(cluster: &mut TestCluster, survivor: usize) -> String {
     let file = cluster.nodes[survivor].file().display().to_string();
     let (done, said) = matriarch(&["recover", &file, "--force", "--accept-data-loss"]).await;
     assert!(done, "{said}");
     cluster.nodes[survivor].start();
     cluster.await_primary(FAILOVER_S, |node| node == survivor).await;
-    for node in [leader, primary] {
+    for node in cluster.others(survivor) {
         cluster.nodes[node].wipe_raft();
         cluster.nodes[node].start();
     }
     assert_eq!(cluster.await_whole(FORM_S).await, survivor);
     for node in 0..3 {
-        assert_eq!(sql(&cluster, node, "SELECT count(*) FROM t").await, "1000");
+        assert_eq!(sql(cluster, node, "SELECT count(*) FROM t").await, "1000");
+    }
+    said
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_survivor_that_missed_a_failover_begins_an_unused_timeline() {
+    let mut cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
+    let survivor = cluster.await_primary(FAILOVER_S, |_| true).await;
+    sql(
+        &cluster,
+        survivor,
+        "CREATE TABLE t AS SELECT generate_series(1, 1000)",
+    )
+    .await;
+    let wal_file = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)";
+    for knows_of_failover in [false, true] {
+        await_synchronous(&cluster, survivor, &cluster.others(survivor)).await;
+        cluster.nodes[survivor].kill_whole();
+        let lost = cluster.await_primary(FAILOVER_S, |node| node != survivor).await;
+        sql(&cluster, lost, "INSERT INTO t VALUES (0)").await;
+        let abandoned = sql(&cluster, lost, wal_file).await;
+        let data = cluster.nodes[survivor].data_dir();
+        if knows_of_failover {
+            copy(&data, &data.with_extension("snapshot"));
+            cluster.nodes[survivor].start();
+            cluster.await_streaming(survivor, RETURN_S).await;
+            cluster.nodes[survivor].kill_whole();
+            std::fs::remove_dir_all(&data).unwrap();
+            std::fs::rename(data.with_extension("snapshot"), &data).unwrap();
+        }
+        for node in cluster.others(survivor) {
+            cluster.nodes[node].kill_whole();
+        }
+        let said = recover_and_rejoin(&mut cluster, survivor).await;
+        assert_eq!(said.contains("lacks all commits"), knows_of_failover, "{said}");
+        assert!(sql(&cluster, survivor, wal_file).await > abandoned);
     }
 }
 

@@ -296,10 +296,17 @@ async fn recovery_from_a_lost_majority_keeps_the_rows_and_refuses_the_old_member
     let (done, said) = matriarch(&["recover", &file, "--force"]).await;
     assert!(!done && said.contains("forbid its promotion"), "{said}");
     std::fs::write(&file, text).unwrap();
-    let (done, said) = matriarch(&["recover", &file]).await;
+    let data = cluster.nodes[survivor].data_dir();
+    std::fs::rename(&data, data.with_extension("unmounted")).unwrap();
+    let (done, said) = matriarch(&["recover", &file, "--force", "--accept-data-loss"]).await;
+    assert!(!done && said.contains("is missing or empty"), "{said}");
+    std::fs::rename(data.with_extension("unmounted"), &data).unwrap();
+    let (done, said) = matriarch(&["recover", &file, "--force"]).await;
+    assert!(!done && said.contains("use --accept-data-loss"), "{said}");
+    let (done, said) = matriarch(&["recover", &file, "--accept-data-loss"]).await;
     assert!(!done, "nobody typed the name: {said}");
     assert!(said.contains("Make sure that the other nodes are down"), "{said}");
-    let (done, said) = matriarch(&["recover", &file, "--force"]).await;
+    let (done, said) = matriarch(&["recover", &file, "--force", "--accept-data-loss"]).await;
     assert!(
         done && said.contains("is now the only voter of cluster"),
         "{said}"

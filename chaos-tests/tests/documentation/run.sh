@@ -86,7 +86,7 @@ block 'install.md|0. Prerequisites|2' >/dev/null     # assumes an existing firew
 block 'install.md|1. Install the binary|1' >/dev/null # the binary is given
 block 'runbook.md|Audit log|1' >/dev/null             # output, not commands
 block 'runbook.md|A logical slot was created without the failover option|1' >/dev/null # has placeholders; needs PostgreSQL 17
-block 'runbook.md|The survivor is on another timeline|1' >/dev/null # has placeholders
+block 'runbook.md|The last primary is lost as well|1' >/dev/null # has placeholders
 
 for machine in $N1 $N2 $N3; do install_matriarch $machine; done
 run_init 'install.md|3. Generate node files, certificates and passwords|1'
@@ -167,9 +167,7 @@ check
 await "the last row on node1" on $N1 "[ \"\$(sudo -u postgres psql -XAt app -c 'SELECT count(*) FROM t')\" = $rows ]"
 crash $N2
 crash $N3
-# A synchronous standby may lack commits, in which case the text says to add the option.
-recovery=$(block 'runbook.md|Recovery from one surviving node|1')
-on $N1 "$recovery" <<<cluster1 || on $N1 "${recovery/node.yml/node.yml --accept-data-loss}" <<<cluster1
+run $N1 'runbook.md|Recovery from one surviving node|1' cluster1
 await "a primary" sql 'SELECT 1'
 run $N2 'runbook.md|Recovery from one surviving node|2'
 on $N3 "$(block 'runbook.md|Recovery from one surviving node|2' | sed s/node2/node3/g)"

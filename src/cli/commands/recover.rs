@@ -6,11 +6,13 @@
 use crate::cli::{CliError, CommandStatus, Console, block_on, refused};
 use crate::clock;
 use crate::cluster::envelope::{self, Kind};
-use crate::cluster::{Fork, MemberName, Pause, Settings, State, Timeline};
+use crate::cluster::survivor::SurvivorData;
+use crate::cluster::{MemberName, Pause, Settings, State};
 use crate::config::{self, Config};
 use crate::daemon::{DaemonError, raft_settings};
 use crate::decide::lease;
 use crate::node::PostgresOps;
+use crate::node::ledger::Ledger;
 use crate::node::machine::Replica;
 use crate::postgres::{DataDir, PostgresError};
 use clap::Args;
@@ -28,7 +30,7 @@ pub struct Recover {
     /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
-    /// Proceed even if this node may lack acknowledged commits
+    /// Accept the loss of commits that only other nodes have; without it, only the consequences are shown
     #[arg(long)]
     accept_data_loss: bool,
 }
@@ -53,9 +55,12 @@ impl Recover {
             }
             Err(error) => return Err(CliError::from(DaemonError::from(error))),
         };
+        let next = match loaded.config.postgresql {
+            Some(_) => "check with `matriarch list` that it becomes the leader",
+            None => "bring back a node that has data, because a witness cannot become primary",
+        };
         console.say(&format!(
-            "{me} is now the only voter of cluster {}. Start its daemon if it is not running; the node becomes primary if \
-             it holds data.",
+            "{me} is now the only voter of cluster {}. Start its daemon if it is not running, and {next}.",
             settings.cluster
         ))?;
         for addr in &recovered.given_up {
@@ -77,34 +82,27 @@ impl Recover {
         found: &Recovered,
         bytes: &[u8],
     ) -> Result<Vec<u8>, CliError> {
-        let mut state: State = envelope::open(Kind::State, bytes)
+        let state: State = envelope::open(Kind::State, bytes)
             .map_err(|why| refused!("could not decode the cluster state: {why}"))?;
         let me = &config.name;
-        let on_disk = block_on(async {
-            let read = read_timeline(config, &state).await;
-            read.map_err(|why| refused!("Nothing was changed: could not read the WAL of {me}: {why}"))
-        })?;
-        if let Some((timeline, fork)) = on_disk {
-            state.confirm_timeline(me, timeline, fork).map_err(|why| {
-                refused!(
-                    "Nothing was changed: {why}. Hint: recover from another node, or see \
-                     docs/runbook.md#the-survivor-is-on-another-timeline"
-                )
+        let (_, facts) = Ledger::open(&config.raft.data_dir).map_err(|why| refused!("{why}"))?;
+        let data = match facts.doing {
+            Some(_) => SurvivorData::Unusable("a clone, rewind or restore was interrupted".to_owned()),
+            None => block_on(async {
+                let read = read_data(config).await;
+                read.map_err(|why| refused!("Nothing was changed: could not read the data of {me}: {why}"))
+            })?,
+        };
+        let (next, warnings) = state
+            .recovered(me, &config.tags, &data, clock::wall_ms())
+            .map_err(|why| {
+                refused!("Nothing was changed: {why}. Hint: see docs/runbook.md#the-survivor-is-refused")
             })?;
+        console.print(&consequences(cluster, me, &state, found))?;
+        for warning in warnings {
+            console.say(&format!("WARNING: {warning}."))?;
         }
-        let needs_promotion =
-            on_disk.is_some() && !state.primacy.is_standby() && !state.is_confirmed_primary(me);
-        if needs_promotion && (config.tags.nofailover || config.tags.failover_priority <= 0) {
-            return Err(refused!(
-                "Nothing was changed: the tags of {me} forbid its promotion. Hint: remove tags.nofailover and tags.failover_priority \
-                 from {}, and stop the daemon if it is running",
-                self.file.display()
-            ));
-        }
-        let lost = state.lost_with_others(me);
-        let text = warning(cluster, me, &state, found, lost.as_deref());
-        console.print(&text)?;
-        if lost.is_some() && !self.accept_data_loss {
+        if !self.accept_data_loss {
             return Err(refused!(
                 "Nothing was changed. Hint: use --accept-data-loss to accept the loss."
             ));
@@ -119,44 +117,42 @@ impl Recover {
         let line = format!("Waiting {wait} ms for all leases granted by other nodes to expire.");
         console.say(&line)?;
         std::thread::sleep(Duration::from_millis(wait));
-        state.survive(me, clock::wall_ms());
-        Ok(envelope::seal(Kind::State, &state))
+        Ok(envelope::seal(Kind::State, &next))
     }
 }
 
-/// The timeline on which this node's WAL ends, and where it began. `None` without data, or if the cutover of an upgrade or a restore has
-/// yet to replace the data directory.
-async fn read_timeline(
-    config: &Config,
-    state: &State,
-) -> Result<Option<(Timeline, Option<Fork>)>, PostgresError> {
+async fn read_data(config: &Config) -> Result<SurvivorData, PostgresError> {
     let Some(section) = &config.postgresql else {
-        return Ok(None);
+        return Ok(SurvivorData::Witness);
     };
     let postgres = PostgresOps::check(config, section)?;
-    if !matches!(postgres.data().inspect()?, DataDir::Present(control) if Some(control.system_id) == state.system_id)
-    {
-        return Ok(None);
-    }
     let wal = postgres.wal();
-    let timeline = wal.end(None).await?.map(|end| end.timeline);
-    Ok(timeline
-        .filter(|timeline| !(state.restores().next().is_some() && state.predates_restore(*timeline)))
-        .map(|timeline| (timeline, wal.fork_of(timeline))))
+    Ok(match postgres.data().inspect()? {
+        DataDir::Absent | DataDir::Empty => {
+            SurvivorData::Unusable(format!("{} is missing or empty", section.data_dir.display()))
+        }
+        DataDir::Incomplete(why) | DataDir::NotOurs(why) => SurvivorData::Unusable(why),
+        DataDir::Present(control) => match wal.end(None).await? {
+            None => SurvivorData::Unusable("its WAL has no valid record".to_owned()),
+            Some(end) => SurvivorData::Present {
+                system_id: control.system_id,
+                timeline: end.timeline,
+                fork: wal.fork_of(end.timeline),
+            },
+        },
+    })
 }
 
 /// What the operator must make sure of, and what is lost.
-fn warning(cluster: &str, me: &MemberName, state: &State, found: &Recovered, lost: Option<&str>) -> String {
+fn consequences(cluster: &str, me: &MemberName, state: &State, found: &Recovered) -> String {
     let primary = match state.primacy.last() {
         Some((holder, _)) if holder == me => "This node is the last known primary".to_owned(),
         Some((holder, _)) => format!("The last known primary is {holder}"),
         None => "No primary is known".to_owned(),
     };
-    let loss = match lost {
-        Some(why) => format!("WRITES MAY BE LOST: {why}."),
-        None => "Writes that exist only on other nodes are lost; in asynchronous mode this includes any WAL that the old \
-        primary had not yet sent."
-            .to_owned(),
+    let removed = match found.given_up.as_slice() {
+        [] => String::new(),
+        others => format!(" and removes {}", others.join(", ")),
     };
     let paused = match state.pause {
         Pause::Off => "",
@@ -166,12 +162,12 @@ fn warning(cluster: &str, me: &MemberName, state: &State, found: &Recovered, los
         }
     };
     format!(
-        "This makes {me} the only member of cluster {cluster} and removes: {}.\n\
+        "This makes {me} the only member of cluster {cluster}{removed}.\n\
          {primary}; the local Raft log ends at entry {}.\n\
          Make sure that the other nodes are down and stay down, including PostgreSQL. If two of them are running, they may still \
              have their own primary; this command cannot detect such a split brain.\n\
-         Raft log entries that this node has not received are lost.\n{paused}{loss}\n",
-        found.given_up.join(", "),
+         ACKNOWLEDGED COMMITS MAY BE LOST, even with synchronous replication: the other nodes may have continued without this one. \
+             Configuration changes that it has not received are lost too.\n{paused}",
         found.last_log,
     )
 }
