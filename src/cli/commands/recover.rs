@@ -66,7 +66,8 @@ impl Recover {
         for addr in &recovered.given_up {
             console.say(&format!(
                 "The node at {addr} was removed from the Raft group. If it still has its old raft.data_dir, move that \
-                 directory away before starting the node again."
+                 directory away before starting the node again. Its data is then rewound or replaced, so copy it first if you need commits \
+                 that only that node has."
             ))?;
         }
         Ok(CommandStatus::Success)
@@ -162,9 +163,9 @@ fn consequences(cluster: &str, me: &MemberName, state: &State, found: &Recovered
         }
     };
     format!(
-        "This makes {me} the only member of cluster {cluster}{removed}.\n\
+        "This makes {me} the only voter of cluster {cluster}{removed}.\n\
          {primary}; the local Raft log ends at entry {}.\n\
-         Make sure that the other nodes are down and stay down, including PostgreSQL. If two of them are running, they may still \
+         Make sure that the other nodes are down and stay down, including PostgreSQL. If they form a majority, they may still \
              have their own primary; this command cannot detect such a split brain.\n\
          ACKNOWLEDGED COMMITS MAY BE LOST, even with synchronous replication: the other nodes may have continued without this one. \
              Configuration changes that it has not received are lost too.\n{paused}",
