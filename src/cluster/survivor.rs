@@ -13,7 +13,8 @@ use super::{Refusal, RestorePhase, refusal};
 
 /// Name of the rule in the history.
 const RULE: &str = "recovered";
-/// Timeline IDs that a recovery skips, because the other members may have used them without the survivor's knowledge.
+/// Timeline IDs that a recovery skips, because the other members may have used them without the survivor's knowledge. Each member
+/// skips a different multiple, in case another survivor was recovered first.
 const SKIPPED_TIMELINES: u32 = 10;
 
 /// What the survivor's data directory holds.
@@ -23,6 +24,8 @@ pub enum SurvivorData {
     Witness,
     /// Nothing that can be started, for this reason.
     Unusable(String),
+    /// Data whose replay `recovery_min_apply_delay` holds back.
+    Delayed,
     /// A database cluster.
     Present {
         /// Its system identifier.
@@ -127,6 +130,9 @@ impl State {
         }
         match data {
             SurvivorData::Witness => Ok(None),
+            SurvivorData::Delayed => Err(refusal!(
+                "recovery_min_apply_delay would delay the promotion of {me}"
+            )),
             SurvivorData::Unusable(why) => Err(refusal!("{me} has no usable data: {why}")),
             SurvivorData::Present { system_id, .. } if *system_id != ours => Err(refusal!(
                 "the data of {me} belongs to database cluster {system_id}, not {ours}"
@@ -185,6 +191,10 @@ impl State {
         (next.min_wal, next.inherited_wal, next.lossless_since) = (None, None, None);
         next.wal_checks.remove(me);
         next.pause = Pause::Off;
+        if self.system_id.is_some() && !self.primacy.is_standby() {
+            let skipped = self.members.range(..=me).map(|_| SKIPPED_TIMELINES).sum();
+            next.reserved = Timeline(next.reserved.0.saturating_add(skipped));
+        }
         if let Some(origin) = origin {
             next.elect_survivor(me, origin, at_ms);
         }
@@ -198,7 +208,7 @@ impl State {
         }
         self.epoch = self.epoch.next();
         let timeline = if origin == Origin::Promotion {
-            self.reserved = Timeline(self.reserved.0.saturating_add(SKIPPED_TIMELINES + 1));
+            self.reserved = self.reserved.next();
             Some(self.reserved)
         } else {
             self.timeline()
@@ -255,27 +265,27 @@ mod tests {
     fn the_survivor_is_promoted_from_the_timeline_of_its_wal_or_refused() {
         let healthy = healthy();
         let elected = recover(&healthy, "b", &on(1, 0)).unwrap().0;
-        let confirmed = recover(&elected, "b", &on(12, 100)).unwrap().0;
+        let confirmed = recover(&elected, "b", &on(22, 100)).unwrap().0;
         let mut upgraded = healthy.clone();
         (upgraded.system_id, upgraded.superseded) = (Some(2), [1].into());
         let missing = SurvivorData::Unusable("it is empty".to_owned());
         for (state, me, data, expected) in [
             (&healthy, "a", on(1, 0), "1 to 12"),
-            (&healthy, "b", on(1, 0), "1 to 12"),
-            (&elected, "b", on(1, 0), "1 to 23"),
-            (&elected, "c", on(12, 100), "12 to 23"),
-            (&confirmed, "c", on(12, 100), "12 to 34"),
+            (&healthy, "b", on(1, 0), "1 to 22"),
+            (&elected, "b", on(1, 0), "1 to 43"),
+            (&elected, "c", on(22, 100), "22 to 53"),
+            (&confirmed, "c", on(22, 100), "22 to 74"),
             (
                 &confirmed,
                 "c",
                 on(1, 0),
-                "1 to 34; c lacks all commits made since b began timeline 12",
+                "1 to 74; c lacks all commits made since b began timeline 22",
             ),
             (
                 &confirmed,
                 "c",
-                on(12, 99),
-                "timeline 12 of c is not in the history of this cluster",
+                on(22, 99),
+                "timeline 22 of c is not in the history of this cluster",
             ),
             (
                 &elected,

@@ -295,6 +295,10 @@ async fn recovery_from_a_lost_majority_keeps_the_rows_and_refuses_the_old_member
     std::fs::write(&file, format!("{text}tags: {{nofailover: true}}\n")).unwrap();
     let (done, said) = matriarch(&["recover", &file, "--force"]).await;
     assert!(!done && said.contains("forbid its promotion"), "{said}");
+    let delayed = "\npostgresql:\n  recovery_conf: {recovery_min_apply_delay: 1h}\n";
+    std::fs::write(&file, text.replace("\npostgresql:\n", delayed)).unwrap();
+    let (done, said) = matriarch(&["recover", &file, "--force"]).await;
+    assert!(!done && said.contains("would delay the promotion"), "{said}");
     std::fs::write(&file, text).unwrap();
     let data = cluster.nodes[survivor].data_dir();
     std::fs::rename(&data, data.with_extension("unmounted")).unwrap();

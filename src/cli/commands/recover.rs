@@ -90,7 +90,7 @@ impl Recover {
         let data = match facts.doing {
             Some(_) => SurvivorData::Unusable("a clone, rewind or restore was interrupted".to_owned()),
             None => block_on(async {
-                let read = read_data(config).await;
+                let read = read_data(config, &config::settings(&state.config).unwrap_or_default()).await;
                 read.map_err(|why| refused!("Nothing was changed: could not read the data of {me}: {why}"))
             })?,
         };
@@ -122,11 +122,18 @@ impl Recover {
     }
 }
 
-async fn read_data(config: &Config) -> Result<SurvivorData, PostgresError> {
+async fn read_data(config: &Config, settings: &Settings) -> Result<SurvivorData, PostgresError> {
     let Some(section) = &config.postgresql else {
         return Ok(SurvivorData::Witness);
     };
     let postgres = PostgresOps::check(config, section)?;
+    let effective = config::effective(section, &config.scope, settings, postgres.version().major);
+    let delay = [&effective.recovery, &effective.parameters]
+        .into_iter()
+        .find_map(|values| values.get("recovery_min_apply_delay"));
+    if delay.is_some_and(|delay| delay != "0") {
+        return Ok(SurvivorData::Delayed);
+    }
     let wal = postgres.wal();
     Ok(match postgres.data().inspect()? {
         DataDir::Absent | DataDir::Empty => {
@@ -168,7 +175,7 @@ fn consequences(cluster: &str, me: &MemberName, state: &State, found: &Recovered
          Make sure that the other nodes are down and stay down, including PostgreSQL. If they form a majority, they may still \
              have their own primary; this command cannot detect such a split brain.\n\
          ACKNOWLEDGED COMMITS MAY BE LOST, even with synchronous replication: the other nodes may have continued without this one. \
-             Configuration changes that it has not received are lost too.\n{paused}",
+             Configuration changes that it has not received are lost too, and unlogged tables are emptied.\n{paused}",
         found.last_log,
     )
 }
