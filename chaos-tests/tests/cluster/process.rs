@@ -182,15 +182,5 @@ async fn no_secret_is_shown_anywhere() {
             assert!(!text.contains(secret), "{place} shows {secret}:\n{text}");
         }
     }
-    let refused = tokio::process::Command::new("curl")
-        .args(["-s", "-o", "/dev/null", "-w", "%{http_code}", "-X", "POST"])
-        .arg(format!(
-            "http://{}:{}/reload",
-            cluster.nodes[0].rest_addr().0,
-            cluster.nodes[0].rest_addr().1
-        ))
-        .output()
-        .await
-        .unwrap();
-    assert_eq!(String::from_utf8_lossy(&refused.stdout), "401");
+    assert_eq!(cluster.nodes[0].rest.order("POST", "/reload", "").await.0, 401);
 }

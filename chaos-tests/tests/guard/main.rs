@@ -65,10 +65,9 @@ async fn postgresql_starts_as_its_user_and_stops_clean() {
     };
     let uid = postgres_user().map_or(geteuid().as_raw(), |(uid, _)| uid);
     assert_eq!(line("Uid:").split_whitespace().nth(1).unwrap(), uid.to_string());
-    assert_eq!(
-        line("SigBlk:").split_whitespace().nth(1).unwrap(),
-        "0000000000000000"
-    );
+    // Since PostgreSQL 16, the postmaster itself blocks SIGURG, which it reads from a signalfd.
+    let blocked = u64::from_str_radix(line("SigBlk:").split_whitespace().nth(1).unwrap(), 16).unwrap();
+    assert_eq!(blocked & !(1 << (libc::SIGURG - 1)), 0);
     assert!(
         its("sched")
             .lines()

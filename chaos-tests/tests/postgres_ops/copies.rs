@@ -371,7 +371,11 @@ async fn a_cluster_with_tablespaces_and_a_separate_wal_directory_is_reinitialize
     for made in [half.join("pg_tblspc"), half] {
         give_to_postgres(&made);
     }
-    for left in ["PG_15_1/5", "hands_node_1.matriarch-new/PG_15_2/5"] {
+    let major = standby.postgres.version().major;
+    for left in &[
+        format!("PG_{major}_1/5"),
+        format!("hands_node_1.matriarch-new/PG_{major}_2/5"),
+    ] {
         std::fs::create_dir_all(mine.join(left)).unwrap();
         for made in Path::new(left)
             .ancestors()

@@ -95,7 +95,7 @@ async fn postgresql_cannot_promote_or_start_with_an_incomplete_segment() {
     let _ = standby.session.promote().await;
     standby.ended("its promotion fails").await;
     assert!(
-        said(&standby, "PANIC:  invalid magic number 0000 in log segment"),
+        said(&standby, "PANIC:  invalid magic number 0000 in "),
         "{}",
         std::fs::read_to_string(standby.log()).unwrap()
     );
