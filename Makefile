@@ -1,6 +1,6 @@
 # Development commands. Only the Rust toolchain is required; .ci/prepare installs the other dependencies.
 
-.PHONY: check demo release deb rpm tarball test test-compat test-versions test-upgrade test-drivers test-pooling lint bench bench-all bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore bench-sites chaos chaos-restore chaos-sim soak harness prepare
+.PHONY: check demo release deb rpm tarball test test-long test-compat test-versions test-upgrade test-drivers test-pooling lint bench bench-all bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore bench-sites chaos chaos-restore chaos-sim soak harness prepare
 
 # MATRIARCH_BIN=/absolute/path runs the long tests and the benchmarks on that binary, such as a packaged one. Otherwise they build the
 # daemon with the profile that is the argument of these two functions.
@@ -9,7 +9,7 @@ daemon = MATRIARCH_BIN=$(or $(MATRIARCH_BIN),$(CURDIR)/target/$(1)/matriarch)
 
 # Run a three-node cluster on this machine, with a live status table and the PIDs to kill. Ctrl-C stops everything.
 demo: prepare
-	@[ -x target/demo/matriarch ] || echo "The first build takes about four minutes on two cores. Startup then takes ten seconds."
+	@[ -x target/demo/matriarch ] || echo "The first build takes four to eight minutes on two cores. Startup then takes ten seconds."
 	cargo build --profile demo --locked --bin matriarch
 	@exec target/demo/matriarch demo
 
@@ -20,15 +20,26 @@ check: prepare
 	cargo test --workspace --locked --lib --test architecture
 	cargo run --locked -p matriarch-simulator -- --runs 30
 
-# Run all tests. The integration tests use target/integration/matriarch, so it is built first. Major upgrade tests need a newer PostgreSQL.
+LONG_TESTS = $(shell cat .ci/long-tests)
+
+# Run all tests but the long ones. The integration tests use target/integration/matriarch, so it is built first. Major upgrade tests need a
+# newer PostgreSQL.
 test: prepare
 	@.ci/prepare drivers || true
-	@.ci/versions 13 18 >/dev/null || true
+	@.ci/versions 18 >/dev/null || true
 	@.ci/seaweedfs || true
 	cargo build --workspace --all-targets --locked
 	cargo build --profile integration --locked -p matriarch -p matriarch-simulator
 	target/integration/simulator --check
-	@.ci/test
+	@.ci/test -- $(addprefix --skip ,$(LONG_TESTS))
+	@echo "Left to make test-long:"; printf '  %s\n' $(LONG_TESTS)
+
+# Run further tests of restores, upgrades and sites, which take over a minute each.
+test-long: prepare
+	@.ci/versions 13 18 >/dev/null || true
+	@.ci/seaweedfs || true
+	$(call build_daemon,integration)
+	@.ci/test --test cluster --test sites -- $(LONG_TESTS)
 
 # Run the cluster tests on every PostgreSQL major version that is installed or can be downloaded. ONLY=slots:: selects a subset.
 # VERSIONS="13 18" selects the versions; each takes 15 to 30 minutes.
