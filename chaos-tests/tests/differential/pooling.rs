@@ -103,7 +103,8 @@ impl Worker {
             // A statement cannot be prepared again in an aborted transaction, so that error precedes any other.
             let may_differ =
                 was_aborted && matches!(step, Step::Say(_)) && code(&answers[1]).as_deref() == Some("25P02");
-            let [expected, found] = answers.map(comparable);
+            let [mut expected, found] = answers.map(comparable);
+            omit_description_of_invalid_statement(&mut expected, &found);
             if expected != found && !may_differ {
                 return Err(format!(
                     "{history}directly: {}\npooled:   {}",
@@ -144,6 +145,20 @@ impl Worker {
             .filter_map(run)
             .collect()
     }
+}
+
+/// PostgreSQL sends ParameterDescription, and NoData if applicable, before it notices that a statement has become invalid. The pool
+/// notices it earlier, when it prepares the statement again, and sends only the error.
+fn omit_description_of_invalid_statement(direct: &mut Vec<Message>, pooled: &[Message]) {
+    let Some(error) = pooled.iter().position(|(kind, _)| *kind == b'E') else {
+        return;
+    };
+    let length = match direct.get(error..) {
+        Some([(b't', _), (b'E', _), ..]) => 1,
+        Some([(b't', _), (b'n', _), (b'E', _), ..]) => 2,
+        _ => return,
+    };
+    direct.drain(error..error + length);
 }
 
 /// Without notifications, whose timing differs, and without the place in PostgreSQL's source that raised an error.
