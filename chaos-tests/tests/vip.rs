@@ -37,21 +37,26 @@ fn options(address: &str) -> Options {
     }
 }
 
+/// The output of `ip` on a node's machine.
+fn ip(testbed: &Testbed, node: usize, arguments: &str) -> String {
+    let arguments: Vec<&str> = arguments.split(' ').collect();
+    testbed.network.node(node).run("ip", &arguments).unwrap()
+}
+
+/// The source address of a node's connections to `destination`.
+fn source_for(testbed: &Testbed, node: usize, destination: &str) -> String {
+    let route = ip(testbed, node, &format!("route get {destination}"));
+    let mut words = route.split(' ').skip_while(|word| *word != "src");
+    words.nth(1).unwrap().to_owned()
+}
+
 /// Whether a node's machine has the address.
 fn has(testbed: &Testbed, node: usize, address: &str) -> bool {
-    let listed = testbed
-        .network
-        .node(node)
-        .run("ip", &["-o", "addr", "show", "dev", "eth0"]);
-    listed.unwrap().contains(&format!(" {address}/"))
+    ip(testbed, node, "-o addr show dev eth0").contains(&format!(" {address}/"))
 }
 
 fn hardware(testbed: &Testbed, node: usize) -> String {
-    let listed = testbed
-        .network
-        .node(node)
-        .run("ip", &["-o", "link", "show", "dev", "eth0"])
-        .unwrap();
+    let listed = ip(testbed, node, "-o link show dev eth0");
     let (_, rest) = listed.split_once("link/ether ").expect("an Ethernet device");
     rest.split(' ').next().unwrap().to_owned()
 }
@@ -199,8 +204,22 @@ fn the_virtual_ip_follows_the_primary() {
                 .cluster
                 .until("an address without a lifetime", FAILOVER_S, is_permanent)
                 .await;
+            restart_the_network(testbed, last).await;
         },
     );
+}
+
+/// The virtual IP returns to the interface before the node's own address, which must not depend on it.
+async fn restart_the_network(testbed: &Testbed, node: usize) {
+    let source = source_for(testbed, node, "10.77.0.201");
+    ip(testbed, node, "-4 addr flush dev eth0");
+    let is_back = async || has(testbed, node, ADDRESS);
+    testbed.cluster.until("the address", FAILOVER_S, is_back).await;
+    ip(testbed, node, &format!("addr add {source}/24 dev eth0"));
+    assert_eq!(source_for(testbed, node, "10.77.0.201"), source);
+    await_at(testbed, node).await;
+    ip(testbed, node, &format!("addr flush to {ADDRESS}"));
+    assert!(has(testbed, node, &source));
 }
 
 /// The one node that has the address; two never have.
@@ -438,7 +457,17 @@ fn an_ipv6_address_is_advertised() {
             .args(["addr", "add", "fd77::100/64", "dev", "eth0", "nodad"])
             .status();
         assert!(added.unwrap().success());
+        let own = |node: usize| format!("fd77::1{node}");
+        for node in 0..3 {
+            ip(
+                testbed,
+                node,
+                &format!("addr add {}/64 dev eth0 nodad", own(node)),
+            );
+        }
         moves_by_word_alone(testbed, ADDRESS_V6).await;
+        let primary = testbed.cluster.await_primary(FAILOVER_S, |_| true).await;
+        assert_eq!(source_for(testbed, primary, "fd77::201"), own(primary));
     });
 }
 

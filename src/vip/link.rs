@@ -11,6 +11,8 @@ use rtnetlink::packet_route::link::LinkAttribute;
 use std::net::IpAddr;
 use tokio::task::JoinSet;
 
+const IPV4_HOST_PREFIX: u8 = 32;
+
 /// Why an operation on an interface failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
@@ -105,6 +107,24 @@ impl Link {
         }
     }
 
+    /// The prefix length to assign: 32 if the interface already has the IPv4 network of `vip`, otherwise the configured one.
+    ///
+    /// Of several addresses of one network, Linux uses the oldest as the source of connections, and by default removes the others
+    /// with it (`promote_secondaries`). After a restart of the network, that could be the virtual IP.
+    pub fn prefix_for(&self, vip: &Vip) -> u8 {
+        let networks = crate::sys::local_networks().unwrap_or_default();
+        let is_shared = networks.iter().any(|(label, network)| {
+            label.split(':').next() == Some(&self.name)
+                && network.addr() != vip.address
+                && network.prefix_len() == vip.prefix
+                && network.contains(&vip.address)
+        });
+        match is_shared && vip.address.is_ipv4() {
+            true => IPV4_HOST_PREFIX,
+            false => vip.prefix,
+        }
+    }
+
     /// Whether the interface has the address.
     pub async fn has(&self, vip: &Vip) -> Result<bool, LinkError> {
         Ok(!self.matching(vip).await?.is_empty())
@@ -113,8 +133,15 @@ impl Link {
     /// Adds the address and returns whether it was missing. The kernel removes it after `valid_ms`, counted in whole seconds, at
     /// least one; `u64::MAX` means never. If the address exists, its lifetime starts again.
     pub async fn add(&self, vip: &Vip, valid_ms: u64) -> Result<bool, LinkError> {
-        let is_there = self.has(vip).await?;
-        let mut request = self.handle.address().add(self.index, vip.address, vip.prefix);
+        let found = self.matching(vip).await?.pop();
+        // With another prefix length, the kernel would keep both addresses.
+        let prefix = found.as_ref().map_or(vip.prefix, |found| found.header.prefix_len);
+        let mut request = self.handle.address().add(self.index, vip.address, prefix);
+        if prefix == IPV4_HOST_PREFIX {
+            // The library would make the address its own broadcast address.
+            let attributes = &mut request.message_mut().attributes;
+            attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
+        }
         if vip.address.is_ipv6() {
             // The previous holder is fenced; duplicate address detection would only cost a second.
             let message = request.message_mut();
@@ -126,7 +153,9 @@ impl Link {
         // For the kernel, `u32::MAX` means never.
         let seconds = u32::try_from((valid_ms / 1_000).max(1)).unwrap_or(u32::MAX);
         let mut validity = CacheInfo::default();
-        (validity.ifa_valid, validity.ifa_preferred) = (seconds, seconds);
+        validity.ifa_valid = seconds;
+        // A deprecated address is not chosen as the source of the node's own connections (RFC 6724 section 5, rule 3).
+        validity.ifa_preferred = if vip.address.is_ipv6() { 0 } else { seconds };
         let attributes = &mut request.message_mut().attributes;
         attributes.push(AddressAttribute::CacheInfo(validity));
         request
@@ -134,7 +163,7 @@ impl Link {
             .execute()
             .await
             .map_err(self.refused("add the virtual IP"))?;
-        Ok(!is_there)
+        Ok(found.is_none())
     }
 
     /// Removes the address, whatever its prefix; returns whether it was there.

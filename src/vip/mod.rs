@@ -248,6 +248,8 @@ async fn release(link: &Link, vip: &Vip) -> Result<bool, LinkError> {
 
 struct VipManager {
     vip: Vip,
+    /// `vip` with the prefix length of [`Link::prefix_for`], which is kept while the node's own address is missing.
+    assigned: Vip,
     link: Option<Link>,
     held: Option<bool>,
     listed_at: Moment,
@@ -261,6 +263,7 @@ struct VipManager {
 impl VipManager {
     fn new(vip: Vip) -> Self {
         Self {
+            assigned: vip.clone(),
             vip,
             link: None,
             held: None,
@@ -329,7 +332,10 @@ impl VipManager {
             None => Link::open(&self.vip).await?,
         };
         let link = self.link.insert(fresh);
-        let (vip, interface) = (&self.vip, link.name.clone());
+        if self.assigned == self.vip {
+            self.assigned.prefix = link.prefix_for(&self.vip);
+        }
+        let (vip, interface) = (&self.assigned, link.name.clone());
         let changed = match validity_ms {
             Some(validity_ms) => link.add(vip, validity_ms).await,
             // Listing connections is too expensive for the periodic check.
