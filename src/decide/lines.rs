@@ -72,7 +72,7 @@ pub fn not_me<'a>(
         lines.push("My wal position exceeds maximum replication lag".to_owned());
     } else if own < best {
         lines.push(format!("Wal position of {winner} is ahead of my wal position"));
-    } else if own == best && priority < other {
+    } else if priority < other {
         lines.push(format!(
             "{winner} has equally tolerable WAL position and priority {other}, while this node has priority {priority}"
         ));
