@@ -30,6 +30,13 @@ impl Postgres {
         all.filter(works_there).collect()
     }
 
+    /// Process id of the checkpointer, which must be running.
+    pub fn checkpointer_pid(&self) -> i32 {
+        let mut all = self.processes().into_iter();
+        let found = all.find(|process| process.title().contains("checkpointer"));
+        found.expect("a checkpointer is running").pid
+    }
+
     /// Process id of the postmaster: its title is a command line, not a job, and its parent is not PostgreSQL.
     pub fn postmaster_pid(&self) -> Option<i32> {
         let all = self.processes();

@@ -277,11 +277,7 @@ async fn a_scheduled_switchover_is_shown_deleted_and_carried_out() {
     let body = format!(r#"{{"leader": "{}", "scheduled_at": "{at}"}}"#, node.name);
     assert_eq!(node.rest.order("POST", "/switchover", &body).await.0, 202);
     // While it waits for its checkpoint, it can no longer be canceled.
-    let mut children = node.postgres.processes().into_iter();
-    let checkpointer = children
-        .find(|child| child.title().contains("checkpointer"))
-        .unwrap()
-        .pid;
+    let checkpointer = node.postgres.checkpointer_pid();
     processes::freeze(checkpointer);
     let has_begun = async || node.log().contains("starting switchover");
     cluster.until("the switchover", FAILOVER_S, has_begun).await;

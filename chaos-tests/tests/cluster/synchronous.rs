@@ -225,6 +225,9 @@ async fn daemon_downtime_within_the_lease_does_not_affect_clients_in_quorum_mode
     let crowd = Clients::gather(&cluster).await;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     let other = cluster.others(primary)[0];
+    // A checkpoint of a large database takes minutes.
+    let checkpointer = cluster.nodes[primary].postgres.checkpointer_pid();
+    processes::freeze(checkpointer);
     cluster.nodes[primary].kill_daemon();
     // The fault's witness: the others know that the primary's daemon is silent, for longer than they would need.
     cluster
@@ -241,6 +244,12 @@ async fn daemon_downtime_within_the_lease_does_not_affect_clients_in_quorum_mode
         })
         .await;
     crowd.await_flow(&cluster).await;
+    // Nor does a change of the synchronous set wait for the checkpoint.
+    let remaining = cluster.others(primary)[1];
+    cluster.nodes[other].kill_whole();
+    await_names(&cluster, primary, &names(&cluster, "quorum", &[remaining])).await;
+    processes::thaw(checkpointer);
+    cluster.nodes[other].start();
     assert_eq!(
         cluster.nodes[primary].postgres.postmaster_pid(),
         postmaster,

@@ -255,10 +255,17 @@ impl Core {
                 self.server.trouble = None;
             }
             Operation::Clear => self.data = DataDirStatus::default(),
-            Operation::Prove { synced, .. } => {
+            Operation::Prove {
+                synced,
+                is_barrier_only,
+                ..
+            } => {
                 self.server.trouble = None;
-                let idle = self.under_way.is_idle();
-                if self.replication.proved(*synced, &seen.state, idle) {
+                if !is_barrier_only {
+                    self.replication
+                        .proved(*synced, &seen.state, self.under_way.is_idle());
+                }
+                if self.replication.barrier.replace(synced.epoch) != Some(synced.epoch) {
                     self.actions.info(format!(
                         "primary (epoch {}): synchronous standbys caught up; accepting connections",
                         synced.epoch

@@ -124,6 +124,13 @@ impl Core {
         if self.is_proof_stale(seen) {
             self.abort(Slot::Proof);
         }
+        // Commits may be waiting for a change of the synchronous set. The checkpoint is requested again afterward.
+        if let Some(Operation::MaintainPrimary { checkpoint: true, .. }) = self.under_way.main()
+            && self.is_set_change_due(seen)
+        {
+            self.abort(Slot::Main);
+            self.slots.forget();
+        }
         // A stop that was called off needs a checkpoint of its own when it is asked for again.
         if !matches!(
             self.duty,
@@ -354,8 +361,7 @@ impl Core {
             let configure = is_due.then_some(Step::Begin(Operation::Configure { wanted, answers }));
             return configure.into_iter().collect();
         }
-        let proves = self.under_way.proof.is_none() && self.retries.may(Kind::Prove, seen.now);
-        let proof = proves.then(|| self.replication.owed_proof(seen, epoch)).flatten();
+        let proof = self.due_proof(seen, epoch);
         let checkpoint = self.server.checkpointed != Some(epoch);
         if checkpoint && self.primary.is_awaited(seen.now) {
             return proof.into_iter().map(Step::Begin).collect();
@@ -369,6 +375,22 @@ impl Core {
             work: work.map(Box::new),
         });
         proof.into_iter().chain(chores).map(Step::Begin).collect()
+    }
+
+    /// The proof that is owed, if it may begin now.
+    fn due_proof(&self, seen: &Observation, epoch: Epoch) -> Option<Operation> {
+        let may_begin = self.under_way.proof.is_none() && self.retries.may(Kind::Prove, seen.now);
+        may_begin.then(|| self.replication.owed_proof(seen, epoch))?
+    }
+
+    /// Whether the primary has to write `synchronous_standby_names`, or to prove it.
+    fn is_set_change_due(&self, seen: &Observation) -> bool {
+        let written = self.replication.configured.as_ref();
+        written.is_none_or(|written| written.names != self.configuration(seen, None).names)
+            || self
+                .server
+                .promoted_in
+                .is_some_and(|epoch| self.due_proof(seen, epoch).is_some())
     }
 
     /// Serves while the checkpoint before a stop is written.

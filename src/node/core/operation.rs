@@ -276,6 +276,8 @@ pub enum Operation {
         synced: SyncProof,
         /// How.
         proof: Proof,
+        /// It omits a checkpoint that the change requires, so it only opens the gate, and a complete proof follows.
+        is_barrier_only: bool,
     },
     /// Restart a standby at an operator's request.
     RestartStandby {

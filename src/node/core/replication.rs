@@ -18,6 +18,8 @@ pub(super) struct Replication {
     pub(super) reread: bool,
     /// Whether `synchronous_standby_names` was empty before its present value.
     pub(super) nameless: bool,
+    /// Whether this run of the daemon has made PostgreSQL the primary, instead of taking over a running one.
+    pub(super) has_begun_epoch: bool,
     /// The fencing promise, once this run of the daemon has fulfilled it.
     pub(super) promise: Option<Promise>,
     /// Newest change of the synchronous standbys that is proved.
@@ -35,6 +37,7 @@ impl Default for Replication {
             reread: false,
             // A restarted daemon does not know which settings the server had before.
             nameless: true,
+            has_begun_epoch: false,
             promise: None,
             synced: None,
             barrier: None,
@@ -60,6 +63,7 @@ impl Replication {
         // A promoted standby had names before; a restarted server reads them at its start.
         let before = self.configured.as_ref().is_none_or(DesiredConfig::is_nameless);
         self.nameless = wanted.is_nameless() || up && before && self.promise.is_none();
+        self.has_begun_epoch = true;
         self.configured = Some(wanted);
     }
 
@@ -68,24 +72,39 @@ impl Replication {
         let synced = owed(&seen.state, epoch);
         let own = |quorum: &&Quorum| quorum.primary == seen.config.name && !quorum.is_blocked();
         let quorum = seen.state.sync.current().filter(own)?;
+        let is_barrier_only =
+            self.nameless && quorum.count > 0 && self.barrier != Some(epoch) && self.may_admit_early(seen);
         let proof = Proof {
             names: sync::written(quorum, &seen.settings),
             members: quorum.members.keys().map(|name| name.0.clone()).collect(),
             count: quorum.count,
             dropped: dropped(&seen.state.sync.quorums, quorum),
-            first: self.nameless,
+            first: self.nameless && !is_barrier_only,
         };
-        (self.synced != Some(synced)).then_some(Operation::Prove { synced, proof })
+        (self.synced != Some(synced)).then_some(Operation::Prove {
+            synced,
+            proof,
+            is_barrier_only,
+        })
     }
 
-    /// Applies a successful proof; returns whether it is the first of its epoch. `idle`: no operation changes the names now.
-    pub(super) fn proved(&mut self, synced: SyncProof, state: &State, idle: bool) -> bool {
+    /// Whether clients need not wait for the checkpoint of a proof, which can take minutes (design.md, section 5).
+    fn may_admit_early(&self, seen: &Observation) -> bool {
+        let quorums = &seen.state.sync.quorums;
+        quorums.iter().all(|quorum| quorum.primary == seen.config.name)
+            && match quorums.iter().any(|quorum| quorum.count == 0) {
+                true => !seen.settings.synchronous_mode_strict,
+                false => !self.has_begun_epoch,
+            }
+    }
+
+    /// Applies a complete proof. `idle`: no operation changes the names now.
+    pub(super) fn proved(&mut self, synced: SyncProof, state: &State, idle: bool) {
         self.synced = Some(synced);
         // The names may have changed since this proof began.
         if state.sync.serial == synced.serial && idle {
             self.nameless = self.configured.as_ref().is_none_or(DesiredConfig::is_nameless);
         }
-        self.barrier.replace(synced.epoch) != Some(synced.epoch)
     }
 }
 

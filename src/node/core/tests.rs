@@ -474,6 +474,11 @@ fn described(operation: &Operation) -> String {
         Operation::Bootstrap { epoch, create, .. } => format!("bootstrap in epoch {epoch}, create: {create}"),
         Operation::Promise { epoch, running, .. } => format!("promise epoch {epoch}, running: {running}"),
         Operation::Unblock { readers } => format!("unblock, readers: {readers}"),
+        Operation::Prove {
+            synced,
+            is_barrier_only: true,
+            ..
+        } => format!("write the barrier of epoch {}", synced.epoch),
         Operation::Prove { synced, .. } => {
             format!("prove change {} of epoch {}", synced.serial, synced.epoch)
         }

@@ -1,7 +1,7 @@
 //! Proves on the primary that its synchronous standbys have all WAL that any former synchronous standby acknowledged.
 
 use super::connections::Connection;
-use super::session::{parse_lsn, refused, with_timeout};
+use super::session::{CHECKPOINT_TIMEOUT, parse_lsn, refused, with_timeout};
 use crate::clock;
 use crate::cluster::{Lsn, Moment};
 use crate::postgres::{Connections, PostgresError, Session};
@@ -47,12 +47,17 @@ impl Session {
     /// ever.
     pub async fn prove(&self, proof: &Proof) -> Result<(), PostgresError> {
         let ahead = self.connections.ahead().take();
-        with_timeout(
-            "waiting for confirmation from the synchronous standbys",
-            ATTEMPT_TIMEOUT,
-            proof.attempt(&self.connections, ahead),
-        )
-        .await
+        let (what, timeout) = match proof.first && proof.count > 0 {
+            true => (
+                "waiting for a checkpoint and for the synchronous standbys",
+                CHECKPOINT_TIMEOUT,
+            ),
+            false => (
+                "waiting for confirmation from the synchronous standbys",
+                ATTEMPT_TIMEOUT,
+            ),
+        };
+        with_timeout(what, timeout, proof.attempt(&self.connections, ahead)).await
     }
 
     /// Carries out step 1 of the next proof in advance, after a reload. The proof repeats it if it is for other names.

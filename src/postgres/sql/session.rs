@@ -17,7 +17,7 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of a short statement.
 pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a checkpoint, which writes all dirty buffers.
-const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Timeout of the wait for a standby to stream, and the interval between two checks.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(1);
