@@ -16,7 +16,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 const RW: u16 = 15_000;
-/// A driver that waits through a whole failover, on a machine where two dozen of them start at once.
+/// A driver that waits through a whole failover, on a machine where two dozen of them run at once.
 const PATIENCE: Duration = Duration::from_secs(120);
 const RETURN_S: u64 = 120;
 
@@ -240,11 +240,11 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
     let mut sessions = Vec::new();
     for (i, driver) in installed.iter().enumerate() {
         for sslmode in ["disable", "require"] {
-            sessions.push(Session::start(driver, &cluster.nodes[i % 3], sslmode));
+            // One at a time: on a busy machine, a client's SCRAM proof can take so long that it loses its login slot to another.
+            let mut session = Session::start(driver, &cluster.nodes[i % 3], sslmode);
+            assert_eq!(session.hear().await, "ready", "{}", session.name);
+            sessions.push(session);
         }
-    }
-    for session in &mut sessions {
-        assert_eq!(session.hear().await, "ready", "{}", session.name);
     }
     let same = |answers: &[String]| answers.iter().all(|answer| answer == "same");
     assert!(same(&all(&mut sessions, "ask").await));
