@@ -100,6 +100,16 @@ impl Sync {
         self.quorums.len() <= 1
     }
 
+    /// Whether the primary has acknowledged commits alone, and has not yet proved that they wait for the current standbys.
+    pub fn may_still_commit_alone(&self) -> bool {
+        self.quorums.split_last().is_some_and(|(current, older)| {
+            !current.is_blocked()
+                && older
+                    .iter()
+                    .any(|quorum| quorum.count == 0 && quorum.primary == current.primary)
+        })
+    }
+
     /// Whether this copy is a standby in any quorum.
     pub fn counts(&self, name: &MemberName, copy: Option<Incarnation>) -> bool {
         self.quorums

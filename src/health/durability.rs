@@ -106,6 +106,10 @@ fn check_quorum(evidence: &Evidence<'_>, leader: &Report, found: &mut Vec<Condit
             "commits do not wait for any standby, because none is ready. Hint: bring a standby back"
                 .to_owned(),
         ),
+        None if state.sync.may_still_commit_alone() => add(
+            Code::CommitsNotReplicated,
+            "commits may not wait for a standby yet. Hint: wait until the primary has completed a checkpoint and a standby has caught up".to_owned(),
+        ),
         None if count < wanted
             && !state
                 .sync
@@ -233,6 +237,9 @@ pub(super) fn summary(evidence: &Evidence<'_>) -> String {
         None => "asynchronous replication: a failover can lose the latest commits".to_owned(),
         Some(quorum) if quorum.is_blocked() => "no commit is acknowledged until a standby streams".to_owned(),
         Some(quorum) if quorum.count == 0 => format!("commits are acknowledged by {} alone", quorum.primary),
+        Some(_) if state.sync.may_still_commit_alone() => {
+            "the synchronous standbys are not confirmed yet".to_owned()
+        }
         Some(quorum) => format!(
             "commits wait for {} of: {}",
             quorum.count,

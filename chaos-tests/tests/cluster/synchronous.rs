@@ -165,26 +165,43 @@ async fn alter_system_overrides_of_synchronous_replication_are_reverted_without_
     let both = names(&cluster, "quorum", &cluster.others(old));
     await_names(&cluster, old, &both).await;
     let crowd = Clients::gather(&cluster).await;
-    let node = &cluster.nodes[old];
-    for change in ["synchronous_standby_names = ''", "synchronous_commit = 'local'"] {
-        let counts = async || {
+    let changes = ["synchronous_standby_names = ''", "synchronous_commit = 'local'"];
+    for (change, is_daemon_down) in changes
+        .into_iter()
+        .flat_map(|change| [(change, false), (change, true)])
+    {
+        let counts = async |cluster: &TestCluster| {
+            let node = &cluster.nodes[old];
             let counts = node.rest.explain("/sync/quorums/0/count").await.as_deref() == Some("1");
             counts && node.rest.explain("/sync/settled").await.as_deref() == Some("true")
         };
-        cluster.until("standbys that count", RETURN_S, counts).await;
+        cluster
+            .until("standbys that count", RETURN_S, async || counts(&cluster).await)
+            .await;
         let logs: Vec<usize> = cluster.nodes.iter().map(|node| node.log().len()).collect();
+        let node = &mut cluster.nodes[old];
+        if is_daemon_down {
+            node.kill_daemon();
+        }
         node.postgres
             .sql(&format!("ALTER SYSTEM SET {change}"))
             .await
             .unwrap();
         node.postgres.sql("SELECT pg_reload_conf()").await.unwrap();
+        if is_daemon_down {
+            node.start();
+        }
+        let node = &cluster.nodes[old];
         cluster
             .until("standbys that count again", RETURN_S, async || {
-                was_alone_and_proved_more(&cluster, &logs) && counts().await
+                was_alone_and_proved_more(&cluster, &logs) && counts(&cluster).await
             })
             .await;
         let (name, _) = change.split_once(' ').unwrap();
-        assert!(node.log().contains(&format!("{name} was changed to")));
+        assert!(
+            node.log_since(logs[old])
+                .contains(&format!("{name} was changed to"))
+        );
         await_names(&cluster, old, &both).await;
         assert_eq!(node.postgres.sql("SHOW synchronous_commit").await.unwrap(), "on");
     }

@@ -193,6 +193,7 @@ impl Core {
         self.server.promoted_in = Some(epoch);
         if matches!(operation, Operation::Resume { .. }) {
             self.record(|facts| facts.guest = false);
+            self.read_back.taken_over();
             self.actions.info(format!(
                 "primary (epoch {epoch}): continuing after a restart of the daemon"
             ));

@@ -47,6 +47,8 @@ pub(super) struct ReadBack {
     written_at: Moment,
     /// The agreed quorums, and since when.
     quorums: ((u64, usize), Moment),
+    /// The daemon has taken over a running primary, and has not yet compared the settings that it found.
+    is_unchecked: bool,
     alone: Option<UnreplicatedCause>,
     impostors: Impostors,
     again_at: Moment,
@@ -70,7 +72,13 @@ pub(super) enum Finding {
 impl ReadBack {
     /// Records that PostgreSQL's settings were written just now.
     pub(super) fn written(&mut self, now: Moment) {
-        self.written_at = now;
+        (self.written_at, self.is_unchecked) = (now, false);
+    }
+
+    /// Records the takeover of a running primary. Its settings may have been changed while no daemon was running, and writing them
+    /// before they are compared would destroy the evidence.
+    pub(super) fn taken_over(&mut self) {
+        self.is_unchecked = true;
     }
 
     /// Why this primary has acknowledged commits that its standbys may lack.
@@ -92,9 +100,9 @@ impl ReadBack {
         self.lasting.as_ref()
     }
 
-    /// Whether it still has to be agreed that only this primary has every commit; no setting is restored before.
+    /// Whether it may still have to be agreed that only this primary has every commit; no setting is restored before.
     pub(super) fn awaits_record(&self, seen: &Observation) -> bool {
-        self.alone.is_some() && !is_recorded(seen)
+        (self.alone.is_some() || self.is_unchecked) && !is_recorded(seen)
     }
 
     /// Takes in the agreed state, before the newest probe is compared with it.
@@ -121,7 +129,7 @@ impl ReadBack {
     pub(super) fn probe(&self, seen: &Observation) -> Option<Arc<Probe>> {
         let since = self.written_at.max(self.quorums.1);
         let is_new = seen.probed.failing_since.is_none() && seen.probed.asked_at > since;
-        seen.probe().filter(|_| is_new).cloned()
+        seen.probe().filter(|_| is_new || self.is_unchecked).cloned()
     }
 
     /// Compares the settings in force with the written ones. `serves`: this is a verified primary; `promised`: a promise is
@@ -133,6 +141,7 @@ impl ReadBack {
         (serves, promised): (bool, bool),
         told: Option<&DesiredConfig>,
     ) -> Vec<Finding> {
+        self.is_unchecked = false;
         let mut found = Vec::new();
         if seen.was_primary() && serves && !probe.in_recovery && seen.state.sync.is_on() {
             let suspects =
