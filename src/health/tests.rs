@@ -177,6 +177,7 @@ const SITUATIONS: &[Situation] = {
         ("a demoted cluster has no primary to follow", Critical, |f| { upstream(f).is_primary = false; Arc::make_mut(&mut f.state).handover.role = ClusterRole::Demoted; }),
         ("the upstream stream is stalled", Critical, |f| { become_standby_cluster(f); server(f, 0).upstream_stalled_ms = 12_000; }),
         ("the primary acknowledges alone", Critical, |f| { leave_quorum(f, 1); leave_quorum(f, 2); Arc::make_mut(&mut f.state).sync.quorums[0].count = 0; }),
+        ("the synchronous standbys are not confirmed", Critical, |f| Arc::make_mut(&mut f.state).sync.quorums.insert(0, crate::cluster::Quorum::only(name(0), None))),
         ("the gate stays closed", Critical, |f| report(f, 0).serves = false),
         ("commits wait", Critical, |f| server(f, 0).commit_wait_ms = 20_000),
         ("no free connection", Critical, |f| server(f, 0).connections = Usage { used: 97, limit: 97 }),
