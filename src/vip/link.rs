@@ -111,18 +111,18 @@ impl Link {
     ///
     /// Of several addresses of one network, Linux uses the oldest as the source of connections, and by default removes the others
     /// with it (`promote_secondaries`). After a restart of the network, that could be the virtual IP.
-    pub fn prefix_for(&self, vip: &Vip) -> u8 {
-        let networks = crate::sys::local_networks().unwrap_or_default();
+    pub fn prefix_for(&self, vip: &Vip) -> Result<u8, LinkError> {
+        let networks = crate::sys::local_networks().map_err(LinkError::Socket)?;
         let is_shared = networks.iter().any(|(label, network)| {
             label.split(':').next() == Some(&self.name)
                 && network.addr() != vip.address
                 && network.prefix_len() == vip.prefix
                 && network.contains(&vip.address)
         });
-        match is_shared && vip.address.is_ipv4() {
+        Ok(match is_shared && vip.address.is_ipv4() {
             true => IPV4_HOST_PREFIX,
             false => vip.prefix,
-        }
+        })
     }
 
     /// Whether the interface has the address.

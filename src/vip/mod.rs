@@ -333,7 +333,12 @@ impl VipManager {
         };
         let link = self.link.insert(fresh);
         if self.assigned == self.vip {
-            self.assigned.prefix = link.prefix_for(&self.vip);
+            match link.prefix_for(&self.vip) {
+                Ok(prefix) => self.assigned.prefix = prefix,
+                Err(error) if wanted && self.held != Some(true) => return Err(error),
+                // Removing and renewing the address do not depend on the prefix, and must not be skipped.
+                Err(_) => {}
+            }
         }
         let (vip, interface) = (&self.assigned, link.name.clone());
         let changed = match validity_ms {
