@@ -63,7 +63,7 @@ pub struct Health {
 /// The answer to one of the four questions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Answer {
-    /// The highest severity of the conditions that concern it.
+    /// The highest severity of the conditions that concern it; at least `Unknown` if it could not be checked.
     pub status: Severity,
     /// One line for display.
     pub summary: String,
@@ -123,7 +123,10 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
             .unwrap_or(Severity::Ok)
     };
     let answer = |topic: Topic, summary: String| Answer {
-        status: worst(&|of| of == topic || of == Topic::All),
+        status: match worst(&|of| of == topic || of == Topic::All) {
+            Severity::Ok if !evidence.covers(topic) => Severity::Unknown,
+            status => status,
+        },
         summary: if evidence.is_current {
             summary
         } else {
@@ -180,6 +183,14 @@ impl<'a> Evidence<'a> {
             now,
             is_current,
             reports,
+        }
+    }
+
+    /// Whether the checks of this topic could run, so that the absence of conditions means that nothing is wrong.
+    fn covers(&self, topic: Topic) -> bool {
+        match topic {
+            Topic::Durability => self.leader().and_then(running).is_some(),
+            _ => self.is_current,
         }
     }
 

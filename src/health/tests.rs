@@ -3,9 +3,9 @@
 use super::assess;
 use crate::api::fixtures::{NOW, facts, make_synchronous, name, recorded};
 use crate::cluster::{
-    ArchiverStatus, ClusterRole, Facts, Lsn, Measurements, Moment, Origin, Pause, PostgresReport, Primacy,
-    Report, RepositoryStatus, RewindSource, Role, ServerMeasurements, Severity, StandbyCluster, SyncMode,
-    TestedBackup, Timeline, UpstreamReport, Usage, WalEnd,
+    ArchiverStatus, ClusterRole, Facts, Lsn, Measurements, Moment, Origin, Pause, PostgresReport,
+    PostgresState, Primacy, Report, RepositoryStatus, RewindSource, Role, ServerMeasurements, Severity,
+    StandbyCluster, SyncMode, TestedBackup, Timeline, UpstreamReport, Usage, WalEnd,
 };
 use std::fmt::Write;
 use std::sync::Arc;
@@ -193,6 +193,26 @@ const SITUATIONS: &[Situation] = {
         ("logins were not tested", Unknown, |f| measured(f, 2).replication_errors = None),
     ]
 };
+
+#[test]
+fn a_question_that_could_not_be_checked_is_not_answered_with_ok() {
+    let mut facts = facts(1);
+    make_synchronous(&mut facts, SyncMode::Quorum);
+    postgres(&mut facts, 0).state = PostgresState::Stopped;
+    assert_eq!(assess(&facts, NOW).durability.status, Severity::Unknown);
+
+    facts.last_seen = Moment(NOW.0 - 60_000);
+    facts.raft.silent_voters = vec!["node0".into(), "node2".into()];
+    let health = assess(&facts, NOW);
+    for answer in [
+        health.writes,
+        health.failover,
+        health.durability,
+        health.resources,
+    ] {
+        assert_ne!(answer.status, Severity::Ok);
+    }
+}
 
 #[test]
 fn situations() {
