@@ -131,7 +131,7 @@ async fn read_data(config: &Config, settings: &Settings) -> Result<SurvivorData,
     let delay = [&effective.recovery, &effective.parameters]
         .into_iter()
         .find_map(|values| values.get("recovery_min_apply_delay"));
-    if delay.is_some_and(|delay| delay != "0") {
+    if delay.is_some_and(|delay| config::seconds(delay) != Some(0)) {
         return Ok(SurvivorData::Delayed);
     }
     let wal = postgres.wal();
