@@ -353,7 +353,9 @@ impl Core {
         for line in self.told.lines.look(seen, calm) {
             self.actions.info(line);
         }
-        if let Some(line) = self.told.lines.delays(seen) {
+        if self.caught_up
+            && let Some(line) = self.told.lines.delays(seen)
+        {
             self.actions.warn(line);
         }
         self.save_configuration(seen);
