@@ -229,6 +229,13 @@ async fn a_former_primary_archives_wal_that_only_it_has_before_it_is_cloned() {
     a_former_primary_returns(true).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_primary_that_returns_late_is_rewound_and_catches_up_from_the_archive() {
+    let archive = Archive::new();
+    let (mut cluster, _) = begin(&archive, 3, Options::default()).await;
+    assert!(!crate::rejoin::return_late(&mut cluster).await, "it was cloned");
+}
+
 async fn a_former_primary_returns(diverges: bool) {
     let archive = Archive::new();
     let (mut cluster, old) = begin(&archive, 3, Options::synchronous("quorum").with("loop_wait: 2")).await;

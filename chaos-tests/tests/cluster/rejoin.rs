@@ -43,6 +43,38 @@ async fn ghosts(cluster: &TestCluster, node: usize) -> String {
         .unwrap()
 }
 
+/// A diverged primary returns after its successor has removed the WAL at the fork. Returns whether it was cloned.
+pub(crate) async fn return_late(cluster: &mut TestCluster) -> bool {
+    let (old, new) = diverge(cluster).await;
+    let change = r#"{"member_slots_ttl": 1}"#;
+    assert_eq!(
+        cluster.nodes[new].rest.order("PATCH", "/config", change).await.0,
+        200
+    );
+    let sql = async |statement| cluster.nodes[new].postgres.sql(statement).await.unwrap();
+    let fork = sql("SELECT pg_walfile_name(pg_current_wal_lsn())").await;
+    let is_removed = async || {
+        sql("SELECT txid_current(), pg_switch_wal()").await;
+        sql("CHECKPOINT").await;
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        !cluster.nodes[new].data_dir().join("pg_wal").join(&fork).exists()
+    };
+    cluster
+        .until("the segment with the fork is removed", RETURN_S, is_removed)
+        .await;
+    let logged = cluster.nodes[old].log().len();
+    cluster.nodes[old].start();
+    // It turns to the archive after 15 s.
+    cluster.await_streaming(old, 150).await;
+    assert_eq!(ghosts(cluster, old).await, "0");
+    cluster.nodes[old].log_since(logged).contains(COPIED)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_primary_that_returns_late_is_cloned() {
+    assert!(return_late(&mut TestCluster::three().await).await);
+}
+
 /// Has the server with which pg_rewind recovers a crashed one take as long as one with much to replay.
 async fn recover_slowly(cluster: &TestCluster, node: usize) {
     let is_it = |process: &processes::Process| process.args.iter().any(|arg| arg == "--single");

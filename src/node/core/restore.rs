@@ -45,7 +45,7 @@ impl ArchiveNeed {
         let streams_from_standby = seen.source().is_some() || seen.state.primacy.is_standby();
         let limit_ms = if is_removed || streams_from_standby {
             STALLED_MS.0
-        } else if (probe.is_some() || seen.has_repository()) && seen.primary_endpoint(false).is_some() {
+        } else if seen.primary_endpoint(false).is_some() {
             STALLED_MS.1
         } else {
             return;

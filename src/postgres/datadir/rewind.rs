@@ -22,9 +22,18 @@ const STOPPED_STANDBY: &str = "shut down in recovery";
 
 impl Postgres {
     /// Runs pg_rewind against a primary. Meanwhile the data is in `<data_dir>.rewinding`, so that no server can start after
-    /// an interruption; after a failure that changed nothing, the directory is renamed back.
+    /// an interruption; after a failure that changed nothing, the directory is renamed back. Data that could never
+    /// become consistent for lack of WAL is a failure too.
     pub async fn rewind(&self, from: &Endpoint) -> Result<(), PostgresError> {
-        Rewind { postgres: self, from }.run().await?;
+        let rewind = Rewind { postgres: self, from };
+        let has_archive = !rewind.restore_command(self.data_dir()).await.is_empty();
+        rewind.run().await?;
+        let missing = self.blocking(|postgres| postgres.wal().settle_rewind()).await?;
+        if let Some(missing) = missing.filter(|_| !has_archive) {
+            return Err(PostgresError::Misconfigured(format!(
+                "the rewound data needs the WAL at {missing}, which the primary has removed, and restore_command is not set"
+            )));
+        }
         if let Err(why) = self.write_record(from).await {
             tracing::info!(
                 "the rewound standby will accept connections only after the primary writes more WAL: {why}"

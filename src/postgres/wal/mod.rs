@@ -8,4 +8,5 @@ pub(super) mod end;
 pub(super) mod incomplete_segments;
 pub(super) mod oldest;
 pub(super) mod restore_gate;
+mod rewound;
 pub(super) mod timelines;
