@@ -233,7 +233,27 @@ async fn a_former_primary_archives_wal_that_only_it_has_before_it_is_cloned() {
 async fn a_former_primary_that_returns_late_is_rewound_and_catches_up_from_the_archive() {
     let archive = Archive::new();
     let (mut cluster, _) = begin(&archive, 3, Options::default()).await;
-    assert!(!crate::rejoin::return_late(&mut cluster).await, "it was cloned");
+    assert!(
+        !crate::rejoin::return_late(&mut cluster, |_, _| ()).await,
+        "it was cloned"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_primary_that_returns_late_is_cloned_if_the_archive_has_only_its_own_segment_at_the_fork() {
+    let archive = Archive::new();
+    let (mut cluster, _) = begin(&archive, 3, Options::default()).await;
+    let exchange = |old: &Node, fork: &str| {
+        let (wal, abandoned) = (archive.path("wal"), format!("00000001{}", &fork[8..]));
+        std::fs::copy(
+            old.data_dir().join("pg_wal").join(&abandoned),
+            wal.join(&abandoned),
+        )
+        .unwrap();
+        give_to_postgres(&wal.join(&abandoned));
+        std::fs::remove_file(wal.join(fork)).unwrap();
+    };
+    assert!(crate::rejoin::return_late(&mut cluster, exchange).await);
 }
 
 async fn a_former_primary_returns(diverges: bool) {

@@ -2,7 +2,7 @@
 
 use crate::interrupted_copies::catch_who;
 use crate::{Clients, FAILOVER_S, RETURN_S};
-use matriarch_chaos::{Options, TestCluster, Writer, plain, processes, writer};
+use matriarch_chaos::{Node, Options, TestCluster, Writer, plain, processes, writer};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::time::Duration;
@@ -44,7 +44,8 @@ async fn ghosts(cluster: &TestCluster, node: usize) -> String {
 }
 
 /// A diverged primary returns after its successor has removed the WAL at the fork. Returns whether it was cloned.
-pub(crate) async fn return_late(cluster: &mut TestCluster) -> bool {
+/// `meanwhile` gets the stopped node, and the name of the successor's segment with the fork.
+pub(crate) async fn return_late(cluster: &mut TestCluster, meanwhile: impl FnOnce(&Node, &str)) -> bool {
     let (old, new) = diverge(cluster).await;
     let change = r#"{"member_slots_ttl": 1}"#;
     assert_eq!(
@@ -62,6 +63,7 @@ pub(crate) async fn return_late(cluster: &mut TestCluster) -> bool {
     cluster
         .until("the segment with the fork is removed", RETURN_S, is_removed)
         .await;
+    meanwhile(&cluster.nodes[old], &fork);
     let logged = cluster.nodes[old].log().len();
     cluster.nodes[old].start();
     // It turns to the archive after 15 s.
@@ -72,7 +74,7 @@ pub(crate) async fn return_late(cluster: &mut TestCluster) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_primary_that_returns_late_is_cloned() {
-    assert!(return_late(&mut TestCluster::three().await).await);
+    assert!(return_late(&mut TestCluster::three().await, |_, _| ()).await);
 }
 
 /// Has the server with which pg_rewind recovers a crashed one take as long as one with much to replay.

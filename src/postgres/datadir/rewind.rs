@@ -25,15 +25,19 @@ impl Postgres {
     /// an interruption; after a failure that changed nothing, the directory is renamed back. Data that could never
     /// become consistent for lack of WAL is a failure too.
     pub async fn rewind(&self, from: &Endpoint) -> Result<(), PostgresError> {
-        let rewind = Rewind { postgres: self, from };
-        let has_archive = !rewind.restore_command(self.data_dir()).await.is_empty();
-        rewind.run().await?;
-        let missing = self.blocking(|postgres| postgres.wal().settle_rewind()).await?;
-        if let Some(missing) = missing.filter(|_| !has_archive) {
-            return Err(PostgresError::Misconfigured(format!(
-                "the rewound data needs the WAL at {missing}, which the primary has removed, and restore_command is not set"
-            )));
+        // Before pg_rewind replaces the configuration with the primary's.
+        let read = |postgres: &Self| postgres.conf().value_in(postgres.data_dir(), "restore_command");
+        let restore_command = self.blocking(read).await;
+        if let Err(why) = &restore_command {
+            tracing::warn!("could not read restore_command, rewinding without the archive: {why}");
         }
+        let rewind = Rewind {
+            postgres: self,
+            from,
+            restore_command: restore_command.as_deref().unwrap_or_default(),
+        };
+        rewind.run().await?;
+        self.complete_rewound_wal(restore_command).await?;
         if let Err(why) = self.write_record(from).await {
             tracing::info!(
                 "the rewound standby will accept connections only after the primary writes more WAL: {why}"
@@ -56,6 +60,8 @@ impl Postgres {
 struct Rewind<'a> {
     postgres: &'a Postgres,
     from: &'a Endpoint,
+    /// Empty if the archive cannot be used.
+    restore_command: &'a str,
 }
 
 impl Rewind<'_> {
@@ -68,7 +74,7 @@ impl Rewind<'_> {
         // A separate configuration refers to the data directory by this name, and so does pgBackRest when it fetches WAL.
         if files::cannot_be_renamed(dir)
             || setup.has_separate_config_dir()
-            || self.restore_command(dir).await.contains("pgbackrest")
+            || self.restore_command.contains("pgbackrest")
         {
             return self.rewind_in(dir).await.map(|_| ()).map_err(|(why, _)| why);
         }
@@ -134,16 +140,6 @@ impl Rewind<'_> {
         self.postgres.programs().run(program).await
     }
 
-    async fn restore_command(&self, dir: &Path) -> String {
-        let (conf, place) = (self.postgres.conf(), dir.to_owned());
-        let asked = files::run_blocking(move || conf.value_in(&place, "restore_command")).await;
-        if let Err(why) = &asked {
-            // pg_rewind fails by itself if it lacks WAL.
-            tracing::warn!("could not read restore_command, rewinding without the archive: {why}");
-        }
-        asked.unwrap_or_default()
-    }
-
     async fn pg_rewind(&self, dir: &Path) -> Result<(), (PostgresError, bool)> {
         let program = Program::new("pg_rewind", DEADLINE)
             .arg("-D")
@@ -162,7 +158,7 @@ impl Rewind<'_> {
             program
         };
         // WAL that the server has removed is fetched from the archive, if a `restore_command` is set.
-        let restores = program_knows_conf && !self.restore_command(dir).await.is_empty();
+        let restores = program_knows_conf && !self.restore_command.is_empty();
         let program = program.args(restores.then(|| "--restore-target-wal".to_owned()));
         let mut changed = false;
         let watch = |line: &str| changed |= line.contains(POINT_OF_NO_RETURN);

@@ -302,36 +302,20 @@ impl Store for Archiver {
         if self.restore_command.is_empty() {
             return Ok(Lookup::NotFound);
         }
-        let (name, dir) = (
-            file.name(self.server.segment),
-            self.postgres.data_dir().to_owned(),
-        );
-        let scratch = dir.join(SCRATCH);
+        let size = self.server.segment;
+        let (name, scratch) = (file.name(size), self.postgres.data_dir().join(SCRATCH));
         let empty = |postgres: &Postgres| {
             let scratch = postgres.data_dir().join(SCRATCH);
             files::remove_tree(&scratch)?;
             files::make_dir_as_owner(&scratch, 0o700)
         };
         self.postgres.blocking(empty).await?;
-        // `%r` names the oldest possible segment, so that the command cleans up nothing.
-        let (path, oldest) = (format!("{SCRATCH}/RECOVERYXLOG"), "0".repeat(24));
-        let placeholders = [("%p", path.as_str()), ("%f", &name), ("%r", &oldest)];
-        let line = expand(&self.restore_command, &placeholders);
-        let script = r#"cd "$1" && eval "$2" >/dev/null 2>&1"#;
-        let args = ["-c", script, "restore", &dir.to_string_lossy(), &line].map(str::to_owned);
-        let timeout = match file {
-            WalFile::History(_) => FETCH_TIMEOUT.0,
-            _ => FETCH_TIMEOUT.1,
-        };
-        let env = NO_PREFETCH.map(|(name, value)| (name, value.into()));
-        let call = self.postgres.run_command("sh", &args, &env, 2 * timeout);
-        let outcome = tokio::time::timeout(timeout, call).await;
-        self.hangs = outcome.is_err();
-        let failure = match outcome {
-            Ok(Ok(())) => None,
-            Ok(Err(_)) => Some(Lookup::NotFound),
-            Err(_) => Some(Lookup::TimedOut),
-        };
+        let path = format!("{SCRATCH}/RECOVERYXLOG");
+        let call = self
+            .postgres
+            .run_restore_command(&self.restore_command, file, size, &path);
+        let failure = call.await.err();
+        self.hangs = matches!(failure, Some(Lookup::TimedOut));
         let conclude = move |postgres: &Postgres| {
             let fetched = scratch.join("RECOVERYXLOG");
             let found = failure.map_or_else(|| compare(&fetched, &postgres.wal().dir().join(name)), Ok);
@@ -387,6 +371,32 @@ impl Store for Archiver {
 }
 
 impl Postgres {
+    /// Has the operator's `command` write a file to `path`, which is relative to the data directory. The error is
+    /// [`Lookup::NotFound`] or [`Lookup::TimedOut`].
+    pub(super) async fn run_restore_command(
+        &self,
+        command: &str,
+        file: &WalFile,
+        segment: u64,
+        path: &str,
+    ) -> Result<(), Lookup> {
+        // `%r` names the oldest possible segment, so that the command cleans up nothing.
+        let (name, oldest) = (file.name(segment), "0".repeat(24));
+        let line = expand(command, &[("%p", path), ("%f", &name), ("%r", &oldest)]);
+        let script = r#"cd "$1" && eval "$2" >/dev/null 2>&1"#;
+        let args = ["-c", script, "restore", &self.data_dir().to_string_lossy(), &line].map(str::to_owned);
+        let timeout = match file {
+            WalFile::History(_) => FETCH_TIMEOUT.0,
+            _ => FETCH_TIMEOUT.1,
+        };
+        let env = NO_PREFETCH.map(|(name, value)| (name, value.into()));
+        match tokio::time::timeout(timeout, self.run_command("sh", &args, &env, 2 * timeout)).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) => Err(Lookup::NotFound),
+            Err(_) => Err(Lookup::TimedOut),
+        }
+    }
+
     fn status_dir(&self) -> PathBuf {
         self.wal().dir().join("archive_status")
     }
@@ -403,7 +413,7 @@ impl Postgres {
         Ok(())
     }
 
-    fn set_status(&self, name: &str, old: &str, new: &str) -> Result<(), PostgresError> {
+    pub(super) fn set_status(&self, name: &str, old: &str, new: &str) -> Result<(), PostgresError> {
         let [old, new] = [old, new].map(|suffix| self.status_dir().join(format!("{name}{suffix}")));
         if files::exists(&old) {
             files::rename(&old, &new)?;
@@ -485,7 +495,7 @@ impl Postgres {
 }
 
 /// Whether these bytes are the file, and not a recycled segment that waits under its name.
-fn is_whole(file: &WalFile, bytes: &[u8], segment: u64) -> bool {
+pub(super) fn is_whole(file: &WalFile, bytes: &[u8], segment: u64) -> bool {
     match file {
         // `xlp_pageaddr` of the first page.
         WalFile::Segment(_, at) => {

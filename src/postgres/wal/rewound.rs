@@ -1,38 +1,116 @@
 //! The WAL of a rewound data directory. pg_rewind succeeds even if its source has removed WAL that the recovery needs.
 
-use super::end::segment_name;
-use crate::cluster::Lsn;
-use crate::postgres::{PostgresError, Wal, files};
+use super::archiver::is_whole;
+use super::restore_gate::ungated;
+use crate::cluster::{Lsn, Timeline, WalFile};
+use crate::postgres::{Postgres, PostgresError, files};
 
-impl Wal {
-    /// Removes abandoned WAL that recovery would replay, and returns a position that it needs but pg_wal lacks. Blocking.
+/// Where a segment is fetched to, relative to the data directory. PostgreSQL uses the same name, and removes a leftover.
+const FETCHED: &str = "pg_wal/RECOVERYXLOG";
+
+impl Postgres {
+    /// Fetches the segments that [`missing`] names from the archive. `restore_command` is empty if it is not set.
     ///
-    /// pg_rewind keeps the old timeline's segment with the fork. If the new timeline's segment is missing, PostgreSQL reads that one
-    /// instead, continues beyond the fork, and then cannot follow the new timeline.
-    pub(in crate::postgres) fn settle_rewind(&self) -> Result<Option<Lsn>, PostgresError> {
-        let label = files::read(&self.postgres.data_dir().join("backup_label"))?;
-        // There is no label if no rewind was required.
-        let Some(start) = label.as_deref().and_then(start_of) else {
-            return Ok(None);
-        };
-        let control = self.postgres.data().control()?;
-        let segments = self.segments(control.segment)?;
-        let newest_at = |at: Lsn| {
-            let containing = segments
-                .iter()
-                .filter(|(_, first)| (*first..first + control.segment).contains(&at.0));
-            containing.map(|(timeline, _)| *timeline).max()
-        };
-        let mut missing = newest_at(start).is_none().then_some(start);
-        for (parent, switch) in self.ancestors(control.recovery_timeline)? {
-            if switch > start && newest_at(switch) <= Some(parent) {
-                files::remove_file(&self.dir().join(segment_name(parent, switch.0, control.segment)))?;
-                missing.get_or_insert(switch);
-            }
+    /// # Errors
+    /// A segment cannot be fetched. The data directory must then not be started.
+    pub(in crate::postgres) async fn complete_rewound_wal(
+        &self,
+        restore_command: Result<String, PostgresError>,
+    ) -> Result<(), PostgresError> {
+        let (missing, size) = self.blocking(Self::missing_after_rewind).await?;
+        for file in missing {
+            let name = file.name(size);
+            let why = match restore_command.as_deref().map(ungated) {
+                Err(why) => format!("restore_command could not be read: {why}"),
+                Ok("") => {
+                    "restore_command is not set (a longer member_slots_ttl retains more WAL)".to_owned()
+                }
+                Ok(command) if self.fetch_into_wal(command, file, size).await? => {
+                    tracing::info!("restored {name} from the WAL archive for the rewound data");
+                    continue;
+                }
+                Ok(_) => {
+                    "restore_command did not deliver it (check the archive and this node's access to it)"
+                        .to_owned()
+                }
+            };
+            return Err(PostgresError::Misconfigured(format!(
+                "the rewound data needs the WAL segment {name}, which the primary has removed, and {why}"
+            )));
         }
-        files::sync_dir(&self.dir())?;
-        Ok(missing)
+        Ok(())
     }
+
+    /// The segments to fetch, and their size in bytes; blocking.
+    fn missing_after_rewind(&self) -> Result<(Vec<WalFile>, u64), PostgresError> {
+        let (control, path) = (self.data().control()?, self.data_dir().join("backup_label"));
+        let (timeline, size) = (control.recovery_timeline, control.segment);
+        // There is no label if no rewind was required.
+        let Some(label) = files::read(&path)? else {
+            return Ok((Vec::new(), size));
+        };
+        let invalid = || PostgresError::file("parse the file", &path)(std::io::ErrorKind::InvalidData.into());
+        let start = start_of(&label).ok_or_else(invalid)?;
+        let (ancestors, present) = (self.wal().ancestors(timeline)?, self.wal().segments(size)?);
+        Ok((missing(start, &ancestors, timeline, &present, size), size))
+    }
+
+    /// Returns whether the archive has delivered the whole segment.
+    async fn fetch_into_wal(&self, command: &str, file: WalFile, size: u64) -> Result<bool, PostgresError> {
+        self.blocking(|postgres| files::remove_file(&postgres.data_dir().join(FETCHED)))
+            .await?;
+        if self
+            .run_restore_command(command, &file, size, FETCHED)
+            .await
+            .is_err()
+        {
+            return Ok(false);
+        }
+        let install = move |postgres: &Self| {
+            let (fetched, name) = (postgres.data_dir().join(FETCHED), file.name(size));
+            let bytes = {
+                let _as_owner = files::as_owner();
+                std::fs::read(&fetched).map_err(PostgresError::file("read the restored file", &fetched))?
+            };
+            files::remove_file(&fetched)?;
+            if !is_whole(&file, &bytes, size) {
+                return Ok(false);
+            }
+            // Written anew, because `restore_command` does not flush it.
+            files::create(&postgres.wal().dir().join(&name), bytes, postgres.owner())?;
+            files::sync_dir(&postgres.wal().dir())?;
+            postgres.set_status(&name, ".ready", ".done")?;
+            Ok(true)
+        };
+        self.blocking(install).await
+    }
+}
+
+/// The segments that must be added to those `present` before a recovery from `start` to `timeline`: its first, and the one at each fork.
+///
+/// If the new timeline's segment with a fork is missing, PostgreSQL reads the old timeline's instead, from pg_wal or the archive. It
+/// continues beyond the fork, and then cannot follow the new timeline. For any other segment it waits.
+fn missing(
+    start: Lsn,
+    ancestors: &[(Timeline, Lsn)],
+    timeline: Timeline,
+    present: &[(Timeline, u64)],
+    size: u64,
+) -> Vec<WalFile> {
+    let forks = ancestors.iter().map(|(_, end)| *end).filter(|end| *end > start);
+    let mut firsts: Vec<u64> = [start]
+        .into_iter()
+        .chain(forks)
+        .map(|at| at.0 - at.0 % size)
+        .collect();
+    firsts.dedup();
+    let lacking = |first: u64| {
+        let at_its_end = ancestors.iter().find(|(_, end)| end.0 >= first + size);
+        let wanted = at_its_end.map_or(timeline, |(ancestor, _)| *ancestor);
+        let is_present = present.iter().any(|(of, at)| *at == first && *of >= wanted);
+        (!is_present).then_some(WalFile::Segment(wanted, Lsn(first)))
+    };
+    firsts.into_iter().filter_map(lacking).collect()
 }
 
 /// Where the recovery of a directory with this `backup_label` begins.
@@ -43,4 +121,41 @@ fn start_of(label: &str) -> Option<Lsn> {
         .next()?
         .parse()
         .ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// For a recovery from position 110 to timeline 9, with segments of 100 bytes.
+    #[track_caller]
+    fn check(ancestors: &[(u32, u64)], present: &[(u32, u64)], expected: &[(u32, u64)]) {
+        let ancestors: Vec<_> = ancestors
+            .iter()
+            .map(|(of, end)| (Timeline(*of), Lsn(*end)))
+            .collect();
+        let present: Vec<_> = present.iter().map(|(of, at)| (Timeline(*of), *at)).collect();
+        let expected = expected
+            .iter()
+            .map(|(of, at)| WalFile::Segment(Timeline(*of), Lsn(*at)));
+        assert_eq!(
+            missing(Lsn(110), &ancestors, Timeline(9), &present, 100),
+            expected.collect::<Vec<_>>()
+        );
+    }
+
+    #[test]
+    fn recovery_needs_its_first_segment_and_the_new_timelines_segment_at_each_fork() {
+        check(&[(1, 150)], &[(9, 100)], &[]);
+        check(&[(1, 150)], &[(1, 100)], &[(9, 100)]);
+        check(&[(1, 350)], &[(9, 300)], &[(1, 100)]);
+        // A fork at a segment boundary, two forks in one segment, and a fork before the start.
+        check(&[(1, 200)], &[(1, 100), (1, 200)], &[(9, 200)]);
+        check(&[(1, 250), (2, 260)], &[(1, 100), (2, 200)], &[(9, 200)]);
+        check(
+            &[(1, 50), (2, 250), (4, 450)],
+            &[],
+            &[(2, 100), (4, 200), (9, 400)],
+        );
+    }
 }
