@@ -69,7 +69,10 @@ pub(crate) async fn return_late(cluster: &mut TestCluster, meanwhile: impl FnOnc
     // It turns to the archive after 15 s.
     cluster.await_streaming(old, 150).await;
     assert_eq!(ghosts(cluster, old).await, "0");
-    cluster.nodes[old].log_since(logged).contains(COPIED)
+    let log = cluster.nodes[old].log_since(logged);
+    assert_eq!(log.matches("discarding WAL").count(), 1, "{log}");
+    crate::wal_loss::assert_kept(&cluster.nodes[old], 1);
+    log.contains(COPIED)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

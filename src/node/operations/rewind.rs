@@ -51,5 +51,11 @@ pub(super) async fn keep_discarded_wal(ops: &PostgresOps, history: &ClusterHisto
         kept.end.timeline,
         kept.dir.display()
     );
+    if kept.missing > 0 {
+        tracing::warn!(
+            "another {} of the discarded WAL is no longer in pg_wal, so it is neither counted nor kept",
+            size(kept.missing)
+        );
+    }
     kept.missing
 }

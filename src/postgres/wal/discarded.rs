@@ -91,6 +91,11 @@ impl DiscardedWal {
         let DataDir::Present(control) = self.postgres.inspect().await? else {
             return Ok(None);
         };
+        // Its own WAL was kept before the rewind. What it has now is the primary's.
+        let label = files::read(&self.postgres.data_dir().join("backup_label"))?;
+        if label.is_some_and(|label| label.contains("BACKUP METHOD: pg_rewind")) {
+            return Ok(None);
+        }
         let Some(end) = wal.end(None).await? else {
             return Ok(None);
         };
@@ -117,7 +122,8 @@ impl DiscardedWal {
             return Ok(None);
         }
         let (this, discarded) = (self.clone(), names.len());
-        let (dir, kept) = files::run_blocking(move || this.copy(end, &names, size)).await?;
+        let (dir, kept) =
+            files::run_blocking(move || this.copy(end, &names, size, departure.is_some())).await?;
         Ok(Some(KeptWal {
             dir,
             departure,
@@ -146,7 +152,13 @@ impl DiscardedWal {
 
     /// Copies as many of these segments as may be kept, oldest first, and the history files. Returns the directory and the number
     /// of segments.
-    fn copy(&self, end: WalEnd, names: &[String], size: u64) -> Result<(PathBuf, usize), PostgresError> {
+    fn copy(
+        &self,
+        end: WalEnd,
+        names: &[String],
+        size: u64,
+        has_diverged: bool,
+    ) -> Result<(PathBuf, usize), PostgresError> {
         let [beside, fallback] = self.stores();
         let is_fixed = files::cannot_be_renamed(&self.postgres.setup().real_data_dir());
         let store = if is_fixed { fallback } else { beside };
@@ -157,7 +169,9 @@ impl DiscardedWal {
             .dir
             .join(format!("{:08X}-{:016X}", end.timeline.0, end.lsn.0));
         let failed = |why| PostgresError::file("keep the discarded WAL", &dir)(why);
-        let kept = store.prepare(&dir, names.len(), size).map_err(failed)?;
+        let kept = store
+            .prepare(&dir, names.len(), size, has_diverged)
+            .map_err(failed)?;
         let source = self.postgres.wal().dir();
         let mut histories = files::names(&source)?.unwrap_or_default();
         histories.retain(|name| name.ends_with(".history"));
@@ -219,7 +233,8 @@ impl Store {
     }
 
     /// Creates `dir`, and makes room for `wanted` segments of `size` bytes by removing the oldest copies. Returns how many fit.
-    fn prepare(&self, dir: &Path, wanted: usize, size: u64) -> io::Result<usize> {
+    /// WAL that is not known to have diverged only uses the remaining room, because the cluster probably has it too.
+    fn prepare(&self, dir: &Path, wanted: usize, size: u64, has_diverged: bool) -> io::Result<usize> {
         let _as_owner = self.is_owners.then(files::as_owner);
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         let stat = nix::sys::statvfs::statvfs(dir)?;
@@ -227,10 +242,15 @@ impl Store {
         let free = stat.blocks_available().saturating_mul(stat.fragment_size());
         let without = free.saturating_add(copies.iter().map(Saved::bytes).sum());
         let limit = MAX_BYTES.min(without / FREE_SPACE_DIVISOR);
-        let fit = (limit / size.max(1)).min(wanted as u64);
         // An earlier attempt on the same WAL is overwritten.
         copies.retain(|copy| copy.dir != dir);
         let mut used: u64 = copies.iter().map(Saved::bytes).sum();
+        let room = if has_diverged {
+            limit
+        } else {
+            limit.saturating_sub(used)
+        };
+        let fit = (room / size.max(1)).min(wanted as u64);
         for copy in copies.iter().filter(|_| fit > 0) {
             if used + fit * size > limit {
                 used = used.saturating_sub(copy.bytes());
@@ -295,11 +315,12 @@ mod tests {
             is_owners: false,
         };
         let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
-        assert_eq!(store.prepare(&old, 1, 1_024).unwrap(), 1);
+        assert_eq!(store.prepare(&old, 1, 1_024, true).unwrap(), 1);
         File::create(old.join("segment")).unwrap().set_len(2_048).unwrap();
-        assert_eq!(store.prepare(&new, 1, 1_024).unwrap(), 1);
+        assert_eq!(store.prepare(&new, 1, 1_024, true).unwrap(), 1);
+        assert!(store.prepare(&new, usize::MAX, 1_024, false).unwrap() > 0);
         assert!(old.exists());
-        let fit = store.prepare(&new, usize::MAX, 1_024).unwrap();
+        let fit = store.prepare(&new, usize::MAX, 1_024, true).unwrap();
         assert!(fit as u64 * 1_024 <= MAX_BYTES && !old.exists());
     }
 }

@@ -3,6 +3,7 @@
 use super::archiver::is_whole;
 use super::restore_gate::ungated;
 use crate::cluster::{Lsn, Timeline, WalFile};
+use crate::decide::archive::Lookup;
 use crate::postgres::{Postgres, PostgresError, files};
 
 /// Where a segment is fetched to, relative to the data directory. PostgreSQL uses the same name, and removes a leftover.
@@ -25,13 +26,15 @@ impl Postgres {
                 Ok("") => {
                     "restore_command is not set (a longer member_slots_ttl retains more WAL)".to_owned()
                 }
-                Ok(command) if self.fetch_into_wal(command, file, size).await? => {
-                    tracing::info!("restored {name} from the WAL archive for the rewound data");
-                    continue;
-                }
-                Ok(_) => {
-                    "restore_command did not deliver it (check the archive and this node's access to it)"
-                        .to_owned()
+                Ok(command) => {
+                    tracing::info!("restoring {name} from the WAL archive for the rewound data");
+                    let failure = match self.fetch_into_wal(command, file, size).await? {
+                        Lookup::Found => continue,
+                        Lookup::TimedOut => "timed out",
+                        Lookup::NotFound => "failed",
+                        Lookup::Truncated | Lookup::Different => "delivered an invalid file",
+                    };
+                    format!("restore_command {failure} (check the archive and this node's access to it)")
                 }
             };
             return Err(PostgresError::Misconfigured(format!(
@@ -55,16 +58,12 @@ impl Postgres {
         Ok((missing(start, &ancestors, timeline, &present, size), size))
     }
 
-    /// Returns whether the archive has delivered the whole segment.
-    async fn fetch_into_wal(&self, command: &str, file: WalFile, size: u64) -> Result<bool, PostgresError> {
+    /// [`Lookup::Found`] means that the whole segment is in pg_wal.
+    async fn fetch_into_wal(&self, command: &str, file: WalFile, size: u64) -> Result<Lookup, PostgresError> {
         self.blocking(|postgres| files::remove_file(&postgres.data_dir().join(FETCHED)))
             .await?;
-        if self
-            .run_restore_command(command, &file, size, FETCHED)
-            .await
-            .is_err()
-        {
-            return Ok(false);
+        if let Err(failure) = self.run_restore_command(command, &file, size, FETCHED).await {
+            return Ok(failure);
         }
         let install = move |postgres: &Self| {
             let (fetched, name) = (postgres.data_dir().join(FETCHED), file.name(size));
@@ -74,13 +73,13 @@ impl Postgres {
             };
             files::remove_file(&fetched)?;
             if !is_whole(&file, &bytes, size) {
-                return Ok(false);
+                return Ok(Lookup::Different);
             }
             // Written anew, because `restore_command` does not flush it.
             files::create(&postgres.wal().dir().join(&name), bytes, postgres.owner())?;
             files::sync_dir(&postgres.wal().dir())?;
             postgres.set_status(&name, ".ready", ".done")?;
-            Ok(true)
+            Ok(Lookup::Found)
         };
         self.blocking(install).await
     }
