@@ -53,7 +53,9 @@ pub(crate) async fn return_late(cluster: &mut TestCluster, meanwhile: impl FnOnc
         200
     );
     let sql = async |statement| cluster.nodes[new].postgres.sql(statement).await.unwrap();
-    let fork = sql("SELECT pg_walfile_name(pg_current_wal_lsn())").await;
+    let fork =
+        r"SELECT pg_walfile_name(split_part(pg_read_file('pg_wal/00000002.history'), E'\t', 2)::pg_lsn)";
+    let fork = sql(fork).await;
     let is_removed = async || {
         sql("SELECT txid_current(), pg_switch_wal()").await;
         sql("CHECKPOINT").await;
