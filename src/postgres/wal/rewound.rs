@@ -75,7 +75,7 @@ impl Postgres {
             if !is_whole(&file, &bytes, size) {
                 return Ok(Lookup::Different);
             }
-            // Written anew, because `restore_command` does not flush it.
+            // Copied with fsync, because `restore_command` does not flush the file.
             files::create(&postgres.wal().dir().join(&name), bytes, postgres.owner())?;
             files::sync_dir(&postgres.wal().dir())?;
             postgres.set_status(&name, ".ready", ".done")?;
