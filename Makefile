@@ -159,7 +159,7 @@ bench-sites: prepare
 bench-idle: harness
 	$(HARNESS)/bench --idle
 
-# Compare the overhead of the built-in proxy, HAProxy and pgBouncer (8 minutes; 3 minutes with QUICK=1).
+# Compare the overhead of the built-in proxy, HAProxy and pgBouncer (25 minutes; less with QUICK=1).
 # DUEL=30 compares only the built-in proxy and HAProxy, in 30 paired runs (10 minutes).
 # ONLY=pooling compares only transaction pooling; with DUEL=15, only with PgBouncer's default mode, in 15 paired runs.
 # VISITS=1000000 runs more short-lived sessions. TLS=1 encrypts client and server connections.
