@@ -1,6 +1,7 @@
 //! One guard with its data directory and its PostgreSQL, and waiting for what they do.
 
 use matriarch::guard::{Guard, GuardOptions, GuardState, Signal, StartSpec};
+use matriarch_chaos::node::matriarch_binary;
 use matriarch_raft::{Awaited, Latest};
 use nix::unistd::{Pid, User, geteuid};
 use std::os::unix::process::CommandExt;
@@ -16,18 +17,6 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 /// One of PostgreSQL's programs.
 pub(crate) fn program(name: &str) -> PathBuf {
     matriarch_chaos::plain::bin_dir().join(name)
-}
-
-/// The built program, beside this test's own directory.
-pub(crate) fn matriarch() -> PathBuf {
-    let exe = std::env::current_exe().unwrap();
-    let program = exe.parent().unwrap().parent().unwrap().join("matriarch");
-    assert!(
-        program.exists(),
-        "{} is missing: run `cargo build` first",
-        program.display()
-    );
-    program
 }
 
 /// PostgreSQL refuses to run as root; whoever else runs the tests runs it as himself.
@@ -94,7 +83,7 @@ impl Fixture {
     }
 
     pub(crate) async fn attach(&self) -> Guard {
-        self.attach_as(matriarch()).await
+        self.attach_as(matriarch_binary()).await
     }
 
     /// With a guard started by this program.

@@ -16,6 +16,7 @@ use matriarch::clock;
 use matriarch::cluster::{Epoch, Moment};
 use matriarch::decide::lease::ENDLESS_MS;
 use matriarch::guard::{Exit, GuardError, Signal, StartSpec};
+use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::processes;
 use matriarch_raft::Latest;
 use nix::unistd::geteuid;
@@ -105,7 +106,7 @@ async fn oom_protection_covers_the_postmaster_but_not_the_backends() {
     }
     let fixture = Fixture::new();
     let wrapper = fixture.raft.path().join("protected");
-    let program = fixture::matriarch();
+    let program = matriarch_binary();
     let script = format!(
         "#!/bin/sh\necho -500 > /proc/self/oom_score_adj\nexec '{}' \"$@\"\n",
         program.display()
