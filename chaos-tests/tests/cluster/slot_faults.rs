@@ -38,7 +38,7 @@ async fn await_slots(cluster: &TestCluster, node: usize, names: &str) {
         .await;
 }
 
-/// Consumes the slot `cdc`. PostgreSQL 17 and later copy no slot that stands still.
+/// Consumes the slot `cdc`. PostgreSQL 17 and later do not copy a slot that is behind the latest transaction and does not advance.
 const ADVANCE: &str = "CHECKPOINT; SELECT pg_replication_slot_advance('cdc', pg_current_wal_lsn())";
 
 /// Consumes the slot `cdc` until both standbys have a usable copy.
@@ -89,6 +89,26 @@ async fn a_broken_slot_does_not_block_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_slot_of_an_idle_cluster_is_copied_before_its_consumer_starts() {
+    let (cluster, primary) = grown(2).await;
+    set_slots(&cluster, primary, &format!(r#""cdc": {LOGICAL}"#)).await;
+    await_slots(&cluster, 1 - primary, "cdc").await;
+
+    // A row that is written as soon as a slot exists is not skipped.
+    let sql = async |text: &str| cluster.nodes[primary].postgres.sql(text).await.unwrap();
+    sql("CREATE TABLE changes (id int)").await;
+    let insert = "DO $$ BEGIN \
+        WHILE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = 'early' AND confirmed_flush_lsn IS NOT NULL) \
+        LOOP PERFORM pg_sleep(0.001); END LOOP; INSERT INTO changes VALUES (1); END $$";
+    let slots = format!(r#""early": {LOGICAL}, "later": {LOGICAL}"#);
+    tokio::join!(sql(insert), set_slots(&cluster, primary, &slots));
+    await_slots(&cluster, primary, "cdc early later").await;
+    let read =
+        "SELECT count(*) FROM pg_logical_slot_peek_changes('early', NULL, NULL) WHERE data LIKE '%INSERT%'";
+    assert_eq!(sql(read).await, "1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_invalidated_logical_slot_is_recreated_only_with_consent() {
     let (cluster, old) = grown(2).await;
     let new = 1 - old;
@@ -118,7 +138,10 @@ async fn an_invalidated_logical_slot_is_recreated_only_with_consent() {
         sql(old, "CHECKPOINT").await.unwrap();
     }
     // The standby's copy would retain WAL for ever.
-    await_slots(&cluster, new, "").await;
+    let is_released = async || matches!(sql(new, status).await.as_deref(), Ok("" | "lost"));
+    cluster
+        .until("the copy is dropped or invalidated", RETURN_S, is_released)
+        .await;
     await_warning(&cluster, old, "cdc is invalidated", true).await;
 
     cluster.switch_over(old, new).await;
@@ -138,10 +161,10 @@ async fn an_invalidated_logical_slot_is_recreated_only_with_consent() {
         read.is_err(),
         "the consumer skipped rows without an error: {read:?}"
     );
-    await_warning(&cluster, new, "cdc is lost", true).await;
+    await_warning(&cluster, new, "is not recreated", true).await;
 
     set_slots(&cluster, new, r#""cdc": null"#).await;
-    await_warning(&cluster, new, "cdc is lost", false).await;
+    await_warning(&cluster, new, "is not recreated", false).await;
     set_slots(&cluster, new, &format!(r#""cdc": {LOGICAL}"#)).await;
     await_slots(&cluster, new, "cdc later").await;
 }

@@ -13,12 +13,13 @@ use crate::cluster::{Endpoint, Lsn};
 use crate::postgres::server::processes::children;
 use crate::postgres::sql::connections::query;
 use crate::postgres::sql::routes::connect_to_member;
-use crate::postgres::sql::session::{STATEMENT_TIMEOUT, with_timeout};
+use crate::postgres::sql::session::{STATEMENT_TIMEOUT, refused, with_timeout};
 use crate::postgres::{Postgres, PostgresError, Slots, files};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 use tokio_postgres::Row;
 
 /// The mark of a complete slot.
@@ -26,6 +27,9 @@ const COMPLETE: &str = "matriarch.complete";
 
 /// Prefix of the replication origin that records that a logical slot has existed.
 const ORIGIN: &str = "matriarch_slot_";
+
+/// The interval of checking whether the WAL writer has flushed a record.
+const FLUSH_POLL: Duration = Duration::from_millis(20);
 
 /// The purposes of statements, for error messages.
 const SHOW: &str = "list the replication slots";
@@ -95,6 +99,7 @@ impl Slots {
             .rows(KEEP_RECORD, RECORDED, &[&origin])
             .await?
             .is_empty();
+        let mut oldest_xid = None;
         let state = match self.places(&[name.to_owned()]).await?.get(name) {
             Some(slot) if slot.is_invalid => LogicalSlotState::Invalidated,
             Some(slot) if slot.confirmed.is_none() => return Ok(LogicalSlotState::Unfinished),
@@ -102,14 +107,42 @@ impl Slots {
             Some(_) => LogicalSlotState::Usable,
             None if has_existed => LogicalSlotState::Lost,
             None => {
-                self.create_logical(name, database, plugin, synchronized).await?;
+                oldest_xid = self.create_logical(name, database, plugin, synchronized).await?;
                 LogicalSlotState::Usable
             }
         };
         if !has_existed {
             self.connections.rows(KEEP_RECORD, RECORD, &[&origin]).await?;
         }
+        if let Some(xid) = oldest_xid.filter(|_| synchronized)
+            && let Err(why) = self.skip_record(name, database, xid).await
+        {
+            tracing::debug!("{why}");
+        }
         Ok(state)
+    }
+
+    /// Advances a new slot past the transaction that recorded it, if no other transaction has an ID of `oldest_xid` or later. PostgreSQL
+    /// does not begin to synchronize a slot that is behind the latest transaction, so an idle cluster would have no copy without this.
+    async fn skip_record(&self, name: &str, database: &str, oldest_xid: i64) -> Result<(), PostgresError> {
+        const WHAT: &str = "advance a new logical replication slot";
+        const LOG: &str = "SELECT pg_catalog.pg_log_standby_snapshot()::text";
+        const FLUSHED: &str = "SELECT pg_catalog.pg_current_wal_flush_lsn() >= $1::text::pg_lsn";
+        // `age` counts the IDs that were assigned, including those of running transactions.
+        const ADVANCE: &str = "SELECT pg_catalog.pg_replication_slot_advance($1::text::name, $2::text::pg_lsn) \
+             WHERE pg_catalog.age($3::int8::text::xid8::xid) = 1";
+        let work = async {
+            let live = self.connections.connect_to(database).await?;
+            let end: String = live.value(WHAT, LOG, &[]).await?;
+            while !live.value::<bool>(WHAT, FLUSHED, &[&end]).await? {
+                tokio::time::sleep(FLUSH_POLL).await;
+            }
+            live.query(ADVANCE, &[&name, &end, &oldest_xid])
+                .await
+                .map(drop)
+                .map_err(refused(WHAT))
+        };
+        with_timeout(&format!("the statement to {WHAT}"), STATEMENT_TIMEOUT, work).await
     }
 
     /// Forgets that logical slots other than these have existed, so that they are created when they are configured again. With `only`,
@@ -133,22 +166,24 @@ impl Slots {
         Ok(())
     }
 
+    /// Returns an ID below which all transactions had ended before the creation; `None` if the slot existed.
     async fn create_logical(
         &self,
         name: &str,
         database: &str,
         plugin: &str,
         synchronized: bool,
-    ) -> Result<(), PostgresError> {
+    ) -> Result<Option<i64>, PostgresError> {
         let more = if synchronized { ", failover => true" } else { "" };
         let create = format!(
-            "SELECT pg_catalog.pg_create_logical_replication_slot($1::text::name, $2::text::name{more}) \
+            "SELECT pg_catalog.txid_snapshot_xmin(pg_catalog.txid_current_snapshot()), \
+             pg_catalog.pg_create_logical_replication_slot($1::text::name, $2::text::name{more}) \
              WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = $1::text::name)"
         );
         let (what, timeout) = ("create a logical replication slot", 6 * STATEMENT_TIMEOUT);
         let connecting = self.connections.connect_to(database);
-        query(connecting, timeout, what, &create, &[&name, &plugin]).await?;
-        Ok(())
+        let rows = query(connecting, timeout, what, &create, &[&name, &plugin]).await?;
+        Ok(rows.first().map(|row| row.get(0)))
     }
 
     /// The logical slots that have lost WAL or catalog rows that they need.
