@@ -38,7 +38,7 @@ pub fn notes(config: &Config) -> Vec<String> {
     let best = Settings::default().ttl_ms;
     if config.bootstrap.allow && ttl_ms > best {
         notes.push(format!(
-            "ttl is {}: if the primary's node fails, failover takes up to {}. \
+            "ttl is {}: if the primary's node fails, failover takes about {}. \
              Hint: `ttl: {}` under bootstrap.dcs reduces this to {}",
             units::show_ms(ttl_ms),
             units::show_ms(ttl_ms + PROMOTION_MS),

@@ -59,7 +59,7 @@ enum Action {
         #[arg(long)]
         verify: bool,
     },
-    /// Cut over to the new version; clients are paused for one to three seconds
+    /// Cut over to the new version; clients are paused for a few seconds
     #[command(alias = "switch")]
     Cutover {
         /// Compare all rows first
