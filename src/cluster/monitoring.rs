@@ -29,11 +29,13 @@ pub struct Monitoring {
 }
 
 impl Monitoring {
-    /// Whether a process of the node is known not to run the installed binary.
-    pub fn is_outdated(&self) -> bool {
-        self.measurements
-            .as_ref()
-            .is_some_and(|all| !all.outdated.is_empty())
+    /// Whether a process of the node does not run the installed binary. `None` if that is unknown, as it is just after PostgreSQL has
+    /// started.
+    pub fn is_outdated(&self) -> Option<bool> {
+        let all = self.measurements.as_ref()?;
+        // The processes and the volumes are examined together, and an error leaves both lists empty.
+        let has_failed = all.error.is_some() && all.volumes.is_empty();
+        (!has_failed).then_some(!all.outdated.is_empty())
     }
 }
 

@@ -53,10 +53,13 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             let down = crate::cluster::Condition::new(crate::cluster::Code::ProxyDown, "");
             report.monitoring.conditions = Vec::from_iter((value == "down").then_some(down));
         }
+        "outdated" if value == "unknown" => report.monitoring.measurements = None,
         "outdated" => {
             let measurements =
                 std::sync::Arc::make_mut(report.monitoring.measurements.get_or_insert_default());
-            measurements.outdated = vec![value.to_owned()];
+            measurements.error = (value == "error").then(|| value.to_owned());
+            measurements.outdated =
+                Vec::from_iter((!["error", "no"].contains(&value)).then(|| value.to_owned()));
         }
         "installed" => {
             let measurements =

@@ -68,6 +68,7 @@ impl Fixture {
         );
         (heard.at, heard.report.revision) = (self.cluster.now, state.revision);
         heard.report.monitoring.repository = Some(Default::default());
+        heard.report.monitoring.measurements.get_or_insert_default();
         heard.report.serves = state.primacy.holder() == Some(&name.into());
         let postgres = heard.report.postgres.as_mut().unwrap();
         postgres.server_version = 150_000;

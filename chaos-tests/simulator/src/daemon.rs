@@ -124,12 +124,10 @@ fn see(world: &World, n: usize) -> Observation {
         vip: VipStatus::No,
         monitoring: Monitoring {
             round_trips_ms: super::domains::round_trips_ms(world, n),
-            measurements: node.is_outdated.then(|| {
-                Arc::new(Measurements {
-                    outdated: vec!["guard".to_owned()],
-                    ..Measurements::default()
-                })
-            }),
+            measurements: Some(Arc::new(Measurements {
+                outdated: Vec::from_iter(node.is_outdated.then(|| "guard".to_owned())),
+                ..Measurements::default()
+            })),
             repository: Some(Arc::default()),
             ..Monitoring::default()
         },

@@ -226,7 +226,7 @@ fn begin_next(restart: RollingRestart, evidence: &Evidence<'_>) -> Result<Step, 
     }
     if member != restart.primary || standbys(state).next().is_none() {
         let started = start_time(evidence.report(&member)?).cloned().unwrap_or_default();
-        let replace_binary = is_outdated(view, &member);
+        let replace_binary = is_outdated(view, &member)?;
         return Ok(enter(
             restart,
             RestartPhase::Restart {
@@ -277,14 +277,19 @@ fn check_spare(view: &View<'_>) -> Result<(), Refusal> {
     }
 }
 
-fn is_outdated(view: &View<'_>, name: &MemberName) -> bool {
+fn is_outdated(view: &View<'_>, name: &MemberName) -> Result<bool, Waiting> {
     view.fresh(name)
-        .is_some_and(|heard| heard.report.monitoring.is_outdated())
+        .and_then(|heard| heard.report.monitoring.is_outdated())
+        .ok_or_else(|| Waiting(format!("{name} has not reported which Matriarch binary it runs")))
 }
 
-/// Checks that a majority remains while the daemon of one of these members is replaced.
+/// Checks that a majority remains while the daemon of one of these members is replaced. A member whose binary is not known yet is
+/// checked at its turn.
 fn check_votes(view: &View<'_>, members: &[MemberName]) -> Result<(), Refusal> {
-    let Some(outdated) = members.iter().find(|name| is_outdated(view, name)) else {
+    let Some(outdated) = members
+        .iter()
+        .find(|name| matches!(is_outdated(view, name), Ok(true)))
+    else {
         return Ok(());
     };
     let peers = view
@@ -309,11 +314,10 @@ fn check_votes(view: &View<'_>, members: &[MemberName]) -> Result<(), Refusal> {
 fn verify(restart: &RollingRestart, evidence: &Evidence<'_>) -> Result<Step, Waiting> {
     all_healthy(restart, evidence)?;
     // A member may have noticed the update only after its turn. It gets one more.
-    if let Some(name) = restart
-        .restarted
-        .iter()
-        .find(|name| is_outdated(evidence.view, name))
-    {
+    for name in &restart.restarted {
+        if evidence.view.state.is_removed(name) || !is_outdated(evidence.view, name)? {
+            continue;
+        }
         if restart.restarted.iter().filter(|other| *other == name).count() > 1 {
             return Ok(expire(
                 restart,
