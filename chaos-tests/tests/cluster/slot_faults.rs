@@ -94,10 +94,10 @@ async fn a_new_slot_of_an_idle_cluster_is_copied_before_its_consumer_starts() {
     set_slots(&cluster, primary, &format!(r#""cdc": {LOGICAL}"#)).await;
     await_slots(&cluster, 1 - primary, "cdc").await;
 
-    // A row that is written as soon as a slot exists is not skipped.
+    // A row that is written as soon as a slot exists is not skipped. The lock delays the slot's record until then.
     let sql = async |text: &str| cluster.nodes[primary].postgres.sql(text).await.unwrap();
     sql("CREATE TABLE changes (id int)").await;
-    let insert = "DO $$ BEGIN \
+    let insert = "DO $$ BEGIN LOCK pg_replication_origin IN SHARE MODE; \
         WHILE NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = 'early' AND confirmed_flush_lsn IS NOT NULL) \
         LOOP PERFORM pg_sleep(0.001); END LOOP; INSERT INTO changes VALUES (1); END $$";
     let slots = format!(r#""early": {LOGICAL}, "later": {LOGICAL}"#);
