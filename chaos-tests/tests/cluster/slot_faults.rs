@@ -138,7 +138,9 @@ async fn an_invalidated_logical_slot_is_recreated_only_with_consent() {
         sql(old, "CHECKPOINT").await.unwrap();
     }
     // The standby's copy would retain WAL for ever.
-    let is_released = async || matches!(sql(new, status).await.as_deref(), Ok("" | "lost"));
+    let valid = "SELECT count(*) FROM pg_replication_slots AS slot \
+                 WHERE slot_name = 'cdc' AND to_jsonb(slot) ->> 'invalidation_reason' IS NULL";
+    let is_released = async || sql(new, valid).await.as_deref() == Ok("0");
     cluster
         .until("the copy is dropped or invalidated", RETURN_S, is_released)
         .await;
