@@ -138,6 +138,34 @@ fn a_partitioned_primary_stops_accepting_writes_before_another_starts() {
     );
 }
 
+#[test]
+fn with_stale_reads_wait_the_former_primary_stops_before_the_next_is_announced() {
+    // The lease must outlast the failover, which does not otherwise wait for it.
+    let options = Options {
+        ttl: 10.0,
+        dcs: vec!["stale_reads: wait".to_owned()],
+        ..Options::synchronous("quorum")
+    };
+    in_testbed(options, "stale-reads", Some(Tool::Nft), async |testbed| {
+        testbed.grow().await.unwrap();
+        let (primary, _) = testbed.cluster.await_leader_elsewhere(HEALTH_S).await;
+        let (cluster, standbys) = (&testbed.cluster, testbed.cluster.others(primary));
+        let links = |standby: &usize| Direction::both(Port::Node(primary), Port::Node(*standby));
+        let ways: Vec<_> = standbys.iter().flat_map(links).collect();
+        testbed.network.cut("primary", &ways).unwrap();
+        let is_announced = async |standby: usize| cluster.nodes[standbys[standby]].rest.is_primary().await;
+        cluster
+            .until("another primary", FAILOVER_S, async || {
+                is_announced(0).await || is_announced(1).await
+            })
+            .await;
+        let former = &cluster.nodes[primary];
+        let in_recovery = former.postgres.sql("SELECT pg_is_in_recovery()::text").await;
+        assert_ne!(in_recovery.as_deref(), Ok("false"));
+        assert!(!former.rest.is_primary().await);
+    });
+}
+
 /// Without it the lease would run out, and primacy would move for nothing: the third node hears everybody.
 #[test]
 fn raft_leadership_moves_to_a_voter_that_can_reach_the_primary() {

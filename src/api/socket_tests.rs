@@ -402,10 +402,16 @@ async fn write_requests_require_authentication_and_reads_do_not() {
     ] {
         assert!(head.lines().any(|l| l.eq_ignore_ascii_case(line)), "{head}");
     }
+    let guessed = crate::clock::now();
     let wrong = post(server.address, "Authorization: Basic b3A6Z3JleQ==\r\n").await;
     assert!(wrong.ends_with("not authenticated"), "{wrong}");
     let right = post(server.address, "Authorization: Basic b3A6cGluaw==\r\n").await;
     assert!(!right.contains(" 401 ") && !right.contains(" 403 "), "{right}");
+    // The check after a wrong password waits for a second.
+    assert!(crate::clock::now().since(guessed) > 900);
+    let metrics = exchange(server.address, &request("GET", "/metrics")).await;
+    let counted = "matriarch_api_wrong_passwords_total{scope=\"demo\",name=\"node0\"} 1";
+    assert!(metrics.contains(counted), "{metrics}");
     let unknown = exchange(server.address, &request("POST", "/nothing")).await;
     assert!(unknown.starts_with("HTTP/1.1 501 "), "{unknown}");
     for method in ["GET", "HEAD", "OPTIONS"] {

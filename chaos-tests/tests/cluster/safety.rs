@@ -240,20 +240,34 @@ async fn log_in(at: SocketAddr, from: Ipv4Addr, parameters: &[&str]) -> (TcpStre
     (stream, said)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_proxy_respects_pg_hba_and_stalled_logins_do_not_exhaust_connections() {
+/// Starts one node whose proxy accepts PROXY headers from the network `balancers`, and returns the proxy's address as well.
+async fn behind(balancers: &str) -> (TestCluster, SocketAddr) {
     let options = Options {
-        sections: "proxy:\n  listen: '{ip}'\n  rw: 5000\n  ro: 5001\n  proxy_protocol: ['127.0.0.0/8']\n"
-            .to_owned(),
+        sections: format!(
+            "proxy:\n  listen: '{{ip}}'\n  rw: 5000\n  ro: 5001\n  proxy_protocol: ['{balancers}']\n"
+        ),
         ..Options::default()
     };
     let cluster = TestCluster::grown(1, options).await;
-    let node = &cluster.nodes[0];
     cluster.await_primary(FORM_S, |_| true).await;
-    let at = SocketAddr::from((node.ip, 5_000));
+    let at = SocketAddr::from((cluster.nodes[0].ip, 5_000));
     cluster
         .until("the proxy", FORM_S, async || TcpStream::connect(at).await.is_ok())
         .await;
+    (cluster, at)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_proxy_header_from_an_unlisted_address_closes_the_connection() {
+    let (_cluster, at) = behind("192.0.2.0/24").await;
+    let (_, answer) = log_in(at, Ipv4Addr::LOCALHOST, &["user", "postgres"]).await;
+    assert_eq!(String::from_utf8_lossy(&answer), "");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_proxy_respects_pg_hba_and_stalled_logins_do_not_exhaust_connections() {
+    let (cluster, at) = behind("127.0.0.0/8").await;
+    let node = &cluster.nodes[0];
     let (here, away) = (Ipv4Addr::LOCALHOST, Ipv4Addr::new(192, 0, 2, 7));
     let superuser = ["user", "postgres", "database", "postgres"];
     let (_, said) = log_in(at, here, &superuser).await;
