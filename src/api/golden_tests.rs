@@ -394,6 +394,14 @@ fn an_unavailable_required_watchdog_is_reported() {
 }
 
 #[test]
+fn secrets_in_the_configuration_are_masked() {
+    let mut facts = facts(0);
+    Arc::make_mut(&mut facts.state).config = r#"{"command":"push passphrase=hunter2"}"#.into();
+    let body = ask("GET", "/config", Some(&facts)).body;
+    assert!(body.contains("push") && !body.contains("hunter2"), "{body}");
+}
+
+#[test]
 fn history_and_configuration() {
     let mut facts = facts(0);
     let tag = |facts: &Facts| ask("GET", "/config", Some(facts)).header.unwrap();

@@ -308,4 +308,12 @@ mod tests {
         let date = http_date(1_795_228_873_370).unwrap();
         assert_eq!(date, "Sat, 21 Nov 2026 02:41:13 GMT");
     }
+
+    #[tokio::test]
+    async fn a_client_with_another_address_is_not_local() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let connection = Connection::Tcp(stream, "192.0.2.1:1".parse().unwrap());
+        assert!(!connection.client().is_local);
+    }
 }

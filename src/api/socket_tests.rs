@@ -207,15 +207,23 @@ async fn a_malformed_request_is_closed_without_affecting_other_clients() {
 #[tokio::test]
 async fn idle_connections_do_not_block_health_checks() {
     let server = open(Some(facts_now())).await;
-    let mut silent = Vec::new();
-    for _ in 0..2 * MAX_CONNECTIONS {
-        silent.push(TcpStream::connect(server.address).await.unwrap());
+    // On a busy machine, an attempt can take so long that the timeout of 3 s for request headers closes the connection.
+    for _ in 0..10 {
+        let began = crate::clock::now();
+        let mut silent = Vec::new();
+        for _ in 0..2 * MAX_CONNECTIONS {
+            silent.push(TcpStream::connect(server.address).await.unwrap());
+        }
+        let answer = exchange(server.address, &request("GET", "/primary")).await;
+        assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+        let _ = timeout(DEADLINE, silent[0].read_to_end(&mut Vec::new()))
+            .await
+            .unwrap();
+        if crate::clock::now().since(began) < 2_900 {
+            return;
+        }
     }
-    let answer = exchange(server.address, &request("GET", "/primary")).await;
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
-    let mut rest = Vec::new();
-    // The oldest connection was closed.
-    let _ = timeout(DEADLINE, silent[0].read_to_end(&mut rest)).await.unwrap();
+    panic!("the oldest connection was not closed before its timeout");
 }
 
 /// The default installation has no password.
@@ -226,13 +234,15 @@ async fn without_a_password_write_requests_are_accepted_only_from_localhost() {
     for (header, word) in [
         ("X-Forwarded-For: 192.0.2.1\r\n", "restapi.authentication"),
         ("Origin: http://evil.example\r\n", "cross-site requests"),
+        // DNS rebinding: the origin matches the Host header, but is not a name of this node.
+        ("Origin: http://x\r\n", "cross-site requests"),
         ("Sec-Fetch-Site: cross-site\r\n", "cross-site requests"),
     ] {
         let refused = post(server.address, header).await;
         assert!(refused.contains(" 403 ") && refused.contains(word), "{refused}");
     }
     let metrics = exchange(server.address, &request("GET", "/metrics")).await;
-    let counted = "matriarch_api_refused_orders_total{scope=\"demo\",name=\"node0\"} 3";
+    let counted = "matriarch_api_refused_orders_total{scope=\"demo\",name=\"node0\"} 4";
     assert!(metrics.contains(counted), "{metrics}");
 }
 

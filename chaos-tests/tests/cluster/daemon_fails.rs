@@ -93,12 +93,15 @@ async fn the_guard_is_killed_and_postgresql_does_not_outlive_it() {
     let old = cluster.await_primary(20, |_| true).await;
     let crowd = Clients::gather(&cluster).await;
     let postmaster = cluster.nodes[old].postgres.postmaster_pid().unwrap();
+    // A running daemon would stop PostgreSQL itself.
+    cluster.nodes[old].freeze_daemon();
     cluster.nodes[old].kill_guard();
     cluster
         .until("the end of the postmaster", 20, async || {
             !processes::is_alive(postmaster)
         })
         .await;
+    cluster.nodes[old].thaw_daemon();
     crowd.await_flow(&cluster).await;
     cluster.await_whole(RETURN_S).await;
     crowd.judge(&cluster).await.0.demand_sound();

@@ -165,7 +165,13 @@ async fn writes_resume_after_each_of_repeated_primary_failures() {
         let old = cluster.await_whole(RETURN_S).await;
         cluster.nodes[old].kill_whole();
         crowd.await_flow(&cluster).await;
-        cluster.await_primary(FAILOVER_S, |i| i != old).await;
+        let new = cluster.await_primary(FAILOVER_S, |i| i != old).await;
+        let signal = cluster.nodes[new].data_dir().join("standby.signal");
+        cluster
+            .until("standby.signal on the primary", FAILOVER_S, async || {
+                signal.exists()
+            })
+            .await;
         cluster.nodes[old].start();
     }
     cluster.await_whole(RETURN_S).await;

@@ -183,4 +183,6 @@ async fn no_secret_is_shown_anywhere() {
         }
     }
     assert_eq!(cluster.nodes[0].rest.order("POST", "/reload", "").await.0, 401);
+    let is_logged = async || cluster.nodes[0].log().contains("refused POST /reload");
+    cluster.until("the log entry of the refusal", 20, is_logged).await;
 }

@@ -100,12 +100,7 @@ async fn page_data(node: &Node) -> Option<Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_three_are_killed_and_return_with_every_row() {
-    // Long enough for the former primary to be back, on a busy machine too, before its lease has surely ended.
-    let options = Options {
-        ttl: 30.0,
-        ..Options::default()
-    };
-    let mut cluster = TestCluster::grown(3, options).await;
+    let mut cluster = TestCluster::three().await;
     let primary = cluster.await_primary(20, |_| true).await;
     let crowd = Clients::gather(&cluster).await;
     // The primary last: the others would elect one of themselves in the time that it takes to kill the next.
@@ -116,7 +111,8 @@ async fn all_three_are_killed_and_return_with_every_row() {
     for node in cluster.others(primary) {
         cluster.nodes[node].start();
     }
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // Several times the lease, which would delay a failover by itself.
+    tokio::time::sleep(Duration::from_secs(15)).await;
     cluster.nodes[primary].start();
     crowd.await_flow(&cluster).await;
     assert_eq!(

@@ -119,11 +119,14 @@ async fn commands_cannot_be_set_through_the_api_when_dynamic_commands_is_false()
     let options = Options {
         postgresql: "  dynamic_commands: false\n  pg_hba:\n  - local all all trust\n  - host all all 127.0.0.0/8 scram-sha-256\n"
             .to_owned(),
+        shared_parameters: vec!["search_path: owned"],
         ..Options::default()
     };
     let cluster = TestCluster::grown(1, options).await;
     let node = &cluster.nodes[0];
     cluster.await_primary(FORM_S, |_| true).await;
+    // The node also ignores such a setting if the dynamic configuration has it already.
+    assert_ne!(node.postgres.sql("SHOW search_path").await.unwrap(), "owned");
     for change in [
         r#"{"postgresql": {"callbacks": {"on_reload": "/bin/touch /tmp/owned"}}}"#,
         r#"{"postgresql": {"parameters": {"archive_command": "/bin/touch /tmp/owned"}}}"#,
@@ -269,7 +272,12 @@ async fn the_proxy_respects_pg_hba_and_stalled_logins_do_not_exhaust_connections
     let (cluster, at) = behind("127.0.0.0/8").await;
     let node = &cluster.nodes[0];
     let (here, away) = (Ipv4Addr::LOCALHOST, Ipv4Addr::new(192, 0, 2, 7));
-    let superuser = ["user", "postgres", "database", "postgres"];
+    // The proxy would recognize the superuser of the node file by its name alone.
+    node.postgres
+        .sql("CREATE ROLE dba SUPERUSER LOGIN")
+        .await
+        .unwrap();
+    let superuser = ["user", "dba", "database", "postgres"];
     let (_, said) = log_in(at, here, &superuser).await;
     assert_eq!(said.first(), Some(&b'R'), "{}", String::from_utf8_lossy(&said));
     // Health checks that ask as superuser have seen by then what they came for.
@@ -301,4 +309,8 @@ async fn the_proxy_respects_pg_hba_and_stalled_logins_do_not_exhaust_connections
     let (_, said) = log_in(at, away, &["user", "app", "database", "postgres"]).await;
     assert_eq!(said.first(), Some(&b'R'), "{}", String::from_utf8_lossy(&said));
     node.postgres.sql("SELECT 1").await.expect("the server has room");
+    for (_, answer) in silent.join_all().await {
+        let answer = String::from_utf8_lossy(&answer);
+        assert!(!answer.contains("too many clients already"), "{answer}");
+    }
 }

@@ -200,6 +200,18 @@ fn protocol_exchanges_are_tracked_as_recorded() {
 }
 
 #[test]
+fn an_unverified_server_gets_no_cleartext_or_md5_password() {
+    let login = || {
+        let session = logged_in().movable_if_examined().unwrap();
+        Login::new(session, Credentials::Password("secret".into()), At::Primary).0
+    };
+    for request in [message(b'R', b"\0\0\0\x03"), message(b'R', b"\0\0\0\x05salt")] {
+        assert!(login().feed(&request).is_ok());
+        assert!(login().untrusted().feed(&request).is_err());
+    }
+}
+
+#[test]
 fn the_cancel_key_is_replaced_in_transit() {
     for size in 1..=login().len() {
         let mut tracker = SessionTracker::new(STARTUP, [b'x'; SECRET]);
