@@ -135,7 +135,7 @@ async fn write(node: &Node, rows: usize) -> String {
         &format!("INSERT INTO rows SELECT generate_series(1, {rows}); SELECT txid_current()"),
     )
     .await;
-    sql(node, "SELECT pg_walfile_name(pg_switch_wal())").await
+    sql(node, crate::SWITCH_SEGMENT).await
 }
 
 /// After this, no server needs earlier segments for its own recovery.

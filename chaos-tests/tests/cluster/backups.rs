@@ -142,7 +142,7 @@ async fn replica_creation_from_a_backup_and_point_in_time_recovery() {
     // The mistake, and the moment before it.
     let before = sql(primary, "SELECT clock_timestamp()").await;
     sql(primary, "DROP TABLE kept").await;
-    let segment = sql(primary, "SELECT pg_walfile_name(pg_switch_wal())").await;
+    let segment = sql(primary, crate::SWITCH_SEGMENT).await;
     let archived = format!("SELECT last_archived_wal >= '{segment}' FROM pg_stat_archiver");
     cluster
         .until("the mistake is archived", RETURN_S, async || {

@@ -75,6 +75,11 @@ const FAILOVER_S: u64 = 63;
 /// Thirty times what a node that returns may take to stream again (3 s): a disk that is busy with other work lets it wait.
 const RETURN_S: u64 = 90;
 
+/// Switches to a new WAL segment and returns the name of the last complete one. If the daemon has just switched, `pg_switch_wal` returns a
+/// segment boundary, which PostgreSQL 17 and later assign to the next segment. Version 13 cannot subtract a number from an LSN.
+const SWITCH_SEGMENT: &str = "SELECT pg_walfile_name((to_hex(byte >> 32) || '/' || to_hex(byte & 4294967295))::pg_lsn) \
+    FROM int8(pg_switch_wal() - '0/1') AS byte";
+
 /// Runs a command as an operator does: its exit code, and all that it says.
 async fn matriarch(words: &[&str]) -> (i32, String) {
     let mut command = tokio::process::Command::new(matriarch_chaos::node::matriarch_binary());

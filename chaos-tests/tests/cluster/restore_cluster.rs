@@ -276,7 +276,7 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
 
     // pgBackRest and PostgreSQL alone reach the present.
     sql(&cluster, "INSERT INTO t VALUES (-1)").await;
-    let segment = sql(&cluster, "SELECT pg_walfile_name(pg_switch_wal())").await;
+    let segment = sql(&cluster, crate::SWITCH_SEGMENT).await;
     cluster
         .until("the archiver", RETURN_S, async || {
             sql(&cluster, "SELECT last_archived_wal FROM pg_stat_archiver").await >= segment
