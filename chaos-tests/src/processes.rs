@@ -69,12 +69,16 @@ impl Process {
 /// data directory), and the tools they run. This process is never one of them.
 pub fn of(dir: &Path) -> Vec<Process> {
     let me = i32::try_from(std::process::id()).unwrap();
+    // `/proc` shows working directories with symbolic links resolved.
+    let resolved = dir.is_symlink().then(|| dir.canonicalize().ok()).flatten();
     let entries = std::fs::read_dir("/proc").expect("/proc can be listed");
     entries
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok())
         .filter(|pid| *pid != me)
         .filter_map(Process::read)
-        .filter(|process| process.belongs_to(dir))
+        .filter(|process| {
+            process.belongs_to(dir) || resolved.as_ref().is_some_and(|dir| process.belongs_to(dir))
+        })
         .collect()
 }
 
