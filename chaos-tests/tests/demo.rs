@@ -7,6 +7,7 @@
     reason = "test code: an expectation that fails ends the test with its message"
 )]
 
+use matriarch::sys::permits_real_time;
 use matriarch_chaos::addresses::Addresses;
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::{processes, rest};
@@ -171,6 +172,10 @@ async fn drop_a_table_and_get_it_back(demo: &mut Demo) {
         demo.line("psql \"", 1).await.trim()
     );
     let find = demo.line("restore find", 1).await;
+    if !permits_real_time() {
+        // The runbook's remedy for the warning `lease-extended`.
+        repeat(&find.replace("restore find", "edit-config --force -s ttl=5")).await;
+    }
     repeat(&find.replace("restore find", "status")).await;
     for statement in ["CREATE TABLE", "DROP TABLE"] {
         repeat(&format!(
@@ -217,8 +222,12 @@ async fn the_demo_bootstraps_recovers_from_a_failure_and_cleans_up() {
         .find(is_daemon)
         .expect("the primary has a daemon");
     demo.forget().await;
+    // Only with real-time priority does the lease expire before the demo restarts a killed daemon.
+    if !permits_real_time() {
+        processes::freeze(daemon.pid);
+        demo.line("writes were interrupted for", 60).await;
+    }
     processes::kill_now(daemon.pid);
-    // The lease is shorter than the pause before the daemon is started again.
     demo.line("writes were interrupted for", 60).await;
     demo.line("was restarted", 60).await;
     whole(addresses.ip(0)).await;

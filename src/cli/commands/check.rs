@@ -341,8 +341,10 @@ mod tests {
     fn a_valid_file_prints_warnings_and_then_success() {
         let dir = tempfile::tempdir().unwrap();
         let (text, code) = checked(dir.path(), "database: postgres");
+        let priority = format!("note: for the current user, {}\n", crate::sys::NO_REAL_TIME);
+        assert_eq!(text.contains(&priority), !crate::sys::permits_real_time());
         assert_eq!(
-            text,
+            text.replace(&priority, ""),
             "warning: DIR/node.yml:3: raft.partner_addrs: lists no other node, so failover is not possible\n\
              warning: DIR/node.yml contains passwords and is world-readable. Hint: chmod o-rwx DIR/node.yml\n\
              note: postgresql.bin_dir is not set: searching PATH for the PostgreSQL binaries\n\
