@@ -185,9 +185,10 @@ async fn drop_a_table_and_get_it_back(demo: &mut Demo) {
         .await;
     }
     let found = repeat(&find).await;
+    // The table's name cannot always be read from the WAL.
     let target = found
         .lines()
-        .find(|line| line.contains("orders"))
+        .find(|line| line.contains("DROP TABLE"))
         .expect(&found)
         .rsplit('|')
         .nth(1)
