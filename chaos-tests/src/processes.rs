@@ -70,15 +70,13 @@ impl Process {
 pub fn of(dir: &Path) -> Vec<Process> {
     let me = i32::try_from(std::process::id()).unwrap();
     // `/proc` shows working directories with symbolic links resolved.
-    let resolved = dir.is_symlink().then(|| dir.canonicalize().ok()).flatten();
+    let resolved = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let entries = std::fs::read_dir("/proc").expect("/proc can be listed");
     entries
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok())
         .filter(|pid| *pid != me)
         .filter_map(Process::read)
-        .filter(|process| {
-            process.belongs_to(dir) || resolved.as_ref().is_some_and(|dir| process.belongs_to(dir))
-        })
+        .filter(|process| process.belongs_to(dir) || process.belongs_to(&resolved))
         .collect()
 }
 
