@@ -1,6 +1,6 @@
 # Development commands. Only the Rust toolchain is required; .ci/prepare installs the other dependencies.
 
-.PHONY: check demo release deb rpm tarball test test-long test-compat test-versions test-upgrade test-drivers test-pooling lint bench bench-all bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore bench-sites chaos chaos-restore chaos-sim soak harness prepare
+.PHONY: check demo release deb rpm tarball test test-long test-compat test-versions test-upgrade test-drivers lint bench bench-all bench-idle bench-calm bench-proxy bench-switchover bench-upgrade bench-restore bench-sites chaos chaos-restore chaos-sim soak harness prepare
 
 # MATRIARCH_BIN=/absolute/path runs the long tests and the benchmarks on that binary, such as a packaged one. Otherwise they build the
 # daemon with the profile that is the argument of these two functions.
@@ -70,23 +70,14 @@ test-upgrade: prepare
 	  cargo test --workspace --test cluster --locked -- --ignored --nocapture $(if $(DUMP),a_dump_is,upgrade_ --skip a_dump_is)
 
 # Test the sessions of each client driver across a switchover and a server crash. Then compare random statement streams run directly and
-# through a proxy that moves or pools the session (20 minutes). STREAMS=500 runs fewer streams.
+# through a proxy that moves the session (10 minutes). STREAMS=500 runs fewer streams.
 STREAMS ?= 10000
 test-drivers: prepare
 	@.ci/prepare all-drivers || true
 	cargo build --workspace --locked
 	cargo build --manifest-path chaos-tests/drivers/rust/Cargo.toml --locked
 	cargo test --workspace --test drivers --locked -- --nocapture
-	POOLING=1 cargo test --workspace --test drivers --locked -- --nocapture
-	PGBOUNCER=$$(.ci/pgbouncer) STREAMS=$(STREAMS) cargo test --workspace --test differential --locked -- --nocapture
-
-# Run the test suites of psycopg, asyncpg and PostgreSQL directly, through a pool that changes the connection after every transaction, and
-# through PgBouncer, and compare the outcomes. ONLY=asyncpg selects a suite.
-test-pooling: prepare
-	@.ci/prepare drivers || true
-	$(call build_daemon,integration)
-	$(call daemon,integration) PGBOUNCER=$$(.ci/pgbouncer) \
-	  cargo test --workspace --test differential --locked -- --ignored --nocapture suites::$(ONLY)
+	STREAMS=$(STREAMS) cargo test --workspace --test differential --locked -- --nocapture
 
 # Build all three packages of the checked-out commit, and their checksums, in target/release-VERSION.
 release:
@@ -161,7 +152,6 @@ bench-idle: harness
 
 # Compare the overhead of the built-in proxy, HAProxy and pgBouncer (25 minutes; less with QUICK=1).
 # DUEL=30 compares only the built-in proxy and HAProxy, in 30 paired runs (10 minutes).
-# ONLY=pooling compares only transaction pooling; with DUEL=15, only with PgBouncer's default mode, in 15 paired runs.
 # VISITS=1000000 runs more short-lived sessions. TLS=1 encrypts client and server connections.
 VISITS ?= 100000
 bench-proxy: harness

@@ -43,8 +43,6 @@ proxy:
   max_connections_per_client: 0
   # File with one `"user" "password"` pair per line, in the format of pgBouncer's auth_file. Used to authenticate as the session's user when an idle session is moved to the new primary. Users who authenticate with SCRAM, md5 or a cleartext password need no entry.
   #auth_file: /etc/matriarch/userlist.txt
-  # Where client TLS connections are terminated. `terminate`: at the proxy, with its certificate, so that encrypted sessions can also be moved to the new primary. `passthrough`: at the server; the proxy cannot inspect or move encrypted sessions. Client certificate authentication requires `passthrough`.
-  tls: terminate
   # Certificate (PEM) that the proxy presents to clients. Default: `ssl_cert_file` of this node's PostgreSQL, if `ssl` is on.
   #certfile: /etc/matriarch/proxy.crt
   # Private key (PEM) of the certificate. Default: read from certfile.
@@ -55,32 +53,18 @@ proxy:
   #sslmode: verify-full
   # CA certificate (PEM) for verifying servers; required for verify-ca and verify-full. Default, if sslmode is not set either: the sslrootcert under postgresql.authentication.
   #sslrootcert: /etc/matriarch/ca.crt
-  # When idle sessions are moved to the new primary. `always`: also after a failover, when the session state cannot be read from the former primary. `switchover`: only if the session state was read from the former primary. `never`: they are terminated with SQLSTATE 57P01.
-  move_sessions: always
-  # `session`: no pooling; a server connection is closed with its client. `transaction`: clients share server connections between transactions. A change applies to new sessions.
-  pool_mode: session
-  # With transaction pooling: maximum number of connections from this proxy to one server for each combination of user, database and startup options, not counting pinned ones.
-  default_pool_size: 20
-  # With transaction pooling: maximum number of pooled and pinned connections from this proxy to one server. Default: a share of PostgreSQL's max_connections that leaves room for the other nodes' proxies and for Matriarch itself.
-  #max_server_connections: 50
-  # With transaction pooling: maximum number of connections to one server that are reserved for a session because of its state, such as LISTEN or a temporary table. Default: half of max_server_connections.
-  #max_pinned_connections: 25
-  # With transaction pooling: maximum time a query waits for a server connection before the client is disconnected.
-  query_wait_timeout: 120s
-  # With transaction pooling: whether all sessions of a database are pinned if it has a function whose effect on session state cannot be determined, such as one with dynamic SQL. If false, custom parameters that only such a function sets are lost between transactions, and state that DISCARD ALL does not reset can reach another session.
-  pin_on_unknown_code: true
-  # With transaction pooling: whether a session gives up its server connection after every transaction, even if no other session needs it. This is slow, and intended for testing applications.
-  debug_always_release: false
-  # Which clients may connect, by their real address: lines like those of pg_hba.conf, with unquoted names or `all`, a CIDR address, and the method `allow` or `reject`. The first matching line decides; a client that matches none is rejected. The server's pg_hba.conf applies in addition. Default: all clients.
+  # When idle sessions are moved to the new primary. `switchover`: in a switchover or an upgrade cutover, if their state can be read from the former primary. `never`: they are terminated with SQLSTATE 57P01, as after a failover.
+  move_sessions: switchover
+  # An additional restriction of clients: lines like those of pg_hba.conf, with unquoted names or `all`, a CIDR address, and the method `allow` or `reject`. The first matching line decides; a client that matches none is rejected. Default: all clients that pg_hba.conf admits.
   #access: ["host all app 10.0.0.0/24 allow"]
   # Addresses or networks of load balancers whose connections start with a PROXY protocol version 2 header, which carries the client's address.
   #proxy_protocol: [10.0.0.5]
-  # Whether superusers may connect through the proxy from other hosts. Note that pg_hba.conf is matched against the proxy's address, not the client's.
+  # Whether superusers may connect through the proxy from other hosts. pg_hba.conf must also admit them.
   allow_superusers: false
   # Whether replication connections are allowed through the proxy from other hosts.
   allow_replication: false
   #authentication:
-    # Role that the proxy uses for its own queries. Default: the superuser. A role with pg_monitor can query the WAL positions of standbys but cannot read password verifiers; with such a role, clients that use TLS and SCRAM require `tls: passthrough`, and only sessions of users in auth_file are moved.
+    # Role that the proxy uses for its own queries. Default: the superuser. A role that is not a superuser needs pg_monitor. Roles and pg_hba.conf are then read from this node's server, as the superuser; logins from other hosts fail while that server is down or has different rules.
     #username: proxy
     # Password of this role.
     #password: a-secret
@@ -227,7 +211,7 @@ ctl:
 postgresql:
   # Addresses and port on which PostgreSQL listens: address[,address]:port. A change requires a restart of the daemon.
   listen: 0.0.0.0:5432
-  # Address of a connection pooler (pgBouncer) in front of this node's PostgreSQL. The built-in proxy routes sessions to it. Reported as proxy_url.
+  # Address of a connection pooler (pgBouncer) in front of this node's PostgreSQL. Only reported, as proxy_url. Cannot be combined with the built-in proxy.
   #proxy_address: 10.0.0.11:6432
   # Address at which other nodes and clients reach PostgreSQL. Default: listen, or the host of raft.self_addr if listen is 0.0.0.0.
   #connect_address: 10.0.0.11:5432
@@ -501,6 +485,8 @@ log:
 #   postgresql.use_slots: it is a cluster-wide setting. Hint: use bootstrap.dcs.postgresql.use_slots
 #   postgresql.krbsrvname: it is not implemented
 #   bootstrap.users: Patroni 4 does not create users either. Hint: create roles in bootstrap.post_bootstrap
+#   proxy.tls: the proxy always terminates TLS. Hint: remove the key
+#   proxy.pool_mode|default_pool_size|max_server_connections|max_pinned_connections|query_wait_timeout|pin_on_unknown_code|debug_always_release: the proxy no longer pools connections; PgBouncer does. Hint: remove the key
 #   bootstrap.dcs.postgresql.connect_address|proxy_address|listen|config_dir|data_dir|pgpass|authentication|bin_dir|bin_name|database|custom_conf|use_unix_socket|use_unix_socket_repl|krbsrvname: it is read only from the postgresql section of the node's configuration file
 #   bootstrap.dcs.max_timelines_history|primary_race_backoff: it is not implemented
 #   log.traceback_level: Matriarch does not log tracebacks

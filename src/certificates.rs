@@ -51,9 +51,27 @@ pub struct Certificates {
     pub unusable: Vec<String>,
     /// The certificate that the local server presents to its clients, and its key.
     pub shown: Option<(PathBuf, PathBuf)>,
+    /// Whether that was read from the server's configuration files, which do not exist before a clone.
+    pub has_server: bool,
 }
 
 impl Certificates {
+    /// The certificate and the key of the local server; without one, those that it will be configured with.
+    pub fn shown_or_configured(
+        &self,
+        config: &Config,
+        settings: &crate::cluster::Settings,
+    ) -> Option<(PathBuf, PathBuf)> {
+        self.shown.clone().or_else(|| {
+            let section = config.postgresql.as_ref().filter(|_| !self.has_server)?;
+            let shared = Some(&settings.postgresql.parameters).filter(|_| section.dynamic_commands);
+            let value = |name: &str| section.parameters.get(name).or_else(|| shared?.get(name));
+            let file = |name, default| section.data_dir.join(value(name).map_or(default, String::as_str));
+            crate::config::boolean(value("ssl")?)?
+                .then(|| (file(CERTIFICATE_FILE, "server.crt"), file(KEY_FILE, "server.key")))
+        })
+    }
+
     /// Reads the files; blocking.
     pub fn read(config: &Config, server: Vec<(&'static str, PathBuf)>) -> Self {
         let (keys, certificates): (Vec<_>, Vec<_>) =
@@ -323,7 +341,7 @@ impl CertificateWatch {
         let mut config = self.renewal.watch();
         let mut said = Vec::new();
         let mut changes = std::mem::take(&mut self.changes);
-        let mut server = Vec::new();
+        let (mut server, mut has_server) = (Vec::new(), false);
         loop {
             let (current, settings) = (config.latest_and_update(), self.settings());
             let postgres = self.postgres.clone();
@@ -337,13 +355,16 @@ impl CertificateWatch {
             // After a failure the files that were known last stay in use.
             let valid_ms = match found {
                 Ok(Ok(found)) => {
-                    server = found;
+                    (server, has_server) = (found, settings.first().is_some_and(Option::is_some));
                     READ_MS
                 }
                 _ => RETRY_MS,
             };
             let (of_node, of_server) = (Arc::clone(&current), server.clone());
-            let read = move || Certificates::read(&of_node, of_server);
+            let read = move || Certificates {
+                has_server,
+                ..Certificates::read(&of_node, of_server)
+            };
             if let Ok(known) = tokio::task::spawn_blocking(read).await {
                 for warning in known.warnings.iter().filter(|warning| !said.contains(*warning)) {
                     tracing::warn!("{warning}");

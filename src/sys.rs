@@ -510,6 +510,33 @@ pub fn local_networks() -> io::Result<Vec<(String, ipnet::IpNet)>> {
     Ok(networks.collect())
 }
 
+/// The name that the reverse lookup of an address returns; `None` if it has none. Blocking.
+///
+/// # Errors
+/// The resolver has failed, so the name is unknown.
+pub fn host_name(address: std::net::IpAddr) -> io::Result<Option<String>> {
+    use nix::sys::socket::{SockaddrLike, SockaddrStorage};
+    let address = SockaddrStorage::from(std::net::SocketAddr::new(address, 0));
+    let mut name = [0_u8; libc::NI_MAXHOST as usize];
+    // SAFETY: both buffers have the lengths that are passed with them, and no service name is requested.
+    let code = unsafe {
+        libc::getnameinfo(
+            address.as_ptr(),
+            address.len(),
+            name.as_mut_ptr().cast(),
+            libc::NI_MAXHOST,
+            std::ptr::null_mut(),
+            0,
+            libc::NI_NAMEREQD,
+        )
+    };
+    match (code, std::ffi::CStr::from_bytes_until_nul(&name)) {
+        (0, Ok(name)) => Ok(Some(name.to_string_lossy().into_owned())),
+        (libc::EAI_NONAME, _) => Ok(None),
+        _ => Err(io::Error::other(format!("getnameinfo returned {code}"))),
+    }
+}
+
 /// Somebody as the file system sees him.
 #[derive(Debug)]
 pub struct FileUser {

@@ -29,7 +29,7 @@ pub struct ProxySetup {
     pub server: (Ipv4Addr, u16),
     /// It knows a superuser, `postgres`, and can move sessions to another server.
     pub is_movable: bool,
-    /// The certificate that encrypted clients see, and its key; without it their TLS passes through.
+    /// The certificate that encrypted clients see, and its key; without it TLS is declined.
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// How long a client may take for its first words.
     pub handshake_ms: u64,
@@ -50,14 +50,6 @@ impl ProxySetup {
             options: json!({}),
         }
     }
-}
-
-/// The [`ProxySetup::options`] for transaction pooling with pools of this size, and 20 pinned connections.
-pub fn pooling(size: usize) -> Value {
-    json!({"logins": 8, "pool": {
-        "size": size, "server_connections": size + 20, "pinned_connections": 20, "wait_ms": 120_000,
-        "pins_unknown_code": true, "always_releases": false,
-    }})
 }
 
 /// A proxy that runs. Dropping it ends it.

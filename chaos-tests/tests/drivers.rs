@@ -25,8 +25,6 @@ struct Driver {
     name: &'static str,
     check: &'static [&'static str],
     program: &'static [&'static str],
-    /// Its session goes on after its server was killed.
-    survives: bool,
 }
 
 const PYTHON: &str = "/usr/bin/python3";
@@ -37,74 +35,61 @@ const DRIVERS: [Driver; 12] = [
         name: "psycopg 3",
         check: &[PYTHON, "-c", "import psycopg"],
         program: &[PYTHON, "with_psycopg3.py"],
-        survives: true,
     },
     Driver {
         name: "psycopg 2",
         check: &[PYTHON, "-c", "import psycopg2"],
         program: &[PYTHON, "with_psycopg2.py"],
-        survives: true,
     },
     Driver {
         name: "asyncpg",
         check: &[PYTHON, "-c", "import asyncpg"],
         program: &[PYTHON, "with_asyncpg.py"],
-        survives: true,
     },
     Driver {
         name: "SQLAlchemy",
         check: &[PYTHON, "-c", "import sqlalchemy, psycopg2"],
         program: &[PYTHON, "with_sqlalchemy.py"],
-        survives: true,
     },
     Driver {
         name: "Django",
         check: &[PYTHON, "-c", "import django, psycopg2"],
         program: &[PYTHON, "with_django.py"],
-        survives: true,
     },
     Driver {
         name: "node-postgres",
         check: &["node", "-e", "require('pg')"],
         program: &["node", "with_node_postgres.js"],
-        survives: true,
     },
     Driver {
         name: "postgres.js",
         check: &["node", "-e", "require('postgres')"],
         program: &["node", "with_postgres_js.js"],
-        // It sets its parameter by a prepared statement, which may run at any time.
-        survives: false,
     },
     Driver {
         name: "pgjdbc",
         check: &["javap", "-cp", PGJDBC, "org.postgresql.Driver"],
         program: &["java", "-cp", PGJDBC, "WithPgjdbc.java"],
-        survives: true,
     },
     Driver {
         name: "ActiveRecord",
         check: &["ruby", "-e", "require 'active_record'; require 'pg'"],
         program: &["ruby", "with_activerecord.rb"],
-        survives: true,
     },
     Driver {
         name: "PDO",
         check: &["php", "-r", "exit(extension_loaded('pdo_pgsql') ? 0 : 1);"],
         program: &["php", "with_pdo.php"],
-        survives: true,
     },
     Driver {
         name: "tokio-postgres",
         check: &["test", "-x", "rust/target/debug/with_tokio_postgres"],
         program: &["sh", "-c", "exec rust/target/debug/with_tokio_postgres"],
-        survives: true,
     },
     Driver {
         name: "sqlx",
         check: &["test", "-x", "rust/target/debug/with_sqlx"],
         program: &["sh", "-c", "exec rust/target/debug/with_sqlx"],
-        survives: true,
     },
 ];
 
@@ -129,7 +114,6 @@ async fn is_installed(driver: &Driver) -> bool {
 /// One session of a driver.
 struct Session {
     name: String,
-    survives: bool,
     // Killed when it is dropped.
     _process: Child,
     words: ChildStdin,
@@ -157,7 +141,6 @@ impl Session {
             .unwrap();
         Self {
             name: format!("{} ({sslmode})", driver.name),
-            survives: driver.survives,
             words: process.stdin.take().unwrap(),
             answers: BufReader::new(process.stdout.take().unwrap()).lines(),
             _process: process,
@@ -214,12 +197,8 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
     if installed.is_empty() {
         return;
     }
-    let pooling = std::env::var_os("POOLING")
-        .map_or("", |_| "  pool_mode: transaction\n  debug_always_release: true\n");
     let options = Options {
-        sections: format!(
-            "proxy:\n  listen: '{{ip}}'\n  rw: {RW}\n  ro: 15001\n  hold_timeout: 60s\n{pooling}"
-        ),
+        sections: format!("proxy:\n  listen: '{{ip}}'\n  rw: {RW}\n  ro: 15001\n  hold_timeout: 60s\n"),
         parameters: certificate::PARAMETERS.to_vec(),
         max_connections: 100,
         ..Options::calm()
@@ -240,11 +219,11 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
     let mut sessions = Vec::new();
     for (i, driver) in installed.iter().enumerate() {
         for sslmode in ["disable", "require"] {
-            // One at a time: on a busy machine, a client's SCRAM proof can take so long that it loses its login slot to another.
-            let mut session = Session::start(driver, &cluster.nodes[i % 3], sslmode);
-            assert_eq!(session.hear().await, "ready", "{}", session.name);
-            sessions.push(session);
+            sessions.push(Session::start(driver, &cluster.nodes[i % 3], sslmode));
         }
+    }
+    for session in &mut sessions {
+        assert_eq!(session.hear().await, "ready", "{}", session.name);
     }
     let same = |answers: &[String]| answers.iter().all(|answer| answer == "same");
     assert!(same(&all(&mut sessions, "ask").await));
@@ -288,7 +267,7 @@ async fn drivers_never_get_wrong_results_across_switchover_and_failover() {
         .await;
     let answers = all(&mut sessions, "ask").await;
     for (session, answer) in sessions.iter().zip(answers) {
-        let fits = answer == "same" || (!session.survives && answer.starts_with("ended "));
+        let fits = answer.starts_with("ended ");
         assert!(
             fits,
             "{} after a killed server: {answer} {}",

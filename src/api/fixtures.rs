@@ -259,6 +259,7 @@ fn measurements() -> Measurements {
         ..ServerMeasurements::default()
     };
     Measurements {
+        networks: None,
         shared_settings: Default::default(),
         outdated: Vec::new(),
         installed_majors: None,

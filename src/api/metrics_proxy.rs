@@ -1,7 +1,7 @@
 //! The metrics of the built-in proxy; absent if there is none.
 
 use super::metrics::MetricsWriter;
-use crate::cluster::{PoolStatus, ProxyStatus, UNMOVED};
+use crate::cluster::{ProxyStatus, UNMOVED};
 
 pub(super) fn proxy_metrics(out: &mut MetricsWriter, proxy: &ProxyStatus) {
     out.family(
@@ -33,7 +33,7 @@ pub(super) fn proxy_metrics(out: &mut MetricsWriter, proxy: &ProxyStatus) {
     );
     out.family(
         "matriarch_proxy_refused_total",
-        "Number of refused connections, by reason: invalid or incomplete handshake, proxy.access, connection limit, or no server available in time.",
+        "Number of refused connections, by reason: invalid or incomplete handshake, access rules, connection limit, or no server available in time.",
         "counter",
         "reason",
         [
@@ -71,60 +71,4 @@ pub(super) fn proxy_metrics(out: &mut MetricsWriter, proxy: &ProxyStatus) {
         "direction",
         [("in", proxy.bytes_in), ("out", proxy.bytes_out)],
     );
-    if let Some(pool) = &proxy.pool {
-        pool_metrics(out, pool);
-    }
-}
-
-fn pool_metrics(out: &mut MetricsWriter, pool: &PoolStatus) {
-    out.gauge(
-        "matriarch_pools",
-        "Number of pools that have a server connection or a waiting client.",
-        pool.pools,
-    );
-    out.gauge(
-        "matriarch_pool_connection_limit",
-        "Maximum number of pooled and pinned connections to one server.",
-        pool.limit,
-    );
-    out.family(
-        "matriarch_pool_connections",
-        "Number of pooled server connections, by state.",
-        "gauge",
-        "state",
-        [("active", pool.active), ("idle", pool.idle)],
-    );
-    out.family(
-        "matriarch_pool_pinned_connections",
-        "Number of server connections that are pinned to a session, by reason.",
-        "gauge",
-        "reason",
-        UNMOVED.iter().zip(pool.pinned),
-    );
-    out.gauge(
-        "matriarch_pool_waiting",
-        "Number of clients currently waiting for a server connection.",
-        pool.waiting,
-    );
-    out.counter(
-        "matriarch_pool_assignments_total",
-        "Number of times that a session was given a server connection.",
-        pool.assigned,
-    );
-    out.counter(
-        "matriarch_pool_opened_total",
-        "Number of server connections opened for existing sessions.",
-        pool.opened,
-    );
-    out.counter(
-        "matriarch_pool_pins_total",
-        "Number of times that a session was pinned.",
-        pool.pins,
-    );
-    out.counter(
-        "matriarch_pool_timeouts_total",
-        "Number of sessions terminated by query_wait_timeout.",
-        pool.timeouts,
-    );
-    out.counter("matriarch_pool_terminated_total", "Number of sessions terminated because too many were pinned, or because they could not be restored on a server connection.", pool.terminated);
 }

@@ -19,10 +19,7 @@ fn everything() -> String {
     let mut facts = facts(0);
     facts.vitals.gap_ms = Some(1_234);
     Arc::make_mut(&mut facts.state).pause = crate::cluster::Pause::On;
-    facts.vitals.proxy = Some(ProxyStatus {
-        pool: Some(crate::cluster::PoolStatus::default()),
-        ..ProxyStatus::default()
-    });
+    facts.vitals.proxy = Some(ProxyStatus::default());
     facts.certificates.push(CertificateStatus {
         key: "raft.certfile".to_owned(),
         file: "/node1.crt".into(),

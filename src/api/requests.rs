@@ -159,6 +159,7 @@ pub(super) fn find(method: &Method, path: &str) -> Option<Verb> {
                 position: Lsn(number(body, "position")?),
             }))
         }),
+        ("POST", "check-session-moves") => (Nothing, |_| Ok(Node(NodeRequest::CheckSessionMoves))),
         ("POST", "upgrade") => (Required, upgrade),
         ("POST", "backup") => (Optional, backup),
         ("POST", "restore") => (Required, restore),

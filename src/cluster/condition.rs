@@ -94,6 +94,8 @@ codes! {
     SiteSwitchPending "site-switch-pending" Writes Critical "complete or cancel the switch; `matriarch site list` shows its state";
     UpstreamNotPrimary "upstream-not-primary" Durability Warning "check the upstream cluster, and that standby_cluster.host lists all its members";
     StandbyClusterUnreachable "standby-cluster-unreachable" Failover Warning "check that cluster, the network and its pg_hba.conf";
+    ProxyRuleUnusable "proxy-rule-unusable" Writes Warning "change the rule, or let these clients connect directly to PostgreSQL";
+    ProxyRulesUnreadable "proxy-rules-unreadable" Writes Critical "check that this member can connect to that server as the superuser, and that its pg_hba.conf has no errors";
     VipUnassigned "vip-unassigned" Writes Critical "check the logs of the members, and vip.interface";
     ProxyDown "proxy-down" Writes Warning "check the member's log, and whether another process uses the proxy's ports";
     MemberUnreachable "member-unreachable" Failover Warning "start it; if its machine is lost permanently, replace it";

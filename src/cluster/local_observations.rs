@@ -61,7 +61,7 @@ pub const UNMOVED: [&str; 14] = [
 ];
 
 /// Counters of the built-in proxy.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProxyStatus {
     /// Current read-write sessions.
@@ -94,42 +94,14 @@ pub struct ProxyStatus {
     pub bytes_in: u64,
     /// Bytes sent to clients.
     pub bytes_out: u64,
-    /// Clients rejected by `proxy.access`.
+    /// Clients rejected by pg_hba.conf or `proxy.access`.
     pub rejected: u64,
-    /// `None` without transaction pooling.
-    pub pool: Option<PoolStatus>,
-}
-
-/// The connection pools of one proxy, summed over all servers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct PoolStatus {
-    /// Pools that have a connection or a waiting client.
-    pub pools: u64,
-    /// The maximum number of connections to one server.
-    pub limit: u64,
-    /// Connections in use.
-    pub active: u64,
-    /// Connections whose session is between transactions.
-    pub idle: u64,
-    /// Pinned connections, by reason in the order of [`UNMOVED`].
-    pub pinned: [u64; UNMOVED.len()],
-    /// Clients that wait for a connection.
-    pub waiting: u64,
-    /// How often a session was given a connection.
-    pub assigned: u64,
-    /// How often that was a new one.
-    pub opened: u64,
-    /// How often a session was pinned.
-    pub pins: u64,
-    /// Sessions ended by `query_wait_timeout`.
-    pub timeouts: u64,
-    /// Sessions ended because too many were pinned, or because they could not be restored on another connection.
-    pub terminated: u64,
+    /// Its problems.
+    pub conditions: Vec<super::Condition>,
 }
 
 /// Observations of this node that are not sent to others.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalObservations {
     /// Its guard; `None` for a witness.
     pub guard: Option<GuardStatus>,

@@ -107,13 +107,6 @@ pub struct MemberInfo {
     pub pooler: Option<Box<Endpoint>>,
 }
 
-impl MemberInfo {
-    /// Where clients connect: the connection pooler, or else PostgreSQL.
-    pub fn door(&self) -> Option<&Endpoint> {
-        self.pooler.as_deref().or(self.postgres.as_ref())
-    }
-}
-
 /// The addresses from which a member connects to the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberHosts {

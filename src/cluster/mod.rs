@@ -50,7 +50,7 @@ pub use facts::{Facts, Gate, LeaseStatus, RaftStatus, WalSender};
 pub use history::{Event, Promotion};
 pub use ids::{Epoch, Incarnation, MemberName, Moment, Revision};
 pub use local_observations::{
-    CertificateStatus, GuardStatus, LocalObservations, PoolStatus, ProxyStatus, UNMOVED, WatchdogStatus,
+    CertificateStatus, GuardStatus, LocalObservations, ProxyStatus, UNMOVED, WatchdogStatus,
 };
 pub use member::{Endpoint, Fitness, Member, MemberHosts, MemberInfo, Tags};
 pub use monitoring::{ArchiverStatus, Collations, Measurements, Monitoring, ServerMeasurements, Usage};

@@ -24,8 +24,6 @@ pub struct Monitoring {
     pub round_trips_ms: BTreeMap<u64, u64>,
     /// The longest one that the node's Raft timings sustain, milliseconds.
     pub round_trip_limit_ms: Option<u64>,
-    /// The connection pools of its proxy.
-    pub pool: Option<Box<super::PoolStatus>>,
 }
 
 impl Monitoring {
@@ -61,6 +59,8 @@ pub struct Measurements {
     pub error: Option<String>,
     /// In a standby cluster: the major versions of PostgreSQL whose binaries are installed.
     pub installed_majors: Option<Vec<u32>>,
+    /// The addresses of its machine in CIDR notation, without link-local IPv6 ones; empty if they could not be read.
+    pub networks: Option<Vec<String>>,
 }
 
 /// How much of a limited resource is in use.

@@ -163,6 +163,8 @@ pub enum NodeRequest {
     },
     /// Lists the backups in the repository.
     ListBackups,
+    /// Lists the objects that prevent the proxies from moving sessions.
+    CheckSessionMoves,
     /// Searches the archived WAL for transactions that dropped, truncated or emptied tables.
     FindLosses {
         /// From this time on, microseconds since 1970.

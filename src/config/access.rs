@@ -77,18 +77,16 @@ impl AccessRule {
         })
     }
 
-    /// Whether the first matching rule allows a client; without any rules, all are allowed. `login` is the user and the database. If
-    /// they cannot be read, a rule with names matches only if it rejects.
-    pub fn admit(rules: &[Self], from: IpAddr, is_encrypted: bool, login: Option<(&str, &str)>) -> bool {
-        let (user, database) = login.unzip();
+    /// Whether the first matching rule allows a client; without any rules, all are allowed.
+    pub fn admit(rules: &[Self], from: IpAddr, is_encrypted: bool, (user, database): (&str, &str)) -> bool {
         let matches = |rule: &&Self| {
-            let lists = |names: &[String], name: Option<&str>| {
+            let lists = |names: &[String], name: &str| {
                 let is_listed = |name: &str| {
                     names
                         .iter()
                         .any(|listed| listed.bytes().take(NAME_BYTES).eq(name.bytes().take(NAME_BYTES)))
                 };
-                names.is_empty() || name.map_or(!rule.allows, is_listed)
+                names.is_empty() || is_listed(name)
             };
             rule.is_encrypted.is_none_or(|wanted| wanted == is_encrypted)
                 && rule.network.is_none_or(|(address, prefix)| {
@@ -117,13 +115,10 @@ mod tests {
         ]
         .map(|line| AccessRule::parse(line).unwrap());
         for (from, is_encrypted, login, expected) in [
-            ("10.0.0.1", true, Some(("admin", "shop")), false),
-            ("10.0.1.1", true, Some(("admin", "shop")), true),
-            ("10.0.1.1", false, Some(("admin", "shop")), false),
-            ("::1", false, Some(("app", "wiki")), true),
-            ("10.0.0.1", true, None, false),
-            ("10.0.1.1", true, None, true),
-            ("::1", true, None, false),
+            ("10.0.0.1", true, ("admin", "shop"), false),
+            ("10.0.1.1", true, ("admin", "shop"), true),
+            ("10.0.1.1", false, ("admin", "shop"), false),
+            ("::1", false, ("app", "wiki"), true),
         ] {
             assert_eq!(
                 AccessRule::admit(&rules, from.parse().unwrap(), is_encrypted, login),

@@ -87,8 +87,8 @@ pub use log_format::{LogField, LogFormat, LogPiece};
 pub use migration::{Migration, MigrationOptions, migration};
 pub use model::{
     Authentication, Bootstrap, Config, Credentials, Ctl, Listen, Log, Login, MoveSessions, PemContent,
-    PemFile, Pooling, PostgresConfig, Proxy, RaftConfig, RestApi, Restore, TlsOptions, VerifyClient, Vip,
-    VipRole, Watchdog, WatchdogMode,
+    PemFile, PostgresConfig, Proxy, RaftConfig, RestApi, Restore, TlsOptions, VerifyClient, Vip, VipRole,
+    Watchdog, WatchdogMode,
 };
 pub use notify::{Haproxy, Notify, Pgbouncer, SocketAddress};
 pub use operator::{Operator, OwnDaemon, operator};
@@ -102,6 +102,7 @@ pub use secret::Secret;
 pub use settings::{mistyped, settings};
 pub use template::NodeTemplate;
 pub use units::join as host_port;
+pub(crate) use units::{address, boolean};
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -39,6 +39,8 @@ pub struct Config {
     pub notify: Notify,
     /// The built-in proxy, if there is one.
     pub proxy: Option<Proxy>,
+    /// The removed features that `proxy:` relies on. With any, the node runs without its proxy.
+    pub proxy_errors: Vec<super::Problem>,
     /// Logging.
     pub log: Log,
     /// How the command line and other nodes call the REST API.
@@ -397,8 +399,6 @@ pub struct Proxy {
     pub authentication: Option<Credentials>,
     /// Passwords of users whose own log-in does not suffice to log them in at the next primary.
     pub auth_file: Option<PathBuf>,
-    /// Clients and servers encrypt end to end; the proxy cannot read the sessions.
-    pub tls_passthrough: bool,
     /// The certificate presented to clients; `None`: the local server's.
     pub certfile: Option<PathBuf>,
     /// Its private key; `None`: in the same file.
@@ -413,35 +413,15 @@ pub struct Proxy {
     pub move_sessions: MoveSessions,
     /// Which clients may connect; all if empty.
     pub access: Vec<super::AccessRule>,
-    /// `None` unless `pool_mode` is `transaction`.
-    pub pooling: Option<Pooling>,
-}
-
-/// The keys of `proxy:` for transaction pooling. The numbers of connections apply to each server.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pooling {
-    /// Maximum number of connections of one pool.
-    pub default_pool_size: usize,
-    /// Maximum number of connections in all; `None`: this node's share of `max_connections`.
-    pub max_server_connections: Option<usize>,
-    /// Maximum number of pinned connections; `None`: half of all.
-    pub max_pinned_connections: Option<usize>,
-    /// How long a query waits for a connection, milliseconds.
-    pub query_wait_timeout_ms: u64,
-    /// Whether an object whose effect cannot be determined pins the sessions of its database.
-    pub pin_on_unknown_code: bool,
-    /// Whether every transaction gets another connection.
-    pub debug_always_release: bool,
 }
 
 /// `proxy.move_sessions`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MoveSessions {
-    /// In a switchover, and when the primary is lost or restarted.
+    /// In a switchover or an upgrade cutover, if the old server has reported the session's state.
     #[default]
-    Always,
-    /// Only if the old server has reported the session's state.
+    #[serde(alias = "always")]
     Switchover,
     /// Sessions end with their primary.
     Never,

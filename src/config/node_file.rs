@@ -41,6 +41,7 @@ pub(crate) fn read(reader: &mut Reader, path: &Path, env: &BTreeMap<String, Stri
     let holds_data = holds_data(reader);
     // Accepted for compatibility with Patroni; nothing uses the value.
     reader.text("namespace");
+    let proxy_errors = super::proxy::removed_features(reader, holds_data);
     let config = Config {
         path: path.to_owned(),
         restapi: restapi(reader, &own_host),
@@ -54,7 +55,8 @@ pub(crate) fn read(reader: &mut Reader, path: &Path, env: &BTreeMap<String, Stri
         watchdog: watchdog(reader),
         vip: vip(reader),
         notify: super::notify::read(reader),
-        proxy: super::proxy::read(reader),
+        proxy: super::proxy::read(reader).filter(|_| proxy_errors.is_empty()),
+        proxy_errors,
         log: super::log::read(reader),
         ctl: ctl(reader),
         pem_files: reader.pem_files(),

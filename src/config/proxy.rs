@@ -2,8 +2,9 @@
 
 use super::access::AccessRule;
 use super::allowlist::Allowed;
-use super::model::{Config, MoveSessions, Pooling, Proxy};
+use super::model::{Config, MoveSessions, Proxy};
 use super::node_file::credentials;
+use super::problem::Problem;
 use super::reader::Reader;
 use super::units;
 use crate::cluster::Endpoint;
@@ -48,7 +49,6 @@ pub(crate) fn read(reader: &mut Reader) -> Option<Proxy> {
             .iter()
             .filter_map(|line| reader.valid("proxy.access", AccessRule::parse(line)))
             .collect(),
-        pooling: pooling(reader),
         rw,
         ro,
         hold_timeout_ms: reader.duration_ms("proxy.hold_timeout"),
@@ -64,63 +64,56 @@ pub(crate) fn read(reader: &mut Reader) -> Option<Proxy> {
         allow_replication: reader.flag("proxy.allow_replication"),
         authentication: credentials(reader, "proxy.authentication"),
         auth_file: reader.path("proxy.auth_file"),
-        tls_passthrough: reader.choice("proxy.tls") == Some("passthrough"),
         certfile,
         keyfile,
         keyfile_password: reader.secret("proxy.keyfile_password"),
         sslmode: sslmode.map(str::to_owned),
         sslrootcert,
-        move_sessions: match reader.choice("proxy.move_sessions") {
-            Some("switchover") => MoveSessions::Switchover,
-            Some("never") => MoveSessions::Never,
-            _ => MoveSessions::Always,
-        },
+        move_sessions: move_sessions(reader),
     })
 }
 
-fn pooling(reader: &mut Reader) -> Option<Pooling> {
-    let pooling = Pooling {
-        default_pool_size: reader.number("proxy.default_pool_size").unwrap_or(1),
-        max_server_connections: reader.number("proxy.max_server_connections"),
-        max_pinned_connections: reader.number("proxy.max_pinned_connections"),
-        query_wait_timeout_ms: reader.duration_ms("proxy.query_wait_timeout"),
-        pin_on_unknown_code: reader.flag("proxy.pin_on_unknown_code"),
-        debug_always_release: reader.flag("proxy.debug_always_release"),
-    };
-    (reader.choice("proxy.pool_mode") == Some("transaction")).then_some(())?;
-    if pooling.query_wait_timeout_ms == 0 {
-        reader.problem(
-            "proxy.query_wait_timeout",
-            "must be greater than zero. Hint: for long waits, use a value such as 1h",
-        );
-    }
-    if pooling
-        .max_server_connections
-        .is_some_and(|all| pooling.max_pinned_connections >= Some(all))
-    {
-        reader.problem(
-            "proxy.max_pinned_connections",
-            "must be less than proxy.max_server_connections",
-        );
-    }
-    let obstacles = [
-        (
-            reader.text("proxy.tls").as_deref() == Some("passthrough"),
-            "with proxy.tls: passthrough",
-        ),
-        (
-            reader.has("postgresql.proxy_address"),
-            "in front of another pooler (postgresql.proxy_address)",
-        ),
-        (!reader.has("postgresql.data_dir"), "on a node without PostgreSQL"),
+/// What the section relies on that version 0.9.0 had. Ignoring it would change who is admitted, or exhaust the server's connections.
+pub(crate) fn removed_features(reader: &mut Reader, holds_data: bool) -> Vec<Problem> {
+    const POOLING: &str =
+        "run PgBouncer in front of the proxy, as `matriarch init --pgbouncer` sets it up (docs/pooling.md)";
+    let is = |key, value| is_written(reader, key, value);
+    let features = [
+        (is("proxy.pool_mode", "transaction"), "proxy.pool_mode", format!("transaction pooling was removed. Hint: remove the key, and {POOLING}")),
+        (is("proxy.tls", "passthrough"), "proxy.tls",
+            "passthrough was removed. Hint: remove the key, so that the proxy terminates TLS; clients with certificates can use \
+             the virtual IP, HAProxy or a multi-host connection string".to_owned()),
+        (!holds_data, "proxy",
+            "a witness cannot run the proxy: it cannot check logins, and TLS passthrough was removed. Hint: remove the section, \
+             and use the proxies of the other members".to_owned()),
+        (reader.has("postgresql.proxy_address"), "postgresql.proxy_address",
+            format!("the built-in proxy no longer routes to a pooler. Hint: remove the proxy section, or remove this key and {POOLING}")),
     ];
-    if let Some((_, when)) = obstacles.iter().find(|(applies, _)| *applies) {
-        reader.problem(
-            "proxy.pool_mode",
-            format!("transaction pooling is not possible {when}. Hint: use `session`"),
-        );
+    let used = features
+        .into_iter()
+        .filter(|(is_used, ..)| *is_used && reader.root().has_key("proxy"));
+    let errors: Vec<_> = used
+        .map(|(_, key, message)| reader.problem_for(key, message))
+        .collect();
+    reader
+        .warnings
+        .retain(|warning| errors.iter().all(|error| error.key != warning.key));
+    errors
+}
+
+fn is_written(reader: &Reader, key: &str, value: &str) -> bool {
+    let text = reader.root().at(key).and_then(|node| node.text());
+    text.is_some_and(|text| text.trim().eq_ignore_ascii_case(value))
+}
+
+fn move_sessions(reader: &mut Reader) -> MoveSessions {
+    const KEY: &str = "proxy.move_sessions";
+    if is_written(reader, KEY, "always") {
+        reader.warn(KEY, "`always` now means `switchover`: sessions are no longer moved after a failover. Hint: remove the key");
+    } else if reader.choice(KEY) == Some("never") {
+        return MoveSessions::Never;
     }
-    Some(pooling)
+    MoveSessions::Switchover
 }
 
 /// Load balancers must be listed, because whoever sends the PROXY protocol can claim any client address.

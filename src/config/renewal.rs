@@ -48,7 +48,12 @@ impl Renewal {
     /// All problems in the file.
     pub fn read(&self) -> Result<Loaded, Vec<Problem>> {
         let path = self.publish.latest().path.clone();
-        load(&path, &self.env)
+        let loaded = load(&path, &self.env)?;
+        // A reload must not stop a running proxy.
+        match self.publish.latest().proxy.is_some() && !loaded.config.proxy_errors.is_empty() {
+            true => Err(loaded.config.proxy_errors),
+            false => Ok(loaded),
+        }
     }
 
     /// `ctl:` of the file, with what `restapi:` says in its place: how this node calls others. `None` if the file is invalid.

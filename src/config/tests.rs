@@ -282,7 +282,6 @@ fn findings(overlay: &str) -> (Vec<String>, Vec<String>) {
 
 #[test]
 fn the_tls_modes_of_the_proxy_are_validated() {
-    assert_eq!(findings("proxy: {tls: pass-through}").0, ["proxy.tls"]);
     assert_eq!(findings("proxy: {sslmode: required}").0, ["proxy.sslmode"]);
 }
 

@@ -22,6 +22,15 @@ type Shape = BTreeMap<String, String>;
 /// The end of the kind of a field that a reader does not require.
 const OPTIONAL: &str = ", optional";
 
+/// Optional fields that are no longer written and are ignored when read. Their names must not be used again.
+const RETIRED: [&str; 5] = [
+    "$.routes.behind",
+    "$.monitoring.pool",
+    "$::status.pool",
+    "$::options.pool",
+    "$::routes.behind",
+];
+
 /// Fails if `T` does not have the format that is recorded under this name.
 pub(crate) fn assert_frozen<T: DeserializeOwned>(name: &str) {
     let file = format!("{}/src/formats/testdata/{name}.txt", env!("CARGO_MANIFEST_DIR"));
@@ -61,6 +70,12 @@ fn incompatibilities(recorded: &Shape, present: &Shape) -> Vec<String> {
     let changed = recorded
         .iter()
         .filter_map(|(path, kind)| match present.get(path) {
+            None if RETIRED
+                .iter()
+                .any(|field| path == field || path.starts_with(&format!("{field}."))) =>
+            {
+                None
+            }
             None => Some(format!("{path} was removed or renamed")),
             Some(now) if now == kind || now.strip_suffix(OPTIONAL) == Some(kind) => None,
             Some(now) => Some(format!("{path} was \"{kind}\" and is \"{now}\"")),

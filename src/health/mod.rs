@@ -84,9 +84,9 @@ pub struct MemberHealth {
     pub round_trip_ms: Option<u64>,
     /// Client connections.
     pub connections: Option<Usage>,
-    /// A summary of the connection pools of its proxy.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pools: Option<String>,
+    /// Whether it reports a built-in proxy.
+    #[serde(default)]
+    pub has_proxy: bool,
     /// The space of its fullest file system, bytes.
     pub disk: Option<Usage>,
     /// Whether the cluster would keep working without it.
@@ -263,9 +263,7 @@ impl<'a> Evidence<'a> {
             round_trip_ms: report
                 .zip(self.leader())
                 .and_then(|(report, leader)| sites::round_trip_ms(report, leader)),
-            pools: report
-                .and_then(|report| report.monitoring.pool.as_deref())
-                .map(resources::describe_pools),
+            has_proxy: report.is_some_and(|report| report.proxy.is_some()),
             connections: report.and_then(server).map(|server| server.connections),
             disk: volumes.copied().max_by_key(|usage| usage.percent()),
             loss_is_survived: outage.map(Option::is_none),

@@ -216,22 +216,3 @@ pub(super) fn summary(found: &[Condition]) -> String {
         false => list(codes.iter().map(|code| code.as_str())),
     }
 }
-
-/// The connection pools of one proxy, in one line.
-pub(super) fn describe_pools(pool: &crate::cluster::PoolStatus) -> String {
-    let reasons = crate::cluster::UNMOVED
-        .iter()
-        .zip(pool.pinned)
-        .filter(|(_, count)| *count > 0);
-    let reasons: Vec<String> = reasons.map(|(why, count)| format!("{why}: {count}")).collect();
-    let reasons = if reasons.is_empty() {
-        String::new()
-    } else {
-        format!(" ({})", reasons.join(", "))
-    };
-    let pinned: u64 = pool.pinned.iter().sum();
-    format!(
-        "{} active, {} idle, {pinned} pinned{reasons}, {} waiting; limit {} per server",
-        pool.active, pool.idle, pool.waiting, pool.limit
-    )
-}

@@ -372,6 +372,11 @@ impl Driver {
                 self.workers.spawn(async move { answer.send(list.await) });
                 Event::Observe
             }
+            NodeRequest::CheckSessionMoves => {
+                self.workers
+                    .spawn(async move { answer.send(requests::check_session_moves(ops).await) });
+                Event::Observe
+            }
             NodeRequest::Reload => {
                 let work = async move { answer.send(requests::reload(seen, ops, renewal).await) };
                 self.workers.spawn(work);
@@ -424,7 +429,6 @@ impl Driver {
         conditions.extend(conflict.map(|text| Condition::new(Code::RaftGroupConflict, text)));
         let monitoring = Monitoring {
             conditions,
-            pool: parts.proxy.latest().and_then(|proxy| proxy.pool).map(Box::new),
             round_trips_ms: parts.group.round_trips_ms(),
             round_trip_limit_ms: Some(parts.group.round_trip_limit_ms()),
             measurements: self.monitor.latest(guard.postmaster, now),
@@ -677,7 +681,18 @@ fn conditions(parts: &NodeParts, guard: &GuardState, probed: &Probed) -> Vec<Con
             .iter()
             .map(|text| Condition::new(Code::TlsFileUnusable, text)),
     );
-    if parts.config.proxy.is_some() && !parts.proxy_lives.latest() {
+    let disabled =
+        |why| Condition::new(Code::ProxyDown, format!("its proxy is disabled: {why}")).critical_if(true);
+    found.extend(parts.config.proxy_errors.iter().map(disabled));
+    found.extend(
+        parts
+            .proxy
+            .latest()
+            .into_iter()
+            .flat_map(|proxy| proxy.conditions),
+    );
+    let is_explained = found.iter().any(|it| it.code == Code::ProxyDown);
+    if parts.config.proxy.is_some() && !parts.proxy_lives.latest() && !is_explained {
         found.push(
             Condition::new(Code::ProxyDown, "its proxy is not running or not responding")
                 .critical_if(parts.hold.latest() == Hold::Here),

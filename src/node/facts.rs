@@ -68,7 +68,7 @@ pub(super) fn facts(seen: &Observation, report: Arc<Report>, shown: &ExtraFacts<
         vitals: LocalObservations {
             guard,
             gap_ms: None,
-            proxy: shown.proxy,
+            proxy: shown.proxy.clone(),
         },
         certificates: shown.certificates.all.clone(),
     };

@@ -201,7 +201,9 @@ impl Task<'_> {
             let server_error = server
                 .as_ref()
                 .and_then(|server| server.as_ref().err().map(ToString::to_string));
+            let networks = tokio::task::spawn_blocking(networks).await.unwrap_or_default();
             self.publish(|all| {
+                all.networks = Some(networks);
                 all.error = server_error.or(host.as_ref().err().map(ToString::to_string));
                 env!("CARGO_PKG_VERSION").clone_into(&mut all.version);
                 (all.volumes, all.outdated) = host.unwrap_or_default();
@@ -290,6 +292,17 @@ impl Task<'_> {
             self.publish(|all| all.collations = Some(found));
         }
     }
+}
+
+/// See [`Measurements::networks`]. A host of containers has hundreds of link-local addresses.
+fn networks() -> Vec<String> {
+    let all = crate::sys::local_networks()
+        .into_iter()
+        .flatten()
+        .map(|(_, network)| network);
+    all.filter(|network| !matches!(network, ipnet::IpNet::V6(v6) if v6.addr().is_unicast_link_local()))
+        .map(|network| network.to_string())
+        .collect()
 }
 
 /// For each peer, the time since which replication logins have failed.

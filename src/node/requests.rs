@@ -88,6 +88,17 @@ pub(super) async fn reload(
     }
 }
 
+/// One line for each database in which the proxies cannot move sessions.
+pub(super) async fn check_session_moves(ops: Option<PostgresOps>) -> RequestResult {
+    match ops {
+        Some(ops) => RequestResult::text(
+            ResultCode::Done,
+            crate::proxy::move_obstacles(&ops.session).await.join("\n"),
+        ),
+        None => refusal!(Unsuitable, "this node has no PostgreSQL").into(),
+    }
+}
+
 /// Runs `matriarch check` with the installed binary, so that the daemon is not replaced by one that cannot start.
 pub(super) async fn check_binary(config: &Config) -> Result<(), Failure> {
     let binary = crate::helper::installed_binary().map_err(Failure::permanent)?;

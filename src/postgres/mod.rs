@@ -59,7 +59,7 @@ pub use crate::cluster::MAJORS;
 pub use crate::guard::StartSpec;
 pub use backup::{BackupCopy, CopyDir, Repository, Stanza, has_pgbackrest};
 pub use binaries::{PROGRAMS, Version};
-pub use conf::hba::{HbaChange, MEMBERS, expand_members};
+pub use conf::hba::{ClientRules, HbaChange, MEMBERS, expand_members};
 pub use conf::start_check::{StartCheck, StartProblems, Trial};
 pub use conf::validate::Refused;
 pub use conf::write::ConfFiles;

@@ -10,27 +10,40 @@
 //! ```
 //!
 //! The proxy answers SCRAM itself because an encrypted client binds the exchange to the certificate it sees, which is the
-//! proxy's. The proxy first asks the server for its salt. If that differs from the verifier's (a pooler with its own user list,
-//! an unknown user, an expired password), only the server can check the client's answer, in a new connection.
+//! proxy's. It uses the server's salt, and lets the server report a wrong password. An unknown role, an expired password and a
+//! superuser therefore look like any other role to a client that does not know the password.
+//!
+//! A slow client can lose its login slot, and its backend with it. With SCRAM it finishes the exchange with the proxy alone, which then
+//! logs in again with the result.
+//!
+//! Nothing but answers to authentication requests reaches the server before the client is admitted.
 
+use super::admission::{Evidence, Origin};
 use super::client::Client;
-use super::error_response::Refusal;
-use super::first_packet::ConnectionRequest;
+use super::error_response::{self, Refusal};
+use super::hba::Demand;
 use super::relay;
-use super::server::{self, LoginConnection};
+use super::server::LoginConnection;
 use super::session::{
-    ClientKey, Credentials, PLAIN_SCRAM, PLUS_SCRAM, ScramClient, ScramError, ScramServer, Stored, Verifier,
+    Challenge, ClientKey, Credentials, PLAIN_SCRAM, PLUS_SCRAM, ScramClient, ScramError, ScramServer, Stored,
     encode, fatal_error, first_message, nonce,
 };
+use super::startup::Startup;
 use super::state::ProxyState;
-use super::superuser::Profile;
+use super::stream::Stream;
+use super::superuser::RoleRecord;
 use crate::cluster::Epoch;
 use matriarch_raft::{Awaited, Latest};
-use std::io;
+use std::time::Duration;
 
 /// PostgreSQL's limit for an authentication message of the client, in bytes. Requests of the server are shorter.
 const LONGEST: usize = 65_535;
+/// The longest wait for one message of the server: the maximum of its `authentication_timeout`.
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(600);
+/// A client that answers within this time never loses its login slot, in milliseconds: with SCRAM, and with a method that then fails.
+const PATIENCE_MS: (u64, u64) = (250, 1_000);
 /// Codes of authentication requests (`AuthenticationCleartextPassword` and so on).
+const OK: u32 = 0;
 const PASSWORD: u32 = 3;
 const MD5: u32 = 5;
 const SASL: u32 = 10;
@@ -41,18 +54,16 @@ const SASL_ENDS: u32 = 12;
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub(crate) credentials: Credentials,
-    pub(crate) profile: Profile,
-    /// Whether the proxy can repeat the log-in without `proxy.auth_file`.
-    pub(crate) is_repeatable: bool,
+    /// A digest of the defaults from `ALTER ROLE` and `ALTER DATABASE`.
+    pub(crate) defaults: Vec<u8>,
+    pub(crate) origin: Origin,
+    pub(crate) startup: Startup,
+    /// How the client has authenticated.
+    pub(crate) demand: Demand,
 }
 
-/// The result of an authentication.
-pub(crate) enum Authenticated {
-    /// The rest of the server's answer is forwarded to the client unchanged.
-    Done(Option<Identity>),
-    /// Only the server can check the client: connect again and forward everything.
-    Reconnect(Identity),
-}
+/// The result of a SCRAM exchange with a client: its key and the proxy's final message, or `None` for a wrong password.
+pub(crate) type Proof = Option<Box<(ClientKey, String)>>;
 
 /// Why an authentication ended.
 pub(crate) enum Rejection {
@@ -60,8 +71,16 @@ pub(crate) enum Rejection {
     Closed,
     /// The client is sent this ErrorResponse.
     Error(Vec<u8>),
-    /// The server sent an unexpected message.
-    Unexpected,
+    /// The proxy refuses the client.
+    Refused(Refusal),
+    /// The client has finished its exchange after losing its slot; the login has to be repeated.
+    Repeat(Proof),
+}
+
+impl From<Refusal> for Rejection {
+    fn from(why: Refusal) -> Self {
+        Self::Refused(why)
+    }
 }
 
 impl From<ScramError> for Rejection {
@@ -79,137 +98,77 @@ pub(crate) struct Authentication<'a> {
     pub(crate) proxy: &'a ProxyState,
     pub(crate) client: &'a mut Client,
     pub(crate) connection: &'a mut LoginConnection,
+    pub(crate) startup: &'a Startup,
 }
 
 impl Authentication<'_> {
-    /// Runs the exchange until the relay can forward the rest, which begins with [`LoginConnection::answer`].
-    pub(crate) async fn authenticate(&mut self) -> Result<Authenticated, Rejection> {
-        match self.run().await {
-            // Most likely an error, which the relay forwards.
-            Err(Rejection::Unexpected) => Ok(Authenticated::Done(None)),
-            outcome => outcome,
-        }
-    }
-
-    /// Refuses the client after it has answered the server's request. A health check that connects as superuser has by then seen
-    /// that the server responds.
-    pub(crate) async fn refuse(&mut self, refusal: Refusal) -> Rejection {
-        match self.auth_request().await {
-            Ok(Some((code, _))) if code != 0 => {}
-            Ok(_) => return Rejection::Error(refusal.to_message()),
-            Err(why) => return why,
-        }
-        let asked = std::mem::take(&mut self.connection.answer);
-        if self.client.stream.send(&asked).await.is_err() {
-            return Rejection::Closed;
-        }
-        match self.answer().await {
-            Ok(_) => Rejection::Error(refusal.to_message()),
-            Err(why) => why,
-        }
-    }
-
-    async fn run(&mut self) -> Result<Authenticated, Rejection> {
-        let Some(role_record) = self.connection.role_record.take() else {
-            // The client would bind its answer to our certificate, and the server would reject that as an attack.
-            if self.client.stream.is_encrypted() && matches!(self.auth_request().await?, Some((SASL, _))) {
-                let why = "the proxy is refusing SCRAM logins over TLS: it could not query any server as \
-                    postgresql.authentication.superuser";
-                self.proxy.note_once(why.to_owned());
-                return Err(no_primary());
-            }
-            return Ok(Authenticated::Done(None));
-        };
-        // Notices and NegotiateProtocolVersion may come before the request.
-        let Some((code, offset)) = self.auth_request().await? else {
-            return Ok(Authenticated::Done(None));
-        };
-        let is_trusted = self
-            .proxy
-            .tls
-            .latest()
-            .servers
-            .trusts(&self.connection.server.stream);
-        let identity = |credentials| Identity {
-            is_repeatable: match credentials {
-                Credentials::None => code == 0,
-                Credentials::Password(_) | Credentials::Md5(_) => is_trusted,
-                Credentials::Key(_) => true,
-            },
-            credentials,
-            profile: role_record.profile,
-        };
-        let known = |credentials| Ok(Authenticated::Done(Some(identity(credentials))));
-        match (code, role_record.stored) {
-            (MD5, Stored::Md5(hash)) => known(Credentials::Md5(hash)),
-            (PASSWORD, _) => {
-                let asked = std::mem::take(&mut self.connection.answer);
-                self.send_to_client(&asked).await?;
-                let answer = self.answer().await?;
-                let password = answer.strip_suffix(&[0]).unwrap_or(&answer);
-                let password = String::from_utf8(password.to_vec());
-                self.answer_server(&answer).await?;
-                known(password.map_or(Credentials::None, Credentials::Password))
-            }
-            (SASL, Stored::Scram(verifier)) => match self.scram(offset, &verifier).await? {
-                Some(key) => known(Credentials::Key(Box::new(key))),
-                // Logging in at another server then needs an entry in `proxy.auth_file`.
-                None => Ok(Authenticated::Reconnect(identity(Credentials::None))),
-            },
-            (SASL, _) => {
-                self.remove_channel_binding();
-                known(Credentials::None)
-            }
-            _ => known(Credentials::None),
-        }
-    }
-
-    /// Connects to the same server again; from here on, it authenticates the client itself.
-    pub(crate) async fn reconnect(&mut self, startup: &[u8]) -> io::Result<()> {
-        let LoginConnection { server, answer, .. } = &mut *self.connection;
-        let is_encrypted = self.client.stream.is_encrypted();
-        server.stream = server::connect_tls(self.proxy, &server.endpoint, is_encrypted).await?;
-        let exchange = server::exchange(&mut server.stream, &ConnectionRequest::Startup, startup);
-        *answer = tokio::time::timeout(server::ANSWER_TIMEOUT, exchange).await??;
-        self.remove_channel_binding();
-        Ok(())
-    }
-
-    /// Removes SCRAM-SHA-256-PLUS from the server's list: a client cannot bind its log-in to a certificate that it does not see.
-    pub(crate) fn remove_channel_binding(&mut self) {
-        let answer = &mut self.connection.answer;
-        let name = [PLUS_SCRAM.as_bytes(), &[0]].concat();
-        let at = answer.windows(name.len()).position(|window| window == name);
-        if let Some(at) = at.filter(|at| *at >= 9)
-            && let Some(head) = answer.get_mut(at - 9..at)
-            && let [b'R', length @ .., _, _, _, _] = head
-            && let Ok(length) = <&mut [u8; 4]>::try_from(length)
+    /// Runs the exchange until the server has accepted the client. The relay forwards the rest, [`LoginConnection::answer`].
+    /// `None` if the session cannot log in at another server.
+    pub(crate) async fn authenticate(&mut self, proof: Option<Proof>) -> Result<Option<Identity>, Rejection> {
+        let first = self.request().await;
+        if matches!(&first, Err(Rejection::Error(error)) if error_response::sqlstate(error) == Some(b"28000"))
         {
-            let less = u32::try_from(name.len()).unwrap_or_default();
-            *length = u32::from_be_bytes(*length).saturating_sub(less).to_be_bytes();
-            answer.drain(at..at + name.len());
+            self.connection.admission.verify(self.proxy, None)?;
         }
-    }
-
-    /// The code of the server's authentication request and its offset in the answer; `None` if the server sent something else.
-    async fn auth_request(&mut self) -> Result<Option<(u32, usize)>, Rejection> {
-        let mut at = 0;
-        loop {
-            let answer = self.connection.answer.get(at..).unwrap_or_default();
-            match first_message(answer) {
-                Some((b'N' | b'v', body)) => at += 5 + body.len(),
-                Some((b'R', body)) => return Ok(code(body).map(|code| (code, at))),
-                Some(_) => return Ok(None),
-                None if answer.len() > LONGEST => return Ok(None),
-                None => self.read_more().await?,
+        let (code, data) = first?;
+        let demand = match code {
+            OK => Demand::Nothing,
+            PASSWORD => Demand::Password,
+            MD5 => Demand::Md5,
+            SASL if data.starts_with(PLAIN_SCRAM.as_bytes()) => Demand::Scram,
+            _ => Demand::Other,
+        };
+        self.connection.admission.verify(self.proxy, Some(demand))?;
+        let (credentials, mut unsent) = match (demand, &self.connection.role) {
+            (Demand::Scram, Some(_)) => self.scram(proof).await?,
+            _ if proof.is_some() => return Err(Refusal::Evicted.into()),
+            _ => (self.forward(code, data).await?, Vec::new()),
+        };
+        let role = self.connection.role.take();
+        if !self.client.is_local && !self.proxy.options.latest().allow_superusers {
+            // The role may have been created since it was read.
+            if role
+                .as_ref()
+                .and_then(|role| role.is_superuser)
+                .ok_or(Refusal::RulesUnknown)?
+            {
+                return Err(Refusal::Superuser.into());
             }
         }
+        unsent.extend(encode(b'R', &[&OK.to_be_bytes()]));
+        self.connection.answer.splice(..0, unsent);
+        Ok(role.map(|role| Identity {
+            credentials: match (demand, role.stored) {
+                (Demand::Md5, Stored::Md5(hash)) => Credentials::Md5(hash),
+                _ => credentials,
+            },
+            defaults: role.defaults,
+            origin: self.client.origin(),
+            startup: self.startup.clone(),
+            demand,
+        }))
     }
 
-    /// Runs SCRAM with both sides; `None` if the server uses another verifier.
-    async fn scram(&mut self, offset: usize, verifier: &Verifier) -> Result<Option<ClientKey>, Rejection> {
-        let mut told = std::mem::take(&mut self.connection.answer);
-        told.truncate(offset);
+    /// Forwards requests and answers up to AuthenticationOk. Returns the password if the client has sent it.
+    async fn forward(&mut self, mut code: u32, mut data: Vec<u8>) -> Result<Credentials, Rejection> {
+        let mut credentials = Credentials::None;
+        while code != OK {
+            self.send_to_client(&encode(b'R', &[&code.to_be_bytes(), &data]))
+                .await?;
+            if let Some(answer) = self.answer(PATIENCE_MS.1).await? {
+                self.answer_server(&answer).await?;
+                if code == PASSWORD {
+                    let password = String::from_utf8(answer.strip_suffix(&[0]).unwrap_or(&answer).to_vec());
+                    credentials = password.map_or(Credentials::None, Credentials::Password);
+                }
+            }
+            (code, data) = self.request().await?;
+        }
+        Ok(credentials)
+    }
+
+    /// Runs SCRAM with both sides, up to AuthenticationOk. Also returns the proxy's own proof, which the client has not been sent.
+    async fn scram(&mut self, proof: Option<Proof>) -> Result<(Credentials, Vec<u8>), Rejection> {
         let mut scram_client = ScramClient::new(nonce().ok_or(Rejection::Closed)?);
         let first = scram_client.message();
         let length = u32::try_from(first.len()).unwrap_or_default().to_be_bytes();
@@ -217,9 +176,35 @@ impl Authentication<'_> {
         self.answer_server(&first).await?;
         let asked = self.server_message(SASL_GOES_ON).await?;
         let challenge = scram_client.hear(&asked)?.clone();
-        if !challenge.is_of(verifier) {
-            return Ok(None);
+        let proven = match proof {
+            Some(proof) => proof,
+            None => self.scram_with_client(&challenge).await?,
         }
+        .map(|proof| *proof);
+        // Without the key, the server sends the error itself and logs it.
+        self.answer_server(scram_client.prove(proven.as_ref().map(|(key, _)| key)).as_bytes())
+            .await?;
+        let theirs = self.server_message(SASL_ENDS).await?;
+        let (key, ours) = proven
+            .filter(|_| scram_client.is_proven_by(&theirs))
+            .ok_or(ScramError::Malformed)?;
+        self.server_message(OK).await?;
+        let proof = encode(b'R', &[&SASL_ENDS.to_be_bytes(), ours.as_bytes()]);
+        Ok((Credentials::Key(Box::new(key)), proof))
+    }
+
+    async fn scram_with_client(&mut self, challenge: &Challenge) -> Result<Proof, Rejection> {
+        let verifier_of = |role: Option<&RoleRecord>| match &role?.stored {
+            Stored::Scram(verifier) if challenge.is_of(verifier) => Some(verifier.clone()),
+            _ => None,
+        };
+        if verifier_of(self.connection.role.as_ref()).is_none() {
+            // The password may have been set since it was read.
+            self.connection.role = Evidence::read(self.proxy, &self.connection.server.endpoint, self.startup)
+                .await
+                .role;
+        }
+        let verifier = verifier_of(self.connection.role.as_ref());
         let binding = self.client.binding.clone();
         let mut mechanisms = SASL.to_be_bytes().to_vec();
         let offered = [binding.as_ref().map(|_| PLUS_SCRAM), Some(PLAIN_SCRAM)];
@@ -228,9 +213,7 @@ impl Authentication<'_> {
             mechanisms.push(0);
         }
         mechanisms.push(0);
-        told.extend(encode(b'R', &[&mechanisms]));
-        self.send_to_client(&told).await?;
-        let answer = self.answer().await?;
+        let answer = self.ask_client(&mechanisms).await?;
         let end = answer.iter().position(|byte| *byte == 0);
         let parts = end.and_then(|end| Some((answer.get(..end)?, answer.get(end + 5..)?)));
         let (mechanism, first) = parts.ok_or(ScramError::Malformed)?;
@@ -238,26 +221,34 @@ impl Authentication<'_> {
             binding,
             mechanism,
             first,
-            &challenge,
+            challenge,
             &nonce().ok_or(Rejection::Closed)?,
         )?;
-        let request = encode(b'R', &[&SASL_GOES_ON.to_be_bytes(), scram_server.message()]);
-        self.send_to_client(&request).await?;
-        let last = self.answer().await?;
-        let Some((key, ours)) = scram_server.finish(&last, Some(verifier))? else {
-            // The server then sends the error itself and logs it.
-            self.answer_server(scram_client.prove(None).as_bytes()).await?;
-            return Err(Rejection::Unexpected);
-        };
-        self.answer_server(scram_client.prove(Some(&key)).as_bytes())
+        let last = self
+            .ask_client(&[&SASL_GOES_ON.to_be_bytes(), scram_server.message()].concat())
             .await?;
-        let theirs = self.server_message(SASL_ENDS).await?;
-        if !scram_client.is_proven_by(&theirs) {
-            return Err(ScramError::Malformed.into());
+        let proof = scram_server.finish(&last, verifier.as_ref())?.map(Box::new);
+        match self.connection.server.stream {
+            Stream::Lent => Err(Rejection::Repeat(proof)),
+            _ => Ok(proof),
         }
-        let proof = encode(b'R', &[&SASL_ENDS.to_be_bytes(), ours.as_bytes()]);
-        self.connection.answer.splice(..0, proof);
-        Ok(Some(key))
+    }
+
+    /// Sends a SCRAM request. If the login slot is lost meanwhile, closes the server's connection and keeps waiting for the client.
+    async fn ask_client(&mut self, request: &[u8]) -> Result<Vec<u8>, Rejection> {
+        self.send_to_client(&encode(b'R', &[request])).await?;
+        if !matches!(self.connection.server.stream, Stream::Lent) {
+            match self.answer(PATIENCE_MS.0).await {
+                Ok(Some(answer)) => return Ok(answer),
+                Ok(None) => return self.request().await.and(Err(ScramError::Malformed.into())),
+                Err(Rejection::Refused(Refusal::Evicted)) => self.connection.server.stream = Stream::Lent,
+                Err(why) => return Err(why),
+            }
+        }
+        let limit = Duration::from_millis(self.proxy.options.latest().handshake_ms);
+        tokio::time::timeout(limit, read_answer(self.client))
+            .await
+            .map_err(|_| Refusal::Evicted)?
     }
 
     async fn send_to_client(&mut self, bytes: &[u8]) -> Result<(), Rejection> {
@@ -266,25 +257,36 @@ impl Authentication<'_> {
     }
 
     async fn answer_server(&mut self, answer: &[u8]) -> Result<(), Rejection> {
-        let said = self.connection.server.stream.send(&encode(b'p', &[answer])).await;
-        said.map_err(|_| Rejection::Closed)
+        let sent = self.connection.server.stream.send(&encode(b'p', &[answer])).await;
+        sent.map_err(|_| no_primary())
     }
 
-    /// The body of the server's next message, if it is an authentication message with this code. Any other message is left in the
-    /// answer, and the result is [`Rejection::Unexpected`].
-    async fn server_message(&mut self, code: u32) -> Result<Vec<u8>, Rejection> {
+    /// The data of the server's next authentication message, which must have this code.
+    async fn server_message(&mut self, expected: u32) -> Result<Vec<u8>, Rejection> {
+        let (code, data) = self.request().await?;
+        Ok((code == expected).then_some(data).ok_or(ScramError::Malformed)?)
+    }
+
+    /// The code and the data of the server's next authentication message. Notices and NegotiateProtocolVersion are forwarded.
+    async fn request(&mut self) -> Result<(u32, Vec<u8>), Rejection> {
         loop {
             let answer = &mut self.connection.answer;
-            match first_message(answer) {
-                Some((b'R', body)) if self::code(body) == Some(code) => {
-                    let length = 5 + body.len();
-                    let said = body.get(4..).unwrap_or_default().to_vec();
-                    answer.drain(..length);
-                    return Ok(said);
+            let Some((_, body)) = first_message(answer) else {
+                if answer.len() > LONGEST {
+                    return Err(Rejection::Closed);
                 }
-                Some(_) => return Err(Rejection::Unexpected),
-                None if answer.len() > LONGEST => return Err(Rejection::Unexpected),
-                None => self.read_more().await?,
+                self.read_more().await?;
+                continue;
+            };
+            let message: Vec<u8> = answer.drain(..5 + body.len()).collect();
+            match message.split_first_chunk::<9>() {
+                Some(([b'R', _, _, _, _, code @ ..], data)) => {
+                    return Ok((u32::from_be_bytes(*code), data.to_vec()));
+                }
+                Some(([b'v', ..], _)) if self.client.has_negotiated => {}
+                Some(([b'N' | b'v', ..], _)) => self.send_to_client(&message).await?,
+                Some(([b'E', ..], _)) => return Err(Rejection::Error(message)),
+                _ => return Err(Rejection::Closed),
             }
         }
     }
@@ -295,45 +297,48 @@ impl Authentication<'_> {
         tokio::select! {
             more = relay::read_more(&mut server.stream, answer) => more.map_err(|_| no_primary()),
             () = primary_changed(self.proxy, server.epoch) => Err(no_primary()),
+            () = tokio::time::sleep(AUTHENTICATION_TIMEOUT) => Err(no_primary()),
         }
     }
 
-    /// The client's next answer. Fails if the server sends something or is deposed meanwhile, or if the log-in slot is needed for
-    /// another client.
-    async fn answer(&mut self) -> Result<Vec<u8>, Rejection> {
-        let set_waiting_for_client = |client: &Client, clients| {
-            if let Some(login) = &client.login {
-                login.set_waiting_for_client(clients);
-            }
+    /// The client's next answer; `None` if the server continues without one. Fails if the server is deposed meanwhile, or if the
+    /// login slot is needed for another client.
+    async fn answer(&mut self, patience_ms: u64) -> Result<Option<Vec<u8>>, Rejection> {
+        let LoginConnection {
+            server,
+            answer,
+            login,
+            ..
+        } = &mut *self.connection;
+        if !answer.is_empty() {
+            return Ok(None);
+        }
+        login.evict_after(Some(patience_ms));
+        let outcome = tokio::select! {
+            biased;
+            answer = read_answer(self.client) => answer.map(Some),
+            more = relay::read_more(&mut server.stream, answer) => more.map(|()| None).map_err(|_| no_primary()),
+            () = login.evicted() => Err(Refusal::Evicted.into()),
+            () = primary_changed(self.proxy, server.epoch) => Err(no_primary()),
         };
-        set_waiting_for_client(self.client, true);
-        loop {
-            match first_message(&self.client.inbox) {
-                Some((b'p', body)) => {
-                    let (length, answer) = (5 + body.len(), body.to_vec());
-                    self.client.inbox.drain(..length);
-                    set_waiting_for_client(self.client, false);
-                    return Ok(answer);
-                }
-                Some(_) => return Err(ScramError::Malformed.into()),
-                None if self.client.inbox.len() > LONGEST => return Err(ScramError::Malformed.into()),
-                None => {}
-            }
-            let LoginConnection { server, answer, .. } = &mut *self.connection;
-            tokio::select! {
-                more = self.client.read_more() => more.ok_or(Rejection::Closed)?,
-                more = relay::read_more(&mut server.stream, answer) => {
-                    more.map_err(|_| no_primary())?;
-                    return Err(Rejection::Unexpected);
-                }
-                () = primary_changed(self.proxy, server.epoch) => return Err(no_primary()),
-            }
+        login.evict_after(None);
+        outcome
+    }
+}
+
+/// The body of the client's next message, which must be an answer to an authentication request.
+async fn read_answer(client: &mut Client) -> Result<Vec<u8>, Rejection> {
+    loop {
+        match first_message(&client.inbox) {
+            Some((b'p', body)) => return Ok(client.inbox.drain(..5 + body.len()).skip(5).collect()),
+            None if client.inbox.len() <= LONGEST => client.read_more().await.ok_or(Rejection::Closed)?,
+            _ => return Err(ScramError::Malformed.into()),
         }
     }
 }
 
 fn no_primary() -> Rejection {
-    Rejection::Error(Refusal::NoPrimary.to_message())
+    Refusal::NoPrimary.into()
 }
 
 /// Waits until the epoch is newer than that of the server.
@@ -346,8 +351,4 @@ async fn primary_changed(proxy: &ProxyState, epoch: Option<Epoch>) {
     if routes.when(|routes| routes.epoch > epoch).await.is_err() {
         std::future::pending::<()>().await;
     }
-}
-
-fn code(body: &[u8]) -> Option<u32> {
-    body.first_chunk().map(|code| u32::from_be_bytes(*code))
 }

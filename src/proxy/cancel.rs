@@ -1,8 +1,7 @@
 //! Forwards cancel requests to the server of the backend whose key they show.
 //!
 //! Each proxy issues its own keys. A key that is unknown here may have been issued by another node's proxy, so the other proxies
-//! are asked. In sessions whose TLS passes through, the key is the server's own: every server is asked, and a server that does
-//! not know the key ignores it.
+//! are asked.
 //!
 //! A cancel request for a backend that waits for a standby is not delivered: the transaction is already committed, and no
 //! statement is running that could be cancelled.
@@ -29,10 +28,6 @@ pub(crate) async fn pass_on(proxy: &ProxyState, key: &BackendKey) {
     }
     let routes = proxy.routes.latest();
     let mut asked = tokio::task::JoinSet::new();
-    for server in routes.all.clone() {
-        let request = key.request();
-        asked.spawn(async move { deliver(server::connect(&server), &request).await });
-    }
     let mut request = key.request_as(PASSED_ON);
     if proxy.options.latest().proxy_protocol {
         request.splice(..0, proxy_protocol::LOCAL);
@@ -46,12 +41,11 @@ pub(crate) async fn pass_on(proxy: &ProxyState, key: &BackendKey) {
 
 /// Delivers a cancel request if its session runs through this proxy; returns whether it does.
 pub(crate) async fn deliver_here(proxy: &ProxyState, key: &BackendKey) -> bool {
-    let Some(signal) = proxy.session(key) else {
+    let Some((backend, signal)) = proxy
+        .session(key)
+        .and_then(|signal| signal.backend().zip(Some(signal)))
+    else {
         return false;
-    };
-    let Some(backend) = signal.backend_to_cancel() else {
-        signal.cancel();
-        return true;
     };
     let routes = proxy.routes.latest();
     let is_reader = routes.rw.as_ref() != Some(&backend.server) && routes.ro.contains(&backend.server);

@@ -3,37 +3,38 @@
 //! ```text
 //!  accepted -> [PROXY protocol] -> request --- cancel -------------> the backend that the key belongs to
 //!                                     |--- encryption? -> TLS with the proxy -> next request
-//!                                     |      no certificate here: the server answers; yes -> relay of encrypted bytes
-//!                                     |                                               no  -> next request
-//!                                     '--- start-up -> server's first answer -> authentication -> relay
+//!                                     '--- start-up -> admission -> server's first answer -> authentication -> relay
 //! ```
 //!
 //! Until the first answer of the server has been forwarded, the proxy can replace a server that is gone, starting up or shutting
 //! down (57P03). It then looks for another one for as long as the client may wait; the client notices only the delay.
 
-use super::authentication::{Authenticated, Authentication, Identity, Rejection};
-use super::error_response::{Refusal, access_denied};
+use super::admission::Origin;
+use super::authentication::{Authentication, Identity, Proof, Rejection};
+use super::error_response::Refusal;
 use super::first_packet::{self, ConnectionRequest, Parsed};
-use super::logins::Login;
-use super::pool::PooledSession;
 use super::proxy_protocol::{self, ProxyHeader};
 use super::relay::{self, ClientConnection, Relay};
-use super::server::{self, LoginConnection, ServerSearch};
-use super::session::{Credentials, SECRET, SessionTracker, startup_option};
+use super::server::{LoginConnection, ServerSearch};
+use super::session::{SECRET, SessionTracker};
 use super::session_end::End;
+use super::startup::Startup;
 use super::state::{Counters, ProxyState};
 use super::stream::{Stream, is_local};
 use super::tls::ClientTls;
 use super::{cancel, messages::ProxyOptions, peers};
 use crate::clock;
 use crate::cluster::Moment;
-use crate::config::{AccessRule, MoveSessions};
+use crate::config::AccessRule;
 use ipnet::IpNet;
 use matriarch_raft::Latest;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
+
+/// How long a switchover waits for a login in progress.
+const AWAITED_LOGIN: Duration = Duration::from_millis(250);
 
 /// The port that a client connected to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,8 +65,8 @@ pub(crate) struct Client {
     pub(crate) from: IpAddr,
     /// Whether the client is on this machine.
     pub(crate) is_local: bool,
-    /// The log-in slot, while the client logs in.
-    pub(crate) login: Option<Login>,
+    /// Whether it has had the response of a server to its protocol version.
+    pub(crate) has_negotiated: bool,
 }
 
 impl Accepted {
@@ -87,7 +88,7 @@ impl Accepted {
         match end {
             End::Deposed | End::Lost => counters.cut.add(1),
             End::ProtocolViolation => counters.garbage.add(1),
-            End::Closed | End::Terminated | End::Stopping | End::InDoubt => {}
+            End::Closed | End::Stopping | End::InDoubt => {}
         }
         relay.close(end);
     }
@@ -101,11 +102,6 @@ struct Handshake {
     port: Port,
     client: Client,
     deadline: HandshakeDeadline,
-    slots: Option<ConnectionSlots>,
-    /// Why the client is refused, once it can read the error.
-    refusal: Option<Refusal>,
-    /// The connection to a server that has declined encryption.
-    declined: Option<LoginConnection>,
 }
 
 impl Handshake {
@@ -118,16 +114,13 @@ impl Handshake {
                 stream: accepted.stream.into(),
                 inbox: Vec::new(),
                 binding: None,
-                login: None,
+                has_negotiated: false,
             },
             proxy: accepted.proxy,
             counters: accepted.counters,
             port: accepted.port,
             deadline: HandshakeDeadline::new(&options),
             options,
-            slots: None,
-            refusal: None,
-            declined: None,
         }
     }
 
@@ -135,70 +128,52 @@ impl Handshake {
         if self.options.proxy_protocol {
             self.proxy_header().await?;
         }
-        let tls = self.proxy.tls.latest();
-        loop {
-            let (request, packet) = self.request().await?;
-            let encrypts = request != ConnectionRequest::Startup;
-            if encrypts && self.client.stream.is_encrypted() {
-                return garbage(&self.counters);
+        let packet = loop {
+            match self.request().await? {
+                (ConnectionRequest::Startup, packet) => break packet,
+                _ if self.client.stream.is_encrypted() => return garbage(&self.counters),
+                (request, _) => self.encrypt(&request).await?,
             }
-            if encrypts && let Some(clients) = &tls.clients {
-                self.encrypt(clients, &request).await?;
-                continue;
-            }
-            let asks = matches!(request, ConnectionRequest::Tls | ConnectionRequest::Gss);
-            let mut connection = match self.find_server(&request, &packet).await {
-                Ok(connection) => connection,
-                Err(None) => return None,
-                Err(Some(refusal)) if asks => {
-                    // The client then repeats its request in the clear, where it can read the error.
-                    self.client.stream.send(b"N").await.ok()?;
-                    self.refusal = Some(refusal);
-                    continue;
-                }
-                Err(Some(refusal)) => return self.client.refuse(refusal).await,
-            };
-            if asks {
-                self.client.stream.send(&connection.answer).await.ok()?;
-                if connection.answer == b"N" {
-                    self.declined = Some(connection);
-                    continue;
-                }
-                connection.answer.clear();
-            }
-            if encrypts {
-                self.is_admitted(true, None).then_some(())?;
-                return self.start_relay(connection, None, None, &[]);
-            }
-            let identity = self.authenticate(&mut connection, &packet).await?;
-            let moves = identity.is_some()
-                && self.port == Port::Rw
-                && self.options.move_sessions != MoveSessions::Never;
-            let mut tracker = Box::new(SessionTracker::new(&packet, secret()));
-            match self.options.pool {
-                Some(_) if self.is_poolable(identity.as_ref(), &packet) => tracker.enable_pooling(),
-                None if moves => tracker.follow_text(),
-                _ => {}
-            }
-            return self.start_relay(connection, Some(tracker), identity, &packet);
+        };
+        let Some(startup) = Startup::parse(&packet) else {
+            return self.client.refuse(Refusal::InvalidStartup).await;
+        };
+        let mut outcome = self.log_in(&packet, &startup, None).await;
+        if let Err(Rejection::Repeat(proof)) = outcome {
+            self.client.has_negotiated = true;
+            outcome = self.log_in(&packet, &startup, Some(proof)).await;
         }
+        let error = match outcome {
+            Ok((connection, identity, slots)) => {
+                let mut tracker = Box::new(SessionTracker::new(&packet, secret()));
+                if self.port == Port::Rw && !startup.is_replication {
+                    tracker.follow_text();
+                }
+                return self.start_relay(connection, tracker, identity).zip(Some(slots));
+            }
+            Err(Rejection::Closed | Rejection::Repeat(_)) => return None,
+            Err(Rejection::Error(error)) => error,
+            Err(Rejection::Refused(refusal)) => self.record(refusal, &startup),
+        };
+        self.client.stream.close_with(&error);
+        None
     }
 
-    /// Whether the proxy can open further connections for this session.
-    fn is_poolable(&self, identity: Option<&Identity>, startup: &[u8]) -> bool {
-        let (user, _) = server::identity(startup).unwrap_or_default();
-        let is_listed = || self.proxy.users.latest().of(user) != Credentials::None;
-        !is_replication(startup)
-            && identity.is_some_and(|identity| {
-                identity.is_repeatable || identity.credentials == Credentials::None && is_listed()
-            })
-    }
-
-    /// Whether `proxy.access` admits the client. `login` is its user and database, if they can be read.
-    fn is_admitted(&self, is_encrypted: bool, login: Option<(&str, &str)>) -> bool {
-        let is_admitted = AccessRule::admit(&self.options.access, self.client.from, is_encrypted, login);
-        self.counters.rejected.add(usize::from(!is_admitted));
-        is_admitted
+    /// Counts and logs a refusal, of which the server knows nothing. Returns the error for the client.
+    fn record(&self, refusal: Refusal, startup: &Startup) -> Vec<u8> {
+        let (message, error) = refusal.for_login(self.client.origin(), startup);
+        match refusal.code() {
+            "28000" => {
+                self.counters.rejected.add(1);
+                self.proxy.note_refusal(format!(
+                    "the proxy refused a login: {}",
+                    message.replace(char::is_control, "?")
+                ));
+            }
+            "53300" => self.counters.crowded.add(1),
+            _ => self.counters.unserved.add(1),
+        }
+        error
     }
 
     /// Reads the PROXY header, which may name another client's address.
@@ -206,8 +181,11 @@ impl Handshake {
         let _handshake = self.counters.handshakes.hold();
         let is_balancer = is_balancer(&self.options, self.client.from);
         match self.deadline.with(self.client.proxy_header(is_balancer)).await {
-            Some(Some(said)) => (self.client.from, self.client.is_local) = (said, said.is_loopback()),
-            Some(None) => {}
+            // A loopback address is that of the balancer's machine.
+            Some(Some(said)) if !said.is_loopback() => {
+                (self.client.from, self.client.is_local) = (said, false)
+            }
+            Some(_) => {}
             None => return garbage(&self.counters),
         }
         Some(())
@@ -249,109 +227,82 @@ impl Handshake {
         None
     }
 
-    /// Encrypts the connection with the proxy's certificate. Encryption by Kerberos is declined.
-    async fn encrypt(&mut self, clients: &ClientTls, request: &ConnectionRequest) -> Option<()> {
-        if *request == ConnectionRequest::Gss {
-            return self.client.stream.send(b"N").await.ok();
-        }
-        let _handshake = self.counters.handshakes.hold();
-        self.deadline.with(self.client.encrypt(clients, request)).await
+    /// Encrypts the connection with the proxy's certificate. Without one, and for Kerberos, encryption is declined.
+    async fn encrypt(&mut self, request: &ConnectionRequest) -> Option<()> {
+        let (tls, _handshake) = (self.proxy.tls.latest(), self.counters.handshakes.hold());
+        let negotiation = async {
+            match (&tls.clients, request) {
+                (None, ConnectionRequest::DirectTls) => None,
+                (None, _) | (_, ConnectionRequest::Gss) => self.client.stream.send(b"N").await.ok(),
+                (Some(clients), _) => self.client.encrypt(clients, request).await,
+            }
+        };
+        self.deadline.with(negotiation).await
     }
 
-    /// Finds a server that answers the client's packet. `Err(None)` if the connection is closed.
-    async fn find_server(
+    /// Finds a server that admits the client, and authenticates it there.
+    async fn log_in(
         &mut self,
-        request: &ConnectionRequest,
         packet: &[u8],
-    ) -> Result<LoginConnection, Option<Refusal>> {
-        if let Some(refusal) = self.refusal {
-            return Err(Some(refusal));
+        startup: &Startup,
+        proof: Option<Proof>,
+    ) -> Result<(LoginConnection, Option<Identity>, ConnectionSlots), Rejection> {
+        let (proxy, options, origin) = (&self.proxy, &self.options, self.client.origin());
+        if !AccessRule::admit(
+            &options.access,
+            origin.address,
+            origin.is_encrypted,
+            (&startup.user, &startup.database),
+        ) {
+            return Err(Refusal::Access.into());
         }
-        if *request == ConnectionRequest::Startup {
-            let (is_encrypted, login) = (
-                self.client.stream.is_encrypted(),
-                server::identity(packet).filter(|_| has_utf8_database(packet)),
-            );
-            if !self.is_admitted(is_encrypted, login) {
-                self.client.stream.close_with(&access_denied(
-                    self.client.from,
-                    login.unwrap_or_default(),
-                    is_encrypted,
-                ));
-                return Err(None);
-            }
+        if startup.is_replication && !options.allow_replication && !origin.is_local {
+            return Err(Refusal::Replication.into());
         }
-        if self.slots.is_none() {
-            let slots = ConnectionSlots::take(&self.proxy, &self.options, self.client.from);
-            self.slots = Some(slots.inspect_err(|_| self.counters.crowded.add(1))?);
-        }
-        if *request == ConnectionRequest::Startup
-            && !self.options.allow_replication
-            && !self.client.is_local
-            && is_replication(packet)
-        {
-            return Err(Some(Refusal::Replication));
-        }
-        let _waiting = self.counters.waiting.hold();
+        let slots = ConnectionSlots::take(proxy, options, origin.address)?;
+        let waiting = self.counters.waiting.hold();
         let mut search = ServerSearch {
-            proxy: &self.proxy,
-            options: &self.options,
+            proxy,
+            options,
             port: self.port,
             client: &mut self.client,
+            startup,
             started_at: clock::now(),
         };
-        let found = search.run(request, packet, self.declined.take()).await;
-        if let Err(Some(_)) = found {
-            self.counters.unserved.add(1);
-        }
-        found
-    }
-
-    /// Authenticates the client at its server; `None` if it was refused. The inner `None` means that the session
-    /// cannot log in at another server.
-    async fn authenticate(
-        &mut self,
-        connection: &mut LoginConnection,
-        packet: &[u8],
-    ) -> Option<Option<Identity>> {
+        let found = search.run(packet).await;
+        let mut connection =
+            found.map_err(|refusal| refusal.map_or(Rejection::Closed, Rejection::Refused))?;
+        drop(waiting);
         let _handshake = self.counters.handshakes.hold();
-        let barred = connection.is_superuser && !self.options.allow_superusers && !self.client.is_local;
+        let awaited = connection.server.epoch.map(|_| proxy.awaited.hold());
+        let delay_switchover = async {
+            tokio::time::sleep(AWAITED_LOGIN).await;
+            drop(awaited);
+            std::future::pending().await
+        };
         let mut authentication = Authentication {
-            proxy: &self.proxy,
+            proxy,
             client: &mut self.client,
-            connection,
+            connection: &mut connection,
+            startup,
         };
-        let admitted = match barred {
-            true => Err(authentication.refuse(Refusal::Superuser).await),
-            false => authentication.authenticate().await,
+        let identity = tokio::select! {
+            identity = authentication.authenticate(proof) => identity?,
+            never = delay_switchover => never,
         };
-        match admitted {
-            Ok(Authenticated::Done(identity)) => Some(identity),
-            Ok(Authenticated::Reconnect(identity)) => {
-                authentication.reconnect(packet).await.ok()?;
-                Some(Some(identity))
-            }
-            Err(Rejection::Error(words)) => {
-                self.client.stream.close_with(&words);
-                None
-            }
-            Err(Rejection::Closed | Rejection::Unexpected) => None,
-        }
+        Ok((connection, identity, slots))
     }
 
     /// Creates the relay, which first processes what both sides have already sent.
     fn start_relay(
         self,
         connection: LoginConnection,
-        tracker: Option<Box<SessionTracker>>,
+        tracker: Box<SessionTracker>,
         identity: Option<Identity>,
-        startup: &[u8],
-    ) -> Option<(Relay, ConnectionSlots)> {
+    ) -> Option<Relay> {
         let client = ClientConnection {
             stream: self.client.stream,
             identity: identity.map(Arc::new),
-            // Without a tracker (TLS passes through), the end of the log-in cannot be seen.
-            login: self.client.login.filter(|_| tracker.is_some()),
             finished: None,
         };
         let mut relay = Relay {
@@ -361,21 +312,16 @@ impl Handshake {
             to_client: Vec::new(),
             to_server: Vec::new(),
             inbox: Vec::new(),
-            pooled: None,
             registration: self.proxy.register(),
             proxy: self.proxy,
             counters: self.counters,
             suspension: None,
             withheld: false,
             move_error: None,
-            dismissed: false,
             fixed: None,
         };
-        // WAL senders do not count against max_connections.
-        let pool = self.options.pool.filter(|_| !is_replication(startup));
-        relay.pooled = pool.map(|options| PooledSession::new(&relay, options, startup));
         relay.begin(connection.answer, self.client.inbox).ok()?;
-        Some(relay).zip(self.slots)
+        Some(relay)
     }
 }
 
@@ -394,21 +340,6 @@ fn is_balancer(options: &ProxyOptions, from: IpAddr) -> bool {
         .iter()
         .filter_map(|text| text.parse::<IpNet>().ok());
     networks.any(|network| network.contains(&from))
-}
-
-/// Whether a StartupMessage asks for replication, as standbys, backups and subscribers do.
-fn is_replication(startup: &[u8]) -> bool {
-    let value = startup_option(startup, b"replication").unwrap_or_default();
-    let value = String::from_utf8_lossy(value);
-    !matches!(
-        value.to_ascii_lowercase().as_str(),
-        "" | "0" | "f" | "false" | "n" | "no" | "of" | "off"
-    )
-}
-
-/// Whether the database in a StartupMessage can be compared with the names in the node file.
-fn has_utf8_database(startup: &[u8]) -> bool {
-    startup_option(startup, b"database").is_none_or(|name| str::from_utf8(name).is_ok())
 }
 
 fn garbage<T>(counters: &Counters) -> Option<T> {
@@ -486,12 +417,16 @@ impl Client {
         }
     }
 
-    /// Waits for more bytes; `None` if the client has closed the connection or lost its log-in slot.
+    /// Waits for more bytes; `None` if the client has closed the connection.
     pub(crate) async fn read_more(&mut self) -> Option<()> {
-        let more = async { relay::read_more(&mut self.stream, &mut self.inbox).await.ok() };
-        match &mut self.login {
-            Some(login) => login.unless_evicted(more).await,
-            None => more.await,
+        relay::read_more(&mut self.stream, &mut self.inbox).await.ok()
+    }
+
+    pub(crate) fn origin(&self) -> Origin {
+        Origin {
+            address: self.from,
+            is_local: self.is_local,
+            is_encrypted: self.stream.is_encrypted(),
         }
     }
 

@@ -152,7 +152,7 @@ pub(crate) async fn run(proxy: Arc<ProxyState>) {
     loop {
         let (epoch, primary) = {
             let routes = routes.latest_and_update();
-            (routes.epoch, routes.primary().cloned())
+            (routes.epoch, routes.rw.clone())
         };
         if epoch != waiters.epoch {
             attempt = None;

@@ -4,14 +4,14 @@ use super::commit_proof;
 use super::listener::{Listeners, Workers};
 use super::messages::{Event, PROTOCOL, Request};
 use super::peers;
-use super::state::ProxyState;
+use super::state::{ProxyState, lock};
 use super::switchover;
 use super::tls::TlsFiles;
 use super::users::Users;
 use crate::clock;
-use crate::cluster::Moment;
+use crate::cluster::{Code, Condition, Moment};
 use crate::helper::{Channel, ControlSocket, is_ours};
-use matriarch_raft::{Awaited, Latest};
+use matriarch_raft::Latest;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,7 +60,7 @@ impl ControlLoop {
         tokio::spawn(peers::run(self.proxy.clone()));
         tokio::spawn(commit_proof::run(self.proxy.clone()));
         tokio::spawn(switchover::run(self.proxy.clone()));
-        let mut notes = self.proxy.note.subscribe();
+        tokio::spawn(super::admission::run(self.proxy.clone()));
         loop {
             tokio::select! {
                 Ok((stream, _)) = listener.accept() => {
@@ -72,10 +72,6 @@ impl ControlLoop {
                     Ok(order) => self.apply(order).await,
                     Err(_) => self.connection = None,
                 },
-                Ok(()) = notes.changed() => {
-                    let note = notes.latest_and_update();
-                    self.send(&Event::Note(note)).await;
-                }
                 _ = tick.tick() => {
                     self.reload().await;
                     self.open().await;
@@ -132,6 +128,10 @@ impl ControlLoop {
         if options.rw.is_empty() || self.stop_at.is_some() {
             return;
         }
+        if self.lacks_certificate() {
+            (self.listeners, self.reported) = (Listeners::default(), None);
+            return;
+        }
         let outcome = self.listeners.open(&options, &self.workers);
         let event = outcome.map_or_else(|why| Event::Note(why.to_string()), |()| Event::Listening);
         if self.reported.as_ref() != Some(&event) {
@@ -140,9 +140,24 @@ impl ControlLoop {
         }
     }
 
+    /// Whether clients expect TLS that the proxy cannot provide. Declining it would make many of them continue without encryption.
+    fn lacks_certificate(&self) -> bool {
+        self.proxy.options.latest().certificate.is_some() && self.proxy.tls.latest().clients.is_none()
+    }
+
     /// Reports the counters, even if unchanged: the daemon takes a silent proxy for hung.
     async fn report_status(&mut self) {
-        let status = self.proxy.status();
+        let notes = std::mem::take(&mut *lock(&self.proxy.notes));
+        for note in notes {
+            self.send(&Event::Note(note)).await;
+        }
+        let mut status = self.proxy.status();
+        if self.lacks_certificate() {
+            let text = "its proxy accepts no connections, because it could not load its certificate. Hint: run `matriarch check` there";
+            status
+                .conditions
+                .push(Condition::new(Code::ProxyDown, text).critical_if(true));
+        }
         self.send(&Event::Status(Box::new(status))).await;
     }
 

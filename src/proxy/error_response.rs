@@ -1,6 +1,8 @@
 //! The proxy's own error messages: ErrorResponse of PostgreSQL's protocol, version 3.
 
+use super::admission::Origin;
 use super::session::{fatal_error, first_message};
+use super::startup::Startup;
 
 /// Why a client is refused or disconnected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,25 +31,38 @@ pub(crate) enum Refusal {
     Deposed,
     /// The proxy is shutting down.
     Stopping,
-    /// No pooled connection became free in time.
-    PoolTimeout,
-    /// A pipeline was canceled while it waited for a pooled connection.
-    CanceledWaiting,
-    /// The server of a pooled reader gets no new connections.
-    ReplicaGone,
+    /// Its login slot was given to another client.
+    Evicted,
+    /// See [`Startup::parse`].
+    InvalidStartup,
+    /// `proxy.access` rejects it.
+    Access,
+    /// A rule of pg_hba.conf rejects it.
+    Rejected,
+    /// No rule of pg_hba.conf matches.
+    NoEntry,
+    /// It has reached a rule that the proxy cannot enforce.
+    RuleUnusable,
+    /// The role or the rules could not be read.
+    RulesUnknown,
 }
 
 impl Refusal {
     /// The SQLSTATE, which drivers evaluate.
-    fn code(self) -> &'static str {
+    pub(crate) fn code(self) -> &'static str {
         match self {
-            Self::NoPrimary | Self::NoReplica => "57P03",
-            Self::TooMany | Self::TooManyFromAddress | Self::TooManyLogins | Self::PoolTimeout => "53300",
-            Self::CanceledWaiting => "57014",
+            Self::NoPrimary | Self::NoReplica | Self::RulesUnknown => "57P03",
+            Self::TooMany | Self::TooManyFromAddress | Self::TooManyLogins | Self::Evicted => "53300",
             Self::UnsupportedVersion => "0A000",
             Self::InvalidLayout | Self::EarlyData => "08P01",
-            Self::Superuser | Self::Replication => "28000",
-            Self::Deposed | Self::Stopping | Self::ReplicaGone => "57P01",
+            Self::Superuser
+            | Self::Replication
+            | Self::InvalidStartup
+            | Self::Access
+            | Self::Rejected
+            | Self::NoEntry
+            | Self::RuleUnusable => "28000",
+            Self::Deposed | Self::Stopping => "57P01",
         }
     }
 
@@ -62,15 +77,15 @@ impl Refusal {
             Self::InvalidLayout => "invalid startup packet layout: expected terminator as last byte",
             Self::Superuser => "the proxy accepts superuser connections only from the local host",
             Self::Replication => "the proxy accepts replication connections only from the local host",
-            Self::PoolTimeout => {
-                "terminating connection because no server connection became available in time"
+            Self::Evicted => {
+                "canceling authentication because the client is slow to respond and other clients are waiting"
             }
-            Self::CanceledWaiting => {
-                "terminating connection due to a cancel request while waiting for a server connection"
-            }
-            Self::ReplicaGone => {
-                "terminating connection because its server is no longer available for read-only connections"
-            }
+            Self::InvalidStartup => "invalid user, database or replication option in startup packet",
+            Self::Access => "proxy.access rejects connection",
+            Self::Rejected => "pg_hba.conf rejects connection",
+            Self::NoEntry => "no pg_hba.conf entry",
+            Self::RuleUnusable => "the proxy cannot enforce the pg_hba.conf entry",
+            Self::RulesUnknown => "the proxy could not read the server's roles and pg_hba.conf",
             Self::EarlyData => "received unencrypted data after SSL request",
             Self::Deposed => "terminating connection because its server is no longer the primary",
             Self::Stopping => "terminating connection because the proxy is shutting down",
@@ -84,24 +99,22 @@ impl Refusal {
                 Some("Reconnect, and retry any transaction that was in progress.")
             }
             Self::TooMany => Some("The limit is proxy.max_connections."),
-            Self::TooManyLogins => Some(
+            Self::TooManyLogins | Self::Evicted => Some(
                 "Retry the connection. Check for bursts of connections, clients that stall during authentication, and a slow authentication service.",
             ),
             Self::TooManyFromAddress => Some("The limit is proxy.max_connections_per_client."),
             Self::UnsupportedVersion => Some("Use protocol version 3."),
-            Self::Superuser => Some(
-                "pg_hba.conf sees only the proxy's address. Connect directly to the PostgreSQL port, or set proxy.allow_superusers.",
-            ),
-            Self::Replication => Some(
-                "pg_hba.conf sees only the proxy's address. Connect directly to the PostgreSQL port, or set proxy.allow_replication.",
-            ),
-            Self::PoolTimeout => Some(
-                "The query was not executed. Check for long transactions and pinned sessions, or increase proxy.default_pool_size and proxy.max_server_connections. The timeout is proxy.query_wait_timeout.",
-            ),
-            Self::ReplicaGone | Self::CanceledWaiting => {
-                Some("The query was not executed. Reconnect to the database.")
+            Self::Superuser => {
+                Some("Connect directly to the PostgreSQL port, or set proxy.allow_superusers.")
             }
-            Self::InvalidLayout | Self::EarlyData => None,
+            Self::Replication => {
+                Some("Connect directly to the PostgreSQL port, or set proxy.allow_replication.")
+            }
+            Self::InvalidStartup => Some("The proxy requires names that are valid UTF-8."),
+            Self::RuleUnusable | Self::RulesUnknown => {
+                Some("Connect directly to the PostgreSQL port. \"matriarch status\" shows the cause.")
+            }
+            Self::Access | Self::Rejected | Self::NoEntry | Self::InvalidLayout | Self::EarlyData => None,
         }
     }
 
@@ -109,44 +122,26 @@ impl Refusal {
     pub(crate) fn to_message(self) -> Vec<u8> {
         fatal_error(self.code(), self.message(), None, self.hint())
     }
-}
 
-/// The error for a client that `proxy.access` rejects, worded like that for pg_hba.conf.
-pub(crate) fn access_denied(
-    from: std::net::IpAddr,
-    (user, database): (&str, &str),
-    is_encrypted: bool,
-) -> Vec<u8> {
-    let encryption = if is_encrypted { "SSL" } else { "no" };
-    let message = format!(
-        "proxy.access rejects connection for host \"{from}\", user \"{user}\", database \"{database}\", {encryption} encryption"
-    );
-    fatal_error("28000", &message, None, None)
-}
-
-/// The complete messages in these bytes, and the rest.
-fn messages(mut bytes: &[u8]) -> (Vec<(u8, &[u8])>, &[u8]) {
-    let mut found = Vec::new();
-    while let Some((kind, body)) = first_message(bytes) {
-        found.push((kind, body));
-        bytes = bytes.get(5 + body.len()..).unwrap_or_default();
+    /// The message for this login, worded like PostgreSQL's if a rule has decided; and the ErrorResponse with it.
+    pub(crate) fn for_login(
+        self,
+        origin: Origin,
+        Startup { user, database, .. }: &Startup,
+    ) -> (String, Vec<u8>) {
+        let mut message = self.message().to_owned();
+        if matches!(
+            self,
+            Self::Access | Self::Rejected | Self::NoEntry | Self::RuleUnusable
+        ) {
+            let (host, encryption) = (origin.address, if origin.is_encrypted { "SSL" } else { "no" });
+            message += &format!(
+                " for host \"{host}\", user \"{user}\", database \"{database}\", {encryption} encryption"
+            );
+        }
+        let error = fatal_error(self.code(), &message, None, self.hint());
+        (message, error)
     }
-    (found, bytes)
-}
-
-/// Whether these bytes end at a message boundary.
-pub(crate) fn is_whole(bytes: &[u8]) -> bool {
-    let (found, rest) = messages(bytes);
-    !found.is_empty() && rest.is_empty()
-}
-
-/// Whether the server's last authentication message requests an answer.
-pub(crate) fn asks(bytes: &[u8]) -> bool {
-    const OK: [u8; 4] = [0, 0, 0, 0];
-    const SASL_ENDS: [u8; 4] = [0, 0, 0, 12];
-    let (found, _) = messages(bytes);
-    let last = found.into_iter().rfind(|(kind, _)| *kind == b'R');
-    last.is_some_and(|(_, body)| !body.starts_with(&OK) && !body.starts_with(&SASL_ENDS))
 }
 
 /// The SQLSTATE of the ErrorResponse that begins here; `None` if it is another message or incomplete.
@@ -169,14 +164,6 @@ mod tests {
         assert_eq!(sqlstate(&spoken), Some(&b"57P03"[..]));
         assert_eq!(sqlstate(spoken.get(..20).unwrap()), None);
         assert_eq!(sqlstate(b"R\0\0\0\x08\0\0\0\0"), None);
-    }
-
-    #[test]
-    fn an_authentication_request_is_distinguished_from_other_messages() {
-        let (md5, ok) = (b"R\0\0\0\x0c\0\0\0\x05salt", b"R\0\0\0\x08\0\0\0\0");
-        assert!(asks(md5) && !asks(ok) && !asks(b"") && !asks(&md5[..9]));
-        assert!(!asks(&[&md5[..], ok].concat()));
-        assert!(is_whole(b"p\0\0\0\x06a\0") && !is_whole(b"p\0\0\0\x06a") && !is_whole(b"p"));
     }
 
     #[test]

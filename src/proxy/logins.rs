@@ -9,17 +9,10 @@ use crate::clock;
 use crate::cluster::Moment;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// A client that answers within this time never loses its slot, in milliseconds.
-const ANSWER_MS: u64 = 1_000;
-/// The same with fewer than so many slots, as with pooling. These are all taken whenever an application starts, and a busy client can
-/// need seconds to compute its SCRAM proof.
-const FEW_SLOTS: (usize, u64) = (8, 5_000);
 /// The interval for checking whether a slot can be taken away.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -44,8 +37,8 @@ struct Origin {
 
 struct LoginSlot {
     origin: Origin,
-    /// Since when the server waits for the client's answer.
-    asked_at: Option<Moment>,
+    /// While the server waits for the client's answer: from when on another client can take the slot.
+    due: Option<Moment>,
     /// Dropped when another client needs the slot.
     _eviction: oneshot::Sender<()>,
 }
@@ -76,13 +69,8 @@ impl LoginQueue {
         let group = (is_local, 0)..=(is_local, u64::MAX);
         let most = self.waiting.range(group.clone()).next()?.1.most;
         if self.count(|origin| origin.is_local == is_local) >= most {
-            let answer_ms = if most < FEW_SLOTS.0 {
-                FEW_SLOTS.1
-            } else {
-                ANSWER_MS
-            };
             let is_evictable = |slot: &LoginSlot| {
-                let is_late = slot.asked_at.is_some_and(|at| now.since(at) >= answer_ms);
+                let is_late = slot.due.is_some_and(|due| now >= due);
                 is_late && slot.origin.is_local == is_local
             };
             let oldest = self.slots.iter().find(|(_, slot)| is_evictable(slot));
@@ -148,7 +136,7 @@ impl Logins {
             let number = queue.next;
             let slot = LoginSlot {
                 origin: next.origin,
-                asked_at: None,
+                due: None,
                 _eviction: eviction,
             };
             queue.slots.insert(number, slot);
@@ -176,24 +164,16 @@ impl Drop for QueueGuard<'_> {
 }
 
 impl Login {
-    /// Records whose turn it is: the client's (`true`) or the server's.
-    pub(crate) fn set_waiting_for_client(&self, clients: bool) {
+    /// Lets another client take the slot after this many milliseconds; `None` while it is the server's turn.
+    pub(crate) fn evict_after(&self, patience_ms: Option<u64>) {
         if let Some(slot) = self.logins.lock().slots.get_mut(&self.number) {
-            slot.asked_at = clients.then(|| slot.asked_at.unwrap_or_else(clock::now));
+            slot.due = patience_ms.map(|ms| clock::now().plus(ms));
         }
     }
 
-    /// Ready when the slot was given to another client.
-    pub(crate) fn poll_evicted(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        Pin::new(&mut self.evicted).poll(context).map(drop)
-    }
-
-    /// Waits for the future; `None` if the slot is given to another client first.
-    pub(crate) async fn unless_evicted<T>(&mut self, awaited: impl Future<Output = Option<T>>) -> Option<T> {
-        tokio::select! {
-            found = awaited => found,
-            _ = &mut self.evicted => None,
-        }
+    /// Waits until the slot is given to another client.
+    pub(crate) async fn evicted(&mut self) {
+        let _ = (&mut self.evicted).await;
     }
 }
 
@@ -208,6 +188,8 @@ impl Drop for Login {
 mod tests {
     use super::*;
     use futures_util::FutureExt;
+
+    const ANSWER_MS: u64 = 1_000;
 
     #[tokio::test]
     async fn an_unresponsive_login_is_evicted_for_a_waiting_client() {
@@ -228,22 +210,12 @@ mod tests {
         let other = (&mut other).now_or_never().expect("it has the fewest").unwrap();
         assert!((&mut same).now_or_never().is_none());
         // The client has been asked and stays silent.
-        there[0].set_waiting_for_client(true);
+        there[0].evict_after(Some(ANSWER_MS));
         let before = clock::now();
         assert!(same.await.is_some());
-        assert!(clock::now().since(before) >= FEW_SLOTS.1 - 100);
-        assert!(
-            there[0]
-                .unless_evicted(std::future::pending::<Option<()>>())
-                .await
-                .is_none()
-        );
-        assert!(
-            there[1]
-                .unless_evicted(std::future::ready(Some(())))
-                .await
-                .is_some()
-        );
+        assert!(clock::now().since(before) >= ANSWER_MS - 100);
+        assert!(there[0].evicted().now_or_never().is_some());
+        assert!(there[1].evicted().now_or_never().is_none());
         drop(other);
     }
 
@@ -252,10 +224,10 @@ mod tests {
         let logins = Arc::new(Logins::default());
         let acquire = |last: u8| Box::pin(logins.acquire(IpAddr::from([192, 0, 2, last]), false, 1));
         let silent = acquire(1).await.unwrap();
-        silent.set_waiting_for_client(true);
+        silent.evict_after(Some(ANSWER_MS));
         let (mut same, mut other) = (acquire(1), acquire(2));
         assert!((&mut same).now_or_never().is_none() && (&mut other).now_or_never().is_none());
-        logins.grant_slots(clock::now().plus(FEW_SLOTS.1));
+        logins.grant_slots(clock::now().plus(ANSWER_MS));
         assert!(other.now_or_never().is_some());
     }
 }

@@ -42,7 +42,7 @@ pub struct ProxyOptions {
     pub asker: Option<ProxyRole>,
     /// The password file for users whose own log-in does not prove enough to log them in at the next primary.
     pub auth_file: Option<PathBuf>,
-    /// The certificate shown to clients; without one, the server negotiates encryption.
+    /// The certificate shown to clients; without one, TLS is declined.
     pub certificate: Option<Certificate>,
     /// libpq's `sslmode` towards servers; by default, connections are encrypted if the client's is.
     pub sslmode: Option<String>,
@@ -55,25 +55,20 @@ pub struct ProxyOptions {
     /// Which clients may connect; all if empty.
     #[serde(default)]
     pub access: Vec<AccessRule>,
-    /// `None` unless new sessions are pooled.
-    pub pool: Option<PoolOptions>,
+    /// What the members report about their servers.
+    #[serde(default)]
+    pub servers: Vec<ServerInfo>,
 }
 
-/// The options of transaction pooling. The numbers of connections apply to each server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PoolOptions {
-    /// The maximum number of connections of one pool, without pinned ones.
-    pub size: usize,
-    /// The maximum number of connections in all, without log-ins in progress.
-    pub server_connections: usize,
-    /// The maximum number of pinned connections among them.
-    pub pinned_connections: usize,
-    /// How long a request waits for a connection, in milliseconds.
-    pub wait_ms: u64,
-    /// Whether an object whose effect cannot be determined pins the sessions of its database.
-    pub pins_unknown_code: bool,
-    /// Whether every transaction gets another connection, for tests.
-    pub always_releases: bool,
+/// What the proxy needs to evaluate a server's pg_hba.conf, and cannot ask that server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerInfo {
+    /// The server.
+    pub endpoint: Endpoint,
+    /// The addresses of its machine in CIDR notation, for `samehost` and `samenet`.
+    pub networks: Vec<String>,
+    /// Whether this node's server has the same rules for clients.
+    pub has_local_rules: bool,
 }
 
 /// A certificate and its private key.
@@ -104,6 +99,10 @@ pub struct ProxyRole {
     pub password: Option<String>,
     /// The cluster's superuser, also where the proxy uses another role.
     pub superuser: String,
+    /// Its password, for the local server.
+    pub superuser_password: Option<String>,
+    /// The TCP address at which the daemon reaches the local server.
+    pub local: Option<Endpoint>,
     /// A database that the role may connect to.
     pub database: String,
     /// libpq's `sslmode`.
@@ -133,7 +132,7 @@ pub struct Routes {
     pub rw: Option<Endpoint>,
     /// The replicas that are suitable for readers.
     pub ro: Vec<Endpoint>,
-    /// All servers, for cancel requests whose backend is not known here.
+    /// All servers. No other is accepted from another proxy.
     pub all: Vec<Endpoint>,
     /// The addresses for writers of the other nodes' proxies.
     pub peers: Vec<String>,
@@ -141,8 +140,9 @@ pub struct Routes {
     pub next: Option<Endpoint>,
     /// The system identifier of the cluster: another server may answer at the primary's address.
     pub system_id: Option<u64>,
-    /// The primary itself, if `rw` is a pooler in front of it.
-    pub behind: Option<Endpoint>,
+    /// The primary is about to be replaced by another major version at the same address.
+    #[serde(default)]
+    pub is_cutover: bool,
     /// The epoch that the last restore began. No session of an earlier one is moved: its client has seen other data.
     #[serde(default)]
     pub restored: Epoch,
@@ -152,9 +152,9 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// The primary itself, never its pooler.
-    pub(crate) fn primary(&self) -> Option<&Endpoint> {
-        self.behind.as_ref().or(self.rw.as_ref())
+    /// Whether sessions are about to leave this primary in a planned change.
+    pub(crate) fn is_leaving(&self, primary: &Endpoint) -> bool {
+        self.is_cutover || self.next.as_ref().is_some_and(|next| next != primary)
     }
 }
 

@@ -32,9 +32,7 @@
 //! epochs are closed, with 57P01 if the stream is at a message boundary. Readers go to the running replica with the fewest
 //! sessions of this proxy; they stay there when it falls behind.
 //!
-//! If a member names a pooler in front of its server (`postgresql.proxy_address`), sessions are routed to the pooler; the proxy's
-//! own queries go to PostgreSQL itself. A pooler repeats the first parameters it saw from its server. So no session logs in there
-//! before the promotion, and its `in_hot_standby` is ignored.
+//! **Admission.** A server sees the proxy's address, so the proxy applies that server's pg_hba.conf to the client's (`admission`).
 //!
 //! **Stale reads.** The proxy checks the lease after the primary's answer has arrived: it forwards the answer only if the lease
 //! of that epoch was still valid. The data was then current while no other server could accept writes, and it is no older than
@@ -52,45 +50,31 @@
 //! `session::SessionTracker` detects this. The proxy holds the completion back until the standbys have received it
 //! (`commit_proof`), or ends the session with 40003. It does not deliver a cancel request for such a wait in the first place.
 //!
-//! **Sessions and connections.** What a client relies on (`session::SessionState`) and what its connection to a
-//! server has become (`session::BackendState`) are two types. A session is moved by restoring their difference on
-//! another connection. `relay::ClientConnection` stays with the session, `server::ServerConnection` is replaced.
-//!
-//! **Moving sessions.** An idle session whose primary stops or fails is moved to the next primary (`moving`) if everything the
+//! **Moving sessions.** In a switchover or an upgrade cutover, an idle session is moved to the next primary (`moving`) if everything the
 //! client could notice is proven to be the same there:
 //!
 //! - the log-in: with what the client proved at its own log-in (`authentication`), or with `proxy.auth_file`;
-//! - the role's settings at log-in, and the server settings that change query results (`superuser`);
-//! - settings, prepared statements, locks, cursors and so on: in a switchover the old server lists them (`session::Examination`);
-//!   after a failover, only sessions whose SQL was understood from the first statement on, and that set no custom parameter;
+//! - the defaults of the role (`superuser`) and of the server (`session/defaults.sql`);
+//! - settings, prepared statements, locks, cursors and so on, which the old server lists (`session::Examination`);
 //! - the types of prepared statements, by which clients encode values (`session/description.rs`);
 //! - what functions, views and other objects of the database can have changed (`objects.sql`, `session::Effects`).
 //!
 //! In doubt a session ends with 57P01. If a request was in progress that may have been committed, it ends with 40003
 //! (`session_end`).
 //!
-//! **Pooling** (`pool`) reads back and restores the same state, between connections to one server. A pooled session is not moved
-//! as a whole: it gives up its connection, and gets one from the primary of the time when it next sends a request.
-//!
 //! **TLS** ends at the proxy, with the certificate of this node's PostgreSQL unless the node file names another (`tls`).
-//! Encrypted sessions are thus moved, cancelled and told of commits like others. With `proxy.tls: passthrough`, or without a
-//! certificate, the server negotiates encryption: the proxy only counts the bytes of such a session and closes it without an
-//! error message.
 //!
 //! **No TCP_USER_TIMEOUT**: the kernel would also close connections whose peer merely does not read for that long (an open pager,
 //! a COPY that waits for a lock). Keepalives detect a dead peer; for a dead server, the epoch changes.
 //!
 //! **Panics** abort the process in a release build, with every session in it, and the daemon starts another. The workspace lints
 //! keep panics out of our own code, and the parsers of client input are tested with garbage.
-//!
-//! **Caveats.** The server sees the proxy's address as the client's: pg_hba.conf has to admit the nodes. A cancel request with a
-//! key unknown here (the session runs through another node's proxy, or its TLS passes through) is sent to every server; a server
-//! that does not know the key ignores it.
 
 mod auth_filter;
 mod error_response;
 pub mod process;
 
+mod admission;
 mod authentication;
 mod cancel;
 mod client;
@@ -98,18 +82,20 @@ mod commit_proof;
 mod control;
 mod error;
 mod first_packet;
+mod hba;
 mod listener;
 mod logins;
 mod messages;
 mod moving;
+mod obstacles;
 mod peers;
-mod pool;
 mod proxy_protocol;
 mod relay;
 mod routing;
 mod server;
 pub mod session;
 mod session_end;
+mod startup;
 mod state;
 mod stream;
 mod superuser;
@@ -118,4 +104,6 @@ mod switchover;
 mod tls;
 mod users;
 
+pub use obstacles::move_obstacles;
 pub use supervisor::ProxySupervisor;
+pub(crate) use tls::check_certificate;

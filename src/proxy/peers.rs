@@ -114,7 +114,7 @@ fn merge(known: &Routes, statuses: Vec<PeerStatus>, asked_at: Moment) -> Option<
         routes.rw = newest.routes.rw.clone().filter(is_known);
         routes.is_isolated = newest.routes.is_isolated;
         routes.next = newest.routes.next.clone().filter(is_known);
-        routes.behind = newest.routes.behind.clone().filter(is_known);
+        routes.is_cutover = newest.routes.is_cutover;
         routes.ro = newest
             .routes
             .ro

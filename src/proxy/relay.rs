@@ -4,22 +4,16 @@
 //! what the other side does not accept at once is kept in the session, and until that is written nothing more is read from its
 //! source. A slow reader thus slows down its own server, and costs at most one buffer.
 //!
-//! Apart from pooling, a session is suspended in two cases.
-//! A completion that may not be on any standby is held back until one has it. An idle
-//! session whose primary stops or fails is moved to the next one; until then its client's requests are held back. If the
+//! A session is suspended in two cases. A completion that may not be on any standby is held back until one has it. While the gate of
+//! its primary is shut, the requests of an idle session are held back, and in a planned change it is moved to the next primary. If the
 //! session cannot be moved, the client gets one error: its request may have been committed (40003), or certainly was not (57P01).
 //!
 //! A read that does not fill the buffer has emptied the socket, so a query costs two waits, two reads and two writes.
 
 use super::authentication::Identity;
-use super::error_response;
-use super::logins::Login;
-use super::moving::{self, MoveCause, MoveError, MoveOutcome, Moved, MovingSession, OldConnection};
-use super::pool::{PoolStep, PooledSession};
+use super::moving::{self, MoveError, MoveOutcome, Moved, MovingSession, OldConnection};
 use super::server::ServerConnection;
-use super::session::{
-    Fixed, Forward, Insertion, SessionState, SessionTracker, first_message, with_insertions,
-};
+use super::session::{Fixed, Forward, Insertion, SessionTracker, with_insertions};
 use super::session_end::End;
 use super::state::{Counters, ProxyState, Registration};
 use super::stream::Stream;
@@ -46,9 +40,6 @@ const STARTUP_BUFFER: usize = 2 << 10;
 /// `TCP_USER_TIMEOUT` is not used, because it also ends a session whose server does not read while it waits for a lock.
 const LOST_PACKETS: u8 = 6;
 
-/// SQLSTATEs of a server that shuts down or terminates the session, and of a pooler that has lost its server.
-const SERVER_CLOSED: [&[u8]; 3] = [b"57P01", b"57P02", b"08P01"];
-
 thread_local! {
     pub(super) static SHARED: RefCell<Box<[u8]>> = RefCell::new(vec![0; BUFFER].into_boxed_slice());
 }
@@ -57,10 +48,8 @@ thread_local! {
 pub(crate) enum Suspension {
     /// Whether the commit is replicated; these bytes are held back until then.
     Proof(Pin<Box<dyn Future<Output = bool> + Send>>, Vec<u8>),
-    /// A move to another server. The bytes are the old server's final error; the sender tells the move of a request.
-    Move(Moving, Vec<u8>, watch::Sender<bool>),
-    /// The state of a pooled session is being read back, or it waits for a connection.
-    Pool(Pin<Box<dyn Future<Output = PoolStep> + Send>>),
+    /// A move to another server. The sender tells the move of a request.
+    Move(Moving, watch::Sender<bool>),
 }
 
 type Moving = Pin<Box<dyn Future<Output = Result<MoveOutcome, MoveError>> + Send>>;
@@ -70,8 +59,6 @@ pub(crate) struct ClientConnection {
     pub(crate) stream: Stream,
     /// What the session needs to log in at another server.
     pub(crate) identity: Option<Arc<Identity>>,
-    /// The log-in slot, until the log-in is complete.
-    pub(crate) login: Option<Login>,
     /// Set once the client has closed its sending side but still reads; `true` when the server has been told.
     pub(crate) finished: Option<bool>,
 }
@@ -80,21 +67,16 @@ pub(crate) struct ClientConnection {
 pub(crate) struct Relay {
     pub(crate) client: ClientConnection,
     pub(crate) server: ServerConnection,
-    /// `None` if client and server encrypt the session between themselves.
-    pub(crate) tracker: Option<Box<SessionTracker>>,
+    pub(crate) tracker: Box<SessionTracker>,
     pub(crate) to_client: Vec<u8>,
     pub(crate) to_server: Vec<u8>,
-    /// Bytes of the client that wait for a connection or for a prepared statement. The tracker has not seen them.
+    /// Bytes of the client that wait for the end of a move. The tracker has not seen them.
     pub(crate) inbox: Vec<u8>,
-    /// `None` unless `proxy.pool_mode` was `transaction` when the client connected.
-    pub(crate) pooled: Option<Box<PooledSession>>,
     pub(crate) proxy: Arc<ProxyState>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) registration: Registration,
     /// Until it ends, the client has received whole messages only, although the server may have sent more.
     pub(crate) suspension: Option<Suspension>,
-    /// The server has told the client that the session is over.
-    pub(crate) dismissed: bool,
     /// Nothing of `to_client` has been sent yet, so the client is still at a message boundary.
     pub(crate) withheld: bool,
     /// Why moving the session failed, if it was tried.
@@ -113,11 +95,6 @@ impl Future for Relay {
         {
             return Poll::Ready(end);
         }
-        if let Some(login) = &mut relay.client.login
-            && login.poll_evicted(context).is_ready()
-        {
-            return Poll::Ready(End::Closed);
-        }
         loop {
             if let Poll::Ready(Err(end)) = relay.poll_suspension(context) {
                 return Poll::Ready(end);
@@ -130,8 +107,7 @@ impl Future for Relay {
             match (down, relay.forward_to_server(context)) {
                 (_, Poll::Ready(Err(end))) => return Poll::Ready(end),
                 (Poll::Pending, Poll::Pending) => {
-                    let is_moving = matches!(relay.suspension, Some(Suspension::Move(..)));
-                    let is_drained = is_moving || relay.is_detached() || relay.server.epoch.is_none();
+                    let is_drained = relay.is_drained();
                     let signal = &relay.registration.signal;
                     signal.is_drained.store(is_drained, Ordering::Release);
                     signal
@@ -147,12 +123,9 @@ impl Future for Relay {
 
 impl Relay {
     /// Takes over what was read before: the server's first answer and the client's bytes since.
-    pub(crate) fn begin(&mut self, mut answer: Vec<u8>, mut inbox: Vec<u8>) -> Result<(), End> {
+    pub(crate) fn begin(&mut self, mut answer: Vec<u8>, inbox: Vec<u8>) -> Result<(), End> {
         self.counters.bytes_out.add(answer.len());
         self.counters.bytes_in.add(inbox.len());
-        if self.awaits_admission() {
-            self.inbox = std::mem::take(&mut inbox);
-        }
         let insertions = self.track_client(&inbox)?;
         let forward = self.track_server(&mut answer).ok_or(End::ProtocolViolation)?;
         answer.truncate(forward.length);
@@ -163,28 +136,28 @@ impl Relay {
 
     /// Passes the client's bytes to the tracker.
     fn track_client(&mut self, bytes: &[u8]) -> Result<Vec<Insertion>, End> {
-        match &mut self.tracker {
-            Some(tracker) => tracker.frontend(bytes).map_err(|_| End::ProtocolViolation),
-            None => Ok(Vec::new()),
+        self.note_delivery();
+        self.tracker.frontend(bytes).map_err(|_| End::ProtocolViolation)
+    }
+
+    fn note_delivery(&mut self) {
+        if self.to_client.is_empty() && self.client.stream.is_flushed() {
+            self.tracker.answers_delivered();
         }
+    }
+
+    /// Whether a switchover need not wait for this session, other than for an examination that has begun.
+    fn is_drained(&self) -> bool {
+        self.server.epoch.is_none_or(|epoch| {
+            matches!(self.suspension, Some(Suspension::Move(..)))
+                || !self.proxy.is_open(epoch) && self.movable().is_err_and(|why| why != Fixed::Busy)
+        })
     }
 
     /// Reacts to a change of routes, lease or shutdown state.
     fn check_signal(&mut self) -> Option<End> {
-        let was_cancelled = self.registration.signal.was_cancelled();
-        let is_between = self.is_detached() || matches!(self.suspension, Some(Suspension::Pool(_)));
-        if was_cancelled
-            && is_between
-            && let Err(end) = self.cancel_waiting()
-        {
-            return Some(end);
-        }
-        if self.is_detached() {
-            let ends = |at_once: &bool| *at_once || self.inbox.is_empty();
-            return self.proxy.stopping.latest().filter(ends).map(|_| End::Stopping);
-        }
-        if was_cancelled && let Some(tracker) = &mut self.tracker {
-            tracker.cancel_sent();
+        if self.registration.signal.was_cancelled() {
+            self.tracker.cancel_sent();
         }
         if self.has_terminated() && self.server.is_deposed(&self.proxy) {
             return Some(End::Closed);
@@ -196,11 +169,10 @@ impl Relay {
                 return (self.server.is_deposed(&self.proxy) || stopping == Some(true))
                     .then_some(End::InDoubt);
             }
-            Some(Suspension::Pool(_)) if self.server.is_deposed(&self.proxy) => self.suspension = None,
-            Some(Suspension::Pool(_)) | None => {}
+            None => {}
         }
         if self.server.is_deposed(&self.proxy) {
-            return (!self.start_move(MoveCause::Deposed, &[])).then_some(End::Deposed);
+            return Some(End::Deposed);
         }
         if self.has_pending_request() {
             // No answer would be forwarded, and the client's keepalives reach only this proxy.
@@ -211,13 +183,15 @@ impl Relay {
                 return Some(self.end_of_server());
             }
         }
-        if self.pooled.is_none()
-            && self.server.epoch.is_some()
-            && let Some(tracker) = self.tracker.as_ref().filter(|tracker| tracker.is_ready())
+        if let Some(identity) = self
+            .client
+            .identity
+            .as_ref()
+            .filter(|_| self.server.epoch.is_some() && self.tracker.is_ready())
         {
-            superuser::prepare_switchover(&self.proxy, tracker.startup());
+            superuser::prepare_switchover(&self.proxy, &identity.startup.database);
         }
-        let idle = self.tracker.as_ref().is_some_and(|tracker| tracker.is_idle());
+        let idle = self.tracker.is_idle();
         match stopping {
             Some(true) => Some(End::Stopping),
             Some(false) if idle && self.to_client.is_empty() => Some(End::Stopping),
@@ -227,11 +201,7 @@ impl Relay {
 
     /// Whether the client has sent Terminate or closed its sending side.
     pub(super) fn has_terminated(&self) -> bool {
-        self.client.finished.is_some()
-            || self
-                .tracker
-                .as_ref()
-                .is_some_and(|tracker| tracker.has_terminated())
+        self.client.finished.is_some() || self.tracker.has_terminated()
     }
 
     /// Continues the session if what it waits for has happened.
@@ -243,132 +213,79 @@ impl Relay {
                     return Poll::Ready(Err(End::InDoubt));
                 }
                 self.to_client.append(kept);
-                if let Some(tracker) = &mut self.tracker {
-                    tracker.commit_confirmed();
-                }
+                self.tracker.commit_confirmed();
             }
-            Some(Suspension::Pool(step)) => {
-                let step = ready!(step.as_mut().poll(context));
-                self.complete_pool_step(step)?;
-            }
-            Some(Suspension::Move(moving, words, _)) => {
-                match std::task::ready!(moving.as_mut().poll(context)) {
-                    Ok(MoveOutcome::Moved(moved)) => self.switch_server(*moved),
-                    Ok(MoveOutcome::Stay(stayed)) => {
-                        (self.server.stream, self.fixed) = (stayed.stream, stayed.fixed);
-                        let mut passed = stayed.passed;
-                        if self.track_server(&mut passed).is_none() {
-                            return Poll::Ready(Err(End::ProtocolViolation));
-                        }
-                        self.to_client = passed;
+            Some(Suspension::Move(moving, _)) => match std::task::ready!(moving.as_mut().poll(context)) {
+                Ok(MoveOutcome::Moved(moved)) => self.switch_server(*moved),
+                Ok(MoveOutcome::Stay(stayed)) => {
+                    (self.server.stream, self.fixed) = (stayed.stream, stayed.fixed);
+                    let mut passed = stayed.passed;
+                    if self.track_server(&mut passed).is_none() {
+                        return Poll::Ready(Err(End::ProtocolViolation));
                     }
-                    Err(move_error) => {
-                        self.move_error = Some(move_error);
-                        let is_terminated = move_error == MoveError::Terminated && !words.is_empty();
-                        let end = if is_terminated {
-                            End::Terminated
-                        } else {
-                            End::Deposed
-                        };
-                        return Poll::Ready(Err(end));
-                    }
+                    self.withheld = !passed.is_empty();
+                    self.to_client = passed;
                 }
-            }
+                Err(move_error) => {
+                    self.move_error = Some(move_error);
+                    return Poll::Ready(Err(End::Deposed));
+                }
+            },
         }
         self.suspension = None;
         // Changes since the suspension began are not signalled again.
         match self.check_signal() {
             Some(end) => Poll::Ready(Err(end)),
-            None if self.suspension.is_some() => self.poll_suspension(context),
             None => Poll::Ready(Ok(())),
         }
     }
 
-    /// The session's state, if it may be moved although its server cannot be asked.
-    pub(super) fn movable(&self, tracker: &SessionTracker) -> Result<SessionState, Fixed> {
-        match (self.fixed, self.proxy.options.latest().move_sessions) {
-            (Some(why), _) => Err(why),
-            (None, MoveSessions::Always) => tracker.movable(),
-            (None, MoveSessions::Switchover) => tracker.movable().and(Err(Fixed::Disabled)),
-            (None, MoveSessions::Never) => Err(Fixed::Disabled),
+    /// What is known of the session's state, unless it cannot be moved.
+    pub(super) fn movable(&self) -> Result<MovingSession, Fixed> {
+        if self.proxy.options.latest().move_sessions == MoveSessions::Never {
+            return Err(Fixed::Disabled);
         }
+        Ok(MovingSession {
+            identity: self.client.identity.clone().ok_or(Fixed::NotFollowed)?,
+            state: self.fixed.map_or_else(|| self.tracker.movable(), Err)?,
+        })
     }
 
-    /// Whether the session goes on, and no bytes are on their way through the proxy.
-    pub(super) fn is_quiet(&self) -> bool {
-        self.to_client.is_empty()
-            && self.to_server.is_empty()
-            && self.client.stream.is_flushed()
-            && !self.dismissed
-            && !self.has_terminated()
-    }
-
-    /// Starts moving the session to another server, if that is possible. `words` is the old server's final error.
-    fn start_move(&mut self, cause: MoveCause, words: &[u8]) -> bool {
-        let (Some(epoch), Some(tracker), Some(identity)) =
-            (self.server.epoch, &self.tracker, &self.client.identity)
-        else {
+    /// While the primary's gate is shut, holds new requests back for the next primary, if the session can be moved.
+    fn wait_if_gate_shut(&mut self) -> bool {
+        let Some(epoch) = self.server.epoch.filter(|epoch| !self.proxy.is_open(*epoch)) else {
+            self.fixed = None;
             return false;
         };
-        if self.suspension.is_some() || !self.is_quiet() {
+        let is_quiet =
+            self.to_client.is_empty() && self.client.stream.is_flushed() && self.suspension.is_none();
+        let Some(session) = self.movable().ok().filter(|_| is_quiet && !self.has_terminated()) else {
             return false;
-        }
-        if self.pooled.is_some() {
-            return self.detach_unverified();
-        }
-        let may_examine =
-            cause == MoveCause::GateShut && self.proxy.options.latest().move_sessions != MoveSessions::Never;
-        let (state, unless_examined) = match self.movable(tracker) {
-            Ok(state) => (state, None),
-            Err(why) if may_examine => match tracker.movable_if_examined() {
-                Ok(state) => (state, Some(why)),
-                Err(_) => return false,
-            },
-            Err(_) => return false,
         };
-        let session = MovingSession {
-            state,
-            identity: identity.clone(),
-            is_encrypted: self.client.stream.is_encrypted(),
-        };
-        let stream = &mut self.server.stream;
         let (has_request, demand) = watch::channel(!self.inbox.is_empty());
         let old = OldConnection {
-            cause,
             epoch,
             endpoint: self.server.endpoint.clone(),
-            stream: (cause == MoveCause::GateShut).then(|| std::mem::replace(stream, Stream::Lent)),
-            unless_examined,
-            demand,
+            stream: std::mem::replace(&mut self.server.stream, Stream::Lent),
             passed: Vec::new(),
         };
-        let moving = moving::move_session(self.proxy.clone(), session, old);
-        self.suspension = Some(Suspension::Move(Box::pin(moving), words.to_vec(), has_request));
+        let moving = moving::move_session(self.proxy.clone(), session, old, demand);
+        self.suspension = Some(Suspension::Move(Box::pin(moving), has_request));
         true
     }
 
     fn switch_server(&mut self, moved: Moved) {
         self.server = moved.server;
         self.counters.moved.add(1);
-        if let Some(tracker) = &mut self.tracker {
-            self.to_client.extend(tracker.landed(moved.state));
-        }
+        self.to_client.extend(self.tracker.landed(moved.state));
         self.note_keys();
     }
 
     /// Directs the client's cancel requests to the current backend.
-    pub(super) fn note_keys(&mut self) {
-        if let Some(keys) = self.tracker.as_ref().and_then(|tracker| tracker.keys()) {
+    fn note_keys(&mut self) {
+        if let Some(keys) = self.tracker.keys() {
             self.registration.note_keys(&self.server.endpoint, keys);
         }
-    }
-
-    /// While the primary's gate is shut, holds new requests back for the next primary, if the session can be moved.
-    fn wait_if_gate_shut(&mut self) -> bool {
-        let epoch = self.server.epoch;
-        let shut = epoch.is_some_and(|epoch| !self.proxy.is_open(epoch));
-        self.fixed = self.fixed.filter(|_| shut);
-        shut && self.fixed.is_none() && self.start_move(MoveCause::GateShut, &[])
     }
 
     /// Forwards from client to server, with one read at most.
@@ -377,23 +294,7 @@ impl Relay {
             let flushed = flush(&mut self.server.stream, &mut self.to_server, context);
             return flushed.map_err(|_| self.end_of_server());
         }
-        if self.pooled.is_some() && self.advance_pool(context)? {
-            return Poll::Ready(Ok(()));
-        }
-        let is_suspended = matches!(self.suspension, Some(Suspension::Move(..) | Suspension::Pool(_)));
-        if !is_suspended
-            && self.awaits_admission()
-            && let Some((b'p', body)) = first_message(&self.inbox)
-        {
-            let answer: Vec<u8> = self.inbox.drain(..5 + body.len()).collect();
-            self.client
-                .login
-                .iter()
-                .for_each(|login| login.set_waiting_for_client(false));
-            self.to_server = answer;
-            return Poll::Ready(Ok(()));
-        }
-        if is_suspended || self.is_detached() || self.awaits_admission() {
+        if matches!(self.suspension, Some(Suspension::Move(..))) {
             return self.fill_inbox(context);
         }
         if let Some(told) = &mut self.client.finished {
@@ -404,25 +305,13 @@ impl Relay {
             }
             return Poll::Pending;
         }
-        if self.pooled.is_none() && self.wait_if_gate_shut() {
+        if self.wait_if_gate_shut() {
             return Poll::Ready(Ok(()));
         }
-        if let Some(tracker) = self.tracker.as_mut().filter(|_| !self.inbox.is_empty()) {
-            if self.suspension.is_some() {
-                return Poll::Pending;
-            }
-            self.pooled.iter_mut().for_each(|pooled| pooled.note_request());
-            tracker
-                .forward(&mut self.inbox, &mut self.to_server, &mut self.to_client)
-                .map_err(|_| End::ProtocolViolation)?;
-            return if self.to_server.is_empty() {
-                self.fill_inbox(context)
-            } else {
-                Poll::Ready(Ok(()))
-            };
-        }
-        if self.holds_pipeline_back() {
-            return Poll::Pending;
+        if !self.inbox.is_empty() {
+            let inbox = std::mem::take(&mut self.inbox);
+            self.to_server = with_insertions(&inbox, &self.track_client(&inbox)?);
+            return Poll::Ready(Ok(()));
         }
         SHARED.with_borrow_mut(|shared| {
             let bytes = read(&mut self.client.stream, shared, context);
@@ -431,35 +320,15 @@ impl Relay {
                 Poll::Ready(Err(_)) => return Poll::Ready(Err(End::Closed)),
                 Poll::Pending => return Poll::Pending,
             };
-            if matches!(bytes, [] | [b'X', 0, 0, 0, 4]) && self.release_at_end() {
-                return Poll::Ready(Err(End::Closed));
-            }
             if bytes.is_empty() {
                 // The client may have closed only its sending side and still wait for an answer.
-                if !self.awaits_answer() {
+                if !self.tracker.is_ready() || !self.tracker.has_pending_request() {
                     return Poll::Ready(Err(End::Closed));
                 }
                 self.client.finished = Some(false);
                 return Poll::Ready(Ok(()));
             }
             self.counters.bytes_in.add(bytes.len());
-            if let Some(pooled) = &mut self.pooled {
-                pooled.note_request();
-                if self
-                    .tracker
-                    .as_ref()
-                    .is_some_and(|tracker| tracker.has_absent_statements())
-                {
-                    self.inbox.extend_from_slice(bytes);
-                    return Poll::Ready(Ok(()));
-                }
-            }
-            // An incomplete message is not an answer yet.
-            if let Some(login) = &self.client.login
-                && error_response::is_whole(bytes)
-            {
-                login.set_waiting_for_client(false);
-            }
             let insertions = match self.track_client(bytes) {
                 Ok(insertions) => insertions,
                 Err(end) => return Poll::Ready(Err(end)),
@@ -474,18 +343,15 @@ impl Relay {
         })
     }
 
-    /// Reads requests that cannot be forwarded yet. Those of a pooled client that disconnects meanwhile are not executed.
+    /// Reads requests that cannot be forwarded yet.
     fn fill_inbox(&mut self, context: &mut Context<'_>) -> Poll<Result<(), End>> {
         if self.inbox.len() >= BUFFER {
             return Poll::Pending;
         }
         SHARED.with_borrow_mut(|shared| {
             let bytes = ready!(read(&mut self.client.stream, shared, context));
-            // The end of the stream is read again after the move, or after the connection has been passed on.
-            let is_deferred = match self.pooled {
-                Some(_) => self.suspension.is_some() && !self.is_detached(),
-                None => self.inbox.first().is_some_and(|kind| *kind != b'X'),
-            };
+            // The end of the stream is read again after the move.
+            let is_deferred = self.inbox.first().is_some_and(|kind| *kind != b'X');
             if is_deferred && bytes.as_ref().is_ok_and(|bytes| bytes.is_empty()) {
                 return Poll::Pending;
             }
@@ -522,15 +388,11 @@ impl Relay {
         SHARED.with_borrow_mut(|shared| {
             let bytes = match read(&mut self.server.stream, shared, context) {
                 Poll::Ready(Ok(bytes)) if !bytes.is_empty() => bytes,
-                Poll::Ready(_) if self.start_move(MoveCause::Lost, &[]) => return Poll::Ready(Ok(())),
                 Poll::Ready(_) => return Poll::Ready(Err(self.end_of_server())),
                 Poll::Pending => return Poll::Pending,
             };
             self.counters.bytes_out.add(bytes.len());
-            let whole = self
-                .tracker
-                .as_ref()
-                .is_some_and(|tracker| tracker.is_at_boundary());
+            let whole = self.tracker.is_at_boundary();
             let Some(forward) = self.track_server(bytes) else {
                 return Poll::Ready(Err(End::ProtocolViolation));
             };
@@ -563,54 +425,18 @@ impl Relay {
             ));
             return now;
         }
-        if let Some(tracker) = self.tracker.as_mut().filter(|_| forward.held) {
+        if forward.held {
             // Readers do not wait for standbys.
-            tracker.commit_confirmed();
-        }
-        self.dismissed |= forward.final_error;
-        let leaves = forward.final_error
-            && error_response::sqlstate(kept).is_some_and(|state| SERVER_CLOSED.contains(&state));
-        if leaves && now.is_empty() {
-            self.dismissed = false;
-            if self.start_move(MoveCause::ServerClosed, kept) {
-                return now;
-            }
-            self.dismissed = true;
+            self.tracker.commit_confirmed();
         }
         bytes
     }
 
-    /// Whether a client that has closed its sending side still expects an answer. Always true for sessions whose TLS passes
-    /// through, which cannot be read.
-    fn awaits_answer(&self) -> bool {
-        let tracker = self.tracker.as_ref();
-        tracker.is_none_or(|tracker| tracker.is_ready() && tracker.has_pending_request())
-    }
-
-    pub(super) fn track_server(&mut self, bytes: &mut [u8]) -> Option<Forward> {
-        let Some(tracker) = &mut self.tracker else {
-            return Some(Forward {
-                length: bytes.len(),
-                now: bytes.len(),
-                held: false,
-                final_error: false,
-            });
-        };
-        let was_ready = tracker.is_ready();
-        let forward = tracker.backend(bytes).ok()?;
-        if let Some(pooled) = &self.pooled
-            && tracker.take_definitions()
-        {
-            pooled.note_definition();
-        }
-        match &self.client.login {
-            // The slot counts the connection until its pool does.
-            Some(login) if tracker.is_ready() && self.pooled.is_some() => login.set_waiting_for_client(false),
-            Some(_) if tracker.is_ready() => self.client.login = None,
-            Some(login) if error_response::asks(bytes) => login.set_waiting_for_client(true),
-            _ => {}
-        }
-        if !was_ready && tracker.is_ready() {
+    fn track_server(&mut self, bytes: &mut [u8]) -> Option<Forward> {
+        self.note_delivery();
+        let was_ready = self.tracker.is_ready();
+        let forward = self.tracker.backend(bytes).ok()?;
+        if !was_ready && self.tracker.is_ready() {
             self.note_keys();
         }
         Some(forward)
@@ -622,7 +448,7 @@ impl Relay {
         let Some(epoch) = self.server.epoch else {
             return true;
         };
-        if self.proxy.has_lease(epoch) || self.is_detached() {
+        if self.proxy.has_lease(epoch) {
             return true;
         }
         // Register first, then check again: a lease that arrives in between is seen by one of the two.

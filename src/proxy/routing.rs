@@ -1,11 +1,11 @@
 //! Computes the proxy's options, routes and lease from this node's facts, without I/O.
 
-use super::messages::{Certificate, Lease, PoolOptions, ProxyOptions, ProxyRole, Routes};
+use super::messages::{Certificate, Lease, ProxyOptions, ProxyRole, Routes, ServerInfo};
 use crate::cluster::{
-    AgedReport, Endpoint, Epoch, EpochClaim, Facts, Gate, Lsn, MemberInfo, MemberName, Moment, Origin,
-    PostgresState, Report, Role, State,
+    AgedReport, Endpoint, Epoch, EpochClaim, Facts, Gate, Lsn, Measurements, Member, MemberName, Moment,
+    Origin, PostgresState, Report, Role, State,
 };
-use crate::config::{Pooling, PostgresConfig, Proxy};
+use crate::config::{PostgresConfig, Proxy};
 use crate::decide::lease::STOP_MARGIN_MS;
 use std::path::PathBuf;
 
@@ -15,90 +15,8 @@ const LOGINS: (usize, usize) = (8, 64);
 /// A replica whose last report to the leader is older than this gets no new readers.
 const SILENT_MS: u64 = 3_000;
 
-/// PostgreSQL's defaults of `max_connections` and `superuser_reserved_connections`.
-const USUAL_CONNECTIONS: (usize, usize) = (100, 3);
-/// The connections that pools leave to the daemons, backups and operators, in addition to the reserved ones.
-const SPARE_CONNECTIONS: usize = 10;
-/// The connections of a proxy for its own queries.
-const OWN_CONNECTIONS: usize = 2;
-
-/// How many connections a server accepts, and how many proxies can share them.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Capacity {
-    max_connections: usize,
-    /// Without the reserved ones, on the member that has the fewest.
-    usable: usize,
-    members: usize,
-}
-
-impl Capacity {
-    pub(super) fn of(facts: Option<&Facts>) -> Self {
-        let configured = facts.and_then(|facts| {
-            facts
-                .settings
-                .postgresql
-                .parameters
-                .get("max_connections")?
-                .parse()
-                .ok()
-        });
-        let max_connections: usize = configured.unwrap_or(USUAL_CONNECTIONS.0);
-        // A changed setting takes effect only with a restart.
-        let measured = facts
-            .iter()
-            .flat_map(|facts| facts.members.iter())
-            .filter_map(|seen| {
-                usize::try_from(
-                    seen.report
-                        .monitoring
-                        .measurements
-                        .as_ref()?
-                        .server
-                        .as_ref()?
-                        .connections
-                        .limit,
-                )
-                .ok()
-            });
-        Self {
-            max_connections,
-            usable: measured.fold(max_connections.saturating_sub(USUAL_CONNECTIONS.1), usize::min),
-            // Members that are down count too: their proxies may be running.
-            members: facts
-                .map_or(3, |facts| {
-                    facts
-                        .state
-                        .members
-                        .values()
-                        .filter(|member| !member.is_witness())
-                        .count()
-                })
-                .max(1),
-        }
-    }
-
-    /// Divides one proxy's share into the limit of log-ins in progress, which local and remote clients have each, and the pools.
-    fn divide(self, pooling: Pooling) -> (usize, PoolOptions) {
-        let share = self.usable.saturating_sub(SPARE_CONNECTIONS) / self.members;
-        let logins = (share / 12).clamp(1, 16);
-        let server_connections = pooling
-            .max_server_connections
-            .unwrap_or(share.saturating_sub(2 * logins + OWN_CONNECTIONS))
-            .max(1);
-        let options = PoolOptions {
-            size: pooling.default_pool_size,
-            server_connections,
-            pinned_connections: pooling
-                .max_pinned_connections
-                .unwrap_or(server_connections / 2)
-                .min(server_connections - 1),
-            wait_ms: pooling.query_wait_timeout_ms,
-            pins_unknown_code: pooling.pin_on_unknown_code,
-            always_releases: pooling.debug_always_release,
-        };
-        (logins, options)
-    }
-}
+/// PostgreSQL's default of `max_connections`.
+const USUAL_CONNECTIONS: usize = 100;
 
 /// What the local server adds to the node file.
 #[derive(Clone, Debug, Default)]
@@ -109,6 +27,8 @@ pub(super) struct Local {
     pub(super) socket: Option<PathBuf>,
     /// The user id that root switches to for connecting to that socket.
     pub(super) owner: Option<u32>,
+    /// The TCP address at which the daemon reaches the server.
+    pub(super) address: Option<Endpoint>,
 }
 
 /// Computes the proxy's options from its section of the node file.
@@ -116,9 +36,18 @@ pub(super) fn options(
     section: &Proxy,
     postgres: Option<&PostgresConfig>,
     local: &Local,
-    capacity: Capacity,
+    facts: Option<&Facts>,
+    known: &[ServerInfo],
 ) -> ProxyOptions {
-    let (logins, pool) = section.pooling.map(|pooling| capacity.divide(pooling)).unzip();
+    let max_connections = facts.and_then(|facts| {
+        facts
+            .settings
+            .postgresql
+            .parameters
+            .get("max_connections")?
+            .parse()
+            .ok()
+    });
     let own = section.certfile.as_ref().map(|certfile| Certificate {
         certfile: certfile.clone(),
         keyfile: section.keyfile.clone().unwrap_or_else(|| certfile.clone()),
@@ -132,8 +61,6 @@ pub(super) fn options(
         keyfile: keyfile.clone(),
         password: None,
     });
-    // Encrypted clients bind their log-in to our certificate; without a server to query, the proxy could not verify it.
-    let terminates = !section.tls_passthrough && postgres.is_some();
     // Unless the section names a CA, servers are verified with that of the node's own connections to them.
     let is_unset = section.sslrootcert.is_none();
     let inherited = postgres.filter(|_| is_unset).and_then(server_ca);
@@ -146,8 +73,8 @@ pub(super) fn options(
         most_of_one: section.max_connections_per_client,
         proxy_protocol: !section.proxy_protocol.is_empty(),
         balancers: section.proxy_protocol.iter().map(ToString::to_string).collect(),
-        logins: logins.unwrap_or((capacity.max_connections / SHARE).clamp(LOGINS.0, LOGINS.1)),
-        pool,
+        logins: (max_connections.unwrap_or(USUAL_CONNECTIONS) / SHARE).clamp(LOGINS.0, LOGINS.1),
+        servers: facts.map_or_else(Vec::new, |facts| server_infos(facts, known)),
         access: section.access.clone(),
         allow_superusers: section.allow_superusers,
         allow_replication: section.allow_replication,
@@ -163,6 +90,13 @@ pub(super) fn options(
             }
             .map(|it| it.reveal().to_owned()),
             superuser: postgres.auth.superuser.username.clone(),
+            superuser_password: postgres
+                .auth
+                .superuser
+                .password
+                .as_ref()
+                .map(|it| it.reveal().to_owned()),
+            local: local.address.clone(),
             database: postgres.database.clone(),
             sslmode: postgres.auth.superuser.sslmode.clone(),
             sslrootcert: postgres
@@ -175,7 +109,7 @@ pub(super) fn options(
             owner: local.owner,
         }),
         auth_file: section.auth_file.clone(),
-        certificate: own.or(servers).filter(|_| terminates),
+        certificate: own.or(servers),
         sslmode: section.sslmode.clone(),
         ignores_server_name: inherited.as_ref().is_some_and(|(_, checks_name)| !checks_name),
         sslrootcert: inherited
@@ -183,6 +117,31 @@ pub(super) fn options(
             .or_else(|| section.sslrootcert.clone()),
         move_sessions: section.move_sessions,
     }
+}
+
+/// What the members report about their servers. What they do not report at the moment stays as it is `known`.
+fn server_infos(facts: &Facts, known: &[ServerInfo]) -> Vec<ServerInfo> {
+    let own = facts.report.monitoring.measurements.as_deref();
+    let digest = |all: Option<&Measurements>| Some(all?.server.as_ref()?.hba_digest.clone());
+    let describe = |(name, member): (&MemberName, &Member)| {
+        let endpoint = member.info.postgres.clone()?;
+        let known = known.iter().find(|known| known.endpoint == endpoint);
+        let seen = facts.members.iter().find(|seen| seen.report.member() == name);
+        let theirs = seen.and_then(|seen| seen.report.monitoring.measurements.as_deref());
+        // Version 0.9.0 reports none, and is assumed to be on the same networks as this node.
+        let networks = theirs.and_then(|all| all.networks.as_ref().or(own?.networks.as_ref()));
+        let is_same = digest(own).zip(digest(theirs)).map(|(own, theirs)| own == theirs);
+        Some(ServerInfo {
+            endpoint,
+            networks: networks
+                .or(known.map(|known| &known.networks))
+                .cloned()
+                .unwrap_or_default(),
+            has_local_rules: *name == facts.me
+                || is_same.or(known.map(|known| known.has_local_rules)) == Some(true),
+        })
+    };
+    facts.state.members.iter().filter_map(describe).collect()
 }
 
 /// The CA that `postgresql.authentication` names for the servers' certificates, and whether a login there checks their names.
@@ -215,14 +174,12 @@ pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) 
         let there = state.member(name).filter(|_| !state.is_removed(name));
         there.map(|member| &member.info)
     };
-    let endpoint = |name: &MemberName| info(name).and_then(|info| info.door().cloned());
+    let endpoint = |name: &MemberName| info(name).and_then(|info| info.postgres.clone());
     let held = state.primacy.held().filter(|(_, epoch)| *epoch == state.epoch);
     let rw = held
         .filter(|(holder, epoch)| gate(facts, heard, holder) == Some(*epoch))
         .and_then(|(holder, _)| info(holder));
     let next = next(state).filter(|next| rw.is_none_or(|primary| primary.name != **next));
-    // A log-in at a pooler says nothing about the server behind it, so no session logs in there early.
-    let next = next.and_then(info).filter(|info| info.pooler.is_none());
     let position = held.and_then(|(_, epoch)| position(facts, epoch));
     let fit = |seen: &&AgedReport| {
         let name = seen.report.member();
@@ -255,21 +212,17 @@ pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) 
         .iter()
         .filter(|seen| *seen.report.member() != facts.me);
     let peer = |seen: &AgedReport| seen.report.proxy.as_ref().map(ToString::to_string);
-    let servers = |info: &MemberInfo| [info.pooler.as_deref().cloned(), info.postgres.clone()];
-    let all = state.members.keys().filter_map(info).flat_map(servers);
     Routes {
         epoch: state.epoch,
-        rw: rw.and_then(|info| info.door().cloned()),
+        rw: rw.and_then(|info| info.postgres.clone()),
         ro,
         is_isolated: false,
-        all: all.flatten().collect(),
+        all: state.members.keys().filter_map(endpoint).collect(),
         peers: others.filter_map(peer).collect(),
-        next: next.and_then(|info| info.postgres.clone()),
+        next: next.and_then(endpoint),
+        is_cutover: state.cutover().is_some(),
         restored: state.last_restore().map_or(Epoch(0), |restored| restored.epoch),
         system_id: state.system_id,
-        behind: rw
-            .filter(|info| info.pooler.is_some())
-            .and_then(|info| info.postgres.clone()),
     }
 }
 
@@ -381,27 +334,6 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_routed_to_the_pooler_and_checks_go_to_its_server() {
-        let pooler = |node: u16| Endpoint {
-            host: "pooler".to_owned(),
-            port: 6_432 + node,
-        };
-        let mut facts = seen_by_node1();
-        let server = facts.members[0].report.info.postgres.clone();
-        assert_eq!(routes(&facts, None, None).behind, None);
-        let names: Vec<MemberName> = facts.state.members.keys().cloned().collect();
-        let state = Arc::make_mut(&mut facts.state);
-        for (node, name) in (0..).zip(&names) {
-            state.members.get_mut(name).unwrap().info.pooler = Some(Box::new(pooler(node)));
-        }
-        let found = routes(&facts, None, None);
-        assert_eq!((&found.rw, &found.behind), (&Some(pooler(0)), &server));
-        assert_eq!(found.primary(), server.as_ref());
-        assert_eq!(found.ro, [pooler(1), pooler(2)]);
-        assert_eq!(found.all.len(), 6, "either may be asked to cancel");
-    }
-
-    #[test]
     fn no_route_to_a_primary_of_another_epoch_or_with_a_closed_gate() {
         let mut facts = seen_by_node1();
         Arc::make_mut(&mut facts.members)[0].report.serves = false;
@@ -436,18 +368,6 @@ mod tests {
         );
         Arc::make_mut(&mut facts.members)[0].report.serves = false;
         assert_eq!(routes(&facts, None, None).next, server);
-        let info = |facts: &mut Facts, pooler| {
-            let name = facts.members[1].report.member().clone();
-            let state = Arc::make_mut(&mut facts.state);
-            state.members.get_mut(&name).unwrap().info.pooler = pooler;
-        };
-        info(&mut facts, server.map(Box::new));
-        assert_eq!(
-            routes(&facts, None, None).next,
-            None,
-            "a pooler keeps its own time"
-        );
-        info(&mut facts, None);
         Arc::make_mut(&mut facts.state).switchover = None;
         assert_eq!(
             routes(&facts, None, None).next,
@@ -473,24 +393,6 @@ mod tests {
         );
         assert!(!after_a_minute(100, NOW, true), "a failover is in progress");
         assert!(!after_a_minute(60_000, NOW, false), "the daemon was frozen");
-    }
-
-    #[test]
-    fn all_pools_together_leave_spare_connections() {
-        for (usable, members) in (40..2_000).flat_map(|usable| (1..=6).map(move |members| (usable, members)))
-        {
-            let (logins, pool) = Capacity {
-                max_connections: usable,
-                usable,
-                members,
-            }
-            .divide(Pooling::default());
-            assert!(
-                members * (pool.server_connections + 2 * logins + OWN_CONNECTIONS) + SPARE_CONNECTIONS
-                    <= usable
-            );
-            assert!(pool.pinned_connections < pool.server_connections);
-        }
     }
 
     #[test]

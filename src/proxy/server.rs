@@ -1,11 +1,12 @@
 //! Finds a server for a client, waiting for one as long as the client may wait.
 
+use super::admission::{Admission, Evidence};
 use super::client::{Client, Port};
 use super::error_response::{self, Refusal};
-use super::first_packet::ConnectionRequest;
+use super::logins::Login;
 use super::messages::{ProxyOptions, Routes};
 use super::relay;
-use super::session::startup_option;
+use super::startup::Startup;
 use super::state::{KeyedCounterGuard, ProxyState};
 use super::stream::Stream;
 use super::superuser::RoleRecord;
@@ -21,7 +22,7 @@ use tokio::sync::watch;
 /// The time limit for connecting, after which the same or another server is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A server that accepts the connection but does not answer within this time is considered hung.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The first and the longest pause between attempts if no server is usable and the routes do not change. It doubles each time.
 const PAUSE_MS: u64 = 20;
 const LONGEST_PAUSE_MS: u64 = 320;
@@ -37,7 +38,7 @@ pub(crate) struct ServerConnection {
     /// The epoch of the primary; `None` for readers.
     pub(crate) epoch: Option<Epoch>,
     /// Counts the session for its server.
-    pub(crate) load: KeyedCounterGuard<Endpoint>,
+    pub(crate) _load: KeyedCounterGuard<Endpoint>,
 }
 
 impl ServerConnection {
@@ -54,9 +55,10 @@ pub(crate) struct LoginConnection {
     /// What the server has sent and the client has not got yet.
     pub(crate) answer: Vec<u8>,
     /// What the server stored about the role before the log-in.
-    pub(crate) role_record: Option<RoleRecord>,
-    /// Whether the user is a superuser.
-    pub(crate) is_superuser: bool,
+    pub(crate) role: Option<RoleRecord>,
+    pub(crate) admission: Admission,
+    /// The login slot.
+    pub(crate) login: Login,
 }
 
 /// The search for a server for one client.
@@ -65,6 +67,7 @@ pub(crate) struct ServerSearch<'a> {
     pub(crate) options: &'a ProxyOptions,
     pub(crate) port: Port,
     pub(crate) client: &'a mut Client,
+    pub(crate) startup: &'a Startup,
     pub(crate) started_at: Moment,
 }
 
@@ -96,49 +99,31 @@ pub(crate) fn choose(
 
 impl ServerSearch<'_> {
     /// Finds a server and sends it the client's packet. `Err(None)` if the client has closed the connection.
-    pub(crate) async fn run(
-        &mut self,
-        request: &ConnectionRequest,
-        packet: &[u8],
-        declined: Option<LoginConnection>,
-    ) -> Result<LoginConnection, Option<Refusal>> {
+    pub(crate) async fn run(&mut self, packet: &[u8]) -> Result<LoginConnection, Option<Refusal>> {
         let mut routes = self.proxy.routes.subscribe();
         let mut tried = Vec::new();
         let mut pause_ms = PAUSE_MS;
-        // If a server declines encryption, the client continues on the same connection.
-        let mut known = declined;
         loop {
             let now = routes.latest_and_update();
             let candidate = choose(&now, self.options, self.port, &tried, |server| {
                 self.proxy.loads.count(server)
             });
-            let fresh = match (known.take(), &candidate) {
-                (Some(mut connection), Some((endpoint, epoch)))
-                    if connection.server.endpoint == *endpoint
-                        && connection.server.epoch == *epoch
-                        && self.may_stay_plain() =>
-                {
-                    if *request == ConnectionRequest::Startup {
-                        (connection.role_record, connection.is_superuser) =
-                            self.role_record(packet, endpoint, *epoch).await;
+            let mut refusal = self.no_server();
+            if let Some((endpoint, epoch)) = candidate.clone() {
+                let login = self.log_in().await?;
+                // The routes may have changed during that wait.
+                let rerouted = route_changed(&self.proxy.routes, &endpoint, epoch);
+                let attempt = tokio::select! {
+                    biased;
+                    () = rerouted => Err(Some(refusal)),
+                    attempt = self.connect(packet, &endpoint, epoch, login) => attempt,
+                };
+                match attempt {
+                    Err(Some(why @ (Refusal::NoPrimary | Refusal::NoReplica | Refusal::RulesUnknown))) => {
+                        refusal = why
                     }
-                    Some(connection)
+                    outcome => return outcome,
                 }
-                (_, Some((endpoint, epoch))) => {
-                    self.log_in().await?;
-                    if routes.has_changed().unwrap_or_default() {
-                        continue;
-                    }
-                    self.connect(request, packet, endpoint, *epoch, &routes).await
-                }
-                _ => None,
-            };
-            if let Some(mut connection) = fresh {
-                if self.ask(&mut connection, request, packet).await? {
-                    return Ok(connection);
-                }
-                tried.push(connection.server.endpoint);
-            } else if let Some((endpoint, _)) = candidate.clone() {
                 tried.push(endpoint);
             }
             let left = self
@@ -146,10 +131,7 @@ impl ServerSearch<'_> {
                 .hold_ms
                 .saturating_sub(clock::now().since(self.started_at));
             if left == 0 || self.port == Port::Rw && now.is_isolated {
-                return Err(Some(match self.port {
-                    Port::Rw => Refusal::NoPrimary,
-                    Port::Ro => Refusal::NoReplica,
-                }));
+                return Err(Some(refusal));
             }
             let untried = self.port == Port::Ro && now.ro.iter().any(|server| !tried.contains(server));
             if !untried {
@@ -161,29 +143,11 @@ impl ServerSearch<'_> {
         }
     }
 
-    /// Sends the client's packet; returns whether the server has answered it.
-    async fn ask(
-        &mut self,
-        connection: &mut LoginConnection,
-        request: &ConnectionRequest,
-        packet: &[u8],
-    ) -> Result<bool, Option<Refusal>> {
-        let ServerConnection {
-            stream,
-            endpoint,
-            epoch,
-            ..
-        } = &mut connection.server;
-        let answered = tokio::select! {
-            answered = tokio::time::timeout(ANSWER_TIMEOUT, exchange(stream, request, packet)) => answered,
-            () = route_changed(&self.proxy.routes, endpoint, *epoch) => return Ok(false),
-            () = client_gone(self.client) => return Err(None),
-        };
-        let Ok(Ok(answer)) = answered else {
-            return Ok(false);
-        };
-        connection.answer = answer;
-        Ok(true)
+    fn no_server(&self) -> Refusal {
+        match self.port {
+            Port::Rw => Refusal::NoPrimary,
+            Port::Ro => Refusal::NoReplica,
+        }
     }
 
     /// Waits for new routes or for the next attempt.
@@ -192,8 +156,6 @@ impl ServerSearch<'_> {
         routes: &mut watch::Receiver<Arc<Routes>>,
         pause_ms: u64,
     ) -> Result<(), Option<Refusal>> {
-        // Release the slot while waiting: other clients may have a server that answers.
-        self.client.login = None;
         let pause = Duration::from_millis(pause_ms);
         tokio::select! {
             _ = tokio::time::timeout(pause, routes.changed()) => Ok(()),
@@ -202,115 +164,69 @@ impl ServerSearch<'_> {
     }
 
     /// Waits for a log-in slot.
-    async fn log_in(&mut self) -> Result<(), Option<Refusal>> {
-        if self.client.login.is_some() {
-            return Ok(());
-        }
+    async fn log_in(&mut self) -> Result<Login, Option<Refusal>> {
         let most = match self.options.logins {
             0 => usize::MAX,
             most => most,
         };
-        let limit_ms = self
+        let left = self
             .options
-            .pool
-            .map_or(0, |pool| pool.wait_ms)
-            .max(self.options.hold_ms);
-        let left = limit_ms.saturating_sub(clock::now().since(self.started_at));
+            .hold_ms
+            .saturating_sub(clock::now().since(self.started_at));
         let logins = self.proxy.logins.clone();
         let entering = logins.acquire(self.client.from, self.client.is_local, most);
         let entered = tokio::select! {
             entered = tokio::time::timeout(Duration::from_millis(left.max(1)), entering) => entered,
             () = client_gone(self.client) => return Err(None),
         };
-        self.client.login = entered.ok().flatten();
-        match self.client.login {
-            Some(_) => Ok(()),
-            None => Err(Some(Refusal::TooManyLogins)),
-        }
+        entered.ok().flatten().ok_or(Some(Refusal::TooManyLogins))
     }
 
+    /// Makes one attempt at this server. It gets the client's packet only if its rules admit the client.
     async fn connect(
-        &self,
-        request: &ConnectionRequest,
+        &mut self,
         packet: &[u8],
         endpoint: &Endpoint,
         epoch: Option<Epoch>,
-        routes: &watch::Receiver<Arc<Routes>>,
-    ) -> Option<LoginConnection> {
-        let load = self.proxy.loads.acquire(endpoint.clone(), 0)?;
-        // Clone the receiver, so that the change is still unseen for the next reader.
-        let mut news = routes.clone();
-        let connecting = async {
-            if *request != ConnectionRequest::Startup {
-                // Client and server negotiate encryption between themselves.
-                return Some((connect(endpoint).await.ok()?.into(), (None, false)));
+        login: Login,
+    ) -> Result<LoginConnection, Option<Refusal>> {
+        let (proxy, startup, origin, failed) =
+            (self.proxy, self.startup, self.client.origin(), self.no_server());
+        let attempt = async {
+            let _load = proxy.loads.acquire(endpoint.clone(), 0).ok_or(failed)?;
+            let (stream, evidence) = tokio::join!(
+                connect_tls(proxy, endpoint, origin.is_encrypted),
+                Evidence::read(proxy, endpoint, startup)
+            );
+            let mut stream = stream.map_err(|_| failed)?;
+            let admission = Admission::decide(proxy, &evidence, (origin, startup), &stream).await?;
+            let answer = exchange(&mut stream, packet).await.map_err(|_| failed)?;
+            // With TLS, only the proxy can check a SCRAM login, for which it needs the role.
+            if evidence.role.is_none()
+                && stream.is_encrypted()
+                && answer.windows(5).any(|word| word == b"SCRAM")
+            {
+                return Err(Refusal::RulesUnknown);
             }
-            let reaching = connect_tls(self.proxy, endpoint, self.client.stream.is_encrypted());
-            let (stream, role_record) = tokio::join!(reaching, self.role_record(packet, endpoint, epoch));
-            Some((stream.ok()?, role_record))
-        };
-        let (stream, (role_record, is_superuser)) = tokio::select! {
-            connected = connecting => connected,
-            // The server may have another role now.
-            _ = news.changed() => None,
-        }?;
-        Some(LoginConnection {
-            server: ServerConnection {
+            let server = ServerConnection {
                 stream,
                 endpoint: endpoint.clone(),
                 epoch,
-                load,
-            },
-            answer: Vec::new(),
-            role_record,
-            is_superuser,
-        })
-    }
-
-    /// Whether an unencrypted connection is acceptable: `proxy.sslmode` does not require TLS.
-    fn may_stay_plain(&self) -> bool {
-        self.proxy.tls.latest().servers.always != Some(true)
-    }
-
-    /// The stored role, if it is needed to move the session or to verify a log-in that is bound to our certificate; and whether
-    /// the user is a superuser.
-    async fn role_record(
-        &self,
-        startup: &[u8],
-        endpoint: &Endpoint,
-        epoch: Option<Epoch>,
-    ) -> (Option<RoleRecord>, bool) {
-        let is_used = epoch.is_some() || self.options.pool.is_some() || self.client.stream.is_encrypted();
-        let is_judged = !self.client.is_local && !self.options.allow_superusers;
-        let who = identity(startup).filter(|_| is_used || is_judged);
-        let Some((user, database)) = who else {
-            return (None, false);
+                _load,
+            };
+            Ok(LoginConnection {
+                server,
+                answer,
+                role: evidence.role,
+                admission,
+                login,
+            })
         };
-        let servers = &self.proxy.superuser;
-        let record = servers.role(self.proxy, endpoint, user, database).await;
-        let is_superuser = match &record {
-            Some(record) => record.is_superuser,
-            // No server answers the proxy: then the name has to do.
-            None => self
-                .options
-                .asker
-                .as_ref()
-                .is_some_and(|role| role.superuser == user),
-        };
-        (record.filter(|_| is_used), is_superuser)
+        tokio::select! {
+            outcome = tokio::time::timeout(ANSWER_TIMEOUT, attempt) => outcome.unwrap_or(Err(failed)).map_err(Some),
+            () = client_gone(self.client) => Err(None),
+        }
     }
-}
-
-/// The user and the database of a StartupMessage.
-pub(crate) fn identity(startup: &[u8]) -> Option<(&str, &str)> {
-    let option = |name| std::str::from_utf8(startup_option(startup, name)?).ok();
-    let user = option(b"user")?;
-    Some((
-        user,
-        option(b"database")
-            .filter(|name| !name.is_empty())
-            .unwrap_or(user),
-    ))
 }
 
 /// Connects to a server within a time limit. Encrypts if the client's connection is encrypted, or as `proxy.sslmode` says.
@@ -339,11 +255,7 @@ pub(crate) async fn connect(endpoint: &Endpoint) -> io::Result<TcpStream> {
 }
 
 /// Waits until clients are no longer routed to this server.
-pub(super) async fn route_changed(
-    routes: &watch::Sender<Arc<Routes>>,
-    endpoint: &Endpoint,
-    epoch: Option<Epoch>,
-) {
+async fn route_changed(routes: &watch::Sender<Arc<Routes>>, endpoint: &Endpoint, epoch: Option<Epoch>) {
     let is_there = |routes: &Arc<Routes>| match epoch {
         Some(epoch) => routes.rw.as_ref() == Some(endpoint) && routes.epoch == epoch,
         None => routes.ro.contains(endpoint) || routes.rw.as_ref() == Some(endpoint),
@@ -365,26 +277,9 @@ async fn client_gone(client: &mut Client) {
 }
 
 /// Sends the client's packet to the server and returns the first answer. Fails if the server cannot accept sessions now.
-pub(crate) async fn exchange(
-    stream: &mut Stream,
-    request: &ConnectionRequest,
-    packet: &[u8],
-) -> io::Result<Vec<u8>> {
+async fn exchange(stream: &mut Stream, packet: &[u8]) -> io::Result<Vec<u8>> {
     stream.send(packet).await?;
     let mut answer = Vec::new();
-    match request {
-        // The client's ClientHello is still in the inbox and is forwarded first.
-        ConnectionRequest::DirectTls => return Ok(answer),
-        ConnectionRequest::Tls | ConnectionRequest::Gss => {
-            relay::read_more(stream, &mut answer).await?;
-            return match answer.as_slice() {
-                [_] if answer != b"E" => Ok(answer),
-                // The server answered with an error, which can only be read on an unencrypted connection.
-                _ => Err(io::ErrorKind::ConnectionRefused.into()),
-            };
-        }
-        _ => {}
-    }
     loop {
         relay::read_more(stream, &mut answer).await?;
         match (answer.first(), error_response::sqlstate(&answer)) {

@@ -2,8 +2,9 @@
 
 use super::error_response::Refusal;
 use super::moving::MoveError;
-use super::relay::{Relay, Suspension};
+use super::relay::Relay;
 use super::session::{self, Fixed};
+use matriarch_raft::Latest;
 
 /// Why a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,8 +15,6 @@ pub(crate) enum End {
     Deposed,
     /// The connection to its server was lost, and the client does not know.
     Lost,
-    /// Its server terminated it with an error message.
-    Terminated,
     /// The proxy is shutting down.
     Stopping,
     /// One side violated PostgreSQL's protocol.
@@ -24,34 +23,24 @@ pub(crate) enum End {
     InDoubt,
 }
 
-/// Why a session of a primary was not moved to the next one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NotMovedReason {
-    /// It had state that cannot be restored elsewhere.
-    Fixed(Fixed),
-    /// Moving it was tried and failed.
-    Failed(MoveError),
-}
-
-impl NotMovedReason {
+impl MoveError {
     /// The reason's name in the metrics.
     pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Fixed(Fixed::NotFollowed) => "not_followed",
             Self::Fixed(Fixed::Busy) => "busy",
-            Self::Fixed(Fixed::Lost | Fixed::Unreadable) => "unreadable",
-            Self::Fixed(Fixed::Calls | Fixed::Implicit | Fixed::Loaded | Fixed::Sequence) => "functions",
+            Self::Fixed(Fixed::Lost | Fixed::Unreadable | Fixed::NotExamined) => "unreadable",
+            Self::Fixed(Fixed::Implicit | Fixed::Loaded | Fixed::Sequence) => "functions",
             Self::Fixed(Fixed::Listens) => "listens",
             Self::Fixed(Fixed::Temporary) => "temporary",
             Self::Fixed(Fixed::Locks) => "locks",
             Self::Fixed(Fixed::Cursor) => "cursor",
-            Self::Fixed(Fixed::Role | Fixed::Settings | Fixed::Hidden | Fixed::Custom) => "settings",
+            Self::Fixed(Fixed::Role | Fixed::Hidden) => "settings",
             Self::Fixed(Fixed::Disabled) => "disabled",
             Self::Fixed(Fixed::Statements) => "statements",
             Self::Fixed(Fixed::TooMuch) => "too_much",
-            Self::Failed(MoveError::Fixed(why)) => Self::Fixed(why).label(),
-            Self::Failed(MoveError::Timeout) => "no_server",
-            Self::Failed(MoveError::Refused | MoveError::Terminated) => "refused",
+            Self::Timeout => "no_server",
+            Self::Refused => "refused",
         }
     }
 }
@@ -60,11 +49,7 @@ impl Relay {
     /// How the session ends if the server has closed the connection.
     pub(crate) fn end_of_server(&self) -> End {
         let reader = self.server.epoch.is_none() || self.has_terminated();
-        let told = self
-            .tracker
-            .as_ref()
-            .is_none_or(|tracker| tracker.client_knows_end());
-        if reader || self.dismissed || told {
+        if reader || self.tracker.client_knows_end() {
             End::Closed
         } else {
             End::Lost
@@ -78,30 +63,20 @@ impl Relay {
         self.client
             .stream
             .close_with(words.as_deref().unwrap_or_default());
-        self.leave_pool();
         self.server.stream.close_with(&[]);
     }
 
-    /// Ends a pooled session with this error.
-    pub(crate) fn dismiss(&mut self, error: Vec<u8>) -> End {
-        if self.tracker.is_some() && self.can_send_error() {
-            self.client.stream.close_with(&error);
-        }
-        End::Closed
-    }
-
-    fn final_message(&mut self, end: End) -> Option<Vec<u8>> {
-        let suspension = self.suspension.take();
+    fn final_message(&self, end: End) -> Option<Vec<u8>> {
         if let Some(why) = self.unmoved_reason(end) {
             self.counters.unmoved(why.label());
         }
         Some(match end {
-            End::Terminated => match suspension {
-                Some(Suspension::Move(_, words, _)) => words,
-                _ => return None,
+            End::Deposed | End::Lost | End::Stopping if self.may_have_committed() => session::unanswered(),
+            End::Deposed | End::Lost if !self.tracker.is_ready() => Refusal::NoPrimary.to_message(),
+            End::Deposed | End::Lost => match self.move_error() {
+                MoveError::Fixed(why) => session::moved_away(why),
+                MoveError::Timeout | MoveError::Refused => Refusal::Deposed.to_message(),
             },
-            End::Deposed | End::Lost => self.end_reason(),
-            End::Stopping if self.has_pending_request() => session::unanswered(),
             End::Stopping => Refusal::Stopping.to_message(),
             End::InDoubt => session::unknown_commit(),
             End::Closed | End::ProtocolViolation => return None,
@@ -110,56 +85,37 @@ impl Relay {
 
     /// Whether a request is unanswered. An answer that is withheld may be that of a commit.
     pub(super) fn has_pending_request(&self) -> bool {
-        let tracker = self.tracker.as_ref().filter(|tracker| tracker.is_ready());
-        tracker.is_some_and(|tracker| tracker.has_pending_request() || !self.to_client.is_empty())
+        self.tracker.is_ready() && (self.tracker.has_pending_request() || !self.to_client.is_empty())
     }
 
-    /// The final error if the server is no longer the primary.
-    fn end_reason(&self) -> Vec<u8> {
-        let Some(tracker) = &self.tracker else {
-            return Refusal::Deposed.to_message();
-        };
-        if !tracker.is_ready() {
-            return Refusal::NoPrimary.to_message();
-        }
-        if self.has_pending_request() {
-            return session::unanswered();
-        }
-        match (self.move_error, self.movable(tracker)) {
-            (Some(MoveError::Fixed(why)), _) | (_, Err(why)) => session::moved_away(why),
-            _ => Refusal::Deposed.to_message(),
-        }
+    fn may_have_committed(&self) -> bool {
+        let is_on_standby =
+            self.server.epoch.is_none() && self.proxy.routes.latest().ro.contains(&self.server.endpoint);
+        self.has_pending_request() && !is_on_standby && self.tracker.may_have_committed()
+    }
+
+    fn move_error(&self) -> MoveError {
+        self.move_error
+            .unwrap_or_else(|| MoveError::Fixed(self.movable().err().unwrap_or(Fixed::NotExamined)))
     }
 
     /// Why the session was not moved to the next primary; `None` if it ends for another reason.
-    fn unmoved_reason(&self, end: End) -> Option<NotMovedReason> {
+    fn unmoved_reason(&self, end: End) -> Option<MoveError> {
         let epoch = self.server.epoch?;
-        let told = self.dismissed || self.tracker.as_ref()?.client_knows_end();
+        let told = self.tracker.client_knows_end() && !self.has_terminated();
         let ends = match end {
             End::Deposed | End::Lost | End::InDoubt => true,
             // The server has sent a final error itself. If its gate is shut, it was shutting down.
             End::Closed => told && !self.proxy.is_open(epoch),
             _ => false,
         };
-        if !ends {
-            return None;
-        }
-        if let Some(move_error) = self.move_error {
-            return Some(NotMovedReason::Failed(move_error));
-        }
-        let tracker = self.tracker.as_ref()?;
-        Some(match self.movable(tracker) {
-            Err(why) => NotMovedReason::Fixed(why),
-            Ok(_) => NotMovedReason::Fixed(Fixed::Busy),
-        })
+        ends.then(|| self.move_error())
     }
 
     /// Whether an error message can follow what the client has received.
     fn can_send_error(&self) -> bool {
         // Unsent bytes may end within a message, and answers of a deposed primary are no longer forwarded.
-        let tracker = self.tracker.as_ref();
-        let at_boundary =
-            self.suspension.is_some() || tracker.is_some_and(|tracker| tracker.is_at_boundary());
+        let at_boundary = self.suspension.is_some() || self.tracker.is_at_boundary();
         self.withheld || (at_boundary && self.to_client.is_empty())
     }
 }

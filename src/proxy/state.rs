@@ -9,7 +9,6 @@ use super::tls::Tls;
 use crate::clock;
 use crate::cluster::{Endpoint, Epoch, Moment, ProxyStatus, UNMOVED};
 use futures_util::task::AtomicWaker;
-use matriarch_raft::Latest;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;
@@ -160,8 +159,8 @@ pub(crate) struct SessionSignal {
     pub(crate) waiting: AtomicU8,
     /// A cancel request is about to be sent to the session's server, or has been.
     cancelled: AtomicBool,
-    /// The session's backend, and whether a cancel request was addressed to it.
-    backend: Mutex<(Option<Backend>, bool)>,
+    /// The session's backend.
+    backend: Mutex<Option<Backend>>,
     waker: AtomicWaker,
 }
 
@@ -172,21 +171,9 @@ impl SessionSignal {
         self.waker.wake();
     }
 
-    /// Makes the session's task run.
-    pub(crate) fn wake(&self) {
-        self.waker.wake();
-    }
-
-    /// The backend to which a cancel request goes; `None` while a pooled session has none.
-    pub(crate) fn backend_to_cancel(&self) -> Option<Backend> {
-        let (backend, is_addressed) = &mut *lock(&self.backend);
-        *is_addressed = backend.is_some();
-        backend.clone()
-    }
-
-    /// Addresses no more cancel requests to the backend. Returns whether one was.
-    pub(crate) fn leave_backend(&self) -> bool {
-        std::mem::take(&mut *lock(&self.backend)).1
+    /// The backend to which a cancel request goes.
+    pub(crate) fn backend(&self) -> Option<Backend> {
+        lock(&self.backend).clone()
     }
 
     /// Records that a cancel request is about to be sent to the session's server.
@@ -234,8 +221,8 @@ pub(crate) struct ProxyState {
     pub(crate) commit_proofs: ProofService,
     /// Passwords from `proxy.auth_file`, used to log sessions in at the next primary.
     pub(crate) users: watch::Sender<Arc<Userlist>>,
-    /// The newest message for the operator.
-    pub(crate) note: watch::Sender<String>,
+    /// The messages for the operator that have not been sent.
+    pub(crate) notes: Mutex<Vec<String>>,
     /// The recent ones, and when each was sent.
     noted: Mutex<HashMap<String, Moment>>,
     /// The TLS configuration towards clients and servers.
@@ -246,10 +233,10 @@ pub(crate) struct ProxyState {
     pub(crate) logins: Arc<Logins>,
     /// The log-ins of sessions that are moved.
     pub(crate) login_turns: super::moving::LoginTurns,
-    /// The sessions whose state is being read back from a primary that is about to stop.
-    pub(crate) reading_back: Counter,
-    /// The server connections of pooled sessions.
-    pub(crate) pools: super::pool::Pools,
+    /// What a primary that is about to stop should wait for: logins, and sessions whose state is being read.
+    pub(crate) awaited: Counter,
+    /// The rules by which clients are admitted.
+    pub(crate) access: super::admission::AccessRules,
     counters: Vec<Arc<Counters>>,
     lease: AtomicLease,
     /// The epoch whose primary has an open gate; zero if there is none.
@@ -299,11 +286,7 @@ impl ProxyState {
             cancels: sum(|counters| &counters.cancels),
             moved: sum(|counters| &counters.moved),
             unmoved,
-            pool: self
-                .options
-                .latest()
-                .pool
-                .map(|options| self.pools.status(&options)),
+            conditions: self.access.conditions(),
             bytes_in: sum(|counters| &counters.bytes_in),
             bytes_out: sum(|counters| &counters.bytes_out),
         }
@@ -338,13 +321,21 @@ impl ProxyState {
 
     /// Reports a message to the operator, unless it was reported recently or too many others were.
     pub(crate) fn note_once(&self, note: String) {
+        self.note_within(note, 100);
+    }
+
+    /// The same for a message that any client can cause. These leave room for the others.
+    pub(crate) fn note_refusal(&self, note: String) {
+        self.note_within(note, 50);
+    }
+
+    fn note_within(&self, note: String, limit: usize) {
         const INTERVAL_MS: u64 = 600_000;
-        const MAX_NOTES: usize = 100;
         let (mut noted, now) = (lock(&self.noted), clock::now());
         noted.retain(|_, at| now.since(*at) < INTERVAL_MS);
-        if noted.len() < MAX_NOTES && !noted.contains_key(&note) {
+        if noted.len() < limit && !noted.contains_key(&note) {
             noted.insert(note.clone(), now);
-            self.note.send_replace(note);
+            lock(&self.notes).push(note);
         }
     }
 
@@ -425,7 +416,7 @@ impl ProxyState {
     /// Whether no session needs the primary any longer.
     pub(crate) fn is_drained(&self) -> bool {
         let is_drained = |signal: &Arc<SessionSignal>| signal.is_drained.load(Ordering::Acquire);
-        lock(&self.signals).values().all(is_drained) && self.reading_back.get() == 0
+        lock(&self.signals).values().all(is_drained) && self.awaited.get() == 0
     }
 
     /// Registers a new session.
@@ -472,7 +463,7 @@ impl Registration {
             server: server.clone(),
             key: key.clone(),
         };
-        *lock(&self.signal.backend) = (Some(backend), false);
+        *lock(&self.signal.backend) = Some(backend);
         if self.key.is_none() {
             lock(&self.proxy.keys).insert(issued.clone(), self.signal.clone());
             self.key = Some(issued.clone());
@@ -494,6 +485,7 @@ impl Drop for Registration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use matriarch_raft::Latest;
 
     #[test]
     fn a_lease_applies_only_to_its_epoch_and_an_older_one_is_ignored() {

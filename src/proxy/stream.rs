@@ -16,7 +16,7 @@ use tokio_rustls::TlsStream;
 pub(crate) enum Stream {
     Plain(TcpStream),
     Encrypted(Box<Encrypted>),
-    /// The proxy itself is using the connection.
+    /// The proxy itself is using the connection, or has closed it.
     Lent,
 }
 
@@ -52,33 +52,28 @@ pub(crate) fn is_local(stream: &TcpStream) -> bool {
 }
 
 impl Stream {
+    fn socket(&self) -> Option<&TcpStream> {
+        match self {
+            Self::Plain(stream) => Some(stream),
+            Self::Encrypted(side) => Some(&side.stream.get_ref().0.stream),
+            Self::Lent => None,
+        }
+    }
+
     /// Whether the peer is on this machine.
     pub(crate) fn is_local(&self) -> bool {
-        match self {
-            Self::Plain(stream) => is_local(stream),
-            Self::Encrypted(side) => is_local(&side.stream.get_ref().0.stream),
-            Self::Lent => false,
-        }
+        self.socket().is_some_and(is_local)
+    }
+
+    /// The address from which the peer sees the connection.
+    pub(crate) fn local_address(&self) -> Option<std::net::IpAddr> {
+        Some(self.socket()?.local_addr().ok()?.ip().to_canonical())
     }
 
     /// How many retransmissions or probes in a row the peer has not acknowledged.
     pub(crate) fn unanswered_packets(&self) -> u8 {
-        match self {
-            Self::Plain(stream) => crate::sys::unanswered_packets(stream.as_fd()),
-            Self::Encrypted(side) => crate::sys::unanswered_packets(side.stream.get_ref().0.stream.as_fd()),
-            Self::Lent => 0,
-        }
-    }
-
-    /// Registers the socket with this thread's reactor instead of another's.
-    pub(crate) fn move_to_this_thread(&mut self) -> io::Result<()> {
-        let stream = match self {
-            Self::Plain(stream) => stream,
-            Self::Encrypted(side) => &mut side.stream.get_mut().0.stream,
-            Self::Lent => return Ok(()),
-        };
-        *stream = TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
-        Ok(())
+        self.socket()
+            .map_or(0, |socket| crate::sys::unanswered_packets(socket.as_fd()))
     }
 
     /// Whether the proxy encrypts the connection.
@@ -110,11 +105,7 @@ impl Stream {
             let _ = Pin::new(&mut *self).poll_write(&mut context, words);
         }
         let _ = Pin::new(&mut *self).poll_shutdown(&mut context);
-        let stream = match self {
-            Self::Plain(stream) => &*stream,
-            Self::Encrypted(side) => &side.stream.get_ref().0.stream,
-            Self::Lent => return,
-        };
+        let Some(stream) = self.socket() else { return };
         // Closing a socket with unread bytes resets the connection, and the final message would be lost.
         SHARED.with_borrow_mut(|shared| {
             let _ = stream.try_read(shared);

@@ -2,13 +2,15 @@
 //!
 //! They follow the superuser's `sslmode`; with `prefer`, libpq's default, the proxy retries without TLS if pg_hba.conf rejects
 //! the encrypted connection. A server that has not proven its identity gets no password that others could use (`auth_filter`). Roles and
-//! functions are the same on every member, so if a server admits no superuser from here, the local one is queried through its
-//! Unix socket.
+//! functions are the same on every member, so if a server admits no superuser from here, the local one is queried as the
+//! daemon queries it.
 
 use super::auth_filter::{AuthFilter, AuthFilterTls};
+use super::hba::Rule;
 use super::messages::ProxyRole;
 use super::server;
 use super::session::{Effects, LoginError, Stored, Verifier};
+use super::startup::Startup;
 use super::state::{ProxyState, lock};
 use super::stream::is_local;
 use crate::clock;
@@ -17,13 +19,13 @@ use crate::config::MoveSessions;
 use crate::postgres::{DISABLE_TIMEOUTS, SCAN_APPLICATION, connect_as};
 use crate::tls::client::{Verification, client_config};
 use matriarch_raft::{Awaited, Latest};
-use sha2::{Digest, Sha256};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use tokio_postgres::config::SslMode;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Config, NoTls, Statement};
@@ -37,8 +39,12 @@ const RETRY_REFUSED_MS: u64 = 5_000;
 
 const SYSTEM_IDENTIFIER: &str = "SELECT system_identifier FROM pg_catalog.pg_control_system()";
 const ROLE: &str = include_str!("role.sql");
-/// A role with only pg_monitor cannot read passwords; the proxy then does not know how users log in.
-const SEES_PASSWORDS: &str = "SELECT pg_catalog.has_table_privilege('pg_catalog.pg_authid', 'SELECT')";
+const RULES: &str = include_str!("hba.sql");
+/// A server compares the names in a startup packet byte by byte, and the role's query is run for every login.
+const FOR_LOGINS: &str = "SET client_encoding = SQL_ASCII; SET plan_cache_mode = force_generic_plan";
+/// The custom parameters in the configuration files, as objects that set them. Servers may differ in these too.
+const PLACEHOLDERS: &str = "SELECT 'parameter ' || name, 'SET ' || name FROM pg_file_settings WHERE strpos(name, '.') > 0 \
+    AND name NOT LIKE 'matriarch.%' AND lower(name) NOT IN (SELECT lower(name) FROM pg_settings)";
 const OBJECTS: &str = include_str!("objects.sql");
 /// A database with this many objects to read is not judged.
 const MAX_OBJECTS: u16 = 20_000;
@@ -60,29 +66,22 @@ pub(super) const APPLICATION: &str = "matriarch proxy";
 pub(crate) struct RoleRecord {
     /// The stored form of the role's password.
     pub(crate) stored: Stored,
-    /// Whether the role is a superuser.
-    pub(crate) is_superuser: bool,
-    pub(crate) profile: Profile,
-}
-
-/// Digests of what a connection keeps from the time of its log-in. Only connections with equal profiles share a pool.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Profile {
-    /// The stored password. A client that knew an earlier one must not get a connection that was opened with this one.
-    pub(crate) password: [u8; 32],
-    /// The defaults that can change the result of a query.
-    pub(crate) settings: [u8; 32],
-    /// The other defaults from `ALTER ROLE` and `ALTER DATABASE`: for logging, timeouts, memory and the planner.
-    pub(crate) tuning: [u8; 32],
-    /// The role's OID and superuser status.
-    pub(crate) role: [u8; 32],
+    /// Whether the role is a superuser; `None` if it does not exist.
+    pub(crate) is_superuser: Option<bool>,
+    /// The role itself, and those that it is a member of.
+    pub(crate) groups: Vec<String>,
+    /// A digest of its defaults from `ALTER ROLE` and `ALTER DATABASE`.
+    pub(crate) defaults: Vec<u8>,
+    /// When the server last read its configuration files.
+    pub(crate) loaded_at: String,
 }
 
 /// An open connection and its prepared query for roles.
 #[derive(Clone)]
 struct Connection {
     client: Arc<Client>,
-    role: Statement,
+    /// `None` unless the proxy is a superuser there.
+    role: Option<Statement>,
 }
 
 /// The state of the connection to one server.
@@ -110,7 +109,7 @@ pub(crate) struct Scan {
 /// When a scan began, and its result.
 type ScanResult = (Moment, Arc<OnceCell<Arc<Effects>>>);
 
-/// The superuser connections, by server; `None` is the local server's Unix socket. Waiting for one server does not delay queries
+/// The superuser connections, by server; `None` is the local server. Waiting for one server does not delay queries
 /// to another.
 #[derive(Default)]
 pub(crate) struct SuperuserConnections {
@@ -131,42 +130,56 @@ impl SuperuserConnections {
         matches!(*self.state(Some(server)).lock().await, State::Rejected(_))
     }
 
-    /// Reads a role from this server or, if that fails, from the local one.
+    /// Reads a role from this server, or from the local one.
     pub(crate) async fn role(
         &self,
         proxy: &ProxyState,
-        server: &Endpoint,
-        user: &str,
-        database: &str,
+        server: Option<&Endpoint>,
+        startup: &Startup,
     ) -> Option<RoleRecord> {
-        for server in [Some(server), None] {
-            let Some(connection) = self.connection(proxy, server).await else {
-                continue;
-            };
-            let parameters: [&(dyn ToSql + Sync); 2] = [&user, &database];
-            let query = connection.client.query_one(&connection.role, &parameters);
-            let row = match tokio::time::timeout(TIMEOUT, query).await {
-                Ok(Ok(row)) => row,
-                _ => {
-                    self.forget(server, &connection).await;
-                    continue;
-                }
-            };
-            let text = |column| row.try_get::<_, Option<String>>(column).ok().flatten();
-            let [password, settings, tuning, role] =
-                [0, 2, 3, 4].map(|column| Sha256::digest(text(column).unwrap_or_default()).into());
-            return Some(RoleRecord {
-                stored: text(0).map_or(Stored::Nothing, |text| stored(&text)),
-                is_superuser: row.try_get(1).unwrap_or_default(),
-                profile: Profile {
-                    password,
-                    settings,
-                    tuning,
-                    role,
-                },
-            });
+        let connection = self.connection(proxy, server).await?;
+        let parameters: [&(dyn ToSql + Sync); 2] = [&startup.user, &startup.database];
+        let query = connection
+            .client
+            .query_one(connection.role.as_ref()?, &parameters);
+        let Ok(row) = tokio::time::timeout(TIMEOUT, query).await else {
+            self.forget(server, &connection).await;
+            return None;
+        };
+        let row = row.ok()?;
+        Some(RoleRecord {
+            stored: row
+                .try_get::<_, Option<&str>>(0)
+                .ok()?
+                .map_or(Stored::Nothing, stored),
+            is_superuser: row.try_get(1).ok()?,
+            groups: row.try_get(2).ok()?,
+            defaults: row.try_get(3).ok()?,
+            loaded_at: row.try_get(4).ok()?,
+        })
+    }
+
+    /// Reads pg_hba.conf; `Some(None)` if the server could not load that file.
+    pub(super) async fn rules(
+        &self,
+        proxy: &ProxyState,
+        server: Option<&Endpoint>,
+    ) -> Option<Option<Vec<Rule>>> {
+        let client = self.connection(proxy, server).await?.client;
+        let file_errors = [SqlState::UNDEFINED_FILE, SqlState::INSUFFICIENT_PRIVILEGE];
+        match tokio::time::timeout(TIMEOUT, client.query_typed(RULES, &[]))
+            .await
+            .ok()?
+        {
+            Ok(rows) => rows
+                .first()?
+                .try_get::<_, Option<&str>>(0)
+                .ok()?
+                .map(serde_json::from_str)
+                .transpose()
+                .ok(),
+            Err(error) => file_errors.contains(error.code()?).then_some(None),
         }
-        None
     }
 
     /// What the objects of a database can leave in a session. Sessions that are moved together share one scan.
@@ -214,14 +227,17 @@ impl SuperuserConnections {
         let begun = clock::now();
         let connecting = async {
             let client = connect(&asker, server, &asker.database, APPLICATION, system).await?;
-            let sees = client.query_one(SEES_PASSWORDS, &[]).await?.try_get(0)?;
-            let query = match sees {
-                true => ROLE.to_owned(),
-                false => ROLE
-                    .replace("role.rolpassword", "NULL::text")
-                    .replace("pg_authid", "pg_roles"),
+            client.batch_execute(FOR_LOGINS).await?;
+            let is_superuser = client
+                .query_typed("SELECT WHERE current_setting('is_superuser')::bool", &[])
+                .await?
+                .len()
+                == 1;
+            let role = if is_superuser {
+                Some(client.prepare(ROLE).await?)
+            } else {
+                None
             };
-            let role = client.prepare(&query).await?;
             Ok(Connection {
                 client: Arc::new(client),
                 role,
@@ -240,13 +256,13 @@ impl SuperuserConnections {
     }
 }
 
-/// If a switchover is being prepared, does for the database in `startup` what clients would otherwise wait for: scans the old primary,
+/// If a switchover is being prepared, does for this database what clients would otherwise wait for: scans the old primary,
 /// and connects to the next. An object that is created afterwards is found by the scan of the new primary, which alone permits a move.
-pub(crate) fn prepare_switchover(proxy: &Arc<ProxyState>, startup: &[u8]) -> Option<()> {
+pub(crate) fn prepare_switchover(proxy: &Arc<ProxyState>, database: &str) -> Option<()> {
     let (routes, options) = (proxy.routes.latest(), proxy.options.latest());
-    let key = (routes.next.clone()?, server::identity(startup)?.1.to_owned());
+    let key = (routes.next.clone()?, database.to_owned());
     let old = Scan {
-        server: routes.primary()?.clone(),
+        server: routes.rw.clone()?,
         epoch: routes.epoch,
         database: key.1.clone(),
         is_old_primary: true,
@@ -304,18 +320,14 @@ impl From<ScanError> for Option<LoginError> {
 }
 
 /// The effects of objects that could not be read.
-pub(crate) fn unread_effects() -> Effects {
+fn unread_effects() -> Effects {
     let mut unknown = Effects::default();
     unknown.add("an object that could not be read in time", None);
     unknown
 }
 
 /// Reads what the objects of a database can leave in a session. `awaits_promotion`: the server may still be a standby.
-pub(crate) async fn scan(
-    proxy: &ProxyState,
-    scan: &Scan,
-    awaits_promotion: bool,
-) -> Result<Effects, ScanError> {
+async fn scan(proxy: &ProxyState, scan: &Scan, awaits_promotion: bool) -> Result<Effects, ScanError> {
     let asker = proxy
         .options
         .latest()
@@ -390,8 +402,12 @@ async fn read_during_promotion(client: &Client) -> Option<Effects> {
 }
 
 /// Reads and judges the objects of the connection's database; `None` if that fails or there are too many.
-async fn read_effects(client: &Client) -> Option<Effects> {
-    let rows = client.query(OBJECTS, &[&i64::from(MAX_OBJECTS)]).await.ok()?;
+pub(super) async fn read_effects(client: &Client) -> Option<Effects> {
+    let mut rows = client.query(OBJECTS, &[&i64::from(MAX_OBJECTS)]).await.ok()?;
+    match client.query_typed(PLACEHOLDERS, &[]).await {
+        Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {}
+        parameters => rows.extend(parameters.ok()?),
+    }
     if rows.len() >= usize::from(MAX_OBJECTS) {
         return None;
     }
@@ -430,7 +446,7 @@ impl From<tokio_postgres::Error> for Failure {
         if cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::PermissionDenied) {
             return Self::Refused;
         }
-        match error.code().map(tokio_postgres::error::SqlState::code) {
+        match error.code().map(SqlState::code) {
             // `invalid_authorization_specification`: rejected by pg_hba.conf, or a wrong password.
             Some(code) if code.starts_with("28") => Self::Refused,
             _ => Self::Network,
@@ -468,20 +484,27 @@ async fn connect(
     application: &str,
     system: Option<u64>,
 ) -> Result<Client, Failure> {
+    let (user, password) = match (server, &asker.superuser_password) {
+        (None, password) if asker.username != asker.superuser => (&asker.superuser, password),
+        _ => (&asker.username, &asker.password),
+    };
     let mut config = Config::new();
     config
-        .user(&asker.username)
+        .user(user)
         .dbname(database)
         .application_name(application)
         // Users who can create functions in a database must not be able to have them run by us.
         .options("-c role=none -c search_path=pg_catalog -c statement_timeout=2000 -c jit=off -c local_preload_libraries= \
             -c lock_timeout=0 -c standard_conforming_strings=on -c default_transaction_isolation=read\\ committed");
-    if let Some(password) = &asker.password {
+    if let Some(password) = password {
         config.password(password);
     }
     let client = match server {
         Some(server) => connect_tcp(asker, config, server).await?,
-        None => connect_socket(asker, &config).await?,
+        None => match (connect_socket(asker, &config).await, &asker.local) {
+            (Err(_), Some(local)) => connect_tcp(asker, config, local).await?,
+            (client, _) => client?,
+        },
     };
     let found: i64 = client.query_one(SYSTEM_IDENTIFIER, &[]).await?.try_get(0)?;
     // Another server at that address could claim anything.

@@ -6,7 +6,7 @@ use super::messages::{self, Event, NAMES, PROTOCOL, ProxyOptions, Request, Route
 use super::routing::{self, Local};
 use crate::certificates::Certificates;
 use crate::clock;
-use crate::cluster::{Facts, Gate, Moment, ProxyStatus};
+use crate::cluster::{Code, Facts, Gate, Moment, ProxyStatus};
 use crate::config::Config;
 use crate::helper::{self, Channel};
 use crate::postgres::Postgres;
@@ -74,6 +74,9 @@ struct SentState {
 impl ProxySupervisor {
     /// Runs until told to stop and the proxy has exited.
     pub async fn run(mut self) {
+        for why in &self.config.latest().proxy_errors {
+            tracing::error!("the proxy is disabled: {why}");
+        }
         // A running proxy then keeps its certificate when the daemon is restarted.
         let _ = tokio::time::timeout(CERTIFICATE_WAIT, self.certificates.changed()).await;
         let mut last_error = String::new();
@@ -177,7 +180,10 @@ impl ProxySupervisor {
                 event = connection.receive() => {
                     sent.heard_at = clock::now();
                     match event? {
-                        Event::Status(tally) => drop(tally_to.send_replace(Some(*tally))),
+                        Event::Status(tally) => {
+                            sent.listens &= tally.conditions.iter().all(|it| it.code != Code::ProxyDown);
+                            tally_to.send_replace(Some(*tally));
+                        }
                         Event::Note(note) => tracing::warn!("{note}"),
                         Event::Listening => {
                             sent.listens = true;
@@ -203,14 +209,25 @@ impl ProxySupervisor {
             .as_ref()
             .map(|postgres| postgres.postmaster().local_socket())
             .unwrap_or_default();
-        let shown = self.certificates.latest_and_update().shown.clone();
-        let local = Local { shown, socket, owner };
-        let facts = self.facts.latest();
+        let (certificates, facts) = (self.certificates.latest_and_update(), self.facts.latest());
+        let settings = facts
+            .as_ref()
+            .map_or(&config.bootstrap.settings, |facts| &facts.settings);
+        let local = Local {
+            shown: certificates.shown_or_configured(&config, settings),
+            socket,
+            owner,
+            address: self
+                .postgres
+                .as_ref()
+                .and_then(|postgres| postgres.postmaster().local_address()),
+        };
         let options = routing::options(
             section,
             config.postgresql.as_ref(),
             &local,
-            routing::Capacity::of(facts.as_deref()),
+            facts.as_deref(),
+            sent.options.as_ref().map_or(&[], |sent| &sent.servers),
         );
         if sent.options.as_ref() != Some(&options) {
             let before = sent

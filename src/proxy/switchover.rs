@@ -19,7 +19,13 @@ const NOTICE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Runs until the proxy exits.
 pub(super) async fn run(proxy: Arc<ProxyState>) {
     let mut routes = proxy.routes.subscribe();
-    let plan = |routes: &Routes| (routes.epoch, routes.next.clone(), routes.primary().cloned());
+    let plan = |routes: &Routes| {
+        (
+            routes.epoch,
+            routes.next.clone(),
+            routes.rw.clone().filter(|old| routes.is_leaving(old)),
+        )
+    };
     loop {
         let planned = plan(&routes.latest_and_update());
         match &planned {
@@ -27,7 +33,8 @@ pub(super) async fn run(proxy: Arc<ProxyState>) {
                 tokio::join!(proxy.superuser.to(&proxy, next), give_notice(&proxy, old, *epoch));
             }
             (_, Some(next), None) => drop(proxy.superuser.to(&proxy, next).await),
-            (_, None, _) => {}
+            (epoch, None, Some(old)) => drop(give_notice(&proxy, old, *epoch).await),
+            (_, None, None) => {}
         }
         if routes.when(|routes| plan(routes) != planned).await.is_err() {
             return;
@@ -39,7 +46,7 @@ pub(super) async fn run(proxy: Arc<ProxyState>) {
 async fn give_notice(proxy: &ProxyState, old: &Endpoint, epoch: Epoch) -> Option<()> {
     let mut routes = proxy.routes.subscribe();
     let client = proxy.superuser.to(proxy, old).await?;
-    let has_changed = |routes: &Arc<Routes>| routes.epoch != epoch || routes.next.is_none();
+    let has_changed = |routes: &Arc<Routes>| routes.epoch != epoch || !routes.is_leaving(old);
     // The leader cancels a switchover that does not proceed.
     let shut = routes.when(|routes| has_changed(routes) || routes.rw.is_none());
     shut.await.ok().filter(|routes| !has_changed(routes))?;

@@ -1,8 +1,7 @@
 //! TLS on both sides of the proxy: the certificate shown to clients, and encryption towards servers.
 //!
 //! Clients see the certificate of this node's PostgreSQL, or the proxy's own. Channel binding of type `tls-server-end-point` (RFC
-//! 5929) ties a log-in to this certificate through [`ClientTls::binding`]. If no certificate can be used, the server negotiates
-//! encryption, as with `proxy.tls: passthrough`; the proxy then cannot read the session and never moves it.
+//! 5929) ties a log-in to this certificate through [`ClientTls::binding`].
 
 use super::error::ProxyError;
 use super::messages::{Certificate, ProxyOptions};
@@ -91,6 +90,18 @@ impl ClientTls {
         }
         Ok(TlsStream::from(stream).into())
     }
+}
+
+/// Why the proxy could not use its own certificate, or else this one of the server.
+pub(crate) fn check_certificate(
+    section: &crate::config::Proxy,
+    shown: Option<(PathBuf, PathBuf)>,
+) -> Option<ProxyError> {
+    let local = super::routing::Local {
+        shown,
+        ..Default::default()
+    };
+    ClientTls::load(&super::routing::options(section, None, &local, None, &[]).certificate?).err()
 }
 
 /// The `tls-server-end-point` hash: by the hash function of the certificate's signature, but SHA-256 in place of MD5 and SHA-1.
@@ -208,7 +219,7 @@ impl TlsFiles {
             Some(Err(why)) => {
                 let then = match tls.clients {
                     Some(_) => "the previous certificate remains in use",
-                    None => "TLS sessions are passed through and cannot be moved to a new primary",
+                    None => "it accepts no connections",
                 };
                 notes.push(format!("the proxy could not load its certificate: {why}; {then}"));
             }

@@ -37,6 +37,7 @@ mod announce;
 mod connections;
 mod link;
 
+pub(crate) use connections::peers;
 pub use link::interface_name;
 
 use crate::clock;

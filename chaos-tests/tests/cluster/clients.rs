@@ -24,14 +24,14 @@ struct Case {
     objects: &'static str,
     /// What the client runs, one query each.
     queries: &'static [&'static str],
-    /// Whether it is moved in a switchover, and after a failover. Otherwise it must end.
-    moves: (bool, bool),
+    /// Whether it is moved in a switchover. Otherwise, and after a failover, it must end.
+    moves: bool,
 }
 
 const STATE: &str = "SELECT concat_ws(' ', current_setting('app.tenant', true), current_setting('work_mem'))";
 const SET: &str = "SET app.tenant = '7'";
 
-const CASES: [Case; 12] = [
+const CASES: [Case; 13] = [
     Case {
         name: "plain",
         objects: "CREATE EXTENSION pg_trgm; CREATE EXTENSION citext; CREATE EXTENSION hstore; \
@@ -40,75 +40,81 @@ const CASES: [Case; 12] = [
                   CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN new.at := now(); RETURN new; END'; \
                   CREATE TRIGGER touch BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION touch()",
         queries: &["SET work_mem = '7MB'", "INSERT INTO t DEFAULT VALUES"],
-        moves: (true, true),
+        moves: true,
+    },
+    Case {
+        name: "implicit_temporary",
+        objects: "",
+        queries: &["SET search_path = 'pg_temp'", "CREATE TABLE x (i int)"],
+        moves: false,
     },
     Case {
         name: "custom",
         objects: "",
         queries: &[SET],
-        moves: (true, false),
+        moves: true,
     },
     Case {
         name: "view_overrides",
         objects: "CREATE VIEW v AS SELECT set_config('app.tenant', '8', false)",
         queries: &[SET, "TABLE v"],
-        moves: (true, false),
+        moves: true,
     },
     Case {
         name: "view_alone",
         objects: "CREATE VIEW v AS SELECT set_config('app.tenant', '8', false)",
         queries: &["TABLE v"],
-        moves: (true, false),
+        moves: true,
     },
     Case {
         name: "column_default",
         objects: "CREATE TABLE t (a text DEFAULT set_config('work_mem', '8MB', false))",
         queries: &["INSERT INTO t DEFAULT VALUES"],
-        moves: (true, false),
+        moves: true,
     },
     Case {
         name: "domain_check",
         objects: "CREATE DOMAIN d AS text CHECK (set_config('app.tenant', VALUE, false) <> '')",
         queries: &["SELECT '8'::d"],
-        moves: (true, false),
+        moves: true,
     },
     Case {
         name: "policy",
         objects: "CREATE TABLE t AS SELECT 1 AS a; ALTER TABLE t ENABLE ROW LEVEL SECURITY; GRANT ALL ON t TO app; \
                   CREATE POLICY p ON t USING (set_config('app.tenant', '8', false) = '8')",
         queries: &["TABLE t"],
-        moves: (true, false),
+        moves: true,
     },
     Case {
         name: "attribute_notation",
         objects: "CREATE TABLE t AS SELECT 1 AS a; \
                   CREATE FUNCTION f(t) RETURNS int LANGUAGE plpgsql AS 'BEGIN SET app.tenant = 8; RETURN 1; END'",
         queries: &["SELECT t.f FROM t"],
-        moves: (true, false),
+        moves: true,
     },
     Case {
         name: "computed_name",
         objects: "CREATE VIEW v AS SELECT set_config('app.' || 'tenant', '8', false)",
         queries: &["TABLE v"],
-        moves: (false, false),
+        moves: false,
     },
     Case {
         name: "dynamic_sql",
         objects: "CREATE FUNCTION f() RETURNS void LANGUAGE plpgsql AS $$ BEGIN EXECUTE 'SE' || 'T app.tenant = 8'; END $$",
         queries: &["SELECT f()"],
-        moves: (false, false),
+        moves: false,
     },
     Case {
         name: "sql_as_text",
         objects: "",
         queries: &["SELECT * FROM ts_stat('SELECT set_config(''app.tenant'', ''8'', false)::tsvector')"],
-        moves: (false, false),
+        moves: false,
     },
     Case {
         name: "update_of_pg_settings",
         objects: "",
         queries: &["UPDATE pg_settings SET setting = '8MB' WHERE name = 'work_mem'"],
-        moves: (true, false),
+        moves: true,
     },
 ];
 
@@ -189,7 +195,7 @@ impl Server {
         if planned {
             proxy.lead(1, None, Some(new));
             // A session with a request logs in at the next primary once its state is known.
-            for (_, (name, _, client)) in cases.iter().zip(&sessions).filter(|(case, _)| case.moves.0) {
+            for (_, (name, _, client)) in cases.iter().zip(&sessions).filter(|(case, _)| case.moves) {
                 let own = format!("{backends} AND datname = '{name}'");
                 tokio::select! {
                     () = await_value(&admin, &own, "2") => {}
@@ -256,23 +262,20 @@ async fn a_session_is_moved_with_its_state_or_terminated() {
             .expect(name);
     }
     let failover = server.change_primary(&CASES, false, json!({})).await;
-    assert_eq!(failover, CASES.map(|case| (case.name, case.moves.1)), "failover");
+    assert_eq!(failover, CASES.map(|case| (case.name, false)), "failover");
     let switchover = server.change_primary(&CASES, true, json!({})).await;
     assert_eq!(
         switchover,
-        CASES.map(|case| (case.name, case.moves.0)),
+        CASES.map(|case| (case.name, case.moves)),
         "switchover"
     );
 
     for (setting, planned, moves) in [
-        ("switchover", true, true),
-        ("switchover", false, false),
+        ("always", true, true),
+        ("always", false, false),
         ("never", true, false),
     ] {
-        let case = Case {
-            moves: (moves, moves),
-            ..CASES[0]
-        };
+        let case = Case { moves, ..CASES[0] };
         let options = json!({"move_sessions": setting});
         let moved = server.change_primary(&[case], planned, options).await;
         assert_eq!(moved, [("plain", moves)], "{setting}, planned: {planned}");

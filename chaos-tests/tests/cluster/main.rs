@@ -7,6 +7,7 @@
     reason = "test code: an expectation that fails ends the test with its message"
 )]
 
+mod admission;
 mod adoption;
 mod archive;
 mod backups;

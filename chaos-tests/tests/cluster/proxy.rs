@@ -225,12 +225,7 @@ async fn garbage_costs_a_counter(node: &Node) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_wait_through_a_failover_are_served_by_the_next_primary() {
-    // A login slot for each client: on a busy machine, their SCRAM proofs can take so long that some would be evicted.
-    let options = Options {
-        max_connections: 200,
-        ..options()
-    };
-    let mut cluster = TestCluster::grown(3, options).await;
+    let mut cluster = TestCluster::grown(3, options()).await;
     let old = cluster.await_whole(RETURN_S).await;
     listening(&cluster).await;
     writer::prepare(&cluster).await;
@@ -255,7 +250,7 @@ async fn clients_that_wait_through_a_failover_are_served_by_the_next_primary() {
     let error = tokio::time::timeout(PATIENCE, held.query_one("SELECT 1", &[])).await;
     let error = error.expect("not left hanging").expect_err("its primary is gone");
     let code = error.code().map(SqlState::code);
-    assert!(matches!(code, None | Some("57P01" | "40003")), "{error:?}");
+    assert!(matches!(code, None | Some("57P01")), "{error:?}");
     for client in waiting {
         let (at, standby) = tokio::time::timeout(PATIENCE, client)
             .await

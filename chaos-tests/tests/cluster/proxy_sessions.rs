@@ -100,15 +100,8 @@ async fn tenant_session(primary: &Node, node: &Node) -> Client {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changes_to_the_superuser_neither_cancel_a_switchover_nor_hold_its_clients() {
-    for pool_mode in ["session", "transaction"] {
-        let mut options = options(None, Some("quorum"));
-        options.sections += &format!("  pool_mode: {pool_mode}\n");
-        change_the_superuser(TestCluster::grown(3, options).await).await;
-    }
-}
-
-async fn change_the_superuser(cluster: TestCluster) {
     const OWN: &str = "SELECT string_agg(pid::text, ' ' ORDER BY pid) FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
+    let cluster = TestCluster::grown(3, options(None, Some("quorum"))).await;
     let old = cluster.await_whole(RETURN_S).await;
     let (new, primary) = (cluster.others(old)[0], &cluster.nodes[old].postgres);
     listening(&cluster).await;
@@ -122,7 +115,7 @@ async fn change_the_superuser(cluster: TestCluster) {
         assert_eq!(primary.sql(OWN).await.unwrap(), before);
         primary.sql("ALTER ROLE postgres RESET ALL").await.unwrap();
     }
-    // The default role cannot read pg_authid, which pooling and TLS logins need.
+    // The default role cannot read pg_authid, which logins need.
     let change = "CREATE ROLE app LOGIN PASSWORD 'app'; ALTER ROLE postgres SET role = app";
     primary.sql(change).await.unwrap();
     let reconnect = "SET ROLE NONE; SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
@@ -151,7 +144,7 @@ async fn change_the_superuser(cluster: TestCluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_sessions_survive_switchover_and_failover() {
+async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut cluster = TestCluster::grown(3, options(Some(file.path()), None)).await;
     let old = cluster.await_whole(RETURN_S).await;
@@ -193,11 +186,14 @@ async fn idle_sessions_survive_switchover_and_failover() {
     cluster.switch_over(old, to).await;
     cluster.await_primary(FAILOVER_S, |node| node == to).await;
     rest_as_they_were(&sessions).await;
-    // On a busy machine the old primary may stop before it has been asked; the session then ends.
-    match tenant.query_one("SHOW app.tenant", &[]).await {
-        Ok(row) => assert_eq!(row.get::<_, String>(0), "8"),
-        Err(error) => eprintln!("the session with a custom parameter was not moved: {error:?}"),
-    }
+    assert_eq!(
+        tenant
+            .query_one("SHOW app.tenant", &[])
+            .await
+            .unwrap()
+            .get::<_, &str>(0),
+        "8"
+    );
     stop.store(true, Ordering::SeqCst);
     for client in at_work {
         let longest = client.await.unwrap().expect("a session at work was cut");
@@ -219,7 +215,6 @@ async fn idle_sessions_survive_switchover_and_failover() {
         )
         .await;
     cluster.await_whole(RETURN_S).await;
-    // A primary that dies takes no session along that rests behind another node's proxy.
     let survivor = third;
     let mut rested = Vec::new();
     for number in 0..4 {
@@ -229,12 +224,13 @@ async fn idle_sessions_survive_switchover_and_failover() {
     let asking = session(&cluster.nodes[survivor]).await.unwrap();
     let asked = tokio::spawn(async move { asking.batch_execute("SELECT pg_sleep(60)").await });
     let open = session(&cluster.nodes[survivor]).await.unwrap();
-    open.batch_execute("BEGIN; SELECT 1").await.unwrap();
+    open.batch_execute("BEGIN").await.unwrap();
+    let open = tokio::spawn(async move { open.execute("SELECT pg_sleep(60)", &[]).await });
     let sleeps =
         "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_sleep%' AND state = 'active'";
     cluster
         .until("it is asked", 20, async || {
-            cluster.nodes[to].postgres.sql(sleeps).await.as_deref() == Ok("1")
+            cluster.nodes[to].postgres.sql(sleeps).await.as_deref() == Ok("2")
         })
         .await;
     cluster.nodes[to].kill_whole();
@@ -244,20 +240,14 @@ async fn idle_sessions_survive_switchover_and_failover() {
         .unwrap();
     let error = told.expect_err("its server is gone");
     assert_eq!(error.code().map(|code| code.code()), Some("40003"), "{error:?}");
-    // The driver may have read the words before it is asked the next time.
-    let error = open
-        .batch_execute("SELECT 1")
-        .await
-        .expect_err("its server is gone");
-    let code = error.code().map(|code| code.code().to_owned());
-    assert!(matches!(code.as_deref(), None | Some("57P01")), "{error:?}");
+    let error = open.await.unwrap().expect_err("its server is gone");
+    assert_eq!(error.code().map(|code| code.code()), Some("57P01"), "{error:?}");
     cluster.await_primary(FAILOVER_S, |node| node != to).await;
-    let outcome = tokio::time::timeout(PATIENCE, rested[0].0.query_one(&rested[0].1, &[&"y"])).await;
-    let row = outcome.expect("an answer in time").expect("no error");
-    assert_eq!(row.get::<_, String>(0), "0 y");
-    for (number, (client, statement)) in rested.iter().enumerate() {
-        let row = client.query_one(statement, &[&"y"]).await.unwrap();
-        assert_eq!(row.get::<_, String>(0), format!("{number} y"));
+    for (client, _) in rested {
+        client
+            .batch_execute("")
+            .await
+            .expect_err("its state was not read");
     }
 }
 
@@ -441,9 +431,9 @@ async fn lost(primary: &Node, told: &DriverResults) -> Vec<i64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_clients_than_max_connections_keep_their_state_on_both_ports() {
+async fn a_move_changes_no_setting_and_switchover_names_what_prevents_one() {
     let mut options = options(None, Some("quorum"));
-    options.sections += "  pool_mode: transaction\n  access: [host template1 all 127.0.0.0/8 reject, host all all all allow]\n";
+    options.sections += "  access: [host template1 all 127.0.0.0/8 reject, host all all all allow]\n";
     let cluster = TestCluster::grown(3, options).await;
     listening(&cluster).await;
     let refused = through(&cluster.nodes[0])
@@ -453,37 +443,54 @@ async fn more_clients_than_max_connections_keep_their_state_on_both_ports() {
         .err()
         .unwrap();
     assert!(format!("{refused:?}").contains("proxy.access"), "{refused:?}");
-    let (mut writers, mut readers) = (Vec::new(), Vec::new());
-    for (number, node) in cluster.nodes.iter().cycle().take(120).enumerate() {
-        writers.push(settled(node, number + 6).await);
-        let target = format!(
-            "host={} port=15001 user=postgres password={}",
-            node.ip,
-            matriarch_chaos::node_file::PASSWORD
+    for (name, value, is_moved) in [
+        ("work_mem", "13MB", true),
+        ("synchronous_commit", "remote_apply", false),
+        ("search_path", "other", false),
+        ("app.mode", "other", false),
+    ] {
+        let old = cluster.await_whole(RETURN_S).await;
+        let new = cluster.others(old)[0];
+        let (file, server) = (
+            cluster.nodes[new].data_dir().join("postgresql.auto.conf"),
+            &cluster.nodes[new].postgres,
         );
-        let (reader, connection) = tokio_postgres::connect(&target, NoTls).await.unwrap();
-        tokio::spawn(connection);
-        reader
-            .batch_execute(&format!("SET app.tenant = {number}"))
-            .await
-            .unwrap();
-        readers.push(reader);
-    }
-    for (number, reader) in (0..).zip(readers) {
-        assert_eq!(
-            reader
-                .query_one("SELECT current_setting('app.tenant')::int", &[])
-                .await
-                .unwrap()
-                .get::<_, i32>(0),
-            number
+        let (original, show) = (
+            std::fs::read_to_string(&file).unwrap(),
+            format!("SELECT concat(current_setting('{name}', true))"),
         );
+        std::fs::write(&file, format!("{original}{name} = '{value}'\n")).unwrap();
+        server.sql("SELECT pg_reload_conf()").await.unwrap();
+        cluster
+            .until(name, RETURN_S, async || server.sql(&show).await.unwrap() == value)
+            .await;
+        let client = session(&cluster.nodes[new]).await.unwrap();
+        let read = async || Some(client.query_one(&show, &[]).await.ok()?.get::<_, String>(0));
+        let before = read().await;
+        cluster.switch_over(old, new).await;
+        assert_eq!(read().await, before.filter(|_| is_moved), "{name}");
+        std::fs::write(&file, original).unwrap();
+        server.sql("SELECT pg_reload_conf()").await.unwrap();
     }
-    rest_as_they_were(&writers).await;
     let old = cluster.await_whole(RETURN_S).await;
-    cluster.switch_over(old, cluster.others(old)[0]).await;
-    rest_as_they_were(&writers).await;
-    let (_, status) =
-        crate::matriarch(&["-c", &cluster.nodes[0].file().display().to_string(), "status"]).await;
-    assert!(status.contains("Connection pools"), "{status}");
+    let (primary, candidate) = (&cluster.nodes[old], &cluster.nodes[cluster.others(old)[0]].name);
+    let dynamic =
+        "CREATE FUNCTION dynamic() RETURNS void LANGUAGE plpgsql AS $$ BEGIN EXECUTE 'SELECT'; END $$";
+    primary.postgres.sql(dynamic).await.unwrap();
+    let line = format!(
+        "-c {} switchover --leader {} --candidate {candidate} --scheduled now",
+        primary.file().display(),
+        primary.name
+    );
+    let mut command = tokio::process::Command::new(primary.binary());
+    let output = command
+        .args(line.split(' '))
+        .stdin(std::process::Stdio::null())
+        .output()
+        .await
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("function public.dynamic()"),
+        "{output:?}"
+    );
 }

@@ -249,6 +249,7 @@ async fn behind(balancers: &str) -> (TestCluster, SocketAddr) {
         sections: format!(
             "proxy:\n  listen: '{{ip}}'\n  rw: 5000\n  ro: 5001\n  proxy_protocol: ['{balancers}']\n"
         ),
+        network: "all",
         ..Options::default()
     };
     let cluster = TestCluster::grown(1, options).await;
@@ -272,7 +273,6 @@ async fn the_proxy_respects_pg_hba_and_stalled_logins_do_not_exhaust_connections
     let (cluster, at) = behind("127.0.0.0/8").await;
     let node = &cluster.nodes[0];
     let (here, away) = (Ipv4Addr::LOCALHOST, Ipv4Addr::new(192, 0, 2, 7));
-    // The proxy would recognize the superuser of the node file by its name alone.
     node.postgres
         .sql("CREATE ROLE dba SUPERUSER LOGIN")
         .await
@@ -280,18 +280,6 @@ async fn the_proxy_respects_pg_hba_and_stalled_logins_do_not_exhaust_connections
     let superuser = ["user", "dba", "database", "postgres"];
     let (_, said) = log_in(at, here, &superuser).await;
     assert_eq!(said.first(), Some(&b'R'), "{}", String::from_utf8_lossy(&said));
-    // Health checks that ask as superuser have seen by then what they came for.
-    let (mut stream, said) = log_in(at, away, &superuser).await;
-    assert_eq!(said.first(), Some(&b'R'), "{}", String::from_utf8_lossy(&said));
-    stream.write_all(b"p\0\0\0\x08wild").await.unwrap();
-    let mut said = Vec::new();
-    let ending = tokio::time::timeout(Duration::from_secs(FORM_S), stream.read_to_end(&mut said)).await;
-    ending.expect("an end").unwrap();
-    assert!(
-        String::from_utf8_lossy(&said).contains("superuser connections"),
-        "{}",
-        String::from_utf8_lossy(&said)
-    );
     let (_, said) = log_in(at, away, &["user", "app", "replication", "true"]).await;
     assert!(
         String::from_utf8_lossy(&said).contains("replication"),

@@ -12,10 +12,10 @@ const KEPT_ENTRIES: usize = 1_400;
 /// More than any build applies between two snapshots.
 const MOST_ENTRIES: usize = 12_000;
 
-/// Three nodes with pooling proxies, each with its own copy of the binary.
+/// Three nodes with proxies, each with its own copy of the binary.
 async fn cluster_of(binary: &Path, has_backups: bool) -> TestCluster {
     let options = Options {
-        sections: "proxy: {listen: '{ip}', allow_superusers: true, pool_mode: transaction}\n".to_owned(),
+        sections: "proxy: {listen: '{ip}', allow_superusers: true}\n".to_owned(),
         max_connections: 100,
         ..Options::synchronous("quorum")
     };

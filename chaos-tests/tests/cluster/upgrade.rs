@@ -405,7 +405,7 @@ async fn major_upgrade_cutover_and_rollback() {
 async fn rollback_is_possible_again_after_a_failover() {
     let mut options = Options {
         postgresql: "  config_dir: {dir}/etc\n".to_owned(),
-        sections: "proxy: {listen: '{ip}', allow_superusers: true, pool_mode: transaction}\n".to_owned(),
+        sections: "proxy: {listen: '{ip}', allow_superusers: true}\n".to_owned(),
         ..logical()
     };
     // More than a target instance asks for.
@@ -432,13 +432,25 @@ async fn rollback_is_possible_again_after_a_failover() {
         "host={} port=5000 user=postgres password={PASSWORD}",
         cluster.nodes[0].ip
     );
-    let (pooled, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls)
+    let (moved, connection) = tokio_postgres::connect(&address, tokio_postgres::NoTls)
         .await
         .unwrap();
     tokio::spawn(connection);
-    let typed = pooled.prepare("SELECT $1::citext").await.unwrap();
+    let typed = moved.prepare("SELECT $1::citext").await.unwrap();
+    moved
+        .batch_execute("BEGIN; SET LOCAL app.tenant = 7; SET app.region = 8; COMMIT")
+        .await
+        .unwrap();
     operator.say("cutover --force").await;
-    assert_eq!(pooled.execute(&typed, &[&"a"]).await.unwrap(), 1);
+    assert_eq!(moved.execute(&typed, &[&"a"]).await.unwrap(), 1);
+    assert_eq!(
+        moved
+            .query_one("SHOW app.region", &[])
+            .await
+            .unwrap()
+            .get::<_, &str>(0),
+        "8"
+    );
     operator.await_ready(&cluster).await;
     let lost = cluster.await_whole(RETURN_S).await;
     let second = format!(

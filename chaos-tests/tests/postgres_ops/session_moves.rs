@@ -107,7 +107,7 @@ impl Session {
         from: &str,
         credentials: Credentials,
     ) -> Result<(), LoginError> {
-        let replay = self.follower.movable().unwrap();
+        let replay = self.examined().await.unwrap();
         self.take_with(replay, server, from, credentials).await
     }
 
@@ -128,7 +128,7 @@ impl Session {
 
     /// What the server says that the session has there.
     async fn examine(&mut self, replay: &SessionState) -> Examined {
-        let (mut examination, question) = Examination::new(replay, matriarch::proxy::session::Scope::All);
+        let (mut examination, question) = Examination::new(replay);
         self.stream.write_all(&question).await.unwrap();
         let mut buffer = [0; 100];
         loop {
@@ -144,11 +144,15 @@ impl Session {
         }
     }
 
+    async fn examined(&mut self) -> Result<SessionState, Fixed> {
+        let mut state = self.follower.movable()?;
+        state.correct(self.examine(&state).await)?;
+        Ok(state)
+    }
+
     /// Goes on with what the server tells of it.
     async fn take_examined(&mut self, server: &Server) -> Result<(), Fixed> {
-        let mut replay = self.follower.movable_if_examined()?;
-        let found = self.examine(&replay).await;
-        replay.correct(found)?;
+        let replay = self.examined().await?;
         self.take_with(replay, server, TRUST, Credentials::None)
             .await
             .unwrap();
@@ -301,7 +305,7 @@ async fn a_session_that_cannot_be_moved_reports_the_reason() {
         .unwrap_err();
     assert_eq!(error, LoginError::Differs("is_superuser".to_owned()));
     session.ask("LISTEN x").await;
-    assert_eq!(session.follower.movable(), Err(Fixed::Listens));
+    assert_eq!(session.examined().await, Err(Fixed::Listens));
 }
 
 #[tokio::test]
@@ -347,7 +351,7 @@ async fn a_session_prepared_on_a_standby_becomes_usable_after_promotion() {
     let parsed = [(b'P', "mine\0SELECT pg_is_in_recovery()\0\0\0"), (b'S', "")];
     session.say(&parsed).await;
     let mut stands = Vec::new();
-    let replay = session.follower.movable().unwrap();
+    let replay = session.examined().await.unwrap();
     for _ in 0..2 {
         let (mut login, first) = Login::new(replay.clone(), secret(), At::Standby);
         let mut stream = connect(SCRAM, &standby).await;
@@ -411,7 +415,6 @@ async fn session_state_not_visible_in_sql_text_is_read_from_the_server_and_resto
         statements.contains("mine") && !statements.contains("matriarch"),
         "{statements:?}"
     );
-    assert_eq!(session.follower.movable(), Err(Fixed::Custom));
 
     server.sql("CREATE ROLE other; GRANT other TO scram").await;
     for (text, back, why) in [
@@ -492,8 +495,7 @@ async fn every_kind_of_object_that_can_change_a_session_is_found() {
         (upgrade, false),
         ("CREATE AGGREGATE a (int) (sfunc = int4pl, stype = int)", false),
         ("CREATE VIEW v AS SELECT set_config('a.b', '1', true)", false),
-        ("CREATE VIEW v AS SELECT pg_try_advisory_lock(1)", true),
-        ("CREATE VIEW v AS SELECT name, setting FROM pg_settings", true),
+        ("CREATE VIEW v AS SELECT setseed(1)::text", true),
         (
             "CREATE DOMAIN d AS text DEFAULT set_config('a.b', '1', false)",
             true,
@@ -526,7 +528,7 @@ async fn every_kind_of_object_that_can_change_a_session_is_found() {
         for row in client.query(query, &[&100_i64]).await.unwrap() {
             effects.add(row.get(0), row.get::<_, Option<&str>>(1).map(str::as_bytes));
         }
-        assert_eq!(!effects.object().is_empty(), is_found, "{objects}");
+        assert_eq!(effects != Effects::default(), is_found, "{objects}");
         client.batch_execute("ROLLBACK").await.unwrap();
     }
 }

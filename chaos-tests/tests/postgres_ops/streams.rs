@@ -65,7 +65,7 @@ async fn a_switchover_waits_while_the_state_of_a_session_is_read() {
     let running = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
     let drain = async {
         until("the query", 20, async || primary.number(running).await == 1).await;
-        primary.session.drain(None, None).await.unwrap();
+        primary.session.drain(None, 0).await.unwrap();
         assert_eq!(primary.number(running).await, 0);
     };
     tokio::join!(primary.sql(&slow), drain);

@@ -1,8 +1,7 @@
-//! pgBouncer with the file in configs/, in session and in transaction mode, in front of HAProxy and of the built-in proxy, and behind that.
+//! pgBouncer with the file in configs/, in session and in transaction mode, in front of HAProxy and of the built-in proxy.
 
 use crate::haproxy;
-use crate::{FAILOVER_S, RETURN_S, arrive, arrives_at, come, front, place, through};
-use matriarch_chaos::addresses::POSTGRES_PORT;
+use crate::{FAILOVER_S, arrives_at, come, front, place, through};
 use matriarch_chaos::cluster::{give_to_postgres, postgres_ids};
 use matriarch_chaos::companions::{Running, program};
 use matriarch_chaos::node_file::PASSWORD;
@@ -10,14 +9,10 @@ use matriarch_chaos::{Options, TestCluster};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use tokio_postgres::{Config, NoTls};
+use tokio_postgres::Config;
 
 /// Of the built-in proxy, for writers.
 const PROXY_PORT: u16 = 5_000;
-/// For readers.
-const READERS_PORT: u16 = 5_001;
-/// Of a pgBouncer beside each server.
-const BESIDE_PORT: u16 = 6_432;
 
 /// Where it sends its clients.
 pub(crate) enum Servers {
@@ -27,8 +22,6 @@ pub(crate) enum Servers {
     Proxy(Ipv4Addr),
     /// To the host that stands in the file which it includes.
     Named,
-    /// To this node's PostgreSQL, beside which it runs.
-    Beside(Ipv4Addr),
 }
 
 /// A pgBouncer in front of a cluster.
@@ -47,7 +40,6 @@ impl Pooler {
         port: u16,
     ) -> Self {
         let at = match servers {
-            Servers::Beside(node) => *node,
             _ => front(cluster),
         };
         let dir = cluster.dir().join(format!("pgbouncer-{at}-{port}"));
@@ -169,90 +161,11 @@ async fn follows_a_failover(mut cluster: TestCluster, old: usize, pgbouncer: &Pa
             })
             .await;
     }
-    // The proxy moves what pgBouncer has bound to a client; HAProxy cannot.
-    let moved = matches!(servers, Servers::Proxy(_)).then_some((new, false));
     assert_eq!(
         place(&cluster, &bound).await,
-        moved,
+        None,
         "a session of the lost primary"
     );
     // Between transactions a client of a transaction pool has no server that it could lose.
     assert_eq!(place(&cluster, &loose).await, Some((new, false)));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pgbouncer_in_session_mode_behind_the_proxy_follows_a_switchover_and_a_failover() {
-    follows_behind_the_proxy("session").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pgbouncer_in_transaction_mode_behind_the_proxy_follows_a_switchover_and_a_failover() {
-    follows_behind_the_proxy("transaction").await;
-}
-
-/// `postgresql.proxy_address`: each server has a pgBouncer beside it, which is where the proxies lead.
-async fn follows_behind_the_proxy(mode: &str) {
-    let Some(pgbouncer) = program("pgbouncer") else {
-        return;
-    };
-    let users = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(users.path(), format!("\"postgres\" \"{PASSWORD}\"\n")).unwrap();
-    let proxy = format!("proxy:\n  listen: '{{ip}}'\n  rw: {PROXY_PORT}\n  ro: {READERS_PORT}\n");
-    let options = Options {
-        sections: format!("{proxy}  auth_file: {}\n", users.path().display()),
-        postgresql: format!("  proxy_address: '{{ip}}:{BESIDE_PORT}'\n"),
-        ..Options::default()
-    };
-    let mut cluster = TestCluster::grown(3, options).await;
-    let old = cluster.await_whole(RETURN_S).await;
-    let beside = |node: usize| Servers::Beside(cluster.nodes[node].ip);
-    let poolers: Vec<Pooler> = (0..3)
-        .map(|node| Pooler::start(&pgbouncer, &cluster, &beside(node), mode, BESIDE_PORT))
-        .collect();
-    let (to, third) = (cluster.others(old)[0], cluster.others(old)[1]);
-    let door = cluster.nodes[third].ip;
-    let (writer, reader) = (
-        through(&cluster, door, PROXY_PORT),
-        through(&cluster, door, READERS_PORT),
-    );
-    cluster
-        .until("the proxy leads to the primary", FAILOVER_S, async || {
-            arrives_at(&cluster, &writer, old).await
-        })
-        .await;
-    let mut console = writer.clone();
-    console.user("pgbouncer").dbname("pgbouncer");
-    let (client, connection) = console.connect(NoTls).await.expect("it is pgBouncer's");
-    tokio::spawn(connection);
-    client.simple_query("SHOW VERSION").await.unwrap();
-    // Each standby's pooler has seen it as a standby, and repeats that to clients later.
-    cluster
-        .until("two readers at two standbys", FAILOVER_S, async || {
-            let (one, two) = (arrive(&cluster, &reader).await, arrive(&cluster, &reader).await);
-            let places = one.zip(two);
-            places.is_some_and(|(one, two)| one.2 && two.2 && one.1 != two.1)
-        })
-        .await;
-    let (rests, _, _) = come(&cluster, &writer).await;
-    cluster.switch_over(old, to).await;
-    assert_eq!(place(&cluster, &rests).await, Some((to, false)), "it went along");
-    cluster
-        .until("the proxy leads to the candidate", FAILOVER_S, async || {
-            arrives_at(&cluster, &writer, to).await
-        })
-        .await;
-    cluster.await_whole(RETURN_S).await;
-    cluster.nodes[to].kill_whole();
-    let new = cluster.await_primary(FAILOVER_S, |node| node != to).await;
-    cluster
-        .until("the proxy leads to the new primary", FAILOVER_S, async || {
-            arrives_at(&cluster, &writer, new).await
-        })
-        .await;
-    assert_eq!(
-        place(&cluster, &rests).await,
-        Some((new, false)),
-        "it went along again"
-    );
-    drop(poolers);
 }

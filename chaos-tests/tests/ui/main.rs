@@ -34,7 +34,7 @@ async fn the_web_ui_shows_the_primary_and_follows_a_failover() {
     let mut cluster = TestCluster::grown(
         3,
         Options {
-            sections: "proxy: {listen: '{ip}', pool_mode: transaction}\n".to_owned(),
+            sections: "proxy: {listen: '{ip}'}\n".to_owned(),
             ..Options::default()
         },
     )
@@ -52,8 +52,6 @@ async fn the_web_ui_shows_the_primary_and_follows_a_failover() {
     page.until("two replicas that stream", PATIENCE_S, streaming);
     let usage = "[...document.querySelectorAll('#members .usage')].every(e => /connections\\n.* free/.test(e.textContent))";
     page.until("connections and disk space", PATIENCE_S, usage);
-    let pools = "!document.getElementById('pooling').hidden && document.getElementById('pools').innerText.split('\\n').length === 3";
-    page.until("the pools of all members", PATIENCE_S, pools);
     // The lines move: every member's has points, and more of them after a while.
     let lines = "[...document.querySelectorAll('svg.lag .line')].every(e => e.getAttribute('d').split('L').length > 8)";
     page.until("three moving lines", PATIENCE_S, lines);

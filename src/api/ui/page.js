@@ -67,9 +67,6 @@ function showHealth(status, explain) {
   say(at("archive"), status.archive);
   say(at("backups"), status.backups ? `Backups: ${status.backups.summary}. Restore test: ${status.backups.test_summary}.` : "");
   say(at("vip"), status.vip || "not configured");
-  const pools = status.members.filter((member) => member.pools).map((member) => `${member.name}: ${member.pools}`);
-  at("pooling").hidden = pools.length === 0;
-  say(at("pools"), pools.join("\n"));
   const text = JSON.stringify(status.conditions);
   if (text === shownConditions) return;
   shownConditions = text;

@@ -65,6 +65,9 @@ fn findings(path: &Path, env: &BTreeMap<String, String>) -> Findings {
             secrets(&mut findings, path, &loaded.secrets);
             machine(&mut findings, &loaded.config);
         }
+        findings
+            .errors
+            .extend(loaded.config.proxy_errors.iter().map(Problem::to_string));
     }
     findings
 }
@@ -153,6 +156,8 @@ fn machine(findings: &mut Findings, config: &Config) {
         match postgres {
             Ok(postgres) => {
                 server(findings, config, &postgres);
+                super::check_proxy::certificate(findings, config, &postgres);
+                super::check_proxy::clients(findings, config, &postgres);
                 super::check_start::start(findings, config, section, &postgres);
             }
             Err(why) => findings.errors.push(why.to_string()),

@@ -1,7 +1,12 @@
-//! Checks of the built-in proxy: its ports, and whether the limit of open files allows `max_connections`.
+//! Checks of the built-in proxy: its ports, its certificate, the rules for its clients, and the limit of open files.
 
-use crate::config::Proxy;
+use super::check::Findings;
+use crate::certificates::Certificates;
+use crate::config::{self, Config, Proxy};
+use crate::postgres::{ClientRules, Postgres};
+use ipnet::IpNet;
 use nix::sys::resource::{Resource, getrlimit};
+use std::net::ToSocketAddrs;
 
 /// File descriptors per client: one for its connection, one for the server's.
 const EACH: u64 = 2;
@@ -11,6 +16,84 @@ const BESIDES: u64 = 64;
 /// The proxy's listen addresses with their keys.
 pub(crate) fn listeners(proxy: &Proxy) -> [(&'static str, String); 2] {
     [("proxy.rw", proxy.rw.clone()), ("proxy.ro", proxy.ro.clone())]
+}
+
+/// Checks that the proxy can terminate TLS if the server offers it.
+pub(super) fn certificate(findings: &mut Findings, config: &Config, postgres: &Postgres) -> Option<()> {
+    let mut known = Certificates::read(config, postgres.conf().certificates().unwrap_or_default());
+    known.has_server = postgres.data().has_control_file();
+    let shown = known.shown_or_configured(config, &config.bootstrap.settings);
+    // A file in the data directory arrives with the clone.
+    let shown = shown.filter(|(file, _)| known.has_server || file.exists());
+    let why = crate::proxy::check_certificate(config.proxy.as_ref()?, shown)?;
+    findings.errors.push(format!(
+        "{}: proxy: could not load the certificate: {why}; the fallback to TLS passthrough was removed. \
+         Hint: set proxy.certfile and proxy.keyfile, and proxy.keyfile_password for an encrypted key",
+        config.path.display()
+    ));
+    Some(())
+}
+
+/// Reports rules that admit no client of the proxy. That is an error if such a client is connected now, as it can be to a proxy of
+/// version 0.9.0: a rolling update then ends before it locks the client out.
+pub(super) fn clients(findings: &mut Findings, config: &Config, postgres: &Postgres) -> Option<()> {
+    let (proxy, section) = (config.proxy.as_ref()?, config.postgresql.as_ref()?);
+    let (place, text) = match (
+        &section.pg_hba,
+        postgres.conf().hba().ok()?,
+        &config.bootstrap.settings.postgresql.pg_hba,
+    ) {
+        (Some(lines), ..) | (None, None, Some(lines)) => ("postgresql.pg_hba", lines.join("\n")),
+        (None, Some(text), _) => ("pg_hba.conf", text),
+        (None, None, None) => ("bootstrap.pg_hba", config.bootstrap.pg_hba.join("\n")),
+    };
+    let (rules, members) = (
+        ClientRules::parse(&text),
+        member_hosts(config, &section.connect.host),
+    );
+    let is_closed = rules.admit_only(&members);
+    let listening = [&proxy.rw, &proxy.ro]
+        .into_iter()
+        .flat_map(|address| address.to_socket_addrs().into_iter().flatten());
+    let refused = listening
+        .flat_map(|at| crate::vip::peers(at).unwrap_or_default())
+        .find(|peer| {
+            let is_balancer = proxy.proxy_protocol.iter().any(|network| network.contains(peer));
+            !members.contains(&peer.to_string())
+                && (is_closed || !is_balancer && !rules.may_admit(*peer, &members))
+        });
+    let problem = match (is_closed, refused) {
+        (true, None) => "admits only the members".to_owned(),
+        (true, Some(client)) => format!("admits only the members, not {client}, which is connected now"),
+        (false, Some(client)) => format!("does not admit {client}, which is connected now"),
+        (false, None) => return None,
+    };
+    let line = rules.suggest(&refused.map_or("samenet".to_owned(), |client| IpNet::from(client).to_string()));
+    let list = if refused.is_some() {
+        &mut findings.errors
+    } else {
+        &mut findings.warnings
+    };
+    list.push(format!(
+        "{}: the proxy applies {place} to the addresses of its clients, and it {problem}. \
+         Hint: on every member, add a line for the clients' network, such as \"{line}\", and run `matriarch reload`",
+        config.path.display()
+    ));
+    Some(())
+}
+
+/// The names and addresses of the members, as far as the node file shows them.
+fn member_hosts(config: &Config, own: &str) -> Vec<String> {
+    let peers = config.raft.partner_addrs.iter().chain([&config.raft.self_addr]);
+    let mut hosts: Vec<_> = peers
+        .filter_map(|peer| Some(config::address(peer, None).ok()?.0))
+        .collect();
+    hosts.extend([own, "localhost", "::1"].map(str::to_owned));
+    let resolved = hosts
+        .iter()
+        .flat_map(|host| (host.as_str(), 0).to_socket_addrs().into_iter().flatten());
+    let addresses: Vec<_> = resolved.map(|address| address.ip().to_string()).collect();
+    [hosts, addresses].concat()
 }
 
 /// Checks the hard limit of open files of this process, which a daemon started from this shell inherits.

@@ -153,14 +153,6 @@ pub(crate) fn render(health: &Health, style: Style) -> String {
     ] {
         output.extend(line.map(|line| format!("{name:<21} {line}\n")));
     }
-    for member in &health.members {
-        output.extend(
-            member
-                .pools
-                .as_ref()
-                .map(|line| format!("{:<21} {}: {line}\n", "Connection pools", member.name)),
-        );
-    }
     let headings = [
         "Member",
         "Role",

@@ -7,6 +7,7 @@ use crate::cli::output::console::{Console, local_time};
 use crate::cli::output::member_table::titled;
 use crate::cli::{CliError, CommandStatus, Format, Target, refused};
 use crate::cluster::{ResultCode, SwitchoverRequest};
+use crate::health::Health;
 use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use clap::Args;
@@ -15,6 +16,9 @@ use std::time::Duration;
 
 /// Longer than a node takes to give up.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// Longer than the primary takes to read the functions of its databases.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Which of the two commands runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +74,9 @@ impl Switchover {
         console.print(&cluster.table(Format::Pretty))?;
         let mut request = self.request(&cluster, console)?;
         if !self.force {
+            if self.kind == Kind::Switchover {
+                warn_of_unmovable_sessions(&cluster, console).await;
+            }
             self.confirm(&mut request, &cluster, console)?;
         }
         let mut reply = self.send(&cluster, &request, console).await?;
@@ -228,6 +235,28 @@ impl Switchover {
         };
         require_yes(format!("Are you sure you want to {what}?"), console)
     }
+}
+
+/// Names the objects that will prevent the proxies from moving sessions, if the cluster has a proxy.
+async fn warn_of_unmovable_sessions(cluster: &Cluster, console: &mut Console<'_>) -> Option<()> {
+    let primary = cluster.leader()?;
+    let health: Health = serde_json::from_value(cluster.get_from(&primary, "/status").await.ok()?).ok()?;
+    health.members.iter().find(|member| member.has_proxy)?;
+    let spinner = console.spinner("checking whether sessions can be moved");
+    let request = ApiRequest::change(Method::POST, "/check-session-moves", None).within(CHECK_TIMEOUT);
+    let reply = cluster.send(&primary, &request).await;
+    drop(spinner);
+    let lines = match reply {
+        Ok(reply) if reply.status == 200 => reply.text,
+        failed => format!(
+            "could not check whether sessions can be moved: {}",
+            failed.map_or_else(|why| why.to_string(), |reply| reply.text)
+        ),
+    };
+    lines
+        .lines()
+        .for_each(|line| console.note(&format!("warning: {line}")));
+    Some(())
 }
 
 /// The body of the request; it has only the keys that are set.

@@ -422,7 +422,6 @@ impl Core {
         vec![Step::Begin(Operation::Stop(Stop::Switchover {
             word: asked.word(),
             to: begun.to.clone(),
-            drains: seen.config.proxy.is_some(),
         }))]
     }
 

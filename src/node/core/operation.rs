@@ -103,8 +103,6 @@ pub enum Stop {
         word: &'static str,
         /// The next primary.
         to: MemberName,
-        /// Whether proxies hold back new transactions, so that running ones can finish.
-        drains: bool,
     },
     /// An operator requested a restart of the primary of this epoch.
     Restart(Epoch),

@@ -39,6 +39,7 @@ impl Core {
             | NodeRequest::CheckUpgrade { .. }
             | NodeRequest::ReadDifference { .. }
             | NodeRequest::ListBackups
+            | NodeRequest::CheckSessionMoves
             | NodeRequest::FindLosses { .. }
             | NodeRequest::CompareVersions => RequestResult::text(
                 ResultCode::Failed,

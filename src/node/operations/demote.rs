@@ -21,11 +21,7 @@ pub(super) async fn fence(ops: &PostgresOps) -> Result<(), Failure> {
 }
 
 /// Stops PostgreSQL once running transactions have finished; proxies hold back new ones. `proxies`: see [`Session::drain`](crate::postgres::Session::drain).
-pub(super) async fn hand_over(
-    ops: &PostgresOps,
-    proxies: Option<usize>,
-    patience: Duration,
-) -> Result<(), Failure> {
+pub(super) async fn hand_over(ops: &PostgresOps, proxies: usize, patience: Duration) -> Result<(), Failure> {
     let postmaster = ops.guard.watch().latest().postmaster;
     if let Err(why) = ops.session.drain(postmaster, proxies).await {
         tracing::debug!("{why}");

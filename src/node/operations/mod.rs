@@ -67,10 +67,14 @@ impl Successors {
         self.answer.latest().has_successor(&self.me, clock::now())
     }
 
-    /// The number of members that have a proxy.
+    /// The number of reachable members that have a proxy.
     fn proxies(&self) -> usize {
+        const REACHABLE_MS: u64 = 3_000;
         let members = self.answer.latest().digest;
-        members.iter().filter(|seen| seen.report.proxy.is_some()).count()
+        members
+            .iter()
+            .filter(|seen| seen.report.proxy.is_some() && seen.age_ms < REACHABLE_MS)
+            .count()
     }
 
     fn longest_fragment(&self, end: Lsn) -> Option<Lsn> {
@@ -176,10 +180,8 @@ async fn perform(
         Operation::Stop(stop) => good(match stop {
             Stop::Standby { .. } => demote::stop(&ops, STOP_STANDBY).await,
             Stop::Leaving { patience_s } => demote::stop(&ops, Duration::from_secs(patience_s)).await,
-            Stop::Switchover { drains: false, .. } => demote::stop(&ops, STOP_PRIMARY).await,
-            Stop::Switchover { .. } => {
-                demote::hand_over(&ops, Some(successors.proxies()), STOP_PRIMARY).await
-            }
+            Stop::Switchover { .. } if successors.proxies() == 0 => demote::stop(&ops, STOP_PRIMARY).await,
+            Stop::Switchover { .. } => demote::hand_over(&ops, successors.proxies(), STOP_PRIMARY).await,
             Stop::Restart(_) => {
                 ops.filter.forget_refused().await;
                 demote::stop(&ops, STOP_FOR_RESTART).await
@@ -188,7 +190,7 @@ async fn perform(
             Stop::Begun => demote::finish_stop(&ops, STOP_PRIMARY).await,
         }),
         Operation::ChangeVersion { change, wanted } => {
-            good(upgrade::cutover::change_version(&ops, &wanted, &change).await)
+            good(upgrade::cutover::change_version(&ops, &wanted, &change, successors.proxies()).await)
         }
         Operation::Exchange(generation) => good(upgrade::cutover::exchange(&ops, generation).await),
         Operation::StopForRestore(epoch) => good(Box::pin(restore::stop(&ops, epoch)).await),

@@ -56,7 +56,77 @@ pub struct HbaChange {
     pub ssl: Option<String>,
 }
 
+/// The rules of a pg_hba.conf that admit ordinary sessions over TCP, and the directives that include other files.
+pub struct ClientRules(Vec<Vec<String>>);
+
+impl ClientRules {
+    /// Selects them from the text of a file.
+    pub fn parse(text: &str) -> Self {
+        let is_other = |rule: &Vec<String>| matches!(&**rule, [kind, databases, .., method] if kind == "local" || databases == "replication" || method == "reject");
+        Self(fields(text).into_iter().filter(|rule| !is_other(rule)).collect())
+    }
+
+    /// Whether some user may be admitted from this address. The rules for `members` are ignored.
+    pub fn may_admit(&self, client: IpAddr, members: &[String]) -> bool {
+        let server = Server {
+            has_ssl: true,
+            networks: local_networks(),
+            user: None,
+        };
+        let matches = |rule: &Vec<String>| Some(match_address(rule.get(3..)?, Some(client), &server)?.0);
+        self.beyond(members).any(|rule| matches(rule) != Some(Match::No))
+    }
+
+    /// Whether no rule applies to a host other than these, given by name or address.
+    pub fn admit_only(&self, members: &[String]) -> bool {
+        self.beyond(members).next().is_none()
+    }
+
+    fn beyond(&self, members: &[String]) -> impl Iterator<Item = &Vec<String>> {
+        self.0.iter().filter(|rule| {
+            let [_, _, _, address, next, ..] = &***rule else {
+                return true;
+            };
+            let network = address
+                .parse()
+                .ok()
+                .or_else(|| IpNet::with_netmask(address.parse().ok()?, next.parse().ok()?).ok());
+            match network {
+                Some(network) => {
+                    network.prefix_len() < network.max_prefix_len()
+                        || !members.contains(&network.addr().to_string())
+                }
+                None => ![MEMBERS, "samehost"].contains(&address.as_str()) && !members.contains(address),
+            }
+        })
+    }
+
+    /// A rule for this address, with the connection type and the method of the last existing one, but never without authentication.
+    pub fn suggest(&self, address: &str) -> String {
+        let last = self
+            .0
+            .iter()
+            .rfind(|rule| rule.len() > 4)
+            .map_or(&[][..], Vec::as_slice);
+        let kind = last.first().map_or("host", String::as_str);
+        let method = if last.iter().any(|field| field == "md5") {
+            "md5"
+        } else {
+            "scram-sha-256"
+        };
+        format!("{kind} all all {address} {method}")
+    }
+}
+
 impl ConfFiles {
+    /// The text of pg_hba.conf, if there is one.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    pub fn hba(&self) -> Result<Option<String>, PostgresError> {
+        files::read(&self.postgres.setup().config_dir.join("pg_hba.conf"))
+    }
+
     /// Describes a required connection that the current file may admit and the new one rejects.
     ///
     /// # Errors
@@ -70,10 +140,7 @@ impl ConfFiles {
 
     fn find_lockout(&self, change: &HbaChange) -> Result<Option<String>, PostgresError> {
         let setup = self.postgres.setup();
-        let (old, new) = (
-            files::read(&setup.config_dir.join("pg_hba.conf"))?,
-            super::write::lines_of(&change.lines),
-        );
+        let (old, new) = (self.hba()?, super::write::lines_of(&change.lines));
         let is_on = |ssl: &str| !["off", "false", "no", "0"].contains(&ssl.to_ascii_lowercase().as_str());
         let had_ssl = self.value("ssl").ok().flatten().is_none_or(|ssl| is_on(&ssl));
         let has_ssl = change.ssl.as_deref().map_or(had_ssl, is_on);

@@ -109,6 +109,18 @@ impl Postmaster {
         let socket = setup.unix_socket_dir.as_ref().map(|dir| dir.join(name));
         (socket, self.postgres.owner().map(|owner| owner.uid))
     }
+
+    /// The TCP address at which the daemon reaches the server.
+    pub fn local_address(&self) -> Option<crate::cluster::Endpoint> {
+        let setup = self.postgres.setup();
+        let host = crate::postgres::sql::routes::hosts(setup)
+            .pop()
+            .filter(|host| !host.starts_with('/'))?;
+        Some(crate::cluster::Endpoint {
+            host,
+            port: setup.port,
+        })
+    }
 }
 
 #[cfg(test)]

@@ -8,9 +8,8 @@ use crate::postgres::server::processes::children;
 use crate::postgres::{PostgresError, Session};
 use std::time::Duration;
 
-/// Within this time every proxy has learned that the primary accepts no clients, and what the proxies forwarded before has
-/// begun; milliseconds. It is not awaited if every proxy says that its sessions have left.
-const GATE_PROPAGATION_MS: u64 = 60;
+/// How long an idle server waits for the notices of the proxies, in milliseconds. A proxy that is later loses its sessions.
+const NOTICE_WAIT_MS: u64 = 1_000;
 /// How long open transactions are awaited at least, in milliseconds; other clients wait for the next primary meanwhile. Those
 /// that are still open are then broken off, unless others keep ending.
 const MIN_WAIT_MS: u64 = 400;
@@ -44,11 +43,11 @@ const BUSY_CLIENTS: &str = "SELECT count(*) FILTER (WHERE state <> 'idle' AND ap
 
 impl Session {
     /// Waits until no client is in a transaction or logging in, for 2 s at most. `postmaster` is the server's process id, and
-    /// `proxies` the number of proxies, if they are expected to give notice.
+    /// `proxies` the number of proxies that are expected to give notice.
     ///
     /// # Errors
     /// The server does not answer; the caller stops it all the same.
-    pub async fn drain(&self, postmaster: Option<i32>, proxies: Option<usize>) -> Result<(), PostgresError> {
+    pub async fn drain(&self, postmaster: Option<i32>, proxies: usize) -> Result<(), PostgresError> {
         let work = async {
             let (what, mut drain) = ("count the active sessions", Drain::new(clock::now(), proxies));
             loop {
@@ -74,19 +73,18 @@ impl Session {
 /// ends.
 #[derive(Debug)]
 struct Drain {
-    /// The number of notices that make the wait for `begun` unnecessary.
-    proxies: Option<i64>,
-    /// When every proxy is assumed to hold its clients.
+    /// The number of notices that are expected.
+    proxies: i64,
     begun: Moment,
     fewest: i64,
     progress: Moment,
 }
 
 impl Drain {
-    fn new(now: Moment, proxies: Option<usize>) -> Self {
+    fn new(now: Moment, proxies: usize) -> Self {
         Self {
-            proxies: proxies.and_then(|all| i64::try_from(all).ok()),
-            begun: now.plus(GATE_PROPAGATION_MS),
+            proxies: i64::try_from(proxies).unwrap_or_default(),
+            begun: now,
             fewest: i64::MAX,
             progress: now,
         }
@@ -99,12 +97,10 @@ impl Drain {
         is_logging_in: impl Fn() -> bool,
         now: Moment,
     ) -> bool {
-        if now < self.begun && self.proxies != Some(drained) {
-            return false;
-        }
         let spent = now.since(self.begun);
         if at_work == 0 {
-            return spent >= LOGIN_WAIT_MS || !is_logging_in();
+            return spent >= NOTICE_WAIT_MS && now.since(self.progress) >= STALLED_MS
+                || drained >= self.proxies && (spent >= LOGIN_WAIT_MS || !is_logging_in());
         }
         if at_work < self.fewest || awaited > 0 {
             (self.fewest, self.progress) = (self.fewest.min(at_work), now);
@@ -131,7 +127,7 @@ mod tests {
 
     /// When the wait for three proxies ends, given the open transactions and the notices at each time, and when logins end.
     fn end(at_work: impl Fn(u64) -> i64, drained: impl Fn(u64) -> i64, logins_until: u64) -> Option<u64> {
-        let mut drain = Drain::new(Moment(0), Some(3));
+        let mut drain = Drain::new(Moment(0), 3);
         (0..5_000).find(|ms| {
             drain.is_over(
                 [at_work(*ms), drained(*ms), 0],
@@ -144,32 +140,32 @@ mod tests {
     #[test]
     fn draining_waits_longer_for_a_busy_server_than_for_a_stalled_transaction() {
         let over = |at_work: &dyn Fn(u64) -> i64| end(at_work, |_| 0, 0);
-        assert_eq!(over(&|_| 1), Some(GATE_PROPAGATION_MS + MIN_WAIT_MS));
+        assert_eq!(over(&|_| 1), Some(MIN_WAIT_MS));
         assert_eq!(over(&|ms| if ms < 300 { 2 } else { 1 }), Some(300 + STALLED_MS));
         // One transaction ends every 100 ms, of more than can end in time.
         assert_eq!(
             over(&|ms| 1_000 - i64::try_from(ms / 100).unwrap()),
-            Some(GATE_PROPAGATION_MS + MAX_WAIT_MS)
+            Some(MAX_WAIT_MS)
         );
     }
 
     #[test]
     fn draining_waits_while_a_proxy_reads_the_state_of_sessions() {
         let end = |until| {
-            let mut drain = Drain::new(Moment(0), None);
+            let mut drain = Drain::new(Moment(0), 0);
             (0..5_000).find(|ms| drain.is_over([9, 0, i64::from(*ms <= until)], || false, Moment(*ms)))
         };
         assert_eq!(end(900), Some(900 + STALLED_MS));
-        assert_eq!(end(9_000), Some(GATE_PROPAGATION_MS + MAX_WAIT_MS));
+        assert_eq!(end(9_000), Some(MAX_WAIT_MS));
     }
 
     #[test]
     fn draining_ends_early_only_if_all_proxies_have_given_notice_and_no_client_is_busy() {
         assert_eq!(end(|_| 0, |ms| if ms < 9 { 2 } else { 3 }, 0), Some(9));
-        assert_eq!(end(|_| 0, |_| 2, 0), Some(GATE_PROPAGATION_MS));
+        assert_eq!(end(|_| 0, |_| 2, 0), Some(NOTICE_WAIT_MS));
         assert_eq!(end(|ms| i64::from(ms < 20), |_| 3, 0), Some(20));
         assert_eq!(end(|_| 0, |_| 3, 30), Some(30));
-        assert_eq!(end(|_| 0, |_| 3, 999), Some(GATE_PROPAGATION_MS + LOGIN_WAIT_MS));
+        assert_eq!(end(|_| 0, |_| 3, 999), Some(LOGIN_WAIT_MS));
     }
 
     #[test]

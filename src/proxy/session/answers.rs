@@ -47,8 +47,6 @@ pub(super) struct AnswerReader {
     described: Option<Box<(Box<[u8]>, DescriptionHasher)>>,
     /// Whether the current message answers the proxy.
     is_for_proxy: bool,
-    /// Whether the next message does so, although it is no description.
-    pub(super) hides_next: bool,
 }
 
 impl AnswerReader {
@@ -60,7 +58,6 @@ impl AnswerReader {
             body: Vec::new(),
             described: None,
             is_for_proxy: false,
-            hides_next: false,
         }
     }
 
@@ -97,8 +94,7 @@ impl AnswerReader {
         progress: &mut Progress,
     ) -> Result<Option<Message<'a>>, ProtocolViolation> {
         if let Some(kind) = self.upcoming(bytes, progress) {
-            self.is_for_proxy = std::mem::take(&mut self.hides_next)
-                || self.described.is_some() && matches!(kind, b't' | b'T' | b'n');
+            self.is_for_proxy = self.described.is_some() && matches!(kind, b't' | b'T' | b'n');
         }
         let mut whole = None;
         loop {

@@ -9,8 +9,8 @@ use sha2::{Digest, Sha256};
 /// The types of a statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Description {
-    /// The body of ParameterDescription, which has the same format as the end of a Parse message.
-    pub(super) parameters: Box<[u8]>,
+    /// The body of ParameterDescription.
+    parameters: Box<[u8]>,
     /// A digest of the names and types of the columns.
     columns: [u8; 32],
 }

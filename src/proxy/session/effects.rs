@@ -4,9 +4,9 @@
 //! operators run code that no statement names. `objects.sql` returns the definitions, and they are read here token by token.
 //! Code that cannot be read, such as dynamic SQL or another language, may leave anything.
 
-use super::keywords::hides_state;
 use super::lexer::{Lexer, Token};
 use super::marks::Fixed;
+use super::reader::hides_state;
 use super::state::SessionState;
 use std::collections::BTreeSet;
 
@@ -22,12 +22,10 @@ const SUPERUSER_ONLY: [&[u8]; 3] = [
 ];
 
 /// What an object can leave in a session.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Residue {
-    #[default]
-    Nothing,
-    /// State that the server lists, or returns when asked by name.
-    Listed,
+    /// Nothing, or state that the server lists or returns when asked by name.
+    Readable,
     /// State that cannot be read back.
     Hidden,
 }
@@ -35,9 +33,8 @@ enum Residue {
 /// What the objects of a database can leave in a session. The default is a database without objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effects {
-    residue: Residue,
-    /// The description of the first object with that residue.
-    object: String,
+    /// The descriptions of the objects that can leave state that cannot be read back.
+    obstacles: Vec<String>,
     /// The custom parameters that objects set beyond a transaction, in lower case.
     names: BTreeSet<Box<[u8]>>,
 }
@@ -54,29 +51,14 @@ impl Effects {
                 .collect();
             residue = Residue::Hidden;
         }
-        if residue > self.residue {
-            (self.residue, self.object) = (residue, object.to_owned());
+        if residue == Residue::Hidden {
+            self.obstacles.push(object.to_owned());
         }
     }
 
-    /// Whether no object can leave anything.
-    pub(super) fn is_empty(&self) -> bool {
-        self.residue == Residue::Nothing
-    }
-
-    /// Whether an object can leave state that cannot be read back.
-    pub fn is_hidden(&self) -> bool {
-        self.residue == Residue::Hidden
-    }
-
-    /// Assumes that objects can leave any state that can be read back, and no other.
-    pub fn assume_listed(&mut self) {
-        self.residue = Residue::Listed;
-    }
-
-    /// The object that restricts moves the most; empty if none does.
-    pub fn object(&self) -> &str {
-        &self.object
+    /// The objects that prevent every move in their database.
+    pub fn obstacles(&self) -> &[String] {
+        &self.obstacles
     }
 
     /// Whether objects set custom parameters, which an examination has to ask for by name.
@@ -86,16 +68,12 @@ impl Effects {
 
     /// Adds the names of those parameters to a session. Returns whether one is new: the session must then be examined (again).
     pub fn add_names_to(&self, session: &mut SessionState) -> bool {
-        let new: Vec<_> = self.missing_in(session).map(Box::from).collect();
-        let has_new = !new.is_empty();
-        session.changed.extend(new);
-        session.is_examined &= !has_new;
+        let has_new = !self.names.is_subset(&session.custom);
+        if has_new {
+            session.custom.extend(self.names.iter().cloned());
+            session.defaults = None;
+        }
         has_new
-    }
-
-    fn missing_in<'a>(&'a self, session: &'a SessionState) -> impl Iterator<Item = &'a [u8]> {
-        let missing = self.names.iter().filter(|name| !session.changed.contains(name));
-        missing.map(|name| &**name)
     }
 
     /// Checks that the objects cannot have left anything in the session that is missing from its state.
@@ -103,15 +81,12 @@ impl Effects {
     /// # Errors
     /// [`Fixed::Implicit`] if they can.
     pub fn allow(&self, session: &SessionState) -> Result<(), Fixed> {
-        match self.residue {
-            Residue::Nothing => Ok(()),
-            Residue::Listed if session.is_examined && self.missing_in(session).next().is_none() => Ok(()),
-            Residue::Listed | Residue::Hidden => Err(Fixed::Implicit),
-        }
+        let is_complete = self.obstacles.is_empty() && self.names.is_subset(&session.custom);
+        is_complete.then_some(()).ok_or(Fixed::Implicit)
     }
 
     fn read(&mut self, tokens: &[Item]) -> Residue {
-        let (mut residue, mut before, mut rest) = (Residue::Nothing, None, tokens);
+        let (mut residue, mut before, mut rest) = (Residue::Readable, None, tokens);
         while let Some((item, after)) = rest.split_first() {
             residue = residue.max(self.item(before, item, after));
             (before, rest) = (Some(item), after);
@@ -129,34 +104,16 @@ impl Effects {
             Item::Quoted(name) => (name.as_slice(), false),
             // Unicode escapes can spell any name.
             Item::Sign(b'&') if follows(&["u"]) => return Residue::Hidden,
-            _ => return Residue::Nothing,
+            _ => return Residue::Readable,
         };
         match name {
             b"set_config" if after.first() == Some(&Item::Sign(b'(')) => self.set_config(after),
             _ if hides_state(name) => Residue::Hidden,
-            // An UPDATE of this view calls set_config().
-            b"pg_settings" => Residue::Listed,
-            _ if [
-                "pg_advisory_lock",
-                "pg_try_advisory_lock",
-                "pg_advisory_unlock",
-                "pg_temp",
-            ]
-            .iter()
-            .any(|prefix| name.starts_with(prefix.as_bytes())) =>
-            {
-                Residue::Listed
-            }
-            _ if !is_word => Residue::Nothing,
+            _ if !is_word => Residue::Readable,
             b"execute" => Residue::Hidden,
             b"do" | b"load" if begins => Residue::Hidden,
             b"set" | b"reset" if begins => self.set(after),
-            b"discard" | b"listen" | b"unlisten" | b"prepare" | b"deallocate" if begins => Residue::Listed,
-            b"hold" if follows(&["with"]) => Residue::Listed,
-            b"temp" | b"temporary" if follows(&["create", "into", "local", "global", "replace"]) => {
-                Residue::Listed
-            }
-            _ => Residue::Nothing,
+            _ => Residue::Readable,
         }
     }
 
@@ -164,7 +121,7 @@ impl Effects {
     fn set_config(&mut self, after: &[Item]) -> Residue {
         match arguments(after).as_deref() {
             Some([[Item::Literal(name), ..], _, _]) if name.eq_ignore_ascii_case(SEED) => Residue::Hidden,
-            Some([_, _, [local]]) if local.is("true") => Residue::Nothing,
+            Some([_, _, [local]]) if local.is("true") => Residue::Readable,
             Some([[Item::Literal(name)], _, _]) => self.parameter(name),
             // This is how PostgreSQL prints the definition of a view.
             Some(
@@ -191,7 +148,7 @@ impl Effects {
                 .iter()
                 .any(|word| first.is(word))
             {
-                return Residue::Nothing;
+                return Residue::Readable;
             }
             if first.is("session") {
                 after = rest;
@@ -219,7 +176,7 @@ impl Effects {
         if name.contains(&b'.') {
             self.names.insert(name.into());
         }
-        Residue::Listed
+        Residue::Readable
     }
 }
 
@@ -295,10 +252,11 @@ mod tests {
             if !line.starts_with('#') {
                 effects.add("it", Some(line.replace("\\n", "\n").as_bytes()));
             }
-            if effects.residue != Residue::Nothing {
-                let names = effects.names.iter();
-                let names: String = names.map(|name| format!(" {}", name.escape_ascii())).collect();
-                writeln!(found, "| {:?}{names}", effects.residue).unwrap();
+            if !effects.obstacles.is_empty() {
+                found.push_str("| Hidden\n");
+            }
+            for name in &effects.names {
+                writeln!(found, "| sets {}", name.escape_ascii()).unwrap();
             }
         }
         recorded(&file, &found);

@@ -5,43 +5,26 @@
 //! unnamed ones are kept.
 
 use super::difference::{READ_COMMITTED, literal, set_config, set_if_different};
-use super::frame::{Framer, Piece, ProtocolViolation, push_message};
+use super::frame::{Framer, Piece, ProtocolViolation, columns, push_message};
 use super::marks::Fixed;
 use super::notice::field;
-use super::reader::Setting;
 use super::state::SessionState;
 use std::collections::BTreeSet;
 
 /// The name of the query's statement and portal.
 const NAME: &[u8] = b"matriarch_examination";
 
-/// What the server is asked for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Scope {
-    /// The role, and the settings whose names are known. This reads no view, and takes a fraction of the time.
-    Named,
-    /// Everything that it lists.
-    #[default]
-    All,
-    /// The same for a session that cannot be moved otherwise. A switchover waits longer for it.
-    Required,
-}
-
 /// The session's state, as the server listed it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Examined {
-    pub(super) scope: Scope,
-    /// One of the settings is reserved for superusers, and the user is none.
-    pub(super) is_privileged: bool,
-    pub(super) settings: Vec<Setting>,
-    /// What restores the role that was set with SET ROLE.
-    pub(super) role: Option<Setting>,
+    pub(super) settings: Vec<Vec<u8>>,
+    pub(super) defaults: Option<Box<[u8]>>,
     pub(super) statements: BTreeSet<Box<[u8]>>,
     /// Why the session cannot be moved.
     pub fixed: Option<Fixed>,
     /// Messages for the client that arrived during or after the answer.
     pub passed: Vec<u8>,
-    /// The server has refused the query or is shutting down.
+    /// The server has refused the query.
     pub is_refused: bool,
 }
 
@@ -55,20 +38,8 @@ pub struct Examination {
 
 impl Examination {
     /// Starts the query; the returned bytes have to be sent to the server.
-    pub fn new(session: &SessionState, scope: Scope) -> (Self, Vec<u8>) {
-        let names = session.changed.iter().map(|name| &**name);
-        let (asked, listed): (BTreeSet<_>, _) = names
-            .filter(|name| name.contains(&b'.') || *name != b"role" && !name.starts_with(b"transaction_"))
-            .partition(|name| name.contains(&b'.') || scope == Scope::Named);
-        let [asked, listed] = [asked, listed].map(|names| {
-            names
-                .into_iter()
-                .map(literal)
-                .collect::<Vec<_>>()
-                .join(&b", "[..])
-        });
-        let user = literal(session.user().unwrap_or_default().as_bytes());
-        let query = query(&asked, &listed, &user, scope);
+    pub fn new(session: &SessionState) -> (Self, Vec<u8>) {
+        let query = query(session);
         let mut out = Vec::new();
         let close = |out: &mut _| push_message(out, b'C', &[b"S", NAME, &[0]]);
         // An interrupted query may have left its statement.
@@ -82,23 +53,13 @@ impl Examination {
             close(&mut out);
         }
         push_message(&mut out, b'S', &[]);
-        let found = Examined {
-            scope,
-            ..Examined::default()
-        };
-        (
-            Self {
-                found,
-                ..Self::default()
-            },
-            out,
-        )
+        (Self::default(), out)
     }
 
     /// Processes bytes from the server, split anywhere.
     ///
     /// # Errors
-    /// The bytes violate PostgreSQL's protocol.
+    /// The bytes violate PostgreSQL's protocol, or the server has terminated the session.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<Option<Examined>, ProtocolViolation> {
         let mut at = 0;
         while let Some(piece) = self.framer.next(bytes, &mut at)? {
@@ -113,7 +74,7 @@ impl Examination {
                         b'E' => {
                             self.found.is_refused = true;
                             if field(&body, b'V') != Some(b"ERROR") {
-                                return Ok(Some(std::mem::take(&mut self.found)));
+                                return Err(ProtocolViolation);
                             }
                         }
                         b'Z' => {
@@ -132,28 +93,19 @@ impl Examination {
     }
 
     fn row(&mut self, body: &[u8]) -> Option<()> {
-        let mut rest = body.get(2..)?;
-        let mut column = || {
-            let (length, behind) = rest.split_first_chunk::<4>()?;
-            let (value, behind) = behind.split_at_checked(u32::from_be_bytes(*length).try_into().ok()?)?;
-            rest = behind;
-            Some(value)
-        };
-        let (kind, name, value) = (column()?, column()?, column()?);
+        let [kind, name, value] = columns(body).collect::<Vec<_>>().try_into().ok()?;
         self.found.fixed = Some(match kind {
-            b"role" => {
-                self.found.role = (value != b"none").then(|| (kind.into(), set_config(kind, value).into()));
+            b"setting" | b"custom" => {
+                let set = if kind == b"custom" {
+                    set_if_different
+                } else {
+                    set_config
+                };
+                self.found.settings.push(set(name, value));
                 return Some(());
             }
-            b"setting" | b"privileged" | b"named" => {
-                self.found.is_privileged |= kind == b"privileged";
-                let call = if kind == b"named" {
-                    set_if_different(name, value)
-                } else {
-                    set_config(name, value)
-                };
-                let name = name.to_ascii_lowercase();
-                self.found.settings.push((name.into(), call.into()));
+            b"defaults" => {
+                self.found.defaults = Some(value.into());
                 return Some(());
             }
             b"statement" => {
@@ -161,7 +113,7 @@ impl Examination {
                 return Some(());
             }
             b"prepared" => Fixed::Statements,
-            b"user" => Fixed::Role,
+            b"role" => Fixed::Role,
             b"locks" => Fixed::Locks,
             b"temporary" => Fixed::Temporary,
             b"listens" => Fixed::Listens,
@@ -172,32 +124,21 @@ impl Examination {
     }
 }
 
-/// Builds the query. The settings in `asked` are read by name, because PostgreSQL does not list custom ones. Those in `listed` must be
-/// visible to the current role. The names are in the client's encoding, which need not be UTF-8.
-fn query(asked: &[u8], listed: &[u8], user: &[u8], scope: Scope) -> Vec<u8> {
-    let mut parts: Vec<&[u8]> = vec![
-        b"SELECT 'named', name, pg_catalog.current_setting(name, true) FROM pg_catalog.unnest(ARRAY[",
-        asked,
+/// Builds the query. Custom parameters are read by name, because PostgreSQL does not list them. The names are in the client's
+/// encoding, which need not be UTF-8.
+fn query(session: &SessionState) -> Vec<u8> {
+    let custom: Vec<_> = session.custom.iter().map(|name| literal(name)).collect();
+    [
+        crate::postgres::AWAITED_QUERY.as_bytes(),
+        b"SELECT 'custom', name, pg_catalog.current_setting(name, true) FROM pg_catalog.unnest(ARRAY[",
+        &custom.join(&b", "[..]),
         b"]::pg_catalog.text[]) AS name WHERE pg_catalog.current_setting(name, true) IS NOT NULL \
-         UNION ALL SELECT CASE WHEN pg_catalog.nameeq(session_user, ",
-        user,
-        b") THEN 'role' ELSE 'user' END, '', pg_catalog.current_setting('role')",
-    ];
-    if scope == Scope::Required {
-        parts.insert(0, crate::postgres::AWAITED_QUERY.as_bytes());
-    }
-    if scope != Scope::Named {
-        parts.push(include_bytes!("examination.sql"));
-    }
-    if !listed.is_empty() {
-        parts.extend([
-            b"UNION ALL SELECT 'user', '', '' WHERE CASE WHEN pg_catalog.textne(pg_catalog.current_setting('role'), 'none') THEN \
-              NOT pg_catalog.arraycontains(ARRAY(SELECT pg_catalog.lower(name) FROM pg_catalog.pg_settings), ARRAY[",
-            listed,
-            b"]) END",
-        ]);
-    }
-    parts.concat()
+         UNION ALL SELECT 'role', '', '' WHERE pg_catalog.namene(session_user, ",
+        &literal(session.user().unwrap_or_default().as_bytes()),
+        b")",
+        include_bytes!("examination.sql"),
+    ]
+    .concat()
 }
 
 impl SessionState {
@@ -206,7 +147,7 @@ impl SessionState {
     /// # Errors
     /// The session has state that cannot be restored.
     pub fn correct(&mut self, found: Examined) -> Result<(), Fixed> {
-        if let Some(why) = found.fixed.or(found.role.map(|_| Fixed::Role)) {
+        if let Some(why) = found.fixed.or(found.is_refused.then_some(Fixed::NotExamined)) {
             return Err(why);
         }
         self.statements
@@ -215,7 +156,7 @@ impl SessionState {
             return Err(Fixed::Statements);
         }
         self.settings = found.settings;
-        self.is_examined = true;
+        self.defaults = found.defaults;
         Ok(())
     }
 }

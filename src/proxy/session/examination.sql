@@ -1,8 +1,15 @@
 -- This runs with the client's search_path, so operators are qualified too.
-UNION ALL SELECT CASE WHEN context OPERATOR(pg_catalog.=) 'superuser'
-        AND NOT (SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname OPERATOR(pg_catalog.=) session_user)
-    THEN 'privileged' ELSE 'setting' END, name, setting FROM pg_catalog.pg_settings
-    WHERE source OPERATOR(pg_catalog.=) 'session' AND name OPERATOR(pg_catalog.!~) '^transaction_'
+UNION ALL SELECT 'role', '', '' WHERE pg_catalog.current_setting('role') OPERATOR(pg_catalog.<>) 'none'
+UNION ALL (
+    WITH settings AS (
+        SELECT name, setting, reset_val, source, context FROM pg_catalog.pg_settings
+        WHERE name OPERATOR(pg_catalog.<>) ALL ('{transaction_isolation, transaction_read_only, transaction_deferrable}'))
+    SELECT 'setting', name, setting FROM settings WHERE source OPERATOR(pg_catalog.=) 'session'
+    UNION ALL SELECT 'defaults', '', pg_catalog.json_object_agg(name, reset_val)::pg_catalog.text FROM settings
+        -- These are restored from what the server has reported to the client.
+        WHERE name OPERATOR(pg_catalog.<>) ALL ('{application_name, client_encoding, DateStyle, IntervalStyle, TimeZone}')
+            AND context OPERATOR(pg_catalog.=) 'user'
+            OR name OPERATOR(pg_catalog.=) ANY ('{session_replication_role, lo_compat_privileges}'))
 UNION ALL SELECT CASE WHEN from_sql THEN 'prepared' ELSE 'statement' END, name, '' FROM pg_catalog.pg_prepared_statements
     WHERE name OPERATOR(pg_catalog.<>) 'matriarch_examination'
 UNION ALL SELECT 'locks', '', '' FROM pg_catalog.pg_locks

@@ -37,24 +37,16 @@ pub fn moved_away(why: Fixed) -> Vec<u8> {
 
 /// Encodes an ErrorResponse with severity FATAL. The texts must not contain a zero byte.
 pub fn fatal_error(code: &str, message: &str, detail: Option<&str>, hint: Option<&str>) -> Vec<u8> {
-    error("FATAL", code, message, [(b'D', detail), (b'H', hint)])
-}
-
-/// Encodes an ErrorResponse with optional fields.
-pub(super) fn error<const N: usize>(
-    severity: &str,
-    code: &str,
-    message: &str,
-    more: [(u8, Option<&str>); N],
-) -> Vec<u8> {
     let mut fields = Vec::new();
     let parts = [
-        (b'S', Some(severity)),
-        (b'V', Some(severity)),
+        (b'S', Some("FATAL")),
+        (b'V', Some("FATAL")),
         (b'C', Some(code)),
         (b'M', Some(message)),
+        (b'D', detail),
+        (b'H', hint),
     ];
-    for (kind, text) in parts.into_iter().chain(more) {
+    for (kind, text) in parts {
         if let Some(text) = text {
             fields.extend([&[kind], text.as_bytes(), &[0]].concat());
         }

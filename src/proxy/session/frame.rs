@@ -49,11 +49,6 @@ impl Framer {
         usize::from(self.have) == HEAD && self.left == 0
     }
 
-    /// How many bytes of the current message's body have not arrived yet.
-    pub(super) fn remaining(&self) -> usize {
-        usize::try_from(self.left).unwrap_or(usize::MAX)
-    }
-
     /// Returns the next piece of `bytes` from `at` on and advances `at`; `None` if more bytes are needed.
     pub(super) fn next(&mut self, bytes: &[u8], at: &mut usize) -> Result<Option<Piece>, ProtocolViolation> {
         while usize::from(self.have) < HEAD {
@@ -129,4 +124,15 @@ pub fn first_message(bytes: &[u8]) -> Option<(u8, &[u8])> {
 pub(super) fn split_string(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let end = memchr::memchr(0, bytes)?;
     Some((bytes.get(..end)?, bytes.get(end + 1..)?))
+}
+
+/// The values in the body of a DataRow, up to the first NULL.
+pub(super) fn columns(body: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut rest = body.get(2..).unwrap_or_default();
+    std::iter::from_fn(move || {
+        let (length, after) = rest.split_first_chunk::<4>()?;
+        let value;
+        (value, rest) = after.split_at_checked(u32::from_be_bytes(*length).try_into().ok()?)?;
+        Some(value)
+    })
 }

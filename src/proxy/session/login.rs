@@ -20,7 +20,7 @@
 use super::backend::BackendState;
 use super::description::{Description, DescriptionHasher};
 use super::difference::REQUIRE_PRIMARY;
-use super::frame::{Framer, Piece, ProtocolViolation, encode, push_message};
+use super::frame::{Framer, Piece, ProtocolViolation, columns, encode, push_message};
 use super::key::BackendKey;
 use super::marks::Fixed;
 use super::notice::field;
@@ -63,10 +63,11 @@ pub enum LoginError {
     #[error("{0} differs on the new server")]
     Differs(String),
     /// A new connection has other defaults than the session had.
-    #[error(
-        "the configuration of the server, or that set by ALTER ROLE or ALTER DATABASE, has changed since the login"
-    )]
+    #[error("the defaults set by ALTER ROLE or ALTER DATABASE have changed since the login")]
     OtherDefaults,
+    /// The client could not log in there with the credentials that it has presented.
+    #[error("pg_hba.conf of the new server does not admit the client")]
+    NotAdmitted,
     /// The proxy cannot read the role or the objects of the database.
     #[error(
         "the server rejects the proxy's own login, so the session's state cannot be verified. Hint: check \
@@ -85,7 +86,7 @@ pub enum LoginError {
 }
 
 impl LoginError {
-    /// A setting that the server reports is not the same.
+    /// A setting is not the same.
     pub(super) fn differs(name: &[u8]) -> Self {
         Self::Differs(String::from_utf8_lossy(name).into_owned())
     }
@@ -114,8 +115,6 @@ pub enum At {
     Primary,
     /// A standby that is about to be promoted.
     Standby,
-    /// A reader's server, or a pooler in front of the primary, which repeats the parameters that it once got from its server.
-    AnyRole,
 }
 
 /// What to do next.
@@ -135,7 +134,7 @@ pub enum Step {
 enum Stage {
     /// The server authenticates the user.
     Authenticating,
-    /// The connection of a pooled session is being reset. The number of ReadyForQuery messages that precede that of the reset.
+    /// The connection is being reset. The number of ReadyForQuery messages that precede that of the reset.
     Resetting(u8),
     /// The state is being restored.
     Repeating {
@@ -200,15 +199,6 @@ impl Login {
             described: None,
         };
         (login, first)
-    }
-
-    /// Restores a session on a connection that another session has left, after resetting it. The returned bytes are sent first.
-    pub fn reuse(session: SessionState, server: BackendState, at: At) -> (Self, Vec<u8>) {
-        let (mut login, _) = Self::new(session, Credentials::None, at);
-        (login.server, login.admitted) = (server, true);
-        let mut out = Vec::new();
-        login.reset(&mut out);
-        (login, out)
     }
 
     fn reset(&mut self, out: &mut Vec<u8>) {
@@ -300,6 +290,9 @@ impl Login {
             b'Z' if self.admitted => return self.ready(body, out),
             b'1' => self.described = Some(DescriptionHasher::default()),
             b't' | b'T' | b'n' if self.described.is_some() => self.describe(kind, body)?,
+            b'D' if columns(body).count() == 2 => {
+                return Err(LoginError::differs(columns(body).next().unwrap_or_default()));
+            }
             b'C' | b'T' | b'D' | b'2' | b'3' => {}
             _ => return Err(LoginError::ProtocolViolation),
         }
@@ -430,9 +423,7 @@ impl Login {
         let may_run_trigger = version.is_some_and(|version| version >= b"17".as_slice());
         match &mut self.stage {
             // A login trigger (PostgreSQL 17 and later) may have created state that the session has since removed.
-            Stage::Authenticating
-                if self.session.own.is_some() || self.session.is_examined && may_run_trigger =>
-            {
+            Stage::Authenticating if may_run_trigger => {
                 self.reset(out);
                 return Ok(false);
             }
@@ -445,9 +436,9 @@ impl Login {
                 if asks {
                     push_message(out, b'Q', &[REQUIRE_PRIMARY]);
                 }
-                let missing = self.session.missing_at(&self.server, self.at)?;
-                let ready = usize::from(asks) + missing.push(out);
-                let types: Vec<_> = missing
+                let ready = usize::from(asks) + self.session.restore(&self.server, self.at, out)?;
+                let types: Vec<_> = self
+                    .session
                     .statements
                     .iter()
                     .map(|one| one.description.clone())
@@ -458,9 +449,7 @@ impl Login {
                     ready,
                     types: types.into_iter(),
                 };
-                if ready > 0 {
-                    return Ok(false);
-                }
+                return Ok(false);
             }
             Stage::Repeating { ready, types } => {
                 *ready = ready.saturating_sub(1);
@@ -474,8 +463,7 @@ impl Login {
             Stage::Waiting => {}
         }
         self.server.status = Some(b'I');
-        let missing = self.session.missing_at(&self.server, self.at)?;
-        match missing.reported.first() {
+        match self.session.differing_at(&self.server, self.at)?.first() {
             Some((name, _)) => Err(LoginError::differs(name)),
             None => Ok(true),
         }

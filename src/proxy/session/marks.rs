@@ -15,9 +15,6 @@ pub enum Fixed {
     /// Its SQL cannot be parsed reliably, because of the encoding or the way of quoting.
     #[error("its SQL could not be parsed reliably")]
     Unreadable,
-    /// It used a procedure, a DO block or a function that is not known to leave no state.
-    #[error("it called a function or procedure that may have changed session state")]
-    Calls,
     /// LOAD.
     #[error("it loaded a library")]
     Loaded,
@@ -36,18 +33,15 @@ pub enum Fixed {
     /// SET ROLE or SET SESSION AUTHORIZATION.
     #[error("it changed its role")]
     Role,
-    /// A setting whose value is not known.
-    #[error("it changed parameters in a way that cannot be restored")]
-    Settings,
     /// A setting that no server lists: one with a computed name, or the seed of `random()`.
     #[error("it changed a parameter whose value cannot be read back")]
     Hidden,
     /// A user-defined object of its database may have left state ([`super::Effects`]).
     #[error("a function, view or other object in its database can change session state")]
     Implicit,
-    /// It used a custom parameter, and the old server has not reported the value.
-    #[error("it set a custom parameter whose value could not be read from the old server")]
-    Custom,
+    /// The old server has not reported the session's state, as after a crash.
+    #[error("its state could not be read from the old server")]
+    NotExamined,
     /// `proxy.move_sessions` does not allow the move.
     #[error("proxy.move_sessions does not allow moving it")]
     Disabled,
@@ -62,73 +56,39 @@ pub enum Fixed {
     TooMuch,
 }
 
-/// The reasons that [`Marks`] holds, the most informative first; whether DISCARD ALL removes the state, and whether the server
-/// can list it.
-const ALL: [(Fixed, bool, bool); 14] = [
-    (Fixed::Lost, false, false),
-    (Fixed::Unreadable, false, false),
-    (Fixed::Temporary, true, true),
-    (Fixed::Locks, true, true),
-    (Fixed::Listens, true, true),
-    (Fixed::Cursor, true, true),
-    (Fixed::Role, true, true),
-    (Fixed::Loaded, false, false),
-    (Fixed::Hidden, false, false),
-    (Fixed::Settings, true, true),
-    (Fixed::Statements, true, true),
-    (Fixed::Sequence, true, false),
-    (Fixed::TooMuch, true, false),
-    (Fixed::Calls, false, true),
+/// The state that a server does not list, the most informative first.
+const UNLISTED: [Fixed; 5] = [
+    Fixed::Unreadable,
+    Fixed::Loaded,
+    Fixed::Hidden,
+    Fixed::Sequence,
+    Fixed::TooMuch,
 ];
 
-/// A set of reasons.
+/// A set of those reasons.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Marks(u16);
+pub(super) struct Marks(u32);
 
 impl Marks {
     pub(super) fn add(&mut self, why: Fixed) {
-        self.0 |= Self::of(why).0;
+        self.0 |= bit(why);
     }
 
     pub(super) fn add_all(&mut self, others: Self) {
         self.0 |= others.0;
     }
 
-    pub(super) fn remove(&mut self, why: Fixed) {
-        self.0 &= !Self::of(why).0;
-    }
-
     /// Removes the reasons that DISCARD ALL removes.
     pub(super) fn discard(&mut self) {
-        for (why, ..) in ALL.iter().filter(|(_, goes, _)| *goes) {
-            self.remove(*why);
-        }
-    }
-
-    /// The reasons whose state the server cannot list.
-    pub(super) fn unlisted(mut self) -> Self {
-        for (why, ..) in ALL.iter().filter(|(.., listed)| *listed) {
-            self.remove(*why);
-        }
-        self
-    }
-
-    pub(super) fn has(self, why: Fixed) -> bool {
-        self.0 & Self::of(why).0 != 0
+        self.0 &= !(bit(Fixed::Sequence) | bit(Fixed::TooMuch));
     }
 
     /// The most informative reason.
     pub(super) fn first(self) -> Option<Fixed> {
-        let mut all = ALL.iter().map(|(why, ..)| *why);
-        all.find(|why| self.has(*why))
+        UNLISTED.into_iter().find(|why| self.0 & bit(*why) != 0)
     }
+}
 
-    fn of(why: Fixed) -> Self {
-        let place = ALL.iter().position(|(known, ..)| *known == why);
-        Self(
-            place
-                .and_then(|place| 1_u16.checked_shl(u32::try_from(place).ok()?))
-                .unwrap_or(0),
-        )
-    }
+fn bit(why: Fixed) -> u32 {
+    1 << why as u32
 }

@@ -6,18 +6,11 @@
 //!    how much may be forwarded <-+-------+--------+-----> keys, is_idle
 //!                                        |
 //!                      Requests ---> BackendState          what this connection has
-//!                                        |  movable()
+//!                                        |  movable(), then an Examination by the old server
 //!                                   SessionState           what the client relies on
-//!                                        |  missing_at(BackendState of another connection)
-//!                                    Difference --> Login <--bytes--> another server
+//!                                        |
+//!                                      Login <--bytes--> another server
 //! ```
-//!
-//! **Session and connection.** What a client relies on and what its connection has are two types. [`BackendState`]
-//! describes one connection: its key, its transaction status, the settings and statements that are there, and the
-//! reasons why no other connection can replace it. While a session is connected, its client relies on exactly
-//! this, so nothing is kept twice. A session that leaves takes a [`SessionState`] along: log-in, settings and
-//! statements. What another connection lacks of that is their `Difference`. [`Login`] restores it, and returns
-//! what that connection then has.
 //!
 //! **Framing.** After the StartupMessage, every message consists of a kind, a length and a body. The tracker goes from header to
 //! header; it reads only the bodies it needs (ReadyForQuery, ParameterStatus, BackendKeyData, notices; with
@@ -29,19 +22,19 @@
 //! that a standby has received everything up to here. Otherwise the session ends with 40003, and the client was not told anything
 //! wrong.
 //!
-//! **Movable** is an idle session whose state at its server is completely known: reported settings, other settings that were SET
-//! outside of transactions, and named prepared statements. All other state prevents the move ([`Fixed`]) unless the server reports
-//! it ([`Examination`]), and so does every custom parameter and every function that is not known to leave no state.
-//! DISCARD ALL, which poolers send, removes most of these reasons.
+//! **Moves.** The state of an idle session is read from its server ([`Examination`]), never derived from its SQL. The tracker keeps only
+//! what the server cannot return: the Parse messages of named statements, the names of custom parameters, and whether the session has
+//! state that is not listed anywhere ([`Fixed`]). [`Login`] restores settings and statements; all other state prevents the move.
 //!
 //! **Caveats.** The client's SQL does not show code that runs unseen (triggers, rules, views, operators); what that may leave is
 //! judged for the whole database ([`Effects`]). A session that has called `currval` is not moved; one that first calls it after
 //! a move gets an error, unless it has used the sequence again. A client that compares `pg_backend_pid()` with the process id of
-//! its key sees a difference (calling the function prevents the move, knowing the key does not). Memory is bounded per session; a
+//! its key sees a difference. Memory is bounded per session; a
 //! session that exceeds the bound cannot be moved.
 
 mod answers;
 mod backend;
+mod commits;
 mod description;
 mod difference;
 mod effects;
@@ -49,18 +42,15 @@ mod examination;
 mod final_error;
 mod frame;
 mod key;
-mod keywords;
 mod lexer;
 mod login;
 mod marks;
 mod notice;
 mod parameters;
-mod pooling;
 mod proofs;
 mod queue;
 mod reader;
 mod requests;
-mod restoration;
 mod scram;
 mod state;
 mod tracker;
@@ -69,18 +59,17 @@ mod userlist;
 pub use answers::SECRET;
 pub use backend::BackendState;
 pub use effects::Effects;
-pub use examination::{Examination, Examined, Scope};
+pub use examination::{Examination, Examined};
 pub use final_error::{fatal_error, moved_away, unanswered, unknown_commit};
 pub use frame::{ProtocolViolation, encode, first_message};
 pub use key::BackendKey;
 pub use login::{At, Login, LoginError, Step};
 pub use marks::Fixed;
-pub use pooling::{Cancellation, canceled_while_waiting, required_scope};
 pub use proofs::{Answer, Batch, Proofs, Ticket};
 pub use scram::{
-    ClientKey, PLAIN as PLAIN_SCRAM, PLUS as PLUS_SCRAM, ScramClient, ScramError, ScramServer, Verifier,
-    nonce,
+    Challenge, ClientKey, PLAIN as PLAIN_SCRAM, PLUS as PLUS_SCRAM, ScramClient, ScramError, ScramServer,
+    Verifier, nonce,
 };
-pub use state::{SessionState, option as startup_option, shared_options};
+pub use state::{SessionState, option as startup_option, options as startup_options};
 pub use tracker::{Forward, Insertion, SessionTracker, with_insertions};
 pub use userlist::{Credentials, Stored, Userlist, UserlistError};

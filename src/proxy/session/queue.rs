@@ -20,19 +20,6 @@ pub(super) enum Request {
     Parse(Option<Box<[u8]>>),
     /// Close, with the name if it closes a named statement.
     Close(Option<Box<[u8]>>),
-    /// A Parse or Close that the proxy has inserted for the statement with this name.
-    Inserted(Inserted, Box<[u8]>),
-}
-
-/// Why the proxy has inserted a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Inserted {
-    /// It prepares the statement again.
-    Restore,
-    /// It prepares an empty statement under that name.
-    Placeholder,
-    /// It removes the statement from the connection, but not from the session.
-    Close,
 }
 
 /// Unanswered requests, in order.
@@ -57,11 +44,6 @@ impl Queue {
         self.requests.is_empty() && !self.unsynced && !self.copying && !self.lost
     }
 
-    /// Whether there are requests, and all of them will be answered without another message of the client.
-    pub(super) fn is_draining(&self) -> bool {
-        !self.requests.is_empty() && !self.unsynced && !self.copying && !self.lost
-    }
-
     /// Whether requests and answers did not match.
     pub(super) fn is_lost(&self) -> bool {
         self.lost
@@ -83,7 +65,7 @@ impl Queue {
         if let Request::Parse(Some(parse)) = &mut asked {
             is_kept = self.bytes + parse.len() <= MOST_BYTES;
             if !is_kept {
-                asked = Request::Parse((parse.first() != Some(&0)).then(Box::default));
+                asked = Request::Parse(Some(Box::default()));
             } else {
                 self.bytes += parse.len();
             }
@@ -91,7 +73,7 @@ impl Queue {
         match asked {
             Request::Sync if self.copying => return false,
             Request::Sync => self.unsynced = false,
-            Request::Query | Request::Inserted(..) => {}
+            Request::Query => {}
             Request::Parse(_) | Request::Close(_) => self.unsynced = true,
         }
         if self.requests.len() >= DEEPEST {
@@ -103,34 +85,13 @@ impl Queue {
         is_kept && !self.lost
     }
 
-    /// Whether a ReadyForQuery is due.
-    pub(super) fn awaits_ready(&self) -> bool {
-        self.requests
-            .iter()
-            .any(|request| matches!(request, Request::Query | Request::Sync))
-    }
-
-    /// Whether an unanswered request prepares or closes this statement.
-    pub(super) fn mentions(&self, name: &[u8]) -> bool {
-        self.requests.iter().any(|request| match request {
-            Request::Parse(Some(parse)) => parse.split(|byte| *byte == 0).next() == Some(name),
-            Request::Close(Some(other)) | Request::Inserted(_, other) => **other == *name,
-            _ => false,
-        })
-    }
-
-    /// Whether the proxy can insert the messages for one statement.
-    pub(super) fn has_room(&self) -> bool {
-        !self.lost && self.requests.len() + 4 < DEEPEST
-    }
-
-    /// Whether the next ParseComplete or CloseComplete answers the proxy.
-    pub(super) fn is_next_inserted(&self) -> bool {
-        matches!(self.requests.front(), Some(Request::Inserted(..)))
+    /// Whether the Parse of a named statement is unanswered.
+    pub(super) fn is_parsing(&self) -> bool {
+        self.bytes > 0 || self.lost
     }
 
     /// Removes the oldest request.
-    pub(super) fn next(&mut self) -> Option<Request> {
+    fn next(&mut self) -> Option<Request> {
         let next = self.requests.pop_front();
         if let Some(Request::Parse(Some(parse))) = &next {
             self.bytes = self.bytes.saturating_sub(parse.len());
@@ -138,15 +99,10 @@ impl Queue {
         next
     }
 
-    /// Records a message without an entry of its own that needs a Sync.
-    pub(super) fn go_on(&mut self) {
-        self.unsynced = true;
-    }
-
     /// Records a Bind, Describe or Execute.
     pub(super) fn begin_step(&mut self) {
         self.steps += 1;
-        self.go_on();
+        self.unsynced = true;
     }
 
     /// Processes a message that ends the answer to one of them, unless it belongs to a Query.
@@ -184,17 +140,10 @@ impl Queue {
     }
 
     /// Processes ReadyForQuery. Requests before the one it answers have failed, or they would have been answered.
-    /// Returns whether one of them has destroyed the unnamed statement.
-    pub(super) fn ready(&mut self) -> bool {
+    pub(super) fn ready(&mut self) {
         self.copying = false;
-        let mut destroys = false;
         loop {
             let next = self.next();
-            destroys |= match &next {
-                Some(Request::Query | Request::Parse(None)) => true,
-                Some(Request::Parse(Some(parse))) => parse.first() == Some(&0),
-                _ => false,
-            };
             self.lost |= next.is_none();
             if matches!(next, None | Some(Request::Query | Request::Sync)) {
                 break;
@@ -206,7 +155,6 @@ impl Queue {
         if self.is_empty() {
             self.steps = 0;
         }
-        destroys
     }
 
     /// Processes CopyInResponse. The server treats a Sync that was sent early as part of the COPY and ignores it.

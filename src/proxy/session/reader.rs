@@ -1,116 +1,71 @@
-//! Reads the client's SQL for what it leaves in the session. Anything not known to leave no state counts as leaving some.
+//! Reads the client's SQL for what a server cannot be asked: state that it does not list, the names of custom parameters, and
+//! whether a text can commit.
 //!
-//! It looks at words, not at a grammar, and errs only on the safe side. Code that runs unseen is not evaluated: a trigger, a rule
-//! or a view that calls a function, the check of a domain, the operator of a type.
+//! It looks at words, not at a grammar, and errs only on the safe side. Code that runs unseen, such as a trigger, is judged by
+//! [`super::Effects`].
 
-use super::keywords::{Keyword, StatementKind, hides_state, is_harmless};
+use super::commits::Control;
 use super::lexer::{Lexer, Token};
 use super::marks::{Fixed, Marks};
 
-/// The maximum length of a SET that is kept, in bytes.
-const LONGEST: usize = 1024;
-
-/// The name of a setting, and the SQL that sets it.
-pub(super) type Setting = (Box<[u8]>, Box<[u8]>);
-
-/// A statement whose effect is tracked once it has succeeded.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Change {
-    /// SET: the name of the setting, and the complete statement.
-    Set(Box<[u8]>, Box<[u8]>),
-    /// SET SESSION CHARACTERISTICS: the equivalent settings.
-    Characteristics(Vec<Setting>),
-    /// RESET of one setting.
-    Reset(Box<[u8]>),
-    /// RESET ALL.
-    ResetAll,
-    /// DISCARD ALL.
-    Discard,
-    /// DEALLOCATE of one statement.
-    Deallocate(Box<[u8]>),
-    /// DEALLOCATE ALL.
-    DeallocateAll,
-}
+/// The maximum length of a parameter's name, in bytes.
+const LONGEST: usize = 256;
+/// The maximum number of names of each kind in one text.
+const MAX_NAMES: usize = 256;
 
 /// The result of reading a text.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Reading {
-    /// What it may leave in the session.
+    /// What it may leave in the session that the server does not list.
     pub(super) marks: Marks,
-    /// The number of statements.
-    pub(super) statements: usize,
-    /// The statements whose effect is tracked.
-    pub(super) changes: Vec<Change>,
-    /// Custom settings that are set for one transaction only. PostgreSQL knows their names from then on.
-    pub(super) touched: Vec<Box<[u8]>>,
-    /// Settings that set_config() sets beyond the transaction, to any value.
-    pub(super) configured: Vec<Box<[u8]>>,
-    /// Whether a statement ends the transaction. What precedes it then persists even if a later statement fails.
-    pub(super) commits: bool,
+    /// The custom parameters that it may define, in lower case.
+    pub(super) custom: Vec<Box<[u8]>>,
+    /// The prepared statements that it may remove.
+    pub(super) deallocated: Vec<Box<[u8]>>,
+    /// Its effect on the transaction; `None` if it has no statement.
+    pub(super) control: Option<Control>,
+}
+
+/// The kind of a statement, by its first word.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Set,
+    Reset,
+    Deallocate,
+    Other,
 }
 
 /// The kind of the previous token.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Before {
     #[default]
-    Nothing,
+    Other,
     Name,
     Dot,
 }
 
-/// Whether a name is followed by a column list or the like, so that a parenthesis after it is not a call.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Naming {
-    #[default]
-    No,
-    Next,
-    This,
-}
-
-/// The object of a SET, RESET, DISCARD or DEALLOCATE.
-#[derive(Debug, Default)]
-struct Subject {
-    words: u16,
-    name: Vec<u8>,
-    /// The name is complete.
-    whole: bool,
-    /// The statement has no effect that is tracked.
-    idle: bool,
-    /// The effect ends with the transaction.
-    local: bool,
-    all: bool,
-    /// The last word if it stands where the name begins, and `local` before it. A dot after it shows that it is no keyword.
-    prefix: Option<(Vec<u8>, bool)>,
-}
-
 /// The arguments of a set_config() call.
-#[derive(Debug)]
-struct Config {
+#[derive(Debug, Default)]
+struct SetConfig {
     depth: u16,
     argument: u16,
-    name: Option<Box<[u8]>>,
+    name: Option<Vec<u8>>,
     tokens: u16,
-    local: bool,
+    is_local: bool,
 }
 
 /// The state of the current statement.
 #[derive(Debug, Default)]
 struct Statement {
-    kind: Option<StatementKind>,
-    words: u16,
+    kind: Option<Kind>,
     depth: u16,
-    calls: bool,
-    /// Whether the word UPDATE has occurred.
-    updates: bool,
     before: Before,
-    naming: Naming,
-    word: Option<Keyword>,
-    /// Whether the last name is `pg_catalog`, which may qualify the next.
-    catalog: bool,
-    /// Whether the last name is qualified with another schema.
-    foreign: bool,
-    subject: Subject,
-    config: Option<Config>,
+    /// What a SET, RESET or DEALLOCATE applies to.
+    subject: Vec<u8>,
+    is_subject_complete: bool,
+    /// Whether the last token of a SET is a spelling of `on`.
+    ends_with_on: bool,
+    set_config: Option<SetConfig>,
 }
 
 /// Reads a text that may arrive in pieces.
@@ -119,31 +74,15 @@ pub(super) struct Reader {
     lexer: Lexer,
     statement: Statement,
     reading: Reading,
-    /// The text of the current SET.
-    text: Vec<u8>,
-    copying: bool,
 }
 
 impl Reader {
     /// Reads the next part of the text.
     pub(super) fn read(&mut self, bytes: &[u8]) {
-        let (mut at, mut from) = (0, 0);
+        let mut at = 0;
         while let Some(token) = self.lexer.next(bytes, &mut at) {
-            let begun = self.statement.kind.is_some();
-            if token == Token::Sign(b';') && self.statement.depth == 0 {
-                self.copy(bytes.get(from..at.saturating_sub(1)));
-                self.end();
-                continue;
-            }
             self.token(token);
-            if !begun && self.statement.kind == Some(StatementKind::Set) {
-                self.copying = true;
-                self.text.clear();
-                self.text.extend_from_slice(b"SET");
-                from = at;
-            }
         }
-        self.copy(bytes.get(from..));
     }
 
     /// Ends the text and returns the result.
@@ -151,436 +90,176 @@ impl Reader {
         if let Some(token) = self.lexer.finish() {
             self.token(token);
         }
-        self.end();
-        if self.lexer.is_unreadable() {
+        self.end_statement();
+        if std::mem::take(&mut self.lexer).is_unreadable() {
             self.reading.marks.add(Fixed::Unreadable);
+            self.reading.control = Some(Control::Commit);
         }
-        self.lexer = Lexer::default();
         std::mem::take(&mut self.reading)
     }
 
-    fn copy(&mut self, bytes: Option<&[u8]>) {
-        if let Some(bytes) = bytes.filter(|_| self.copying) {
-            let room = (LONGEST + 1).saturating_sub(self.text.len());
-            self.text.extend_from_slice(bytes.get(..room).unwrap_or(bytes));
-        }
-    }
-
-    fn end(&mut self) {
-        let statement = std::mem::take(&mut self.statement);
-        self.copying = false;
-        if let Some(kind) = statement.kind {
-            self.reading.statements += 1;
-            self.conclude(kind, statement.subject);
-        }
-    }
-
-    fn conclude(&mut self, kind: StatementKind, subject: Subject) {
-        let name = || match (kind, &*subject.name) {
-            // Obsolete names that PostgreSQL still accepts.
-            (StatementKind::Set | StatementKind::Reset, b"sort_mem") => Box::from(&b"work_mem"[..]),
-            (StatementKind::Set | StatementKind::Reset, b"vacuum_mem") => {
-                Box::from(&b"maintenance_work_mem"[..])
-            }
-            (_, name) => Box::from(name),
-        };
-        let change = match kind {
-            _ if subject.idle => return,
-            // The seed of random() outlasts the transaction. As a key word it leaves the name empty.
-            StatementKind::Set if matches!(&*subject.name, b"" | b"seed") => {
-                return self.reading.marks.add(Fixed::Hidden);
-            }
-            StatementKind::Set if subject.local => {
-                if subject.name.contains(&b'.') {
-                    self.reading.touched.push(name());
-                }
-                return;
-            }
-            StatementKind::Set if self.text.len() > LONGEST => {
-                return self.reading.marks.add(Fixed::Hidden);
-            }
-            StatementKind::Set if subject.name == b"session characteristics" => {
-                let Some(settings) = characteristics(&self.text) else {
-                    return self.reading.marks.add(Fixed::Hidden);
-                };
-                Change::Characteristics(settings)
-            }
-            StatementKind::Set => {
-                if subject.name == b"standard_conforming_strings" && !switches_on(&self.text) {
-                    self.reading.marks.add(Fixed::Unreadable);
-                }
-                Change::Set(name(), std::mem::take(&mut self.text).into())
-            }
-            StatementKind::Reset if subject.all => Change::ResetAll,
-            StatementKind::Reset => Change::Reset(name()),
-            StatementKind::Discard if subject.all => Change::Discard,
-            StatementKind::Deallocate if subject.all => Change::DeallocateAll,
-            StatementKind::Deallocate => Change::Deallocate(name()),
-            _ => return,
-        };
-        self.reading.changes.push(change);
-    }
-
     fn token(&mut self, token: Token) {
-        if self.statement.kind.is_none() {
-            return self.open(token);
+        if token == Token::Sign(b';') && self.statement.depth == 0 {
+            return self.end_statement();
         }
-        self.configure(token);
+        match self.statement.kind {
+            None => self.begin_statement(token),
+            Some(Kind::Other) => self.set_config_argument(token),
+            Some(_) => self.subject(token),
+        }
+        let before = std::mem::take(&mut self.statement.before);
         match token {
-            Token::Word | Token::Quoted => self.name(token == Token::Quoted),
-            Token::Sign(b'(') => self.parenthesis(),
-            Token::Sign(b'.') => {
-                let (subject, before) = (&mut self.statement.subject, self.statement.before);
-                if let Some((name, local)) = subject.prefix.take().filter(|_| before == Before::Name) {
-                    *subject = Subject {
-                        words: 1,
-                        name,
-                        local,
-                        ..Subject::default()
-                    };
+            Token::Word | Token::Quoted => {
+                // A function of one argument can be called without parentheses after its name: `(0.5).setseed`.
+                if before == Before::Dot && hides_state(self.lexer.content()) {
+                    self.reading.marks.add(Fixed::Hidden);
                 }
-                self.statement.before = Before::Dot;
-                self.part(b".", true);
+                self.statement.before = Before::Name;
             }
-            Token::Sign(_) | Token::Literal | Token::Number => {
-                // Unicode escapes can spell any name.
-                if token == Token::Sign(b'&') && self.lexer.content() == b"u" {
-                    self.reading.marks.add(Fixed::Unreadable);
-                }
-                if token == Token::Sign(b')') {
-                    self.statement.depth = self.statement.depth.saturating_sub(1);
-                }
-                self.statement.subject.whole = !self.statement.subject.name.is_empty();
-                self.between();
-            }
-        }
-    }
-
-    /// Resets what is known about the previous name.
-    fn between(&mut self) {
-        self.statement.before = Before::Nothing;
-        self.statement.naming = Naming::No;
-        self.statement.word = None;
-    }
-
-    fn open(&mut self, token: Token) {
-        let kind = match token {
-            Token::Word => StatementKind::of(self.lexer.content()),
+            Token::Sign(b'.') => self.statement.before = Before::Dot,
             Token::Sign(b'(') => {
-                self.statement.depth += 1;
-                return;
+                self.statement.depth = self.statement.depth.saturating_add(1);
+                if before == Before::Name {
+                    self.call();
+                }
             }
-            _ => StatementKind::Unknown,
-        };
-        let word = Keyword::of(self.lexer.content());
-        self.statement.kind = Some(kind);
-        self.statement.calls = kind == StatementKind::Rows;
-        self.statement.updates = self.lexer.content() == b"update";
-        self.statement.word = Some(word);
-        self.statement.before = Before::Name;
-        if word.precedes_name() {
-            self.statement.naming = Naming::Next;
-        }
-        match kind {
-            // The code in the literal after DO is not read.
-            StatementKind::Unknown if self.lexer.content() == b"do" => self.reading.marks.add(Fixed::Hidden),
-            StatementKind::Unknown => self.reading.marks.add(Fixed::Calls),
-            StatementKind::Listen => self.reading.marks.add(Fixed::Listens),
-            StatementKind::Load => self.reading.marks.add(Fixed::Loaded),
+            Token::Sign(b')') => self.statement.depth = self.statement.depth.saturating_sub(1),
+            // Unicode escapes can spell any name.
+            Token::Sign(b'&') if self.lexer.content() == b"u" => self.reading.marks.add(Fixed::Unreadable),
             _ => {}
         }
-        self.reading.commits |= kind == StatementKind::Unknown
-            || matches!(word, Keyword::Commit | Keyword::Rollback | Keyword::Prepare);
     }
 
-    /// Processes a quoted name, or any word but the first.
-    fn name(&mut self, quoted: bool) {
-        let content = self.lexer.content();
-        let word = if quoted {
-            Keyword::Other
+    fn begin_statement(&mut self, token: Token) {
+        let word = if token == Token::Word {
+            self.lexer.content()
         } else {
-            Keyword::of(content)
+            b""
         };
-        let statement = &mut self.statement;
-        let dotted = statement.before == Before::Dot;
-        statement.foreign = dotted && !statement.catalog;
-        statement.catalog = content == b"pg_catalog";
-        if content.starts_with(b"pg_temp") {
-            self.reading.marks.add(Fixed::Temporary);
-        }
-        // An UPDATE of this view calls set_config().
-        statement.updates |= word == Keyword::Query && content == b"update";
-        if statement.updates && content == b"pg_settings" {
-            self.reading.marks.add(Fixed::Settings);
-            self.reading.marks.add(Fixed::Calls);
-        }
-        // A function of one argument can be called without parentheses after its name: `(0.5).setseed`.
-        if dotted && hides_state(content) {
-            self.reading.marks.add(Fixed::Hidden);
-        }
-        statement.naming = match statement.naming {
-            Naming::Next => Naming::This,
-            Naming::This if dotted => Naming::This,
-            _ => Naming::No,
-        };
-        if word.precedes_name() {
-            statement.naming = Naming::Next;
-        }
-        statement.calls |= matches!(word, Keyword::Query | Keyword::Insert | Keyword::Merge);
-        let before = statement.word;
-        match (statement.kind, word) {
-            (_, Keyword::Temp)
-                if matches!(
-                    before,
-                    Some(
-                        Keyword::Create | Keyword::Into | Keyword::Local | Keyword::Global | Keyword::Replace
-                    )
-                ) =>
-            {
-                self.reading.marks.add(Fixed::Temporary);
-            }
-            (Some(StatementKind::Declare), Keyword::Hold) if before == Some(Keyword::With) => {
-                self.reading.marks.add(Fixed::Cursor);
-            }
-            (Some(StatementKind::Prepare), _) if statement.words == 0 && word != Keyword::Transaction => {
-                self.reading.marks.add(Fixed::Statements);
-            }
+        match word {
+            // The code in the literal after DO is not read.
+            b"do" => self.reading.marks.add(Fixed::Hidden),
+            b"load" => self.reading.marks.add(Fixed::Loaded),
             _ => {}
         }
-        // INSERT INTO and MERGE INTO name an existing table; any other INTO creates one.
-        let inserts = word == Keyword::Into && matches!(before, Some(Keyword::Insert | Keyword::Merge));
-        statement.word = Some(if inserts { Keyword::Other } else { word });
-        statement.before = Before::Name;
-        statement.words = statement.words.saturating_add(1);
+        self.statement.kind = Some(match word {
+            b"set" => Kind::Set,
+            b"reset" => Kind::Reset,
+            b"deallocate" => Kind::Deallocate,
+            _ => Kind::Other,
+        });
+        let control = Control::of(word);
+        self.reading.control = Some(self.reading.control.map_or(control, |first| first.then(control)));
+    }
+
+    /// Processes a token of a SET, RESET or DEALLOCATE after the first.
+    fn subject(&mut self, token: Token) {
+        let (statement, content) = (&mut self.statement, self.lexer.content());
+        statement.ends_with_on = !matches!(token, Token::Sign(_))
+            && [&b"on"[..], b"true", b"yes", b"1"]
+                .iter()
+                .any(|on| on.eq_ignore_ascii_case(content));
         let subject = &mut statement.subject;
-        let is_setting = matches!(statement.kind, Some(StatementKind::Set | StatementKind::Reset));
-        let begins_name = is_setting && subject.name.is_empty() && !subject.whole && !subject.idle;
-        subject.prefix = begins_name.then(|| (content.to_ascii_lowercase(), subject.local));
-        match statement.kind {
-            Some(StatementKind::Set) => self.set(word),
-            Some(StatementKind::Reset | StatementKind::Discard | StatementKind::Deallocate) => {
-                self.clear(word);
+        match token {
+            _ if statement.is_subject_complete || subject.len() > LONGEST => {}
+            Token::Sign(b'.') => subject.push(b'.'),
+            Token::Word | Token::Quoted if statement.before == Before::Dot => {
+                subject.extend_from_slice(content)
+            }
+            // Without a dot after it, such a word was a key word.
+            Token::Word | Token::Quoted if matches!(&**subject, b"" | b"local" | b"session" | b"prepare") => {
+                *subject = content.to_vec();
+            }
+            _ => statement.is_subject_complete = true,
+        }
+    }
+
+    fn end_statement(&mut self) {
+        let Statement {
+            kind,
+            subject,
+            ends_with_on,
+            ..
+        } = std::mem::take(&mut self.statement);
+        match kind {
+            Some(Kind::Set)
+                if subject.eq_ignore_ascii_case(b"standard_conforming_strings") && !ends_with_on =>
+            {
+                self.reading.marks.add(Fixed::Unreadable);
+            }
+            Some(Kind::Set | Kind::Reset) => self.parameter(&subject),
+            Some(Kind::Deallocate) if self.reading.deallocated.len() < MAX_NAMES => {
+                self.reading.deallocated.push(subject.into());
             }
             _ => {}
         }
     }
 
-    fn parenthesis(&mut self) {
-        let statement = &mut self.statement;
-        statement.depth = statement.depth.saturating_add(1);
-        let name = self.lexer.content();
-        // Utility statements evaluate expressions too: CALL, COPY ... WHERE, ALTER TABLE ... USING.
-        let is_stateful = name == b"set_config" || hides_state(name) || is_advisory_lock(name);
-        let called = statement.before == Before::Name
-            && (is_stateful || statement.naming != Naming::This && statement.calls);
-        let (foreign, depth) = (statement.foreign, statement.depth);
-        self.between();
-        if !called {
+    /// Records a parameter that is changed. Even a change for one transaction defines a custom one, or seeds `random()`.
+    fn parameter(&mut self, name: &[u8]) {
+        let (name, reading) = (Box::from(name.to_ascii_lowercase()), &mut self.reading);
+        if reading.custom.contains(&name) {
             return;
         }
-        let name = self.lexer.content();
-        let why = match name {
-            _ if foreign => Fixed::Calls,
-            b"set_config" if self.statement.config.is_some() => Fixed::Hidden,
-            b"set_config" => {
-                self.statement.config = Some(Config {
-                    depth,
-                    argument: 0,
-                    name: None,
-                    tokens: 0,
-                    local: false,
-                });
-                return;
-            }
-            b"currval" | b"lastval" => Fixed::Sequence,
-            _ if hides_state(name) => Fixed::Hidden,
-            _ if is_harmless(name) => return,
-            _ if is_advisory_lock(name) => Fixed::Locks,
-            _ => Fixed::Calls,
-        };
-        self.reading.marks.add(why);
+        if *name == *b"seed" || name.len() > LONGEST || reading.custom.len() >= MAX_NAMES {
+            reading.marks.add(Fixed::Hidden);
+        } else if name.contains(&b'.') {
+            reading.custom.push(name);
+        }
     }
 
-    /// Tracks the arguments of a set_config() call.
-    fn configure(&mut self, token: Token) {
+    /// Processes a name that is followed by a parenthesis.
+    fn call(&mut self) {
+        match self.lexer.content() {
+            b"set_config" if self.statement.set_config.is_none() => {
+                self.statement.set_config = Some(SetConfig {
+                    depth: self.statement.depth,
+                    ..SetConfig::default()
+                });
+            }
+            b"currval" | b"lastval" => self.reading.marks.add(Fixed::Sequence),
+            name if name == b"set_config" || hides_state(name) => self.reading.marks.add(Fixed::Hidden),
+            _ => {}
+        }
+    }
+
+    fn set_config_argument(&mut self, token: Token) {
         let depth = self.statement.depth;
-        let Some(config) = &mut self.statement.config else {
+        let Some(call) = &mut self.statement.set_config else {
             return;
         };
         match token {
-            Token::Sign(b')') if depth == config.depth => {
-                let config = self.statement.config.take();
-                match config.map(|config| (config.local, config.name)) {
-                    Some((_, Some(name))) if *name == *b"seed" => self.reading.marks.add(Fixed::Hidden),
-                    Some((true, Some(name))) if name.contains(&b'.') => self.reading.touched.push(name),
-                    Some((true, _)) | None => {}
-                    Some((false, Some(name))) => self.reading.configured.push(name),
-                    Some((false, None)) => self.reading.marks.add(Fixed::Hidden),
+            Token::Sign(b')') if depth == call.depth => {
+                match call.name.take() {
+                    Some(name) => self.parameter(&name),
+                    None if call.is_local => {}
+                    None => self.reading.marks.add(Fixed::Hidden),
                 }
+                self.statement.set_config = None;
             }
-            Token::Sign(b',') if depth == config.depth => {
-                config.argument += 1;
-                config.tokens = 0;
+            Token::Sign(b',') if depth == call.depth => {
+                (call.argument, call.tokens) = (call.argument.saturating_add(1), 0)
             }
             _ => {
-                config.tokens = config.tokens.saturating_add(1);
-                let alone = config.tokens == 1;
-                match (config.argument, token) {
-                    (0, Token::Literal) if alone && !self.lexer.is_cut() => {
-                        config.name = Some(self.lexer.content().to_ascii_lowercase().into());
-                    }
-                    (0, _) => config.name = None,
-                    (2, Token::Word) if alone => config.local = self.lexer.content() == b"true",
-                    (2, _) => config.local = false,
+                call.tokens = call.tokens.saturating_add(1);
+                let (is_alone, content) = (call.tokens == 1 && !self.lexer.is_cut(), self.lexer.content());
+                match call.argument {
+                    0 => call.name = (is_alone && token == Token::Literal).then(|| content.to_vec()),
+                    2 => call.is_local = is_alone && token == Token::Word && content == b"true",
                     _ => {}
                 }
             }
         }
     }
-
-    /// Appends to the name of the statement's object.
-    fn part(&mut self, part: &[u8], dot: bool) {
-        let subject = &mut self.statement.subject;
-        if subject.whole || (dot && subject.name.is_empty()) {
-            return;
-        }
-        let joined = dot || subject.name.is_empty() || subject.name.ends_with(b".");
-        if joined {
-            subject.name.extend_from_slice(part);
-        } else {
-            subject.whole = true;
-        }
-    }
-
-    /// Processes a word of a SET after the first.
-    fn set(&mut self, word: Keyword) {
-        let subject = &mut self.statement.subject;
-        // SET ... FROM CURRENT keeps a value that its text does not show.
-        if self.lexer.content() == b"from" && !subject.local && !subject.idle {
-            self.reading.marks.add(Fixed::Hidden);
-        }
-        if subject.whole || subject.idle {
-            return;
-        }
-        subject.words += 1;
-        let first = subject.words == 1;
-        let name: &[u8] = match word {
-            Keyword::Local if first => return subject.local = true,
-            Keyword::Transaction | Keyword::Constraints if first => return subject.idle = true,
-            Keyword::Session if first => {
-                // SESSION may precede any name.
-                return subject.words = 1;
-            }
-            Keyword::Authorization | Keyword::Role if subject.name.is_empty() => {
-                if !subject.local {
-                    self.reading.marks.add(Fixed::Role);
-                }
-                return subject.idle = true;
-            }
-            Keyword::Characteristics if subject.name.is_empty() => b"session characteristics",
-            Keyword::Time if subject.name.is_empty() => b"timezone",
-            Keyword::Names if subject.name.is_empty() => b"client_encoding",
-            Keyword::Schema if subject.name.is_empty() => b"search_path",
-            Keyword::Xml if subject.name.is_empty() => b"xmloption",
-            Keyword::Seed if subject.name.is_empty() => b"",
-            Keyword::To => {
-                subject.whole = true;
-                return;
-            }
-            _ => {
-                let part = self.lexer.content().to_ascii_lowercase();
-                self.part(&part, false);
-                let subject = &self.statement.subject;
-                if matches!(&*subject.name, b"session_authorization" | b"role") && !subject.local {
-                    self.reading.marks.add(Fixed::Role);
-                }
-                return;
-            }
-        };
-        subject.name = name.to_vec();
-        subject.whole = true;
-    }
-
-    /// Processes a word of a RESET, DISCARD or DEALLOCATE after the first.
-    fn clear(&mut self, word: Keyword) {
-        let subject = &mut self.statement.subject;
-        if subject.whole {
-            return;
-        }
-        subject.words += 1;
-        let first = subject.words == 1;
-        let kind = self.statement.kind;
-        match word {
-            Keyword::All if subject.name.is_empty() => (subject.all, subject.whole) = (true, true),
-            _ if kind == Some(StatementKind::Discard) => subject.idle = true,
-            Keyword::Prepare if first && kind == Some(StatementKind::Deallocate) => {}
-            Keyword::Role | Keyword::Session if first && kind == Some(StatementKind::Reset) => {
-                (subject.idle, subject.whole) = (true, true);
-            }
-            Keyword::Time if first && kind == Some(StatementKind::Reset) => {
-                (subject.name, subject.whole) = (b"timezone".to_vec(), true);
-            }
-            _ => {
-                let mut part = self.lexer.content().to_vec();
-                if kind == Some(StatementKind::Reset) {
-                    part.make_ascii_lowercase();
-                }
-                self.part(&part, false);
-            }
-        }
-    }
 }
 
-/// Whether this function takes an advisory lock that outlasts the transaction.
-fn is_advisory_lock(name: &[u8]) -> bool {
-    name.starts_with(b"pg_advisory_lock") || name.starts_with(b"pg_try_advisory_lock")
-}
-
-/// Whether a SET gives a boolean setting the value `on`.
-fn switches_on(text: &[u8]) -> bool {
-    let text = text.to_ascii_lowercase();
-    if text.windows(2).any(|two| matches!(two, b"--" | b"/*")) {
-        return false;
-    }
-    let mut words = text.split(|byte| b" \t\r\n='\"".contains(byte));
-    let value = words.rfind(|word| !word.is_empty());
-    matches!(value, Some(b"on" | b"true" | b"yes" | b"1"))
-}
-
-/// The settings that are equivalent to a SET SESSION CHARACTERISTICS AS TRANSACTION.
-fn characteristics(text: &[u8]) -> Option<Vec<Setting>> {
-    let text = std::str::from_utf8(text).ok()?.to_ascii_lowercase();
-    let (_, modes) = text.split_once(" transaction")?;
-    let words: Vec<&str> = modes
-        .split(|sign: char| sign == ',' || sign.is_ascii_whitespace())
-        .filter(|word| !word.is_empty())
-        .collect();
-    let mut rest = words.as_slice();
-    let mut settings = Vec::new();
-    while !rest.is_empty() {
-        let (name, value, behind) = match rest {
-            ["isolation", "level", "serializable", behind @ ..] => ("isolation", "serializable", behind),
-            ["isolation", "level", "repeatable", "read", behind @ ..] => {
-                ("isolation", "repeatable read", behind)
-            }
-            ["isolation", "level", "read", "committed", behind @ ..] => {
-                ("isolation", "read committed", behind)
-            }
-            ["isolation", "level", "read", "uncommitted", behind @ ..] => {
-                ("isolation", "read uncommitted", behind)
-            }
-            ["read", "only", behind @ ..] => ("read_only", "on", behind),
-            ["read", "write", behind @ ..] => ("read_only", "off", behind),
-            ["deferrable", behind @ ..] => ("deferrable", "on", behind),
-            ["not", "deferrable", behind @ ..] => ("deferrable", "off", behind),
-            _ => return None,
-        };
-        let name = format!("default_transaction_{name}");
-        let set = format!("SET {name} = '{value}'");
-        settings.push((name.into_bytes().into(), set.into_bytes().into()));
-        rest = behind;
-    }
-    Some(settings)
+/// Whether this function leaves state that cannot be read back, or runs SQL that it is given as text.
+pub(super) fn hides_state(name: &[u8]) -> bool {
+    matches!(name, b"setseed" | b"isn_weak" | b"ts_stat" | b"ts_rewrite" | b"pg_backup_start" | b"pg_start_backup" | b"pg_replication_origin_session_setup")
+        // The slot may be temporary.
+        || name.starts_with(b"pg_") && name.ends_with(b"ical_replication_slot")
+        || name.starts_with(b"dblink")
+        || name.starts_with(b"query_to_xml")
 }
 
 #[cfg(test)]

@@ -15,35 +15,17 @@ fn read(text: &[u8], size: usize) -> Reading {
 fn told(reading: &Reading) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut told = String::new();
-    let mut marks = reading.marks;
-    while let Some(why) = marks.first() {
+    if let Some(why) = reading.marks.first() {
         writeln!(told, "| {why}").unwrap();
-        marks.remove(why);
     }
-    for name in &reading.touched {
-        writeln!(told, "| touches {}", text(name)).unwrap();
+    for name in &reading.custom {
+        writeln!(told, "| defines {}", text(name)).unwrap();
     }
-    for name in &reading.configured {
-        writeln!(told, "| set_config of {}", text(name)).unwrap();
+    for name in &reading.deallocated {
+        writeln!(told, "| deallocate {}", text(name)).unwrap();
     }
-    for change in &reading.changes {
-        let change = match change {
-            Change::Set(name, whole) => format!("set {}: {}", text(name), text(whole)),
-            Change::Characteristics(all) => {
-                let all: Vec<_> = all.iter().map(|(_, set)| text(set)).collect();
-                format!("characteristics: {}", all.join("; "))
-            }
-            Change::Reset(name) => format!("reset {}", text(name)),
-            Change::Deallocate(name) => format!("deallocate {}", text(name)),
-            other => format!("{other:?}"),
-        };
-        writeln!(told, "| {change}").unwrap();
-    }
-    if reading.commits {
-        told.push_str("| ends a transaction\n");
-    }
-    if reading.statements != 1 {
-        writeln!(told, "| {} statements", reading.statements).unwrap();
+    if let Some(control) = reading.control.filter(|control| *control != Control::Neutral) {
+        writeln!(told, "| {control:?}").unwrap();
     }
     told
 }
@@ -84,7 +66,7 @@ proptest! {
         };
         // A `$q$` in the text would end the literal, and the one after the text would begin another.
         prop_assume!(way != 3 || !text.contains("$q$"));
-        let reading = read(format!("select {literal} ; listen x").as_bytes(), 7);
-        prop_assert_eq!(reading.marks.first(), Some(Fixed::Listens), "{}", literal);
+        let reading = read(format!("select {literal} ; load x").as_bytes(), 7);
+        prop_assert_eq!(reading.marks.first(), Some(Fixed::Loaded), "{}", literal);
     }
 }

@@ -1,39 +1,16 @@
-//! Reads the client's requests, and judges what they have changed once everything is answered.
+//! Reads the client's requests: the statements that they name, what they can leave in the session, and whether they can commit.
 
-use super::backend::{BackendState, MOST_UNKNOWN, STATEMENT_BYTES};
-use super::marks::Fixed;
+use super::backend::{BackendState, STATEMENT_BYTES};
+use super::commits::{Commits, Control};
+use super::frame::split_string;
+use super::marks::{Fixed, Marks};
 use super::queue::Request;
-use super::reader::{Change, Reader, Reading};
-use std::collections::BTreeSet;
+use super::reader::Reader;
 
-/// The length of a function's OID, in bytes.
-const OID: usize = 4;
+/// How much of a message other than Parse is read for the names at its beginning, in bytes.
+const PREFIX: usize = 256;
 /// PostgreSQL's `FirstNormalObjectId`.
 const FIRST_USER_OID: u32 = 16_384;
-
-/// The requests between two moments at which the session is idle.
-#[derive(Debug, Default)]
-struct Exchange {
-    /// The number of Query messages and unnamed Parse messages.
-    texts: u32,
-    /// The number of Execute messages.
-    executions: u32,
-    /// Whether a Bind or Execute may refer to something other than the unnamed statement that this exchange has parsed.
-    runs_other: bool,
-    /// Whether the last text was sent with Query.
-    simple: bool,
-    /// The number of statements in the last text.
-    statements: usize,
-    /// The statements among them whose effect is tracked.
-    changes: Vec<Change>,
-    /// The number of CommandComplete messages.
-    done: usize,
-    failed: bool,
-    /// Whether a text ended a transaction itself.
-    commits: bool,
-    /// See [`Reading::touched`].
-    touched: BTreeSet<Box<[u8]>>,
-}
 
 /// The current field in the body of a Parse message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,27 +29,26 @@ pub(super) struct Requests {
     /// The body of a message that names a statement.
     body: Vec<u8>,
     named: bool,
-    /// Whether the unnamed statement is kept like a named one.
-    pub(super) keeps_unnamed: bool,
     begun: bool,
-    /// How many names at the beginning of a Bind or Execute have been found empty.
-    empty_names: usize,
     /// The body exceeds the maximum size, and none of it is kept.
     cut: bool,
-    exchange: Exchange,
+    /// What the requests since the session was last idle may leave. A DISCARD ALL among them may precede it.
+    marks: Marks,
+    /// The name and the effect of the statement that was parsed last, until the next Sync.
+    last_named: Option<(Box<[u8]>, Control)>,
+    unnamed_statement: Control,
+    unnamed_portal: Control,
+    /// A named portal of this transaction may end it.
+    has_ending_portal: bool,
+    pub(super) commits: Commits,
 }
 
 impl Requests {
     /// Begins a message of the client.
     pub(super) fn begin(&mut self, kind: u8) {
-        self.part = Part::Name;
-        self.begun = false;
-        self.named = false;
-        self.cut = false;
-        self.empty_names = 0;
-        if kind == b'Q' {
-            self.part = Part::Text;
-        }
+        self.part = if kind == b'Q' { Part::Text } else { Part::Name };
+        (self.begun, self.named, self.cut) = (false, false, false);
+        self.body.clear();
     }
 
     /// Processes part of its body.
@@ -80,61 +56,71 @@ impl Requests {
         match kind {
             b'Q' => self.text(bytes),
             b'P' => self.parse(bytes),
-            b'B' | b'E' => {
-                // Bind begins with the names of a portal and a statement, and Execute with that of a portal.
-                let unread = (1 + usize::from(kind == b'B')).saturating_sub(self.empty_names);
-                let is_named = bytes.iter().take(unread).any(|byte| *byte != 0);
-                self.exchange.runs_other |= is_named || self.exchange.texts == 0;
-                self.empty_names += unread.min(bytes.len());
-            }
-            b'C' | b'F' => {
-                let most = if kind == b'F' { OID } else { STATEMENT_BYTES };
-                let room = most.saturating_sub(self.body.len());
+            b'B' | b'C' | b'E' | b'F' => {
+                let room = PREFIX.saturating_sub(self.body.len());
                 self.body.extend_from_slice(bytes.get(..room).unwrap_or(bytes));
             }
             _ => {}
         }
     }
 
-    /// Ends the message. Returns the request, if it has an answer of its own.
-    pub(super) fn end(&mut self, kind: u8, server: &mut BackendState) -> Option<Request> {
+    /// Ends the message. Returns the request if it is a Parse or Close. `is_parsing`: a named statement is about to be replaced.
+    pub(super) fn end(&mut self, kind: u8, server: &mut BackendState, is_parsing: bool) -> Option<Request> {
         match kind {
             b'Q' => {
-                let reading = self.reader.finish();
-                self.add(reading, true, server);
-                Some(Request::Query)
+                let control = self.finish_text(server);
+                self.commits.execute(control);
             }
-            b'P' => {
-                let reading = self.reader.finish();
-                let body = (self.named || self.keeps_unnamed && !self.cut)
-                    .then(|| std::mem::take(&mut self.body).into_boxed_slice());
-                self.add(reading, false, server);
-                Some(Request::Parse(body))
+            b'P' if self.named => {
+                let (control, body) = (self.finish_text(server), std::mem::take(&mut self.body));
+                self.last_named = split_string(&body).map(|(name, _)| (name.into(), control));
+                return Some(Request::Parse(Some(body.into())));
             }
+            b'P' => self.unnamed_statement = self.finish_text(server),
+            b'B' => self.bind(server, is_parsing),
+            b'E' if self.body.first() == Some(&0) => self.commits.execute(self.unnamed_portal),
+            b'E' if self.has_ending_portal => self.commits.execute(Control::Commit),
+            b'E' => self.commits.execute(Control::Neutral),
             b'C' => {
-                let body = std::mem::take(&mut self.body);
-                let name = body.strip_prefix(b"S").and_then(|name| name.strip_suffix(&[0]));
-                Some(Request::Close(
-                    name.filter(|name| self.keeps_unnamed || !name.is_empty())
-                        .map(Box::from),
-                ))
+                let name = self
+                    .body
+                    .strip_prefix(b"S")
+                    .and_then(|name| name.strip_suffix(&[0]));
+                return Some(Request::Close(
+                    name.filter(|name| !name.is_empty()).map(Box::from),
+                ));
             }
             b'F' => {
-                let body = std::mem::take(&mut self.body);
-                let function = body.first_chunk::<OID>().map(|oid| u32::from_be_bytes(*oid));
-                match function {
-                    Some(oid) if is_of_large_objects(oid) => {}
-                    Some(FIRST_USER_OID..) => server.marks.add(Fixed::Calls),
-                    // It may be set_config(), and the arguments are not read.
-                    _ => server.marks.add(Fixed::Hidden),
+                let function = self.body.first_chunk().map(|oid| u32::from_be_bytes(*oid));
+                // A built-in one may be set_config(), and the arguments are not read.
+                if !function.is_some_and(|oid| oid >= FIRST_USER_OID || is_of_large_objects(oid)) {
+                    self.marks.add(Fixed::Hidden);
                 }
-                None
+                self.commits.execute(Control::Neutral);
             }
-            b'E' => {
-                self.exchange.executions = self.exchange.executions.saturating_add(1);
-                None
+            _ => {}
+        }
+        if matches!(kind, b'Q' | b'F' | b'S') {
+            self.last_named = None;
+            self.commits.sync();
+        }
+        None
+    }
+
+    /// Bind begins with the names of a portal and a statement.
+    fn bind(&mut self, server: &BackendState, is_parsing: bool) {
+        let name = split_string(&self.body).and_then(|(_, rest)| split_string(rest));
+        let control = match (name, &self.last_named) {
+            (Some(([], _)), _) => self.unnamed_statement,
+            (Some((name, _)), Some((last, control))) if *name == **last => *control,
+            (Some((name, _)), _) if !is_parsing => {
+                server.statement(name).map_or(Control::Commit, |one| one.control)
             }
-            _ => None,
+            _ => Control::Commit,
+        };
+        match self.body.first() {
+            Some(0) => self.unnamed_portal = control,
+            _ => self.has_ending_portal |= matches!(control, Control::Commit | Control::Rollback),
         }
     }
 
@@ -152,9 +138,8 @@ impl Requests {
         if !self.begun && !bytes.is_empty() {
             self.begun = true;
             self.named = bytes.first() != Some(&0);
-            self.body = Vec::new();
         }
-        if self.named || self.keeps_unnamed {
+        if self.named {
             if self.cut || self.body.len() + bytes.len() > STATEMENT_BYTES {
                 self.cut = true;
                 self.body = Vec::new();
@@ -174,73 +159,26 @@ impl Requests {
         }
     }
 
-    /// Adds what a text may change. Whatever cannot be judged later is recorded at once.
-    fn add(&mut self, reading: Reading, simple: bool, server: &mut BackendState) {
-        if self.named {
-            // An earlier DEALLOCATE in this exchange must not be applied to this statement.
-            server.may_change(&std::mem::take(&mut self.exchange.changes));
-            return server.may_run(reading, true);
-        }
-        server.marks.add_all(reading.marks);
-        for name in reading.configured {
-            server.may_set(&name);
-        }
-        let exchange = &mut self.exchange;
-        exchange.texts = exchange.texts.saturating_add(1);
-        exchange.simple = simple;
-        exchange.statements = reading.statements;
-        exchange.commits |= reading.commits;
-        exchange.touched.extend(reading.touched);
-        if exchange.touched.len() > MOST_UNKNOWN {
-            exchange.touched.clear();
-            server.marks.add(Fixed::TooMuch);
-        }
-        if exchange.texts > 1 {
-            server.may_change(&std::mem::take(&mut exchange.changes));
-            server.may_change(&reading.changes);
-        } else {
-            exchange.changes = reading.changes;
-        }
+    fn finish_text(&mut self, server: &mut BackendState) -> Control {
+        let reading = self.reader.finish();
+        self.marks.add_all(reading.marks);
+        reading
+            .custom
+            .into_iter()
+            .for_each(|name| server.add_custom(name));
+        reading.deallocated.iter().for_each(|name| server.closed(name));
+        reading.control.unwrap_or(Control::Neutral)
     }
 
-    /// Processes CommandComplete.
-    pub(super) fn done(&mut self) {
-        self.exchange.done += 1;
-    }
-
-    /// Processes ErrorResponse.
+    /// Processes ErrorResponse, after which the server may have skipped a Parse or Bind.
     pub(super) fn failed(&mut self) {
-        self.exchange.failed = true;
+        (self.unnamed_statement, self.unnamed_portal) = (Control::Commit, Control::Commit);
     }
 
-    /// Judges the requests once everything is answered and no transaction is open.
+    /// Records that everything is answered and no transaction is open.
     pub(super) fn settle(&mut self, server: &mut BackendState) {
-        let exchange = std::mem::take(&mut self.exchange);
-        for name in exchange.touched {
-            server.touched(name, exchange.failed);
-        }
-        if exchange.changes.is_empty() {
-            return;
-        }
-        let alone = exchange.texts == 1 && exchange.changes.len() == exchange.statements;
-        let ran = if exchange.simple {
-            exchange.executions == 0
-        } else {
-            exchange.executions == 1 && exchange.statements == 1 && !exchange.runs_other
-        };
-        if alone && ran && !exchange.failed && exchange.done == exchange.statements {
-            for change in exchange.changes {
-                server.change(change);
-            }
-        } else if !(exchange.simple
-            && exchange.texts == 1
-            && exchange.executions == 0
-            && exchange.failed
-            && !exchange.commits)
-        {
-            server.may_change(&exchange.changes);
-        }
-        // A single text that failed has changed nothing, unless it ended a transaction itself.
+        server.marks.add_all(std::mem::take(&mut self.marks));
+        self.has_ending_portal = false;
     }
 }
 

@@ -1,10 +1,10 @@
 //! What the client of a session relies on: its log-in, its settings and its prepared statements.
 
 use super::backend::BackendState;
+use super::commits::Control;
 use super::description::Description;
 use super::marks::Fixed;
 use super::parameters::Parameters;
-use super::reader::Setting;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -26,6 +26,8 @@ pub(super) struct Statement {
     pub(super) parse: Arc<[u8]>,
     /// The digest of the types that the server gave it.
     pub(super) description: Description,
+    /// Its effect on a transaction block.
+    pub(super) control: Control,
 }
 
 impl Statement {
@@ -42,16 +44,14 @@ pub struct SessionState {
     pub(super) startup: Box<[u8]>,
     /// The settings that the server has reported to the client.
     pub(super) parameters: Parameters,
-    /// The settings that are not reported.
-    pub(super) settings: Vec<Setting>,
+    /// The SQL that restores the settings of its own, once the server has listed them.
+    pub(super) settings: Vec<Vec<u8>>,
+    /// The values that RESET would restore at that server, as a JSON object.
+    pub(super) defaults: Option<Box<[u8]>>,
     /// The named prepared statements.
     pub(super) statements: Vec<Statement>,
-    /// The names of all changed settings, including those whose value is not known.
-    pub(super) changed: Vec<Box<[u8]>>,
-    /// Whether the server has listed the session's state.
-    pub(super) is_examined: bool,
-    /// In a pooled session: the reported settings that it has set itself. The others follow the server's configuration.
-    pub(super) own: Option<BTreeSet<Box<[u8]>>>,
+    /// The custom parameters that may be defined.
+    pub(super) custom: BTreeSet<Box<[u8]>>,
 }
 
 impl SessionState {
@@ -60,11 +60,7 @@ impl SessionState {
     /// # Errors
     /// Its requests cannot be read reliably, or are no SQL.
     pub(super) fn of(startup: &[u8], server: &BackendState) -> Result<Self, Fixed> {
-        let encoding = server.parameters.get(b"client_encoding").unwrap_or_default();
-        let strange = UNSAFE_ENCODINGS
-            .iter()
-            .any(|known| known.eq_ignore_ascii_case(encoding));
-        if strange || server.parameters.get(b"standard_conforming_strings") != Some(b"on") {
+        if !is_readable(&server.parameters) {
             return Err(Fixed::Unreadable);
         }
         if option(startup, b"replication").is_some() || option(startup, b"user").is_none() {
@@ -73,22 +69,11 @@ impl SessionState {
         Ok(Self {
             startup: startup.into(),
             parameters: server.parameters.clone(),
-            settings: server.settings().collect(),
-            // Those of a pooled session are prepared when they are used.
-            statements: server
-                .statements()
-                .take_while(|_| server.pooling.is_none())
-                .cloned()
-                .collect(),
-            own: server.pooling.as_ref().map(|pooling| pooling.own.clone()),
-            changed: server.changed().map(Box::from).collect(),
-            is_examined: false,
+            settings: Vec::new(),
+            defaults: None,
+            statements: server.statements().cloned().collect(),
+            custom: server.custom.clone(),
         })
-    }
-
-    /// Whether the session has used a custom parameter: one with a dot in its name.
-    pub(super) fn has_custom_parameters(&self) -> bool {
-        self.changed.iter().any(|name| name.contains(&b'.'))
     }
 
     /// See [`needs_read_committed`].
@@ -107,6 +92,15 @@ impl SessionState {
     }
 }
 
+/// Whether SQL can be split into tokens reliably with these settings.
+pub(super) fn is_readable(parameters: &Parameters) -> bool {
+    let encoding = parameters.get(b"client_encoding").unwrap_or_default();
+    !UNSAFE_ENCODINGS
+        .iter()
+        .any(|known| known.eq_ignore_ascii_case(encoding))
+        && parameters.get(b"standard_conforming_strings") == Some(b"on")
+}
+
 /// Whether the proxy's own statements must not run at the session's default isolation level, which is not reported. At SERIALIZABLE they
 /// fail on a standby, and a read-only DEFERRABLE transaction waits for other sessions. PostgreSQL 13 reports neither condition.
 pub(super) fn needs_read_committed(parameters: &Parameters) -> bool {
@@ -115,33 +109,16 @@ pub(super) fn needs_read_committed(parameters: &Parameters) -> bool {
         .any(|name| parameters.get(name) != Some(b"off"))
 }
 
-/// The value of an option in a StartupMessage: length, version, then pairs of strings. As in PostgreSQL, the last of several
-/// values counts.
-pub fn option<'a>(startup: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
-    let mut fields = startup.get(8..)?.split(|byte| *byte == 0);
-    let mut found = None;
-    // An empty name ends the list.
-    while let Some(known) = fields.next().filter(|known| !known.is_empty())
-        && let Some(value) = fields.next()
-    {
-        if known == name {
-            found = Some(value);
-        }
-    }
-    found
+/// The names and values in a StartupMessage: length, version, then pairs of strings up to an empty name.
+pub fn options(startup: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    let mut fields = startup.get(8..).unwrap_or_default().split(|byte| *byte == 0);
+    std::iter::from_fn(move || fields.next().filter(|name| !name.is_empty()).zip(fields.next()))
 }
 
-/// What two StartupMessages must have in common for their sessions to share connections: RESET returns to these values.
-pub fn shared_options(startup: &[u8]) -> Vec<u8> {
-    let mut shared = startup.get(4..8).unwrap_or_default().to_vec();
-    let mut fields = startup
-        .get(8..)
-        .unwrap_or_default()
-        .split_inclusive(|byte| *byte == 0);
-    while let Some((name, value)) = fields.next().zip(fields.next()) {
-        if name != b"application_name\0" {
-            shared.extend([name, value].concat());
-        }
-    }
-    shared
+/// The value of an option in a StartupMessage. As in PostgreSQL, the last of several values counts.
+pub fn option<'a>(startup: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+    options(startup)
+        .filter(|(known, _)| *known == name)
+        .last()
+        .map(|(_, value)| value)
 }

@@ -2,14 +2,15 @@
 
 use super::answers::{AnswerReader, Message, Progress, SECRET};
 use super::backend::BackendState;
+use super::commits::Commits;
 use super::description::describe;
 use super::frame::{Framer, Piece, ProtocolViolation, push_message};
 use super::key::BackendKey;
-use super::marks::{Fixed, Marks};
+use super::marks::Fixed;
 use super::notice;
 use super::queue::{Queue, Request};
 use super::requests::Requests;
-use super::state::SessionState;
+use super::state::{SessionState, is_readable};
 
 /// The setting that the SQL parser assumes to be on.
 const STRINGS: &[u8] = b"standard_conforming_strings";
@@ -44,8 +45,6 @@ pub struct Forward {
     pub now: usize,
     /// The remaining bytes may report a commit that is on no standby. They must not be passed to the tracker again.
     pub held: bool,
-    /// The remaining bytes are the server's final error to an idle session, not the answer to a request.
-    pub final_error: bool,
 }
 
 /// Whether the next completion may be forwarded.
@@ -64,19 +63,19 @@ enum Doubt {
 /// Tracks one session: the client's requests, and what the connection to its server has become by them.
 #[derive(Debug)]
 pub struct SessionTracker {
-    pub(super) startup: Box<[u8]>,
+    startup: Box<[u8]>,
     /// The key that the client got in place of the server's.
     client_key: Option<BackendKey>,
-    pub(super) from_client: Framer,
-    pub(super) queue: Queue,
+    from_client: Framer,
+    queue: Queue,
     /// `None` if the client's SQL is not read.
-    pub(super) requests: Option<Box<Requests>>,
+    requests: Option<Box<Requests>>,
     /// The client has sent Terminate.
     terminated: bool,
-    pub(super) from_server: AnswerReader,
-    pub(super) server: BackendState,
+    from_server: AnswerReader,
+    server: BackendState,
     /// The server has sent an error since the last ReadyForQuery. It may be the final one.
-    pub(super) last_is_error: bool,
+    last_is_error: bool,
     doubt: Doubt,
 }
 
@@ -139,7 +138,10 @@ impl SessionTracker {
     /// Processes a complete message of the client. Returns the message that the proxy inserts after it.
     fn client_message(&mut self, kind: u8) -> Option<Vec<u8>> {
         let asked = match &mut self.requests {
-            Some(requests) => requests.end(kind, &mut self.server),
+            Some(requests) => {
+                let is_parsing = self.queue.is_parsing() || self.from_server.expects_description();
+                requests.end(kind, &mut self.server, is_parsing)
+            }
             None => None,
         };
         match kind {
@@ -180,7 +182,7 @@ impl SessionTracker {
     /// As [`Self::frontend`].
     pub fn backend(&mut self, bytes: &mut [u8]) -> Result<Forward, ProtocolViolation> {
         let mut progress = Progress::default();
-        let (mut stop, mut held, mut final_error) = (None, self.doubt == Doubt::Held, false);
+        let (mut stop, mut held) = (None, self.doubt == Doubt::Held);
         if held {
             stop = Some(0);
         }
@@ -192,23 +194,17 @@ impl SessionTracker {
                 if doubted && matches!(kind, b'C' | b'Z') {
                     self.doubt = Doubt::Held;
                     (stop, held) = (Some(progress.kept()), true);
-                } else if kind == b'E' && self.requests.is_some() && self.is_quiescent() {
-                    (stop, final_error) = (Some(progress.kept()), true);
                 }
-            }
-            if let Some(kind @ (b'1' | b'3' | b'E')) = self.from_server.upcoming(bytes, &progress) {
-                self.from_server.hides_next = self.answers_proxy(kind);
             }
             match self.from_server.next(bytes, &mut progress)? {
                 Some(Message::ForClient(kind, body)) => self.server_message(kind, &body)?,
-                Some(Message::Description(parse, types)) => self.described(&parse, Some(types)),
+                Some(Message::Description(parse, types)) => self.server.parsed(&parse, Some(types)),
                 None => {
                     let length = progress.kept();
                     return Ok(Forward {
                         length,
                         now: stop.unwrap_or(length),
                         held,
-                        final_error,
                     });
                 }
             }
@@ -220,9 +216,6 @@ impl SessionTracker {
         if b"2TnCIs".contains(&kind) {
             self.queue.end_step();
         }
-        if let (Some(pooling), b'C' | b's' | b'E') = (&mut self.server.pooling, kind) {
-            pooling.awaits_execution = false;
-        }
         match kind {
             b'Z' => return self.ready(body),
             b'K' => {
@@ -231,33 +224,31 @@ impl SessionTracker {
                 self.server.key = Some(key);
             }
             b'S' => {
+                let encoding = body
+                    .strip_prefix(b"client_encoding\0")
+                    .and_then(|value| value.strip_suffix(&[0]));
+                let is_recoded =
+                    encoding.is_some() && encoding != self.server.parameters.get(b"client_encoding");
                 if self.server.parameters.report(body).is_none() {
                     self.queue.lose();
                 }
-                self.parameter_reported(body);
                 let strings = self.server.parameters.get(STRINGS);
-                if self.requests.is_some() && strings.is_some_and(|value| value != b"on") {
+                if strings.is_some_and(|value| value != b"on") || is_recoded && !self.server.is_ascii() {
                     self.server.marks.add(Fixed::Unreadable);
                 }
             }
             b'N' if self.doubt != Doubt::Held && notice::gave_up_waiting(body) => self.doubt = Doubt::Warned,
-            b'1' | b'3' if self.queue.is_next_inserted() => self.inserted_completed(),
             b'1' => match self.queue.parsed() {
                 Some(parse) if parse.is_empty() => self.server.parsed(&parse, None),
                 Some(parse) => self.from_server.expect_description(parse),
-                None => self.server.parsed(&[0], None),
+                None => {}
             },
             b'3' => {
                 if let Some(name) = self.queue.closed() {
                     self.server.closed(&name);
                 }
             }
-            b'C' => {
-                if let Some(requests) = &mut self.requests {
-                    requests.done();
-                }
-                self.command_completed(body);
-            }
+            b'C' => self.server.completed(body),
             b'E' => {
                 self.last_is_error = true;
                 self.queue.copied();
@@ -268,7 +259,7 @@ impl SessionTracker {
                     requests.failed();
                 }
                 if let Some(parse) = self.from_server.give_up_description() {
-                    self.described(&parse, None);
+                    self.server.parsed(&parse, None);
                 }
             }
             b'G' => self.queue.copy_in(),
@@ -283,18 +274,11 @@ impl SessionTracker {
             return Err(ProtocolViolation);
         };
         // The first ReadyForQuery ends the log-in and answers no request in the queue.
-        if self.server.status.is_some() && self.queue.ready() {
-            self.server.closed(b"");
+        if self.server.status.is_some() {
+            self.queue.ready();
         }
         self.server.status = Some(*status);
         self.last_is_error = false;
-        if let (Some(pooling), b'I') = (&mut self.server.pooling, status) {
-            pooling.transaction_ended();
-            pooling.pipelined = match self.queue.is_empty() {
-                true => 0,
-                false => pooling.pipelined.saturating_add(1),
-            };
-        }
         if self.is_quiescent()
             && let Some(requests) = &mut self.requests
         {
@@ -331,9 +315,27 @@ impl SessionTracker {
         self.server.status.is_some()
     }
 
-    /// Whether a request is unanswered, or its commit unconfirmed: it may have been committed.
+    /// Whether a request is unanswered, or its commit unconfirmed.
     pub fn has_pending_request(&self) -> bool {
         self.doubt != Doubt::None || !self.queue.is_empty()
+    }
+
+    /// Records that the client has been sent all bytes of the server so far.
+    pub fn answers_delivered(&mut self) {
+        if !self.has_pending_request()
+            && let Some(requests) = &mut self.requests
+        {
+            requests.commits = Commits::new(matches!(self.server.status, Some(b'T' | b'E')));
+        }
+    }
+
+    /// Whether a request whose answer has not been delivered can have committed a transaction.
+    pub fn may_have_committed(&self) -> bool {
+        let requests = self
+            .requests
+            .as_ref()
+            .filter(|_| is_readable(&self.server.parameters));
+        requests.is_none_or(|requests| requests.commits.may_have_committed())
     }
 
     /// Whether the client would know, if the server closed now, that the session is over and how its last request ended.
@@ -356,32 +358,15 @@ impl SessionTracker {
         self.from_server.at_boundary()
     }
 
-    /// What the client relies on, if its server cannot be asked. At another server that has it, the client does not notice the
-    /// change. Custom parameters often decide which rows a client sees, so their values are never taken from the client's SQL.
-    ///
-    /// # Errors
-    /// The reason why the session cannot be moved.
-    pub fn movable(&self) -> Result<SessionState, Fixed> {
-        let session = self.movable_unless(self.server.marks)?;
-        if session.has_custom_parameters() {
-            return Err(Fixed::Custom);
-        }
-        Ok(session)
-    }
-
-    /// The same for a session whose server will be queried for its state; the server's answer then replaces what was tracked.
+    /// The part of the session's state that is known without asking its server. An [`Examination`](super::Examination) completes it.
     ///
     /// # Errors
     /// The reason why the session cannot be moved, whatever the server answers.
-    pub fn movable_if_examined(&self) -> Result<SessionState, Fixed> {
-        self.movable_unless(self.server.marks.unlisted())
-    }
-
-    fn movable_unless(&self, marks: Marks) -> Result<SessionState, Fixed> {
+    pub fn movable(&self) -> Result<SessionState, Fixed> {
         if self.requests.is_none() {
             return Err(Fixed::NotFollowed);
         }
-        if let Some(why) = marks.first() {
+        if let Some(why) = self.server.marks.first() {
             return Err(why);
         }
         if self.queue.is_lost() {
@@ -389,6 +374,10 @@ impl SessionTracker {
         }
         if !self.is_idle() || self.doubt != Doubt::None {
             return Err(Fixed::Busy);
+        }
+        // The server has terminated the session.
+        if self.last_is_error {
+            return Err(Fixed::NotExamined);
         }
         SessionState::of(&self.startup, &self.server)
     }
@@ -409,15 +398,7 @@ impl SessionTracker {
                 push_message(&mut news, b'S', &[name, &[0], value, &[0]]);
             }
         }
-        self.from_server = AnswerReader::new(self.from_server.secret);
-        // The old server's closing error says nothing of the new one's.
-        self.last_is_error = false;
-        let old = std::mem::replace(&mut self.server, server);
-        self.server.inherit(old);
-        if let Some(requests) = &mut self.requests {
-            // The old server's final error does not answer any request.
-            requests.settle(&mut self.server);
-        }
+        self.server = server;
         news
     }
 }

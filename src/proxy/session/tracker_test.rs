@@ -74,22 +74,15 @@ fn state(tracker: &SessionTracker) -> String {
     } else {
         "| is at work"
     });
-    let (movable, when) = match tracker.movable() {
-        Err(Fixed::Custom) => (tracker.movable_if_examined(), " if examined"),
-        movable => (movable, ""),
-    };
-    match movable {
+    if tracker.has_pending_request() && !tracker.may_have_committed() {
+        told.push_str(", cannot have committed");
+    }
+    match tracker.movable() {
         Ok(session) => {
-            let missing = session.missing_at(&tracker.server, At::Primary).unwrap();
-            assert_eq!(
-                missing.push(&mut Vec::new()),
-                0,
-                "its own connection has everything"
-            );
-            writeln!(told, ", movable{when}").unwrap();
+            writeln!(told, ", movable").unwrap();
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).replace('\0', " ");
-            for (_, setting) in &session.settings {
-                writeln!(told, "| {}", text(setting)).unwrap();
+            for name in &session.custom {
+                writeln!(told, "| asks for {}", text(name)).unwrap();
             }
             for statement in &session.statements {
                 writeln!(told, "| statement {}", text(&statement.parse).trim_end()).unwrap();
@@ -103,11 +96,6 @@ fn state(tracker: &SessionTracker) -> String {
 fn forward(forward: Forward, of: usize) -> String {
     match forward {
         Forward { now, held: true, .. } => format!("| {now} of {of} go on, the rest is held\n"),
-        Forward {
-            now,
-            final_error: true,
-            ..
-        } => format!("| {now} of {of} go on, the rest is a farewell\n"),
         _ => String::new(),
     }
 }
@@ -123,9 +111,17 @@ fn messages(mut bytes: &[u8]) -> Vec<(u8, String)> {
     all
 }
 
+/// The session after its server has listed no settings.
+fn examined(tracker: &SessionTracker) -> SessionState {
+    SessionState {
+        defaults: Some(b"{}"[..].into()),
+        ..tracker.movable().unwrap()
+    }
+}
+
 /// What a new connection lacks whose server reports the same as this one, except for these settings.
 fn missing(tracker: &SessionTracker, others: &str) -> String {
-    let session = tracker.movable_if_examined().unwrap();
+    let session = examined(tracker);
     let mut server = BackendState::default();
     server.parameters = session.parameters.clone();
     for other in others.split(" + ") {
@@ -133,20 +129,19 @@ fn missing(tracker: &SessionTracker, others: &str) -> String {
         server.parameters.report(body.as_bytes()).unwrap();
     }
     let mut out = Vec::new();
-    match session.missing_at(&server, At::Primary) {
-        Ok(missing) => drop(missing.push(&mut out)),
-        Err(why) => return format!("| {why}\n"),
+    if let Err(why) = session.restore(&server, At::Primary, &mut out) {
+        return format!("| {why}\n");
     }
     let told = messages(&out).into_iter().map(|(kind, body)| {
         let line = format!("| {} {body}", char::from(kind));
-        format!("{}\n", line.trim_end())
+        format!("{}\n", line.lines().next().unwrap().trim_end())
     });
     told.collect()
 }
 
 /// Moves the session to another server, which accepts everything.
 fn land(tracker: &mut SessionTracker) {
-    let session = tracker.movable_if_examined().unwrap();
+    let session = examined(tracker);
     let (mut other, _) = Login::new(session, Credentials::None, At::Primary);
     let mut said = login();
     loop {
@@ -186,6 +181,7 @@ fn protocol_exchanges_are_tracked_as_recorded() {
                 let mut bytes = said.split(" + ").flat_map(server).collect::<Vec<_>>();
                 let told = tracker.backend(&mut bytes).unwrap();
                 found.push_str(&forward(told, told.length));
+                tracker.answers_delivered();
             }
             Some(("= ", others)) => found.push_str(&missing(&tracker, others)),
             _ if line.starts_with("##") => tracker = logged_in(),
@@ -202,13 +198,22 @@ fn protocol_exchanges_are_tracked_as_recorded() {
 #[test]
 fn an_unverified_server_gets_no_cleartext_or_md5_password() {
     let login = || {
-        let session = logged_in().movable_if_examined().unwrap();
+        let session = logged_in().movable().unwrap();
         Login::new(session, Credentials::Password("secret".into()), At::Primary).0
     };
     for request in [message(b'R', b"\0\0\0\x03"), message(b'R', b"\0\0\0\x05salt")] {
         assert!(login().feed(&request).is_ok());
         assert!(login().untrusted().feed(&request).is_err());
     }
+}
+
+#[test]
+fn a_session_that_was_not_examined_is_not_restored() {
+    let (mut other, _) = Login::new(logged_in().movable().unwrap(), Credentials::None, At::Primary);
+    assert_eq!(
+        other.feed(&login()).unwrap_err().to_string(),
+        Fixed::NotExamined.to_string()
+    );
 }
 
 #[test]
@@ -395,7 +400,7 @@ fn converse(all: &[SentBy], size: usize) -> (String, Vec<u8>) {
             } else {
                 let forward = tracker.backend(piece).unwrap();
                 let now = if kept { 0 } else { forward.now };
-                kept |= forward.held || forward.final_error;
+                kept |= forward.held;
                 passed.extend_from_slice(&piece[..now]);
             }
         }

@@ -229,6 +229,7 @@ pub(in crate::node) async fn change_version(
     ops: &PostgresOps,
     wanted: &DesiredConfig,
     change: &VersionChange,
+    proxies: usize,
 ) -> Result<(), Failure> {
     let target = Target::new(ops, (*change.upgrade).clone(), change.settings.clone());
     let complete = UpgradeRequest::Complete {
@@ -241,7 +242,7 @@ pub(in crate::node) async fn change_version(
         if change.upgrade.is_in_place() {
             let tables = ops.session.contents().table_files().await?;
             let decoded = ops.session.contents().oldest_decoded().await?;
-            demote::hand_over(ops, None, STOP_IN_PLACE).await?;
+            demote::hand_over(ops, proxies, STOP_IN_PLACE).await?;
             if archives {
                 require_archived(ops, Duration::ZERO).await?;
             }
@@ -249,7 +250,7 @@ pub(in crate::node) async fn change_version(
             return ops.target.agree(complete).await;
         }
         let instance = agreed(&target, &mut server).await?;
-        let end = Box::pin(hand_over(ops, wanted, instance, change)).await?;
+        let end = Box::pin(hand_over(ops, wanted, instance, change, proxies)).await?;
         if archives {
             require_archived(ops, Duration::ZERO).await?;
         }
@@ -280,6 +281,7 @@ async fn hand_over(
     wanted: &DesiredConfig,
     instance: &mut Auxiliary,
     change: &VersionChange,
+    proxies: usize,
 ) -> Result<Lsn, Failure> {
     let compared = ops
         .target
@@ -292,7 +294,7 @@ async fn hand_over(
     let began = clock::now();
     let elapsed_ms = || clock::now().since(began);
     let close = async {
-        if let Err(why) = old.drain(ops.guard.watch().latest().postmaster, None).await {
+        if let Err(why) = old.drain(ops.guard.watch().latest().postmaster, proxies).await {
             tracing::debug!("{why}");
         }
         let closed = DesiredConfig {

@@ -77,19 +77,6 @@ impl Load {
         rows.iter().flat_map(each).collect()
     }
 
-    /// The rows for poolers with 20 connections.
-    pub(super) fn for_poolers() -> Vec<Self> {
-        let kinds = [Kind::Select, Kind::SelectPrepared, Kind::TpcB];
-        let rows = [16, 1_000]
-            .into_iter()
-            .flat_map(|clients| kinds.map(|kind| Self { kind, clients }));
-        rows.chain([Self {
-            kind: Kind::Connect,
-            clients: 16,
-        }])
-        .collect()
-    }
-
     /// For the table.
     pub(super) fn name(&self) -> String {
         let plural = if self.clients == 1 { "" } else { "s" };

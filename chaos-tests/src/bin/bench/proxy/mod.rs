@@ -16,13 +16,8 @@ use targets::{Site, Target};
 /// The part without pgbench, by name.
 const CROWD: &str = "crowd";
 
-/// The part on transaction pooling; the name of a load may follow.
-const POOLING: &str = "pooling";
-
 /// Of one run of pgbench.
 const SECONDS: usize = 1;
-/// Only the second half counts, because Matriarch begins each run with new backends and PgBouncer does not.
-const POOLING_SECONDS: usize = 6;
 
 /// How much is measured.
 pub(crate) struct Extent {
@@ -34,7 +29,7 @@ pub(crate) struct Extent {
     pub(crate) only: String,
     /// Clients and servers encrypt.
     pub(crate) tls: bool,
-    /// Only Matriarch and HAProxy (PgBouncer for pooling), so many rounds: what differs by less than a machine's noise shows in pairs.
+    /// Only Matriarch and HAProxy, so many rounds: what differs by less than a machine's noise shows in pairs.
     pub(crate) duel: Option<usize>,
 }
 
@@ -49,26 +44,14 @@ pub(crate) async fn measure(extent: &Extent) -> Result<String, Error> {
     matriarch_chaos::crowd::raise_limit();
     if let Some(rounds) = extent.duel {
         let site = Site::open(extent.tls)?;
-        if extent.only.starts_with(POOLING) {
-            let [peer, _, ours] = site.poolers()?;
-            return duel(
-                extent,
-                Load::for_poolers(),
-                [&ours, &peer],
-                (rounds, POOLING_SECONDS),
-            );
-        }
         let find = |name| site.targets.iter().find(|target| target.name == name);
         let (ours, peer) = find("Matriarch")
             .zip(find("HAProxy"))
             .ok_or("HAProxy is not installed".to_owned())?;
-        return duel(extent, Load::all(extent.quick), [ours, peer], (rounds, SECONDS));
+        return duel(extent, Load::all(extent.quick), [ours, peer], rounds);
     }
     let mut text = String::new();
-    if !extent.tls && (extent.only.is_empty() || extent.only.starts_with(POOLING)) {
-        text.push_str(&pooling(extent).await?);
-    }
-    if extent.only != CROWD && !extent.only.starts_with(POOLING) {
+    if extent.only != CROWD {
         text.push_str(&loads(extent)?);
     }
     if !extent.tls && (extent.only.is_empty() || extent.only == CROWD) {
@@ -78,19 +61,10 @@ pub(crate) async fn measure(extent: &Extent) -> Result<String, Error> {
 }
 
 /// Every load through every target in turn, in an order that rotates.
-fn run(
-    extent: &Extent,
-    loads: Vec<Load>,
-    targets: &[&Target],
-    rounds: usize,
-    seconds: usize,
-) -> Result<Vec<Row>, Error> {
+fn run(extent: &Extent, loads: Vec<Load>, targets: &[&Target], rounds: usize) -> Result<Vec<Row>, Error> {
     let mut rows = Vec::new();
     for load in loads {
-        if load
-            .name()
-            .contains(extent.only.trim_start_matches(POOLING).trim())
-        {
+        if load.name().contains(&extent.only) {
             let outcomes = targets.iter().map(|_| Vec::new()).collect();
             rows.push(Row { load, outcomes });
         }
@@ -99,7 +73,7 @@ fn run(
         for (place, row) in rows.iter_mut().enumerate() {
             for turn in 0..targets.len() {
                 let target = (turn + round + place) % targets.len();
-                let outcome = row.load.run(targets[target], seconds, extent.tls)?;
+                let outcome = row.load.run(targets[target], SECONDS, extent.tls)?;
                 row.outcomes[target].push(outcome);
             }
             eprintln!("round {}/{rounds}: {}", round + 1, row.load.name());
@@ -108,54 +82,14 @@ fn run(
     Ok(rows)
 }
 
-/// Transaction pooling beside PgBouncer, and the memory for idle clients.
-async fn pooling(extent: &Extent) -> Result<String, Error> {
-    let site = Site::open(false)?;
-    let poolers = site.poolers()?;
-    let (targets, rounds) = (poolers.each_ref(), if extent.quick { 1 } else { 3 });
-    let rows = run(extent, Load::for_poolers(), &targets, rounds, POOLING_SECONDS)?;
-    let mut text = format!(
-        "Transaction pooling on 20 connections ({rounds} rounds; PgBouncer in transactions/s, the others as ratio to it in the same \
-         round): median (min-max)\n\n{}\nProcessor time of the pooler, ms per 10,000 transactions\n\n{}\n",
-        throughput(&targets, &rows),
-        processor(&targets, &rows)
-    );
-    if let (
-        false,
-        [
-            ..,
-            Target {
-                at,
-                port,
-                pid: Some(pid),
-                ..
-            },
-        ],
-    ) = (extent.quick, targets)
-    {
-        let idle = matriarch_chaos::crowd::open(*at, *port, 10_000).await?;
-        let mib = matriarch_chaos::processes::usage(*pid).resident_kib >> 10;
-        text.push_str(&format!(
-            "With {} idle clients, the proxy has {mib} MiB resident.\n\n",
-            idle.len()
-        ));
-    }
-    Ok(text)
-}
-
 /// Matriarch against one peer, as ratios within a round.
-fn duel(
-    extent: &Extent,
-    loads: Vec<Load>,
-    targets: [&Target; 2],
-    (rounds, seconds): (usize, usize),
-) -> Result<String, Error> {
+fn duel(extent: &Extent, loads: Vec<Load>, targets: [&Target; 2], rounds: usize) -> Result<String, Error> {
     let mut text = format!(
-        "{rounds} rounds of {seconds} s; Matriarch as ratio to {} in the same round: median (middle half)\n\n\
+        "{rounds} rounds of {SECONDS} s; Matriarch as ratio to {} in the same round: median (middle half)\n\n\
          | load | transactions/s | processor time of a transaction |\n|---|---|---|\n",
         targets[1].name
     );
-    for row in run(extent, loads, &targets, rounds, seconds)? {
+    for row in run(extent, loads, &targets, rounds)? {
         let ratios = |of: fn(&Outcome) -> f64| {
             let pairs = row.outcomes[0].iter().zip(&row.outcomes[1]);
             let ratio = |(ours, theirs): (&Option<Outcome>, &Option<Outcome>)| {
@@ -184,7 +118,7 @@ fn loads(extent: &Extent) -> Result<String, Error> {
     let site = Site::open(extent.tls)?;
     let targets: Vec<&Target> = site.targets.iter().collect();
     let rounds = if extent.quick { 4 } else { 7 };
-    let rows = run(extent, Load::all(extent.quick), &targets, rounds, SECONDS)?;
+    let rows = run(extent, Load::all(extent.quick), &targets, rounds)?;
     let mut text = format!(
         "`make bench-proxy{}{}` ({rounds} rounds of {SECONDS} s, interleaved; direct in transactions/s, the others as ratio to \
          it in the same round): median (min-max)\n\n{}\n\

@@ -4,7 +4,7 @@ use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::chaos::Error;
 use matriarch_chaos::cluster::give_to_postgres;
 use matriarch_chaos::companions::{Running, program, start_pgbouncer};
-use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup, pooling};
+use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
 use matriarch_chaos::{certificate, crowd, plain, processes};
 use std::ffi::OsStr;
 use std::net::Ipv4Addr;
@@ -84,7 +84,7 @@ pub(super) struct Site {
     /// The first is the direct one. Before the rest: fields are dropped in this order.
     pub(super) targets: Vec<Target>,
     _server: Server,
-    dir: tempfile::TempDir,
+    _dir: tempfile::TempDir,
     _addresses: Addresses,
 }
 
@@ -98,27 +98,6 @@ impl Drop for Server {
 }
 
 impl Site {
-    /// Starts transaction poolers with 20 connections each; ours is the last.
-    pub(super) fn poolers(&self) -> Result<[Target; 3], Error> {
-        const SETTINGS: &str = "pool_mode = transaction\ndefault_pool_size = 20\nserver_reset_query_always =";
-        let (at, dir) = (self.targets[0].at, self.dir.path());
-        let server = (at, POSTGRES_PORT);
-        let setup = ProxySetup {
-            is_movable: true,
-            options: pooling(20),
-            ..ProxySetup::new(at, 5_070, server)
-        };
-        Ok([
-            Target::new("PgBouncer", at, 5_050).through_pgbouncer(dir, server, &format!("{SETTINGS} 0"))?,
-            Target::new("PgBouncer that resets", at, 5_060).through_pgbouncer(
-                dir,
-                server,
-                &format!("{SETTINGS} 1"),
-            )?,
-            Target::new("Matriarch", at, 5_070).through_proxy(LoneProxy::start(dir, &setup)),
-        ])
-    }
-
     /// Starts everything, with a filled database; with TLS on both sides of each program, if wanted.
     pub(super) fn open(tls: bool) -> Result<Self, Error> {
         let addresses = Addresses::take(1);
@@ -158,7 +137,7 @@ impl Site {
         Ok(Self {
             targets,
             _server: server,
-            dir,
+            _dir: dir,
             _addresses: addresses,
         })
     }
@@ -190,23 +169,12 @@ pub(super) fn in_between(
         std::fs::write(&path, text).map_err(|error| format!("{}: {error}", path.display()))?;
         Ok::<_, Error>(path)
     };
-    let mut targets = Vec::new();
-    let passes = certificate
-        .is_some()
-        .then_some(("Matriarch, passthrough", 5_010, None));
-    for (name, port, certificate) in [("Matriarch", 5_000, certificate.clone())]
-        .into_iter()
-        .chain(passes)
-    {
-        let place = dir.join(format!("proxy-{port}"));
-        std::fs::create_dir(&place).map_err(|error| error.to_string())?;
-        let orders = ProxySetup {
-            is_movable,
-            certificate,
-            ..ProxySetup::new(at, port, server)
-        };
-        targets.push(Target::new(name, at, port).through_proxy(LoneProxy::start(&place, &orders)));
-    }
+    let setup = ProxySetup {
+        is_movable,
+        certificate: certificate.clone(),
+        ..ProxySetup::new(at, 5_000, server)
+    };
+    let mut targets = vec![Target::new("Matriarch", at, 5_000).through_proxy(LoneProxy::start(dir, &setup))];
     let clients = crowd::room(usize::MAX) + 100;
     let haproxy = program("haproxy").ok_or("HAProxy is needed")?;
     let text = format!(

@@ -12,9 +12,6 @@
     reason = "test code: an expectation that fails ends the test with its message"
 )]
 
-mod pooling;
-mod suites;
-
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::cluster::give_to_postgres;
 use matriarch_chaos::lone_proxy::{LoneProxy, ProxySetup};
@@ -35,9 +32,9 @@ const STEPS: u64 = 14;
 const PROXY_PORT: u16 = 5_000;
 const ANSWER: Duration = Duration::from_secs(60);
 /// In a switchover the old server can be asked for so long.
-const HANDOVER: Duration = Duration::from_millis(25);
-/// How a session may end that cannot be moved.
-const ENDS: [&str; 2] = ["57P01", "40003"];
+const HANDOVER: Duration = Duration::from_millis(80);
+/// How an idle session ends that cannot be moved.
+const ENDED: &str = "57P01";
 /// A statement without a name that was parsed before the move.
 const UNPARSED: &str = "26000";
 
@@ -227,7 +224,7 @@ fn stream(seed: u64) -> Vec<Step> {
             ),
             15 if rng.roll(4) == 0 => Step::Role(rng.one(&["work_mem = '5MB'", "search_path = other"]).to_owned()),
             _ => Step::Move {
-                planned: rng.roll(2) == 0,
+                planned: rng.roll(12) > 0,
             },
         });
     }
@@ -242,8 +239,6 @@ struct Session {
     stream: TcpStream,
     inbox: Vec<u8>,
     status: u8,
-    /// The body of BackendKeyData.
-    key: Vec<u8>,
     /// The body of the last ParameterStatus of each name.
     reported: std::collections::BTreeMap<Vec<u8>, Vec<u8>>,
 }
@@ -260,7 +255,6 @@ impl Session {
             stream,
             inbox: Vec::new(),
             status: b'?',
-            key: Vec::new(),
             reported: Default::default(),
         };
         let head = [length.to_be_bytes(), [0, 3, 0, 0]].concat();
@@ -305,7 +299,6 @@ impl Session {
             while let Some((kind, body)) = self.next() {
                 match kind {
                     b'Z' => self.status = body[0],
-                    b'K' => self.key.clone_from(&body),
                     b'S' => {
                         let name = body.split(|byte| *byte == 0).next().unwrap().to_vec();
                         let is_repeated = self.reported.insert(name, body.clone()).as_ref() == Some(&body);
@@ -422,7 +415,7 @@ struct Worker {
     proxy: LoneProxy,
     epoch: u64,
     clean: bool,
-    /// Whether the objects of its databases change settings beyond a transaction. No session is then moved after a failover.
+    /// Whether the objects of its databases change settings beyond a transaction.
     has_effects: bool,
 }
 
@@ -481,6 +474,7 @@ impl Worker {
         let mut direct = Session::open((self.at[0], POSTGRES_PORT), &self.user, &self.direct);
         let mut proxied = Session::open(proxy, &self.user, &self.proxied);
         let (mut history, mut moved, mut fresh) = (History(format!("SEED={seed}\n")), false, true);
+        let mut is_lost = false;
         let shows = std::env::var_os("SEED").is_some();
         for step in stream(seed) {
             writeln!(history.0, "  {}", shown(&step)).unwrap();
@@ -505,7 +499,7 @@ impl Worker {
                 Step::Move { planned } if direct.status == b'I' => {
                     self.change_primary(*planned);
                     tally.moves.fetch_add(1, Ordering::Relaxed);
-                    moved = true;
+                    (moved, is_lost) = (true, is_lost || !planned);
                     fresh = false;
                     continue;
                 }
@@ -519,7 +513,7 @@ impl Worker {
             }
             self.clean = false;
             let code = code(&found).unwrap_or_default();
-            let is_over = moved && proxied.status == b'X' && ENDS.contains(&&*code);
+            let is_over = moved && proxied.status == b'X' && (code == ENDED || is_lost && code == "40003");
             let is_unparsed = moved && code == UNPARSED;
             assert!(
                 is_over || is_unparsed,
@@ -572,7 +566,7 @@ impl Server {
         plain::initdb(&data);
         std::fs::write(
             data.join("pg_hba.conf"),
-            "local all all trust\nhost all secret all scram-sha-256\nhost all all 127.0.0.0/8 trust\n",
+            "local all all trust\nhost all all 127.0.0.0/8 trust\n",
         )
         .unwrap();
         let options = format!(
@@ -592,8 +586,8 @@ impl Server {
         }
     }
 
-    /// Creates a role and its two databases, and starts a proxy with these options.
-    fn worker(&self, worker: u64, options: serde_json::Value) -> Worker {
+    /// Creates a role and its two databases, and starts a proxy.
+    fn worker(&self, worker: u64) -> Worker {
         let (at, place) = (self.at, self.dir.path().join(format!("proxy-{worker}")));
         std::fs::create_dir(&place).unwrap();
         let [user, direct, proxied] = ["user", "direct", "proxied"].map(|what| format!("{what}_{worker}"));
@@ -612,7 +606,6 @@ impl Server {
         let port = PROXY_PORT + 10 * u16::try_from(worker).unwrap();
         let orders = ProxySetup {
             is_movable: true,
-            options,
             ..ProxySetup::new(at[0], port, (at[1], POSTGRES_PORT))
         };
         Worker {
@@ -644,7 +637,7 @@ fn a_moved_session_returns_the_same_results_as_a_direct_session() {
     let (next, tally) = (AtomicU64::new(first), Tally::default());
     std::thread::scope(|scope| {
         for worker in 0..WORKERS {
-            let (next, tally, mut worker) = (&next, &tally, server.worker(worker, serde_json::json!({})));
+            let (next, tally, mut worker) = (&next, &tally, server.worker(worker));
             scope.spawn(move || {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);

@@ -1,0 +1,218 @@
+//! Matches a login against a server's rules, as "The pg_hba.conf File" in PostgreSQL's manual describes. No I/O.
+//!
+//! The rules come from `pg_hba_file_rules` (`hba.sql`), so the server has parsed them and expanded included files.
+
+use super::startup::Startup;
+use ipnet::IpNet;
+use serde::Deserialize;
+use std::fmt;
+use std::net::IpAddr;
+
+/// What `samehost` and `samenet` depend on.
+pub(super) const UNKNOWN_NETWORKS: &str = "the server's network interfaces";
+
+/// One rule. It has no `Debug`, because its options can contain passwords.
+#[derive(Clone, PartialEq, Eq, Deserialize)]
+pub(super) struct Rule {
+    file: String,
+    line: u32,
+    kind: String,
+    databases: Vec<String>,
+    users: Vec<String>,
+    address: String,
+    netmask: Option<IpAddr>,
+    pub(super) method: String,
+    options: Vec<String>,
+    /// The line as it is written.
+    text: String,
+    /// Whether a name that begins with a slash is a regular expression, as from PostgreSQL 16 on.
+    has_patterns: bool,
+}
+
+/// A login, as a server would see it.
+#[derive(Clone, Copy)]
+pub(super) struct Attempt<'a> {
+    pub(super) startup: &'a Startup,
+    /// The user and the roles that it is a member of; empty if it does not exist.
+    pub(super) groups: &'a [String],
+    pub(super) address: IpAddr,
+    pub(super) is_encrypted: bool,
+    /// The addresses of the server's machine, with their prefix lengths; empty if unknown.
+    pub(super) networks: &'a [IpNet],
+}
+
+/// Whether a rule or one of its fields matches. The order makes `min` a conjunction and `max` a disjunction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Match {
+    No,
+    /// That depends on what is named here.
+    Unknown(&'static str),
+    Yes,
+}
+
+impl From<bool> for Match {
+    fn from(matches: bool) -> Self {
+        if matches { Self::Yes } else { Self::No }
+    }
+}
+
+/// The first authentication request of a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Demand {
+    Nothing,
+    Password,
+    Md5,
+    Scram,
+    Other,
+}
+
+impl Rule {
+    /// Whether the rule matches, provided that its [host name](Self::host_name) does.
+    pub(super) fn matches(&self, attempt: &Attempt<'_>) -> Match {
+        let Startup {
+            user,
+            database,
+            is_physical,
+            ..
+        } = attempt.startup;
+        let transport = match self.kind.as_str() {
+            "host" | "hostnogssenc" => Match::Yes,
+            "hostssl" => attempt.is_encrypted.into(),
+            "hostnossl" => (!attempt.is_encrypted).into(),
+            "local" | "hostgssenc" => Match::No,
+            _ => Match::Unknown("an unknown connection type"),
+        };
+        let is_member = |role: &str| attempt.groups.iter().any(|group| group == role);
+        let databases = self.databases.iter().map(|word| match word.as_str() {
+            "replication" => self.keyword(word, *is_physical, !is_physical && word == database),
+            _ if *is_physical => Match::No,
+            "all" => self.keyword(word, true, word == database),
+            "sameuser" => self.keyword(word, database == user, word == database),
+            "samerole" | "samegroup" => self.keyword(word, is_member(database), word == database),
+            _ => self.name(word, database),
+        });
+        let users = self.users.iter().map(|word| match word.strip_prefix('+') {
+            Some(role) => self.keyword(word, is_member(role), word == user),
+            None if word == "all" => self.keyword(word, true, word == user),
+            None => self.name(word, user),
+        });
+        let names = databases.max().min(users.max()).unwrap_or(Match::No);
+        transport.min(names).min(self.address(attempt))
+    }
+
+    /// In quotes, a key word is a name. The view does not show which field had them.
+    fn keyword(&self, word: &str, as_keyword: bool, as_name: bool) -> Match {
+        let mut quoted = self.text.split('"').skip(1).step_by(2);
+        let is_quoted =
+            quoted.any(|text| word.starts_with(text) || word.starts_with('+') && text.starts_with('+'));
+        match is_quoted && as_keyword != as_name {
+            true => Match::Unknown("a key word in quotes"),
+            false => as_keyword.into(),
+        }
+    }
+
+    fn name(&self, word: &str, name: &str) -> Match {
+        match self.has_patterns && word.starts_with('/') {
+            true => Match::Unknown("a regular expression"),
+            false => (word == name).into(),
+        }
+    }
+
+    fn address(&self, attempt: &Attempt<'_>) -> Match {
+        let (word, client) = (self.address.as_str(), attempt.address);
+        let mut networks = attempt.networks.iter();
+        let is_unlisted =
+            attempt.networks.is_empty() || matches!(client, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        match (word, self.netmask) {
+            (_, Some(mask)) => match (word.parse(), mask, client) {
+                (Ok(IpAddr::V4(rule)), IpAddr::V4(mask), IpAddr::V4(client)) => {
+                    (rule & mask == client & mask).into()
+                }
+                (Ok(IpAddr::V6(rule)), IpAddr::V6(mask), IpAddr::V6(client)) => {
+                    (rule & mask == client & mask).into()
+                }
+                (Ok(_), ..) => Match::No,
+                (Err(_), ..) => Match::Unknown("an unknown kind of address"),
+            },
+            ("all", _) => self.keyword(word, true, false),
+            ("samehost" | "samenet", _) if is_unlisted => Match::Unknown(UNKNOWN_NETWORKS),
+            ("samehost", _) => self.keyword(word, networks.any(|network| network.addr() == client), false),
+            ("samenet", _) => self.keyword(word, networks.any(|network| network.contains(&client)), false),
+            _ => Match::Yes,
+        }
+    }
+
+    /// The name that the client's host must have, or the suffix of that name.
+    pub(super) fn host_name(&self) -> Option<&str> {
+        let is_name =
+            self.netmask.is_none() && !["all", "samehost", "samenet"].contains(&self.address.as_str());
+        is_name.then_some(&self.address)
+    }
+
+    /// What the rule checks that only the client's own connection has.
+    pub(super) fn needs_direct_connection(&self) -> Option<&'static str> {
+        match self.method.as_str() {
+            "ident" => Some("ident authentication"),
+            // The method `cert` implies this option.
+            _ if self
+                .options
+                .iter()
+                .any(|option| option.starts_with("clientcert=")) =>
+            {
+                Some("a client certificate")
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether a server that makes this demand of the proxy checks all that this rule would. `own` are the rules that can apply to the
+    /// proxy; they show who verifies a password that is sent in clear text.
+    pub(super) fn is_met_by(&self, demand: Demand, own: &[Self]) -> bool {
+        match (self.method.as_str(), demand) {
+            ("trust", _)
+            | ("scram-sha-256", Demand::Scram)
+            | ("md5" | "password", Demand::Scram | Demand::Md5) => true,
+            ("scram-sha-256" | "md5", _) | (_, Demand::Nothing | Demand::Scram | Demand::Md5) => false,
+            _ => {
+                !own.is_empty()
+                    && own
+                        .iter()
+                        .all(|own| own.method == self.method && own.options == self.options)
+            }
+        }
+    }
+}
+
+/// The rules by which a server may admit this attempt, whatever host names it resolves.
+pub(super) fn candidates(rules: &[Rule], attempt: &Attempt<'_>) -> Vec<Rule> {
+    let mut found = Vec::new();
+    for rule in rules {
+        let matches = rule.matches(attempt);
+        found.extend((matches != Match::No && rule.method != "reject").then(|| rule.clone()));
+        if matches == Match::Yes && rule.host_name().is_none() {
+            break;
+        }
+    }
+    found
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            file,
+            line,
+            kind,
+            address,
+            method,
+            ..
+        } = self;
+        let (databases, users) = (self.databases.join(","), self.users.join(","));
+        let mask = self.netmask.map_or_else(String::new, |mask| {
+            ipnet::ip_mask_to_prefix(mask).map_or_else(|_| format!(" {mask}"), |length| format!("/{length}"))
+        });
+        write!(
+            f,
+            "line {line} of {file} ({kind} {databases} {users} {address}{mask} {method})"
+        )
+    }
+}
