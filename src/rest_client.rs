@@ -1,7 +1,7 @@
 //! One HTTP request to one node: of the command line, and of a node to another one.
 
 use crate::cluster::{ResultCode, Revision};
-use crate::config::{Credentials, Ctl, Invalid, OwnDaemon, REST_PORT, Secret};
+use crate::config::{Credentials, Ctl, Invalid, OwnDaemon, REST_PORT, STARS, Secret};
 use crate::helper::{Names, connect_unchecked};
 use crate::procedure::status::Procedures;
 use crate::tls::client::{ClientIdentity, Verification, client_config};
@@ -44,7 +44,7 @@ pub struct Trust {
     pub cacert: Option<PathBuf>,
     /// Client certificate, for nodes that require one.
     pub identity: Option<ClientIdentity>,
-    /// User name and password, for requests that change something.
+    /// User name and password, for requests that change something or read masked values.
     pub login: Option<Credentials>,
     /// The daemon that is asked through its unix socket, if it runs on this machine and this user may open the socket.
     pub own: Option<OwnDaemon>,
@@ -152,14 +152,22 @@ pub(crate) async fn exchange(
         let http_request = http_request(request, "localhost", None)?;
         return round_trip(stream, http_request, request.request_timeout).await;
     }
-    let logins = trust.login.as_ref().filter(|_| !request.method.is_safe());
-    // Reading needs no password, so none is sent to whatever listens at that address.
-    let Some(login) = logins else {
+    let Some(login) = &trust.login else {
         return exchange_as(url, request, trust, None).await;
     };
+    let is_masked = |reply: &ApiResponse| {
+        request.method.is_safe() && request.path == "/config" && reply.text.contains(STARS)
+    };
+    // Reading needs a password only for masked values, so otherwise none is sent to whatever listens at that address.
+    if request.method.is_safe() {
+        let reply = exchange_as(url, request, trust, None).await?;
+        if !is_masked(&reply) {
+            return Ok(reply);
+        }
+    }
     let reply = exchange_as(url, request, trust, Some(basic(&login.username, &login.password))).await?;
     match &login.other {
-        Some(other) if reply.status == UNAUTHORIZED => {
+        Some(other) if reply.status == UNAUTHORIZED || is_masked(&reply) => {
             exchange_as(url, request, trust, Some(basic(&login.username, other))).await
         }
         _ => Ok(reply),

@@ -2,7 +2,8 @@
 //! configures none of them, only callers on this machine are allowed, because orders can run commands on every node.
 //!
 //! Only unsafe methods are checked; anyone who reaches the port (and passes the TLS handshake, where certificates are required)
-//! may read. The check is pure: host names on the allowlist are resolved in `resolve`.
+//! may read, but gets the dynamic configuration masked unless it passes this check.
+//! The check is pure: host names on the allowlist are resolved in `resolve`.
 
 use super::wire::Reply;
 use crate::config::{Allowed, Credentials, RestApi};

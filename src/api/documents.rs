@@ -145,7 +145,10 @@ fn pending_restart(postgres: &PostgresReport) -> Value {
     let reasons: Value = postgres
         .pending_restart
         .iter()
-        .map(|(name, old, new)| (name, json!({"old_value": old, "new_value": new})))
+        .map(|(name, old, new)| {
+            let [old, new] = [old, new].map(|value| config::shown_parameter(name, value));
+            (name, json!({"old_value": old, "new_value": new}))
+        })
         .collect();
     json!({"pending_restart": true, "pending_restart_reason": reasons})
 }
@@ -355,8 +358,6 @@ pub(super) fn iso_time(at_ms: u64) -> String {
 }
 
 /// `GET /config`: the dynamic configuration as entered; `None` while the cluster has none.
-pub fn config_document(facts: &Facts) -> Option<String> {
-    // The endpoint needs no authentication, so secrets are masked.
-    let value: Value = serde_json::from_str(&config::shown_config(&facts.state.config)).ok()?;
-    Some(dumps(&value))
+pub fn config_document(config: &str) -> Option<String> {
+    Some(dumps(&serde_json::from_str::<Value>(config).ok()?))
 }

@@ -106,12 +106,17 @@ fn primary(primacy: &Primacy) -> Option<Value> {
 }
 
 fn event(event: &Event) -> Value {
+    // Version 0.9.0 records the values of a change after a colon, and masks only some secrets in them.
+    let old = event.reason.split_once(" the dynamic configuration: ");
+    let reason = old.map_or(event.reason.clone(), |(start, _)| {
+        format!("{start} the dynamic configuration")
+    });
     json!({
         "revision": event.revision,
         "epoch": event.epoch.0,
         "member": event.member.as_ref().map(MemberName::as_str),
         "rule": event.rule,
-        "reason": event.reason,
+        "reason": reason,
         "at": iso_time(event.at_ms),
     })
 }

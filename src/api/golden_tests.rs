@@ -17,6 +17,7 @@ pub(super) fn ask(method: &str, target: &str, facts: Option<&Facts>) -> Reply {
         query: Query::parse(query),
         now: NOW,
         refused: Refused::default(),
+        may_configure: false,
     };
     answer(
         &ask,
@@ -394,11 +395,29 @@ fn an_unavailable_required_watchdog_is_reported() {
 }
 
 #[test]
-fn secrets_in_the_configuration_are_masked() {
-    let mut facts = facts(0);
-    Arc::make_mut(&mut facts.state).config = r#"{"command":"push passphrase=hunter2"}"#.into();
-    let body = ask("GET", "/config", Some(&facts)).body;
-    assert!(body.contains("push") && !body.contains("hunter2"), "{body}");
+fn no_unauthenticated_response_depends_on_a_secret() {
+    let responses = |secret: &str| {
+        let mut facts = facts(0);
+        let pending = ("app.key".into(), secret.into(), secret.into());
+        postgres(&mut facts).pending_restart.push(pending);
+        let state = Arc::make_mut(&mut facts.state);
+        state.config = format!(r#"{{"postgresql":{{"parameters":{{"app.key":"{secret}"}}}}}}"#);
+        // As version 0.9.0 records it.
+        state.events.push(crate::cluster::Event {
+            revision: 1,
+            epoch: state.epoch,
+            member: None,
+            rule: "configure".into(),
+            reason: format!("an operator changed the dynamic configuration: app.key: (unset) -> {secret}"),
+            at_ms: 0,
+        });
+        let paths = "/config /patroni /cluster /history /explain /status /metrics /members /procedures /site";
+        let replies = paths.split(' ').map(|path| ask("GET", path, Some(&facts)));
+        replies
+            .map(|reply| (reply.body, reply.header))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(responses("hunter2"), responses("another"));
 }
 
 #[test]

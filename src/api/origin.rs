@@ -22,12 +22,19 @@ pub(super) fn is_cross_site(headers: &HeaderMap, is_ours: impl Fn(&str) -> bool)
         authority.is_some_and(|authority| authority.eq_ignore_ascii_case(host))
     });
     let same_site = site.is_none_or(|site| matches!(site, "same-origin" | "none"));
-    let name = host.parse::<Uri>().ok();
+    !(same_origin && same_site && is_own_host(headers, is_ours))
+}
+
+/// Whether the request names a host that a foreign site cannot have rebound. Over plain HTTP, nothing else distinguishes a
+/// same-origin `GET` of a browser from that of a program.
+pub(super) fn is_own_host(headers: &HeaderMap, is_ours: impl Fn(&str) -> bool) -> bool {
+    let name = headers
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok()?.parse::<Uri>().ok());
     let name = name.as_ref().and_then(Uri::host).unwrap_or_default();
     let bare = name.trim_start_matches('[').trim_end_matches(']');
     // An IP address cannot be rebound.
-    let is_known = bare.parse::<IpAddr>().is_ok() || bare.eq_ignore_ascii_case("localhost") || is_ours(bare);
-    !(same_origin && same_site && is_known)
+    bare.parse::<IpAddr>().is_ok() || bare.eq_ignore_ascii_case("localhost") || is_ours(bare)
 }
 
 #[cfg(test)]

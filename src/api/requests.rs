@@ -426,11 +426,13 @@ impl Verb {
                 return (HeaderMap::new(), refusal);
             }
         };
-        let body_json = Value::Object(body.clone()).to_string();
         let executed = self.execute(operator, me, &head, &body).await;
         let (done, changed) = executed.unwrap_or_else(|refusal| (refusal.into(), None));
-        let what = changed.unwrap_or_else(|| config::shown_config(&body_json));
-        let answer = if done.json { "" } else { done.text.as_str() };
+        let shown = self.shown(body);
+        // A refusal may quote a masked value.
+        let is_private = done.json || self.segment == "config" && shown.contains(config::STARS);
+        let answer = if is_private { "" } else { done.text.as_str() };
+        let what = changed.unwrap_or(shown);
         let line = format!(
             "{command} from {client}: {what}: {} {answer}",
             done.http_status().as_u16()
@@ -442,6 +444,16 @@ impl Verb {
             tracing::info!("{line}");
         }
         (outcome_headers(&done), Reply::done(done))
+    }
+
+    /// The body as it is logged.
+    fn shown(&self, mut body: Object) -> String {
+        if self.segment == "config" {
+            return config::shown_config(&Value::Object(body).to_string());
+        }
+        body.entry("token")
+            .and_modify(|token| *token = config::STARS.into());
+        Value::Object(body).to_string()
     }
 
     /// Executes the order; returns its outcome and, for a configuration change, what changed.
@@ -466,12 +478,11 @@ impl Verb {
                 }
                 let before = cluster.config();
                 let configures = matches!(order, ClusterRequest::Configure { .. });
-                let mut done = cluster.ask(order).await;
+                let done = cluster.ask(order).await;
                 if !(configures && done.json) {
                     return Ok((done, None));
                 }
                 let changed = config::difference(&before, &done.text);
-                done.text = config::shown_config(&done.text);
                 Ok((done, Some(changed)))
             }
             Command::Node(order) => {

@@ -13,7 +13,7 @@ use super::wire::{Reply, dumps};
 use crate::cluster::{Facts, Moment};
 use crate::config;
 use crate::procedure::status::Procedures;
-use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderValue, Method, StatusCode, header};
 
 /// A request, together with everything else that its answer depends on.
 pub struct ApiRequest<'a> {
@@ -27,6 +27,8 @@ pub struct ApiRequest<'a> {
     pub now: Moment,
     /// How many requests the API has refused.
     pub refused: Refused,
+    /// Whether the client may change the dynamic configuration, and so may read it unmasked.
+    pub may_configure: bool,
 }
 
 /// The answering node; known before there are any facts.
@@ -45,13 +47,8 @@ fn endpoint(request: &ApiRequest<'_>, facts: &Facts) -> Option<Reply> {
         "patroni" => ok(status_document(facts, now)),
         "cluster" => ok(cluster_document(facts, now)),
         "history" => ok(history_document(facts)),
-        "config" => match config_document(facts) {
-            Some(body) => Reply {
-                header: config_tag(facts),
-                ..ok(body)
-            },
-            None => Reply::error(StatusCode::BAD_GATEWAY, "The cluster has no configuration yet"),
-        },
+        "config" if request.may_configure => config_reply(&facts.state.config),
+        "config" => config_reply(&config::shown_config(&facts.state.config)),
         "failsafe" => match failsafe_document(facts) {
             Some(body) => ok(body),
             None => Reply::error(StatusCode::BAD_GATEWAY, "failsafe_mode is off"),
@@ -133,10 +130,16 @@ pub fn answer(request: &ApiRequest<'_>, identity: &Identity, facts: Option<&Fact
     probe_reply(request, status, || status_document(facts, request.now))
 }
 
-/// The `ETag` of the configuration, which `PATCH` and `PUT` can require with `If-Match`.
-fn config_tag(facts: &Facts) -> Option<(HeaderName, HeaderValue)> {
-    let tag = HeaderValue::from_str(&config::entity_tag(&facts.state.config)).ok()?;
-    Some((header::ETAG, tag))
+/// The configuration with its `ETag`, which `PATCH` and `PUT` can require with `If-Match`.
+fn config_reply(shown: &str) -> Reply {
+    let Some(body) = config_document(shown) else {
+        return Reply::error(StatusCode::BAD_GATEWAY, "The cluster has no configuration yet");
+    };
+    let tag = HeaderValue::from_str(&config::entity_tag(shown)).ok();
+    Reply {
+        header: tag.map(|tag| (header::ETAG, tag)),
+        ..Reply::json(StatusCode::OK, body)
+    }
 }
 
 /// HEAD and OPTIONS get only the status.

@@ -18,7 +18,8 @@ use crate::clock;
 use crate::cluster::{Facts, Moment, Revision};
 use crate::rest_client::STALE_HEADER;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use matriarch_raft::{Awaited, Latest, Throttle};
@@ -386,20 +387,16 @@ struct ApiState {
 }
 
 impl ApiState {
-    /// Checks whether the client may send this request.
+    /// Checks whether the client may change something at the endpoint `segment`.
     async fn authorize(
         &self,
         client: &Client,
-        verb: &Verb,
+        segment: &str,
         headers: &HeaderMap,
         facts: Option<&Facts>,
     ) -> Result<(), Reply> {
         let hosts = member_hosts(facts);
-        let is_ours = |name: &str| {
-            let mut known = hosts.iter().chain([&self.identity.name]);
-            known.any(|host| host.eq_ignore_ascii_case(name))
-        };
-        if origin::is_cross_site(headers, is_ours) {
+        if origin::is_cross_site(headers, |name| self.is_ours(name, &hosts)) {
             let why = "cross-site requests are not allowed";
             return Err(Reply::message(StatusCode::FORBIDDEN, why));
         }
@@ -423,7 +420,7 @@ impl ApiState {
             certificate: client.certificate.is_some(),
             authorization,
         };
-        let checked = access.check(&verb.segment, &caller, &hosts, &self.resolved.latest());
+        let checked = access.check(segment, &caller, &hosts, &self.resolved.latest());
         match &checked {
             Err(refusal) if checks_password && refusal.status == StatusCode::UNAUTHORIZED => {
                 self.password_throttle.rejected(client.address);
@@ -435,16 +432,41 @@ impl ApiState {
         checked
     }
 
+    fn is_ours(&self, name: &str, hosts: &[String]) -> bool {
+        let mut known = hosts.iter().chain([&self.identity.name]);
+        known.any(|host| host.eq_ignore_ascii_case(name))
+    }
+
+    /// Whether this is `GET /config` from a client that may change the configuration. A wrong password counts as in a write
+    /// request.
+    async fn may_configure(&self, client: &Client, request: &Parts, facts: Option<&Facts>) -> bool {
+        if request.method != Method::GET || segment(request.uri.path()) != "config" {
+            return false;
+        }
+        let headers = &request.headers;
+        if let Err(refusal) = self.authorize(client, "config", headers, facts).await {
+            if refusal.status == StatusCode::UNAUTHORIZED && headers.contains_key(header::AUTHORIZATION) {
+                self.note_refusal(client, request, &refusal);
+            }
+            return false;
+        }
+        // An address alone also authorizes every web page that is open there.
+        client.uid.is_some()
+            || client.certificate.is_some()
+            || self.settings.latest().access.requires_password()
+            || origin::is_own_host(headers, |name| self.is_ours(name, &member_hosts(facts)))
+    }
+
     /// Counts a refusal and logs it.
-    fn note_refusal(&self, client: &Client, request: &Request, refusal: &Reply) {
+    fn note_refusal(&self, client: &Client, request: &Parts, refusal: &Reply) {
         self.refused_orders.fetch_add(1, Ordering::Relaxed);
         if let Some(suppressed) = self.refusals.admit(&client.address.to_string()) {
             tracing::warn!(
                 suppressed,
                 "refused {} {} from {}: {} {}",
-                request.method(),
-                request.uri().path(),
-                client.log_name(request.headers()),
+                request.method,
+                request.uri.path(),
+                client.log_name(&request.headers),
                 refusal.status.as_u16(),
                 refusal.body
             );
@@ -526,10 +548,10 @@ async fn respond(
     let facts = api.facts.latest();
     if let Some(verb) = requests::find(request.method(), request.uri().path()) {
         let admitted = api
-            .authorize(&client, &verb, request.headers(), facts.as_deref())
+            .authorize(&client, &verb.segment, request.headers(), facts.as_deref())
             .await;
         if let Err(refusal) = admitted {
-            api.note_refusal(&client, &request, &refusal);
+            api.note_refusal(&client, &request.into_parts().0, &refusal);
             return build_response(refusal, &api.settings.latest().headers);
         }
         waiting.send_replace(ConnectionPhase::Executing);
@@ -541,10 +563,13 @@ async fn respond(
         waiting.send_replace(ConnectionPhase::Responding);
         return (outcome, build_response(reply, &api.settings.latest().headers)).into_response();
     }
+    let (request, _) = request.into_parts();
+    let may_configure = api.may_configure(&client, &request, facts.as_deref()).await;
     let api_request = ApiRequest {
-        method: request.method(),
-        path: request.uri().path(),
-        query: Query::parse(request.uri().query().unwrap_or_default()),
+        method: &request.method,
+        path: request.uri.path(),
+        query: Query::parse(request.uri.query().unwrap_or_default()),
+        may_configure,
         now: clock::now(),
         refused: Refused {
             passwords: api.wrong_passwords.load(Ordering::Relaxed),
@@ -553,7 +578,8 @@ async fn respond(
     };
     let reply = answer(&api_request, &api.identity, facts.as_deref());
     let response = build_response(reply, &api.settings.latest().headers);
-    (is_stale.then_some([(STALE_HEADER, "true")]), response).into_response()
+    let private = may_configure.then_some([(header::CACHE_CONTROL, "no-store")]);
+    (is_stale.then_some([(STALE_HEADER, "true")]), private, response).into_response()
 }
 
 /// The hosts in the members' API URLs.

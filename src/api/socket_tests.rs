@@ -445,6 +445,53 @@ async fn write_requests_require_authentication_and_reads_do_not() {
         .expect("localhost was not resolved");
 }
 
+#[tokio::test]
+async fn only_a_client_that_may_change_the_configuration_reads_it_unmasked() {
+    use crate::rest_client::{self, ApiRequest, Trust};
+    let mut facts = facts_now();
+    Arc::make_mut(&mut facts.state).config = r#"{"key":"hunter2"}"#.into();
+    let server = open(Some(facts)).await;
+    let is_shown = async |headers: &str| {
+        let request = format!("GET /config HTTP/1.1\r\n{headers}\r\n\r\n");
+        let response = exchange(server.address, request.as_bytes()).await;
+        assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+        response.contains("hunter2")
+    };
+    assert!(is_shown("Host: localhost").await);
+    assert!(!is_shown("Host: rebound.example").await);
+    assert!(!is_shown("Host: localhost\r\nOrigin: http://evil.example").await);
+    assert!(!is_shown("Host: localhost\r\nX-Forwarded-For: 192.0.2.1").await);
+    let login = |password: &str| Credentials {
+        username: "op".to_owned(),
+        password: Secret::new(password),
+        other: Some(Secret::new("pink")),
+    };
+    let mut strict = options(server.listen.clone());
+    strict.access = Access::new(&rest(Some(login("new")), &[]));
+    server.handle.control().reload(strict).await.unwrap();
+    assert!(!is_shown("Host: localhost").await);
+    let guessed = crate::clock::now();
+    assert!(!is_shown("Host: localhost\r\nAuthorization: Basic b3A6Z3JleQ==").await);
+    assert!(is_shown("Host: db.example\r\nAuthorization: Basic b3A6cGluaw==").await);
+    assert!(crate::clock::now().since(guessed) > 900);
+    // The command-line client, while the password is being changed.
+    let trust = Trust {
+        login: Some(login("old")),
+        ..Trust::default()
+    };
+    let (url, get) = (
+        format!("http://{}", server.address),
+        ApiRequest::get("/config").within(DEADLINE),
+    );
+    assert!(
+        rest_client::exchange(&url, &get, &trust)
+            .await
+            .unwrap()
+            .text
+            .contains("hunter2")
+    );
+}
+
 pub(super) fn rest(authentication: Option<Credentials>, allowed: &[&str]) -> RestApi {
     RestApi {
         listen: String::new(),

@@ -55,7 +55,7 @@ fn a_restart_is_pending() {
     let mut facts = facts(0);
     let pending = ("max_connections".into(), "100".into(), "101".into());
     postgres(&mut facts).pending_restart.push(pending);
-    let long = ("archive_command".into(), "/bin/true".into(), "x".repeat(50));
+    let long = ("external_pid_file".into(), "/run/pid".into(), "x".repeat(50));
     postgres(&mut facts).pending_restart.push(long);
     recorded(
         "cli/testdata/list_pending.txt",

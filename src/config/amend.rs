@@ -34,10 +34,10 @@ pub fn amended(current: &str, change: &str, whole: bool) -> Result<Option<String
     Ok(differs.then(|| Value::Object(config).to_string()))
 }
 
-/// The entity tag of a configuration (`ETag`, `If-Match`): it changes with the text as shown, with secrets masked. A hash of the
-/// secrets would let anybody check guesses.
-pub fn entity_tag(config: &str) -> String {
-    let hash = Sha256::digest(redaction::shown_config(config).as_bytes());
+/// The entity tag (`ETag`, `If-Match`) of a configuration as a reader gets it. A hash of values that are masked for that reader
+/// would let it check guesses.
+pub fn entity_tag(shown: &str) -> String {
+    let hash = Sha256::digest(shown.as_bytes());
     let digits: String = hash
         .iter()
         .take(TAG_BYTES)
@@ -46,12 +46,12 @@ pub fn entity_tag(config: &str) -> String {
     format!("\"{digits}\"")
 }
 
-/// Whether an `If-Match` header matches this configuration.
+/// Whether an `If-Match` header matches this configuration, masked or not.
 pub fn is_meant(if_match: &str, config: &str) -> bool {
-    let tag = entity_tag(config);
+    let tags = [entity_tag(config), entity_tag(&redaction::shown_config(config))];
     if_match
         .split(',')
-        .any(|meant| matches!(meant.trim(), "*") || meant.trim() == tag)
+        .any(|meant| matches!(meant.trim(), "*") || tags.iter().any(|tag| tag == meant.trim()))
 }
 
 fn object(text: &str) -> Result<Object, Invalid> {
@@ -247,5 +247,12 @@ mod tests {
             why("hot_standby"),
             "postgresql.parameters.hot_standby has no effect: it is always on"
         );
+    }
+
+    #[test]
+    fn only_the_tag_of_an_unmasked_configuration_depends_on_secrets() {
+        let (old, new) = (r#"{"key":"a"}"#, r#"{"key":"b"}"#);
+        assert!(is_meant(&entity_tag(old), old) && !is_meant(&entity_tag(old), new));
+        assert!(is_meant(&entity_tag(&redaction::shown_config(old)), new));
     }
 }

@@ -20,10 +20,15 @@ const POSTGRESQL_KEYS: [&str; 7] = [
 /// The allowed keys of `standby_cluster:`, besides those parameters.
 const STANDBY_CLUSTER_KEYS: [&str; 3] = ["host", "port", "primary_slot_name"];
 
-fn is_allowed_parameter(name: &str) -> bool {
+pub(super) fn is_allowed_parameter(name: &str) -> bool {
+    is_listed(include_str!("dynamic_parameters.txt"), name)
+}
+
+/// Whether a file of parameter names has this one.
+pub(super) fn is_listed(list: &str, name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    let lines = include_str!("dynamic_parameters.txt").lines();
-    let mut allowed = lines
+    let mut allowed = list
+        .lines()
         .filter(|line| !line.starts_with('#'))
         .flat_map(str::split_whitespace);
     let is_word = |rest: &str| {

@@ -8,7 +8,7 @@ use crate::cluster::SlotPattern;
 const PATH: &str = "bootstrap.dcs.ignore_slots";
 const EXAMPLE: &str = "such as [{name: archive, type: physical}]";
 /// What describes a slot; a slot fits if it agrees with all that is given.
-const FIELDS: [&str; 4] = ["name", "type", "database", "plugin"];
+pub(super) const FIELDS: [&str; 4] = ["name", "type", "database", "plugin"];
 
 /// The slots that are described.
 pub(super) fn ignored_slots(reader: &mut Reader) -> Vec<SlotPattern> {

@@ -17,6 +17,8 @@ pub const PEER_PORT: u16 = 2222;
 pub(crate) enum Kind {
     /// Any text.
     Text,
+    /// A command line; it may hold a secret.
+    Command,
     /// A text that is never shown.
     Secret,
     /// One secret, or a list of the old and the new one while it is being changed.
@@ -140,8 +142,8 @@ const fn other(path: &'static str, kind: Kind, support: Support) -> Key {
 }
 
 use Kind::{
-    Address, Any, Bytes, Choice, Duration, Flag, Line, List, Number, Options, Path, Pem, Seconds, Secret,
-    Secrets, Table, Text,
+    Address, Any, Bytes, Choice, Command, Duration, Flag, Line, List, Number, Options, Path, Pem, Seconds,
+    Secret, Secrets, Table, Text,
 };
 use PemContent::{Certificate, PrivateKey, Revocations};
 use Presence::{Default, Optional, Required};
@@ -303,10 +305,10 @@ pub(crate) const KEYS: &[Key] = &[
     used("postgresql.remove_data_directory_on_rewind_failure", Flag, Optional("true"), "Overrides the key of the same name in bootstrap.dcs.postgresql on this node."),
     used("postgresql.remove_data_directory_on_diverged_timelines", Flag, Optional("true"), "Overrides the key of the same name in bootstrap.dcs.postgresql on this node."),
     used("postgresql.pg_ctl_timeout", Number(1, 86_400), Optional("60"), "Overrides bootstrap.dcs.postgresql.pg_ctl_timeout on this node. Seconds."),
-    used("postgresql.callbacks.on_start|on_stop|on_restart|on_reload|on_role_change", Text, Optional("/usr/local/bin/notify.sh"), "Callback command, run with the action, the role and the scope as arguments. A new callback terminates one that is still running."),
-    used("postgresql.pre_promote", Text, Optional("/usr/local/bin/may-i.sh"), "Command to run before promotion. If its exit status is not 0, another member is chosen."),
+    used("postgresql.callbacks.on_start|on_stop|on_restart|on_reload|on_role_change", Command, Optional("/usr/local/bin/notify.sh"), "Callback command, run with the action, the role and the scope as arguments. A new callback terminates one that is still running."),
+    used("postgresql.pre_promote", Command, Optional("/usr/local/bin/may-i.sh"), "Command to run before promotion. If its exit status is not 0, another member is chosen."),
     used("postgresql.dynamic_commands", Flag, Default("true"), "Whether the dynamic configuration may set anything on this node, including callbacks, archive_command, shared_preload_libraries and pg_hba. false: it may set only parameters on a built-in allow list, none of which names a file, a library or a command or affects authentication; all others belong in this file."),
-    used("postgresql.before_stop", Text, Optional("/usr/local/bin/drain.sh"), "Command to run before a clean shutdown, with a timeout of one minute. Its exit status is ignored."),
+    used("postgresql.before_stop", Command, Optional("/usr/local/bin/drain.sh"), "Command to run before a clean shutdown, with a timeout of one minute. Its exit status is ignored."),
     used("postgresql.create_replica_methods", List, Default("basebackup"), "Methods for creating a replica, tried in this order. Each method other than basebackup is defined in a section of the same name under postgresql. `command`: run with --scope, --role, --datadir, --connstring and the section's other keys as options; `no_params: true`: pass no options; `keep_data: true`: keep the existing data directory for the command; `no_leader: true`: the method works without a primary."),
     other("postgresql.create_replica_method", List, OldName("postgresql.create_replica_methods")),
     other("postgresql.use_slots", Any, Ignored("it is a cluster-wide setting. Hint: use bootstrap.dcs.postgresql.use_slots")),
@@ -317,8 +319,8 @@ pub(crate) const KEYS: &[Key] = &[
     other("bootstrap.users", Any, Ignored("Patroni 4 does not create users either. Hint: create roles in bootstrap.post_bootstrap")),
     used("bootstrap.from_backup", Text, Optional("latest"), "Creates the cluster from backup.repository, with its last dynamic configuration. The value is the recovery target: latest, a time with a UTC offset, an LSN, or the name of a restore point."),
     used("bootstrap.method", Text, Default("initdb"), "How the new cluster is initialized: with initdb, or from a backup with a method defined in a section of the same name under bootstrap. `command`: run with --scope, --datadir and the section's other keys as options; `no_params: true`: pass no options; `recovery_conf`: the recovery target and `restore_command`; `keep_existing_recovery_conf: true`: keep the recovery settings written by the command. See docs/backup.md for point-in-time recovery."),
-    used("bootstrap.post_bootstrap", Text, Optional("/usr/local/bin/roles.sh"), "Command to run once after bootstrap, with a connection string as its argument. If its exit status is not 0, the bootstrap is aborted."),
-    other("bootstrap.post_init", Text, OldName("bootstrap.post_bootstrap")),
+    used("bootstrap.post_bootstrap", Command, Optional("/usr/local/bin/roles.sh"), "Command to run once after bootstrap, with a connection string as its argument. If its exit status is not 0, the bootstrap is aborted."),
+    other("bootstrap.post_init", Command, OldName("bootstrap.post_bootstrap")),
     // ---- bootstrap.dcs
     used("bootstrap.dcs.ttl", Seconds, Default("2"), "Duration of the primary's lease (the equivalent of Patroni's leader lock): how long failover may have to wait for an unreachable primary. Seconds; fractions are allowed; at most 300."),
     used("bootstrap.dcs.report_interval", Duration, Default("200ms"), "Interval at which each node reports its status to the others."),
@@ -359,9 +361,9 @@ pub(crate) const KEYS: &[Key] = &[
     used("bootstrap.dcs.postgresql.recovery_conf", Table, Optional("{restore_command: cp /archive/%f %p}"), "Recovery parameters for all standbys."),
     used("bootstrap.dcs.postgresql.pg_hba", List, Optional("[\"host all all 10.0.0.0/24 scram-sha-256\"]"), "Complete contents of pg_hba.conf on all nodes. If not set, the file is not modified."),
     used("bootstrap.dcs.postgresql.pg_ident", List, Optional("[\"map os-user db-user\"]"), "Complete contents of pg_ident.conf on all nodes. If not set, the file is not modified."),
-    used("bootstrap.dcs.postgresql.callbacks.on_start|on_stop|on_restart|on_reload|on_role_change", Text, Optional("/usr/local/bin/notify.sh"), "Callback command for nodes that do not set postgresql.callbacks."),
-    used("bootstrap.dcs.postgresql.pre_promote", Text, Optional("/usr/local/bin/may-i.sh"), "Default for nodes that do not set postgresql.pre_promote."),
-    used("bootstrap.dcs.postgresql.before_stop", Text, Optional("/usr/local/bin/drain.sh"), "Default for nodes that do not set postgresql.before_stop."),
+    used("bootstrap.dcs.postgresql.callbacks.on_start|on_stop|on_restart|on_reload|on_role_change", Command, Optional("/usr/local/bin/notify.sh"), "Callback command for nodes that do not set postgresql.callbacks."),
+    used("bootstrap.dcs.postgresql.pre_promote", Command, Optional("/usr/local/bin/may-i.sh"), "Default for nodes that do not set postgresql.pre_promote."),
+    used("bootstrap.dcs.postgresql.before_stop", Command, Optional("/usr/local/bin/drain.sh"), "Default for nodes that do not set postgresql.before_stop."),
     used("bootstrap.dcs.postgresql.basebackup", Options, Optional("[checkpoint: fast]"), "Options for pg_basebackup on nodes that do not set postgresql.basebackup."),
     used("bootstrap.dcs.postgresql.rewind", Options, Optional("[debug]"), "Options for pg_rewind on nodes that do not set postgresql.rewind."),
     other("proxy.tls", Any, Ignored("the proxy always terminates TLS. Hint: remove the key")),
@@ -372,8 +374,8 @@ pub(crate) const KEYS: &[Key] = &[
     used("bootstrap.dcs.standby_cluster.host", Text, Optional("10.1.0.11"), "Host of the remote primary from which this cluster replicates as a read-only standby cluster; separate multiple hosts with commas. To change the role of a running cluster, see docs/standby-cluster.md."),
     used("bootstrap.dcs.standby_cluster.port", Text, Optional("5432"), "Port of the remote primary."),
     used("bootstrap.dcs.standby_cluster.primary_slot_name", Text, Optional("site_b"), "Replication slot on the remote primary. If not set, no slot is used."),
-    used("bootstrap.dcs.standby_cluster.restore_command", Text, Optional("cp /archive/%f %p"), "Command that restores WAL from the remote cluster's archive, in addition to or instead of streaming."),
-    used("bootstrap.dcs.standby_cluster.archive_cleanup_command", Text, Optional("pg_archivecleanup /archive %r"), "PostgreSQL's archive_cleanup_command on the standby leader."),
+    used("bootstrap.dcs.standby_cluster.restore_command", Command, Optional("cp /archive/%f %p"), "Command that restores WAL from the remote cluster's archive, in addition to or instead of streaming."),
+    used("bootstrap.dcs.standby_cluster.archive_cleanup_command", Command, Optional("pg_archivecleanup /archive %r"), "PostgreSQL's archive_cleanup_command on the standby leader."),
     used("bootstrap.dcs.standby_cluster.recovery_min_apply_delay", Text, Optional("1h"), "PostgreSQL's recovery_min_apply_delay on the standby leader."),
     used("bootstrap.dcs.standby_cluster.create_replica_methods", List, Optional("[pgbackrest, basebackup]"), "Methods for creating the standby leader's initial copy of the data."),
     other("bootstrap.dcs.max_timelines_history|primary_race_backoff", Any, Ignored(NOT_YET)),

@@ -93,7 +93,7 @@ pub use model::{
 pub use notify::{Haproxy, Notify, Pgbouncer, SocketAddress};
 pub use operator::{Operator, OwnDaemon, operator};
 pub use problem::{Invalid, Problem};
-pub use redaction::{STARS, difference, masked, shown_config};
+pub use redaction::{STARS, difference, private_part, shown_config, shown_parameter, without_words_of};
 pub use relations::{check_ttl, notes, ttl_floor_ms};
 pub use releases::{untested_version, version_warning};
 pub use renewal::Renewal;

@@ -9,7 +9,7 @@ use crate::cluster::PermanentSlot;
 use std::collections::BTreeMap;
 
 const PATH: &str = "bootstrap.dcs.slots";
-const FIELDS: [&str; 4] = ["type", "database", "plugin", "cluster_type"];
+pub(super) const FIELDS: [&str; 4] = ["type", "database", "plugin", "cluster_type"];
 /// PostgreSQL's limit.
 const NAME_BYTES: usize = 63;
 

@@ -45,7 +45,7 @@ pub(super) fn configure(
     };
     let verb = if whole { "replaced" } else { "changed" };
     let reason = format!(
-        "an operator {verb} the dynamic configuration: {}",
+        "an operator {verb} the dynamic configuration ({})",
         config::difference(&state.config, &text)
     );
     let response = RequestResult::json(ResultCode::Done, text);

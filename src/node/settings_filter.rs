@@ -11,7 +11,7 @@
 
 use super::ledger::write_durably;
 use crate::cluster::{Failure, MemberHosts};
-use crate::config::Effective;
+use crate::config::{self, Effective};
 use crate::guard::Guard;
 use crate::postgres::{self, HbaChange, Postgres, PostgresError, Refused, Trial};
 use matriarch_raft::Latest;
@@ -207,11 +207,16 @@ impl SettingsFilter {
         let (runs, mut waits) = (self.runs(), BTreeSet::new());
         let mut refuse = |one: &Refused, trial: &mut Trial, last: &LastStart| {
             let value = given.parameters.get(&one.name);
-            if let Some(value) = altered.get(&one.name).filter(|_| runs) {
+            let shown = |value: &String| config::shown_parameter(&one.name, value).to_owned();
+            let why = match value.filter(|value| shown(value) != **value) {
+                Some(value) => config::without_words_of(value, &one.why),
+                None => one.why.clone(),
+            };
+            if let Some(value) = altered.get(&one.name).filter(|_| runs).map(shown) {
                 trial.parameters.remove(&one.name);
                 told.push(format!(
-                    "{} = '{value}', set by ALTER SYSTEM, would prevent PostgreSQL from starting: {}",
-                    one.name, one.why
+                    "{} = '{value}', set by ALTER SYSTEM, would prevent PostgreSQL from starting: {why}",
+                    one.name
                 ));
                 waits.insert(one.name.clone());
                 return;
@@ -223,18 +228,18 @@ impl SettingsFilter {
             let now = match before {
                 Some(before) => {
                     trial.parameters.insert(one.name.clone(), before.clone());
-                    format!("keeping the last working value {before}")
+                    format!("keeping the last working value {}", shown(before))
                 }
                 None => {
                     trial.parameters.remove(&one.name);
                     "ignoring the setting".to_owned()
                 }
             };
-            let line = match altered.get(&one.name) {
-                None => format!("postgresql.parameters.{}: {now}: {}", one.name, one.why),
+            let line = match altered.get(&one.name).map(shown) {
+                None => format!("postgresql.parameters.{}: {now}: {why}", one.name),
                 Some(value) => format!(
-                    "{} = '{value}', set by ALTER SYSTEM, was reverted; {now}: {}",
-                    one.name, one.why
+                    "{} = '{value}', set by ALTER SYSTEM, was reverted; {now}: {why}",
+                    one.name
                 ),
             };
             if altered.contains_key(&one.name) {

@@ -2,6 +2,7 @@
 
 use super::sql::routes;
 use super::{Postgres, PostgresError, sys};
+use crate::config::STARS;
 use crate::guard;
 use std::ffi::OsString;
 use std::process::{ExitStatus, Stdio};
@@ -12,8 +13,8 @@ use tokio::process::Command;
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
     /// The command line is empty or has an unclosed quote; a retry is useless.
-    #[error("invalid command line '{0}'")]
-    Syntax(String),
+    #[error("invalid command line: it is empty or has an unclosed quote")]
+    Syntax,
     /// The program could not be started or awaited.
     #[error("could not run {0}: {1}")]
     Run(String, #[source] std::io::Error),
@@ -51,9 +52,7 @@ impl Postgres {
         timeout: Duration,
     ) -> Result<(), CommandError> {
         let words = words(line).unwrap_or_default();
-        let (program, rest) = words
-            .split_first()
-            .ok_or_else(|| CommandError::Syntax(line.to_owned()))?;
+        let (program, rest) = words.split_first().ok_or(CommandError::Syntax)?;
         let mut command = Command::new(program);
         command.args(rest).args(args).stdin(Stdio::null());
         for (name, _) in guard::hidden_variables() {
@@ -64,6 +63,10 @@ impl Postgres {
         if let Some(owner) = self.owner() {
             command.uid(owner.uid).gid(owner.gid);
         }
+        // A line that was written for a shell may begin with the assignment of a secret.
+        let program = program
+            .split_once('=')
+            .map_or(program.clone(), |(name, _)| format!("{name}={STARS}"));
         let cannot_run = |why| CommandError::Run(program.clone(), why);
         let (mut child, group) = sys::ChildGroup::spawn(&mut command).map_err(cannot_run)?;
         let Ok(status) = tokio::time::timeout(timeout, child.wait()).await else {

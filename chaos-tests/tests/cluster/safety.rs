@@ -154,6 +154,39 @@ async fn commands_cannot_be_set_through_the_api_when_dynamic_commands_is_false()
     assert_eq!(status, 200, "{said}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn secrets_in_the_dynamic_configuration_reach_no_log_or_status() {
+    let cluster = TestCluster::grown(1, Options::calm()).await;
+    let node = &cluster.nodes[0];
+    for (section, expected) in [
+        (r#""parameters": {"app.encryption_key": "hunter2"}"#, 200),
+        (
+            r#""parameters": {"app.encryption_key": "********", "work_mem": "5MB"}"#,
+            200,
+        ),
+        (r#""pg_hba": ["host all all all md5 hunter2 a=b"]"#, 422),
+    ] {
+        let change = format!(r#"{{"postgresql": {{{section}}}}}"#);
+        let (status, text) = node.rest.order("PATCH", "/config", &change).await;
+        assert!(status == expected && text.contains("hunter2"), "{status} {text}");
+    }
+    let (_, shown) = matriarch(&["-c", node.file().to_str().unwrap(), "show-config"]).await;
+    assert!(shown.contains("hunter2"), "{shown}");
+    let is_logged = async || node.log().contains(": 422");
+    cluster
+        .until("the log entry of the refusal", RETURN_S, is_logged)
+        .await;
+    let (log, (_, explained)) = (node.log(), node.rest.get("/explain").await.unwrap());
+    // PostgreSQL itself logs the new value of a parameter.
+    for line in log
+        .lines()
+        .filter(|line| !line.contains("LOG:  "))
+        .chain([explained.as_str()])
+    {
+        assert!(!line.contains("hunter2"), "{line}");
+    }
+}
+
 /// Gives `raft.password` another value, or takes it out.
 fn change_password(node: &Node, password: Option<&str>) {
     const KEY: &str = "\n  password: ";

@@ -12,6 +12,7 @@
 use super::validate::{PLAIN_LOG_SETTINGS, Refused};
 use super::{syntax, write};
 use crate::clock;
+use crate::config;
 use crate::postgres::run::Program;
 use crate::postgres::server::shared_memory;
 use crate::postgres::{Postgres, PostgresError, files};
@@ -397,20 +398,17 @@ fn mistakes(stderr: &[String], file: &TriedFile) -> Option<String> {
             .replace(&format!("configuration file {path}"), "it")
             .replace(&path, "it");
         let text = number.and_then(|number| file.text.lines().nth(number.checked_sub(1)?));
-        found.push(match (number, text.filter(|text| !holds_secret(text))) {
-            (Some(number), Some(text)) => format!("line {number}, '{}': {about}", text.trim()),
+        found.push(match (number, text) {
+            (Some(number), Some(text)) => match config::private_part(text) {
+                Some(private) => format!("line {number}: {}", config::without_words_of(private, &about)),
+                None => format!("line {number}, '{}': {about}", text.trim()),
+            },
             (Some(number), None) => format!("line {number}: {about}"),
             (None, _) => about.to_owned(),
         });
     }
     found.truncate(MAX_MISTAKES);
     (!found.is_empty()).then(|| found.join("; "))
-}
-
-/// Whether a line contains a password, as rules for LDAP or RADIUS may.
-fn holds_secret(line: &str) -> bool {
-    let line = line.to_ascii_lowercase();
-    line.contains("passwd") || line.contains("secret")
 }
 
 /// The directory and files of a test; removed when dropped.
@@ -485,5 +483,18 @@ mod tests {
         let early = [format!("postgres: {why}")];
         assert_eq!(read(&early, &tried).unwrap(), Some(Fault::Start(why.to_owned())));
         assert!(read(&[], &tried).is_err());
+    }
+
+    #[test]
+    fn an_error_quotes_no_option_of_a_rule() {
+        let stderr = [
+            "LOG:  unknown option: hunter2",
+            "CONTEXT:  line 1 of configuration file \"/hba\"",
+        ];
+        let found = mistakes(
+            &stderr.map(str::to_owned),
+            &file("/hba", "host a b all ldap ldapbindpw=my hunter2"),
+        );
+        assert_eq!(found.unwrap(), "line 1: unknown option: ********");
     }
 }

@@ -188,6 +188,11 @@ fn reason<'a>(lines: impl Iterator<Item = &'a str>) -> Option<String> {
             before = None;
             continue;
         }
+        // PostgreSQL quotes a command that has failed, such as `recovery_end_command`.
+        let message = match message.split_once("command \"") {
+            Some((start, rest)) => format!("{start}command{}", rest.rsplit_once('"').unwrap_or_default().1),
+            None => message,
+        };
         if matches!(severity, "FATAL" | "PANIC") {
             found = Some(match before.take() {
                 Some(before) => format!("{before}; {message}"),
@@ -278,5 +283,11 @@ mod tests {
         ] {
             assert_eq!(reason(said.lines()).as_deref(), expected, "{said}");
         }
+    }
+
+    #[test]
+    fn a_failed_command_is_not_quoted() {
+        let found = reason(r#"FATAL:  recovery_end_command "x "hunter2"": command not found"#.lines());
+        assert_eq!(found.unwrap(), "recovery_end_command: command not found");
     }
 }
