@@ -115,15 +115,6 @@ impl StandbyCluster {
         };
         hosts.map(endpoint).collect()
     }
-
-    /// All configured servers as one address, of which libpq takes the first that answers.
-    pub fn endpoint(&self) -> Option<Endpoint> {
-        let host = self.host.clone()?;
-        Some(Endpoint {
-            host,
-            port: self.port,
-        })
-    }
 }
 
 /// A replication slot that every primary has.

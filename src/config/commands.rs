@@ -3,8 +3,9 @@
 //!
 //! These are allow lists: a parameter or key that is not known to be harmless can only be set in the node file.
 
+use super::model::Config;
 use super::redaction;
-use crate::cluster::{PermanentSlot, Settings, Shared};
+use crate::cluster::{Endpoint, PermanentSlot, Settings, Shared};
 use std::collections::BTreeMap;
 
 /// The allowed keys of `postgresql:`, besides the parameters in `dynamic_parameters.txt`.
@@ -84,6 +85,48 @@ pub fn changed_commands(before: &str, after: &str) -> Vec<String> {
         }
     }
     changed
+}
+
+impl Config {
+    /// The servers of `standby_cluster` to which this node may connect. Such a server receives the replication login, and
+    /// supplies the data and the configuration files.
+    pub fn upstream_servers(&self, settings: &Settings) -> Vec<Endpoint> {
+        servers(settings)
+            .filter(|server| self.may_follow(&server.host))
+            .collect()
+    }
+
+    /// Names the hosts of `standby_cluster` to which this node may not connect, with the remedy; `None` if there are none.
+    pub fn unlisted_upstream(&self, settings: &Settings) -> Option<String> {
+        let hosts = servers(settings).map(|server| server.host);
+        let hosts: Vec<String> = hosts.filter(|host| !self.may_follow(host)).collect();
+        (!hosts.is_empty()).then(|| {
+            format!(
+                "standby_cluster.host names hosts that the node file of {} does not list, and postgresql.dynamic_commands is false. \
+                 Hint: add [{}] to postgresql.upstream_hosts in every node file, and run `matriarch reload`",
+                self.name,
+                hosts.join(", ")
+            )
+        })
+    }
+
+    fn may_follow(&self, host: &str) -> bool {
+        self.postgresql.as_ref().is_none_or(|section| {
+            section.dynamic_commands
+                || section
+                    .upstream_hosts
+                    .iter()
+                    .any(|listed| listed.eq_ignore_ascii_case(host))
+                || servers(&self.bootstrap.settings).any(|listed| listed.host.eq_ignore_ascii_case(host))
+        })
+    }
+}
+
+fn servers(settings: &Settings) -> impl Iterator<Item = Endpoint> {
+    settings
+        .standby_cluster
+        .iter()
+        .flat_map(|section| section.endpoints())
 }
 
 #[cfg(test)]

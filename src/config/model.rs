@@ -274,6 +274,8 @@ pub struct PostgresConfig {
     pub custom_conf: Option<PathBuf>,
     /// Whether commands in the dynamic configuration are used too.
     pub dynamic_commands: bool,
+    /// Hosts of other clusters that this node may follow without `dynamic_commands`.
+    pub upstream_hosts: Vec<String>,
     /// This node's setting for pg_rewind.
     pub use_pg_rewind: Option<bool>,
     /// This node's setting for a failed rewind.

@@ -75,6 +75,7 @@ pub(crate) fn read(
         pg_ctl_timeout_s: reader.number("postgresql.pg_ctl_timeout"),
         custom_conf: reader.path("postgresql.custom_conf"),
         dynamic_commands: reader.flag("postgresql.dynamic_commands"),
+        upstream_hosts: reader.words("postgresql.upstream_hosts"),
         use_pg_rewind: reader.flag_if_given("postgresql.use_pg_rewind"),
         remove_on_rewind_failure: reader.flag_if_given("postgresql.remove_data_directory_on_rewind_failure"),
         remove_on_diverged_timelines: reader

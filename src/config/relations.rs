@@ -157,17 +157,14 @@ pub(crate) fn check(reader: &mut Reader, config: &Config) {
     commands(reader, config);
 }
 
-/// Warns about commands in `bootstrap.dcs` that this node ignores, and about a way around `dynamic_commands: false`.
+/// Warns about commands in `bootstrap.dcs` that this node ignores.
 fn commands(reader: &mut Reader, config: &Config) {
-    let section = config.postgresql.as_ref();
-    let Some(section) = section.filter(|section| !section.dynamic_commands) else {
+    if config
+        .postgresql
+        .as_ref()
+        .is_none_or(|section| section.dynamic_commands)
+    {
         return;
-    };
-    let sslmode = section.auth.replication.sslmode.as_deref();
-    if !sslmode.is_some_and(|sslmode| sslmode.starts_with("verify-")) {
-        let message = "does not verify the server certificate, so a user who can change standby_cluster.host could make this node \
-            clone an untrusted server, including that server's configuration files. Hint: set sslmode to verify-full";
-        reader.warn("postgresql.authentication.replication.sslmode", message);
     }
     for key in changed_commands("{}", &config.bootstrap.dcs) {
         let message = "has no effect with postgresql.dynamic_commands: false. Hint: set it in this node's postgresql section";

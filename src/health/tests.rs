@@ -79,7 +79,8 @@ fn become_standby_cluster(facts: &mut Facts) {
             .standby_cluster
             .as_ref()
             .unwrap()
-            .endpoint()
+            .endpoints()
+            .pop()
             .unwrap(),
         system_id: postgres(facts, 1).system_id.unwrap(),
         is_primary: true,

@@ -212,6 +212,7 @@ impl Driver {
         let (surveyed, survey) = watch::channel(Arc::default());
         let poller = RemotePoller {
             postgres: postgres.subscribe(),
+            config: parts.renewal.watch(),
             state: parts.state.clone(),
             settings: parts.settings.clone(),
             report: parts.report.subscribe(),

@@ -4,6 +4,7 @@ use crate::clock;
 use crate::cluster::{
     ClusterInfo, ClusterRole, Endpoint, PostgresReport, Report, RewindSource, Settings, State, Survey,
 };
+use crate::config::Config;
 use crate::decide::remote::{RemoteServer, choose};
 use crate::postgres::{Postgres, PostgresError};
 use matriarch_raft::{Awaited, Latest};
@@ -24,6 +25,7 @@ const GRACE_MS: u64 = 1_000;
 /// The inputs and the outputs of the polls.
 pub(super) struct RemotePoller {
     pub(super) postgres: watch::Receiver<Option<Postgres>>,
+    pub(super) config: watch::Receiver<Arc<Config>>,
     pub(super) state: watch::Receiver<Arc<State>>,
     pub(super) settings: watch::Receiver<Arc<Settings>>,
     pub(super) report: watch::Receiver<Arc<Report>>,
@@ -55,13 +57,10 @@ impl RemotePoller {
                 .postgres
                 .latest()
                 .filter(|_| state.primacy.holder() == Some(report.member()));
-            let section = self
-                .settings
-                .latest()
-                .standby_cluster
-                .clone()
-                .filter(|_| postgres.is_some() && state.primacy.is_standby());
-            let upstream = section.map(|section| section.endpoints()).unwrap_or_default();
+            let upstream = match postgres.is_some() && state.primacy.is_standby() {
+                true => self.config.latest().upstream_servers(&self.settings.latest()),
+                false => Vec::new(),
+            };
             let is_unlisted = |chosen: &mut Arc<RemoteServer>| !upstream.contains(&chosen.endpoint);
             self.chosen
                 .send_if_modified(|chosen| chosen.take_if(is_unlisted).is_some());

@@ -159,6 +159,11 @@ fn suitable(
     let Ok(new) = config::settings(&text) else {
         return Ok(ChangeEffect::default());
     };
+    // A host that is already set must not block other changes.
+    let unlisted = config.unlisted_upstream(&new);
+    if let Some(why) = unlisted.filter(|why| config.unlisted_upstream(old).as_ref() != Some(why)) {
+        return Err(refusal!(Unsuitable, "{why}"));
+    }
     config::check_ttl(&config.raft, &new)
         .map_err(|why| refusal!(Unsuitable, "dynamic configuration: ttl: {why}"))?;
     let parameters =

@@ -417,3 +417,53 @@ async fn one_command_rebuilds_a_standby_cluster_after_an_upgrade_and_after_its_r
     assert_eq!(run(leader, "show-config").await, configuration);
     assert!(!leader.log().contains("could not create replication slot"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_dynamic_commands_only_hosts_of_the_node_file_are_followed() {
+    let first = TestCluster::grown(1, Options::calm()).await;
+    let source = &first.nodes[0];
+    let section = format!("standby_cluster: {}", following(source));
+    let options = Options {
+        postgresql: "  dynamic_commands: false\n  upstream_hosts: []\n".to_owned(),
+        ..Options::calm().with(&section)
+    };
+    let mut second = TestCluster::new(1, options);
+    second.nodes[0].start();
+    let node = &second.nodes[0];
+    let await_receivers = async |count: &str| {
+        let sql = "SELECT count(*) FROM pg_stat_wal_receiver";
+        let has = async || node.postgres.sql(sql).await.is_ok_and(|found| found == count);
+        second.until(&format!("{count} WAL receivers"), FORM_S, has).await;
+    };
+    let edit = async |old: &str, new: &str| {
+        let text = std::fs::read_to_string(node.file()).unwrap();
+        std::fs::write(node.file(), text.replace(old, new)).unwrap();
+        assert_eq!(node.rest.order("POST", "/reload", "").await.0, 202);
+    };
+    await_receivers("1").await;
+    for change in [
+        r#"{"standby_cluster": {"host": "192.0.2.1"}}"#,
+        r#"{"standby_cluster": {"host": null}}"#,
+    ] {
+        let (code, text) = node.rest.order("PATCH", "/config", change).await;
+        assert!(code == 422 && text.contains("upstream_hosts"), "{code} {text}");
+    }
+
+    // The state after an update from 0.9.0, or after a change through a witness.
+    edit(&section, "").await;
+    await_receivers("0").await;
+    let hint = format!("add [{}] to postgresql.upstream_hosts", source.ip);
+    let is_reported = async || {
+        node.rest
+            .get("/status")
+            .await
+            .is_some_and(|(_, text)| text.contains(&hint))
+    };
+    second.until("the condition", RETURN_S, is_reported).await;
+    let (code, text) = crate::matriarch(&["check", node.file().to_str().unwrap()]).await;
+    assert!(code == 1 && text.contains(&hint), "{text}");
+    configured(&second, 0, r#"{"loop_wait": 7}"#).await;
+
+    edit("upstream_hosts: []", &format!("upstream_hosts: [{}]", source.ip)).await;
+    await_receivers("1").await;
+}

@@ -6,7 +6,7 @@ use crate::api;
 use crate::certificates::Certificates;
 use crate::cli::output::yaml;
 use crate::cli::{CliError, Console};
-use crate::cluster::SyncMode;
+use crate::cluster::{Settings, SyncMode};
 use crate::config::{self, Config, PemContent, PemFile, Problem, Secret, WatchdogMode};
 use crate::daemon;
 use crate::node::PostgresOps;
@@ -181,15 +181,19 @@ fn server(findings: &mut Findings, config: &Config, postgres: &Postgres) {
         findings.warnings.push(format!("postgresql.bin_dir: {why}"));
     }
     findings.warnings.extend(postgres.postmaster().in_the_way());
-    findings.warnings.extend(subscribers_ahead(config, postgres));
-}
-
-/// Warns if the consumer of a permanent logical slot can receive commits that no standby has. The dynamic configuration is the
-/// one saved in the data directory, else `bootstrap.dcs`.
-fn subscribers_ahead(config: &Config, postgres: &Postgres) -> Option<String> {
     let saved = postgres.data().saved_configuration().ok().flatten();
     let saved = saved.and_then(|text| config::settings(&text).ok());
     let settings = saved.as_ref().unwrap_or(&config.bootstrap.settings);
+    findings.warnings.extend(subscribers_ahead(settings, postgres));
+    // An error, so that a rolling update ends before this member stops following.
+    let unlisted = config.unlisted_upstream(settings);
+    findings
+        .errors
+        .extend(unlisted.map(|why| format!("{}: {why}", config.path.display())));
+}
+
+/// Warns if the consumer of a permanent logical slot can receive commits that no standby has.
+fn subscribers_ahead(settings: &Settings, postgres: &Postgres) -> Option<String> {
     let hint = match (
         postgres.version().major >= config::SYNCHRONIZES_SLOTS,
         settings.synchronous_mode,

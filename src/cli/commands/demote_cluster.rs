@@ -79,7 +79,8 @@ impl DemoteCluster {
         if let Some(wanted) = self.cluster.as_ref().filter(|wanted| *wanted != scope) {
             return Err(refused!("this node belongs to cluster {scope}, not {wanted}"));
         }
-        if config::settings(change)?.standby_cluster.is_none() {
+        let settings = config::settings(change)?;
+        if settings.standby_cluster.is_none() {
             return Err(refused!("--host and --restore-command must not be empty"));
         }
         if listens(&config.restapi.connect_address).await {
@@ -101,6 +102,10 @@ impl DemoteCluster {
                 dir,
                 "this node has not joined a cluster. Hint: for a new cluster, set bootstrap.dcs.standby_cluster",
             ));
+        }
+        // Not an error: the demotion prevents a second primary even if this cluster cannot follow yet.
+        if let Some(why) = config.unlisted_upstream(&settings) {
+            console.note(&format!("warning: {why}"));
         }
         if !self.force && !console.confirm(&format!("Demote cluster {scope} when {name} starts?"))? {
             return Err(CliError::Aborted);

@@ -478,7 +478,7 @@ impl Core {
             return Some(stop);
         }
         let upstream = seen.upstream();
-        if upstream.is_none() && !seen.has_no_upstream() {
+        if upstream.is_none() && !seen.has_no_upstream() && seen.elsewhere().is_none() {
             return None;
         }
         let wanted = self.configuration(seen, upstream.as_ref());

@@ -214,8 +214,8 @@ impl Observation {
     /// Address of the primary, if its newest report is recent and shows that it serves; with `checkpointed`, only after its
     /// first checkpoint. If the primary is gone, no WAL is doubted and no data is replaced.
     pub(super) fn primary_endpoint(&self, checkpointed: bool) -> Option<Endpoint> {
-        if let Some(elsewhere) = self.elsewhere() {
-            return self.remote_endpoint(elsewhere);
+        if self.elsewhere().is_some() {
+            return self.remote_endpoint();
         }
         let (seen, age_ms, epoch) = self.holder_report()?;
         let serves = view::leads(&self.state, &seen.report, epoch);
@@ -258,12 +258,17 @@ impl Observation {
         has_host && !self.remote.as_ref().is_some_and(|server| server.is_reachable)
     }
 
-    /// The server of the other cluster that was chosen, or all of them until one has answered.
-    fn remote_endpoint(&self, cluster: &StandbyCluster) -> Option<Endpoint> {
+    /// The server of the other cluster that was chosen. Until one has answered, all that the node file permits, as one address of
+    /// which libpq takes the first that answers.
+    fn remote_endpoint(&self) -> Option<Endpoint> {
+        let servers = self.config.upstream_servers(&self.settings);
         let chosen = self.remote.as_ref().map(|server| server.endpoint.clone());
-        chosen
-            .filter(|chosen| cluster.endpoints().contains(chosen))
-            .or_else(|| cluster.endpoint())
+        chosen.filter(|chosen| servers.contains(chosen)).or_else(|| {
+            servers.into_iter().reduce(|all, next| Endpoint {
+                host: format!("{},{}", all.host, next.host),
+                ..all
+            })
+        })
     }
 
     /// Whether this node streams from nobody, and follows by its `restore_command`.
@@ -278,8 +283,8 @@ impl Observation {
         if self.has_no_upstream() {
             return None;
         }
-        if let Some(elsewhere) = self.elsewhere() {
-            return self.remote_endpoint(elsewhere);
+        if self.elsewhere().is_some() {
+            return self.remote_endpoint();
         }
         if let Some(source) = self.source() {
             return self.state.member(source)?.info.postgres.clone();

@@ -49,6 +49,15 @@ fn cannot_load_quorum(seen: &Observation) -> Option<String> {
     server.configuration_error.clone()
 }
 
+/// Reports upstream hosts that the node file does not permit. That is critical if it leaves a standby leader without any.
+fn unlisted_upstream(seen: &Observation) -> Option<(Code, String)> {
+    let text = seen.config.unlisted_upstream(&seen.settings)?;
+    match seen.elsewhere().is_some() && seen.upstream().is_none() {
+        true => Some((Code::UpstreamNotFollowed, text)),
+        false => Some((Code::SettingRejected, text)),
+    }
+}
+
 impl Core {
     /// This node's report.
     pub(super) fn report(&self, seen: &Observation) -> Report {
@@ -68,6 +77,7 @@ impl Core {
             self.divergence_warning(seen)
                 .map(|text| (Code::UpstreamNotFollowed, text)),
         )
+        .chain(unlisted_upstream(seen))
         .chain(self.damage_warning(seen).map(|text| (Code::WalDamaged, text)))
         .chain(locked_out(seen).map(|text| (Code::LoginRejected, text)))
         .chain(

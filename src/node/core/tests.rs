@@ -321,7 +321,7 @@ impl Fixture {
                 let restore = value("restore").map(|line| ("restore_command".to_owned(), line.clone()));
                 section.recovery = restore.into_iter().collect();
                 self.seen.remote = Some(Arc::new(RemoteServer {
-                    endpoint: section.endpoint().unwrap(),
+                    endpoint: section.endpoints().remove(0),
                     system_id: number(value("system").unwrap()),
                     major: value("major").unwrap().parse().unwrap(),
                     is_reachable: value("unreachable").is_none(),

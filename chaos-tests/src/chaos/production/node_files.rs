@@ -64,6 +64,10 @@ impl<'a> NodeFiles<'a> {
             file["bootstrap"]["dcs"]["standby_cluster"] =
                 json!({"host": hosts.join(","), "port": POSTGRES_PORT, "primary_slot_name": "site_b"});
         }
+        for file in files.iter_mut().take(cluster.data_nodes().len()) {
+            file["postgresql"]["upstream_hosts"] =
+                standby.nodes.iter().map(|node| node.ip.to_string()).collect();
+        }
         for file in files.iter_mut().chain(&mut standby_files) {
             file["bootstrap"]["dcs"]["slots"] = slots.clone();
             for (database, role) in [("replication", "replication"), ("postgres", "rewind")] {
