@@ -186,13 +186,21 @@ impl Group {
     /// or an authority was removed, the first password was added, or the list of revoked certificates changed: then all
     /// are re-established. Returns the serial number of this member's certificate if it changed.
     ///
+    /// Without a password, certificates for the hosts of `partners` are admitted, and removing one also closes the connections.
+    ///
     /// # Errors
     /// A file cannot be used; the old credentials stay in force.
-    pub fn reload_credentials(&self, passwords: Vec<String>) -> Result<Option<String>, StartError> {
+    pub fn reload_credentials(
+        &self,
+        passwords: Vec<String>,
+        partners: Vec<String>,
+    ) -> Result<Option<String>, StartError> {
         let settings = Settings {
             passwords,
+            partners,
             ..self.node.settings.clone()
         };
+        self.node.hosts.configure(&settings);
         self.node.credentials.reload(&settings)
     }
 

@@ -39,6 +39,7 @@ mod fork;
 mod form;
 mod group;
 mod group_conflict;
+mod hosts;
 mod join;
 mod latest;
 mod machine;

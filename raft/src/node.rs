@@ -1,6 +1,6 @@
 //! The state shared by all tasks of a running member.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::Latest;
 use crate::exclusion::{self, LastExclusion};
+use crate::hosts::Hosts;
 use crate::machine::{Inbox, Peer};
 use crate::net::auth::Credentials;
 use crate::net::pool::{Exclusion, Pools};
@@ -19,14 +20,10 @@ use crate::net::throttle::Throttle;
 use crate::rebootstrap::Search;
 use crate::sequence::Sequence;
 use crate::settings::Settings;
-use crate::start::{host, normalized};
 use crate::status::{Conflict, Status};
 use crate::types::{GroupIdentity, Identity, Member, Raft, StoredMembership, metrics};
 use crate::wire::message::{Acceptance, GroupState, Hello, Lane, Numbers};
 use crate::wire::stored::FormationBytes;
-
-/// Hosts of members, from the settings and from answers of other members.
-pub(crate) type Hosts = Arc<Mutex<BTreeSet<String>>>;
 
 /// A node's place in its group: who it is there, what its peers are called, and why it takes no part, if so. Shared with its
 /// connections, which learn of all three.
@@ -135,7 +132,7 @@ pub(crate) struct Node {
     heard: Mutex<Option<Instant>>,
     /// The search for a group: what the operator sees of it, and the operator's decision.
     pub(crate) search: Search,
-    hosts: Hosts,
+    pub(crate) hosts: Arc<Hosts>,
     pub(crate) store: Mutex<Option<Arc<dyn Log>>>,
     tasks: Mutex<Vec<AbortHandle>>,
 }
@@ -151,7 +148,7 @@ pub(crate) struct Parts {
     pub(crate) claim: u64,
     pub(crate) origin: u64,
     pub(crate) store: Arc<dyn Log>,
-    pub(crate) hosts: Hosts,
+    pub(crate) hosts: Arc<Hosts>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -185,7 +182,7 @@ impl Node {
 
     /// Adds a host that another member named as a member's.
     pub(crate) fn add_host(&self, addr: &str) {
-        lock(&self.hosts).insert(normalized(host(addr)));
+        self.hosts.add_leader(addr, Instant::now());
     }
 
     /// Spawns a background task that `close` aborts.

@@ -1,22 +1,24 @@
 //! Starts a member: validates the settings, opens the store, binds the port and spawns the background tasks.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use matriarch_storage::{Log, Meta, Options, Store};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::errors::StartError;
 use crate::form;
+use crate::hosts::Hosts;
 use crate::machine::{Inbox, Machine};
 use crate::net::auth::{Authorize, Credentials};
 use crate::net::listen::listen;
 use crate::net::pool::{Dialer, Pools};
 use crate::net::throttle::Throttle;
-use crate::node::{Hosts, Node, Parts, Place};
+use crate::node::{Node, Parts, Place};
 use crate::sequence::Sequence;
 use crate::settings::Settings;
 use crate::types::{GroupIdentity, random};
@@ -85,9 +87,8 @@ pub(crate) fn assemble(
 ) -> Result<Node, StartError> {
     let origin = random().map_err(|e| StartError::Settings(e.to_string()))?;
     let addr = portless::address(&settings.self_addr, record.incarnation);
-    let addresses = settings.partners.iter().chain([&settings.self_addr]);
-    let hosts = addresses.map(|addr| normalized(host(addr))).collect();
-    let hosts = Arc::new(Mutex::new(hosts));
+    let hosts = Arc::new(Hosts::default());
+    hosts.configure(&settings);
     let credentials = Arc::new(Credentials::new(
         &settings,
         addr,
@@ -145,11 +146,8 @@ pub(crate) fn assemble(
 /// Returns the check for peers that authenticate with a certificate alone. The authority may have signed certificates
 /// of other machines too, so the name must be an agreed member's, or the certificate must be for a host in the
 /// settings: a founder may start late.
-fn authorize(hosts: Hosts, inbox: Arc<dyn Inbox>) -> Authorize {
-    let is_host = move |name: &String| {
-        let hosts = hosts.lock().unwrap_or_else(PoisonError::into_inner);
-        hosts.contains(&normalized(name))
-    };
+fn authorize(hosts: Arc<Hosts>, inbox: Arc<dyn Inbox>) -> Authorize {
+    let is_host = move |name: &String| hosts.admits(name, Instant::now());
     Arc::new(move |name, certified, _| match inbox.knows(name) {
         Some(true) => Ok(()),
         _ if certified.iter().any(&is_host) => Ok(()),

@@ -263,7 +263,11 @@ async fn certificates_are_reloaded_and_an_invalid_one_is_ignored() {
     founder.tls = Some(files.clone());
     cluster.start_with(0, founder).await.unwrap();
     cluster.leader().await;
-    let reload = |cluster: &Cluster| cluster.group(0).reload_credentials(vec!["secret".to_owned()]);
+    let reload = |cluster: &Cluster| {
+        cluster
+            .group(0)
+            .reload_credentials(vec!["secret".to_owned()], Vec::new())
+    };
     assert_eq!(reload(&cluster).unwrap(), None);
     // The same files with a new certificate.
     assert_eq!(

@@ -227,7 +227,7 @@ pub(crate) const KEYS: &[Key] = &[
     // ---- raft
     used("raft.self_addr", Address, Required("10.0.0.11:2222"), "Address at which the other nodes reach this node's peer port. If not set, the node is a non-voting member and does not listen for peer connections.").fixed(),
     used("raft.bind_addr", Address, Optional("0.0.0.0:2222"), "Address on which the peer port listens. Default: self_addr.").fixed(),
-    used("raft.partner_addrs", List, Optional("[10.0.0.12:2222, 10.0.0.13:2222]"), "Peer addresses of the other nodes. The list may include this node's own address.").fixed(),
+    used("raft.partner_addrs", List, Optional("[10.0.0.12:2222, 10.0.0.13:2222]"), "Peer addresses of the other nodes. The list may include this node's own address. Without raft.password, a certificate for one of these hosts admits a peer; for that purpose, a reload applies a change.").fixed(),
     used("raft.data_dir", Path, Optional("/var/lib/matriarch/node1"), "Directory of the Raft log; must be outside PostgreSQL's directories. Default: /var/lib/matriarch/<name>.").fixed(),
     used("raft.password", Secrets, Optional("a-long-secret"), "Secret shared by all nodes. Required unless certfile, keyfile and cafile are set or all addresses are loopback addresses. During rotation, set it to a list of the old and the new secret; both are accepted."),
     used("raft.certfile", Pem(Certificate), Optional("/etc/matriarch/node1.crt"), "This node's certificate (PEM) for mutual TLS. The name in the certificate must be the node's name.").fixed(),

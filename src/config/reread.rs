@@ -20,8 +20,10 @@ pub fn reread(old: &Config, mut new: Config) -> ReloadedConfig {
     fixed.restore("scope", &old.scope, &mut new.scope);
     // Peers can change the password at run time, because the old one stays valid meanwhile.
     let passwords = std::mem::replace(&mut new.raft.passwords, old.raft.passwords.clone());
+    // The partners' hosts are admitted or refused at once; only the search for a group needs the restart.
+    let partners = new.raft.partner_addrs.clone();
     fixed.restore("raft", &old.raft, &mut new.raft);
-    new.raft.passwords = passwords;
+    (new.raft.passwords, new.raft.partner_addrs) = (passwords, partners);
     let is_raft = |file: &PemFile| file.key.starts_with("raft.");
     new.pem_files.retain(|file| !is_raft(file));
     new.pem_files
@@ -81,6 +83,7 @@ mod tests {
         let text = FILE
             .replace("4MB", "8MB")
             .replace("data_dir: /d", "data_dir: /elsewhere")
+            .replace("data_dir: /r", "data_dir: /s")
             .replace(":2223", ":2229")
             + "tags: {nofailover: true}\n";
         let reread = reread(&old, config(&text));
@@ -89,7 +92,8 @@ mod tests {
         let section = reread.config.postgresql.unwrap();
         assert_eq!(section.parameters["work_mem"], "8MB");
         assert_eq!(section.data_dir, std::path::Path::new("/d"));
-        assert_eq!(reread.config.raft, old.raft);
+        assert_eq!(reread.config.raft.data_dir, old.raft.data_dir);
+        assert!(reread.config.raft.partner_addrs.concat().contains(":2229"));
     }
 
     /// Changes the keys of the table one at a time.

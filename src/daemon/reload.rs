@@ -33,10 +33,10 @@ impl Reload {
         if let Err(why) = self.rest.reload(crate::daemon::api_options(config)).await {
             tracing::error!("could not reload the REST API configuration, keeping the previous one: {why}");
         }
-        match self
-            .group
-            .reload_credentials(crate::daemon::passwords(&config.raft))
-        {
+        match self.group.reload_credentials(
+            crate::daemon::passwords(&config.raft),
+            config.raft.partner_addrs.clone(),
+        ) {
             Ok(Some(serial)) => {
                 tracing::info!("raft.certfile: now using the certificate with serial number {serial}")
             }

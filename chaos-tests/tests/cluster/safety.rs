@@ -253,6 +253,32 @@ async fn a_certificate_alone_does_not_grant_membership() {
     cluster.await_streaming(3, FORM_S).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_partner_is_refused_after_a_reload() {
+    let options = Options {
+        raft: RAFT_FILES.to_owned(),
+        ..Options::calm()
+    };
+    let mut cluster = laid_out_with(3, options);
+    Authority::new().certify(&cluster, 300);
+    cluster.nodes.iter().for_each(|node| change_password(node, None));
+    cluster.nodes[..2].iter_mut().for_each(Node::start);
+    cluster.await_primary(FORM_S, |_| true).await;
+    let (ip, port) = cluster.nodes[2].peer_addr();
+    for node in &cluster.nodes[..2] {
+        let text = std::fs::read_to_string(node.file()).unwrap();
+        std::fs::write(node.file(), text.replace(&format!(", '{ip}:{port}'"), "")).unwrap();
+        assert_eq!(node.rest.order("POST", "/reload", "").await.0, 202);
+    }
+    cluster.nodes[2].start();
+    let is_refused = async || {
+        cluster.nodes[0]
+            .log()
+            .contains("node3 is not a member of this cluster")
+    };
+    cluster.until("the refusal", RETURN_S, is_refused).await;
+}
+
 /// Begins a log-in at the proxy, as a balancer passes it on from this address; what is said first.
 async fn log_in(at: SocketAddr, from: Ipv4Addr, parameters: &[&str]) -> (TcpStream, Vec<u8>) {
     let mut preface = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c".to_vec();

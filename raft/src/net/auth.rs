@@ -56,6 +56,7 @@ pub(crate) struct Credentials {
 /// The credentials that can be reloaded while the group runs.
 pub(crate) struct Secrets {
     passwords: Vec<String>,
+    partners: Vec<String>,
     tls: Tls,
     /// Incremented when a password or certificate is no longer valid; connections of earlier editions are then closed.
     edition: u64,
@@ -63,10 +64,11 @@ pub(crate) struct Secrets {
 
 impl Secrets {
     /// Returns whether connections that were accepted with these credentials might be refused with the new ones.
-    fn allows_more_than(&self, passwords: &[String], tls: &Tls) -> bool {
+    fn allows_more_than(&self, passwords: &[String], partners: &[String], tls: &Tls) -> bool {
         // Without a password, a certificate was enough.
         let first_password = self.passwords.is_empty() && !passwords.is_empty();
         first_password
+            || passwords.is_empty() && self.partners.iter().any(|old| !partners.contains(old))
             || self.passwords.iter().any(|old| !passwords.contains(old))
             || self
                 .tls
@@ -85,6 +87,7 @@ impl Credentials {
     ) -> Result<Credentials, StartError> {
         let secrets = Secrets {
             passwords: passwords(settings),
+            partners: settings.partners.clone(),
             tls: Tls::new(settings)?,
             edition: 0,
         };
@@ -113,13 +116,14 @@ impl Credentials {
     pub(crate) fn reload(&self, settings: &Settings) -> Result<Option<String>, StartError> {
         let (passwords, tls) = (passwords(settings), Tls::new(settings)?);
         let mut secrets = self.secrets.write().unwrap_or_else(PoisonError::into_inner);
-        let revokes = secrets.allows_more_than(&passwords, &tls);
+        let revokes = secrets.allows_more_than(&passwords, &settings.partners, &tls);
         let serial = tls
             .serial
             .clone()
             .filter(|new| secrets.tls.serial.as_ref() != Some(new));
         *secrets = Arc::new(Secrets {
             passwords,
+            partners: settings.partners.clone(),
             tls,
             edition: secrets.edition + u64::from(revokes),
         });
