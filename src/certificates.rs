@@ -11,7 +11,7 @@
 use crate::clock;
 use crate::cluster::CertificateStatus;
 use crate::config::{Config, PemContent, Renewal};
-use crate::postgres::Postgres;
+use crate::postgres::{self, Postgres};
 use matriarch_raft::Awaited;
 use rustls::{InconsistentKeys, sign::CertifiedKey};
 use rustls_pki_types::pem::PemObject;
@@ -92,16 +92,18 @@ impl Certificates {
             };
             (format!("postgresql.parameters.{name}"), file, content)
         });
-        let mut unusable: Vec<String> = own
-            .chain(of_server)
-            .filter_map(|(key, file, content)| {
-                Some(format!(
-                    "{key}: {} {}",
-                    file.display(),
-                    defect(&key, file, content)?
-                ))
-            })
-            .collect();
+        let describe = |(key, file, content): (String, &PathBuf, PemContent)| {
+            Some(format!(
+                "{key}: {} {}",
+                file.display(),
+                defect(&key, file, content)?
+            ))
+        };
+        let mut unusable: Vec<String> = own.filter_map(describe).collect();
+        let mut all = expiries(named(config));
+        // A superuser of the database can name any file as the server's.
+        let _as_owner = postgres::as_owner();
+        unusable.extend(of_server.filter_map(describe));
         if let Some((certificate, key)) = shown
             .as_ref()
             .filter(|(certificate, key)| are_mismatched(certificate, key))
@@ -115,21 +117,20 @@ impl Certificates {
         let server = certificates
             .into_iter()
             .map(|(name, file)| (format!("postgresql.parameters.{name}"), file));
+        all.extend(expiries(server));
         Self {
             shown,
             unusable,
-            ..Self::of(named(config).chain(server))
+            ..Self::with_warnings(all)
         }
     }
 
     /// Like [`read`](Self::read), for any files, each with its configuration key.
     pub fn of(files: impl Iterator<Item = (String, PathBuf)>) -> Self {
-        let all: Vec<CertificateStatus> = files
-            .filter_map(|(key, file)| {
-                let ends_s = ends(&key, &file)?;
-                Some(CertificateStatus { key, file, ends_s })
-            })
-            .collect();
+        Self::with_warnings(expiries(files))
+    }
+
+    fn with_warnings(all: Vec<CertificateStatus>) -> Self {
         let now_s = i64::try_from(clock::wall_ms() / 1_000).unwrap_or(i64::MAX);
         let warnings = warnings(&all, now_s);
         Self {
@@ -138,6 +139,16 @@ impl Certificates {
             ..Self::default()
         }
     }
+}
+
+/// The expiry of each file that can be read.
+fn expiries(files: impl Iterator<Item = (String, PathBuf)>) -> Vec<CertificateStatus> {
+    files
+        .filter_map(|(key, file)| {
+            let ends_s = ends(&key, &file)?;
+            Some(CertificateStatus { key, file, ends_s })
+        })
+        .collect()
 }
 
 /// Why a file cannot be used, if that is certain.
@@ -259,7 +270,7 @@ fn days(seconds: i64) -> String {
 }
 
 /// Identifies the version of a file; `None` if there is no file.
-type Version = Option<(u64, i64, i64, u64, u32)>;
+type Version = Option<(u64, i64, i64, u64, [u32; 3])>;
 
 fn version(file: &Path) -> Version {
     let meta = file.metadata().ok()?;
@@ -268,7 +279,7 @@ fn version(file: &Path) -> Version {
         meta.mtime(),
         meta.mtime_nsec(),
         meta.len(),
-        meta.mode(),
+        [meta.mode(), meta.uid(), meta.gid()],
     ))
 }
 
@@ -446,7 +457,7 @@ mod tests {
         let mut look = |versions: &[(&str, i64)]| {
             let found = versions
                 .iter()
-                .map(|(file, version)| (PathBuf::from(file), Some((0, *version, 0, 0, 0))));
+                .map(|(file, version)| (PathBuf::from(file), Some((0, *version, 0, 0, [0; 3]))));
             changes.look(found.collect())
         };
         assert!(!look(&[("cert", 1), ("key", 1)]), "known from the start");

@@ -557,6 +557,20 @@ pub struct FileUserHeld {
 }
 
 impl FileUser {
+    /// A user with all its groups. Without `gid`, the primary group is that of its account, or `nogroup` if it has none.
+    pub fn new(uid: u32, gid: Option<u32>) -> Self {
+        use nix::unistd::{Gid, User, getgrouplist};
+        const NOGROUP: u32 = 65_534;
+        let user = User::from_uid(uid.into()).ok().flatten();
+        let gid = gid
+            .or(user.as_ref().map(|user| user.gid.as_raw()))
+            .unwrap_or(NOGROUP);
+        let groups =
+            user.and_then(|user| getgrouplist(&std::ffi::CString::new(user.name).ok()?, gid.into()).ok());
+        let groups = groups.map_or(vec![gid], |groups| groups.into_iter().map(Gid::as_raw).collect());
+        Self { uid, gid, groups }
+    }
+
     /// This thread touches files as this user until the answer is dropped (credentials(7), filesystem user ID).
     pub fn hold(&self) -> FileUserHeld {
         let groups = nix::unistd::getgroups().unwrap_or_default();

@@ -137,7 +137,10 @@ pub(super) fn programs_of(major: u32, beside: &Path, names: &Names) -> Option<Pa
 /// The programs that fit the data, if the configured ones are of another version: after a major upgrade the node file still names the
 /// old ones.
 pub(super) fn fitting(found: (PathBuf, Version), data_dir: &Path, names: &Names) -> (PathBuf, Version) {
-    let data = fs::read_to_string(data_dir.join("PG_VERSION")).unwrap_or_default();
+    let data = files::read(&data_dir.join("PG_VERSION"))
+        .ok()
+        .flatten()
+        .unwrap_or_default();
     let Some(major) = data.trim().parse().ok().filter(|major| *major != found.1.major) else {
         return found;
     };

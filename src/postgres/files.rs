@@ -4,8 +4,7 @@ use super::error::PostgresError;
 use super::run::Program;
 use crate::sys;
 use nix::fcntl::{AT_FDCWD, AtFlags};
-use nix::unistd::{AccessFlags, Gid, User, faccessat, getgrouplist};
-use std::ffi::CString;
+use nix::unistd::{AccessFlags, faccessat};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsRawFd;
@@ -63,14 +62,7 @@ static OWNER: Mutex<Option<Arc<sys::FileUser>>> = Mutex::new(None);
 
 /// Sets the user as which files are accessed from now on.
 pub(super) fn set_owner(owner: Option<Owner>) {
-    let user = owner.map(|Owner { uid, gid }| {
-        let name = User::from_uid(uid.into()).ok().flatten().map(|user| user.name);
-        let groups = name
-            .and_then(|name| getgrouplist(&CString::new(name).ok()?, gid.into()).ok())
-            .unwrap_or_else(|| vec![gid.into()]);
-        let groups = groups.into_iter().map(Gid::as_raw).collect();
-        Arc::new(sys::FileUser { uid, gid, groups })
-    });
+    let user = owner.map(|owner| Arc::new(sys::FileUser::new(owner.uid, Some(owner.gid))));
     *OWNER.lock().unwrap_or_else(PoisonError::into_inner) = user;
 }
 

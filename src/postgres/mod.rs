@@ -70,7 +70,7 @@ pub use datadir::new_data::NewData;
 pub use datadir::old_data::OldData;
 pub use datadir::recovery::recovery_parameters;
 pub use error::PostgresError;
-pub(crate) use files::only_root_can_change;
+pub(crate) use files::{as_owner, only_root_can_change};
 pub use scripts::{CommandError, words};
 pub use server::postmaster::Postmaster;
 pub use server::progress::Progress;
@@ -122,7 +122,6 @@ impl Postgres {
     /// Finds the programs and checks their version and the owner of the data directory; changes nothing.
     pub fn new(setup: Setup) -> Result<Self, PostgresError> {
         let programs = Programs::find(&setup)?;
-        files::set_owner(programs.owner);
         Ok(Self {
             inner: Arc::new(Inner { setup, programs }),
         })

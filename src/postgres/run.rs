@@ -149,12 +149,15 @@ impl Programs {
     /// Finds the programs and checks their version and the owner of the data directory.
     pub(super) fn find(setup: &Setup) -> Result<Self, PostgresError> {
         let configured = binaries::programs(setup.bin_dir.as_deref(), &setup.bin_names)?;
+        let owner = binaries::owner(&setup.data_dir)?;
+        // Before the first file of the data directory is read.
+        super::files::set_owner(owner);
         let (dir, version) = binaries::fitting(configured, &setup.data_dir, &setup.bin_names);
         Ok(Self {
             dir,
             names: setup.bin_names.clone(),
             version,
-            owner: binaries::owner(&setup.data_dir)?,
+            owner,
         })
     }
 

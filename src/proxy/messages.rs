@@ -80,6 +80,9 @@ pub struct Certificate {
     pub keyfile: PathBuf,
     /// The password of the private key.
     pub password: Option<String>,
+    /// The user as which root reads the files, if a superuser of the database can have named them.
+    #[serde(default)]
+    pub owner: Option<u32>,
 }
 
 impl fmt::Debug for Certificate {

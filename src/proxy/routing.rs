@@ -55,11 +55,13 @@ pub(super) fn options(
             .keyfile_password
             .as_ref()
             .map(|password| password.reveal().to_owned()),
+        owner: None,
     });
     let servers = local.shown.as_ref().map(|(certfile, keyfile)| Certificate {
         certfile: certfile.clone(),
         keyfile: keyfile.clone(),
         password: None,
+        owner: local.owner,
     });
     // Unless the section names a CA, servers are verified with that of the node's own connections to them.
     let is_unset = section.sslrootcert.is_none();

@@ -17,9 +17,9 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
 use sha2::{Digest, Sha224, Sha256, Sha384, Sha512};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::SystemTime;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -59,7 +59,9 @@ impl ClientTls {
             certfile,
             keyfile,
             password,
+            owner,
         } = certificate;
+        let _as_owner = owner.map(|uid| crate::sys::FileUser::new(uid, None).hold());
         let chain = CertificateDer::pem_file_iter(certfile)
             .and_then(Iterator::collect::<Result<Vec<_>, _>>)
             .map_err(ProxyError::file(certfile))?;
@@ -183,8 +185,8 @@ impl ServerTls {
     }
 }
 
-/// The modification time and size of each file, where readable.
-type Stamps = Vec<(PathBuf, Option<(SystemTime, u64)>)>;
+/// The change time and size of each file. Unlike the modification time, it shows that a file was given to its reader.
+type Stamps = Vec<(PathBuf, Option<(i64, i64, u64)>)>;
 
 /// Loads the configured files, and reloads them when they change.
 #[derive(Default)]
@@ -245,7 +247,7 @@ fn stamps(options: &ProxyOptions) -> Stamps {
     let files = certificate.flat_map(|known| [&known.certfile, &known.keyfile]);
     let stamp = |file: &PathBuf| {
         let data = std::fs::metadata(file).ok();
-        let stamp = data.and_then(|data| Some((data.modified().ok()?, data.len())));
+        let stamp = data.map(|data| (data.ctime(), data.ctime_nsec(), data.len()));
         (file.clone(), stamp)
     };
     files.chain(&options.sslrootcert).map(stamp).collect()

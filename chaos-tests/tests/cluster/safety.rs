@@ -187,6 +187,41 @@ async fn secrets_in_the_dynamic_configuration_reach_no_log_or_status() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_superuser_cannot_make_the_proxy_use_a_key_of_root() {
+    use std::os::unix::fs::PermissionsExt;
+    if !nix::unistd::geteuid().is_root() {
+        matriarch_chaos::skipped!("needs root");
+        return;
+    }
+    let (cluster, _) = behind("127.0.0.0/8").await;
+    let node = &cluster.nodes[0];
+    let key = rcgen::KeyPair::generate().unwrap();
+    let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
+    let file = cluster.dir().join("root.pem");
+    std::fs::write(&file, certificate.pem() + &key.serialize_pem()).unwrap();
+    std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
+    let file = file.to_str().unwrap();
+    for (name, value) in [("ssl_cert_file", file), ("ssl_key_file", file), ("ssl", "on")] {
+        node.postgres
+            .sql(&format!("ALTER SYSTEM SET {name} = '{value}'"))
+            .await
+            .unwrap();
+    }
+    let is_denied = async || {
+        let (_, status) = node.rest.get("/status").await.unwrap_or_default();
+        status.contains("root.pem cannot be read")
+            && node.log().contains("the proxy could not load its certificate")
+    };
+    cluster
+        .until(
+            "neither the daemon nor the proxy reads the file",
+            FORM_S,
+            is_denied,
+        )
+        .await;
+}
+
 /// Gives `raft.password` another value, or takes it out.
 fn change_password(node: &Node, password: Option<&str>) {
     const KEY: &str = "\n  password: ";

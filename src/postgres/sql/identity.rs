@@ -5,7 +5,7 @@
 //! child of the local postmaster, which costs one query. `postmaster.pid` in the data directory names the local postmaster;
 //! PostgreSQL exits when that file no longer names it.
 
-use crate::postgres::files::is_same_path;
+use crate::postgres::files::{self, is_same_path};
 use crate::postgres::server::processes::stat;
 use std::path::Path;
 use tokio::net::UnixStream;
@@ -15,9 +15,8 @@ const WHO: &str = "SELECT pg_catalog.pg_backend_pid(), pg_catalog.current_settin
 
 /// The process id of the postmaster, from postmaster.pid in the data directory.
 pub(crate) async fn postmaster(data_dir: &Path) -> Option<i32> {
-    let text = tokio::fs::read_to_string(data_dir.join("postmaster.pid"))
-        .await
-        .ok()?;
+    let path = data_dir.join("postmaster.pid");
+    let text = files::run_blocking(move || files::read(&path)).await.ok()??;
     text.lines().next()?.trim().parse().ok().filter(|pid| *pid > 0)
 }
 
