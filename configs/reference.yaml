@@ -135,7 +135,7 @@ raft:
   self_addr: 10.0.0.11:2222
   # Address on which the peer port listens. Default: self_addr. A change requires a restart of the daemon.
   #bind_addr: 0.0.0.0:2222
-  # Peer addresses of the other nodes. The list may include this node's own address. A change requires a restart of the daemon.
+  # Peer addresses of the other nodes. The list may include this node's own address. Without raft.password, a certificate for one of these hosts admits a peer; for that purpose, a reload applies a change. A change requires a restart of the daemon.
   #partner_addrs: [10.0.0.12:2222, 10.0.0.13:2222]
   # Directory of the Raft log; must be outside PostgreSQL's directories. Default: /var/lib/matriarch/<name>. A change requires a restart of the daemon.
   #data_dir: /var/lib/matriarch/node1
@@ -289,6 +289,8 @@ postgresql:
   #pre_promote: /usr/local/bin/may-i.sh
   # Whether the dynamic configuration may set anything on this node, including callbacks, archive_command, shared_preload_libraries and pg_hba. false: it may set only parameters on a built-in allow list, none of which names a file, a library or a command or affects authentication; all others belong in this file.
   dynamic_commands: true
+  # With dynamic_commands: false, the hosts that standby_cluster.host may name, besides those of bootstrap.dcs.standby_cluster.host in this file. Names are compared, not resolved.
+  #upstream_hosts: [10.2.0.21, 10.2.0.22, 10.2.0.23]
   # Command to run before a clean shutdown, with a timeout of one minute. Its exit status is ignored.
   #before_stop: /usr/local/bin/drain.sh
   # Methods for creating a replica, tried in this order. Each method other than basebackup is defined in a section of the same name under postgresql. `command`: run with --scope, --role, --datadir, --connstring and the section's other keys as options; `no_params: true`: pass no options; `keep_data: true`: keep the existing data directory for the command; `no_leader: true`: the method works without a primary.

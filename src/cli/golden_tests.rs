@@ -63,7 +63,7 @@ fn a_restart_is_pending() {
     );
     assert!(
         list(&facts, false, Format::Tsv)
-            .contains("max_connections: 100->101, archive_command: /bin/true->xxx")
+            .contains("max_connections: 100->101, external_pid_file: /run/pid->xxx")
     );
 }
 
