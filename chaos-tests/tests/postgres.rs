@@ -64,6 +64,7 @@ impl Node {
             rewind: login("re winder", "re\"wind"),
             name: name.to_owned(),
             scope: "it's a \\ test".to_owned(),
+            pgbouncer: None,
             basebackup_options: Vec::new(),
             rewind_options: Vec::new(),
         };

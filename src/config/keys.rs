@@ -219,9 +219,10 @@ pub(crate) const KEYS: &[Key] = &[
     // ---- notify
     used("notify.haproxy.socket", List, Required("/run/haproxy/admin.sock"), "HAProxy's runtime socket (`stats socket ... level admin`): a path or host:port, or a list of them. Servers are marked up or down through it when the primary changes. Without this section, HAProxy relies on its health checks.").fixed(),
     used("notify.haproxy.backend", Text, Default("primary"), "Backend or listen section whose servers are named after the members.").fixed(),
-    used("notify.pgbouncer.address", List, Required("127.0.0.1:6432"), "Address or Unix-domain socket directory of pgBouncer, or a list of them. pgBouncer is paused during a switchover and resumed afterward. Without this section, pgBouncer is not notified.").fixed(),
+    used("notify.pgbouncer.address", List, Required("127.0.0.1:6432"), "Address or Unix-domain socket directory of pgBouncer, or a list of them. pgBouncer is paused during a switchover, a restart of the primary and a cutover, and is monitored. Without this section, pgBouncer is not notified.").fixed(),
     used("notify.pgbouncer.username", Text, Default("pgbouncer"), "A user listed in pgBouncer's admin_users.").fixed(),
     used("notify.pgbouncer.password", Secret, Optional("console-secret"), "Password of this user.").fixed(),
+    used("notify.pgbouncer.auth_query", Flag, Default("false"), "Whether PgBouncer runs on this node as set up by `matriarch init --pgbouncer`. The role pgbouncer_auth and the function of its auth_query are then created in a new or restored cluster, and are tested through PgBouncer.").fixed(),
     used("notify.pgbouncer.databases", List, Optional("[app]"), "Databases to pause. Default: all.").fixed(),
     used("notify.pgbouncer.hosts_file", Path, Optional("/etc/pgbouncer/primary.ini"), "File for `%include` in pgbouncer.ini. Matriarch writes the primary's host for these databases to it and reloads pgBouncer. If not set, pgBouncer's hosts are not changed.").fixed(),
     // ---- raft

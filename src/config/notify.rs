@@ -54,10 +54,26 @@ pub struct Pgbouncer {
     pub username: String,
     /// Its password.
     pub password: Option<Secret>,
+    /// Whether that user is also the role that runs the `auth_query` of `configs/pgbouncer.ini`.
+    pub auth_query: bool,
     /// The databases to pause; if empty, all.
     pub databases: Vec<String>,
     /// A file, included by pgbouncer.ini, that names the primary.
     pub hosts_file: Option<PathBuf>,
+}
+
+impl Pgbouncer {
+    /// `auth_user` in `configs/pgbouncer.ini`.
+    pub const AUTH_USER: &str = "pgbouncer_auth";
+    /// `auth_dbname` in that file.
+    pub const AUTH_DATABASE: &str = "postgres";
+}
+
+impl Notify {
+    /// The PgBouncer on this node that `matriarch init --pgbouncer` has set up.
+    pub fn generated_pgbouncer(&self) -> Option<&Pgbouncer> {
+        self.pgbouncer.as_ref().filter(|section| section.auth_query)
+    }
 }
 
 /// pgBouncer's default port.
@@ -89,7 +105,27 @@ fn pgbouncer(reader: &mut Reader) -> Option<Pgbouncer> {
         let message = format!("\"{name}\" is not a valid pgBouncer database name");
         reader.problem("notify.pgbouncer.databases", message);
     }
+    let auth_query = reader.flag("notify.pgbouncer.auth_query");
+    if auth_query {
+        for (key, value) in [
+            ("notify.pgbouncer.username", Pgbouncer::AUTH_USER),
+            ("postgresql.database", Pgbouncer::AUTH_DATABASE),
+        ] {
+            if reader.text(key).as_deref() != Some(value) {
+                reader.problem(
+                    "notify.pgbouncer.auth_query",
+                    format!("requires {key} to be {value}"),
+                );
+            }
+        }
+        if !reader.has("notify.pgbouncer.password") {
+            let message =
+                "requires notify.pgbouncer.password. Hint: use the password in PgBouncer's auth_file";
+            reader.problem("notify.pgbouncer.auth_query", message);
+        }
+    }
     Some(Pgbouncer {
+        auth_query,
         addresses: socket_addresses(reader, "notify.pgbouncer.address", Some(PGBOUNCER_PORT)),
         port: PGBOUNCER_PORT,
         username: reader.text("notify.pgbouncer.username").unwrap_or_default(),

@@ -69,6 +69,11 @@ impl NodeTemplate {
         self.root.at(key).is_some()
     }
 
+    /// Whether the file sets this key to true.
+    pub fn is_true(&self, key: &str) -> bool {
+        self.root.at(key).is_some_and(|node| node.json() == true)
+    }
+
     /// The text for another node, which has this one among its partners.
     ///
     /// # Errors

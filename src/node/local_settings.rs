@@ -111,6 +111,18 @@ pub(super) fn setup(config: &Config, section: &PostgresConfig, shared: &Shared) 
         superuser: login(&section.auth.superuser),
         replication: login(&section.auth.replication),
         rewind: login(&section.auth.rewind),
+        pgbouncer: config
+            .notify
+            .generated_pgbouncer()
+            .map(|pgbouncer| postgres::Login {
+                username: pgbouncer.username.clone(),
+                password: pgbouncer
+                    .password
+                    .as_ref()
+                    .map(|secret| secret.reveal().to_owned()),
+                key_password: None,
+                options: Default::default(),
+            }),
         name: config.name.as_str().to_owned(),
         scope: config.scope.clone(),
         basebackup_options: options(&section.own.basebackup, &shared.basebackup),

@@ -33,6 +33,8 @@ pub struct Setup {
     pub replication: Login,
     /// The role that pg_rewind uses on its source server.
     pub rewind: Login,
+    /// The role that runs PgBouncer's `auth_query`.
+    pub pgbouncer: Option<Login>,
     /// The member's name.
     pub name: String,
     /// The cluster's name.

@@ -70,6 +70,7 @@ impl Site {
             rewind: login("rewinder"),
             name: format!("node-{index}"),
             scope: "hands".to_owned(),
+            pgbouncer: None,
             basebackup_options: Vec::new(),
             rewind_options: Vec::new(),
         }

@@ -49,7 +49,7 @@ impl Pooler {
             .map(|user| format!("\"{user}\" \"{PASSWORD}\"\n"))
             .collect();
         std::fs::write(dir.join("userlist.txt"), users).unwrap();
-        let mut text = include_str!("../../../configs/pgbouncer.ini").to_owned();
+        let mut text = include_str!("pgbouncer.ini").to_owned();
         let haproxy = "* = host=127.0.0.1 port=5000";
         assert!(text.contains(haproxy) && text.contains("\n;%include "));
         match servers {

@@ -127,6 +127,7 @@ fn machine(findings: &mut Findings, config: &Config) {
         postgres.as_ref().and_then(|found| found.as_ref().ok()),
     );
     watchdog(findings, config);
+    findings.warnings.extend(super::check_pgbouncer::warning(config));
     findings.warnings.extend(
         config
             .vip

@@ -18,6 +18,12 @@ const REWIND_FUNCTIONS: [&str; 4] = [
     "pg_read_binary_file(text)",
     "pg_read_binary_file(text, bigint, bigint, boolean)",
 ];
+/// Creates the function of PgBouncer's `auth_query`.
+const AUTH_FUNCTION: &str = include_str!("../../../configs/pgbouncer-auth.sql");
+/// Whether that function exists, is a superuser's, and can be called by the role `$1`.
+const HAS_AUTH_FUNCTION: &str = "SELECT EXISTS (SELECT FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_roles r ON r.oid = proowner \
+    WHERE p.oid = pg_catalog.to_regprocedure('matriarch_pgbouncer.get_auth(text)')::oid AND rolsuper \
+    AND pg_catalog.has_function_privilege($1::text::name, p.oid, 'EXECUTE'))";
 
 impl Postgres {
     /// Creates missing roles and grants the rights they need. In a `new` database cluster, existing roles also get the
@@ -52,6 +58,16 @@ impl Postgres {
             for function in REWIND_FUNCTIONS {
                 let grant = format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {role}");
                 client.run("grant privileges to the rewind role", &grant).await?;
+            }
+        }
+        if let Some(pgbouncer) = &setup.pgbouncer {
+            ensure(client, pgbouncer, "LOGIN", new).await?;
+            let what = "create the function of PgBouncer's auth_query";
+            if !client
+                .value::<bool>(what, HAS_AUTH_FUNCTION, &[&pgbouncer.username])
+                .await?
+            {
+                client.run(what, AUTH_FUNCTION).await?;
             }
         }
         Ok(())

@@ -63,7 +63,15 @@ impl Layout {
 
     /// Sets the site in a node file in block style, and removes the sections that a witness does not have, with their comments.
     pub(super) fn apply(&self, node: &Member, text: &str) -> String {
-        const WITH_DATA: [&str; 6] = ["backup", "bootstrap", "postgresql", "proxy", "vip", "watchdog"];
+        const WITH_DATA: [&str; 7] = [
+            "backup",
+            "bootstrap",
+            "notify",
+            "postgresql",
+            "proxy",
+            "vip",
+            "watchdog",
+        ];
         let (mut result, mut comments, mut keeps) = (String::new(), String::new(), true);
         for line in text.split_inclusive('\n') {
             comments += line;

@@ -3,7 +3,7 @@
 //! ```text
 //!   cluster1/ca.key              the cluster's certificate authority: stays in this directory
 //!   cluster1/certificate-names   names in every node's certificate besides its own, one per line
-//!   cluster1/node1/  -> /etc/matriarch on node1: node.yml, node.crt, node.key, ca.crt
+//!   cluster1/node1/  -> /etc/matriarch on node1: node.yml, node.crt, node.key, ca.crt, and with --pgbouncer its files
 //! ```
 //!
 //! Run again in the same directory, it issues new certificates from the same authority, adds nodes, or changes an address. The node
@@ -11,6 +11,7 @@
 
 mod certificates;
 mod layout;
+mod pgbouncer;
 
 use crate::cli::secrets::secret;
 use crate::cli::{CliError, CommandStatus, Console, refused};
@@ -74,7 +75,10 @@ struct NewCluster {
     /// Enable the built-in proxy: port 5000 connects to the primary, and port 5001 to the replicas
     #[arg(long)]
     proxy: bool,
-    /// Virtual IP that is assigned to the primary, such as 10.0.0.100/24; also added to the certificates
+    /// Set up PgBouncer on port 6432 of every node, for transaction pooling; implies --proxy, and requires --clients as a CIDR
+    #[arg(long)]
+    pgbouncer: bool,
+    /// Virtual IP that is assigned to the primary (with --pgbouncer: to any working node), such as 10.0.0.100/24; also added to the certificates
     #[arg(long, value_name = "ADDRESS/PREFIX", value_parser = parse_vip)]
     vip: Option<IpNet>,
     /// Network from which clients may connect to PostgreSQL, in pg_hba.conf syntax (default: samenet, the nodes' own)
@@ -120,6 +124,42 @@ impl Member {
             files.join(" ")
         )
     }
+
+    /// The commands that install and start a new node. It gets PgBouncer's files from the member `source`, where they may have been edited.
+    fn install(&self, place: &Path, source: Option<&NodeTemplate>) -> Result<String, CliError> {
+        let start = "systemctl enable --now matriarch && systemctl reload matriarch";
+        if !has_pgbouncer(place)? {
+            return Ok(self.deploy(place, &["*"], start));
+        }
+        let fetch = source.map_or_else(String::new, |source| {
+            format!(
+                "  scp 'root@{}{HOME}/pgbouncer*' {}/ &&\n  ",
+                address_prefix(&source.host),
+                place.display()
+            )
+        });
+        Ok(fetch
+            + &self.deploy(
+                place,
+                &["*"],
+                &format!("{start} &&\n      {}", pgbouncer::start_commands()),
+            ))
+    }
+}
+
+/// Whether the node with the directory `place` was generated with PgBouncer.
+fn has_pgbouncer(place: &Path) -> Result<bool, CliError> {
+    let file = place.join("node.yml");
+    Ok(NodeTemplate::parse(&file, &read(&file)?)?.is_true(pgbouncer::KEY))
+}
+
+/// The end of a command line that makes that node's PgBouncer read a new certificate.
+fn reload_pgbouncer(place: &Path) -> Result<&'static str, CliError> {
+    Ok(if has_pgbouncer(place)? {
+        " && systemctl reload pgbouncer"
+    } else {
+        ""
+    })
 }
 
 /// `host:`, as it precedes a port or a path.
@@ -138,6 +178,7 @@ struct Secrets {
     superuser: String,
     replication: String,
     rewind: String,
+    pgbouncer: String,
     passphrase: Option<String>,
 }
 
@@ -152,6 +193,7 @@ impl Secrets {
             superuser: one("superuser"),
             replication: one("replicator"),
             rewind: one("rewind"),
+            pgbouncer: one("pgbouncer"),
             passphrase: None,
         }
     }
@@ -163,6 +205,7 @@ impl Secrets {
             superuser: secret(SECRET_BYTES),
             replication: secret(SECRET_BYTES),
             rewind: secret(SECRET_BYTES),
+            pgbouncer: secret(SECRET_BYTES),
             passphrase: None,
         }
     }
@@ -174,8 +217,9 @@ impl Init {
         let known = known(&dir, &self.scope)?;
         if !known.is_empty() && self.new != NewCluster::default() {
             return Err(refused!(
-                "{} belongs to an existing cluster, but --proxy, --vip, --clients, --data-dir, --bin-dir and the backup options apply only to a new one. \
-                 Hint: edit the node files on the nodes; `--renew --cert-name ADDRESS` adds a virtual IP to the certificates",
+                "{} belongs to an existing cluster, but --proxy, --pgbouncer, --vip, --clients, --data-dir, --bin-dir and the backup options apply only to a new one. \
+                 Hint: a node that is added with --from inherits them; to change them, edit the node files on the nodes; \
+                 `--renew --cert-name ADDRESS` adds a virtual IP to the certificates",
                 dir.display()
             ));
         }
@@ -195,6 +239,11 @@ impl Init {
             members(&self.nodes, &known)?
         };
         let template = self.template(console)?;
+        let pooled = self
+            .new
+            .pgbouncer
+            .then(|| pgbouncer::clients(self.new.clients.as_deref()))
+            .transpose()?;
         self.layout.check(
             &wanted,
             template.as_ref().is_some_and(|template| template.has("site")),
@@ -249,14 +298,21 @@ impl Init {
         for (member, text) in wanted.iter().zip(texts) {
             let place = dir.join(&member.name);
             // The node file of an existing node may have been edited there.
-            let (files, then) = match text {
-                Some(text) => (
-                    write(&place.join("node.yml"), &self.layout.apply(member, &text)).map(|()| &["*"][..])?,
-                    "systemctl enable --now matriarch && systemctl reload matriarch",
-                ),
-                None => (&CERTIFICATE_FILES[..], "systemctl reload matriarch"),
+            let Some(text) = text else {
+                let reload = format!("systemctl reload matriarch{}", reload_pgbouncer(&place)?);
+                console.say(&member.deploy(&place, &CERTIFICATE_FILES, &reload))?;
+                continue;
             };
-            console.say(&member.deploy(&place, files, then))?;
+            write(&place.join("node.yml"), &self.layout.apply(member, &text))?;
+            if let Some(clients) = pooled.filter(|_| !self.layout.is_witness(member)) {
+                pgbouncer::write_files(&place, clients, &secrets.pgbouncer)?;
+            }
+            console.say(&member.install(&place, template.as_ref())?)?;
+        }
+        if self.new.pgbouncer {
+            console.say(
+                "\nInstall PgBouncer 1.21 or later on the nodes first. Clients connect to its port 6432.",
+            )?;
         }
         if self.new.from_backup.is_some() {
             console.say("\nThe nodes restore the repository when they start. They do not write to it before `matriarch backup resume`.")?;
@@ -328,7 +384,10 @@ impl Init {
         console.say(&new.deploy(
             &place,
             &CERTIFICATE_FILES,
-            &format!("{edit} && systemctl restart matriarch"),
+            &format!(
+                "{edit} && systemctl restart matriarch{}",
+                reload_pgbouncer(&place)?
+            ),
         ))?;
         others
             .iter()
@@ -404,6 +463,7 @@ impl Init {
             superuser,
             replication,
             rewind,
+            pgbouncer,
             passphrase,
         } = secrets;
         let quoted = |text: &str| format!("'{}'", text.replace('\'', "''"));
@@ -422,14 +482,23 @@ impl Init {
         let partners: Vec<String> = others
             .map(|other| format!("'{}'", host_port(&other.host, PEER_PORT)))
             .collect();
-        let proxy = if self.new.proxy {
+        let proxy = if self.new.proxy || self.new.pgbouncer {
             "\n# Built-in proxy: port 5000 connects to the primary, and port 5001 to the replicas.\nproxy: {}\n"
         } else {
             ""
         };
         let vip = self.new.vip.map_or_else(String::new, |vip| {
-            format!("\n# Virtual IP, assigned to the primary.\nvip:\n  address: '{vip}'\n")
+            let (holder, role) = match self.new.pgbouncer {
+                true => ("a node whose proxy and PgBouncer work", "  role: proxy\n"),
+                false => ("the primary", ""),
+            };
+            format!("\n# Virtual IP, assigned to {holder}.\nvip:\n  address: '{vip}'\n{role}")
         });
+        let notify = if self.new.pgbouncer {
+            pgbouncer::section(pgbouncer)
+        } else {
+            String::new()
+        };
         let cross_site = if self.layout.spreads(all) {
             "    synchronous_cross_site: remote_only   # that standby is at another site\n"
         } else {
@@ -518,7 +587,7 @@ postgresql:
     - hostssl all all {MEMBERS} scram-sha-256
     - hostssl replication replicator {MEMBERS} scram-sha-256
     - hostssl all all {clients} scram-sha-256
-{backup}{proxy}{vip}",
+{backup}{proxy}{notify}{vip}",
             peer = host_port(&me.host, PEER_PORT),
             rest = host_port(&me.host, REST_PORT),
             server = host_port(&me.host, POSTGRES_PORT),
