@@ -98,6 +98,8 @@ codes! {
     ProxyRulesUnreadable "proxy-rules-unreadable" Writes Critical "check that this member can connect to that server as the superuser, and that its pg_hba.conf has no errors";
     VipUnassigned "vip-unassigned" Writes Critical "check the logs of the members, and vip.interface";
     ProxyDown "proxy-down" Writes Warning "check the member's log, and whether another process uses the proxy's ports";
+    PgbouncerDown "pgbouncer-down" Writes Warning "run `systemctl status pgbouncer` and `matriarch check` there, and check notify.pgbouncer";
+    PgbouncerWaiting "pgbouncer-waiting" Writes Warning "end long transactions or raise default_pool_size; if PgBouncer was paused manually, run RESUME on its console";
     MemberUnreachable "member-unreachable" Failover Warning "start it; if its machine is lost permanently, replace it";
     PostgresDown "postgres-down" Failover Warning "check the member's log";
     NotPromotable "not-promotable" Failover Warning "run `matriarch explain`";

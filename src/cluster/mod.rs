@@ -53,7 +53,9 @@ pub use local_observations::{
     CertificateStatus, GuardStatus, LocalObservations, ProxyStatus, UNMOVED, WatchdogStatus,
 };
 pub use member::{Endpoint, Fitness, Member, MemberHosts, MemberInfo, Tags};
-pub use monitoring::{ArchiverStatus, Collations, Measurements, Monitoring, ServerMeasurements, Usage};
+pub use monitoring::{
+    ArchiverStatus, Collations, Measurements, Monitoring, PgbouncerStatus, ServerMeasurements, Usage,
+};
 pub use pause::Pause;
 pub use primacy::{Origin, Primacy};
 pub use procedure::{

@@ -2,7 +2,7 @@
 
 use super::backup::RepositoryStatus;
 use super::condition::Condition;
-use super::ids::MemberName;
+use super::ids::{MemberName, Revision};
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -18,6 +18,8 @@ pub struct Monitoring {
     pub measurements: Option<Arc<Measurements>>,
     /// The configured virtual IP, and whether it is on this machine.
     pub vip: Option<(IpAddr, bool)>,
+    /// The instances of `notify.pgbouncer`, if there are any.
+    pub pgbouncer: Option<PgbouncerStatus>,
     /// The backup repository, if one is configured.
     pub repository: Option<Arc<RepositoryStatus>>,
     /// The round-trip time to each other voter that responds, milliseconds, by Raft id.
@@ -35,6 +37,16 @@ impl Monitoring {
         let has_failed = all.error.is_some() && all.volumes.is_empty();
         (!has_failed).then_some(!all.outdated.is_empty())
     }
+}
+
+/// The state of the PgBouncer instances that a node notifies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PgbouncerStatus {
+    /// The last pause request for which `PAUSE` has completed or failed on all of them.
+    pub answered: Option<Revision>,
+    /// Whether all of them work; `None` if that is not known yet.
+    pub is_up: Option<bool>,
 }
 
 /// Values that a node measures periodically.

@@ -383,6 +383,11 @@ pub struct Report {
     /// It accepts writing clients in the epoch that it holds, while its lease lasts.
     #[serde(default)]
     pub serves: bool,
+    /// Primary: it is about to close its gate, and asks the members to pause PgBouncer. The revision identifies the request.
+    pub pause_request: Option<Revision>,
+    /// Whether `pause_request` is meaningful. Version 0.9.0 neither sends it nor passes it on.
+    #[serde(default)]
+    pub requests_pauses: bool,
     /// What it knows about the WAL archive; `None` while `archive_mode` is off.
     #[serde(default)]
     pub archive: Option<ArchiveReport>,
@@ -437,6 +442,8 @@ impl Report {
                 report.again,
                 report.serves,
                 report.rebuild,
+                report.pause_request,
+                report.monitoring.pgbouncer,
             )
         };
         self.info != next.info

@@ -468,7 +468,7 @@ async fn live(
         };
         tokio::spawn(vip::keep(vip, until, facts.subscribe(), is_shut.clone(), hold))
     });
-    let told = notify::start(
+    let (told, pgbouncer) = notify::start(
         &config.notify,
         &config.raft.data_dir,
         &facts.subscribe(),
@@ -527,6 +527,7 @@ async fn live(
         proxy,
         proxy_lives,
         proxy_pid,
+        pgbouncer,
         hold: hold_seen,
         vip_lease,
         certificates: certificates_seen,

@@ -7,13 +7,26 @@
 
 use super::lease;
 use super::view::ReceivedReport;
-use crate::cluster::{MemberName, Moment, VipStatus};
+use crate::cluster::{AgedReport, MemberName, Moment, PgbouncerStatus, VipStatus};
 use std::collections::BTreeMap;
 
 /// A member that has not reported for this long is not chosen.
 const SILENT_MS: u64 = 1_000;
 /// The kernel removes an address with a coarse clock, so it may outlive a dead daemon by this much.
 const KERNEL_SLACK_MS: u64 = 500;
+
+/// Whether a member leaves the address to another one because its own PgBouncer is down. If none has a working one, the address still
+/// serves the clients of the proxy.
+pub fn yields(own: Option<PgbouncerStatus>, me: &MemberName, members: &[AgedReport]) -> bool {
+    let is_up = |status: Option<PgbouncerStatus>| status?.is_up;
+    let is_better = |AgedReport { report, age_ms }: &AgedReport| {
+        report.member() != me
+            && *age_ms < SILENT_MS
+            && report.vip_status != VipStatus::No
+            && is_up(report.monitoring.pgbouncer) == Some(true)
+    };
+    is_up(own) == Some(false) && members.iter().any(is_better)
+}
 
 /// The leader's last grant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,6 +101,32 @@ mod tests {
         });
         let heard = heard(reported);
         vip_holder(&heard, granted.as_ref(), Moment(0), TTL, Moment(now)).map(ToString::to_string)
+    }
+
+    #[test]
+    fn a_member_whose_pgbouncer_is_down_yields_only_to_one_that_can_serve() {
+        let status = |is_up| {
+            Some(PgbouncerStatus {
+                answered: None,
+                is_up,
+            })
+        };
+        let yields = |own, other, vip_status, age_ms| {
+            let mut report = crate::cluster::Report {
+                vip_status,
+                ..Default::default()
+            };
+            report.monitoring.pgbouncer = status(other);
+            yields(status(own), &"a".into(), &[AgedReport { report, age_ms }])
+        };
+        let (up, down) = (Some(true), Some(false));
+        assert!(yields(down, up, VipStatus::Eligible, 0));
+        assert!(yields(down, up, VipStatus::Holding, 0));
+        assert!(!yields(down, up, VipStatus::No, 0));
+        assert!(!yields(down, up, VipStatus::Eligible, SILENT_MS));
+        for (own, other) in [(up, up), (None, up), (down, down), (down, None)] {
+            assert!(!yields(own, other, VipStatus::Eligible, 0));
+        }
     }
 
     #[test]

@@ -168,6 +168,7 @@ pub struct Evaluation {
     /// The Raft vote under which this node led.
     pub vote: Vote,
     /// The holder's epoch has ended, or is about to in a switchover, and nothing is decided yet: the standbys' newest positions are needed.
+    /// Or it waits for a pause of PgBouncer; the request and its answers travel with the reports.
     pub wants_news: bool,
     /// The holder is silent: the leader needs to know whether its PostgreSQL still serves.
     pub holder_late: bool,
@@ -416,7 +417,9 @@ impl MemberReports {
         let holder = state.primacy.holder().and_then(|holder| view.fresh(holder));
         let is_ending = state.switchover.is_some()
             && holder.is_some_and(|heard| heard.report.postgres.as_ref().is_some_and(|it| it.reading_wal));
+        let is_pausing = holder.is_some_and(|heard| heard.report.pause_request.is_some());
         let wants_news = is_ending
+            || is_pausing
             || view
                 .ended()
                 .is_some_and(|(heard, ..)| heard.ended_at == Some(heard.at));
@@ -432,8 +435,9 @@ impl MemberReports {
         let patience = view.shortest_limit_ms();
         let is_late = view.required_ttl_ms() >= state.ttl_ms;
         let left = |heard: &ReceivedReport| patience.saturating_sub(now.since(heard.at));
-        let calm =
-            rule == crate::decide::rules::HEALTHY && inner.heard.values().all(|heard| left(heard) > CALM_MS);
+        let calm = rule == crate::decide::rules::HEALTHY
+            && !is_pausing
+            && inner.heard.values().all(|heard| left(heard) > CALM_MS);
         let standing = LeaderStatus {
             rule: rule.to_owned(),
             reason,

@@ -32,6 +32,7 @@ use crate::decide::remote::RemoteServer;
 use crate::guard::{GuardState, Signal, WatchdogState};
 use crate::leader::MemberReports;
 use crate::leader::node_requests::PendingRequest;
+use crate::notify::PgbouncerStates;
 use crate::postgres::Postgres;
 use crate::vip::Hold;
 use matriarch_raft::{Awaited, Group, Latest};
@@ -111,6 +112,8 @@ pub struct NodeParts {
     pub proxy_lives: watch::Receiver<bool>,
     /// The process ID of the proxy.
     pub proxy_pid: watch::Receiver<Option<i32>>,
+    /// The instances of `notify.pgbouncer`.
+    pub pgbouncer: watch::Receiver<PgbouncerStates>,
     /// Whether the virtual IP address is on this machine.
     pub hold: watch::Receiver<Hold>,
     /// This node's lease of the proxies' virtual IP address.
@@ -270,6 +273,7 @@ impl Driver {
                 Ok(()) = self.inputs.survey.changed() => Event::Observe,
                 Ok(()) = self.parts.state.changed() => Event::Observe,
                 Ok(()) = self.parts.answer.changed() => Event::Observe,
+                Ok(()) = self.parts.pgbouncer.changed() => Event::Observe,
                 Ok(()) = self.parts.poke.changed() => Event::ReportRequested,
                 Ok(()) = self.inputs.renewal.changed() => self.renew(),
                 Some(event) = self.inputs.results.recv() => event,
@@ -433,6 +437,7 @@ impl Driver {
             round_trips_ms: parts.group.round_trips_ms(),
             round_trip_limit_ms: Some(parts.group.round_trip_limit_ms()),
             measurements: self.monitor.latest(guard.postmaster, now),
+            pgbouncer: parts.pgbouncer.latest().summary(),
             repository: self.backups.status(&parts.config),
             vip: parts
                 .config
@@ -699,6 +704,12 @@ fn conditions(parts: &NodeParts, guard: &GuardState, probed: &Probed) -> Vec<Con
                 .critical_if(parts.hold.latest() == Hold::Here),
         );
     }
+    found.extend(
+        parts
+            .pgbouncer
+            .latest()
+            .conditions(parts.hold.latest() == Hold::Here),
+    );
     let Some(ops) = &parts.ops else { return found };
     found.extend(
         ops.filter
@@ -748,5 +759,10 @@ fn vip_status(parts: &NodeParts, now: Moment) -> VipStatus {
         return VipStatus::No;
     }
     let (lives, hold) = (parts.proxy_lives.latest(), parts.hold.latest());
-    parts.vip_lease.look(lives, hold, now)
+    let yields = crate::decide::vip::yields(
+        parts.pgbouncer.latest().summary(),
+        &parts.config.name,
+        &parts.answer.latest().digest,
+    );
+    parts.vip_lease.look(lives && !yields, hold, now)
 }

@@ -4,17 +4,28 @@ use crate::config::{Pgbouncer, SocketAddress};
 use std::io;
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tokio_postgres::{Client, Config, NoTls};
+use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
 /// Time limit for logging in and for commands that do not wait for clients.
 const DEADLINE: Duration = Duration::from_secs(1);
+/// The name of the database that is the console.
+pub(super) const CONSOLE_DATABASE: &str = "pgbouncer";
+
+/// The totals of `SHOW POOLS`.
+#[derive(Default)]
+pub(super) struct Pools {
+    pub(super) waiting_clients: u64,
+    pub(super) longest_wait_s: u64,
+    /// Server connections that are logging in.
+    pub(super) server_logins: u64,
+}
 
 /// pgBouncer's message for a statement that it refused.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Refusal(String);
 
-/// A connection to the console; dropping it closes it.
+/// A connection to the console, or to another database of pgBouncer; dropping it closes it.
 pub(super) struct Console {
     client: Client,
     driver: JoinHandle<()>,
@@ -27,19 +38,26 @@ impl Drop for Console {
 }
 
 impl Console {
-    /// Connects and logs in.
-    pub(super) async fn open(section: &Pgbouncer, address: &SocketAddress) -> io::Result<Self> {
+    /// Takes the `kept` connection if it is open, or else logs in, however long that takes.
+    pub(super) async fn reuse(
+        kept: &mut Option<Self>,
+        section: &Pgbouncer,
+        address: &SocketAddress,
+        database: &str,
+    ) -> io::Result<Self> {
+        if let Some(console) = kept.take().filter(Self::is_open) {
+            return Ok(console);
+        }
         let mut config = Config::new();
         match address {
             SocketAddress::Path(dir) => config.host_path(dir).port(section.port),
             SocketAddress::Tcp(host, port) => config.host(host).port(*port),
         };
-        config.dbname("pgbouncer").user(&section.username);
+        config.dbname(database).user(&section.username);
         if let Some(password) = &section.password {
             config.password(password.reveal());
         }
-        let connected = tokio::time::timeout(DEADLINE, config.connect(NoTls)).await;
-        let connected = connected.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
+        let connected = config.connect(NoTls).await;
         let (client, connection) = connected.map_err(|error| io::Error::other(error_message(&error)))?;
         let driver = tokio::spawn(async move {
             // The next command reports the error.
@@ -66,16 +84,38 @@ impl Console {
         Ok(outcome)
     }
 
-    /// [`Self::execute`] for statements that pgBouncer executes at once, with a time limit.
-    pub(super) async fn execute_now(&self, statements: &[String]) -> io::Result<Result<(), Refusal>> {
-        let outcome = tokio::time::timeout(DEADLINE, self.execute(statements)).await;
-        outcome.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    pub(super) async fn pools(&self) -> io::Result<Pools> {
+        let messages = self.client.simple_query("SHOW POOLS").await;
+        let mut pools = Pools::default();
+        for message in messages.map_err(|error| io::Error::other(error_message(&error)))? {
+            let SimpleQueryMessage::Row(row) = message else {
+                continue;
+            };
+            let number = |column: &str| {
+                let value = row
+                    .try_get(column)
+                    .ok()
+                    .flatten()
+                    .and_then(|text| text.parse::<u64>().ok());
+                value.ok_or_else(|| io::Error::other(format!("SHOW POOLS has no number in column {column}")))
+            };
+            pools.waiting_clients = pools.waiting_clients.saturating_add(number("cl_waiting")?);
+            pools.server_logins = pools.server_logins.saturating_add(number("sv_login")?);
+            pools.longest_wait_s = pools.longest_wait_s.max(number("maxwait")?);
+        }
+        Ok(pools)
     }
+}
+
+/// Limits an exchange that does not wait for clients to [`DEADLINE`].
+pub(super) async fn with_deadline<T>(exchange: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let outcome = tokio::time::timeout(DEADLINE, exchange).await;
+    outcome.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 fn error_message(error: &tokio_postgres::Error) -> String {
     match error.as_db_error() {
         Some(refusal) => refusal.message().to_owned(),
-        None => error.to_string(),
+        None => std::error::Error::source(error).map_or_else(|| error.to_string(), ToString::to_string),
     }
 }

@@ -1,27 +1,33 @@
 //! Notifies load balancers and poolers, HAProxy and pgBouncer, of a change of primary at once.
 //!
 //! ```text
-//!   Facts (watch) --> picture: who serves writers, who certainly does not, is a switchover under way
+//!   Facts (watch) --> picture: who serves writers, who certainly does not, is a pause requested
 //!                        |-- haproxy    `set server BACKEND/MEMBER health up|down` on the runtime socket, one task each
-//!                        `-- pgbouncer  PAUSE, RESUME, RELOAD on the admin console, one task each
+//!                        |-- pgbouncer  PAUSE, RESUME, RELOAD on the admin console, one task each --+--> this node's report
+//!                        `-- monitor    whether PgBouncer works and keeps up -----------------------'
 //! ```
 //!
 //! Both still find the primary by themselves: HAProxy by its health checks, pgBouncer by its configured host. A notification is
 //! only faster, and if it is lost or was wrong, their own checks correct it. So nothing here makes decisions, and a server's
 //! administrative state (`maint`, `drain`), which belongs to the operator, is never touched.
 //!
-//! - Nothing waits for these tasks. Each uses only the newest facts, every exchange has a deadline, and a failed notification is
+//! - Only a planned stop of the primary waits for one of these tasks, for a bounded time (`docs/design.md`, "Pooling").
+//! - Each task uses only the newest facts, every exchange has a deadline, and a failed notification is
 //!   sent again after a second, with the state as it is then.
 //! - This node is reported down as soon as its gate closes, others when it is agreed that they are not the primary. The primary
 //!   is reported up once its gate is open, by itself and by every node that has received its report of that.
 //! - A node that has not heard from the group for one `ttl` reports only its own state.
-//! - A paused pooler is resumed when the primary serves again, when the switchover is cancelled, or after `MAX_PAUSE_MS`. If the
+//! - A paused pooler is resumed when the primary serves again, when the stop is canceled, or after `MAX_PAUSE_MS`. If the
 //!   daemon is killed in between, a marker file beside the Raft log makes it resume the pooler at its next start.
 
 mod console;
 mod haproxy;
+mod monitor;
 mod pgbouncer;
+mod states;
 mod topology;
+
+pub use states::PgbouncerStates;
 
 use crate::clock;
 use crate::cluster::Facts;
@@ -30,6 +36,7 @@ use crate::log::WarnOnce;
 use haproxy::HaproxyClient;
 use matriarch_raft::{Awaited, Latest};
 use pgbouncer::PgbouncerClient;
+use states::Publisher;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,15 +58,27 @@ pub fn start(
     dir: &Path,
     facts: &FactsReceiver,
     stopped: &watch::Receiver<bool>,
-) -> Vec<JoinHandle<()>> {
+) -> (Vec<JoinHandle<()>>, watch::Receiver<PgbouncerStates>) {
     let balancers = notify.haproxy.iter().flat_map(HaproxyClient::from_config);
-    let poolers = notify
-        .pgbouncer
-        .iter()
-        .flat_map(|section| PgbouncerClient::from_config(section, dir));
-    let balancers = balancers.map(|balancer| tokio::spawn(balancer.run(facts.clone(), stopped.clone())));
-    let poolers = poolers.map(|pooler| tokio::spawn(pooler.run(facts.clone(), stopped.clone())));
-    balancers.chain(poolers).collect()
+    let mut tasks: Vec<_> = balancers
+        .map(|balancer| tokio::spawn(balancer.run(facts.clone(), stopped.clone())))
+        .collect();
+    let (sender, states) = watch::channel(PgbouncerStates::default());
+    if let Some(section) = &notify.pgbouncer {
+        for address in &section.addresses {
+            let publisher = Publisher::new(&sender, address);
+            let client = PgbouncerClient::new(section, address, dir, publisher.clone());
+            let monitor = monitor::run(section.clone(), address.clone(), facts.clone(), publisher);
+            let commands = client.run(facts.clone(), stopped.clone());
+            tasks.push(tokio::spawn(async {
+                tokio::select! {
+                    () = commands => {}
+                    () = monitor => {}
+                }
+            }));
+        }
+    }
+    (tasks, states)
 }
 
 /// The status by the newest facts, if there are any.

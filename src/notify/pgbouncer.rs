@@ -1,6 +1,7 @@
-//! pgBouncer: pauses clients during a switchover and changes the host it connects to.
+//! pgBouncer: pauses clients during a planned stop of the primary, and changes the host it connects to.
 
-use super::console::{Console, Refusal};
+use super::console::{CONSOLE_DATABASE, Console, Refusal, with_deadline};
+use super::states::Publisher;
 use super::topology::WriterStatus;
 use super::{FactsReceiver, RETRY_DELAY, WarnOnce, current_status, wait};
 use crate::clock;
@@ -12,8 +13,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A paused pooler is resumed after this time, whatever the state of the switchover.
-const MAX_PAUSE_MS: u64 = 10_000;
+/// A paused pooler is resumed after this time, whatever the state of the cluster. It is below the default timeouts of its clients.
+const MAX_PAUSE_MS: u64 = 30_000;
+/// How often a closed console is opened again, ms.
+const CONNECT_INTERVAL_MS: u64 = 2_000;
+/// How often the server logins are counted before a pause.
+const LOGIN_POLL: Duration = Duration::from_millis(2);
 /// How often a `PAUSE` that waits for clients is checked for having become pointless.
 const PAUSE_POLL: Duration = Duration::from_millis(100);
 
@@ -25,6 +30,7 @@ pub(super) struct PgbouncerClient {
     pause_marker: PathBuf,
     state: PoolerState,
     console: Option<Console>,
+    publisher: Publisher,
     warnings: WarnOnce,
 }
 
@@ -33,8 +39,10 @@ pub(super) struct PgbouncerClient {
 struct PoolerState {
     /// When it was paused by us.
     paused_at: Option<Moment>,
-    /// The newest switchover for which it was paused.
+    /// The newest request for which it was paused.
     paused_for: Option<Revision>,
+    /// The system identifier of the servers before the pause.
+    system_id: Option<u64>,
     /// The primary named in `hosts_file`.
     host: Option<Endpoint>,
 }
@@ -43,57 +51,63 @@ struct PoolerState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Command {
     Pause(Revision),
+    /// Makes it forget the parameters that it reports to new clients, such as `server_version`.
+    Reconnect,
     Resume,
     Reload(Endpoint),
 }
 
 impl PoolerState {
     fn next_command(&self, status: &WriterStatus, has_file: bool, now: Moment) -> Option<Command> {
-        let serving = status.serving.as_ref().filter(|_| status.switchover.is_none());
+        let serving = status.open_primary();
         let at = serving.and_then(|serving| serving.at.clone());
         // Also if the host cannot be changed: clients that get an error are better off than clients that wait for ever.
         let waited = self.paused_at.map(|since| now.since(since));
         if waited.is_some_and(|waited| waited >= MAX_PAUSE_MS) {
             return Some(Command::Resume);
         }
+        if self.system_id.is_some() && self.system_id != status.system_id {
+            return Some(Command::Reconnect);
+        }
         // Changes the host before resuming; otherwise the clients would be sent to the old one.
         if let Some(at) = at.filter(|at| has_file && self.host.as_ref() != Some(at)) {
             return Some(Command::Reload(at));
         }
-        if waited.is_some() {
-            return serving.is_some().then_some(Command::Resume);
+        if waited.is_some() && serving.is_some() {
+            return Some(Command::Resume);
         }
-        let begun = status.switchover.filter(|asked| self.paused_for != Some(*asked));
-        begun.map(Command::Pause)
+        let request = status.pause.filter(|asked| self.paused_for != Some(*asked));
+        request.map(Command::Pause)
     }
 }
 
 impl PgbouncerClient {
-    pub(super) fn from_config(section: &Pgbouncer, dir: &Path) -> impl Iterator<Item = Self> + use<> {
-        let (section, dir) = (section.clone(), dir.to_owned());
-        section.addresses.clone().into_iter().map(move |address| {
-            let plain: String = address
-                .to_string()
-                .chars()
-                .map(|c| if c.is_ascii_alphanumeric() { c } else { '-' })
-                .collect();
-            let pause_marker = dir.join(format!("pgbouncer-{plain}.paused"));
-            let paused_at = pause_marker.exists().then(clock::now);
-            Self {
-                address,
-                section: section.clone(),
-                pause_marker,
-                state: PoolerState {
-                    paused_at,
-                    ..PoolerState::default()
-                },
-                console: None,
-                warnings: WarnOnce::default(),
-            }
-        })
+    pub(super) fn new(
+        section: &Pgbouncer,
+        address: &SocketAddress,
+        dir: &Path,
+        publisher: Publisher,
+    ) -> Self {
+        let plain = address
+            .to_string()
+            .replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+        let pause_marker = dir.join(format!("pgbouncer-{plain}.paused"));
+        Self {
+            address: address.clone(),
+            section: section.clone(),
+            state: PoolerState {
+                paused_at: pause_marker.exists().then(clock::now),
+                ..PoolerState::default()
+            },
+            pause_marker,
+            console: None,
+            publisher,
+            warnings: WarnOnce::default(),
+        }
     }
 
     pub(super) async fn run(mut self, mut facts: FactsReceiver, mut stopped: watch::Receiver<bool>) {
+        let mut connect_at = Moment(0);
         loop {
             if let Some(status) = current_status(&mut facts)
                 && let Some(command) =
@@ -107,15 +121,10 @@ impl PgbouncerClient {
                     }
                     Err(why) => self.report_failure(&why).await,
                 }
-            } else if !self.console.as_ref().is_some_and(Console::is_open) {
-                // Connects long before it is needed, so that a wrong password is reported now.
-                match self.console().await {
-                    Ok(console) => {
-                        self.warnings.clear();
-                        self.console = Some(console);
-                    }
-                    Err(why) => self.report_failure(&why).await,
-                }
+            } else if clock::now() >= connect_at {
+                // Connects long before it is needed. The monitor reports a failure.
+                self.console = self.console().await.ok();
+                connect_at = clock::now().plus(CONNECT_INTERVAL_MS);
             }
             if wait(&mut facts, &mut stopped).await {
                 if self.state.paused_at.is_some() {
@@ -140,11 +149,18 @@ impl PgbouncerClient {
     ) -> io::Result<()> {
         match command {
             Command::Pause(asked) => {
-                // Tried once per switchover: a pause that comes late is worse than none.
+                // Tried once per request: a pause that comes late is worse than none.
                 self.state.paused_for = Some(*asked);
-                std::fs::write(&self.pause_marker, "")?;
-                self.state.paused_at = Some(clock::now());
-                self.pause(facts, stopped).await
+                let outcome = self.pause(facts, stopped).await;
+                self.publisher.update(|instance| instance.answered = Some(*asked));
+                outcome
+            }
+            Command::Reconnect => {
+                // Tried once, so that it cannot delay the end of the pause.
+                self.state.system_id = None;
+                self.execute(&self.statements_for("RECONNECT"))
+                    .await?
+                    .map_err(io::Error::other)
             }
             Command::Resume => self.resume().await,
             Command::Reload(at) => self.reload(at).await,
@@ -154,6 +170,12 @@ impl PgbouncerClient {
     /// Waits for running transactions to end, but only while the pause is still useful.
     async fn pause(&mut self, facts: &mut FactsReceiver, stopped: &watch::Receiver<bool>) -> io::Result<()> {
         let (console, statements) = (self.console().await?, self.statements_for("PAUSE"));
+        std::fs::write(&self.pause_marker, "")?;
+        self.state.paused_at.get_or_insert_with(clock::now);
+        self.state.system_id = current_status(facts).and_then(|status| status.system_id);
+        if let Err(why) = with_deadline(await_server_logins(&console)).await {
+            tracing::debug!("could not wait for the server logins of pgBouncer: {why}");
+        }
         let outcome = {
             let paused = console.execute(&statements);
             tokio::pin!(paused);
@@ -175,7 +197,7 @@ impl PgbouncerClient {
             }
         };
         match outcome {
-            Ok(()) => tracing::info!("paused pgBouncer at {} for the switchover", self.address),
+            Ok(()) => tracing::info!("paused pgBouncer at {}", self.address),
             Err(refusal) => {
                 tracing::debug!("PAUSE: {refusal}; assuming that another node has already paused pgBouncer")
             }
@@ -217,17 +239,20 @@ impl PgbouncerClient {
 
     async fn execute(&mut self, statements: &[String]) -> io::Result<Result<(), Refusal>> {
         let console = self.console().await?;
-        let outcome = console.execute_now(statements).await?;
+        let outcome = with_deadline(console.execute(statements)).await?;
         self.console = Some(console);
         Ok(outcome)
     }
 
     /// The open connection, or a new one.
     async fn console(&mut self) -> io::Result<Console> {
-        match self.console.take().filter(Console::is_open) {
-            Some(console) => Ok(console),
-            None => Console::open(&self.section, &self.address).await,
-        }
+        with_deadline(Console::reuse(
+            &mut self.console,
+            &self.section,
+            &self.address,
+            CONSOLE_DATABASE,
+        ))
+        .await
     }
 
     /// The command for each configured database, or for all.
@@ -237,6 +262,21 @@ impl PgbouncerClient {
         }
         let names = self.section.databases.iter();
         names.map(|name| format!("{verb} \"{name}\"")).collect()
+    }
+}
+
+/// Waits until pgBouncer is not opening a server connection. `PAUSE` would close that one and count it as a failed login, and pgBouncer
+/// would then refuse queries after `RESUME` until a login has succeeded.
+async fn await_server_logins(console: &Console) -> io::Result<()> {
+    // A pool grows by one login after the other, so a single count can fall between two.
+    let mut was_idle = false;
+    loop {
+        let is_idle = console.pools().await?.server_logins == 0;
+        if is_idle && was_idle {
+            return Ok(());
+        }
+        was_idle = is_idle;
+        tokio::time::sleep(LOGIN_POLL).await;
     }
 }
 
@@ -280,7 +320,7 @@ mod tests {
                 member: host.into(),
                 at: Some(at(host)),
             }),
-            switchover: switchover.map(Revision),
+            pause: switchover.map(Revision),
             ..WriterStatus::default()
         }
     }
@@ -302,6 +342,7 @@ mod tests {
                 state.host = Some(at.clone());
                 format!("reload {}", at.host)
             }
+            Some(Command::Reconnect) => "reconnect".to_owned(),
             None => String::new(),
         }
     }

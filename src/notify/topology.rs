@@ -19,11 +19,18 @@ pub(super) struct WriterStatus {
     pub(super) serving: Option<ServingPrimary>,
     /// Members that certainly do not accept writers.
     pub(super) not_serving: BTreeSet<MemberName>,
-    /// The switchover, or manual failover, that is under way, identified by the revision that recorded it.
-    pub(super) switchover: Option<Revision>,
+    /// The request to pause PgBouncer.
+    pub(super) pause: Option<Revision>,
+    /// The agreed system identifier, which changes with the major version.
+    pub(super) system_id: Option<u64>,
 }
 
 impl WriterStatus {
+    /// The member that accepts writers and is not about to stop.
+    pub(super) fn open_primary(&self) -> Option<&ServingPrimary> {
+        self.serving.as_ref().filter(|_| self.pause.is_none())
+    }
+
     pub(super) fn of(facts: &Facts, now: Moment) -> Self {
         let mut status = Self::default();
         let state = &facts.state;
@@ -61,12 +68,22 @@ impl WriterStatus {
                 None => {}
             }
         }
-        let begun = state
-            .switchover
-            .as_ref()
-            .filter(|asked| asked.under_way.is_some());
-        status.switchover = begun.filter(|_| is_fresh).map(|asked| asked.asked);
+        status.pause = pause_request(facts).filter(|_| is_fresh);
+        status.system_id = state.system_id;
         status
+    }
+}
+
+/// The primary's request; for a primary that makes none, the switchover that has begun.
+fn pause_request(facts: &Facts) -> Option<Revision> {
+    let (primary, _) = facts.state.primacy.last()?;
+    let mut reports = facts.members.iter().map(|aged| &aged.report);
+    match reports.find(|report| report.member() == primary && report.requests_pauses) {
+        Some(report) => report.pause_request,
+        None => {
+            let switchover = facts.state.switchover.as_ref()?;
+            switchover.under_way.as_ref().map(|_| switchover.asked)
+        }
     }
 }
 
@@ -81,11 +98,7 @@ mod tests {
         let status = WriterStatus::of(facts, now);
         let not_serving: Vec<&str> = status.not_serving.iter().map(|name| name.0.as_str()).collect();
         let serving = status.serving.map(|serving| serving.member.0);
-        let switchover = if status.switchover.is_some() {
-            ", moving"
-        } else {
-            ""
-        };
+        let switchover = if status.pause.is_some() { ", moving" } else { "" };
         format!(
             "{} serves; shut: {}{switchover}",
             serving.as_deref().unwrap_or("nobody"),
@@ -124,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switchover_counts_once_it_has_begun() {
+    fn a_switchover_that_has_begun_is_a_pause_request_unless_the_primary_makes_its_own() {
         let mut facts = facts(0);
         let state = Arc::make_mut(&mut facts.state);
         state.switchover = Some(Switchover {
@@ -143,6 +156,10 @@ mod tests {
             to: name(1),
         });
         assert_eq!(shown(&facts, NOW), "node0 serves; shut: node1 node2, moving");
+        report(&mut facts, 0, |report| report.requests_pauses = true);
+        assert_eq!(WriterStatus::of(&facts, NOW).pause, None);
+        report(&mut facts, 0, |report| report.pause_request = Some(Revision(11)));
+        assert_eq!(WriterStatus::of(&facts, NOW).pause, Some(Revision(11)));
     }
 
     #[test]

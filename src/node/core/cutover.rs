@@ -87,7 +87,7 @@ impl Core {
 
     /// Serves until a checkpoint is written and the archive is up to date, then stops.
     pub(super) fn stop_for_restore(&self, seen: &Observation, epoch: Epoch) -> Vec<Step> {
-        if self.server.prepared != Some(epoch) {
+        if !self.may_stop(epoch) {
             return self.serve_and_prepare(seen, epoch, Before::Restore(epoch));
         }
         self.retries

@@ -242,7 +242,7 @@ impl Core {
                 self.forget_dismissed(work.as_deref());
             }
             Operation::SyncStandbySlots(work) => self.forget_dismissed(Some(work)),
-            Operation::Prepare { epoch, .. } => self.server.prepared = Some(*epoch),
+            Operation::Prepare { epoch, .. } => self.on_prepared(*epoch, seen),
             Operation::Configure { .. } => {
                 let due = self.callbacks.reloaded();
                 self.actions.call_back(due);

@@ -33,6 +33,7 @@ mod operation;
 mod operator;
 mod other_clusters;
 mod pause;
+mod pgbouncer;
 mod primary;
 mod read_back;
 mod rebuild;
@@ -339,6 +340,7 @@ impl Core {
         if !matches!(self.duty, Duty::Fence(_)) {
             self.drop_stale(seen);
         }
+        self.watch_pause_request(seen);
         let steps = self.next_steps(seen);
         let owns = matches!(steps[..], [next::Step::TakeOwnership]);
         steps.into_iter().for_each(|step| self.take_step(step, seen));

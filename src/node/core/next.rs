@@ -218,7 +218,7 @@ impl Core {
         let again = self.requests.again.as_ref().filter(|again| !again.only_start)?;
         match (&self.duty, self.process(seen)) {
             (Duty::Serve(epoch), _) if again.ending.is_none() && self.server.promoted_in == Some(*epoch) => {
-                if self.server.prepared == Some(*epoch) {
+                if self.may_stop(*epoch) {
                     return Some(Operation::Stop(Stop::Restart(*epoch)));
                 }
                 self.checkpoint_before(seen, *epoch, Before::Restart)
@@ -234,9 +234,11 @@ impl Core {
         }
     }
 
-    /// The checkpoint before a stop, unless it is being written.
+    /// The checkpoint before a stop, unless it is written or being written.
     fn checkpoint_before(&self, seen: &Observation, epoch: Epoch, before: Before) -> Option<Operation> {
-        let is_due = self.under_way.checkpoint.is_none() && self.retries.may(Kind::Checkpoint, seen.now);
+        let is_due = self.server.prepared != Some(epoch)
+            && self.under_way.checkpoint.is_none()
+            && self.retries.may(Kind::Checkpoint, seen.now);
         is_due.then_some(Operation::Prepare { epoch, before })
     }
 
@@ -416,7 +418,7 @@ impl Core {
             return Vec::new();
         };
         // A primary that has not completed its start has nothing to write.
-        if self.server.prepared != Some(epoch) && self.server.promoted_in == Some(epoch) {
+        if !self.may_stop(epoch) && self.server.promoted_in == Some(epoch) {
             return self.serve_and_prepare(seen, epoch, Before::Switchover(asked.word(), begun.to.clone()));
         }
         vec![Step::Begin(Operation::Stop(Stop::Switchover {
@@ -439,7 +441,7 @@ impl Core {
             slots: self.slots.needed(seen, true).keep,
             standbys: standbys_needed(&seen.state, settings),
         };
-        if self.server.prepared != Some(epoch) {
+        if !self.may_stop(epoch) {
             return self.serve_and_prepare(seen, epoch, Before::ChangeVersion(change));
         }
         let is_due = self.retries.may(Kind::ChangeVersion, seen.now);

@@ -111,6 +111,8 @@ impl Core {
             empty: self.data.is_empty(&self.ledger) && !awaits_restore(seen, offer.as_ref()),
             offer,
             serves: self.accepts_clients(seen),
+            pause_request: self.server.pause_request.map(|request| request.id),
+            requests_pauses: true,
             archive: seen.server.archive,
             proxy: config.proxy_address(),
             vip_status: seen.vip,

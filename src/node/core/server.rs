@@ -1,6 +1,7 @@
 //! What this node remembers of its postmaster: the epochs in which it was primary, and how the last one ended.
 
 use super::operation::{Operation, RunningOperations, Stop};
+use super::pgbouncer::PauseRequest;
 use crate::cluster::{Epoch, Moment, PostgresState};
 
 /// Time after which processes left by a stopped PostgreSQL are killed, ms.
@@ -19,6 +20,8 @@ pub(super) struct Server {
     pub(super) checkpointed: Option<Epoch>,
     /// The epoch whose last checkpoint is written, so that PostgreSQL can be stopped.
     pub(super) prepared: Option<Epoch>,
+    /// The pause of PgBouncer that precedes that stop.
+    pub(super) pause_request: Option<PauseRequest>,
     /// The epoch that the cutover of an upgrade is ending. If that fails, this server starts again: it has the logical slots.
     pub(super) cuts_over: Option<Epoch>,
     /// The newest epoch that ended on this node, and why.

@@ -186,6 +186,11 @@ impl Fixture {
         for condition in conditions.filter(|condition| !before.monitoring.conditions.contains(condition)) {
             writeln!(text, "reports {condition}").unwrap();
         }
+        match (before.pause_request, self.core.told.report.pause_request) {
+            (None, Some(_)) => text.push_str("requests a pause\n"),
+            (Some(_), None) => text.push_str("withdraws the pause request\n"),
+            _ => {}
+        }
         if self.core.told.report.serves != before.serves {
             writeln!(
                 text,
@@ -334,6 +339,25 @@ impl Fixture {
                 }));
             }
             "group" => self.seen.group.expelled = words.first().map(|(_, why)| why.clone()),
+            "pgbouncer" => {
+                for (name, state) in words {
+                    let monitoring = match name.as_str() {
+                        "b" => &mut self.seen.monitoring,
+                        name => {
+                            &mut self
+                                .cluster
+                                .heard
+                                .get_mut(&name.into())
+                                .unwrap()
+                                .report
+                                .monitoring
+                        }
+                    };
+                    let request = self.core.told.report.pause_request;
+                    monitoring.pgbouncer.get_or_insert_default().answered =
+                        request.filter(|_| state == "paused");
+                }
+            }
             "daemon" => self.restart(words),
             "answer" => self.unheard = words.iter().any(|(key, _)| key == "none"),
             "disk" => {
