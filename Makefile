@@ -28,6 +28,7 @@ test: prepare
 	@.ci/prepare drivers || true
 	@.ci/versions 18 >/dev/null || true
 	@.ci/seaweedfs || true
+	@.ci/pgbouncer >/dev/null || true
 	cargo build --workspace --all-targets --locked
 	cargo build --profile integration --locked -p matriarch -p matriarch-simulator
 	target/integration/simulator --check
@@ -176,30 +177,32 @@ chaos-restore: prepare
 # Run random faults and operator commands against a production-like cluster in its own network, then audit every copy of the data.
 # Requires root. SEED=7 repeats a schedule; MODE=async|on|quorum sets the replication mode.
 # ROUND_TRIP=30 uses two data sites and a witness that are so many milliseconds apart.
-# POOL_SIZE=1 turns on transaction pooling with pools of that size.
 # SITE_SWITCHES=22 instead switches so many times between two clusters, each time with a fault.
 # ONLY=kill-primary,cut-primary or EXCEPT=... selects faults (see target/harness/chaos --list).
+# PGBOUNCER=path names the nodes' PgBouncer, version 1.21 or later; by default one is downloaded from Debian.
 # PG=18 selects the PostgreSQL version. SITES=2 adds a standby cluster. PROFILE=bare runs only the three nodes.
 # UPGRADE=18 upgrades to that version during the run and takes a new backup; with PROFILE=bare, it upgrades and rolls back repeatedly.
 MINUTES ?= 2
 chaos: harness
 	$(if $(UPGRADE),@.ci/versions $(UPGRADE))
 	@.ci/prepare chaos
+	$(if $(PGBOUNCER)$(filter bare,$(PROFILE)),,@.ci/pgbouncer >/dev/null)
 	@set -e; $(if $(PG),PG_BIN=$$(.ci/versions $(PG)); test -n "$$PG_BIN"; PGBACKREST=$${PGBACKREST:-$$(.ci/pgbackrest $(PG))}; \
 	  export PG_BIN PGBACKREST PATH="$$PG_BIN:$$PATH";) \
 	$(if $(UPGRADE),$(if $(filter bare,$(PROFILE)),,PGBACKREST=$$(.ci/pgbackrest $(UPGRADE)); export PGBACKREST;)) \
 	$(HARNESS)/chaos --minutes $(MINUTES) --mode $(MODE) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
-	  $(if $(EXCEPT),--except $(EXCEPT)) $(if $(SITES),--sites $(SITES)) $(if $(POOL_SIZE),--pool-size $(POOL_SIZE)) $(if $(PROFILE),--profile $(PROFILE)) \
+	  $(if $(EXCEPT),--except $(EXCEPT)) $(if $(SITES),--sites $(SITES)) $(if $(PROFILE),--profile $(PROFILE)) \
 	  $(if $(UPGRADE),--upgrade $(UPGRADE)) $(if $(ROUND_TRIP),--round-trip $(ROUND_TRIP)) $(if $(SITE_SWITCHES),--site-switches $(SITE_SWITCHES))
 
-# Run the production profile with backups and pooling for 90 minutes, with faults, every procedure and the audit. Requires root. The last
+# Run the production profile with backups for 90 minutes, with faults, every procedure and the audit. Requires root. The last
 # 10 minutes are site switches, which need a second cluster. The report and a chart are written to target/soak. SOAK_MINUTES=15 is shorter.
 SOAK_MINUTES ?= 80
 soak: harness
 	@.ci/prepare chaos
+	$(if $(PGBOUNCER),,@.ci/pgbouncer >/dev/null)
 	@.ci/versions $(TO)
 	@set -e; mkdir -p target/soak; PGBACKREST=$$(.ci/pgbackrest $(TO)); export PGBACKREST; \
-	options="--mode $(MODE) --pool-size 4 --backups $(if $(SEED),--seed $(SEED))"; set -x; \
+	options="--mode $(MODE) --backups $(if $(SEED),--seed $(SEED))"; set -x; \
 	$(HARNESS)/chaos $$options --soak --minutes $(SOAK_MINUTES) --upgrade $(TO) --report target/soak/soak.html; \
 	$(HARNESS)/chaos $$options --site-switches 22 --report target/soak/sites.html
 

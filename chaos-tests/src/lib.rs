@@ -42,6 +42,7 @@ pub mod cpu_load;
 pub mod crowd;
 pub mod disk;
 pub mod freezer;
+pub mod generated;
 pub mod lone_proxy;
 pub mod node;
 pub mod node_file;

@@ -1,6 +1,7 @@
 //! One node of a cluster: its daemon, with its files, its log and its end.
 
 use crate::addresses::{PEER_PORT, REST_PORT};
+use crate::generated;
 use crate::postgres::Postgres;
 use crate::processes::{self, Process};
 use crate::rest::RestApi;
@@ -43,6 +44,7 @@ pub struct Node {
     /// The node's own binary, once one was installed.
     installed: Option<PathBuf>,
     daemon: Option<Child>,
+    pgbouncer: Option<Child>,
     home: Option<Box<dyn NodeHost>>,
     /// Its daemon begins a session, as a service does.
     pub(crate) is_service: bool,
@@ -65,29 +67,54 @@ impl Node {
             environment: Vec::new(),
             installed: None,
             daemon: None,
+            pgbouncer: None,
             home,
             is_service: false,
         }
     }
 
-    /// Starts the daemon; its log goes on in the same file.
+    /// Starts the daemon, and PgBouncer if the node has one; the logs go on in the same files.
     pub fn start(&mut self) {
         assert!(self.daemon.is_none(), "{} is started twice", self.name);
+        self.start_pgbouncer();
+        self.daemon = Some(self.spawn(&self.binary(), Some("run"), &self.file(), &self.log_path()));
+    }
+
+    /// Starts PgBouncer if the node has its files and it is not running. It ends with the node's other processes.
+    pub fn start_pgbouncer(&mut self) {
+        let file = self.dir.join("pgbouncer.ini");
+        self.pgbouncer
+            .take_if(|child| !matches!(child.try_wait(), Ok(None)));
+        if file.exists() && self.pgbouncer.is_none() {
+            let binary = generated::pgbouncer_binary().expect(generated::NO_PGBOUNCER);
+            // A host's prefix changes the user itself.
+            let user = crate::cluster::postgres_ids().filter(|_| self.home.is_none());
+            let log = self.dir.with_extension("pgbouncer.log");
+            self.pgbouncer = Some(self.spawn(&binary, user.map(|_| "--user=postgres"), &file, &log));
+        }
+    }
+
+    /// Process id of the PgBouncer that was started last.
+    pub fn pgbouncer_pid(&self) -> Option<i32> {
+        self.pgbouncer.as_ref()?.id().try_into().ok()
+    }
+
+    fn spawn(&self, binary: &Path, argument: Option<&str>, file: &Path, log: &Path) -> Child {
         let log = OpenOptions::new()
             .create(true)
             .append(true)
-            .open(self.log_path())
+            .open(log)
             .expect("log file opens");
         let mut words = self.home.as_ref().map_or_else(Vec::new, |home| home.prefix());
         if self.is_service {
             words.push("setsid".to_owned());
         }
-        words.push(self.binary().display().to_string());
+        words.push(binary.display().to_string());
         let mut command = Command::new(&words[0]);
         command
             .args(&words[1..])
-            .arg("run")
-            .arg(self.file())
+            .args(argument)
+            .arg(file)
             .envs(self.environment.clone())
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("log file handle"))
@@ -96,7 +123,7 @@ impl Node {
             Some(home) => home.spawn(command),
             None => command.spawn(),
         };
-        self.daemon = Some(child.expect("the daemon starts"));
+        child.expect("the process starts")
     }
 
     /// The binary that the next daemon runs.
@@ -229,7 +256,8 @@ impl Node {
 
     /// Removes the Raft directory of a node that does not run.
     pub fn wipe_raft(&self) {
-        let left = processes::of(&self.dir);
+        let mut left = processes::of(&self.dir);
+        left.retain(|process| Some(process.pid) != self.pgbouncer_pid());
         assert!(left.is_empty(), "{} still runs: {left:?}", self.name);
         std::fs::remove_dir_all(self.dir.join("raft")).expect("the Raft directory is removed");
         if self.dir.join("data.second").exists() {

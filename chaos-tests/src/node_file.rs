@@ -22,8 +22,6 @@ pub struct Options {
     pub sites: &'static [&'static str],
     /// The round-trip time between sites, milliseconds; in a testbed.
     pub round_trip_ms: u64,
-    /// In the production profile: transaction pooling with pools of this size.
-    pub pool_size: Option<usize>,
     /// In the production profile: Matriarch takes the backups, instead of the operator's own pgBackRest configuration.
     pub takes_backups: bool,
     /// Only the witness votes: the others have no `self_addr`.
@@ -68,7 +66,6 @@ impl Default for Options {
             witness: None,
             sites: &[],
             round_trip_ms: 0,
-            pool_size: None,
             takes_backups: false,
             only_witness_votes: false,
             synchronous_mode: None,

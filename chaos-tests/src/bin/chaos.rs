@@ -60,9 +60,6 @@ struct Arguments {
     /// Instead of the schedule of faults, make so many switches between two clusters, each with a fault.
     #[arg(long, conflicts_with_all = ["round_trip", "upgrade", "profile"])]
     site_switches: Option<usize>,
-    /// Turn on transaction pooling, with pools of this size.
-    #[arg(long, conflicts_with = "profile")]
-    pool_size: Option<usize>,
     /// Let Matriarch take the backups, and add the operator commands for backups and restores.
     #[arg(long, conflicts_with = "profile")]
     backups: bool,
@@ -124,7 +121,6 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
         .unwrap_or_else(|| matriarch::clock::wall_ms() % 100_000);
     let options = Options {
         ttl: TTL_S,
-        pool_size: arguments.pool_size,
         takes_backups: arguments.backups,
         synchronous_mode: mode.setting(),
         ..Options::default()

@@ -162,7 +162,10 @@ impl Testbed {
         }
         let pgbackrest = match profile {
             Profile::Bare => None,
-            Profile::Production { .. } => Some(Archive::executable().ok_or("pgbackrest is not installed")?),
+            Profile::Production { .. } => {
+                crate::generated::pgbouncer_binary().ok_or(crate::generated::NO_PGBOUNCER)?;
+                Some(Archive::executable().ok_or("pgbackrest is not installed")?)
+            }
         };
         let has_standby_site = profile
             == Profile::Production {

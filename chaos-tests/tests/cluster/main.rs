@@ -34,6 +34,7 @@ mod locked_out;
 mod members;
 mod operator;
 mod pause;
+mod pgbouncer;
 mod primary_dies;
 mod process;
 mod promotion;

@@ -62,13 +62,19 @@ async fn version(cluster: &TestCluster) -> u32 {
         .unwrap()
 }
 
-/// A cluster, its operator, and the newest version up to 18, or up to `TO`, that it can be upgraded to.
-pub async fn upgradable(options: Options) -> Option<(TestCluster, Operator, u32)> {
+/// The newest version up to 18, or up to `TO`, that a cluster can be upgraded to.
+pub fn newer_major() -> Option<u32> {
     let newest = std::env::var("TO").map_or(18, |to| to.parse().expect("TO is a major version"));
     let Some(new) = (plain::major() + 1..=newest).rfind(|major| plain::bin_dir_of(*major).is_some()) else {
         matriarch_chaos::skipped!("there is no version newer than {}", plain::major());
         return None;
     };
+    Some(new)
+}
+
+/// A cluster, its operator, and the version that it can be upgraded to.
+pub async fn upgradable(options: Options) -> Option<(TestCluster, Operator, u32)> {
+    let new = newer_major()?;
     let cluster = TestCluster::grown(3, options.upgradable()).await;
     let operator = Operator(cluster.nodes[0].file().display().to_string());
     Some((cluster, operator, new))

@@ -1,4 +1,4 @@
-//! Application clients: an ordinary role, TLS and SCRAM, through the virtual IP and the proxies, without a statement timeout.
+//! Application clients: an ordinary role, TLS and SCRAM, through the virtual IP, the proxies and PgBouncer, without a statement timeout.
 //!
 //! A statement is never given up. If it takes long, its client continues on a new connection and the statement stays pending, so
 //! one that would never return is found at the end of the run.
@@ -7,6 +7,7 @@ use super::{DATABASES, VIRTUAL_IP};
 use crate::addresses::POSTGRES_PORT;
 use crate::chaos::network;
 use crate::chaos::testbed::{NODES, seconds};
+use crate::generated::PGBOUNCER_PORT;
 use crate::node_file::PASSWORD;
 use matriarch::clock::boot_ns;
 use rustls::ClientConfig;
@@ -41,6 +42,10 @@ enum Route {
     VirtualIpProxy,
     /// The proxy of the first node that accepts the connection.
     AnyProxy,
+    /// The PgBouncer of the first node that accepts the connection.
+    AnyPgbouncer,
+    /// The PgBouncer at the virtual IP.
+    VirtualIpPgbouncer,
 }
 
 /// One client.
@@ -53,12 +58,14 @@ struct Kind {
     has_keepalives: bool,
 }
 
-const CLIENTS: [Kind; 5] = [
+const CLIENTS: [Kind; 7] = [
     Kind::new(Route::VirtualIp, DATABASES[0], true),
     Kind::new(Route::VirtualIpProxy, DATABASES[1], true),
     Kind::new(Route::AnyProxy, DATABASES[0], true),
     Kind::new(Route::VirtualIp, DATABASES[1], false),
     Kind::new(Route::VirtualIpProxy, DATABASES[0], false),
+    Kind::new(Route::AnyPgbouncer, DATABASES[0], true),
+    Kind::new(Route::VirtualIpPgbouncer, DATABASES[0], false),
 ];
 
 impl Kind {
@@ -75,6 +82,8 @@ impl Kind {
             Route::VirtualIp => (vec![VIRTUAL_IP], POSTGRES_PORT),
             Route::VirtualIpProxy => (vec![VIRTUAL_IP], PROXY_PORT),
             Route::AnyProxy => ((0..NODES).map(network::ip).collect(), PROXY_PORT),
+            Route::AnyPgbouncer => ((0..NODES).map(network::ip).collect(), PGBOUNCER_PORT),
+            Route::VirtualIpPgbouncer => (vec![VIRTUAL_IP], PGBOUNCER_PORT),
         };
         let mut config = Config::new();
         for address in addresses {
@@ -104,6 +113,8 @@ impl Kind {
             Route::VirtualIp => "the virtual IP",
             Route::VirtualIpProxy => "the proxy at the virtual IP",
             Route::AnyProxy => "a node's proxy",
+            Route::AnyPgbouncer => "a node's PgBouncer",
+            Route::VirtualIpPgbouncer => "the PgBouncer at the virtual IP",
         };
         let keepalives = if self.has_keepalives { "with" } else { "without" };
         format!("a client of {route} {keepalives} keepalives")

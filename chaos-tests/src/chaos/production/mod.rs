@@ -7,7 +7,9 @@
 //!                                                           archive (pgBackRest) --> restore
 //! ```
 //!
-//! The node files come from `matriarch init`; `node_files` lists what is changed in them. The daemons run as `postgres` with the
+//! The files come from `matriarch init --pgbouncer`; `node_files` lists what is changed in them. Some of the application's clients connect
+//! through PgBouncer, which shares the faults of its node.
+//! The daemons run as `postgres` with the
 //! capabilities of the systemd unit. The subscriber and the restored server are plain PostgreSQL in the clients' namespace.
 //!
 //! Caveat: the checker's own clients and the audit connect as a trusted superuser without TLS. Only the application, the

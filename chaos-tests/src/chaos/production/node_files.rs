@@ -1,19 +1,17 @@
-//! Node files from `matriarch init`, with the additions that the documentation describes.
+//! Node files from `matriarch init --pgbouncer`, with the additions that the documentation describes.
 //!
-//! Added: the proxy, the virtual IP, pgBackRest, logical decoding and the second site. Changed to fit one machine: paths, ports,
+//! Added: the primary's virtual IP, pgBackRest, logical decoding and the second site. Changed to fit one machine: paths, ports,
 //! memory, and WAL segments of 1 MB, so that a light load fills many. One `pg_hba.conf` line trusts the checker.
 
 use super::archive::Archive;
 use super::{Error, VIRTUAL_IP};
-use crate::addresses::{PEER_PORT, POSTGRES_PORT, REST_PORT};
+use crate::addresses::POSTGRES_PORT;
 use crate::chaos::network::{CLIENTS, NETWORK};
-use crate::cluster::{TestCluster, give_to_postgres};
+use crate::cluster::TestCluster;
+use crate::generated;
 use crate::node::{Node, matriarch_binary};
 use crate::plain;
-use crate::rest::Credentials;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
 use serde_json::{Value, json};
 use std::fs;
 use std::io::Write as _;
@@ -56,7 +54,10 @@ impl<'a> NodeFiles<'a> {
         let slots = json!({"site_b": {"type": "physical"}});
         let hosts: Vec<String> = cluster.nodes.iter().map(|node| node.ip.to_string()).collect();
         let mut standby_files = self.generate(standby, STANDBY_SCOPE)?;
-        for file in &mut standby_files {
+        for (node, file) in standby.nodes.iter().zip(&mut standby_files) {
+            let users = "pgbouncer-users.txt";
+            fs::copy(cluster.nodes[0].dir.join(users), node.dir.join(users))?;
+            file["notify"]["pgbouncer"]["password"] = files[0]["notify"]["pgbouncer"]["password"].clone();
             for role in ROLES {
                 let password = &files[0]["postgresql"]["authentication"][role]["password"];
                 file["postgresql"]["authentication"][role]["password"] = password.clone();
@@ -82,12 +83,20 @@ impl<'a> NodeFiles<'a> {
         self.write(cluster, &files)
     }
 
-    /// Runs `matriarch init`, copies the certificates to the nodes, and returns the adapted node files.
+    /// Runs `matriarch init`, copies the files to the nodes, and returns the adapted node files.
     fn generate(&self, cluster: &TestCluster, scope: &str) -> Result<Vec<Value>, Error> {
         let made = cluster.dir().join("init");
         let nodes = cluster.nodes.iter();
         let output = Command::new(matriarch_binary())
-            .args(["init", "--scope", scope, "--clients", NETWORK, "--output"])
+            .args([
+                "init",
+                "--pgbouncer",
+                "--scope",
+                scope,
+                "--clients",
+                NETWORK,
+                "--output",
+            ])
             .arg(&made)
             .arg("--bin-dir")
             .arg(plain::bin_dir())
@@ -117,16 +126,7 @@ impl<'a> NodeFiles<'a> {
             .open(&self.authorities)?;
         authorities.write_all(&fs::read(made.join("ca.crt"))?)?;
         let adapt = |node: &Node| {
-            for name in ["node.crt", "node.key", "ca.crt"] {
-                fs::copy(made.join(&node.name).join(name), node.dir.join(name))?;
-                give_to_postgres(&node.dir.join(name));
-            }
-            let text = fs::read_to_string(made.join(&node.name).join("node.yml"))?
-                .replace("/etc/matriarch", &node.dir.display().to_string())
-                .replace(":2222'", &format!(":{PEER_PORT}'"))
-                .replace(":8008'", &format!(":{REST_PORT}'"))
-                .replace(":5432'", &format!(":{POSTGRES_PORT}'"));
-            let mut file = serde_saphyr::from_str(&text).expect("init writes YAML");
+            let mut file = generated::copy_files(&made, node, |text| text)?;
             self.adapt(&mut file, node, cluster)?;
             Ok(file)
         };
@@ -134,15 +134,10 @@ impl<'a> NodeFiles<'a> {
     }
 
     fn adapt(&self, file: &mut Value, node: &Node, cluster: &TestCluster) -> Result<(), Error> {
-        file["raft"]["data_dir"] = json!(node.dir.join("raft"));
         if file.get("postgresql").is_none() {
             return Ok(());
         }
         let (archive_command, restore_command) = self.archive.commands(node)?;
-        file["proxy"] = cluster.options.pool_size.map_or(
-            json!({}),
-            |size| json!({"pool_mode": "transaction", "default_pool_size": size}),
-        );
         list(&mut file["bootstrap"]["initdb"]).extend([json!({"locale": "C"}), json!({"wal-segsize": 1})]);
         let shared = &mut file["bootstrap"]["dcs"];
         shared["ttl"] = json!(cluster.options.ttl);
@@ -152,16 +147,12 @@ impl<'a> NodeFiles<'a> {
         }
         shared["postgresql"]["parameters"]["wal_level"] = json!("logical");
         let postgresql = &mut file["postgresql"];
-        postgresql["data_dir"] = json!(node.data_dir());
-        postgresql["pgpass"] = json!(node.dir.join("pgpass"));
         postgresql["recovery_conf"] = json!({"restore_command": restore_command});
         list(&mut postgresql["pg_hba"]).insert(0, format!("host all postgres {CLIENTS} trust").into());
         for role in ROLES {
             postgresql["authentication"][role]["sslrootcert"] = json!(self.authorities);
         }
         for (name, value) in [
-            ("unix_socket_directories", json!(node.dir.join("socket"))),
-            ("shared_buffers", json!("16MB")),
             ("max_wal_size", json!("32MB")),
             ("min_wal_size", json!("8MB")),
             ("archive_mode", json!("on")),
@@ -188,30 +179,10 @@ impl<'a> NodeFiles<'a> {
     }
 
     fn write(&self, cluster: &mut TestCluster, files: &[Value]) -> Result<Arc<ClientConfig>, Error> {
-        let mut roots = RootCertStore::empty();
-        let pem = fs::read(&self.authorities)?;
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
-        let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .expect("the provider supports the default versions")
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        let tls = Arc::new(tls);
+        let tls = generated::trusting(&self.authorities)?;
         for (node, file) in cluster.nodes.iter_mut().zip(files) {
-            // JSON is YAML.
-            let text = format!("{file:#}\n");
-            fs::write(node.file(), &text)?;
-            fs::set_permissions(
-                node.file(),
-                fs::metadata(node.dir.join("node.key"))?.permissions(),
-            )?;
-            give_to_postgres(&node.file());
-            fs::write(super::operator::node_file(node), &text)?;
-            let login = &file["restapi"]["authentication"];
-            let [user, password] =
-                ["username", "password"].map(|key| login[key].as_str().expect("init sets it"));
-            node.rest
-                .secure(Credentials::new(Arc::clone(&tls), user, password));
+            generated::write_node_file(node, file, &tls)?;
+            fs::write(super::operator::node_file(node), fs::read(node.file())?)?;
         }
         Ok(tls)
     }

@@ -1,0 +1,74 @@
+//! Runs nodes on the files of `matriarch init`, with other paths and ports.
+
+use crate::addresses::{PEER_PORT, POSTGRES_PORT, REST_PORT};
+use crate::cluster::give_to_postgres;
+use crate::node::Node;
+use crate::rest::Credentials;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, RootCertStore};
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+/// The port of the generated PgBouncer.
+pub const PGBOUNCER_PORT: u16 = 6_432;
+/// Why a test is skipped without [`pgbouncer_binary`].
+pub const NO_PGBOUNCER: &str = "a current PgBouncer is not installed (.ci/pgbouncer downloads it)";
+
+/// The PgBouncer that `PGBOUNCER` names, or that of `.ci/pgbouncer`. The distribution's may be too old.
+pub fn pgbouncer_binary() -> Option<PathBuf> {
+    let named = |variable| std::env::var_os(variable).map(PathBuf::from);
+    let home = named("PGBOUNCER_HOME").unwrap_or_else(|| "/var/tmp/matriarch-pgbouncer".into());
+    Some(named("PGBOUNCER").unwrap_or_else(|| home.join("pgbouncer"))).filter(|path| path.exists())
+}
+
+/// Copies the node's files from the output directory of `init`, each changed by `edit`, and returns its node file.
+pub fn copy_files(output: &Path, node: &Node, edit: impl Fn(String) -> String) -> io::Result<Value> {
+    let dir = node.dir.display().to_string();
+    for entry in fs::read_dir(output.join(&node.name))? {
+        let entry = entry?;
+        let text = fs::read_to_string(entry.path())?
+            .replace("/etc/matriarch", &dir)
+            .replace("/var/run/postgresql", &format!("{dir}/socket"))
+            .replace(":2222'", &format!(":{PEER_PORT}'"))
+            .replace(":8008'", &format!(":{REST_PORT}'"))
+            .replace(":5432'", &format!(":{POSTGRES_PORT}'"));
+        let copy = node.dir.join(entry.file_name());
+        fs::write(&copy, edit(text))?;
+        fs::set_permissions(&copy, entry.metadata()?.permissions())?;
+        give_to_postgres(&copy);
+    }
+    let mut file: Value =
+        serde_saphyr::from_str(&fs::read_to_string(node.file())?).expect("init writes YAML");
+    file["raft"]["data_dir"] = json!(node.dir.join("raft"));
+    if let Some(postgresql) = file.get_mut("postgresql") {
+        postgresql["data_dir"] = json!(node.data_dir());
+        postgresql["pgpass"] = json!(node.dir.join("pgpass"));
+        postgresql["parameters"]["shared_buffers"] = json!("16MB");
+    }
+    Ok(file)
+}
+
+/// Writes the node file, and makes the node's REST client use TLS and the password.
+pub fn write_node_file(node: &mut Node, file: &Value, tls: &Arc<ClientConfig>) -> io::Result<()> {
+    let login = &file["restapi"]["authentication"];
+    let [user, password] = ["username", "password"].map(|key| login[key].as_str().expect("init sets it"));
+    node.rest
+        .secure(Credentials::new(Arc::clone(tls), user, password));
+    // JSON is YAML.
+    fs::write(node.file(), format!("{file:#}\n"))
+}
+
+/// A TLS configuration that trusts the CA certificates in this file.
+pub fn trusting(authorities: &Path) -> io::Result<Arc<ClientConfig>> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&fs::read(authorities)?).flatten());
+    let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default versions")
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    Ok(Arc::new(tls))
+}

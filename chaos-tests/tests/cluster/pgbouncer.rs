@@ -1,0 +1,471 @@
+//! A current PgBouncer on the files of `matriarch init --pgbouncer`.
+
+use crate::upgrade::{Operator, newer_major};
+use crate::{FAILOVER_S, RETURN_S, matriarch};
+use matriarch::clock;
+use matriarch::cluster::Code;
+use matriarch_chaos::generated::{self, PGBOUNCER_PORT};
+use matriarch_chaos::node_file::PASSWORD;
+use matriarch_chaos::{FORM_S, Node, Options, TestCluster, plain, processes, skipped};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use serde_json::{Value, json};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::net::TcpSocket;
+use tokio::task::JoinSet;
+use tokio_postgres::tls::MakeTlsConnect;
+use tokio_postgres::{Client, Config, Error};
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+/// The verifier of [`PASSWORD`] with one iteration, so that 2,000 logins are quick.
+const VERIFIER: &str = "SCRAM-SHA-256$1:MDEyMzQ1Njc4OWFiY2RlZg==$i9EpiLuWba48ZeqL1+nj3K3AsnRKtZGZJqrL4HmcyKE=:RlCrkohKoKtSxvds7pzOcmJ84Cegou61ctIGL571qr0=";
+const APP: &str = "user=app dbname=shop";
+/// With this function, the proxy moves no session of the database.
+const SCHEMA: &str = "CREATE TABLE orders (id bigserial PRIMARY KEY, client int); \
+    CREATE FUNCTION place(text, int) RETURNS void LANGUAGE plpgsql AS \
+    $$ BEGIN EXECUTE format('INSERT INTO %I (client) VALUES (%s)', $1, $2); END $$";
+
+/// Fails the test if an exchange with PgBouncer hangs.
+async fn bounded<T>(work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(RETURN_S), work)
+        .await
+        .expect("PgBouncer responds")
+}
+
+struct Pooled {
+    cluster: TestCluster,
+    tls: MakeRustlsConnect,
+}
+
+impl Pooled {
+    /// A cluster that admits clients from 127.0.0.1, with a role and a database that were created after PgBouncer had started.
+    async fn start(count: usize, has_backups: bool) -> Option<Self> {
+        if generated::pgbouncer_binary().is_none() {
+            skipped!("{}", generated::NO_PGBOUNCER);
+            return None;
+        }
+        let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+        setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
+        let mut cluster = TestCluster::new(count, Options::synchronous("quorum"));
+        let (output, repository) = (cluster.dir().join("init"), cluster.dir().join("repository"));
+        let bin = plain::bin_dir_of(plain::major()).unwrap_or_else(plain::bin_dir);
+        let mut line = format!(
+            "init --pgbouncer --clients 127.0.0.1/32 -o {} --bin-dir {}",
+            output.display(),
+            bin.display()
+        );
+        line.extend(cluster.nodes.iter().map(|node| format!(" {}", node.ip)));
+        line.extend(has_backups.then(|| format!(" --backup {}", repository.display())));
+        cluster.use_repository(None);
+        succeed(&line).await;
+        let tls = generated::trusting(&output.join("ca.crt")).unwrap();
+        for node in &mut cluster.nodes {
+            let ip = node.ip;
+            let edit = |text: String| {
+                text.replace("'0.0.0.0:", &format!("'{ip}:"))
+                    .replace("listen_addr = *", &format!("listen_addr = {ip}"))
+                    .replace("host=127.0.0.1", &format!("host={ip}"))
+            };
+            let mut file = generated::copy_files(&output, node, edit).unwrap();
+            adapt(&mut file, node);
+            generated::write_node_file(node, &file, &tls).unwrap();
+            node.start();
+        }
+        cluster.await_whole(FORM_S).await;
+        let pooled = Self {
+            cluster,
+            tls: MakeRustlsConnect::new((*tls).clone()),
+        };
+        pooled
+            .sql(&format!("CREATE ROLE app LOGIN PASSWORD '{VERIFIER}'"))
+            .await;
+        pooled.sql("CREATE DATABASE shop OWNER app").await;
+        for node in 0..count {
+            pooled.await_login(node).await;
+        }
+        bounded(pooled.client(0).await.batch_execute(SCHEMA))
+            .await
+            .unwrap();
+        Some(pooled)
+    }
+
+    async fn sql(&self, statement: &str) -> String {
+        let primary = self.cluster.await_primary(FAILOVER_S, |_| true).await;
+        self.cluster.nodes[primary]
+            .postgres
+            .sql(statement)
+            .await
+            .expect(statement)
+    }
+
+    /// Runs a command on the first node.
+    async fn command(&self, line: &str) -> String {
+        succeed(&format!("-c {} {line}", self.cluster.nodes[0].file().display())).await
+    }
+
+    /// Logs in from the address `from`; also returns the server version that PgBouncer reports.
+    async fn login(&self, node: usize, from: Ipv4Addr, options: &str) -> Result<(Client, String), Error> {
+        let config: Config = format!("password={PASSWORD} sslmode=require {options}").parse()?;
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind((from, 0).into()).unwrap();
+        let stream = bounded(socket.connect((self.cluster.nodes[node].ip, PGBOUNCER_PORT).into()))
+            .await
+            .unwrap();
+        stream.set_nodelay(true).unwrap();
+        let tls =
+            MakeTlsConnect::<tokio::net::TcpStream>::make_tls_connect(&mut self.tls.clone(), "localhost")
+                .unwrap();
+        let (client, connection) = bounded(config.connect_raw(stream, tls)).await?;
+        let version = connection.parameter("server_version").unwrap().to_owned();
+        tokio::spawn(connection);
+        Ok((client, version))
+    }
+
+    async fn client(&self, node: usize) -> Client {
+        self.login(node, Ipv4Addr::LOCALHOST, APP).await.unwrap().0
+    }
+
+    async fn await_login(&self, node: usize) {
+        let works = async || self.login(node, Ipv4Addr::LOCALHOST, APP).await.is_ok();
+        self.cluster
+            .until("a login through PgBouncer", RETURN_S, works)
+            .await;
+    }
+
+    /// Waits until the only condition about PgBouncer has this code and text, or until there is none.
+    async fn await_condition(&self, expected: Option<(Code, &str)>) {
+        let is_reported = async || {
+            let Some(mut found) = self.cluster.nodes[0].rest.conditions().await else {
+                return false;
+            };
+            found.retain(|condition| condition.message.contains("PgBouncer"));
+            match (&found[..], expected) {
+                ([one], Some((code, text))) => one.code == code && one.message.contains(text),
+                (all, expected) => all.is_empty() && expected.is_none(),
+            }
+        };
+        self.cluster
+            .until(&format!("the condition {expected:?}"), RETURN_S, is_reported)
+            .await;
+    }
+
+    async fn rows(&self) -> u64 {
+        let client = self.client(0).await;
+        let row = bounded(client.query_one("SELECT count(*) FROM orders", &[])).await;
+        row.unwrap().get::<_, i64>(0).unsigned_abs()
+    }
+
+    /// Has 50 clients run short transactions before, during and after `action`. Returns their commits and errors.
+    async fn under_load(&self, what: &str, action: impl Future) -> (u64, Vec<Error>) {
+        let (load, mut writers) = (Arc::new(Load::default()), JoinSet::new());
+        for id in 0..50_u8 {
+            let client = self.client(usize::from(id) % self.cluster.nodes.len()).await;
+            writers.spawn(Arc::clone(&load).write(client, id.into()));
+        }
+        let flows = async || load.commits.load(Relaxed) >= 200;
+        self.cluster.until("commits", RETURN_S, flows).await;
+        load.longest_ms.store(0, Relaxed);
+        action.await;
+        load.is_over.store(true, Relaxed);
+        let errors: Vec<_> = bounded(writers.join_all())
+            .await
+            .into_iter()
+            .filter_map(Result::err)
+            .collect();
+        let (commits, longest_ms) = (load.commits.load(Relaxed), load.longest_ms.load(Relaxed));
+        println!(
+            "{what}: {commits} commits, {} errors, longest transaction {longest_ms} ms",
+            errors.len()
+        );
+        (commits, errors)
+    }
+
+    /// Runs a command under load, which must cause no error. Returns the number of commits.
+    async fn without_errors(&self, line: &str) -> u64 {
+        let (commits, errors) = self.under_load(line, self.command(line)).await;
+        assert!(
+            errors.is_empty(),
+            "{line}: {errors:?}\n{}",
+            self.cluster.portrait().await
+        );
+        commits
+    }
+}
+
+/// Fits a node file to a busy machine on which all nodes connect from 127.0.0.1.
+fn adapt(file: &mut Value, node: &Node) {
+    file["proxy"]["listen"] = json!(node.ip.to_string());
+    let shared = &mut file["bootstrap"]["dcs"];
+    shared["ttl"] = json!(6);
+    shared["fence_after"] = json!("2500ms");
+    shared["postgresql"]["parameters"]["wal_level"] = json!("logical");
+    for role in ["superuser", "replication", "rewind"] {
+        file["postgresql"]["authentication"][role]["password"] = json!(PASSWORD);
+    }
+    file["postgresql"]["pg_hba"].as_array_mut().unwrap().extend([
+        json!("hostssl replication replicator 127.0.0.1/32 scram-sha-256"),
+        json!("host all postgres 127.0.0.1/32 scram-sha-256"),
+    ]);
+    // Peer authentication needs an operating system user of the superuser's name.
+    file["postgresql"]["pg_hba"][0] = json!("local all all trust");
+}
+
+async fn succeed(line: &str) -> String {
+    let words: Vec<_> = line.split(' ').collect();
+    let (code, text) = tokio::time::timeout(Duration::from_secs(FORM_S), matriarch(&words))
+        .await
+        .expect(line);
+    assert_eq!(code, 0, "{line}: {text}");
+    text
+}
+
+#[derive(Default)]
+struct Load {
+    commits: AtomicU64,
+    longest_ms: AtomicU64,
+    is_over: AtomicBool,
+}
+
+impl Load {
+    /// Commits with one prepared statement, until the first error or until a transaction has begun after the end of the action.
+    async fn write(self: Arc<Self>, mut client: Client, id: i32) -> Result<(), Error> {
+        let statement = client.prepare("SELECT place('orders', $1)").await?;
+        loop {
+            let (begun, is_last) = (clock::now(), self.is_over.load(Relaxed));
+            let transaction = client.transaction().await?;
+            transaction.execute(&statement, &[&id]).await?;
+            transaction.commit().await?;
+            self.commits.fetch_add(1, Relaxed);
+            self.longest_ms.fetch_max(clock::now().since(begun), Relaxed);
+            if is_last {
+                return Ok(());
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_2000_clients_only_those_active_in_a_failover_get_an_error() {
+    let Some(pooled) = Pooled::start(3, false).await else {
+        return;
+    };
+    let (cluster, mut idle, mut commits) = (&pooled.cluster, Vec::new(), 0);
+    for id in 0..1_950 {
+        idle.push(pooled.client(id % 3).await);
+    }
+    for _ in 0..3 {
+        let next = &cluster.nodes[(cluster.await_whole(RETURN_S).await + 1) % 3].name;
+        commits += pooled
+            .without_errors(&format!("switchover --candidate {next} --force"))
+            .await;
+    }
+    let primary = &cluster.nodes[cluster.await_whole(RETURN_S).await].name;
+    commits += pooled
+        .without_errors(&format!("restart cluster1 {primary} --force"))
+        .await;
+    if let Some(new) = newer_major() {
+        cluster.await_whole(RETURN_S).await;
+        let operator = Operator(cluster.nodes[0].file().display().to_string());
+        operator.say(&format!("start --to {new}")).await;
+        for (step, major) in [("cutover", new), ("rollback", plain::major())] {
+            operator.await_ready(cluster).await;
+            commits += pooled.without_errors(&format!("upgrade {step} --force")).await;
+            let (_, version) = pooled.login(1, Ipv4Addr::LOCALHOST, APP).await.unwrap();
+            assert!(
+                version.starts_with(&major.to_string()),
+                "{version} after the {step}"
+            );
+        }
+        operator.say("finish --force").await;
+    }
+    assert_eq!(pooled.rows().await, commits);
+    let old = &cluster.nodes[cluster.await_whole(RETURN_S).await];
+    let crash = async {
+        old.postgres.kill_postmaster();
+        let is_down = async || !old.rest.is_primary().await;
+        cluster.until("the crash is noticed", FAILOVER_S, is_down).await;
+        cluster.await_whole(RETURN_S).await
+    };
+    commits += pooled.under_load("killed postmaster", crash).await.0;
+    for client in &idle {
+        bounded(client.batch_execute("SELECT 1"))
+            .await
+            .expect("an idle client is not affected");
+    }
+    assert!(pooled.rows().await >= commits);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_pauses_pgbouncer_and_recreates_its_role() {
+    if matriarch_chaos::companions::program("pgbackrest").is_none() {
+        return;
+    }
+    let Some(pooled) = Pooled::start(1, true).await else {
+        return;
+    };
+    let file = pooled.cluster.nodes[0].file().display().to_string();
+    let is_taken = async || matriarch(&["-c", &file, "backup", "now"]).await.0 == 0;
+    pooled.cluster.until("a backup", RETURN_S, is_taken).await;
+    let rename = |from, to| format!("ALTER ROLE pgbouncer_auth{from} RENAME TO pgbouncer_auth{to}");
+    pooled.sql(&rename("", "_other")).await;
+    pooled.sql("SELECT pg_create_restore_point('without_role')").await;
+    pooled.sql(&rename("_other", "")).await;
+    pooled.await_login(0).await;
+    let commits = pooled.without_errors("restore --to without_role --force").await;
+    assert!(pooled.rows().await < commits);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_ordinary_roles_from_the_clients_network_are_admitted() {
+    let Some(pooled) = Pooled::start(1, false).await else {
+        return;
+    };
+    let node = &pooled.cluster.nodes[0];
+    let refusal = async |from, options: &str| {
+        let error = pooled.login(0, from, options).await.expect_err(options);
+        error.as_db_error().expect(options).message().to_owned()
+    };
+    let inside = Ipv4Addr::LOCALHOST;
+    refusal(node.ip, APP).await;
+    let users = std::fs::read_to_string(node.dir.join("pgbouncer-users.txt")).unwrap();
+    let own = format!(
+        "user=pgbouncer_auth password={}",
+        users.split('"').nth(3).unwrap()
+    );
+    for options in [
+        "sslmode=disable",
+        "password=wrong",
+        "dbname=pgbouncer",
+        "user=pgbouncer dbname=pgbouncer",
+        &own,
+        &format!("{own} dbname=pgbouncer"),
+    ] {
+        refusal(inside, &format!("{APP} {options}")).await;
+    }
+    let wrong_password = refusal(inside, "dbname=shop user=app password=wrong").await;
+    for role in ["nobody", "postgres", "replicator", "rewind"] {
+        assert_eq!(
+            refusal(inside, &format!("dbname=shop user={role}")).await,
+            wrong_password
+        );
+    }
+    // Each change applies although PgBouncer has a server connection of the role.
+    for (change, undo) in [
+        ("ALTER ROLE app SUPERUSER", "ALTER ROLE app NOSUPERUSER"),
+        ("ALTER ROLE app REPLICATION", "ALTER ROLE app NOREPLICATION"),
+        ("ALTER ROLE app NOLOGIN", "ALTER ROLE app LOGIN NOINHERIT"),
+        (
+            "ALTER ROLE app VALID UNTIL '2000-01-01'",
+            "ALTER ROLE app VALID UNTIL 'infinity'",
+        ),
+        ("GRANT postgres TO app", "REVOKE postgres FROM app"),
+        ("GRANT rewind TO app", "REVOKE rewind FROM app"),
+        ("GRANT pgbouncer_auth TO app", "REVOKE pgbouncer_auth FROM app"),
+    ] {
+        pooled.sql(change).await;
+        assert_eq!(refusal(inside, APP).await, wrong_password, "{change}");
+        assert_eq!(
+            refusal(inside, &format!("{APP} password=''")).await,
+            wrong_password
+        );
+        pooled.sql(undo).await;
+        pooled.client(0).await;
+    }
+    let call = node
+        .postgres
+        .sql("SET ROLE app; SELECT matriarch_pgbouncer.get_auth('app')")
+        .await;
+    assert!(call.unwrap_err().contains("permission denied"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pgbouncer_that_does_not_serve_is_reported_and_prevents_no_restart() {
+    let Some(mut pooled) = Pooled::start(1, false).await else {
+        return;
+    };
+    pooled.await_condition(None).await;
+    let mut holders = Vec::new();
+    for _ in 0..20 {
+        let client = pooled.client(0).await;
+        bounded(client.batch_execute("BEGIN")).await.unwrap();
+        holders.push(client);
+    }
+    let waiter = pooled.client(0).await;
+    let waiter = tokio::spawn(async move { waiter.batch_execute("SELECT 1").await });
+    pooled
+        .await_condition(Some((Code::PgbouncerWaiting, "keeps 1 client waiting")))
+        .await;
+    pooled.command("restart cluster1 node1 --force").await;
+    assert!(pooled.cluster.nodes[0].log().contains("has not paused within"));
+    bounded(waiter).await.unwrap().unwrap();
+
+    pooled.sql("DROP SCHEMA matriarch_pgbouncer CASCADE").await;
+    pooled
+        .await_condition(Some((Code::PgbouncerDown, "cannot authenticate")))
+        .await;
+    processes::kill_now(pooled.cluster.nodes[0].pgbouncer_pid().unwrap());
+    pooled
+        .await_condition(Some((Code::PgbouncerDown, "is not running")))
+        .await;
+    pooled.command("restart cluster1 node1 --force").await;
+    pooled
+        .sql("ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO app")
+        .await;
+    pooled
+        .sql(include_str!("../../../configs/pgbouncer-auth.sql"))
+        .await;
+    pooled.cluster.nodes[0].start_pgbouncer();
+    pooled.await_condition(None).await;
+    pooled.client(0).await;
+}
+
+#[tokio::test]
+async fn init_and_check_cover_pgbouncer_on_every_node_with_data() {
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path().join("cluster1");
+    let init = format!("init -o {}", dir.display());
+    for clients in ["", " --clients samenet", " --clients app.example.com"] {
+        let line = format!("{init} 10.0.0.1 --pgbouncer{clients}");
+        let (code, text) = matriarch(&line.split(' ').collect::<Vec<_>>()).await;
+        assert!(code != 0 && text.contains("CIDR") && !dir.exists(), "{text}");
+    }
+    let file = dir.join("a/node.yml");
+    let from = format!("--from {}", file.display());
+    for (options, command, count) in [
+        (
+            "a=10.0.0.1 b=10.0.0.2 w=10.0.0.3 --witness w --pgbouncer --clients 10.1.2.3/16 --vip 10.0.0.9/24 --bin-dir /none",
+            "restart pgbouncer",
+            2,
+        ),
+        (
+            &format!("c=10.0.0.4 x=10.0.0.5 --witness x {from}"),
+            "root@10.0.0.1:/etc/matriarch/pgbouncer*",
+            1,
+        ),
+        ("--renew", "reload pgbouncer", 3),
+        ("--move b=10.0.0.6", "reload pgbouncer", 1),
+    ] {
+        let text = succeed(&format!("{init} {options}")).await;
+        assert_eq!(text.matches(command).count(), count, "{text}");
+    }
+    let read = |name| std::fs::read_to_string(dir.join(name)).unwrap();
+    assert!(
+        read("a/pgbouncer-hba.conf").contains(" 10.1.0.0/16 ") && read("c/node.yml").contains("role: proxy")
+    );
+    assert!(!read("w/node.yml").contains("pgbouncer") && !dir.join("w/pgbouncer.ini").exists());
+
+    for (version, is_too_old) in [("1.20.1", true), ("1.21.0", false)] {
+        let script = format!(
+            "echo 'echo PgBouncer {version}' >pgbouncer && chmod +x pgbouncer && PATH=$PWD:$PATH \"$0\" check a/node.yml"
+        );
+        let mut shell = tokio::process::Command::new("sh");
+        shell
+            .args(["-c", &script])
+            .arg(matriarch_chaos::node::matriarch_binary());
+        let text = String::from_utf8(shell.current_dir(&dir).output().await.unwrap().stdout).unwrap();
+        assert_eq!(text.contains("apt.postgresql.org"), is_too_old, "{text}");
+    }
+}
