@@ -20,7 +20,7 @@ WITH RECURSIVE stateful AS (
         'pg_prewarm', 'pg_stat_statements', 'pg_trgm', 'pg_visibility', 'pg_walinspect', 'pgaudit', 'pgcrypto',
         'pgrowlocks', 'pgstattuple', 'plpgsql', 'postgis', 'postgres_fdw', 'unaccent', 'uuid-ossp', 'vector')
 ), temporary (classid, objid) AS (
-    -- The objects in temporary schemas, and their parts. They pin the session that owns them.
+    -- The objects in temporary schemas, and their parts. The session that owns them cannot be moved.
     SELECT classid, objid FROM pg_depend
     WHERE refclassid = 'pg_namespace'::regclass
         AND refobjid = ANY (ARRAY(SELECT oid FROM pg_namespace WHERE starts_with(nspname, 'pg_temp_')))

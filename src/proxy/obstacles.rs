@@ -33,7 +33,7 @@ pub async fn move_obstacles(session: &Session) -> Vec<String> {
                 None => "its functions could not be read".to_owned(),
             };
             let sentence = format!(
-                "proxy sessions in database \"{database}\" will be terminated instead of moved, because {why}"
+                "proxy sessions in database \"{database}\" will be terminated instead of moved (which does not affect clients of PgBouncer), because {why}"
             );
             found.push(sentence.replace(char::is_control, "?"));
         }

@@ -446,6 +446,8 @@ async fn check_stops_an_update_that_would_lock_clients_out() {
     let connected = APP.socket(&cluster.nodes[0], RW).await.unwrap();
     check(1, "hostssl all all 127.0.0.9/32 scram-sha-256").await;
     drop(connected);
+    load_rules(&cluster, "host all all 127.0.0.0/8 trust\nhost all all all md5").await;
+    check(0, "requires none of the proxy").await;
 
     let original = std::fs::read_to_string(&file).unwrap();
     for (old, new, code, text) in [

@@ -44,13 +44,24 @@ pub(super) fn clients(findings: &mut Findings, config: &Config, postgres: &Postg
         &config.bootstrap.settings.postgresql.pg_hba,
     ) {
         (Some(lines), ..) | (None, None, Some(lines)) => ("postgresql.pg_hba", lines.join("\n")),
-        (None, Some(text), _) => ("pg_hba.conf", text),
+        (None, Some(text), _) => (
+            "pg_hba.conf (or postgresql.pg_hba of the dynamic configuration)",
+            text,
+        ),
         (None, None, None) => ("bootstrap.pg_hba", config.bootstrap.pg_hba.join("\n")),
     };
     let (rules, members) = (
         ClientRules::parse(&text),
         member_hosts(config, &section.connect.host),
     );
+    let own = (section.connect.host.as_str(), 0)
+        .to_socket_addrs()
+        .ok()
+        .and_then(|mut all| all.next());
+    if let Some(rule) = own.and_then(|own| rules.trusting(own.ip(), &members)) {
+        findings.warnings.push(format!("{}: the proxy refuses clients that need a password, because \"{rule}\" in {place} requires none of the proxy. \
+             Hint: use the clients' method in that rule", config.path.display()));
+    }
     let is_closed = rules.admit_only(&members);
     let listening = [&proxy.rw, &proxy.ro]
         .into_iter()

@@ -68,18 +68,35 @@ impl ClientRules {
 
     /// Whether some user may be admitted from this address. The rules for `members` are ignored.
     pub fn may_admit(&self, client: IpAddr, members: &[String]) -> bool {
-        let server = Server {
-            has_ssl: true,
-            networks: local_networks(),
-            user: None,
-        };
-        let matches = |rule: &Vec<String>| Some(match_address(rule.get(3..)?, Some(client), &server)?.0);
-        self.beyond(members).any(|rule| matches(rule) != Some(Match::No))
+        self.beyond(members)
+            .any(|rule| Self::matches(rule, client) != Some(Match::No))
     }
 
     /// Whether no rule applies to a host other than these, given by name or address.
     pub fn admit_only(&self, members: &[String]) -> bool {
         self.beyond(members).next().is_none()
+    }
+
+    /// The general rule for a member's address, if that is `trust` while other hosts have to authenticate.
+    pub fn trusting(&self, member: IpAddr, members: &[String]) -> Option<String> {
+        let is_trust = |rule: &Vec<String>| rule.last().is_some_and(|method| method == "trust");
+        let applies = |rule: &&Vec<String>| match &***rule {
+            [_, databases, users, address, ..] if databases == "all" && users == "all" => {
+                address == MEMBERS || Self::matches(rule, member) == Some(Match::Yes)
+            }
+            _ => false,
+        };
+        let rule = self.0.iter().find(applies)?;
+        (is_trust(rule) && !self.beyond(members).all(is_trust)).then(|| rule.join(" "))
+    }
+
+    fn matches(rule: &[String], client: IpAddr) -> Option<Match> {
+        let server = Server {
+            has_ssl: true,
+            networks: local_networks(),
+            user: None,
+        };
+        Some(match_address(rule.get(3..)?, Some(client), &server)?.0)
     }
 
     fn beyond(&self, members: &[String]) -> impl Iterator<Item = &Vec<String>> {
