@@ -298,8 +298,14 @@ async fn a_former_partner_is_refused_after_a_reload() {
     Authority::new().certify(&cluster, 300);
     cluster.nodes.iter().for_each(|node| change_password(node, None));
     cluster.nodes[..2].iter_mut().for_each(Node::start);
-    cluster.await_primary(FORM_S, |_| true).await;
     let (ip, port) = cluster.nodes[2].peer_addr();
+    let without = format!(r#"{{"without": ["{ip}:{port}"]}}"#);
+    let has_begun = async || {
+        let answer = cluster.nodes[0].rest.send("POST", "/bootstrap", &without).await;
+        answer.is_ok_and(|(status, _)| status < 300)
+    };
+    cluster.until("the bootstrap", FORM_S, has_begun).await;
+    cluster.await_primary(FORM_S, |_| true).await;
     for node in &cluster.nodes[..2] {
         let text = std::fs::read_to_string(node.file()).unwrap();
         std::fs::write(node.file(), text.replace(&format!(", '{ip}:{port}'"), "")).unwrap();
