@@ -161,7 +161,7 @@ mod tests {
                 at: None,
             }),
             not_serving: not_serving.iter().map(|name| MemberName::from(*name)).collect(),
-            switchover: None,
+            ..WriterStatus::default()
         }
     }
 

@@ -253,8 +253,11 @@ async fn of_2000_clients_only_those_active_in_a_failover_get_an_error() {
         return;
     };
     let (cluster, mut idle, mut commits) = (&pooled.cluster, Vec::new(), 0);
-    for id in 0..1_950 {
-        idle.push(pooled.client(id % 3).await);
+    while idle.len() < 1_950 {
+        let each =
+            async || <[Client; 3]>::from(tokio::join!(pooled.client(0), pooled.client(1), pooled.client(2)));
+        let (some, more) = tokio::join!(each(), each());
+        idle.extend(some.into_iter().chain(more));
     }
     for _ in 0..3 {
         let next = &cluster.nodes[(cluster.await_whole(RETURN_S).await + 1) % 3].name;
