@@ -119,12 +119,14 @@ notify:
     # Backend or listen section whose servers are named after the members. A change requires a restart of the daemon.
     backend: primary
   pgbouncer:
-    # Address or Unix-domain socket directory of pgBouncer, or a list of them. pgBouncer is paused during a switchover and resumed afterward. Without this section, pgBouncer is not notified. A change requires a restart of the daemon.
+    # Address or Unix-domain socket directory of pgBouncer, or a list of them. pgBouncer is paused during a switchover, a restart of the primary and a cutover, and is monitored. Without this section, pgBouncer is not notified. A change requires a restart of the daemon.
     address: 127.0.0.1:6432
     # A user listed in pgBouncer's admin_users. A change requires a restart of the daemon.
     username: pgbouncer
     # Password of this user. A change requires a restart of the daemon.
     #password: console-secret
+    # Whether PgBouncer runs on this node as set up by `matriarch init --pgbouncer`. The role pgbouncer_auth and the function of its auth_query are then created in a new or restored cluster, and are tested through PgBouncer. A change requires a restart of the daemon.
+    auth_query: false
     # Databases to pause. Default: all. A change requires a restart of the daemon.
     #databases: [app]
     # File for `%include` in pgbouncer.ini. Matriarch writes the primary's host for these databases to it and reloads pgBouncer. If not set, pgBouncer's hosts are not changed. A change requires a restart of the daemon.
