@@ -48,7 +48,13 @@ impl Pooled {
         }
         let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
-        let mut cluster = TestCluster::new(count, Options::synchronous("quorum"));
+        let mut cluster = TestCluster::new(
+            count,
+            Options {
+                services: true,
+                ..Options::synchronous("quorum")
+            },
+        );
         let (output, repository) = (cluster.dir().join("init"), cluster.dir().join("repository"));
         let bin = plain::bin_dir_of(plain::major()).unwrap_or_else(plain::bin_dir);
         let mut line = format!(

@@ -4,8 +4,9 @@ use super::Core;
 use super::observation::{Observation, STALE_MS};
 use crate::cluster::{Epoch, MemberName, Moment, Revision};
 
-/// How long the primary waits for the pause, ms. All clients of a PgBouncer wait for its longest transaction meanwhile.
-const PAUSE_WAIT_MS: u64 = 2_000;
+/// How long the primary waits for the pause, ms. All clients of a PgBouncer wait for its longest transaction meanwhile. On a busy
+/// machine, a member may need two seconds before it can send `PAUSE`.
+const PAUSE_WAIT_MS: u64 = 5_000;
 
 /// The primary's request to pause PgBouncer.
 #[derive(Clone, Copy, Debug)]
