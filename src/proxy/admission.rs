@@ -147,7 +147,7 @@ impl Evidence {
         let has_local_rules = known.is_some_and(|known| known.has_local_rules) && !startup.is_physical;
         for source in [Some(server), None] {
             if let Some(role) = proxy.superuser.role(proxy, source, startup).await {
-                let rules = match source.is_some() || has_local_rules {
+                let rules = match source.is_some() || has_local_rules && role.is_current {
                     true => proxy.access.of(proxy, source, &role.loaded_at).await,
                     false => None,
                 };

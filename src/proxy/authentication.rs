@@ -42,6 +42,9 @@ const LONGEST: usize = 65_535;
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(600);
 /// A client that answers within this time never loses its login slot, in milliseconds: with SCRAM, and with a method that then fails.
 const PATIENCE_MS: (u64, u64) = (250, 1_000);
+/// A ParameterStatus that is not forwarded, because clients assume this value. PgBouncer 1.26 would set it on every later connection,
+/// which fails after the rollback of an upgrade to a version before 16.
+const USUAL_ITERATIONS: &[u8] = b"scram_iterations\x004096\0";
 /// Codes of authentication requests (`AuthenticationCleartextPassword` and so on).
 const OK: u32 = 0;
 const PASSWORD: u32 = 3;
@@ -124,18 +127,21 @@ impl Authentication<'_> {
             _ if proof.is_some() => return Err(Refusal::Evicted.into()),
             _ => (self.forward(code, data).await?, Vec::new()),
         };
+        let greeting = self.greeting().await?;
         let role = self.connection.role.take();
         if !self.client.is_local && !self.proxy.options.latest().allow_superusers {
-            // The role may have been created since it was read.
+            // The role may have been created or altered since it was read. The server's report alone can be hidden with `role`.
             if role
                 .as_ref()
                 .and_then(|role| role.is_superuser)
                 .ok_or(Refusal::RulesUnknown)?
+                || greeting.contains(&encode(b'S', &[b"is_superuser\0on\0"]))
             {
                 return Err(Refusal::Superuser.into());
             }
         }
         unsent.extend(encode(b'R', &[&OK.to_be_bytes()]));
+        unsent.extend(greeting.concat());
         self.connection.answer.splice(..0, unsent);
         Ok(role.map(|role| Identity {
             credentials: match (demand, role.stored) {
@@ -147,6 +153,25 @@ impl Authentication<'_> {
             startup: self.startup.clone(),
             demand,
         }))
+    }
+
+    /// The server's messages between AuthenticationOk and its first ReadyForQuery or error.
+    async fn greeting(&mut self) -> Result<Vec<Vec<u8>>, Rejection> {
+        let (mut messages, mut bytes) = (Vec::new(), 0);
+        while bytes + self.connection.answer.len() <= LONGEST {
+            let (is_kept, length) = match first_message(&self.connection.answer) {
+                Some((b'Z' | b'E', _)) => break,
+                Some((kind, body)) => (kind != b'S' || body != USUAL_ITERATIONS, 5 + body.len()),
+                None => {
+                    self.read_more().await?;
+                    continue;
+                }
+            };
+            let message: Vec<u8> = self.connection.answer.drain(..length).collect();
+            messages.extend(is_kept.then_some(message));
+            bytes += length;
+        }
+        Ok(messages)
     }
 
     /// Forwards requests and answers up to AuthenticationOk. Returns the password if the client has sent it.

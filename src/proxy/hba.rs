@@ -105,10 +105,22 @@ impl Rule {
         let mut quoted = self.text.split('"').skip(1).step_by(2);
         let is_quoted =
             quoted.any(|text| word.starts_with(text) || word.starts_with('+') && text.starts_with('+'));
-        match is_quoted && as_keyword != as_name {
-            true => Match::Unknown("a key word in quotes"),
+        match as_keyword != as_name && (is_quoted || self.is_included(word)) {
+            true => Match::Unknown("a key word in quotes or in an @ file"),
             false => as_keyword.into(),
         }
+    }
+
+    /// Whether this key word comes from an `@` file, where it may have been quoted.
+    fn is_included(&self, word: &str) -> bool {
+        let listed = self.databases.iter().chain(&self.users).chain([&self.address]);
+        let written = self
+            .text
+            .split(|c: char| !c.is_alphanumeric())
+            .filter(|found| *found == word);
+        self.text.contains('@')
+            && !word.starts_with('+')
+            && listed.filter(|found| *found == word).count() > written.count()
     }
 
     fn name(&self, word: &str, name: &str) -> Match {

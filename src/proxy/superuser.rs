@@ -74,6 +74,8 @@ pub(crate) struct RoleRecord {
     pub(crate) defaults: Vec<u8>,
     /// When the server last read its configuration files.
     pub(crate) loaded_at: String,
+    /// Whether the server is a primary, or a streaming standby that lags by less than a second.
+    pub(crate) is_current: bool,
 }
 
 /// An open connection and its prepared query for roles.
@@ -156,6 +158,7 @@ impl SuperuserConnections {
             groups: row.try_get(2).ok()?,
             defaults: row.try_get(3).ok()?,
             loaded_at: row.try_get(4).ok()?,
+            is_current: row.try_get(5).ok()?,
         })
     }
 

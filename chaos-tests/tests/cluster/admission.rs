@@ -341,6 +341,11 @@ async fn the_loaded_rules_apply_in_every_state_of_a_node() {
     load_rules(&cluster, &format!("host all app 127.0.0.9/32 ident\n{RULES}")).await;
     APP.at(proxy, RW).await.unwrap_err();
     await_condition(&cluster, Code::ProxyRuleUnusable, "cannot evaluate ident").await;
+    for node in &cluster.nodes {
+        std::fs::write(node.data_dir().join("users"), "ann \"all\"").unwrap();
+    }
+    load_rules(&cluster, &format!("{RULES}\nhost all @users all scram-sha-256")).await;
+    STRANGER.at(proxy, RW).await.unwrap_err();
 
     load_rules(&cluster, RULES).await;
     proxy.postgres.kill_postmaster();

@@ -57,9 +57,6 @@ impl Pooler {
             Servers::Proxy(node) => {
                 text = text.replace(haproxy, &format!("* = host={node} port={PROXY_PORT}"));
             }
-            Servers::Beside(node) => {
-                text = text.replace(haproxy, &format!("* = host={node} port={POSTGRES_PORT}"));
-            }
             Servers::Named => {
                 let include = format!("\n%include {}", Self::hosts_file(cluster).display());
                 text = text

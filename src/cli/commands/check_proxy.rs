@@ -13,6 +13,9 @@ const EACH: u64 = 2;
 /// File descriptors for listeners, reactors, the link to the daemon and requests to other proxies.
 const BESIDES: u64 = 64;
 
+/// The rule that confirms that only the members are to be admitted.
+const REJECT_OTHERS: &str = "host all all all reject";
+
 /// The proxy's listen addresses with their keys.
 pub(crate) fn listeners(proxy: &Proxy) -> [(&'static str, String); 2] {
     [("proxy.rw", proxy.rw.clone()), ("proxy.ro", proxy.ro.clone())]
@@ -34,8 +37,8 @@ pub(super) fn certificate(findings: &mut Findings, config: &Config, postgres: &P
     Some(())
 }
 
-/// Reports rules that admit no client of the proxy. That is an error if such a client is connected now, as it can be to a proxy of
-/// version 0.9.0: a rolling update then ends before it locks the client out.
+/// Reports rules that admit no client of the proxy. That is an error if the proxy is in use, because one of version 0.9.0 admits these
+/// clients: a rolling update then ends before it locks them out.
 pub(super) fn clients(findings: &mut Findings, config: &Config, postgres: &Postgres) -> Option<()> {
     let (proxy, section) = (config.proxy.as_ref()?, config.postgresql.as_ref()?);
     let (place, text) = match (
@@ -54,19 +57,50 @@ pub(super) fn clients(findings: &mut Findings, config: &Config, postgres: &Postg
         ClientRules::parse(&text),
         member_hosts(config, &section.connect.host),
     );
+    let listening: Vec<_> = [&proxy.rw, &proxy.ro]
+        .into_iter()
+        .flat_map(|address| address.to_socket_addrs().into_iter().flatten())
+        .collect();
+    let is_bound =
+        |at| std::net::TcpListener::bind(at).is_err_and(|why| why.kind() == std::io::ErrorKind::AddrInUse);
+    let is_serving = listening.iter().any(|at| !at.ip().is_loopback() && is_bound(*at));
+    let mut report = |is_error: bool, text: String| {
+        if is_error {
+            findings.errors.push(text)
+        } else {
+            findings.warnings.push(text)
+        }
+    };
+    let login = (config::Pgbouncer::AUTH_USER, config::Pgbouncer::AUTH_DATABASE);
+    if config.notify.generated_pgbouncer().is_some()
+        && !config::AccessRule::admit(&proxy.access, [127, 0, 0, 1].into(), true, login)
+    {
+        let hint = "begin the list with \"hostssl all all 127.0.0.1/32 allow\"";
+        report(
+            true,
+            format!(
+                "{}: proxy.access: rejects this node's PgBouncer. Hint: {hint}",
+                config.path.display()
+            ),
+        );
+    }
     let own = (section.connect.host.as_str(), 0)
         .to_socket_addrs()
         .ok()
         .and_then(|mut all| all.next());
     if let Some(rule) = own.and_then(|own| rules.trusting(own.ip(), &members)) {
-        findings.warnings.push(format!("{}: the proxy refuses clients that need a password, because \"{rule}\" in {place} requires none of the proxy. \
-             Hint: use the clients' method in that rule", config.path.display()));
+        report(
+            is_serving,
+            format!(
+                "{}: the proxy refuses clients that need a password, because \"{rule}\" in {place} requires none of the proxy. \
+             Hint: use the clients' method in that rule",
+                config.path.display()
+            ),
+        );
     }
     let is_closed = rules.admit_only(&members);
-    let listening = [&proxy.rw, &proxy.ro]
-        .into_iter()
-        .flat_map(|address| address.to_socket_addrs().into_iter().flatten());
     let refused = listening
+        .into_iter()
         .flat_map(|at| crate::vip::peers(at).unwrap_or_default())
         .find(|peer| {
             let is_balancer = proxy.proxy_protocol.iter().any(|network| network.contains(peer));
@@ -80,16 +114,18 @@ pub(super) fn clients(findings: &mut Findings, config: &Config, postgres: &Postg
         (false, None) => return None,
     };
     let line = rules.suggest(&refused.map_or("samenet".to_owned(), |client| IpNet::from(client).to_string()));
-    let list = if refused.is_some() {
-        &mut findings.errors
-    } else {
-        &mut findings.warnings
-    };
-    list.push(format!(
-        "{}: the proxy applies {place} to the addresses of its clients, and it {problem}. \
-         Hint: on every member, add a line for the clients' network, such as \"{line}\", and run `matriarch reload`",
-        config.path.display()
-    ));
+    let is_intended = text
+        .lines()
+        .any(|line| line.split_whitespace().eq(REJECT_OTHERS.split(' ')));
+    report(
+        refused.is_some() || is_serving && !is_intended,
+        format!(
+            "{}: the proxy applies {place} to the addresses of its clients, and it {problem}. \
+         Hint: on every member, add a line for the clients' network, such as \"{line}\", and run `matriarch reload`; \
+         if all clients run on the members, end the rules with \"{REJECT_OTHERS}\"",
+            config.path.display()
+        ),
+    );
     Some(())
 }
 

@@ -394,7 +394,13 @@ impl SessionTracker {
         let mut news = Vec::new();
         let differs = server.parameters != self.server.parameters;
         for (name, value) in server.parameters.iter().take_while(|_| differs) {
-            if self.server.parameters.get(name) != Some(value) {
+            // A parameter that the client does not know stays unknown to it.
+            if self
+                .server
+                .parameters
+                .get(name)
+                .is_some_and(|known| known != value)
+            {
                 push_message(&mut news, b'S', &[name, &[0], value, &[0]]);
             }
         }
