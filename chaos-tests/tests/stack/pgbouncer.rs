@@ -39,9 +39,7 @@ impl Pooler {
         mode: &str,
         port: u16,
     ) -> Self {
-        let at = match servers {
-            _ => front(cluster),
-        };
+        let at = front(cluster);
         let dir = cluster.dir().join(format!("pgbouncer-{at}-{port}"));
         std::fs::create_dir(&dir).unwrap();
         let users: String = ["postgres", "pgbouncer"]
