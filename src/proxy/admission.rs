@@ -82,7 +82,8 @@ impl AccessRules {
             .await?
             .map(Arc::from)
             .or(known.clone())?;
-        if known.is_some_and(|known| known != rules) {
+        // A refusal may stem from these very rules, if another server has loaded them earlier.
+        if known.is_some() && lock(&self.loaded).values().all(|(_, other)| *other != rules) {
             lock(&self.refusals).clear();
         }
         lock(&self.loaded).insert(server.cloned(), (loaded_at.to_owned(), rules.clone()));
