@@ -31,6 +31,13 @@ fn at_sites(sites: &'static [&'static str], round_trip_ms: u64, work: impl Async
         "sites",
         Some(Tool::Nft),
         async |testbed| {
+            // A witness cannot run a proxy.
+            testbed
+                .cluster
+                .edit_files(|text| match text.contains("\npostgresql:") {
+                    true => text.to_owned(),
+                    false => text.replace("proxy: {}\n", ""),
+                });
             testbed.grow().await.unwrap();
             work(testbed).await;
         },
