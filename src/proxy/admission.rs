@@ -113,11 +113,11 @@ impl AccessRules {
 
 /// Keeps the rules of the servers that clients are routed to up to date. Never returns.
 pub(super) async fn run(proxy: Arc<ProxyState>) {
-    let nobody = Startup::default();
+    let no_user = Startup::default();
     loop {
         let routes = proxy.routes.latest();
         let read = routes.rw.iter().chain(&routes.ro).map(async |server| {
-            let evidence = Evidence::read(&proxy, server, &nobody).await;
+            let evidence = Evidence::read(&proxy, server, &no_user).await;
             let since = lock(&proxy.access.unreadable).get(server).copied();
             evidence
                 .rules

@@ -3,7 +3,7 @@
 use super::check::Findings;
 use crate::certificates::Certificates;
 use crate::config::{self, Config, Proxy};
-use crate::postgres::{ClientRules, Postgres};
+use crate::postgres::{ClientRules, Postgres, PostgresError};
 use ipnet::IpNet;
 use nix::sys::resource::{Resource, getrlimit};
 use std::net::ToSocketAddrs;
@@ -21,14 +21,27 @@ pub(crate) fn listeners(proxy: &Proxy) -> [(&'static str, String); 2] {
     [("proxy.rw", proxy.rw.clone()), ("proxy.ro", proxy.ro.clone())]
 }
 
+/// The value, or a warning that this part was not checked.
+fn or_warn<T>(findings: &mut Findings, what: &str, read: Result<T, PostgresError>) -> Option<T> {
+    let hint = "run `matriarch check` as the daemon's user";
+    read.map_err(|why| {
+        findings
+            .warnings
+            .push(format!("proxy: could not check {what}: {why}. Hint: {hint}"))
+    })
+    .ok()
+}
+
 /// Checks that the proxy can terminate TLS if the server offers it.
 pub(super) fn certificate(findings: &mut Findings, config: &Config, postgres: &Postgres) -> Option<()> {
-    let mut known = Certificates::read(config, postgres.conf().certificates().unwrap_or_default());
+    let proxy = config.proxy.as_ref()?;
+    let files = or_warn(findings, "the certificate", postgres.conf().certificates())?;
+    let mut known = Certificates::read(config, files);
     known.has_server = postgres.data().has_control_file();
     let shown = known.shown_or_configured(config, &config.bootstrap.settings);
     // A file in the data directory arrives with the clone.
     let shown = shown.filter(|(file, _)| known.has_server || file.exists());
-    let why = crate::proxy::check_certificate(config.proxy.as_ref()?, shown)?;
+    let why = crate::proxy::check_certificate(proxy, shown)?;
     findings.errors.push(format!(
         "{}: proxy: could not load the certificate: {why}; the fallback to TLS passthrough was removed. \
          Hint: set proxy.certfile and proxy.keyfile, and proxy.keyfile_password for an encrypted key",
@@ -43,7 +56,7 @@ pub(super) fn clients(findings: &mut Findings, config: &Config, postgres: &Postg
     let (proxy, section) = (config.proxy.as_ref()?, config.postgresql.as_ref()?);
     let (place, text) = match (
         &section.pg_hba,
-        postgres.conf().hba().ok()?,
+        or_warn(findings, "the rules for its clients", postgres.conf().hba())?,
         &config.bootstrap.settings.postgresql.pg_hba,
     ) {
         (Some(lines), ..) | (None, None, Some(lines)) => ("postgresql.pg_hba", lines.join("\n")),
