@@ -151,7 +151,7 @@ bench-sites: prepare
 bench-idle: harness
 	$(HARNESS)/bench --idle
 
-# Compare the overhead of the built-in proxy, HAProxy and pgBouncer (25 minutes; less with QUICK=1).
+# Compare the overhead of the built-in proxy, HAProxy and PgBouncer (25 minutes; less with QUICK=1).
 # DUEL=30 compares only the built-in proxy and HAProxy, in 30 paired runs (10 minutes).
 # VISITS=1000000 runs more short-lived sessions. TLS=1 encrypts client and server connections.
 VISITS ?= 100000

@@ -41,7 +41,7 @@ proxy:
   max_connections: 10000
   # Maximum number of concurrent connections from one client address; 0 means no limit.
   max_connections_per_client: 0
-  # File with one `"user" "password"` pair per line, in the format of pgBouncer's auth_file. Used to authenticate as the session's user when an idle session is moved to the new primary. Users who authenticate with SCRAM, md5 or a cleartext password need no entry.
+  # File with one `"user" "password"` pair per line, in the format of PgBouncer's auth_file. Used to authenticate as the session's user when an idle session is moved to the new primary. Users who authenticate with SCRAM, md5 or a cleartext password need no entry.
   #auth_file: /etc/matriarch/userlist.txt
   # Certificate (PEM) that the proxy presents to clients. Default: `ssl_cert_file` of this node's PostgreSQL, if `ssl` is on.
   #certfile: /etc/matriarch/proxy.crt
@@ -119,9 +119,9 @@ notify:
     # Backend or listen section whose servers are named after the members. A change requires a restart of the daemon.
     backend: primary
   pgbouncer:
-    # Address or Unix-domain socket directory of pgBouncer, or a list of them. pgBouncer is paused during a switchover, a restart of the primary and a cutover, and is monitored. Without this section, pgBouncer is not notified. A change requires a restart of the daemon.
+    # Address or Unix-domain socket directory of PgBouncer, or a list of them. PgBouncer is paused during a switchover, a restart of the primary and a cutover, and is monitored. Without this section, PgBouncer is not notified. A change requires a restart of the daemon.
     address: 127.0.0.1:6432
-    # A user listed in pgBouncer's admin_users. A change requires a restart of the daemon.
+    # A user listed in PgBouncer's admin_users. A change requires a restart of the daemon.
     username: pgbouncer
     # Password of this user. A change requires a restart of the daemon.
     #password: console-secret
@@ -129,7 +129,7 @@ notify:
     auth_query: false
     # Databases to pause. Default: all. A change requires a restart of the daemon.
     #databases: [app]
-    # File for `%include` in pgbouncer.ini. Matriarch writes the primary's host for these databases to it and reloads pgBouncer. If not set, pgBouncer's hosts are not changed. A change requires a restart of the daemon.
+    # File for `%include` in pgbouncer.ini. Matriarch writes the primary's host for these databases to it and reloads PgBouncer. If not set, PgBouncer's hosts are not changed. A change requires a restart of the daemon.
     #hosts_file: /etc/pgbouncer/primary.ini
 
 raft:
@@ -213,7 +213,7 @@ ctl:
 postgresql:
   # Addresses and port on which PostgreSQL listens: address[,address]:port. A change requires a restart of the daemon.
   listen: 0.0.0.0:5432
-  # Address of a connection pooler (pgBouncer) in front of this node's PostgreSQL. Only reported, as proxy_url. Cannot be combined with the built-in proxy.
+  # Address of a connection pooler (PgBouncer) in front of this node's PostgreSQL. Only reported, as proxy_url. Cannot be combined with the built-in proxy.
   #proxy_address: 10.0.0.11:6432
   # Address at which other nodes and clients reach PostgreSQL. Default: listen, or the host of raft.self_addr if listen is 0.0.0.0.
   #connect_address: 10.0.0.11:5432

@@ -33,7 +33,7 @@
 //! | [`cli`] | the command line | a command: the file of its name in `commands` |
 //! | [`config`] | node file and dynamic configuration | a setting: its row in `keys`, with type and default, its field in `model`, its reader (`raft`, `postgresql`, `proxy`, `node_file`; `settings` for the dynamic ones); `configs/reference.yaml` is written by a test |
 //! | [`daemon`] | start, reload and stop of `matriarch run` | the order in which the parts begin and end, `systemd` |
-//! | [`log`], [`notify`], [`vip`] | the daemon's log; HAProxy and pgBouncer are told; the virtual address | |
+//! | [`log`], [`notify`], [`vip`] | the daemon's log; HAProxy and PgBouncer are told; the virtual address | |
 //! | `helper`, `rest_client`, `certificates`, `tls`, [`sys`], [`clock`] | processes that outlive the daemon; requests to a node's API; expiry and renewal of certificates; TLS of outgoing connections, and private keys; system calls; the only clock | |
 //!
 //! The modules form layers, which `chaos-tests/tests/architecture.rs` lists and checks.

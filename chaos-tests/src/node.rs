@@ -215,11 +215,20 @@ impl Node {
 
     /// Process id of the guard.
     pub fn guard_pid(&self) -> Option<i32> {
-        let is_guard = |process: &Process| process.args.get(1).is_some_and(|arg| arg == "guard");
+        self.helper_pid("guard")
+    }
+
+    fn helper_pid(&self, subcommand: &str) -> Option<i32> {
+        let is_helper = |process: &Process| process.args.get(1).is_some_and(|arg| arg == subcommand);
         processes::of(&self.dir)
             .into_iter()
-            .find(is_guard)
+            .find(is_helper)
             .map(|process| process.pid)
+    }
+
+    /// Kills the proxy alone.
+    pub fn kill_proxy(&self) {
+        processes::kill_now(self.helper_pid("proxy").expect("a proxy runs"));
     }
 
     /// Kills the daemon alone; guard and PostgreSQL stay.

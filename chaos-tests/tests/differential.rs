@@ -460,7 +460,15 @@ impl Worker {
         }
         self.epoch += 1;
         self.proxy.lead(self.epoch, Some((next, POSTGRES_PORT)), None);
-        std::thread::sleep(Duration::from_millis(2));
+        // A request that overtook the order would still reach the old primary, and correctly end with 40003.
+        let has_arrived = || {
+            let mut probe = Session::open((self.at[0], self.port), &self.user, &self.proxied);
+            told(&probe.ask("SELECT inet_server_addr()")).contains(&next.to_string())
+        };
+        assert!(
+            (0..1_000).any(|_| has_arrived()),
+            "the proxy does not route to the new primary"
+        );
     }
 
     fn run(&mut self, seed: u64, tally: &Tally) {

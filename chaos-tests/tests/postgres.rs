@@ -65,6 +65,7 @@ impl Node {
             name: name.to_owned(),
             scope: "it's a \\ test".to_owned(),
             pgbouncer: None,
+            proxy: None,
             basebackup_options: Vec::new(),
             rewind_options: Vec::new(),
         };

@@ -1,4 +1,4 @@
-//! The section `notify:`: the HAProxy and pgBouncer instances that are notified of a change of primary.
+//! The section `notify:`: the HAProxy and PgBouncer instances that are notified of a change of primary.
 
 use super::keys::{self, Presence};
 use super::reader::Reader;
@@ -30,7 +30,7 @@ impl fmt::Display for SocketAddress {
 pub struct Notify {
     /// HAProxy, if configured.
     pub haproxy: Option<Haproxy>,
-    /// pgBouncer, if configured.
+    /// PgBouncer, if configured.
     pub pgbouncer: Option<Pgbouncer>,
 }
 
@@ -50,7 +50,7 @@ pub struct Pgbouncer {
     pub addresses: Vec<SocketAddress>,
     /// The port in the Unix socket's name.
     pub port: u16,
-    /// One of pgBouncer's `admin_users`.
+    /// One of PgBouncer's `admin_users`.
     pub username: String,
     /// Its password.
     pub password: Option<Secret>,
@@ -76,7 +76,7 @@ impl Notify {
     }
 }
 
-/// pgBouncer's default port.
+/// PgBouncer's default port.
 const PGBOUNCER_PORT: u16 = 6432;
 
 pub(super) fn read(reader: &mut Reader) -> Notify {
@@ -102,7 +102,7 @@ fn pgbouncer(reader: &mut Reader) -> Option<Pgbouncer> {
     reader.has("notify.pgbouncer").then_some(())?;
     let databases = reader.words("notify.pgbouncer.databases");
     if let Some(name) = databases.iter().find(|name| name.contains(['"', ';', '=', '\n'])) {
-        let message = format!("\"{name}\" is not a valid pgBouncer database name");
+        let message = format!("\"{name}\" is not a valid PgBouncer database name");
         reader.problem("notify.pgbouncer.databases", message);
     }
     let auth_query = reader.flag("notify.pgbouncer.auth_query");

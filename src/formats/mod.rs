@@ -23,7 +23,9 @@ type Shape = BTreeMap<String, String>;
 const OPTIONAL: &str = ", optional";
 
 /// Optional fields that are no longer written and are ignored when read. Their names must not be used again.
-const RETIRED: [&str; 5] = [
+const RETIRED: [&str; 7] = [
+    "$::options.asker.owner",
+    "$::options.asker.socket",
     "$.routes.behind",
     "$.monitoring.pool",
     "$::status.pool",

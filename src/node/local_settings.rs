@@ -111,6 +111,19 @@ pub(super) fn setup(config: &Config, section: &PostgresConfig, shared: &Shared) 
         superuser: login(&section.auth.superuser),
         replication: login(&section.auth.replication),
         rewind: login(&section.auth.rewind),
+        proxy: config.proxy.as_ref().map(|proxy| {
+            let role = crate::proxy::proxy_role(proxy, section);
+            postgres::Login {
+                username: role.username,
+                password: role.password,
+                key_password: None,
+                options: role
+                    .sslmode
+                    .map(|mode| ("sslmode".to_owned(), mode))
+                    .into_iter()
+                    .collect(),
+            }
+        }),
         pgbouncer: config
             .notify
             .generated_pgbouncer()

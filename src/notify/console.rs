@@ -1,4 +1,4 @@
-//! pgBouncer's admin console. The connection is kept open, so that a command does not have to log in first.
+//! PgBouncer's admin console. The connection is kept open, so that a command does not have to log in first.
 
 use crate::config::{Pgbouncer, SocketAddress};
 use std::io;
@@ -20,12 +20,12 @@ pub(super) struct Pools {
     pub(super) server_logins: u64,
 }
 
-/// pgBouncer's message for a statement that it refused.
+/// PgBouncer's message for a statement that it refused.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Refusal(String);
 
-/// A connection to the console, or to another database of pgBouncer; dropping it closes it.
+/// A connection to the console, or to another database of PgBouncer; dropping it closes it.
 pub(super) struct Console {
     client: Client,
     driver: JoinHandle<()>,

@@ -1,4 +1,4 @@
-//! Notifies load balancers and poolers, HAProxy and pgBouncer, of a change of primary at once.
+//! Notifies load balancers and poolers, HAProxy and PgBouncer, of a change of primary at once.
 //!
 //! ```text
 //!   Facts (watch) --> picture: who serves writers, who certainly does not, is a pause requested
@@ -7,7 +7,7 @@
 //!                        `-- monitor    whether PgBouncer works and keeps up -----------------------'
 //! ```
 //!
-//! Both still find the primary by themselves: HAProxy by its health checks, pgBouncer by its configured host. A notification is
+//! Both still find the primary by themselves: HAProxy by its health checks, PgBouncer by its configured host. A notification is
 //! only faster, and if it is lost or was wrong, their own checks correct it. So nothing here makes decisions, and a server's
 //! administrative state (`maint`, `drain`), which belongs to the operator, is never touched.
 //!
@@ -51,7 +51,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 type FactsReceiver = watch::Receiver<Option<Arc<Facts>>>;
 
-/// Starts a task for each configured HAProxy and pgBouncer; the tasks end soon after `stopped` becomes true. `dir` is the Raft
+/// Starts a task for each configured HAProxy and PgBouncer; the tasks end soon after `stopped` becomes true. `dir` is the Raft
 /// directory.
 pub fn start(
     notify: &Notify,

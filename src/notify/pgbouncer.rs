@@ -1,4 +1,4 @@
-//! pgBouncer: pauses clients during a planned stop of the primary, and changes the host it connects to.
+//! PgBouncer: pauses clients during a planned stop of the primary, and changes the host it connects to.
 
 use super::console::{CONSOLE_DATABASE, Console, Refusal, with_deadline};
 use super::states::Publisher;
@@ -22,7 +22,7 @@ const LOGIN_POLL: Duration = Duration::from_millis(2);
 /// How often a `PAUSE` that waits for clients is checked for having become pointless.
 const PAUSE_POLL: Duration = Duration::from_millis(100);
 
-/// A connection to one pgBouncer.
+/// A connection to one PgBouncer.
 pub(super) struct PgbouncerClient {
     address: SocketAddress,
     section: Pgbouncer,
@@ -34,7 +34,7 @@ pub(super) struct PgbouncerClient {
     warnings: WarnOnce,
 }
 
-/// The commands that pgBouncer has executed last.
+/// The commands that PgBouncer has executed last.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct PoolerState {
     /// When it was paused by us.
@@ -174,7 +174,7 @@ impl PgbouncerClient {
         self.state.paused_at.get_or_insert_with(clock::now);
         self.state.system_id = current_status(facts).and_then(|status| status.system_id);
         if let Err(why) = with_deadline(await_server_logins(&console)).await {
-            tracing::debug!("could not wait for the server logins of pgBouncer: {why}");
+            tracing::debug!("could not wait for the server logins of PgBouncer: {why}");
         }
         let outcome = {
             let paused = console.execute(&statements);
@@ -188,7 +188,7 @@ impl PgbouncerClient {
                 let over = self.state.next_command(&status, false, clock::now()).is_some();
                 if over || stopped.latest() {
                     tracing::info!(
-                        "could not pause pgBouncer at {}: its clients did not finish their transactions in time",
+                        "could not pause PgBouncer at {}: its clients did not finish their transactions in time",
                         self.address
                     );
                     // The console is still busy with `PAUSE`.
@@ -197,9 +197,9 @@ impl PgbouncerClient {
             }
         };
         match outcome {
-            Ok(()) => tracing::info!("paused pgBouncer at {}", self.address),
+            Ok(()) => tracing::info!("paused PgBouncer at {}", self.address),
             Err(refusal) => {
-                tracing::debug!("PAUSE: {refusal}; assuming that another node has already paused pgBouncer")
+                tracing::debug!("PAUSE: {refusal}; assuming that another node has already paused PgBouncer")
             }
         }
         self.console = Some(console);
@@ -208,9 +208,9 @@ impl PgbouncerClient {
 
     async fn resume(&mut self) -> io::Result<()> {
         match self.execute(&self.statements_for("RESUME")).await? {
-            Ok(()) => tracing::info!("resumed pgBouncer at {}", self.address),
+            Ok(()) => tracing::info!("resumed PgBouncer at {}", self.address),
             Err(refusal) => {
-                tracing::debug!("RESUME: {refusal}; assuming that pgBouncer has already been resumed")
+                tracing::debug!("RESUME: {refusal}; assuming that PgBouncer has already been resumed")
             }
         }
         self.state.paused_at = None;
@@ -231,7 +231,7 @@ impl PgbouncerClient {
             self.execute(&["RELOAD".to_owned()])
                 .await?
                 .map_err(io::Error::other)?;
-            tracing::info!("pgBouncer at {} now connects to {at}", self.address);
+            tracing::info!("PgBouncer at {} now connects to {at}", self.address);
         }
         self.state.host = Some(at.clone());
         Ok(())
@@ -265,7 +265,7 @@ impl PgbouncerClient {
     }
 }
 
-/// Waits until pgBouncer is not opening a server connection. `PAUSE` would close that one and count it as a failed login, and pgBouncer
+/// Waits until PgBouncer is not opening a server connection. `PAUSE` would close that one and count it as a failed login, and PgBouncer
 /// would then refuse queries after `RESUME` until a login has succeeded.
 async fn await_server_logins(console: &Console) -> io::Result<()> {
     // A pool grows by one login after the other, so a single count can fall between two.
@@ -295,7 +295,7 @@ fn hosts(databases: &[String], at: &Endpoint) -> String {
     text
 }
 
-/// Replaces the file atomically, so that pgBouncer never reads half of it.
+/// Replaces the file atomically, so that PgBouncer never reads half of it.
 fn replace(file: &Path, text: &str) -> io::Result<()> {
     let temporary = file.with_extension(format!("{}.new", std::process::id()));
     std::fs::write(&temporary, text)?;

@@ -88,7 +88,6 @@ pub use sql::measure::{Activity, ConfigurationFiles};
 pub use sql::probe::{InForce, Probe, ProbedSlot};
 pub use sql::proof::Proof;
 pub use sql::routes::DISABLE_TIMEOUTS;
-pub(crate) use sql::routes::connect_as;
 pub use sql::session::Session;
 pub use upgrade::{
     Assembly, Begin, Beside, Database, Difference, Exchange, NAME as UPGRADE_NAME, Obstacles, OperatorFiles,
@@ -161,6 +160,11 @@ impl Postgres {
 
     pub(crate) fn data_dir(&self) -> &Path {
         &self.inner.setup.data_dir
+    }
+
+    /// The user as which root accesses the server's files; `None` for any other caller.
+    pub fn owner_uid(&self) -> Option<u32> {
+        self.owner().map(|owner| owner.uid)
     }
 
     fn owner(&self) -> Option<Owner> {

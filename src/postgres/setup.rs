@@ -35,6 +35,8 @@ pub struct Setup {
     pub rewind: Login,
     /// The role that runs PgBouncer's `auth_query`.
     pub pgbouncer: Option<Login>,
+    /// The role for the proxy's own queries, if this node runs one.
+    pub proxy: Option<Login>,
     /// The member's name.
     pub name: String,
     /// The cluster's name.

@@ -8,6 +8,7 @@
 //!
 //! The server still checks the credentials itself, so the proxy can only refuse more than the server does.
 
+use super::access_rules::LoadedRules;
 use super::error_response::Refusal;
 use super::hba::{self, Attempt, Demand, Match, Rule, UNKNOWN_NETWORKS};
 use super::startup::Startup;
@@ -18,11 +19,12 @@ use crate::clock;
 use crate::cluster::{Code, Condition, Endpoint, Moment};
 use ipnet::IpNet;
 use matriarch_raft::Latest;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// The interval at which the rules are read without a login. A valid file is then known before a later edit can break it.
 const REFRESH: Duration = Duration::from_secs(2);
@@ -50,14 +52,10 @@ impl Origin {
     }
 }
 
-/// The time of a server's last reload, and its last valid rules.
-type Loaded = (String, Arc<[Rule]>);
-
 /// The rules of all servers, and the problems with them.
 #[derive(Default)]
 pub(crate) struct AccessRules {
-    /// By server; `None` is the local one.
-    loaded: Mutex<HashMap<Option<Endpoint>, Loaded>>,
+    pub(super) loaded: LoadedRules,
     /// The servers whose rules cannot be read, and since when.
     unreadable: Mutex<BTreeMap<Endpoint, Moment>>,
     /// Why logins were refused that PostgreSQL might have admitted, and when last.
@@ -65,29 +63,20 @@ pub(crate) struct AccessRules {
 }
 
 impl AccessRules {
-    /// The view shows the file on disk, so it is read only after a reload. Like the server, the proxy ignores a file with errors.
-    async fn of(
-        &self,
-        proxy: &ProxyState,
-        server: Option<&Endpoint>,
-        loaded_at: &str,
-    ) -> Option<Arc<[Rule]>> {
-        let (then, known) = lock(&self.loaded).get(&server.cloned()).cloned().unzip();
-        if then.as_deref() == Some(loaded_at) {
-            return known;
+    /// The rules of a server that was last reloaded at this time.
+    async fn of(&self, proxy: &ProxyState, server: &Endpoint, at: SystemTime) -> Option<Arc<[Rule]>> {
+        if let Some(rules) = self.loaded.get(server, at, clock::now()) {
+            return Some(rules);
         }
-        let rules = proxy
-            .superuser
-            .rules(proxy, server)
-            .await?
-            .map(Arc::from)
-            .or(known.clone())?;
-        // A refusal may stem from these very rules, if another server has loaded them earlier.
-        if known.is_some() && lock(&self.loaded).values().all(|(_, other)| *other != rules) {
+        let file = proxy.superuser.rules(proxy, server).await?;
+        if file
+            .rules
+            .as_ref()
+            .is_some_and(|rules| self.loaded.are_new(server, rules))
+        {
             lock(&self.refusals).clear();
         }
-        lock(&self.loaded).insert(server.cloned(), (loaded_at.to_owned(), rules.clone()));
-        Some(rules)
+        self.loaded.update(server, file, at, clock::now())
     }
 
     /// What `matriarch status` reports.
@@ -111,11 +100,24 @@ impl AccessRules {
     }
 }
 
+/// Saves the rules in this directory whenever they change. Never returns.
+pub(super) async fn save(proxy: Arc<ProxyState>, dir: PathBuf) {
+    loop {
+        if let Err(why) = proxy.access.loaded.save_change(dir.clone()).await {
+            proxy.note_once(format!(
+                "the proxy could not save the servers' access rules in {}: {why}",
+                dir.display()
+            ));
+        }
+    }
+}
+
 /// Keeps the rules of the servers that clients are routed to up to date. Never returns.
 pub(super) async fn run(proxy: Arc<ProxyState>) {
     let no_user = Startup::default();
     loop {
         let routes = proxy.routes.latest();
+        proxy.access.loaded.retain(&routes.all);
         let read = routes.rw.iter().chain(&routes.ro).map(async |server| {
             let evidence = Evidence::read(&proxy, server, &no_user).await;
             let since = lock(&proxy.access.unreadable).get(server).copied();
@@ -140,39 +142,30 @@ pub(crate) struct Evidence {
 }
 
 impl Evidence {
-    /// Asks the server. If it does not answer the proxy, the local server does, but for the rules only if both have the same.
+    /// Asks the server.
     pub(crate) async fn read(proxy: &ProxyState, server: &Endpoint, startup: &Startup) -> Self {
+        let Some(role) = proxy.superuser.role(proxy, server, startup).await else {
+            return Self::default();
+        };
         let options = proxy.options.latest();
-        let known = options.servers.iter().find(|known| known.endpoint == *server);
-        // The digest that members compare omits the rules for physical replication.
-        let has_local_rules = known.is_some_and(|known| known.has_local_rules) && !startup.is_physical;
-        for source in [Some(server), None] {
-            if let Some(role) = proxy.superuser.role(proxy, source, startup).await {
-                let rules = match source.is_some() || has_local_rules && role.is_current {
-                    true => proxy.access.of(proxy, source, &role.loaded_at).await,
-                    false => None,
-                };
-                let networks = match known {
-                    Some(known) => known
-                        .networks
-                        .iter()
-                        .filter_map(|text| text.parse().ok())
-                        .collect(),
-                    // A daemon of version 0.9.0 describes no server.
-                    None => crate::sys::local_networks()
-                        .into_iter()
-                        .flatten()
-                        .map(|(_, network)| network)
-                        .collect(),
-                };
-                return Self {
-                    role: Some(role),
-                    rules,
-                    networks,
-                };
-            }
+        let networks = match options.servers.iter().find(|known| known.endpoint == *server) {
+            Some(known) => known
+                .networks
+                .iter()
+                .filter_map(|text| text.parse().ok())
+                .collect(),
+            // A daemon of version 0.9.0 describes no server.
+            None => crate::sys::local_networks()
+                .into_iter()
+                .flatten()
+                .map(|(_, network)| network)
+                .collect(),
+        };
+        Self {
+            rules: proxy.access.of(proxy, server, role.loaded_at).await,
+            role: Some(role),
+            networks,
         }
-        Self::default()
     }
 }
 

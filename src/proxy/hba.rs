@@ -4,15 +4,16 @@
 
 use super::startup::Startup;
 use ipnet::IpNet;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 /// What `samehost` and `samenet` depend on.
 pub(super) const UNKNOWN_NETWORKS: &str = "the server's network interfaces";
 
 /// One rule. It has no `Debug`, because its options can contain passwords.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Rule {
     file: String,
     line: u32,
@@ -27,6 +28,16 @@ pub(super) struct Rule {
     text: String,
     /// Whether a name that begins with a slash is a regular expression, as from PostgreSQL 16 on.
     has_patterns: bool,
+}
+
+/// Parses the result of `hba.sql`. A name that is not valid UTF-8 gets a zero byte, so that it matches no [`Startup`].
+pub(super) fn parse(json: &[u8]) -> serde_json::Result<Arc<[Rule]>> {
+    let mut text = String::new();
+    for chunk in json.utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().iter().map(|byte| format!(r"\u0000{byte:02x}")));
+    }
+    serde_json::from_str(&text)
 }
 
 /// A login, as a server would see it.
@@ -218,7 +229,8 @@ impl fmt::Display for Rule {
             method,
             ..
         } = self;
-        let (databases, users) = (self.databases.join(","), self.users.join(","));
+        let [databases, users] =
+            [&self.databases, &self.users].map(|names| names.join(",").replace('\0', r"\x"));
         let mask = self.netmask.map_or_else(String::new, |mask| {
             ipnet::ip_mask_to_prefix(mask).map_or_else(|_| format!(" {mask}"), |length| format!("/{length}"))
         });

@@ -67,8 +67,6 @@ pub struct ServerInfo {
     pub endpoint: Endpoint,
     /// The addresses of its machine in CIDR notation, for `samehost` and `samenet`.
     pub networks: Vec<String>,
-    /// Whether this node's server has the same rules for clients.
-    pub has_local_rules: bool,
 }
 
 /// A certificate and its private key.
@@ -93,29 +91,21 @@ impl fmt::Debug for Certificate {
     }
 }
 
-/// The role that the proxy itself uses. It may read `pg_stat_replication`.
+/// The superuser that the proxy itself uses.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProxyRole {
     /// The role's name.
     pub username: String,
     /// The password, if one is needed.
     pub password: Option<String>,
-    /// The cluster's superuser, also where the proxy uses another role.
+    /// The cluster's superuser, which a proxy of version 0.9.0 requires.
     pub superuser: String,
-    /// Its password, for the local server.
-    pub superuser_password: Option<String>,
-    /// The TCP address at which the daemon reaches the local server.
-    pub local: Option<Endpoint>,
     /// A database that the role may connect to.
     pub database: String,
     /// libpq's `sslmode`.
     pub sslmode: Option<String>,
     /// The CA certificates that verify the servers.
     pub sslrootcert: Option<PathBuf>,
-    /// The Unix socket of the local server.
-    pub socket: Option<PathBuf>,
-    /// The user id that root switches to for connecting to that socket.
-    pub owner: Option<u32>,
 }
 
 impl fmt::Debug for ProxyRole {

@@ -74,6 +74,7 @@ mod auth_filter;
 mod error_response;
 pub mod process;
 
+mod access_rules;
 mod admission;
 mod authentication;
 mod cancel;
@@ -105,5 +106,7 @@ mod tls;
 mod users;
 
 pub use obstacles::move_obstacles;
+pub(crate) use routing::proxy_role;
+pub(crate) use superuser::{Failure as LoginFailure, check_login};
 pub use supervisor::ProxySupervisor;
 pub(crate) use tls::check_certificate;

@@ -29,7 +29,7 @@ pub fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
         return ExitCode::from(2);
     };
     let prepare = || ControlSocket::open(&dir, NAMES).and_then(|socket| set_up().map(|()| socket));
-    let serve = |socket| serve(socket).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    let serve = |socket| serve(socket, &dir).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     let report = |error| {
         eprintln!(
             "matriarch proxy: could not start in directory {}: {error}",
@@ -60,13 +60,18 @@ fn set_up() -> io::Result<()> {
     sys::drop_daemon_capabilities()
 }
 
-fn serve(socket: ControlSocket) -> io::Result<()> {
+fn serve(socket: ControlSocket, dir: &Path) -> io::Result<()> {
     // Fewer threads would need less CPU time per query but also limit the throughput, since all sessions of a thread wait for it.
     let threads = std::thread::available_parallelism()?.get().min(MAX_THREADS);
     let proxy = Arc::new(ProxyState::new(threads));
+    proxy.access.loaded.load(dir);
     let workers = Arc::new(Workers::start(&proxy)?);
-    tokio::runtime::Builder::new_current_thread()
+    let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .build()?
-        .block_on(ControlLoop::new(proxy, workers).run(socket))
+        .build()?;
+    runtime.spawn(super::admission::save(proxy.clone(), dir.to_owned()));
+    let outcome = runtime.block_on(ControlLoop::new(proxy, workers).run(socket));
+    // A write or a name lookup may hang.
+    runtime.shutdown_background();
+    outcome
 }

@@ -1,5 +1,5 @@
 -- For the role $1 and the database $2: the stored password, whether it is a superuser, the roles that it is a member of, and the defaults
--- of a new session. Then a value that changes when the server reloads pg_hba.conf, and whether it has the primary's recent commits.
+-- of a new session. Then the time at which this backend, or the postmaster before it, last reloaded the configuration.
 SELECT role.rolpassword, role.rolsuper,
     ARRAY(WITH RECURSIVE granted (oid) AS (
             SELECT role.oid UNION SELECT roleid FROM pg_auth_members, granted WHERE member = granted.oid)
@@ -10,9 +10,7 @@ SELECT role.rolpassword, role.rolsuper,
             AND (entry NOT LIKE 'role=%' OR pg_has_role(role.oid, to_regrole(quote_ident(substr(entry, 6)))::oid,
                 CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END) IS NOT FALSE)
         ORDER BY setdatabase, setrole, entry)::text)),
-    pg_conf_load_time()::text,
-    NOT pg_is_in_recovery() OR EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'
-        AND (pg_last_wal_replay_lsn() >= latest_end_lsn OR pg_last_xact_replay_timestamp() > last_msg_send_time - interval '1 s'))
+    pg_conf_load_time()
 FROM (SELECT $1::name AS name, $2::name AS database) AS asked
 LEFT JOIN pg_authid AS role ON role.rolname = asked.name
 LEFT JOIN pg_database AS database ON database.datname = asked.database

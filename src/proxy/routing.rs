@@ -2,8 +2,8 @@
 
 use super::messages::{Certificate, Lease, ProxyOptions, ProxyRole, Routes, ServerInfo};
 use crate::cluster::{
-    AgedReport, Endpoint, Epoch, EpochClaim, Facts, Gate, Lsn, Measurements, Member, MemberName, Moment,
-    Origin, PostgresState, Report, Role, State,
+    AgedReport, Endpoint, Epoch, EpochClaim, Facts, Gate, Lsn, Member, MemberName, Moment, Origin,
+    PostgresState, Report, Role, State,
 };
 use crate::config::{PostgresConfig, Proxy};
 use crate::decide::lease::STOP_MARGIN_MS;
@@ -23,12 +23,8 @@ const USUAL_CONNECTIONS: usize = 100;
 pub(super) struct Local {
     /// The server's certificate and key files.
     pub(super) shown: Option<(PathBuf, PathBuf)>,
-    /// The server's Unix socket.
-    pub(super) socket: Option<PathBuf>,
-    /// The user id that root switches to for connecting to that socket.
+    /// The user id that root switches to for reading them.
     pub(super) owner: Option<u32>,
-    /// The TCP address at which the daemon reaches the server.
-    pub(super) address: Option<Endpoint>,
 }
 
 /// Computes the proxy's options from its section of the node file.
@@ -81,35 +77,7 @@ pub(super) fn options(
         allow_superusers: section.allow_superusers,
         allow_replication: section.allow_replication,
         ro_on_primary: section.ro_on_primary,
-        asker: postgres.map(|postgres| ProxyRole {
-            username: match &section.authentication {
-                Some(login) => login.username.clone(),
-                None => postgres.auth.superuser.username.clone(),
-            },
-            password: match &section.authentication {
-                Some(login) => Some(&login.password),
-                None => postgres.auth.superuser.password.as_ref(),
-            }
-            .map(|it| it.reveal().to_owned()),
-            superuser: postgres.auth.superuser.username.clone(),
-            superuser_password: postgres
-                .auth
-                .superuser
-                .password
-                .as_ref()
-                .map(|it| it.reveal().to_owned()),
-            local: local.address.clone(),
-            database: postgres.database.clone(),
-            sslmode: postgres.auth.superuser.sslmode.clone(),
-            sslrootcert: postgres
-                .auth
-                .superuser
-                .options
-                .get("sslrootcert")
-                .map(PathBuf::from),
-            socket: local.socket.clone(),
-            owner: local.owner,
-        }),
+        asker: postgres.map(|postgres| proxy_role(section, postgres)),
         auth_file: section.auth_file.clone(),
         certificate: own.or(servers),
         sslmode: section.sslmode.clone(),
@@ -121,10 +89,26 @@ pub(super) fn options(
     }
 }
 
+/// The role for the proxy's own queries.
+pub(crate) fn proxy_role(section: &Proxy, postgres: &PostgresConfig) -> ProxyRole {
+    let superuser = &postgres.auth.superuser;
+    let (username, password) = match &section.authentication {
+        Some(login) => (&login.username, Some(&login.password)),
+        None => (&superuser.username, superuser.password.as_ref()),
+    };
+    ProxyRole {
+        username: username.clone(),
+        password: password.map(|secret| secret.reveal().to_owned()),
+        superuser: superuser.username.clone(),
+        database: postgres.database.clone(),
+        sslmode: superuser.sslmode.clone(),
+        sslrootcert: superuser.options.get("sslrootcert").map(PathBuf::from),
+    }
+}
+
 /// What the members report about their servers. What they do not report at the moment stays as it is `known`.
 fn server_infos(facts: &Facts, known: &[ServerInfo]) -> Vec<ServerInfo> {
     let own = facts.report.monitoring.measurements.as_deref();
-    let digest = |all: Option<&Measurements>| Some(all?.server.as_ref()?.hba_digest.clone());
     let describe = |(name, member): (&MemberName, &Member)| {
         let endpoint = member.info.postgres.clone()?;
         let known = known.iter().find(|known| known.endpoint == endpoint);
@@ -132,15 +116,12 @@ fn server_infos(facts: &Facts, known: &[ServerInfo]) -> Vec<ServerInfo> {
         let theirs = seen.and_then(|seen| seen.report.monitoring.measurements.as_deref());
         // Version 0.9.0 reports none, and is assumed to be on the same networks as this node.
         let networks = theirs.and_then(|all| all.networks.as_ref().or(own?.networks.as_ref()));
-        let is_same = digest(own).zip(digest(theirs)).map(|(own, theirs)| own == theirs);
         Some(ServerInfo {
             endpoint,
             networks: networks
                 .or(known.map(|known| &known.networks))
                 .cloned()
                 .unwrap_or_default(),
-            has_local_rules: *name == facts.me
-                || is_same.or(known.map(|known| known.has_local_rules)) == Some(true),
         })
     };
     facts.state.members.iter().filter_map(describe).collect()

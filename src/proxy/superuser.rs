@@ -1,12 +1,12 @@
 //! The proxy's own superuser connections: one per server, shared by all sessions.
 //!
 //! They follow the superuser's `sslmode`; with `prefer`, libpq's default, the proxy retries without TLS if pg_hba.conf rejects
-//! the encrypted connection. A server that has not proven its identity gets no password that others could use (`auth_filter`). Roles and
-//! functions are the same on every member, so if a server admits no superuser from here, the local one is queried as the
-//! daemon queries it.
+//! the encrypted connection. A server that has not proven its identity gets no password that others could use (`auth_filter`).
+//!
+//! No server answers for another: a standby may not have replayed the revocation of a role, or the creation of a function.
 
+use super::access_rules::RulesFile;
 use super::auth_filter::{AuthFilter, AuthFilterTls};
-use super::hba::Rule;
 use super::messages::ProxyRole;
 use super::server;
 use super::session::{Effects, LoginError, Stored, Verifier};
@@ -16,12 +16,13 @@ use super::stream::is_local;
 use crate::clock;
 use crate::cluster::{Endpoint, Epoch, Moment};
 use crate::config::MoveSessions;
-use crate::postgres::{DISABLE_TIMEOUTS, SCAN_APPLICATION, connect_as};
+use crate::postgres::{DISABLE_TIMEOUTS, SCAN_APPLICATION};
 use crate::tls::client::{Verification, client_config};
 use matriarch_raft::{Awaited, Latest};
 use std::collections::HashMap;
+use std::io;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use tokio_postgres::config::SslMode;
@@ -38,6 +39,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_REFUSED_MS: u64 = 5_000;
 
 const SYSTEM_IDENTIFIER: &str = "SELECT system_identifier FROM pg_catalog.pg_control_system()";
+const IS_SUPERUSER: &str = "SELECT WHERE current_setting('is_superuser')::bool";
 const ROLE: &str = include_str!("role.sql");
 const RULES: &str = include_str!("hba.sql");
 /// A server compares the names in a startup packet byte by byte, and the role's query is run for every login.
@@ -73,9 +75,7 @@ pub(crate) struct RoleRecord {
     /// A digest of its defaults from `ALTER ROLE` and `ALTER DATABASE`.
     pub(crate) defaults: Vec<u8>,
     /// When the server last read its configuration files.
-    pub(crate) loaded_at: String,
-    /// Whether the server is a primary, or a streaming standby that lags by less than a second.
-    pub(crate) is_current: bool,
+    pub(crate) loaded_at: SystemTime,
 }
 
 /// An open connection and its prepared query for roles.
@@ -84,6 +84,38 @@ struct Connection {
     client: Arc<Client>,
     /// `None` unless the proxy is a superuser there.
     role: Option<Statement>,
+}
+
+impl Connection {
+    async fn open(asker: &ProxyRole, server: &Endpoint, system: Option<u64>) -> Result<Self, Failure> {
+        let connecting = async {
+            let client = connect(asker, server, &asker.database, APPLICATION, system).await?;
+            client.batch_execute(FOR_LOGINS).await?;
+            let role = if client.query_typed(IS_SUPERUSER, &[]).await?.is_empty() {
+                None
+            } else {
+                Some(client.prepare(ROLE).await?)
+            };
+            Ok(Self {
+                client: Arc::new(client),
+                role,
+            })
+        };
+        tokio::time::timeout(TIMEOUT, connecting)
+            .await
+            .unwrap_or(Err(Failure::Network))
+    }
+}
+
+/// Logs in at this server as the proxy does, for `matriarch check`.
+///
+/// # Errors
+/// The proxy could not read the roles and rules there, and would refuse the server's clients.
+pub(crate) async fn check_login(role: &ProxyRole, server: &Endpoint) -> Result<(), Failure> {
+    match Connection::open(role, server, None).await?.role {
+        Some(_) => Ok(()),
+        None => Err(Failure::refused("the role is not a superuser")),
+    }
 }
 
 /// The state of the connection to one server.
@@ -111,11 +143,10 @@ pub(crate) struct Scan {
 /// When a scan began, and its result.
 type ScanResult = (Moment, Arc<OnceCell<Arc<Effects>>>);
 
-/// The superuser connections, by server; `None` is the local server. Waiting for one server does not delay queries
-/// to another.
+/// The superuser connections, by server. Waiting for one server does not delay queries to another.
 #[derive(Default)]
 pub(crate) struct SuperuserConnections {
-    servers: Mutex<HashMap<Option<Endpoint>, Arc<tokio::sync::Mutex<State>>>>,
+    servers: Mutex<HashMap<Endpoint, Arc<tokio::sync::Mutex<State>>>>,
     scans: Mutex<HashMap<Scan, ScanResult>>,
     /// The scans that will follow a switchover which is being prepared, with their connections once these are open.
     expected: Mutex<HashMap<(Endpoint, String), Option<Client>>>,
@@ -124,19 +155,19 @@ pub(crate) struct SuperuserConnections {
 impl SuperuserConnections {
     /// The connection to this server.
     pub(crate) async fn to(&self, proxy: &ProxyState, server: &Endpoint) -> Option<Arc<Client>> {
-        Some(self.connection(proxy, Some(server)).await?.client)
+        Some(self.connection(proxy, server).await?.client)
     }
 
     /// Whether this server has rejected the last login.
     pub(crate) async fn is_rejected(&self, server: &Endpoint) -> bool {
-        matches!(*self.state(Some(server)).lock().await, State::Rejected(_))
+        matches!(*self.state(server).lock().await, State::Rejected(_))
     }
 
-    /// Reads a role from this server, or from the local one.
+    /// Reads a role from this server.
     pub(crate) async fn role(
         &self,
         proxy: &ProxyState,
-        server: Option<&Endpoint>,
+        server: &Endpoint,
         startup: &Startup,
     ) -> Option<RoleRecord> {
         let connection = self.connection(proxy, server).await?;
@@ -158,31 +189,25 @@ impl SuperuserConnections {
             groups: row.try_get(2).ok()?,
             defaults: row.try_get(3).ok()?,
             loaded_at: row.try_get(4).ok()?,
-            is_current: row.try_get(5).ok()?,
         })
     }
 
-    /// Reads pg_hba.conf; `Some(None)` if the server could not load that file.
-    pub(super) async fn rules(
-        &self,
-        proxy: &ProxyState,
-        server: Option<&Endpoint>,
-    ) -> Option<Option<Vec<Rule>>> {
+    /// Reads this server's pg_hba.conf.
+    pub(super) async fn rules(&self, proxy: &ProxyState, server: &Endpoint) -> Option<RulesFile> {
         let client = self.connection(proxy, server).await?.client;
         let file_errors = [SqlState::UNDEFINED_FILE, SqlState::INSUFFICIENT_PRIVILEGE];
-        match tokio::time::timeout(TIMEOUT, client.query_typed(RULES, &[]))
+        let row = match tokio::time::timeout(TIMEOUT, client.query_typed(RULES, &[]))
             .await
             .ok()?
         {
-            Ok(rows) => rows
-                .first()?
-                .try_get::<_, Option<&str>>(0)
-                .ok()?
-                .map(serde_json::from_str)
-                .transpose()
-                .ok(),
-            Err(error) => file_errors.contains(error.code()?).then_some(None),
-        }
+            Ok(mut rows) => rows.pop()?,
+            Err(error) => return file_errors.contains(error.code()?).then(RulesFile::default),
+        };
+        let json: Option<&[u8]> = row.try_get(0).ok()?;
+        Some(RulesFile {
+            rules: json.map(super::hba::parse).transpose().ok()?,
+            is_edited: row.try_get(1).ok()?,
+        })
     }
 
     /// What the objects of a database can leave in a session. Sessions that are moved together share one scan.
@@ -205,7 +230,7 @@ impl SuperuserConnections {
     }
 
     /// Removes a failed connection, unless it has already been replaced.
-    async fn forget(&self, server: Option<&Endpoint>, failed: &Connection) {
+    async fn forget(&self, server: &Endpoint, failed: &Connection) {
         let state = self.state(server);
         let mut state = state.lock().await;
         if matches!(&*state, State::Open(known) if Arc::ptr_eq(&known.client, &failed.client)) {
@@ -213,11 +238,11 @@ impl SuperuserConnections {
         }
     }
 
-    fn state(&self, server: Option<&Endpoint>) -> Arc<tokio::sync::Mutex<State>> {
-        lock(&self.servers).entry(server.cloned()).or_default().clone()
+    fn state(&self, server: &Endpoint) -> Arc<tokio::sync::Mutex<State>> {
+        lock(&self.servers).entry(server.clone()).or_default().clone()
     }
 
-    async fn connection(&self, proxy: &ProxyState, server: Option<&Endpoint>) -> Option<Connection> {
+    async fn connection(&self, proxy: &ProxyState, server: &Endpoint) -> Option<Connection> {
         let state = self.state(server);
         let mut state = state.lock().await;
         match &*state {
@@ -228,28 +253,9 @@ impl SuperuserConnections {
         let asker = proxy.options.latest().asker.clone()?;
         let system = proxy.routes.latest().system_id;
         let begun = clock::now();
-        let connecting = async {
-            let client = connect(&asker, server, &asker.database, APPLICATION, system).await?;
-            client.batch_execute(FOR_LOGINS).await?;
-            let is_superuser = client
-                .query_typed("SELECT WHERE current_setting('is_superuser')::bool", &[])
-                .await?
-                .len()
-                == 1;
-            let role = if is_superuser {
-                Some(client.prepare(ROLE).await?)
-            } else {
-                None
-            };
-            Ok(Connection {
-                client: Arc::new(client),
-                role,
-            })
-        };
-        let connected = tokio::time::timeout(TIMEOUT, connecting).await;
-        *state = match connected.unwrap_or(Err(Failure::Network)) {
+        *state = match Connection::open(&asker, server, system).await {
             Ok(connection) => State::Open(connection),
-            Err(Failure::Refused) => State::Rejected(begun.plus(RETRY_REFUSED_MS)),
+            Err(Failure::Refused(_)) => State::Rejected(begun.plus(RETRY_REFUSED_MS)),
             Err(Failure::Network) => State::Closed(clock::now().plus(clock::now().since(begun))),
         };
         match &*state {
@@ -291,7 +297,7 @@ pub(crate) fn prepare_switchover(proxy: &Arc<ProxyState>, database: &str) -> Opt
             }
         };
         let connect_next = async {
-            if let Ok(client) = connect(&asker, Some(&key.0), &key.1, APPLICATION, routes.system_id).await {
+            if let Ok(client) = connect(&asker, &key.0, &key.1, APPLICATION, routes.system_id).await {
                 // This fills the caches of the backend.
                 read_effects(&client).await;
                 lock(&shared.expected).insert(key.clone(), Some(client));
@@ -307,9 +313,9 @@ pub(crate) fn prepare_switchover(proxy: &Arc<ProxyState>, database: &str) -> Opt
 
 /// Why the objects of a database were not read.
 pub(crate) enum ScanError {
-    /// No server accepted the connection.
+    /// The server did not accept the connection.
     Unreachable,
-    /// The server rejected the login, and the local one could not answer instead.
+    /// The server rejected the login.
     Rejected,
     /// The query has failed or timed out, or there are too many objects.
     Failed,
@@ -338,54 +344,43 @@ async fn scan(proxy: &ProxyState, scan: &Scan, awaits_promotion: bool) -> Result
         .clone()
         .ok_or(ScanError::Unreachable)?;
     let system = proxy.routes.latest().system_id;
-    let mut is_rejected = false;
-    for server in [Some(&scan.server), None] {
-        let key = (scan.server.clone(), scan.database.clone());
-        let prepared = lock(&proxy.superuser.expected)
-            .get_mut(&key)
-            .and_then(Option::take);
-        let connecting = async {
-            match prepared.filter(|client| awaits_promotion && !client.is_closed()) {
-                Some(client) => Ok(client),
-                None => connect(&asker, server, &scan.database, SCAN_APPLICATION, system).await,
-            }
-        };
-        let connected = tokio::time::timeout(TIMEOUT, connecting).await;
-        is_rejected |= server.is_some() && matches!(connected, Ok(Err(Failure::Refused)));
-        let Ok(Ok(client)) = connected else {
-            continue;
-        };
-        // A standby may not have replayed the creation of an object yet.
-        if server.is_none() && !Recovery::of(&client).await.is_some_and(|now| now.has_ended) {
-            continue;
+
+    let key = (scan.server.clone(), scan.database.clone());
+    let prepared = lock(&proxy.superuser.expected)
+        .get_mut(&key)
+        .and_then(Option::take);
+    let connecting = async {
+        match prepared.filter(|client| awaits_promotion && !client.is_closed()) {
+            Some(client) => Ok(client),
+            None => connect(&asker, &scan.server, &scan.database, SCAN_APPLICATION, system).await,
         }
-        let early = match awaits_promotion {
-            true => tokio::time::timeout(TIMEOUT, read_during_promotion(&client)).await,
-            false => Ok(None),
-        };
-        let read = match early.map_err(|_| ScanError::Unreachable)? {
-            Some(effects) => Ok(Some(effects)),
-            None => tokio::time::timeout(2 * TIMEOUT, read_effects(&client)).await,
-        };
-        let failure = if client.is_closed() {
-            ScanError::Unreachable
-        } else {
-            ScanError::Failed
-        };
-        let effects = read.ok().flatten().ok_or(failure)?;
-        if scan.is_old_primary && effects.sets_custom_parameters() {
-            tokio::spawn(async move {
-                tokio::time::sleep(SCAN_LINGER).await;
-                drop(client);
-            });
-        }
-        return Ok(effects);
-    }
-    Err(if is_rejected {
-        ScanError::Rejected
-    } else {
+    };
+    let client = match tokio::time::timeout(TIMEOUT, connecting).await {
+        Ok(Ok(client)) => client,
+        Ok(Err(Failure::Refused(_))) => return Err(ScanError::Rejected),
+        Ok(Err(Failure::Network)) | Err(_) => return Err(ScanError::Unreachable),
+    };
+    let early = match awaits_promotion {
+        true => tokio::time::timeout(TIMEOUT, read_during_promotion(&client)).await,
+        false => Ok(None),
+    };
+    let read = match early.map_err(|_| ScanError::Unreachable)? {
+        Some(effects) => Ok(Some(effects)),
+        None => tokio::time::timeout(2 * TIMEOUT, read_effects(&client)).await,
+    };
+    let failure = if client.is_closed() {
         ScanError::Unreachable
-    })
+    } else {
+        ScanError::Failed
+    };
+    let effects = read.ok().flatten().ok_or(failure)?;
+    if scan.is_old_primary && effects.sets_custom_parameters() {
+        tokio::spawn(async move {
+            tokio::time::sleep(SCAN_LINGER).await;
+            drop(client);
+        });
+    }
+    Ok(effects)
 }
 
 /// Waits until the server is a primary or the connection is closed. Reads the objects meanwhile, and returns the result if the server has
@@ -434,24 +429,34 @@ fn stored(text: &str) -> Stored {
 }
 
 /// Why connecting failed.
-enum Failure {
+pub(crate) enum Failure {
     /// The server refuses the role, or another server answers at its address. Retrying soon is useless.
-    Refused,
+    Refused(String),
     /// The server may answer soon.
     Network,
 }
 
+impl Failure {
+    fn refused(why: impl ToString) -> Self {
+        Self::Refused(why.to_string())
+    }
+}
+
 impl From<tokio_postgres::Error> for Failure {
     fn from(error: tokio_postgres::Error) -> Self {
-        // `AuthFilter` rejects a request for a password that others could use.
-        let cause =
-            std::error::Error::source(&error).and_then(|cause| cause.downcast_ref::<std::io::Error>());
-        if cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::PermissionDenied) {
-            return Self::Refused;
-        }
-        match error.code().map(SqlState::code) {
+        let Some(cause) = std::error::Error::source(&error) else {
+            return Self::Network;
+        };
+        match (
+            error.as_db_error(),
+            cause.downcast_ref::<io::Error>().map(io::Error::kind),
+        ) {
             // `invalid_authorization_specification`: rejected by pg_hba.conf, or a wrong password.
-            Some(code) if code.starts_with("28") => Self::Refused,
+            (Some(error), _) if error.code().code().starts_with("28") => Self::refused(error.message()),
+            // `AuthFilter` has rejected the request, the certificate is not trusted, or a password or TLS is missing.
+            (None, None | Some(io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData)) => {
+                Self::refused(cause)
+            }
             _ => Self::Network,
         }
     }
@@ -482,37 +487,27 @@ impl Recovery {
 
 async fn connect(
     asker: &ProxyRole,
-    server: Option<&Endpoint>,
+    server: &Endpoint,
     database: &str,
     application: &str,
     system: Option<u64>,
 ) -> Result<Client, Failure> {
-    let (user, password) = match (server, &asker.superuser_password) {
-        (None, password) if asker.username != asker.superuser => (&asker.superuser, password),
-        _ => (&asker.username, &asker.password),
-    };
     let mut config = Config::new();
     config
-        .user(user)
+        .user(&asker.username)
         .dbname(database)
         .application_name(application)
         // Users who can create functions in a database must not be able to have them run by us.
         .options("-c role=none -c search_path=pg_catalog -c statement_timeout=2000 -c jit=off -c local_preload_libraries= \
             -c lock_timeout=0 -c standard_conforming_strings=on -c default_transaction_isolation=read\\ committed");
-    if let Some(password) = password {
+    if let Some(password) = &asker.password {
         config.password(password);
     }
-    let client = match server {
-        Some(server) => connect_tcp(asker, config, server).await?,
-        None => match (connect_socket(asker, &config).await, &asker.local) {
-            (Err(_), Some(local)) => connect_tcp(asker, config, local).await?,
-            (client, _) => client?,
-        },
-    };
+    let client = connect_tcp(asker, config, server).await?;
     let found: i64 = client.query_one(SYSTEM_IDENTIFIER, &[]).await?.try_get(0)?;
     // Another server at that address could claim anything.
     if system.is_some_and(|system| system != found.cast_unsigned()) {
-        return Err(Failure::Refused);
+        return Err(Failure::refused("the server belongs to another cluster"));
     }
     client.batch_execute(DISABLE_TIMEOUTS).await?;
     Ok(client)
@@ -526,8 +521,7 @@ async fn connect_tcp(asker: &ProxyRole, mut config: Config, server: &Endpoint) -
         _ => Verification::Anybody,
     };
     let is_proven = verification != Verification::Anybody;
-    let tls =
-        client_config(verification, asker.sslrootcert.as_deref(), None).map_err(|_| Failure::Refused)?;
+    let tls = client_config(verification, asker.sslrootcert.as_deref(), None).map_err(Failure::refused)?;
     let mut tls = MakeRustlsConnect::new(tls);
     // Whether to use TLS, for each attempt.
     let attempts: &[bool] = match sslmode {
@@ -536,14 +530,14 @@ async fn connect_tcp(asker: &ProxyRole, mut config: Config, server: &Endpoint) -
         "prefer" => &[true, false],
         _ => &[true],
     };
-    let mut failure = Failure::Network;
+    let mut failures = Vec::new();
     for encrypted in attempts {
         let stream = server::connect(server).await.map_err(|_| Failure::Network)?;
         let is_here = is_local(&stream);
         let connected = if *encrypted {
             let tls = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls, &server.host);
             let tls = AuthFilterTls {
-                tls: tls.map_err(|_| Failure::Refused)?,
+                tls: tls.map_err(Failure::refused)?,
                 trusted: is_proven || is_here,
             };
             spawn_connection(config.ssl_mode(SslMode::Require).connect_raw(stream, tls).await)
@@ -553,10 +547,17 @@ async fn connect_tcp(asker: &ProxyRole, mut config: Config, server: &Endpoint) -
         };
         match connected {
             Ok(client) => return Ok(client),
-            Err(error) => failure = error.into(),
+            Err(error) => failures.push(Failure::from(error)),
         }
     }
-    Err(failure)
+    // pg_hba.conf often rejects one kind of encryption, which must not hide why the other failed.
+    let reasons = failures.into_iter().map(|failure| match failure {
+        Failure::Refused(why) => Ok(why),
+        Failure::Network => Err(Failure::Network),
+    });
+    let mut reasons = reasons.collect::<Result<Vec<_>, _>>()?;
+    reasons.dedup();
+    Err(Failure::Refused(reasons.join("; then ")))
 }
 
 /// Spawns the task that drives a connection and returns its client, which notices when the connection ends.
@@ -569,12 +570,4 @@ where
     let (client, connection) = connected?;
     tokio::spawn(async move { drop(connection.await) });
     Ok(client)
-}
-
-async fn connect_socket(asker: &ProxyRole, config: &Config) -> Result<Client, Failure> {
-    let socket = asker.socket.as_ref().ok_or(Failure::Refused)?;
-    let stream = connect_as(socket, asker.owner)
-        .await
-        .map_err(|_| Failure::Network)?;
-    Ok(spawn_connection(config.connect_raw(stream, NoTls).await)?)
 }

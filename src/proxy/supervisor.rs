@@ -204,23 +204,13 @@ impl ProxySupervisor {
         let Some(section) = &config.proxy else {
             return orders;
         };
-        let (socket, owner) = self
-            .postgres
-            .as_ref()
-            .map(|postgres| postgres.postmaster().local_socket())
-            .unwrap_or_default();
         let (certificates, facts) = (self.certificates.latest_and_update(), self.facts.latest());
         let settings = facts
             .as_ref()
             .map_or(&config.bootstrap.settings, |facts| &facts.settings);
         let local = Local {
             shown: certificates.shown_or_configured(&config, settings),
-            socket,
-            owner,
-            address: self
-                .postgres
-                .as_ref()
-                .and_then(|postgres| postgres.postmaster().local_address()),
+            owner: self.postgres.as_ref().and_then(Postgres::owner_uid),
         };
         let options = routing::options(
             section,

@@ -1,10 +1,11 @@
 //! The proxy admits whom PostgreSQL would. The oracle is a direct connection from the same address.
 
 use crate::{FAILOVER_S, RETURN_S, matriarch};
-use matriarch::cluster::{Code, Severity};
+use matriarch::cluster::{Code, Condition, Severity};
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::chaos::rng::Rng;
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster, certificate};
+use matriarch_chaos::{FORM_S, Node, Options, TestCluster, certificate, processes};
+use nix::sys::signal::Signal;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -163,12 +164,19 @@ async fn load_rules(cluster: &TestCluster, rules: &str) {
     }
 }
 
-async fn await_condition(cluster: &TestCluster, code: Code, text: &str) -> Severity {
+async fn await_condition(cluster: &TestCluster, code: Code, text: &str) -> Condition {
     let find = async || {
         let mut all = cluster.nodes[0].rest.conditions().await?.into_iter();
         all.find(|found| found.code == code && found.message.contains(text))
     };
-    cluster.find(text, FORM_S, find).await.severity
+    cluster.find(text, FORM_S, find).await
+}
+
+async fn restart_proxy(cluster: &TestCluster, node: &Node) {
+    node.kill_proxy();
+    cluster
+        .until("a new proxy", FORM_S, async || APP.socket(node, RO).await.is_ok())
+        .await;
 }
 
 fn one(rng: &mut Rng, of: &[&'static str]) -> &'static str {
@@ -318,10 +326,27 @@ async fn the_loaded_rules_apply_in_every_state_of_a_node() {
             .await;
     }
     holds(&cluster, "after a reload").await;
+    // pg_stat_file() reports whole seconds.
+    tokio::time::sleep(Duration::from_secs(1)).await;
     write_rules(&cluster.nodes[primary], "host all all all scram-sha-256");
     holds(&cluster, "after an edit without a reload").await;
-    load_rules(&cluster, "host all all all scram-sha-256\nnonsense").await;
+    restart_proxy(&cluster, proxy).await;
+    holds(&cluster, "after an edit and a restart of the proxy").await;
+    load_rules(
+        &cluster,
+        "host all all all scram-sha-256\nhost all all all ldap ldapbindpasswd=top secret",
+    )
+    .await;
     holds(&cluster, "while the file has errors").await;
+    let invalid = await_condition(&cluster, Code::HbaInvalid, "line 5").await;
+    assert!(!invalid.message.contains("secret"), "{}", invalid.message);
+    restart_proxy(&cluster, proxy).await;
+    holds(&cluster, "with errors and a restart of the proxy").await;
+    for node in &cluster.nodes {
+        std::fs::write(node.data_dir().join("latin1"), b"andr\xe9").unwrap();
+    }
+    load_rules(&cluster, &format!("{RULES}\nhost all @latin1 all scram-sha-256")).await;
+    holds(&cluster, "with a name that is not UTF-8").await;
 
     load_rules(&cluster, &format!("host all all 127.0.0.1/32 trust\n{RULES}")).await;
     let error = Login {
@@ -360,6 +385,39 @@ async fn the_loaded_rules_apply_in_every_state_of_a_node() {
     cluster
         .await_primary(FAILOVER_S, |node| [near, far].contains(&node))
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_never_answers_for_a_primary_that_refuses_the_proxy() {
+    const ANN: Login = Login { user: "ann", ..APP };
+    let (cluster, primary) = start(2).await;
+    let (standby, primary) = (&cluster.nodes[1 - primary], &cluster.nodes[primary]);
+    load_rules(
+        &cluster,
+        "host all all 127.0.0.1/32 scram-sha-256\nhost all +staff all scram-sha-256",
+    )
+    .await;
+    ANN.at(standby, RW).await.unwrap();
+    // The standby appears to be streaming and up to date.
+    let sender = primary
+        .postgres
+        .sql("SELECT pid FROM pg_stat_replication")
+        .await
+        .unwrap();
+    processes::send(sender.parse().unwrap(), Signal::SIGSTOP);
+    let sql = "SET synchronous_commit = local; REVOKE team FROM ann; ALTER ROLE postgres VALID UNTIL '2000-01-01'; COMMIT; \
+         SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
+    primary.postgres.sql(sql).await.unwrap();
+    ANN.at(primary, POSTGRES_PORT).await.unwrap_err();
+    tokio::select! {
+        outcome = ANN.at(standby, RW) => assert!(outcome.is_err()),
+        _ = await_condition(&cluster, Code::ProxyRulesUnreadable, "") => {}
+    }
+    let (code, output) = matriarch(&["check", standby.file().to_str().unwrap()]).await;
+    assert!(
+        code == 1 && output.contains("password authentication failed"),
+        "{output}"
+    );
 }
 
 /// Begins a login and does not answer the server's request.
@@ -462,6 +520,12 @@ async fn check_stops_an_update_that_would_lock_clients_out() {
             0,
             "has no effect",
         ),
+        (
+            "proxy: {",
+            "authentication: {username: app, password: secret}, ",
+            1,
+            "is not a superuser",
+        ),
         ("proxy: {", "certfile: /dev/null, ", 1, "passthrough was removed"),
         ("proxy: {", "tls: passthrough, ", 1, "HAProxy"),
         (
@@ -478,7 +542,9 @@ async fn check_stops_an_update_that_would_lock_clients_out() {
     cluster.nodes[0].kill_daemon();
     cluster.nodes[0].start();
     assert_eq!(
-        await_condition(&cluster, Code::ProxyDown, "pool_mode").await,
+        await_condition(&cluster, Code::ProxyDown, "pool_mode")
+            .await
+            .severity,
         Severity::Critical
     );
     let is_closed = async || APP.socket(&cluster.nodes[0], RW).await.is_err();

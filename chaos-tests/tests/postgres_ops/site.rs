@@ -71,6 +71,7 @@ impl Site {
             name: format!("node-{index}"),
             scope: "hands".to_owned(),
             pgbouncer: None,
+            proxy: None,
             basebackup_options: Vec::new(),
             rewind_options: Vec::new(),
         }

@@ -1,4 +1,4 @@
-//! HAProxy and pgBouncer are told of a change: slow checks do not matter, and a switchover is a wait without an error.
+//! HAProxy and PgBouncer are told of a change: slow checks do not matter, and a switchover is a wait without an error.
 
 use crate::haproxy;
 use crate::pgbouncer::{Pooler, Servers};
@@ -48,7 +48,7 @@ impl Writers {
     async fn await_flow(&self, cluster: &TestCluster) {
         let before = self.rows();
         cluster
-            .until("rows through pgBouncer", FAILOVER_S, async || {
+            .until("rows through PgBouncer", FAILOVER_S, async || {
                 self.rows() > before + 20
             })
             .await;
@@ -172,7 +172,7 @@ async fn haproxy_and_pgbouncer_are_notified_of_a_new_primary_immediately() {
     writers.await_flow(&cluster).await;
     let seen = writers.stop().await;
     println!(
-        "switchover through pgBouncer: {} rows, longest wait {:.3} s",
+        "switchover through PgBouncer: {} rows, longest wait {:.3} s",
         seen.rows,
         Duration::from_nanos(seen.longest_ns).as_secs_f64()
     );

@@ -1,4 +1,4 @@
-//! pgBouncer with the file in configs/, in session and in transaction mode, in front of HAProxy and of the built-in proxy.
+//! PgBouncer with the file in configs/, in session and in transaction mode, in front of HAProxy and of the built-in proxy.
 
 use crate::haproxy;
 use crate::{FAILOVER_S, arrives_at, come, front, place, through};
@@ -24,7 +24,7 @@ pub(crate) enum Servers {
     Named,
 }
 
-/// A pgBouncer in front of a cluster.
+/// A PgBouncer in front of a cluster.
 pub(crate) struct Pooler {
     _process: Running,
     at: Ipv4Addr,
@@ -140,7 +140,7 @@ async fn follows_a_failover(mut cluster: TestCluster, old: usize, pgbouncer: &Pa
     let transaction = Pooler::start(pgbouncer, &cluster, servers, "transaction", 6433);
     for pooler in [&session, &transaction] {
         cluster
-            .until("pgBouncer leads to the primary", FAILOVER_S, async || {
+            .until("PgBouncer leads to the primary", FAILOVER_S, async || {
                 arrives_at(&cluster, &pooler.client(&cluster), old).await
             })
             .await;
@@ -151,7 +151,7 @@ async fn follows_a_failover(mut cluster: TestCluster, old: usize, pgbouncer: &Pa
     let new = cluster.await_primary(FAILOVER_S, |node| node != old).await;
     for pooler in [&session, &transaction] {
         cluster
-            .until("pgBouncer leads to the new primary", FAILOVER_S, async || {
+            .until("PgBouncer leads to the new primary", FAILOVER_S, async || {
                 arrives_at(&cluster, &pooler.client(&cluster), new).await
             })
             .await;

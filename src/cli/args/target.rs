@@ -125,6 +125,15 @@ impl Target {
         .resolve(console)
     }
 
+    /// The address of the cluster of this node file; an empty path stands for the environment alone.
+    pub(crate) fn of_node(file: &Path, env: &BTreeMap<String, String>) -> Result<ClusterAddress, CliError> {
+        let target = Self {
+            config_file: Some(file.to_owned()).filter(|file| !file.as_os_str().is_empty()),
+            ..Self::default()
+        };
+        Ok(target.resolve_in(env, &LocalMachine::default())?.0)
+    }
+
     /// The node file of this machine.
     pub(crate) fn node_file(&self) -> PathBuf {
         self.config_file

@@ -64,6 +64,7 @@ fn findings(path: &Path, env: &BTreeMap<String, String>) -> Findings {
             findings.notes = config::notes(&loaded.config);
             secrets(&mut findings, path, &loaded.secrets);
             machine(&mut findings, &loaded.config);
+            super::check_proxy::login(&mut findings, &loaded.config, env);
         }
         findings
             .errors

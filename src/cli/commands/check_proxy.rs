@@ -1,17 +1,27 @@
-//! Checks of the built-in proxy: its ports, its certificate, the rules for its clients, and the limit of open files.
+//! Checks of the built-in proxy: its ports, its certificate, its own login, the rules for its clients, and the limit of open files.
 
 use super::check::Findings;
 use crate::certificates::Certificates;
+use crate::cli::client::Client;
+use crate::cli::{Cluster, Target, block_on, refused};
+use crate::cluster::Endpoint;
 use crate::config::{self, Config, Proxy};
-use crate::postgres::{ClientRules, Postgres, PostgresError};
+use crate::postgres::{ClientRules, Postgres};
+use crate::proxy::{LoginFailure, check_login, proxy_role};
 use ipnet::IpNet;
 use nix::sys::resource::{Resource, getrlimit};
-use std::net::ToSocketAddrs;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::net::{IpAddr, TcpListener, ToSocketAddrs};
+use std::time::Duration;
 
 /// File descriptors per client: one for its connection, one for the server's.
 const EACH: u64 = 2;
 /// File descriptors for listeners, reactors, the link to the daemon and requests to other proxies.
 const BESIDES: u64 = 64;
+
+/// The time limit for reading the list of members.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The rule that confirms that only the members are to be admitted.
 const REJECT_OTHERS: &str = "host all all all reject";
@@ -22,7 +32,7 @@ pub(crate) fn listeners(proxy: &Proxy) -> [(&'static str, String); 2] {
 }
 
 /// The value, or a warning that this part was not checked.
-fn or_warn<T>(findings: &mut Findings, what: &str, read: Result<T, PostgresError>) -> Option<T> {
+fn or_warn<T>(findings: &mut Findings, what: &str, read: Result<T, impl Display>) -> Option<T> {
     let hint = "run `matriarch check` as the daemon's user";
     read.map_err(|why| {
         findings
@@ -50,6 +60,57 @@ pub(super) fn certificate(findings: &mut Findings, config: &Config, postgres: &P
     Some(())
 }
 
+fn is_in_use(address: impl ToSocketAddrs) -> bool {
+    TcpListener::bind(address).is_err_and(|why| why.kind() == std::io::ErrorKind::AddrInUse)
+}
+
+/// If this node's daemon is running, tries the proxy's own login at every server. A proxy of version 0.9.0 admits clients without it.
+pub(super) fn login(findings: &mut Findings, config: &Config, env: &BTreeMap<String, String>) -> Option<()> {
+    let section = config
+        .proxy
+        .as_ref()
+        .filter(|_| is_in_use(&config.restapi.listen))?;
+    let role = proxy_role(section, config.postgresql.as_ref()?);
+    let attempts = block_on(Box::pin(async {
+        let cluster = Cluster::of_client(Client::new(&Target::of_node(&config.path, env)?));
+        let cluster = tokio::time::timeout(MEMBERS_TIMEOUT, cluster).await;
+        let members = cluster
+            .map_err(|_| refused!("the daemon did not respond"))??
+            .members();
+        let attempts = members
+            .into_iter()
+            .filter(|member| !member.host.is_empty())
+            .map(async |member| {
+                let server = Endpoint {
+                    host: member.host,
+                    port: member.port,
+                };
+                (member.name, check_login(&role, &server).await)
+            });
+        Ok(futures_util::future::join_all(attempts).await)
+    }));
+    let key = if section.authentication.is_some() {
+        "proxy.authentication"
+    } else {
+        "postgresql.authentication.superuser"
+    };
+    let (file, user, database) = (config.path.display(), &role.username, &role.database);
+    for (name, outcome) in or_warn(findings, "its own login", attempts)? {
+        match outcome {
+            Ok(()) => {}
+            Err(LoginFailure::Network) => findings.warnings.push(format!(
+                "proxy: could not check its own login on {name}: the server did not accept a connection"
+            )),
+            Err(LoginFailure::Refused(why)) => findings.errors.push(format!(
+                "{file}: {key}: the proxy refuses the clients of {name}, because it cannot read the roles there as \"{user}\": {why}. \
+                 Hint: use a superuser with a SCRAM password, and admit it with \"host {database} {user} {{members}} scram-sha-256\" \
+                 in postgresql.pg_hba"
+            )),
+        }
+    }
+    Some(())
+}
+
 /// Reports rules that admit no client of the proxy. That is an error if the proxy is in use, because one of version 0.9.0 admits these
 /// clients: a rolling update then ends before it locks them out.
 pub(super) fn clients(findings: &mut Findings, config: &Config, postgres: &Postgres) -> Option<()> {
@@ -66,80 +127,105 @@ pub(super) fn clients(findings: &mut Findings, config: &Config, postgres: &Postg
         ),
         (None, None, None) => ("bootstrap.pg_hba", config.bootstrap.pg_hba.join("\n")),
     };
-    let (rules, members) = (
-        ClientRules::parse(&text),
-        member_hosts(config, &section.connect.host),
-    );
-    let listening: Vec<_> = [&proxy.rw, &proxy.ro]
-        .into_iter()
-        .flat_map(|address| address.to_socket_addrs().into_iter().flatten())
-        .collect();
-    let is_bound =
-        |at| std::net::TcpListener::bind(at).is_err_and(|why| why.kind() == std::io::ErrorKind::AddrInUse);
-    let is_serving = listening.iter().any(|at| !at.ip().is_loopback() && is_bound(*at));
-    let mut report = |is_error: bool, text: String| {
-        if is_error {
-            findings.errors.push(text)
-        } else {
-            findings.warnings.push(text)
-        }
-    };
+    let file = config.path.display();
     let login = (config::Pgbouncer::AUTH_USER, config::Pgbouncer::AUTH_DATABASE);
     if config.notify.generated_pgbouncer().is_some()
         && !config::AccessRule::admit(&proxy.access, [127, 0, 0, 1].into(), true, login)
     {
         let hint = "begin the list with \"hostssl all all 127.0.0.1/32 allow\"";
-        report(
-            true,
-            format!(
-                "{}: proxy.access: rejects this node's PgBouncer. Hint: {hint}",
-                config.path.display()
-            ),
-        );
+        findings.errors.push(format!(
+            "{file}: proxy.access: rejects this node's PgBouncer. Hint: {hint}"
+        ));
     }
-    let own = (section.connect.host.as_str(), 0)
-        .to_socket_addrs()
-        .ok()
-        .and_then(|mut all| all.next());
-    if let Some(rule) = own.and_then(|own| rules.trusting(own.ip(), &members)) {
-        report(
-            is_serving,
-            format!(
-                "{}: the proxy refuses clients that need a password, because \"{rule}\" in {place} requires none of the proxy. \
-             Hint: use the clients' method in that rule",
-                config.path.display()
-            ),
-        );
-    }
-    let is_closed = rules.admit_only(&members);
-    let refused = listening
-        .into_iter()
-        .flat_map(|at| crate::vip::peers(at).unwrap_or_default())
-        .find(|peer| {
-            let is_balancer = proxy.proxy_protocol.iter().any(|network| network.contains(peer));
-            !members.contains(&peer.to_string())
-                && (is_closed || !is_balancer && !rules.may_admit(*peer, &members))
-        });
-    let problem = match (is_closed, refused) {
-        (true, None) => "admits only the members".to_owned(),
-        (true, Some(client)) => format!("admits only the members, not {client}, which is connected now"),
-        (false, Some(client)) => format!("does not admit {client}, which is connected now"),
-        (false, None) => return None,
+    let mut usage = Usage {
+        members: member_hosts(config, &section.connect.host),
+        own: (section.connect.host.as_str(), 0)
+            .to_socket_addrs()
+            .ok()
+            .and_then(|mut all| Some(all.next()?.ip())),
+        balancers: &proxy.proxy_protocol,
+        is_serving: false,
+        peers: Vec::new(),
     };
-    let line = rules.suggest(&refused.map_or("samenet".to_owned(), |client| IpNet::from(client).to_string()));
-    let is_intended = text
-        .lines()
-        .any(|line| line.split_whitespace().eq(REJECT_OTHERS.split(' ')));
-    report(
-        refused.is_some() || is_serving && !is_intended,
-        format!(
-            "{}: the proxy applies {place} to the addresses of its clients, and it {problem}. \
-         Hint: on every member, add a line for the clients' network, such as \"{line}\", and run `matriarch reload`; \
-         if all clients run on the members, end the rules with \"{REJECT_OTHERS}\"",
-            config.path.display()
-        ),
-    );
+    let listening = [&proxy.rw, &proxy.ro]
+        .into_iter()
+        .flat_map(|address| address.to_socket_addrs().into_iter().flatten());
+    for address in listening.filter(|address| is_in_use(address)) {
+        usage.is_serving |= !address.ip().is_loopback();
+        let peers = or_warn(findings, "the connected clients", crate::vip::peers(address));
+        usage.peers.extend(peers.into_iter().flatten());
+    }
+    for Lockout { is_error, message } in usage.lockouts(place, &text) {
+        let list = if is_error {
+            &mut findings.errors
+        } else {
+            &mut findings.warnings
+        };
+        list.push(format!("{file}: {message}"));
+    }
     Some(())
+}
+
+/// How this node's proxy is used now.
+struct Usage<'a> {
+    /// The names and addresses of the members.
+    members: Vec<String>,
+    /// This member's address.
+    own: Option<IpAddr>,
+    balancers: &'a [IpNet],
+    /// Whether it accepts connections from other machines.
+    is_serving: bool,
+    /// The addresses that are connected to it.
+    peers: Vec<IpAddr>,
+}
+
+/// A reason why the proxy would refuse its clients.
+struct Lockout {
+    is_error: bool,
+    message: String,
+}
+
+impl Usage<'_> {
+    /// Judges the text of the rules, which come from `place`.
+    fn lockouts(&self, place: &str, text: &str) -> Vec<Lockout> {
+        let rules = ClientRules::parse(text);
+        let mut found = Vec::new();
+        if let Some(rule) = self.own.and_then(|own| rules.trusting(own, &self.members)) {
+            found.push(Lockout {
+                is_error: self.is_serving,
+                message: format!(
+                    "the proxy refuses clients that need a password, because \"{rule}\" in {place} requires none of the proxy. \
+                     Hint: use the clients' method in that rule"
+                ),
+            });
+        }
+        let is_closed = rules.admit_only(&self.members);
+        let refused = self.peers.iter().copied().find(|peer| {
+            let is_balancer = self.balancers.iter().any(|network| network.contains(peer));
+            !self.members.contains(&peer.to_string())
+                && (is_closed || !is_balancer && !rules.may_admit(*peer, &self.members))
+        });
+        let problem = match (is_closed, refused) {
+            (true, None) => "admits only the members".to_owned(),
+            (true, Some(client)) => format!("admits only the members, not {client}, which is connected now"),
+            (false, Some(client)) => format!("does not admit {client}, which is connected now"),
+            (false, None) => return found,
+        };
+        let line =
+            rules.suggest(&refused.map_or("samenet".to_owned(), |client| IpNet::from(client).to_string()));
+        let is_intended = text
+            .lines()
+            .any(|line| line.split_whitespace().eq(REJECT_OTHERS.split(' ')));
+        found.push(Lockout {
+            is_error: refused.is_some() || self.is_serving && !is_intended,
+            message: format!(
+                "the proxy applies {place} to the addresses of its clients, and it {problem}. \
+                 Hint: on every member, add a line for the clients' network, such as \"{line}\", and run `matriarch reload`; \
+                 if all clients run on the members, end the rules with \"{REJECT_OTHERS}\""
+            ),
+        });
+        found
+    }
 }
 
 /// The names and addresses of the members, as far as the node file shows them.
@@ -179,7 +265,39 @@ fn short(most: usize, hard: u64) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::short;
+    use super::*;
+
+    #[test]
+    fn a_lockout_is_an_error_only_if_the_proxy_is_in_use() {
+        const MEMBERS: &str = "host all all {members} md5";
+        const CLOSED: &str = "host all all {members} md5\nhost all all all reject";
+        const NETWORK: &str = "host all all {members} md5\nhost all all 10.1.0.0/16 md5";
+        const TRUSTED: &str = "host all all {members} trust\nhost all all all md5";
+        for (rules, is_serving, peer, expected) in [
+            (MEMBERS, false, "", "warning"),
+            (MEMBERS, true, "", "error"),
+            (CLOSED, true, "10.0.0.1", "warning"),
+            (CLOSED, true, "10.1.0.7", "error"),
+            (NETWORK, true, "10.1.0.7", ""),
+            (NETWORK, true, "10.2.0.7", "error"),
+            (NETWORK, true, "10.9.0.7", ""),
+            (TRUSTED, false, "", "warning"),
+            (TRUSTED, true, "", "error"),
+        ] {
+            let usage = Usage {
+                members: vec!["10.0.0.1".to_owned()],
+                own: "10.0.0.1".parse().ok(),
+                balancers: &["10.9.0.0/24".parse().unwrap()],
+                is_serving,
+                peers: peer.parse().into_iter().collect(),
+            };
+            let found = usage.lockouts("pg_hba.conf", rules).into_iter();
+            let found: String = found
+                .map(|one| if one.is_error { "error" } else { "warning" })
+                .collect();
+            assert_eq!(found, expected, "{rules}, {is_serving}, {peer}");
+        }
+    }
 
     #[test]
     fn the_open_file_limit_must_cover_twice_the_clients_plus_a_reserve() {

@@ -190,31 +190,22 @@ impl ConfFiles {
             },
         )];
         for member in change.members.iter().filter(|member| member.has_data) {
-            let (name, origins) = (
-                &member.name,
-                member
-                    .hosts
-                    .iter()
-                    .flat_map(|host| origins(host))
-                    .collect::<Vec<_>>(),
-            );
-            clients.push((
-                format!("replication to {name}"),
-                Client {
-                    login: &setup.replication,
-                    database: None,
+            let origins: Vec<_> = member.hosts.iter().flat_map(|host| origins(host)).collect();
+            for (who, login, database) in [
+                ("replication to", Some(&setup.replication), None),
+                (
+                    "pg_rewind on",
+                    change.use_pg_rewind.then_some(&setup.rewind),
+                    database,
+                ),
+                ("the proxy of", setup.proxy.as_ref(), database),
+            ] {
+                let client = login.map(|login| Client {
+                    login,
+                    database,
                     origins: origins.clone(),
-                },
-            ));
-            if change.use_pg_rewind {
-                clients.push((
-                    format!("pg_rewind on {name}"),
-                    Client {
-                        login: &setup.rewind,
-                        database,
-                        origins,
-                    },
-                ));
+                });
+                clients.extend(client.map(|client| (format!("{who} {}", member.name), client)));
             }
         }
         let before = Server {

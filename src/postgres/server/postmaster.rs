@@ -101,26 +101,6 @@ impl Postmaster {
         let cwd = pid.and_then(|pid| place(Path::new(&format!("/proc/{pid}/cwd"))));
         Ok(pid.filter(|_| cwd.is_some() && cwd == place(self.postgres.data_dir())))
     }
-
-    /// The server's Unix socket, and the user id with which root connects to it.
-    pub fn local_socket(&self) -> (Option<PathBuf>, Option<u32>) {
-        let setup = self.postgres.setup();
-        let name = format!(".s.PGSQL.{}", setup.port);
-        let socket = setup.unix_socket_dir.as_ref().map(|dir| dir.join(name));
-        (socket, self.postgres.owner().map(|owner| owner.uid))
-    }
-
-    /// The TCP address at which the daemon reaches the server.
-    pub fn local_address(&self) -> Option<crate::cluster::Endpoint> {
-        let setup = self.postgres.setup();
-        let host = crate::postgres::sql::routes::hosts(setup)
-            .pop()
-            .filter(|host| !host.starts_with('/'))?;
-        Some(crate::cluster::Endpoint {
-            host,
-            port: setup.port,
-        })
-    }
 }
 
 #[cfg(test)]

@@ -15,17 +15,18 @@ const TIMEOUT: Duration = Duration::from_secs(6);
 /// The server cancels a statement before that, because other work may wait for the connection.
 const SERVER_TIMEOUT: &str = "SET LOCAL statement_timeout = '5s'; SET LOCAL jit = off";
 
-/// What the configuration files contain. The daemon's sessions override `default_transaction_read_only`.
+/// What the configuration files contain. The daemon's sessions override `default_transaction_read_only`. An error of pg_hba.conf is cut
+/// before the text that it quotes, which can be part of a password.
 const FILES: &str = r"
 WITH settings AS (SELECT lower(name) AS name, setting, sourcefile, applied FROM pg_file_settings)
 SELECT json_build_object(
   'is_read_only', EXISTS (SELECT FROM settings WHERE applied AND name = 'default_transaction_read_only' AND setting ~* '^(on|t|y|1)'),
   'altered', (SELECT coalesce(json_object_agg(name, setting), '{}') FROM settings WHERE sourcefile LIKE '%/postgresql.auto.conf'),
-  'hba_error', (SELECT format('line %s: %s', line_number, error) FROM pg_hba_file_rules WHERE error IS NOT NULL
-    AND error NOT LIKE '%cannot match because%' LIMIT 1),
+  'hba_error', (SELECT format('line %s: %s', line_number, rtrim(split_part(split_part(error, chr(34), 1), ':', 1)))
+    FROM pg_hba_file_rules WHERE error IS NOT NULL AND error NOT LIKE '%cannot match because%' LIMIT 1),
   'settings', json_build_object('archive_mode', current_setting('archive_mode'), 'ssl', current_setting('ssl')),
-  'hba_digest', (SELECT left(encode(sha256(convert_to(coalesce(string_agg(
-      concat_ws(' ', type, database, user_name, address, netmask, auth_method, options), ','), ''), 'UTF8')), 'hex'), 12)
+  'hba_digest', (SELECT left(encode(sha256(textsend(coalesce(string_agg(
+      concat_ws(' ', type, database, user_name, address, netmask, auth_method, options), ','), ''))), 'hex'), 12)
     FROM pg_hba_file_rules WHERE database <> '{replication}'))";
 
 const DATABASES: &str = "SELECT coalesce(json_agg(datname ORDER BY oid), '[]') FROM pg_database \

@@ -171,7 +171,7 @@ fn verification(login: &Login) -> Verification {
 
 /// Connects to a socket, as the user `owner` if the daemon runs as root; the server sees that user. That call never blocks, so
 /// the thread does no other work as that user.
-pub(crate) async fn connect_as(path: &Path, owner: Option<u32>) -> io::Result<UnixStream> {
+async fn connect_as(path: &Path, owner: Option<u32>) -> io::Result<UnixStream> {
     let Some(uid) = owner else {
         return UnixStream::connect(path).await;
     };

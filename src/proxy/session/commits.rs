@@ -23,8 +23,7 @@ impl Control {
         match word {
             b"begin" | b"start" => Self::Begin,
             b"rollback" | b"abort" => Self::Rollback,
-            // PREPARE TRANSACTION is durable too, and EXECUTE can run a COMMIT that was prepared by a Parse message.
-            b"commit" | b"end" | b"prepare" | b"execute" => Self::Commit,
+            b"commit" | b"end" => Self::Commit,
             _ => Self::Neutral,
         }
     }
@@ -45,7 +44,13 @@ pub(super) struct Commits {
     is_in_block: bool,
     /// A BEGIN was sent. If it fails, the server skips what follows, but only up to the next Sync.
     has_begun: bool,
+    /// A request may have committed explicitly.
+    has_ended_block: bool,
     may_have_committed: bool,
+    /// The number of requests that run statements, and of those that end a COPY.
+    requests: usize,
+    /// The only request cannot commit before its end, and waits for the data of a COPY.
+    is_copying: bool,
 }
 
 impl Commits {
@@ -58,6 +63,8 @@ impl Commits {
     }
 
     pub(super) fn execute(&mut self, control: Control) {
+        self.proceed();
+        self.has_ended_block |= control == Control::Commit;
         match control {
             Control::Neutral => self.may_have_committed |= !self.is_in_block && !self.has_begun,
             Control::Begin => self.has_begun = true,
@@ -66,12 +73,23 @@ impl Commits {
         }
     }
 
+    /// Processes CopyInResponse.
+    pub(super) fn copy_in(&mut self) {
+        self.is_copying = self.requests == 1 && !self.has_ended_block;
+    }
+
+    /// Processes CopyDone, or another request after which the server can proceed.
+    pub(super) fn proceed(&mut self) {
+        self.requests = self.requests.saturating_add(1);
+        self.is_copying = false;
+    }
+
     /// Processes a Sync, or the end of a Query.
     pub(super) fn sync(&mut self) {
         self.has_begun = false;
     }
 
     pub(super) fn may_have_committed(&self) -> bool {
-        self.may_have_committed
+        self.may_have_committed && !self.is_copying
     }
 }

@@ -27,7 +27,7 @@ fn unknown(detail: &str) -> Vec<u8> {
 pub fn moved_away(why: Fixed) -> Vec<u8> {
     fatal_error(
         "57P01",
-        "terminating connection because another server is becoming the primary",
+        "terminating connection because the primary is being replaced or restarted",
         Some(&format!(
             "The session could not be moved to the new primary: {why}."
         )),

@@ -32,6 +32,8 @@ enum Kind {
     Set,
     Reset,
     Deallocate,
+    /// PREPARE, before its second word.
+    Prepare,
     Other,
 }
 
@@ -74,6 +76,8 @@ pub(super) struct Reader {
     lexer: Lexer,
     statement: Statement,
     reading: Reading,
+    /// EXECUTE cannot run a COMMIT, which only a Parse message can prepare.
+    pub(super) is_execute_neutral: bool,
 }
 
 impl Reader {
@@ -105,6 +109,12 @@ impl Reader {
         match self.statement.kind {
             None => self.begin_statement(token),
             Some(Kind::Other) => self.set_config_argument(token),
+            Some(Kind::Prepare) => {
+                if token == Token::Word && self.lexer.content() == b"transaction" {
+                    self.reading.control = Some(Control::Commit);
+                }
+                self.statement.kind = Some(Kind::Other);
+            }
             Some(_) => self.subject(token),
         }
         let before = std::mem::take(&mut self.statement.before);
@@ -146,9 +156,14 @@ impl Reader {
             b"set" => Kind::Set,
             b"reset" => Kind::Reset,
             b"deallocate" => Kind::Deallocate,
+            b"prepare" => Kind::Prepare,
             _ => Kind::Other,
         });
-        let control = Control::of(word);
+        let control = if word == b"execute" && !self.is_execute_neutral {
+            Control::Commit
+        } else {
+            Control::of(word)
+        };
         self.reading.control = Some(self.reading.control.map_or(control, |first| first.then(control)));
     }
 

@@ -40,6 +40,8 @@ pub(super) struct Requests {
     unnamed_portal: Control,
     /// A named portal of this transaction may end it.
     has_ending_portal: bool,
+    /// A named statement of this session may control transactions.
+    has_named_control: bool,
     pub(super) commits: Commits,
 }
 
@@ -49,6 +51,8 @@ impl Requests {
         self.part = if kind == b'Q' { Part::Text } else { Part::Name };
         (self.begun, self.named, self.cut) = (false, false, false);
         self.body.clear();
+        // The text of a Parse message can be run later.
+        self.reader.is_execute_neutral = kind == b'Q' && !self.has_named_control;
     }
 
     /// Processes part of its body.
@@ -73,6 +77,7 @@ impl Requests {
             }
             b'P' if self.named => {
                 let (control, body) = (self.finish_text(server), std::mem::take(&mut self.body));
+                self.has_named_control |= control != Control::Neutral;
                 self.last_named = split_string(&body).map(|(name, _)| (name.into(), control));
                 return Some(Request::Parse(Some(body.into())));
             }
@@ -81,6 +86,7 @@ impl Requests {
             b'E' if self.body.first() == Some(&0) => self.commits.execute(self.unnamed_portal),
             b'E' if self.has_ending_portal => self.commits.execute(Control::Commit),
             b'E' => self.commits.execute(Control::Neutral),
+            b'c' => self.commits.proceed(),
             b'C' => {
                 let name = self
                     .body

@@ -262,7 +262,12 @@ impl SessionTracker {
                     self.server.parsed(&parse, None);
                 }
             }
-            b'G' => self.queue.copy_in(),
+            b'G' => {
+                self.queue.copy_in();
+                if let Some(requests) = &mut self.requests {
+                    requests.commits.copy_in();
+                }
+            }
             b'W' => self.queue.lose(),
             _ => {}
         }

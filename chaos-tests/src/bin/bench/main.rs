@@ -49,7 +49,7 @@ struct Arguments {
     /// Measure Patroni with etcd and HAProxy beside Matriarch instead, from packages that are fetched now.
     #[arg(long)]
     peers: bool,
-    /// Measure what the built-in proxy costs instead, beside HAProxy and pgBouncer.
+    /// Measure what the built-in proxy costs instead, beside HAProxy and PgBouncer.
     #[arg(long)]
     proxy: bool,
     /// With `--proxy`: three minutes instead of ten. With `--upgrade`: no upgrade in place.

@@ -1,4 +1,4 @@
-//! `make bench-proxy`: what stands between a client and its server costs, side by side: ours, HAProxy, pgBouncer.
+//! `make bench-proxy`: what stands between a client and its server costs, side by side: ours, HAProxy, PgBouncer.
 //!
 //! One plain PostgreSQL, one of each program in front of it, and pgbench through one after the other in an order that
 //! rotates, so that whatever else the machine does falls on all of them. A ratio is taken to the direct connection of the

@@ -193,8 +193,8 @@ pub(super) fn in_between(
         )
     });
     for (name, mode, port) in [
-        ("pgBouncer, session", "session", 5_030),
-        ("pgBouncer, transaction", "transaction", 5_040),
+        ("PgBouncer, session", "session", 5_030),
+        ("PgBouncer, transaction", "transaction", 5_040),
     ] {
         let settings =
             format!("pool_mode = {mode}\ndefault_pool_size = {POOL}\nserver_idle_timeout = 2\n{encrypts}");
