@@ -8,11 +8,12 @@
 //! An open connection outlives its certificate, so nothing stops when one expires. From then on every new connection
 //! fails: a cluster looks healthy until the next restart. [`consequence`] names what fails.
 
-use crate::clock;
-use crate::cluster::CertificateStatus;
-use crate::config::{Config, PemContent, Renewal};
-use crate::postgres::{self, Postgres};
-use matriarch_raft::Awaited;
+use crate::node::renewal::Renewal;
+use matriarch_base::clock;
+use matriarch_core::cluster::CertificateStatus;
+use matriarch_core::config::{Config, PemContent};
+use matriarch_postgres::{self as postgres, Postgres};
+use matriarch_watch::Awaited;
 use rustls::{InconsistentKeys, sign::CertifiedKey};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -60,14 +61,14 @@ impl Certificates {
     pub fn shown_or_configured(
         &self,
         config: &Config,
-        settings: &crate::cluster::Settings,
+        settings: &matriarch_core::cluster::Settings,
     ) -> Option<(PathBuf, PathBuf)> {
         self.shown.clone().or_else(|| {
             let section = config.postgresql.as_ref().filter(|_| !self.has_server)?;
             let shared = Some(&settings.postgresql.parameters).filter(|_| section.dynamic_commands);
             let value = |name: &str| section.parameters.get(name).or_else(|| shared?.get(name));
             let file = |name, default| section.data_dir.join(value(name).map_or(default, String::as_str));
-            crate::config::boolean(value("ssl")?)?
+            matriarch_core::config::boolean(value("ssl")?)?
                 .then(|| (file(CERTIFICATE_FILE, "server.crt"), file(KEY_FILE, "server.key")))
         })
     }
@@ -482,7 +483,7 @@ mod tests {
             file.display()
         );
         let env = BTreeMap::from([("MATRIARCH_CONFIGURATION".to_owned(), text)]);
-        let config = crate::config::load(Path::new(""), &env).unwrap().config;
+        let config = matriarch_core::config::load(Path::new(""), &env).unwrap().config;
         let mut changes = Changes::since_now(&config);
         std::fs::write(&file, "renewed").unwrap();
         let found = versions(&config, &[]);
@@ -516,7 +517,7 @@ mod tests {
             ca = authorities.display(),
         );
         let env = BTreeMap::from([("MATRIARCH_CONFIGURATION".to_owned(), text)]);
-        let config = crate::config::load(Path::new(""), &env).unwrap().config;
+        let config = matriarch_core::config::load(Path::new(""), &env).unwrap().config;
         let server = write("server.pem", &[29]);
         let known = Certificates::read(&config, vec![("ssl_cert_file", server)]);
         let ends: Vec<(&str, i64)> = known

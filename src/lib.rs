@@ -67,24 +67,11 @@
 pub mod api;
 mod certificates;
 pub mod cli;
-pub mod clock;
-pub mod cluster;
-pub mod config;
 pub mod daemon;
-pub mod decide;
-#[cfg(test)]
-mod formats;
-pub mod guard;
-pub mod health;
-mod helper;
 pub mod leader;
 pub mod log;
 pub mod node;
 pub mod notify;
-pub mod postgres;
-pub mod procedure;
-pub mod proxy;
+mod proxy_control;
 mod rest_client;
-pub mod sys;
-mod tls;
 pub mod vip;

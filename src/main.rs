@@ -3,12 +3,12 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    matriarch::sys::keep_capabilities();
+    matriarch_base::sys::keep_capabilities();
     let mut args = std::env::args_os().skip(1);
     let command = args.next().unwrap_or_default();
     match command.to_str() {
-        Some("guard") => matriarch::guard::process::main(args),
-        Some("proxy") => matriarch::proxy::process::main(args),
+        Some("guard") => matriarch_guard::process::main(args),
+        Some("proxy") => matriarch_proxy::process::main(args),
         _ => matriarch::cli::main(),
     }
 }

@@ -1,10 +1,5 @@
 //! One HTTP request to one node: of the command line, and of a node to another one.
 
-use crate::cluster::{ResultCode, Revision};
-use crate::config::{Credentials, Ctl, Invalid, OwnDaemon, REST_PORT, STARS, Secret};
-use crate::helper::{Names, connect_unchecked};
-use crate::procedure::status::Procedures;
-use crate::tls::client::{ClientIdentity, Verification, client_config};
 use axum::http::{Method, Uri, header};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -13,6 +8,11 @@ use hyper::Request;
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use matriarch_base::helper::{Names, connect_unchecked};
+use matriarch_base::tls::client::{ClientIdentity, Verification, client_config};
+use matriarch_core::cluster::{ResultCode, Revision};
+use matriarch_core::config::{Credentials, Ctl, Invalid, OwnDaemon, REST_PORT, STARS, Secret};
+use matriarch_core::procedure::status::Procedures;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
 use std::ffi::CString;
@@ -192,7 +192,7 @@ async fn own_socket(url: &str, trust: &Trust) -> Option<UnixStream> {
 
 /// This machine's addresses other than loopback.
 pub(crate) fn addresses() -> Vec<IpAddr> {
-    let found = crate::sys::local_networks()
+    let found = matriarch_base::sys::local_networks()
         .into_iter()
         .flatten()
         .map(|(_, network)| network.addr());

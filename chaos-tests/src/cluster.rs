@@ -177,12 +177,12 @@ impl TestCluster {
 
     /// Waits until `look` finds something, and answers what it found: a second look might find something else.
     pub async fn find<T>(&self, what: &str, deadline_s: u64, look: impl AsyncFn() -> Option<T>) -> T {
-        let begun = matriarch::clock::boot_ns();
+        let begun = matriarch_base::clock::boot_ns();
         loop {
             if let Some(found) = look().await {
                 return found;
             }
-            if matriarch::clock::boot_ns().saturating_sub(begun) > deadline_s * 1_000_000_000 {
+            if matriarch_base::clock::boot_ns().saturating_sub(begun) > deadline_s * 1_000_000_000 {
                 panic!("waited {deadline_s} s in vain: {what}\n{}", self.portrait().await);
             }
             tokio::time::sleep(POLL).await;
@@ -387,13 +387,13 @@ impl Drop for TestCluster {
                 eprintln!("--- end of the log of {}\n{}", node.name, node.log_tail(60));
             }
         }
-        let end = matriarch::clock::boot_ns() + END_DEADLINE_S * 1_000_000_000;
+        let end = matriarch_base::clock::boot_ns() + END_DEADLINE_S * 1_000_000_000;
         loop {
             let left = processes::of(self.dir.path());
             if left.is_empty() {
                 break;
             }
-            if matriarch::clock::boot_ns() > end {
+            if matriarch_base::clock::boot_ns() > end {
                 let titles: Vec<String> = left.iter().map(|p| format!("{} {}", p.pid, p.title())).collect();
                 eprintln!("processes outlived their cluster:\n{}", titles.join("\n"));
                 assert!(std::thread::panicking(), "processes outlived their cluster");
@@ -407,7 +407,7 @@ impl Drop for TestCluster {
             // Killed above; waiting for it leaves no zombie behind.
             let _ = node.exit();
         }
-        matriarch::postgres::free_memory_below(self.dir.path());
+        matriarch_postgres::free_memory_below(self.dir.path());
         if std::thread::panicking() && std::env::var_os("MATRIARCH_KEEP").is_some() {
             eprintln!("kept: {}", self.dir.path().display());
             self.dir.disable_cleanup(true);
@@ -449,7 +449,8 @@ mod tests {
             },
         );
         for (i, node) in cluster.nodes.iter().enumerate() {
-            let loaded = matriarch::config::load(&node.file(), &BTreeMap::new()).expect("a good node file");
+            let loaded =
+                matriarch_core::config::load(&node.file(), &BTreeMap::new()).expect("a good node file");
             assert_eq!(loaded.warnings, Vec::<String>::new());
             assert_eq!(loaded.config.postgresql.is_none(), i == 2);
         }

@@ -1,7 +1,7 @@
 //! Many connections to one port: sessions that rest, sessions that come and go, and strangers that are no clients at all.
 
 use crate::sink::log_in;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::io;
 use std::net::Ipv4Addr;

@@ -52,7 +52,7 @@ impl Freezer {
 
     /// Everything goes on when this returns; the moment before it did.
     pub fn thaw(&self) -> u64 {
-        let at = matriarch::clock::boot_ns();
+        let at = matriarch_base::clock::boot_ns();
         self.set("0");
         at
     }
@@ -60,10 +60,10 @@ impl Freezer {
     fn set(&self, value: &str) {
         std::fs::write(self.dir.join("cgroup.freeze"), value).expect("the group can be frozen");
         let wanted = format!("frozen {value}");
-        let end = matriarch::clock::boot_ns() + DEADLINE_S * 1_000_000_000;
+        let end = matriarch_base::clock::boot_ns() + DEADLINE_S * 1_000_000_000;
         let events = || std::fs::read_to_string(self.dir.join("cgroup.events")).unwrap_or_default();
         while !events().lines().any(|line| line == wanted) {
-            assert!(matriarch::clock::boot_ns() < end, "not seen: {wanted}");
+            assert!(matriarch_base::clock::boot_ns() < end, "not seen: {wanted}");
             std::thread::sleep(Duration::from_micros(200));
         }
     }
@@ -72,8 +72,8 @@ impl Freezer {
 impl Drop for Freezer {
     fn drop(&mut self) {
         let _ = std::fs::write(self.dir.join("cgroup.freeze"), "0");
-        let end = matriarch::clock::boot_ns() + DEADLINE_S * 1_000_000_000;
-        while std::fs::remove_dir(&self.dir).is_err() && matriarch::clock::boot_ns() < end {
+        let end = matriarch_base::clock::boot_ns() + DEADLINE_S * 1_000_000_000;
+        while std::fs::remove_dir(&self.dir).is_err() && matriarch_base::clock::boot_ns() < end {
             for pid in self.pids() {
                 let _ = std::fs::write(self.root.join("cgroup.procs"), pid.to_string());
             }

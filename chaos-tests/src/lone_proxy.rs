@@ -2,7 +2,7 @@
 
 use crate::node::matriarch_binary;
 use crate::processes;
-use matriarch::config::MoveSessions;
+use matriarch_core::config::MoveSessions;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
@@ -131,7 +131,7 @@ impl LoneProxy {
     pub fn lead(&mut self, epoch: u64, primary: Option<(Ipv4Addr, u16)>, next: Option<(Ipv4Addr, u16)>) {
         let endpoint = |(host, port): (Ipv4Addr, u16)| json!({"host": host.to_string(), "port": port});
         let (primary, next) = (primary.map(endpoint), next.map(endpoint));
-        let until = matriarch::clock::boot_ns() / 1_000_000 + FOR_EVER_MS;
+        let until = matriarch_base::clock::boot_ns() / 1_000_000 + FOR_EVER_MS;
         self.order(&json!({"lease": {"epoch": epoch, "until": until}}));
         let all: Vec<_> = primary.iter().collect();
         self.order(&json!({"routes": {"epoch": epoch, "rw": primary, "next": next, "ro": [], "all": all, "peers": []}}));
@@ -149,9 +149,9 @@ impl LoneProxy {
 
     /// Waits until it has no more descriptors open than these.
     pub async fn await_descriptors(&self, most: usize, deadline_s: u64) {
-        let begun = matriarch::clock::boot_ns();
+        let begun = matriarch_base::clock::boot_ns();
         while self.descriptors() > most {
-            let waited = matriarch::clock::boot_ns() - begun;
+            let waited = matriarch_base::clock::boot_ns() - begun;
             let there = self.descriptors();
             assert!(
                 waited < deadline_s * 1_000_000_000,

@@ -70,7 +70,7 @@ impl Postgres {
     /// Freezes the WAL receiver: from now on this standby has nothing of what the primary writes.
     pub fn freeze_receiver(&self) -> i32 {
         let is_receiver = |process: &Process| process.title().contains("walreceiver");
-        let deadline = matriarch::clock::boot_ns() + 10_000_000_000;
+        let deadline = matriarch_base::clock::boot_ns() + 10_000_000_000;
         loop {
             // One that is on its way out, because it was told of another primary, is followed by the next.
             if let Some(receiver) = self.processes().into_iter().find(is_receiver) {
@@ -80,7 +80,7 @@ impl Postgres {
                 }
             }
             assert!(
-                matriarch::clock::boot_ns() < deadline,
+                matriarch_base::clock::boot_ns() < deadline,
                 "no WAL receiver runs in {}",
                 self.data_dir.display()
             );
@@ -103,7 +103,7 @@ impl Postgres {
         ] {
             self.sql(statement).await.expect("a standby takes settings");
         }
-        let deadline = matriarch::clock::boot_ns() + 10_000_000_000;
+        let deadline = matriarch_base::clock::boot_ns() + 10_000_000_000;
         while self
             .sql("SELECT count(*) FROM pg_stat_wal_receiver")
             .await
@@ -111,7 +111,7 @@ impl Postgres {
             != Ok("0")
         {
             assert!(
-                matriarch::clock::boot_ns() < deadline,
+                matriarch_base::clock::boot_ns() < deadline,
                 "the WAL receiver does not end"
             );
             tokio::time::sleep(Duration::from_millis(20)).await;

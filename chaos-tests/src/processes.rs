@@ -161,9 +161,12 @@ pub fn send(pid: i32, signal: Signal) {
 }
 
 fn wait_for(pid: i32, what: &str, done: impl Fn() -> bool) {
-    let end = matriarch::clock::boot_ns() + u64::try_from(SIGNAL_DEADLINE.as_nanos()).unwrap();
+    let end = matriarch_base::clock::boot_ns() + u64::try_from(SIGNAL_DEADLINE.as_nanos()).unwrap();
     while !done() {
-        assert!(matriarch::clock::boot_ns() < end, "process {pid} did not {what}");
+        assert!(
+            matriarch_base::clock::boot_ns() < end,
+            "process {pid} did not {what}"
+        );
         std::thread::sleep(Duration::from_millis(1));
     }
 }

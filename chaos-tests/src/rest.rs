@@ -93,7 +93,7 @@ impl RestApi {
     }
 
     /// The conditions of `GET /status`.
-    pub async fn conditions(&self) -> Option<Vec<matriarch::cluster::Condition>> {
+    pub async fn conditions(&self) -> Option<Vec<matriarch_core::cluster::Condition>> {
         serde_json::from_value(self.get_json("/status").await?.get("conditions")?.clone()).ok()
     }
 

@@ -1,7 +1,7 @@
 //! A watchdog device in user space: a pipe whose reader resets its node when it is not fed in time.
 
 use crate::processes;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use nix::sys::stat::Mode;
 use std::fs::File;
 use std::io::Read;

@@ -2,7 +2,7 @@
 
 use crate::cluster::TestCluster;
 use crate::node::Node;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

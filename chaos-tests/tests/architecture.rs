@@ -6,50 +6,31 @@
 
 use std::path::{Path, PathBuf};
 
-/// The modules of `src/`, lowest first. Outside its tests, each may use only those before it.
-const LAYERS: [&str; 22] = [
-    "sys",
-    "cluster",
-    "clock",
-    "decide",
-    "config",
-    "procedure",
-    "health",
-    "log",
-    "tls",
-    "helper",
-    "rest_client",
-    "guard",
-    "postgres",
-    "certificates",
-    "vip",
-    "notify",
-    "proxy",
-    "leader",
-    "node",
-    "api",
-    "daemon",
-    "cli",
-];
+/// The modules of the main crate, lowest first. Outside its tests, each may use only those before it.
+const MAIN_LAYERS: &str = "log rest_client certificates vip notify proxy_control leader node api daemon cli";
+/// The same for the core.
+const CORE_LAYERS: &str = "cluster decide config procedure health guard postgres leader node";
 
 /// Folders that decide and touch nothing: what they may not mention.
-const PURE: [&str; 7] = [
-    "src/cluster",
-    "src/decide",
-    "src/procedure",
-    "src/health",
-    "src/leader/core",
-    "src/node/core",
-    "src/proxy/session",
+const PURE: [&str; 2] = ["src/core", "src/proxy/session"];
+/// The files in them that load the node file.
+const LOADERS: [&str; 3] = [
+    "src/core/config/sources.rs",
+    "src/core/config/backup.rs",
+    "src/core/config/reference.rs",
 ];
-const IMPURE: [&str; 8] = [
+const IMPURE: [&str; 12] = [
     "tokio::",
     "std::fs",
-    "std::net",
+    "std::env",
+    "TcpStream",
+    "TcpListener",
+    "ToSocketAddrs",
+    "UnixStream",
     "std::thread",
     "std::process",
     "clock::",
-    "Instant::now",
+    "::now()",
     "SystemTime",
 ];
 
@@ -69,7 +50,7 @@ fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
         let is_test = ["_test.rs", "_tests.rs", "tests.rs", "golden.rs", "fixtures.rs"]
             .iter()
             .any(|end| name.ends_with(end));
-        if path.is_dir() && name != "target" && name != "tests" && name != "testdata" {
+        if path.is_dir() && name != "testing" && name != "tests" && name != "testdata" {
             sources(&path, found);
         } else if name.ends_with(".rs") && !is_test {
             found.push(path);
@@ -98,7 +79,9 @@ fn code_lines(folder: &str) -> Vec<(String, usize, String)> {
 fn decisions_are_pure() {
     let mut wrong = Vec::new();
     for (file, number, line) in PURE.into_iter().flat_map(code_lines) {
-        if let Some(word) = IMPURE.iter().find(|word| line.contains(**word)) {
+        if let Some(word) = IMPURE.iter().find(|word| line.contains(**word))
+            && !LOADERS.contains(&file.as_str())
+        {
             wrong.push(format!("{file}:{number}: {word}"));
         }
     }
@@ -111,21 +94,30 @@ fn decisions_are_pure() {
 
 #[test]
 fn modules_use_only_lower_layers() {
+    check_layers("src/", MAIN_LAYERS);
+    check_layers("src/core/", CORE_LAYERS);
+}
+
+fn check_layers(folder: &str, layers: &str) {
     let layer = |text: &str| {
         let name = text.split(|c: char| !c.is_alphanumeric() && c != '_').next();
-        LAYERS.iter().position(|layer| Some(*layer) == name)
+        layers.split(' ').position(|layer| Some(layer) == name)
     };
     let mut wrong = Vec::new();
-    for (file, number, line) in code_lines("src") {
-        if ["src/lib.rs", "src/main.rs", "src/build.rs"].contains(&file.as_str())
-            || file.starts_with("src/formats/")
+    for (file, number, line) in code_lines(folder) {
+        let top = file[folder.len()..].split('/').next().unwrap_or_default();
+        let is_crate = root().join(folder).join(top).join("Cargo.toml").exists();
+        // Exported macros are at the root of a crate.
+        if is_crate
+            || ["lib.rs", "main.rs", "build.rs"].contains(&top)
+            || line.starts_with("pub use crate::{")
         {
             continue;
         }
-        let own = file.strip_prefix("src/").and_then(layer);
+        let own = layer(top);
         assert!(
             own.is_some(),
-            "{file} belongs to no layer: add its module to LAYERS"
+            "{file} belongs to no layer: add its module to the list"
         );
         // A group such as `crate::{a, b}` names no single layer, and is reported too.
         let mut used = line.split("crate::").skip(1).map(layer);

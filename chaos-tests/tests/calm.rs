@@ -16,7 +16,7 @@ const PATIENCE_S: u64 = 120;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_primary_keeps_its_lease_under_forty_busy_processes() {
-    if !matriarch::sys::permits_real_time() {
+    if !matriarch_base::sys::permits_real_time() {
         matriarch_chaos::skipped!("real-time priority is not permitted here");
         return;
     }

@@ -7,7 +7,7 @@
     reason = "test code: an expectation that fails ends the test with its message"
 )]
 
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::chaos::fault::{Fault, InjectedFault};
 use matriarch_chaos::chaos::history::{Call, History};
 use matriarch_chaos::chaos::load::Load;

@@ -7,7 +7,7 @@
     reason = "test code: an expectation that fails ends the test with its message"
 )]
 
-use matriarch::sys::permits_real_time;
+use matriarch_base::sys::permits_real_time;
 use matriarch_chaos::addresses::Addresses;
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::{processes, rest};
@@ -162,7 +162,7 @@ async fn repeat(line: &str) -> String {
 /// Follows the lines that the demo prints.
 async fn drop_a_table_and_get_it_back(demo: &mut Demo) {
     demo.before = 0;
-    if !matriarch::postgres::has_pgbackrest() {
+    if !matriarch_postgres::has_pgbackrest() {
         demo.line("no pgBackRest", 1).await;
         return;
     }

@@ -556,7 +556,7 @@ struct Server {
 impl Drop for Server {
     fn drop(&mut self) {
         processes::kill_all_of(&self.data);
-        matriarch::postgres::free_memory_below(&self.data);
+        matriarch_postgres::free_memory_below(&self.data);
     }
 }
 

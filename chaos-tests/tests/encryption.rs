@@ -46,7 +46,7 @@ struct Site {
 impl Drop for Site {
     fn drop(&mut self) {
         processes::kill_all_of(&self.data);
-        matriarch::postgres::free_memory_below(&self.data);
+        matriarch_postgres::free_memory_below(&self.data);
     }
 }
 
@@ -222,11 +222,11 @@ fn a_half_closed_client_gets_its_results_and_termination_is_relayed_immediately(
 
     // An administrator ends an idle session.
     let mut stream = site.raw();
-    let begun = matriarch::clock::boot_ns();
+    let begun = matriarch_base::clock::boot_ns();
     site.direct("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'trusted'");
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).unwrap();
-    let waited = Duration::from_nanos(matriarch::clock::boot_ns() - begun);
+    let waited = Duration::from_nanos(matriarch_base::clock::boot_ns() - begun);
     assert!(String::from_utf8_lossy(&answer).contains("57P01"), "{answer:?}");
     assert!(waited < AT_ONCE, "told after {waited:?}");
 }

@@ -6,11 +6,11 @@
     clippy::indexing_slicing
 )]
 
-use matriarch::cluster::{Endpoint, Lsn, MemberName, Timeline};
-use matriarch::postgres::{DataDir, Login, Postgres, Probe, ServerConf, Session, Setup, Upstream, slot_name};
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::processes;
-use matriarch_raft::Awaited;
+use matriarch_core::cluster::{Endpoint, Lsn, MemberName, Timeline};
+use matriarch_postgres::{DataDir, Login, Postgres, Probe, ServerConf, Session, Setup, Upstream, slot_name};
+use matriarch_watch::Awaited;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
@@ -240,7 +240,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.crash();
-        matriarch::postgres::free_memory_below(&self.data_dir);
+        matriarch_postgres::free_memory_below(&self.data_dir);
     }
 }
 
@@ -395,9 +395,9 @@ async fn full_lifecycle() {
     let hint = a.probed().await.location;
     a.crash();
     load.await.unwrap();
-    let started = std::time::Duration::from_nanos(matriarch::clock::boot_ns());
+    let started = std::time::Duration::from_nanos(matriarch_base::clock::boot_ns());
     let end_a = a.postgres.wal().end(hint).await.unwrap().unwrap();
-    let took = std::time::Duration::from_nanos(matriarch::clock::boot_ns()) - started;
+    let took = std::time::Duration::from_nanos(matriarch_base::clock::boot_ns()) - started;
     println!(
         "end of the crashed primary {} read from hint {:?} in {took:?}",
         end_a.lsn,

@@ -6,15 +6,15 @@
     reason = "test code: an expectation that fails ends the test with its message"
 )]
 
-use matriarch::clock::boot_ns;
-use matriarch::cluster::Code;
-use matriarch::health::Health;
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::chaos::fault::{Fault, InjectedFault};
 use matriarch_chaos::chaos::inject_site::{WRITE, isolate, next_commit};
 use matriarch_chaos::chaos::network::{Direction, PacketLoss, Port};
 use matriarch_chaos::chaos::testbed::{Testbed, Tool, in_testbed, seconds};
 use matriarch_chaos::writer::{self, Writer};
 use matriarch_chaos::{FORM_S, Options, TestCluster, oracle};
+use matriarch_core::cluster::Code;
+use matriarch_core::health::Health;
 use std::time::Duration;
 
 const TWO_AND_WITNESS: &[&str] = &["a", "a", "b", "b", "w"];

@@ -17,7 +17,8 @@ use crate::settings::Settings;
 use crate::status::Status;
 use crate::types::{Raft, metrics};
 use crate::wire::message::{Lane, Request, Response};
-use crate::{Latest, form, join, observe, propose, rebootstrap, start};
+use crate::{form, join, observe, propose, rebootstrap, start};
+use matriarch_watch::Latest;
 
 /// Time limit for a leadership transfer. A caught-up voter needs two round trips and one sync.
 const HAND_OVER: Duration = Duration::from_secs(2);

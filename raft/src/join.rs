@@ -13,11 +13,11 @@ use std::time::Duration;
 use openraft::{ChangeMembers, Instant, ServerState};
 use tokio::time::{sleep, timeout};
 
-use crate::Awaited;
 use crate::node::Node;
 use crate::placement::{self, Candidate};
 use crate::types::{Member, Raft, StoredMembership, metrics, node_id};
 use crate::wire::message::JoinAnswer;
+use matriarch_watch::Awaited;
 
 /// Time limit for committing a membership entry, which needs a quorum.
 const COMMIT: Duration = Duration::from_secs(3);

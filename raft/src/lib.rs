@@ -41,7 +41,6 @@ mod group;
 mod group_conflict;
 mod hosts;
 mod join;
-mod latest;
 mod machine;
 mod message_sender;
 #[cfg(test)]
@@ -68,7 +67,6 @@ mod wire;
 pub use errors::{AskError, NotLeading, ProposeError, StartError};
 pub use exclusion::is_rejoining;
 pub use group::Group;
-pub use latest::{Awaited, Latest};
 pub use machine::{Halt, Inbox, Machine, Peer};
 pub use matriarch_storage::Reserve;
 pub use message_sender::MessageSender;

@@ -10,7 +10,6 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
-use crate::Latest;
 use crate::exclusion::{self, LastExclusion};
 use crate::hosts::Hosts;
 use crate::machine::{Inbox, Peer};
@@ -24,6 +23,7 @@ use crate::status::{Conflict, Status};
 use crate::types::{GroupIdentity, Identity, Member, Raft, StoredMembership, metrics};
 use crate::wire::message::{Acceptance, GroupState, Hello, Lane, Numbers};
 use crate::wire::stored::FormationBytes;
+use matriarch_watch::Latest;
 
 /// A node's place in its group: who it is there, what its peers are called, and why it takes no part, if so. Shared with its
 /// connections, which learn of all three.

@@ -10,11 +10,11 @@ use openraft::metrics::{RaftMetrics, RaftServerMetrics};
 use openraft::{Instant, ServerState};
 use tokio::time::{sleep, timeout};
 
-use crate::Awaited;
 use crate::machine::Peer;
 use crate::node::Node;
 use crate::status::{Lead, Status};
 use crate::types::{Raft, TypeConfig, metrics};
+use matriarch_watch::Awaited;
 
 /// Interval at which a leader processes acknowledgements, which arrive with every heartbeat and only change an age. The
 /// loss of the quorum is not detected later for it: a timer checks when the newest known acknowledgement gets too old.

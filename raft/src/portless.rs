@@ -21,7 +21,7 @@ use crate::node::Node;
 use crate::status::Status;
 use crate::types::{Identity, node_id};
 use crate::wire::message::{Lane, Request, Response, WatchBytes};
-use crate::{Awaited, Latest};
+use matriarch_watch::{Awaited, Latest};
 
 /// How long a voter holds a request while nothing changes.
 const PATIENCE: Duration = Duration::from_millis(500);

@@ -13,7 +13,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use common::{Cluster, STEP, logs};
-use matriarch_raft::{Awaited, TlsFiles};
+use matriarch_raft::TlsFiles;
+use matriarch_watch::Awaited;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};

@@ -14,7 +14,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use common::{Cluster, logs};
-use matriarch_raft::{AskError, Halt, Latest, Lead, Machine, ProposeError, recover};
+use matriarch_raft::{AskError, Halt, Lead, Machine, ProposeError, recover};
+use matriarch_watch::Latest;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_bootstrap_and_a_follower_forwards_a_proposal() {

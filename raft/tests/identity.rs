@@ -13,7 +13,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use common::{Applied, Cluster, Recorder, STEP, logs};
-use matriarch_raft::{Conflict, Latest, Status, is_rejoining, recover};
+use matriarch_raft::{Conflict, Status, is_rejoining, recover};
+use matriarch_watch::Latest;
 
 /// Starts three members, which agree on one command.
 async fn three() -> Cluster {

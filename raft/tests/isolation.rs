@@ -9,7 +9,7 @@
 
 mod common;
 
-use matriarch_raft::Latest;
+use matriarch_watch::Latest;
 use std::time::Duration;
 
 use common::cut::Proxy;

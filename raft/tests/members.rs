@@ -16,7 +16,8 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 
 use common::{Applied, Cluster, Recorder, Running, logs};
-use matriarch_raft::{Group, Inbox, Latest, Peer, Settings, Status, recover};
+use matriarch_raft::{Group, Inbox, Peer, Settings, Status, recover};
+use matriarch_watch::Latest;
 
 /// The removed members: name and former id.
 type Removed = Arc<Mutex<BTreeMap<String, u64>>>;

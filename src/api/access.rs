@@ -6,11 +6,11 @@
 //! The check is pure: host names on the allowlist are resolved in `resolve`.
 
 use super::wire::Reply;
-use crate::config::{Allowed, Credentials, RestApi};
 use crate::rest_client::basic;
 use axum::http::{HeaderValue, StatusCode, header};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use matriarch_core::config::{Allowed, Credentials, RestApi};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use subtle::ConstantTimeEq;
@@ -189,7 +189,7 @@ pub(super) fn username(authorization: &str) -> Option<String> {
 mod tests {
     use super::*;
     use crate::api::socket_tests::rest;
-    use crate::config::Secret;
+    use matriarch_core::config::Secret;
 
     fn outcome(access: &Access, segment: &str, from: &str, certificate: bool, auth: Option<&str>) -> String {
         let caller = Caller {

@@ -4,8 +4,8 @@
 //! The delay comes before the check, so a client that disconnects early learns nothing. IPv6 addresses are grouped by /64
 //! network, because a single machine usually has a whole one.
 
-use crate::clock;
-use crate::cluster::Moment;
+use matriarch_base::clock;
+use matriarch_core::cluster::Moment;
 use matriarch_raft::network;
 use std::collections::HashMap;
 use std::net::IpAddr;

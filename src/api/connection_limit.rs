@@ -4,7 +4,7 @@
 //! reads no answer, is. This needs no count per address, and no number of such clients can keep a load balancer out.
 
 use super::stream::ConnectionPhase;
-use matriarch_raft::Latest;
+use matriarch_watch::Latest;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;

@@ -2,13 +2,13 @@
 
 use super::view::View;
 use super::wire::dumps;
-use crate::clock;
-use crate::cluster::{
+use matriarch_base::clock;
+use matriarch_core::cluster::{
     Condition, Facts, Lsn, Member, MemberName, Moment, PostgresReport, PostgresState, Promotion, Report,
     Role, SyncMode, WalSender,
 };
-use crate::config;
-use crate::health::{self, Health};
+use matriarch_core::config;
+use matriarch_core::health::{self, Health};
 use serde_json::{Map, Value, json};
 
 /// The Patroni release whose REST API is implemented.

@@ -25,10 +25,10 @@ use super::documents::{conditions, entries, iso_time, list, object, trouble};
 use super::explain_sync;
 use super::view::View;
 use super::wire::dumps;
-use crate::cluster::{
+use matriarch_core::cluster::{
     EpochClaim, Event, Facts, Fitness, Member, MemberName, Moment, Origin, Primacy, Procedure, Report,
 };
-use crate::procedure;
+use matriarch_core::procedure;
 use serde_json::{Value, json};
 
 /// Number of events shown, the newest ones.
@@ -81,7 +81,7 @@ pub fn explain_document(facts: &Facts, now: Moment) -> String {
     let optional = object([json!({
         "procedures": list(state.running().map(line)),
         "trouble": trouble(facts, now),
-    "conditions": conditions(&crate::health::assess(facts, now)),
+    "conditions": conditions(&matriarch_core::health::assess(facts, now)),
     })]);
     dumps(&entries([document, optional]).collect::<Value>())
 }

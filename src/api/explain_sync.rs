@@ -12,7 +12,7 @@
 
 use super::documents::object;
 use super::view::View;
-use crate::cluster::{Incarnation, MemberName, PostgresState, Quorum, SyncMode};
+use matriarch_core::cluster::{Incarnation, MemberName, PostgresState, Quorum, SyncMode};
 use serde_json::{Value, json};
 
 /// The document's `sync`; `None` if commits do not wait for standbys and never did.

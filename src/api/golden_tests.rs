@@ -2,8 +2,8 @@
 
 use super::fixtures::{NOW, add_witness, facts, name, postgres, promotion, recorded};
 use super::{ApiRequest, BodyKind, Identity, Query, Refused, Reply, answer};
-use crate::cluster::{Epoch, EpochClaim, Facts, Fitness, Lsn, Moment, PostgresState, Primacy, Role};
 use axum::http::{Method, StatusCode};
+use matriarch_core::cluster::{Epoch, EpochClaim, Facts, Fitness, Lsn, Moment, PostgresState, Primacy, Role};
 use serde_json::Value;
 use std::fmt::Write;
 use std::sync::Arc;
@@ -101,8 +101,8 @@ fn codes(facts: &Facts) -> String {
 
 #[test]
 fn status_codes_of_leader_and_replica() {
-    recorded("api/testdata/codes_leader.txt", &codes(&facts(0)));
-    recorded("api/testdata/codes_replica.txt", &codes(&facts(1)));
+    recorded("src/api/testdata/codes_leader.txt", &codes(&facts(0)));
+    recorded("src/api/testdata/codes_replica.txt", &codes(&facts(1)));
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn documents() {
         ("metrics_replica.txt", 1, "/metrics"),
     ] {
         recorded(
-            &format!("api/testdata/{file}"),
+            &format!("src/api/testdata/{file}"),
             &ask("GET", target, Some(&facts(node))).body,
         );
     }
@@ -196,7 +196,7 @@ fn the_primary_needs_lease_and_gate() {
     Arc::make_mut(&mut deposed.state).primacy = Primacy::Held {
         member: name(1),
         epoch: Epoch(2),
-        origin: crate::cluster::Origin::Promotion,
+        origin: matriarch_core::cluster::Origin::Promotion,
         timeline: None,
     };
     assert_eq!(
@@ -357,7 +357,7 @@ fn a_witness_is_not_listed_as_a_database_member() {
 #[test]
 fn a_stopped_postgres_omits_runtime_fields_and_metrics() {
     let mut facts = facts(1);
-    *postgres(&mut facts) = crate::cluster::PostgresReport {
+    *postgres(&mut facts) = matriarch_core::cluster::PostgresReport {
         role: Role::Replica,
         ..Default::default()
     };
@@ -403,7 +403,7 @@ fn no_unauthenticated_response_depends_on_a_secret() {
         let state = Arc::make_mut(&mut facts.state);
         state.config = format!(r#"{{"postgresql":{{"parameters":{{"app.key":"{secret}"}}}}}}"#);
         // As version 0.9.0 records it.
-        state.events.push(crate::cluster::Event {
+        state.events.push(matriarch_core::cluster::Event {
             revision: 1,
             epoch: state.epoch,
             member: None,
@@ -474,10 +474,11 @@ fn a_members_pooler_is_published_as_proxy_url() {
     let mut facts = facts(0);
     assert!(body("/cluster", &facts)["members"][0].get("proxy_url").is_none());
     let state = Arc::make_mut(&mut facts.state);
-    state.members.get_mut(&name(0)).unwrap().info.pooler = Some(Box::new(crate::cluster::Endpoint {
-        host: "10.0.0.1".to_owned(),
-        port: 6432,
-    }));
+    state.members.get_mut(&name(0)).unwrap().info.pooler =
+        Some(Box::new(matriarch_core::cluster::Endpoint {
+            host: "10.0.0.1".to_owned(),
+            port: 6432,
+        }));
     let document = body("/cluster", &facts);
     assert_eq!(
         document["members"][0]["proxy_url"],

@@ -2,8 +2,8 @@
 
 use super::query::Query;
 use super::view::View;
-use crate::cluster::{Facts, Moment, PostgresState, Role, SyncMode};
 use axum::http::StatusCode;
+use matriarch_core::cluster::{Facts, Moment, PostgresState, Role, SyncMode};
 use serde_json::Value;
 
 /// The status of a health probe. `path` has no query string; every path has an answer.

@@ -1,8 +1,8 @@
 //! The API's unix socket in the Raft data directory, for commands on the node itself. Only the daemon's user and root can open
 //! it, so it needs neither TLS nor a password, and no setting of `restapi` stands between them and the daemon.
 
-use crate::helper::{ControlSocket, is_ours};
 use crate::rest_client::socket_names;
+use matriarch_base::helper::{ControlSocket, is_ours};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use tokio::net::{UnixListener, UnixStream};

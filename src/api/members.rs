@@ -10,7 +10,7 @@
 //! node would remove one too many. A member without a Raft port shows it during the change already.
 
 use super::wire::dumps;
-use crate::cluster::{Facts, Member, Moment};
+use matriarch_core::cluster::{Facts, Member, Moment};
 use serde_json::{Value, json};
 
 pub(super) fn members_document(facts: &Facts, now: Moment) -> String {

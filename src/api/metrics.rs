@@ -2,7 +2,7 @@
 
 use super::metrics_matriarch::our_metrics;
 use super::view::View;
-use crate::cluster::{Condition, Facts, Lsn, Moment, PostgresReport, PostgresState, Role, SyncMode};
+use matriarch_core::cluster::{Condition, Facts, Lsn, Moment, PostgresReport, PostgresState, Role, SyncMode};
 use std::collections::BTreeSet;
 use std::fmt::{Display, Write};
 

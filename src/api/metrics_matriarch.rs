@@ -3,7 +3,7 @@
 use super::metrics::{MetricsWriter, Seconds};
 use super::metrics_proxy::proxy_metrics;
 use super::view::View;
-use crate::cluster::{Facts, GuardStatus, Moment, UpgradePhase, WatchdogStatus};
+use matriarch_core::cluster::{Facts, GuardStatus, Moment, UpgradePhase, WatchdogStatus};
 use std::collections::BTreeMap;
 
 /// The rules that promote another member. Each is exported from the start, because Prometheus sees no increase in a counter that
@@ -25,7 +25,7 @@ pub(super) fn our_metrics(out: &mut MetricsWriter, facts: &Facts, now: Moment) {
         "version",
         [(env!("CARGO_PKG_VERSION"), 1)],
     );
-    let health = crate::health::assess(facts, now);
+    let health = matriarch_core::health::assess(facts, now);
     out.gauge(
         "matriarch_health_status",
         "Health of the cluster as this node knows it: 0 ok, 1 warning, 2 critical, 3 unknown.",

@@ -1,7 +1,7 @@
 //! The metrics of the built-in proxy; absent if there is none.
 
 use super::metrics::MetricsWriter;
-use crate::cluster::{ProxyStatus, UNMOVED};
+use matriarch_core::cluster::{ProxyStatus, UNMOVED};
 
 pub(super) fn proxy_metrics(out: &mut MetricsWriter, proxy: &ProxyStatus) {
     out.family(

@@ -2,7 +2,7 @@
 
 use super::fixtures::{NOW, facts, promotion, recorded};
 use super::{Refused, metrics_text};
-use crate::cluster::{CertificateStatus, MemberProgress, ProxyStatus};
+use matriarch_core::cluster::{CertificateStatus, MemberProgress, ProxyStatus};
 use promql::{Node, ParserOptions, parse};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ fn read(path: &str) -> String {
 fn everything() -> String {
     let mut facts = facts(0);
     facts.vitals.gap_ms = Some(1_234);
-    Arc::make_mut(&mut facts.state).pause = crate::cluster::Pause::On;
+    Arc::make_mut(&mut facts.state).pause = matriarch_core::cluster::Pause::On;
     facts.vitals.proxy = Some(ProxyStatus::default());
     facts.certificates.push(CertificateStatus {
         key: "raft.certfile".to_owned(),
@@ -34,7 +34,7 @@ fn everything() -> String {
         .insert(facts.state.revision, progress);
     let state = Arc::make_mut(&mut facts.state);
     state.timelines = vec![promotion()];
-    state.procedures = vec![crate::procedure::tests::upgrade(state.revision)];
+    state.procedures = vec![crate::api::fixtures::upgrade(state.revision)];
     metrics_text(&facts, NOW, Refused::default())
 }
 
@@ -132,7 +132,9 @@ fn the_failover_counter_is_initialized_for_every_promoting_rule() {
     let text = everything();
     for rule in super::metrics_matriarch::PROMOTING {
         assert!(
-            crate::decide::rules::RULES.iter().any(|row| row.name == rule),
+            matriarch_core::decide::rules::RULES
+                .iter()
+                .any(|row| row.name == rule),
             "{rule}"
         );
         assert!(text.contains(&format!("rule=\"{rule}\"}} 0\n")), "{rule}");
@@ -222,7 +224,7 @@ fn alerts_use_existing_metrics_and_link_to_the_runbook() {
         }
     }
     assert!(seen.len() >= 8, "{seen:?}");
-    for code in crate::cluster::Code::ALL {
+    for code in matriarch_core::cluster::Code::ALL {
         assert!(
             anchors.contains_key(code.as_str()),
             "docs/runbook.md has no heading {}",

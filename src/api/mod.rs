@@ -27,7 +27,7 @@
 //! read, and is logged whatever its outcome. Certificates, credentials and the listening address can change while the API is
 //! running ([`ApiControl`]). Root and the daemon's user need no authorization at the unix socket (`local`).
 //!
-//! [`Facts`]: crate::cluster::Facts
+//! [`Facts`]: matriarch_core::cluster::Facts
 
 mod access;
 mod auth_rate_limit;
@@ -36,6 +36,7 @@ mod documents;
 mod explain;
 mod explain_sync;
 #[cfg(test)]
+#[path = "../core/fixtures.rs"]
 pub(crate) mod fixtures;
 mod health;
 mod listener;

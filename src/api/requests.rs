@@ -12,18 +12,18 @@
 
 use super::query::decoded;
 use super::wire::Reply;
-use crate::cluster::{
-    BackupRequest, ClusterRequest, Epoch, Lsn, MemberName, NodeRequest, RecoveryTarget, Refusal,
-    RequestResult, RestoreMode, RestorePlan, ResultCode, Revision, SiteRequest, SwitchoverRequest, Timeline,
-    UpgradeRequest, refusal,
-};
-use crate::config;
 use crate::leader::{ClusterRequests, NodeRequests};
-use crate::procedure::status::Procedures;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
+use matriarch_core::cluster::{
+    BackupRequest, ClusterRequest, Epoch, Lsn, MemberName, NodeRequest, RecoveryTarget, Refusal,
+    RequestResult, RestoreMode, RestorePlan, ResultCode, Revision, SiteRequest, SwitchoverRequest, Timeline,
+    UpgradeRequest, refusal,
+};
+use matriarch_core::config;
+use matriarch_core::procedure::status::Procedures;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use std::sync::{Arc, OnceLock};
@@ -433,10 +433,7 @@ impl Verb {
         let is_private = done.json || self.segment == "config" && shown.contains(config::STARS);
         let answer = if is_private { "" } else { done.text.as_str() };
         let what = changed.unwrap_or(shown);
-        let line = format!(
-            "{command} from {client}: {what}: {} {answer}",
-            done.http_status().as_u16()
-        );
+        let line = format!("{command} from {client}: {what}: {} {answer}", done.http_status());
         // A primary that no voter answers asks several times in a second.
         if self.segment == "failsafe" {
             tracing::debug!("{line}");

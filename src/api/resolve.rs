@@ -2,8 +2,8 @@
 
 use super::access::Resolved;
 use super::serve::{ConnectionSettings, member_hosts};
-use crate::cluster::Facts;
-use matriarch_raft::{Awaited, Latest};
+use matriarch_core::cluster::Facts;
+use matriarch_watch::{Awaited, Latest};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

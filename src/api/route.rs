@@ -10,10 +10,10 @@ use super::members::members_document;
 use super::metrics::{Refused, metrics_text};
 use super::query::Query;
 use super::wire::{Reply, dumps};
-use crate::cluster::{Facts, Moment};
-use crate::config;
-use crate::procedure::status::Procedures;
 use axum::http::{HeaderValue, Method, StatusCode, header};
+use matriarch_core::cluster::{Facts, Moment};
+use matriarch_core::config;
+use matriarch_core::procedure::status::Procedures;
 
 /// A request, together with everything else that its answer depends on.
 pub struct ApiRequest<'a> {
@@ -93,7 +93,9 @@ fn procedures(request: &ApiRequest<'_>, facts: &Facts) -> Reply {
     if request.path.trim_matches('/') == "site" {
         return Reply::json(
             StatusCode::OK,
-            dumps(&crate::procedure::site_switch::status::SiteStatus::of(facts)),
+            dumps(&matriarch_core::procedure::site_switch::status::SiteStatus::of(
+                facts,
+            )),
         );
     }
     let all = Procedures::of(facts, request.now);

@@ -3,9 +3,9 @@
 use super::connection_limit::MAX_CONNECTIONS;
 use super::fixtures::facts;
 use super::{Access, ApiError, ApiHandle, ApiOptions, Identity, Operator, serve};
-use crate::cluster::Facts;
-use crate::config::{Allowed, Credentials, RestApi, Secret};
 use crate::rest_client::connect_local;
+use matriarch_core::cluster::Facts;
+use matriarch_core::config::{Allowed, Credentials, RestApi, Secret};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
@@ -167,13 +167,13 @@ async fn responses_follow_the_published_state() {
 /// The fixture's facts, with times of this machine's clock.
 pub(super) fn facts_now() -> Facts {
     let mut facts = facts(0);
-    facts.lease.until = crate::clock::now().plus(3_600_000);
+    facts.lease.until = matriarch_base::clock::now().plus(3_600_000);
     facts
 }
 
 fn expired() -> Facts {
     let mut facts = facts(0);
-    facts.lease.until = crate::clock::now();
+    facts.lease.until = matriarch_base::clock::now();
     facts
 }
 
@@ -209,7 +209,7 @@ async fn idle_connections_do_not_block_health_checks() {
     let server = open(Some(facts_now())).await;
     // On a busy machine, an attempt can take so long that the timeout of 3 s for request headers closes the connection.
     for _ in 0..10 {
-        let began = crate::clock::now();
+        let began = matriarch_base::clock::now();
         let mut silent = Vec::new();
         for _ in 0..2 * MAX_CONNECTIONS {
             silent.push(TcpStream::connect(server.address).await.unwrap());
@@ -219,7 +219,7 @@ async fn idle_connections_do_not_block_health_checks() {
         let _ = timeout(DEADLINE, silent[0].read_to_end(&mut Vec::new()))
             .await
             .unwrap();
-        if crate::clock::now().since(began) < 2_900 {
+        if matriarch_base::clock::now().since(began) < 2_900 {
             return;
         }
     }
@@ -412,13 +412,13 @@ async fn write_requests_require_authentication_and_reads_do_not() {
     ] {
         assert!(head.lines().any(|l| l.eq_ignore_ascii_case(line)), "{head}");
     }
-    let guessed = crate::clock::now();
+    let guessed = matriarch_base::clock::now();
     let wrong = post(server.address, "Authorization: Basic b3A6Z3JleQ==\r\n").await;
     assert!(wrong.ends_with("not authenticated"), "{wrong}");
     let right = post(server.address, "Authorization: Basic b3A6cGluaw==\r\n").await;
     assert!(!right.contains(" 401 ") && !right.contains(" 403 "), "{right}");
     // The check after a wrong password waits for a second.
-    assert!(crate::clock::now().since(guessed) > 900);
+    assert!(matriarch_base::clock::now().since(guessed) > 900);
     let metrics = exchange(server.address, &request("GET", "/metrics")).await;
     let counted = "matriarch_api_wrong_passwords_total{scope=\"demo\",name=\"node0\"} 1";
     assert!(metrics.contains(counted), "{metrics}");
@@ -470,10 +470,10 @@ async fn only_a_client_that_may_change_the_configuration_reads_it_unmasked() {
     strict.access = Access::new(&rest(Some(login("new")), &[]));
     server.handle.control().reload(strict).await.unwrap();
     assert!(!is_shown("Host: localhost").await);
-    let guessed = crate::clock::now();
+    let guessed = matriarch_base::clock::now();
     assert!(!is_shown("Host: localhost\r\nAuthorization: Basic b3A6Z3JleQ==").await);
     assert!(is_shown("Host: db.example\r\nAuthorization: Basic b3A6cGluaw==").await);
-    assert!(crate::clock::now().since(guessed) > 900);
+    assert!(matriarch_base::clock::now().since(guessed) > 900);
     // The command-line client, while the password is being changed.
     let trust = Trust {
         login: Some(login("old")),

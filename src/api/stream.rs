@@ -8,13 +8,13 @@
 use super::documents::starting_document;
 use super::route::Identity;
 use super::ui::{self, Ui};
-use crate::clock;
-use crate::cluster::Facts;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
-use matriarch_raft::Awaited;
+use matriarch_base::clock;
+use matriarch_core::cluster::Facts;
+use matriarch_watch::Awaited;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::fixtures::{NOW, facts, make_synchronous, name, postgres, recorded};
 use super::golden_tests::{PROBES, ask, body, code};
-use crate::cluster::{Facts, Lsn, Moment, SyncMode};
+use matriarch_core::cluster::{Facts, Lsn, Moment, SyncMode};
 use std::fmt::Write;
 use std::sync::Arc;
 
@@ -50,11 +50,14 @@ fn synchronous_modes() {
                 let lines = body.lines().filter(|line| line.contains("_standby{"));
                 let _ = writeln!(table, "{}", lines.collect::<Vec<_>>().join("\n"));
             } else {
-                recorded(&format!("api/testdata/{document}_{word}_node{node}.{end}"), &body);
+                recorded(
+                    &format!("src/api/testdata/{document}_{word}_node{node}.{end}"),
+                    &body,
+                );
             }
         }
     }
-    recorded("api/testdata/codes_synchronous.txt", &table);
+    recorded("src/api/testdata/codes_synchronous.txt", &table);
 }
 
 /// While a change of the synchronous set is not proved, only standbys in both sets count.

@@ -1,8 +1,8 @@
 //! TLS of the REST API: certificate, key, cipher suites, and client certificates.
 
-pub use crate::config::{TlsOptions, VerifyClient};
-use crate::tls::keys::private_key;
-use crate::tls::pinned::Pinned;
+use matriarch_base::tls::keys::private_key;
+use matriarch_base::tls::pinned::Pinned;
+pub use matriarch_core::config::{TlsOptions, VerifyClient};
 use rustls::crypto::CryptoProvider;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};

@@ -12,7 +12,7 @@
 //! so a name that contains markup stays text.
 
 use super::{cluster_document, explain_document, health_document};
-use crate::cluster::{Facts, Moment};
+use matriarch_core::cluster::{Facts, Moment};
 
 const PAGE: &str = include_str!("ui/page.html");
 const STYLE: &str = include_str!("ui/style.css");

@@ -1,6 +1,6 @@
 //! Queries on the facts that several documents share.
 
-use crate::cluster::{
+use matriarch_core::cluster::{
     Epoch, EpochClaim, Facts, Lsn, MemberName, Moment, PostgresState, Report, Role, SyncMode, Tags,
 };
 

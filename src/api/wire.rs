@@ -1,7 +1,7 @@
 //! Formatting of answers: status, body, JSON in Patroni's style, and the HTML error page.
 
-use crate::cluster::{RequestResult, ResultCode};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
+use matriarch_core::cluster::{RequestResult, ResultCode};
 use serde::Serialize;
 use serde_json::ser::{Formatter, Serializer};
 use std::io::{self, Write};
@@ -34,27 +34,8 @@ pub struct Reply {
     pub header: Option<(HeaderName, HeaderValue)>,
 }
 
-impl RequestResult {
-    /// The status code with which Patroni answers in the same case.
-    pub(crate) fn http_status(&self) -> StatusCode {
-        match self.status {
-            ResultCode::Done => StatusCode::OK,
-            ResultCode::Accepted | ResultCode::NotReloaded => StatusCode::ACCEPTED,
-            ResultCode::Invalid => StatusCode::BAD_REQUEST,
-            ResultCode::Unsuitable => StatusCode::UNPROCESSABLE_ENTITY,
-            ResultCode::NotFound => StatusCode::NOT_FOUND,
-            ResultCode::Conflict => StatusCode::CONFLICT,
-            ResultCode::NotPossible | ResultCode::NotYet | ResultCode::DataLoss | ResultCode::NotCaughtUp => {
-                StatusCode::PRECONDITION_FAILED
-            }
-            ResultCode::WrongNode => StatusCode::MISDIRECTED_REQUEST,
-            ResultCode::Failed => StatusCode::INTERNAL_SERVER_ERROR,
-            ResultCode::PeerFailed => StatusCode::BAD_GATEWAY,
-            ResultCode::Unavailable | ResultCode::RestartFailed | ResultCode::Unknown => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
-        }
-    }
+fn status_of(done: &RequestResult) -> StatusCode {
+    StatusCode::from_u16(done.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 impl Reply {
@@ -90,8 +71,8 @@ impl Reply {
     /// The outcome of an order.
     pub fn done(done: RequestResult) -> Self {
         match done.json {
-            true => Self::json(done.http_status(), spaced(done.text)),
-            false => Self::message(done.http_status(), &done.text),
+            true => Self::json(status_of(&done), spaced(done.text)),
+            false => Self::message(status_of(&done), &done.text),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Access to JSON documents of other nodes: a missing value, or one of another type, reads as empty.
 
-use crate::cluster::Condition;
+use matriarch_core::cluster::Condition;
 use serde::Deserialize;
 use serde_json::Value;
 

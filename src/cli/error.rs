@@ -1,10 +1,10 @@
 //! Errors of commands, and colours of the output.
 
 use super::output::console::local_time;
-use crate::config::Problem;
 use crate::daemon::DaemonError;
 use crate::log::LogError;
 use crate::log::journal;
+use matriarch_core::config::Problem;
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 

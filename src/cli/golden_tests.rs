@@ -7,8 +7,8 @@ use super::output::member_table::Members;
 use super::output::rows::Format;
 use crate::api::fixtures::{NOW, add_witness, facts, make_synchronous, name, postgres, promotion, recorded};
 use crate::api::{cluster_document, explain_document, history_document};
-use crate::cluster::{Facts, Lsn, Moment, Primacy, Role, SyncMode};
 use crate::rest_client::RequestError;
+use matriarch_core::cluster::{Facts, Lsn, Moment, Primacy, Role, SyncMode};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
@@ -40,14 +40,14 @@ fn list(facts: &Facts, extended: bool, format: Format) -> String {
 #[test]
 fn lists() {
     let facts = facts(1);
-    recorded("cli/testdata/list.txt", &list(&facts, false, Format::Pretty));
+    recorded("src/cli/testdata/list.txt", &list(&facts, false, Format::Pretty));
     recorded(
-        "cli/testdata/list_extended.txt",
+        "src/cli/testdata/list_extended.txt",
         &list(&facts, true, Format::Pretty),
     );
-    recorded("cli/testdata/list.tsv", &list(&facts, false, Format::Tsv));
-    recorded("cli/testdata/list.json", &list(&facts, false, Format::Json));
-    recorded("cli/testdata/list.yaml", &list(&facts, false, Format::Yml));
+    recorded("src/cli/testdata/list.tsv", &list(&facts, false, Format::Tsv));
+    recorded("src/cli/testdata/list.json", &list(&facts, false, Format::Json));
+    recorded("src/cli/testdata/list.yaml", &list(&facts, false, Format::Yml));
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_restart_is_pending() {
     let long = ("external_pid_file".into(), "/run/pid".into(), "x".repeat(50));
     postgres(&mut facts).pending_restart.push(long);
     recorded(
-        "cli/testdata/list_pending.txt",
+        "src/cli/testdata/list_pending.txt",
         &list(&facts, false, Format::Pretty),
     );
     assert!(
@@ -72,13 +72,13 @@ fn list_shows_the_reason_for_an_unhealthy_member() {
     let mut facts = facts(0);
     let report = &mut Arc::make_mut(&mut facts.members)[1].report;
     report.unpromotable = Some("the disk of /srv/pg is full (0 MB left)".into());
-    report.postgres = Some(crate::cluster::PostgresReport {
-        state: crate::cluster::PostgresState::Crashed,
+    report.postgres = Some(matriarch_core::cluster::PostgresReport {
+        state: matriarch_core::cluster::PostgresState::Crashed,
         role: Role::Demoted,
         ..Default::default()
     });
     recorded(
-        "cli/testdata/list_trouble.txt",
+        "src/cli/testdata/list_trouble.txt",
         &list(&facts, false, Format::Pretty),
     );
 }
@@ -92,7 +92,7 @@ fn list_keeps_unreachable_members_and_shows_no_leader_without_a_majority() {
     facts.last_seen = Moment(NOW.0 - 60_000);
     facts.raft.silent_voters = vec!["node0".into(), "node2".into()];
     let alone = list(&facts, false, Format::Pretty) + "\n" + &explained(&facts, None);
-    recorded("cli/testdata/list_gone.txt", &(gone + "\n" + &alone));
+    recorded("src/cli/testdata/list_gone.txt", &(gone + "\n" + &alone));
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn list_with_a_common_port_and_no_tags_prints_one_line_per_member() {
     let mut facts = facts(0);
     for (node, member) in Arc::make_mut(&mut facts.state).members.values_mut().enumerate() {
         member.info.tags.shown = "{}".into();
-        member.info.postgres = Some(crate::cluster::Endpoint {
+        member.info.postgres = Some(matriarch_core::cluster::Endpoint {
             host: format!("10.0.0.{node}"),
             port: 5432,
         });
@@ -128,7 +128,7 @@ fn list_with_a_common_port_and_no_tags_prints_one_line_per_member() {
         .unwrap();
     (silent.received, silent.replayed) = (None, None);
     recorded(
-        "cli/testdata/list_plain.txt",
+        "src/cli/testdata/list_plain.txt",
         &list(&facts, false, Format::Pretty),
     );
 }
@@ -139,7 +139,7 @@ fn witnesses_are_listed_only_in_extended_output() {
     add_witness(&mut facts);
     assert!(!list(&facts, false, Format::Pretty).contains("Witness"));
     recorded(
-        "cli/testdata/list_witness.txt",
+        "src/cli/testdata/list_witness.txt",
         &list(&facts, true, Format::Pretty),
     );
 }
@@ -152,7 +152,7 @@ fn an_unknown_cluster_is_an_empty_table() {
         witnesses: &[],
     };
     recorded(
-        "cli/testdata/list_unknown.txt",
+        "src/cli/testdata/list_unknown.txt",
         &unknown.render(None, false, Format::Pretty),
     );
     assert_eq!(unknown.render(None, false, Format::Json), "[]\n");
@@ -183,12 +183,18 @@ fn histories() {
     let empty = sheet(&facts).render(Format::Pretty);
     Arc::make_mut(&mut facts.state).timelines.push(promotion());
     recorded(
-        "cli/testdata/history.txt",
+        "src/cli/testdata/history.txt",
         &(empty + &sheet(&facts).render(Format::Pretty)),
     );
-    recorded("cli/testdata/history.json", &sheet(&facts).render(Format::Json));
-    recorded("cli/testdata/history.yaml", &sheet(&facts).render(Format::Yaml));
-    recorded("cli/testdata/history.tsv", &sheet(&facts).render(Format::Tsv));
+    recorded(
+        "src/cli/testdata/history.json",
+        &sheet(&facts).render(Format::Json),
+    );
+    recorded(
+        "src/cli/testdata/history.yaml",
+        &sheet(&facts).render(Format::Yaml),
+    );
+    recorded("src/cli/testdata/history.tsv", &sheet(&facts).render(Format::Tsv));
 }
 
 fn explained(facts: &Facts, holder: Option<Result<Value, RequestError>>) -> String {
@@ -207,7 +213,7 @@ fn explanations() {
     add_witness(&mut replica);
     let primary = json(&explain_document(&facts(0), NOW));
     recorded(
-        "cli/testdata/explain.txt",
+        "src/cli/testdata/explain.txt",
         &explained(&replica, Some(Ok(primary))),
     );
 
@@ -224,11 +230,11 @@ fn explanations() {
     (lost.standing, lost.raft.leader) = (None, None);
     let state = Arc::make_mut(&mut lost.state);
     (state.ttl_ms, state.wait_ttl_ms) = (2_500, 30_000);
-    state.members.get_mut(&name(1)).unwrap().fitness = crate::cluster::Fitness::Unfit(
+    state.members.get_mut(&name(1)).unwrap().fitness = matriarch_core::cluster::Fitness::Unfit(
         "it has not caught up with the primary since it joined or was reinitialized".into(),
     );
     recorded(
-        "cli/testdata/explain_lost.txt",
+        "src/cli/testdata/explain_lost.txt",
         &explained(
             &lost,
             Some(Err(RequestError::NotReached("connection refused".into()))),
@@ -240,7 +246,7 @@ fn explanations() {
     (state.primacy, state.system_id) = (Primacy::default(), None);
     state.events.clear();
     postgres(&mut empty).role = Role::Uninitialized;
-    recorded("cli/testdata/explain_empty.txt", &explained(&empty, None));
+    recorded("src/cli/testdata/explain_empty.txt", &explained(&empty, None));
 }
 
 #[test]
@@ -250,7 +256,7 @@ fn synchronous_replication() {
         make_synchronous(&mut facts, mode);
         let primary = json(&explain_document(&facts, NOW));
         let text = list(&facts, false, Format::Pretty) + "\n" + &explained(&facts, Some(Ok(primary)));
-        recorded(&format!("cli/testdata/sync_{word}.txt"), &text);
+        recorded(&format!("src/cli/testdata/sync_{word}.txt"), &text);
     }
 }
 
@@ -279,7 +285,10 @@ fn explanations_of_the_synchronous_set() {
     tell("node2 is being dropped", &facts);
     let state = Arc::make_mut(&mut facts.state);
     let quorum = state.sync.quorums.pop().unwrap();
-    state.sync.quorums = vec![crate::cluster::Quorum::only(quorum.primary.clone(), quorum.copy)];
+    state.sync.quorums = vec![matriarch_core::cluster::Quorum::only(
+        quorum.primary.clone(),
+        quorum.copy,
+    )];
     tell("no standby is left", &facts);
     Arc::make_mut(&mut facts.state).sync.quorums[0].count = 1;
     tell("no standby is left, strict", &facts);
@@ -288,22 +297,23 @@ fn explanations_of_the_synchronous_set() {
     Arc::make_mut(&mut facts.settings).synchronous_mode = SyncMode::Off;
     Arc::make_mut(&mut facts.state).sync.quorums = vec![quorum];
     tell("being switched off", &facts);
-    recorded("cli/testdata/explain_sync.txt", &told);
+    recorded("src/cli/testdata/explain_sync.txt", &told);
 }
 
 #[test]
 fn status() {
     let mut facts = facts(1);
     make_synchronous(&mut facts, SyncMode::Quorum);
-    let render =
-        |facts: &Facts| super::commands::status::render(&crate::health::assess(facts, NOW), Style::PLAIN);
+    let render = |facts: &Facts| {
+        super::commands::status::render(&matriarch_core::health::assess(facts, NOW), Style::PLAIN)
+    };
     let healthy = render(&facts);
     Arc::make_mut(&mut facts.members)[2].age_ms = 300_000;
     Arc::make_mut(&mut facts.state).sync.quorums[0]
         .members
         .remove(&name(2));
     recorded(
-        "cli/testdata/status.txt",
+        "src/cli/testdata/status.txt",
         &format!("{healthy}\n{}", render(&facts)),
     );
 }

@@ -3,7 +3,7 @@
 
 use super::error::CliError;
 use crate::cli::error::refused;
-use crate::config;
+use matriarch_core::config;
 use serde_json::{Map, Value};
 
 /// Server parameters may have dots in their names, so below this path a dot is part of the name.

@@ -1,6 +1,6 @@
 //! libpq's password file.
 
-use crate::config::Secret;
+use matriarch_core::config::Secret;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 

@@ -17,28 +17,30 @@ mod systemd;
 
 use crate::api::{self, Access, ApiControl, ApiError, ApiOptions, Identity, Operator};
 use crate::certificates::{CertificateWatch, Changes};
-use crate::clock;
-use crate::cluster::{Facts, Report, Settings, State};
-use crate::config::{Config, PostgresConfig, RaftConfig, Renewal};
-use crate::guard::{Guard, GuardError, GuardOptions, Signal};
 use crate::leader::{self, ClusterRequests, ForwardedRequests, MemberReports, PeerService};
 use crate::log::Logging;
-use crate::node::core::{LeaderAnswer, Unfit};
 use crate::node::group_conflict::log_conflicts;
 use crate::node::guard_settings::GuardSettings;
 use crate::node::held_lease::HeldLease;
 use crate::node::lateness::Lateness;
 use crate::node::ledger::{self, Ledger, LedgerError};
 use crate::node::machine::Replica;
+use crate::node::renewal::Renewal;
 use crate::node::reporter::Reporter;
 use crate::node::vip_lease::VipLease;
 use crate::node::{Driver, LoopExit, NodeError, NodeParts, PostgresOps, failsafe};
 use crate::notify;
-use crate::postgres::{Postgres, PostgresError, only_root_can_change};
-use crate::proxy::ProxySupervisor;
-use crate::sys;
+use crate::proxy_control::ProxySupervisor;
 use crate::vip;
-use matriarch_raft::{Group, Latest, StartError, TlsFiles};
+use matriarch_base::clock;
+use matriarch_base::sys;
+use matriarch_core::cluster::{Facts, Report, Settings, State};
+use matriarch_core::config::{Config, PostgresConfig, RaftConfig};
+use matriarch_core::node::{LeaderAnswer, Unfit};
+use matriarch_guard::{Guard, GuardError, GuardOptions, Signal};
+use matriarch_postgres::{Postgres, PostgresError, only_root_can_change};
+use matriarch_raft::{Group, StartError, TlsFiles};
+use matriarch_watch::Latest;
 use reload::Reload;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -229,7 +231,7 @@ fn open_ledger(dir: &std::path::Path) -> Result<(Ledger, ledger::Facts), DaemonE
 }
 
 fn binary() -> Result<PathBuf, DaemonError> {
-    Ok(crate::helper::installed_binary()
+    Ok(matriarch_base::helper::installed_binary()
         .map_err(DaemonError::Binary)?
         .to_owned())
 }
@@ -279,7 +281,7 @@ fn kill_unguarded(postgres: &Postgres) {
         return;
     }
     // The second scan finds a process that was forked during the first.
-    let kill = || crate::guard::signal_all(postgres.data_dir().to_owned(), Signal::SIGKILL);
+    let kill = || matriarch_guard::signal_all(postgres.data_dir().to_owned(), Signal::SIGKILL);
     match kill().and_then(|found| kill().map(|_| found)) {
         Ok(0) => {}
         Ok(_) => {

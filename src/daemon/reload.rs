@@ -1,9 +1,10 @@
 //! Applies a node file that was read again to the log, the REST API and the Raft group's credentials.
 
 use crate::api::ApiControl;
-use crate::config::Config;
 use crate::log::Logging;
-use matriarch_raft::{Awaited, Group};
+use matriarch_core::config::Config;
+use matriarch_raft::Group;
+use matriarch_watch::Awaited;
 use std::sync::Arc;
 use tokio::sync::watch;
 

@@ -2,9 +2,9 @@
 //!
 //! Without systemd there is no socket to notify, which is no error.
 
-use crate::clock;
-use crate::cluster::Moment;
 use crate::node::held_lease::HeldLease;
+use matriarch_base::clock;
+use matriarch_core::cluster::Moment;
 use sd_notify::NotifyState;
 use std::sync::Arc;
 use std::time::Duration;

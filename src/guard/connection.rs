@@ -1,7 +1,7 @@
 //! The guard's side of the connection with the daemon; one daemon is connected at a time.
 
 use super::wire::{Answer, Event, Greeting, PROTOCOL, Refusal, Request, StateMessage};
-use crate::helper::{ControlSocket, LINE_LIMIT};
+use matriarch_base::helper::{ControlSocket, LINE_LIMIT};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};

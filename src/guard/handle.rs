@@ -4,7 +4,7 @@ use super::link::{self, Call};
 use super::page::Page;
 use super::wire::{Adoption, Launch, RequestKind, Settings};
 use super::{GuardError, GuardState, Messenger, Signal, StartSpec, WatchdogOrder};
-use crate::cluster::{Epoch, Lsn, Moment};
+use matriarch_core::cluster::{Epoch, Lsn, Moment};
 use nix::unistd::{AccessFlags, Gid, Uid, User};
 use std::ffi::{CString, OsStr};
 use std::path::PathBuf;

@@ -1,8 +1,8 @@
 //! Starts a postmaster: what happens between fork and exec, and how an error is reported.
 
 use super::wire::Launch;
-use crate::helper::may_inherit;
-use crate::sys::{self, Fork};
+use matriarch_base::helper::may_inherit;
+use matriarch_base::sys::{self, Fork};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::signal::Signal;

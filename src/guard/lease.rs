@@ -1,6 +1,6 @@
 //! The guard's view of the lease: one deadline, and a fence that is never undone.
 
-use crate::cluster::{Epoch, Moment};
+use matriarch_core::cluster::{Epoch, Moment};
 
 /// How long before the deadline SIGQUIT is sent to all processes.
 pub(super) const QUIT_BEFORE_MS: u64 = 300;

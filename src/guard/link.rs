@@ -5,7 +5,7 @@ use super::handle::{GuardOptions, Shared};
 use super::page::Page;
 use super::wire::{Answer, Event, Greeting, NAMES, PROTOCOL, Request, RequestKind, StateMessage};
 use super::{GuardError, GuardState};
-use crate::helper::{self, Channel};
+use matriarch_base::helper::{self, Channel};
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind};
@@ -149,7 +149,7 @@ impl Link {
                 connected: true,
                 postmaster: message.postmaster,
                 exits,
-                last_exit: message.last_exit.map(Exit::from_wait_status).or(died_with_guard),
+                last_exit: message.last_exit.map(super::state::exit_of).or(died_with_guard),
                 clean: message.clean,
                 has_many_orphans: message.has_many_orphans,
                 fencing: message.fencing,
@@ -246,7 +246,7 @@ impl Link {
 /// Receives the greeting and the descriptor of the lease page that comes with it.
 async fn greet(stream: &UnixStream) -> io::Result<(Greeting, OwnedFd)> {
     let mut bytes = [0; Greeting::BYTES];
-    let receive = || crate::sys::receive_with_fd(stream.as_fd(), &mut bytes);
+    let receive = || matriarch_base::sys::receive_with_fd(stream.as_fd(), &mut bytes);
     let (length, memory) = stream.async_io(Interest::READABLE, receive).await?;
     let greeting = bytes.get(..length).and_then(Greeting::decode);
     let greeting =

@@ -5,8 +5,8 @@
 use super::launch::{Inherited, arguments, environment};
 use super::process::say;
 use super::state::Messenger;
-use crate::cluster::{Epoch, Lsn, Moment};
-use crate::sys::{self, Fork};
+use matriarch_base::sys::{self, Fork};
+use matriarch_core::cluster::{Epoch, Lsn, Moment};
 use std::ffi::CString;
 use std::io;
 use std::os::unix::ffi::OsStrExt;

@@ -2,8 +2,8 @@
 
 use super::lease::{DeadlineWord, Written};
 use super::state::GuardError;
-use crate::cluster::{Epoch, Lsn, Moment};
-use crate::sys::SharedPage;
+use matriarch_base::sys::SharedPage;
+use matriarch_core::cluster::{Epoch, Lsn, Moment};
 use nix::fcntl::{FcntlArg, SealFlag, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::io;

@@ -3,8 +3,8 @@
 use super::guard_loop::GuardLoop;
 use super::launch::Inherited;
 use super::wire::NAMES;
-use crate::helper::{ControlSocket, run_detached};
-use crate::sys;
+use matriarch_base::helper::{ControlSocket, run_detached};
+use matriarch_base::sys;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, SigmaskHow, sigprocmask};
 use std::ffi::OsString;

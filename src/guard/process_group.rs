@@ -3,8 +3,8 @@
 use super::launch::{Inherited, Launched, launch};
 use super::sweep::{ProcessFilter, ProcessScanner};
 use super::wire::{Launch, Refusal};
-use crate::cluster::Moment;
-use crate::sys::{self, FileId, Reaped};
+use matriarch_base::sys::{self, FileId, Reaped};
+use matriarch_core::cluster::Moment;
 use nix::fcntl::{Flock, FlockArg};
 use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::signal::{Signal, kill};
@@ -358,7 +358,7 @@ impl ProcessGroup {
 }
 
 /// Signals every PostgreSQL process of a data directory once, for a daemon whose guard hangs; blocking.
-pub(crate) fn signal_all(data_dir: PathBuf, signal: Signal) -> io::Result<usize> {
+pub fn signal_all(data_dir: PathBuf, signal: Signal) -> io::Result<usize> {
     let mut group = ProcessGroup::new(Some(data_dir))?;
     group.scanner.scan(&group.filter, Some(signal))
 }

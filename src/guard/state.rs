@@ -1,6 +1,7 @@
 //! Types of the guard's interface: what the daemon can request, the guard's state and the errors.
 
-use crate::cluster::{Epoch, Moment};
+use matriarch_core::cluster::{Epoch, Failure, Moment};
+pub use matriarch_core::guard::{Exit, GuardState, WatchdogFault, WatchdogState};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -63,79 +64,6 @@ pub enum WatchdogDriver {
     Testing,
 }
 
-/// The state of the watchdog.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum WatchdogState {
-    /// It is not in use.
-    #[default]
-    Off,
-    /// It resets the machine when it is not fed within its timeout.
-    Armed {
-        /// Its timeout in seconds.
-        timeout_s: u32,
-    },
-    /// It cannot be used.
-    Unusable(WatchdogFault),
-}
-
-/// Why a watchdog cannot be used.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[serde(rename_all = "snake_case")]
-pub enum WatchdogFault {
-    /// The device cannot be opened; the errno.
-    #[error("the device could not be opened: {}", describe(*.0))]
-    Open(i32),
-    /// The device is no watchdog; the errno.
-    #[error("the device is not a watchdog: {}", describe(*.0))]
-    NoWatchdog(i32),
-    /// The device has a fixed timeout that does not fit the lease.
-    #[error(
-        "the device has a fixed timeout of {timeout_s} s, which is incompatible with a ttl of {ttl_ms} ms"
-    )]
-    Timeout {
-        /// The device's timeout in seconds.
-        timeout_s: u32,
-        /// The duration of the lease in milliseconds.
-        ttl_ms: u64,
-    },
-    /// The lease, of this many milliseconds, is too short for a timeout in whole seconds.
-    #[error("a ttl of {0} ms is too short for the minimum watchdog timeout of 1 s")]
-    TtlTooShort(u64),
-    /// Writing to the device failed; the errno.
-    #[error("a keepalive could not be sent: {}", describe(*.0))]
-    Feed(i32),
-}
-
-fn describe(errno: i32) -> &'static str {
-    nix::errno::Errno::from_raw(errno).desc()
-}
-
-/// The last known state of the guard, and whether it is connected.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GuardState {
-    /// Whether a guard is connected. If not, the other fields show the last known state.
-    pub connected: bool,
-    /// The process id of the postmaster that runs under the guard.
-    pub postmaster: Option<i32>,
-    /// The number of postmasters that have exited; it never decreases, even when the guard is replaced.
-    pub exits: u64,
-    /// How the last postmaster ended.
-    pub last_exit: Option<Exit>,
-    /// No process of the data directory is left. Without a postmaster this is checked every second, and when a daemon connects.
-    pub clean: bool,
-    /// The postmaster has left so many processes that their exit takes longer than fencing its epoch.
-    pub has_many_orphans: bool,
-    /// A fence is in progress.
-    pub fencing: bool,
-    /// The last epoch whose fence is complete, with every process reaped.
-    pub fenced: Option<Epoch>,
-    /// The epoch and deadline that the guard has accepted. Extensions send no event, so the deadline may be outdated.
-    pub armed: Option<(Epoch, Moment)>,
-    /// The state of the watchdog.
-    pub watchdog: WatchdogState,
-}
-
 /// Why a request to the guard failed, grouped by what the caller can do about it.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
@@ -169,36 +97,20 @@ pub enum GuardError {
     Unusable(String),
 }
 
-/// How a postmaster has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exit {
-    /// It exited with this code.
-    Code(i32),
-    /// It was killed by this signal.
-    Signal(i32),
-    /// It ended with its guard.
-    GuardDied,
-}
-
-impl Exit {
-    /// Interprets a status of `waitpid`.
-    pub(super) fn from_wait_status(status: i32) -> Self {
-        match libc::WIFSIGNALED(status) {
-            true => Self::Signal(libc::WTERMSIG(status)),
-            false => Self::Code(libc::WEXITSTATUS(status)),
+impl From<GuardError> for Failure {
+    fn from(error: GuardError) -> Self {
+        match error {
+            GuardError::Unusable(_) => Self::permanent(error),
+            _ => Self::transient(error),
         }
     }
 }
 
-impl std::fmt::Display for Exit {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match *self {
-            Self::Code(code) => write!(f, "exited with code {code}"),
-            Self::Signal(signal) => match nix::sys::signal::Signal::try_from(signal) {
-                Ok(name) => write!(f, "killed by signal {signal} ({name})"),
-                Err(_) => write!(f, "killed by signal {signal}"),
-            },
-            Self::GuardDied => f.write_str("its guard died"),
-        }
+/// Interprets a status of `waitpid`.
+pub(super) fn exit_of(status: i32) -> Exit {
+    if libc::WIFSIGNALED(status) {
+        Exit::Signal(libc::WTERMSIG(status))
+    } else {
+        Exit::Code(libc::WEXITSTATUS(status))
     }
 }

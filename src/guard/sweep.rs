@@ -1,6 +1,6 @@
 //! Finds and signals every process of the data directory, without allocating and without any file system but `/proc`.
 
-use crate::sys::{self, FileId};
+use matriarch_base::sys::{self, FileId};
 use nix::fcntl::{OFlag, openat};
 use nix::sys::signal::Signal;
 use nix::sys::stat::Mode;

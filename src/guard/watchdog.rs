@@ -12,9 +12,9 @@
 
 use super::process::say;
 use super::state::{WatchdogDriver, WatchdogFault, WatchdogOrder, WatchdogState};
-use crate::cluster::Moment;
-use crate::decide::lease::{GUARD_SLACK_MS, is_endless};
-use crate::sys;
+use matriarch_base::sys;
+use matriarch_core::cluster::Moment;
+use matriarch_core::decide::lease::{GUARD_SLACK_MS, is_endless};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
@@ -237,7 +237,7 @@ fn set_timeout(order: &WatchdogOrder, device: &OwnedFd) -> Result<u32, WatchdogF
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::lease;
+    use matriarch_core::decide::lease;
     use std::fs::File;
     use std::io::Read;
     use std::os::unix::fs::OpenOptionsExt;

@@ -5,8 +5,8 @@
 //! while its guard runs, so after a release a field may only be added with a default; any other change needs a new [`PROTOCOL`].
 
 use super::state::{Messenger, StartSpec, WatchdogOrder, WatchdogState};
-use crate::cluster::{Epoch, Moment};
-use crate::helper::Names;
+use matriarch_base::helper::Names;
+use matriarch_core::cluster::{Epoch, Moment};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::path::PathBuf;
@@ -200,18 +200,15 @@ mod tests {
             (Some(7), Some(Epoch(2)), Some((Epoch(3), Moment(4000))))
         );
         assert_eq!(
-            crate::guard::Exit::from_wait_status(9).to_string(),
+            crate::state::exit_of(9).to_string(),
             "killed by signal 9 (SIGKILL)"
         );
-        assert_eq!(
-            crate::guard::Exit::from_wait_status(0x100).to_string(),
-            "exited with code 1"
-        );
+        assert_eq!(crate::state::exit_of(0x100).to_string(), "exited with code 1");
     }
 
     #[test]
     fn the_format_is_frozen() {
-        crate::formats::assert_frozen::<Request>("guard_request");
-        crate::formats::assert_frozen::<Event>("guard_event");
+        matriarch_testing::assert_frozen::<Request>("guard_request");
+        matriarch_testing::assert_frozen::<Event>("guard_event");
     }
 }

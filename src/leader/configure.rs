@@ -1,14 +1,14 @@
 //! Changes the dynamic configuration for an operator: merges, checks and proposes the change on the Raft leader.
 
-use super::requests::Decision;
-use crate::cluster::{
+use matriarch_core::cluster::{
     Act, Moment, Refusal, RequestResult, ResultCode, Settings, SiteRequest, SiteToken, State, refusal,
 };
-use crate::config;
-use crate::decide::view::View;
-use crate::procedure::overlap::{Activity, admit};
-use crate::procedure::site_switch::{self, Permit};
-use crate::procedure::upgrade;
+use matriarch_core::config;
+use matriarch_core::decide::view::View;
+use matriarch_core::leader::Decision;
+use matriarch_core::procedure::overlap::{Activity, admit};
+use matriarch_core::procedure::site_switch::{self, Permit};
+use matriarch_core::procedure::upgrade;
 
 /// Patroni answers 409 when the configuration has changed meanwhile, where HTTP would also allow 412.
 const CONFIG_CHANGED: &str = "Config modification aborted due to concurrent changes";
@@ -62,7 +62,7 @@ pub(super) fn configure(
             "cannot change backup_suspended: this cluster would write to {name}, which the original cluster may still use. Hint: keep the key, or use `matriarch backup resume`"
         ));
     }
-    crate::decide::sites::check_settings(state, &old, &settings)?;
+    matriarch_core::decide::sites::check_settings(state, &old, &settings)?;
     upgrade::check_settings(state, &old, &settings)?;
     let was_standby = old.standby_cluster.is_some();
     match (was_standby, settings.standby_cluster.is_some()) {
@@ -179,7 +179,7 @@ mod tests {
         let config = r#"{"ttl":"2.5","loop_wait":2,"foo":{"bar":1}}"#.to_owned();
         assert_eq!(
             done,
-            RequestResult::json(crate::cluster::ResultCode::Done, config.clone())
+            RequestResult::json(matriarch_core::cluster::ResultCode::Done, config.clone())
         );
         assert_eq!(
             act,
@@ -193,7 +193,7 @@ mod tests {
         let config = r#"{"ttl":3}"#.to_owned();
         assert_eq!(
             done,
-            RequestResult::json(crate::cluster::ResultCode::Done, config.clone())
+            RequestResult::json(matriarch_core::cluster::ResultCode::Done, config.clone())
         );
         assert_eq!(
             act,
@@ -207,14 +207,17 @@ mod tests {
 
     #[test]
     fn no_op_and_invalid_changes_are_not_proposed() {
-        let kept = RequestResult::json(crate::cluster::ResultCode::Done, r#"{"ttl":20,"loop_wait":2}"#);
+        let kept = RequestResult::json(
+            matriarch_core::cluster::ResultCode::Done,
+            r#"{"ttl":20,"loop_wait":2}"#,
+        );
         assert_eq!(answered(r#"{"ttl":"20","foo":null}"#, false), (None, kept));
         let why = "dynamic configuration: ttl: 400 s exceeds the maximum of 300 s";
         assert_eq!(
             answered(r#"{"ttl":400}"#, false),
             (
                 None,
-                RequestResult::text(crate::cluster::ResultCode::Unsuitable, why)
+                RequestResult::text(matriarch_core::cluster::ResultCode::Unsuitable, why)
             )
         );
         let why =
@@ -223,7 +226,7 @@ mod tests {
             answered(r#"{"tttl":5}"#, false),
             (
                 None,
-                RequestResult::text(crate::cluster::ResultCode::Unsuitable, why)
+                RequestResult::text(matriarch_core::cluster::ResultCode::Unsuitable, why)
             )
         );
         let empty = configure("{}", false, None, &State::default(), 0);
@@ -238,7 +241,7 @@ mod tests {
         };
         state
             .procedures
-            .push(crate::procedure::tests::upgrade(state.revision));
+            .push(crate::api::fixtures::upgrade(state.revision));
         let refusal = |change, state: &State| {
             configure(change, false, None, state, 0)
                 .err()
@@ -249,8 +252,8 @@ mod tests {
             Some(ResultCode::Conflict)
         );
         assert_eq!(refusal(r#"{"pause":true}"#, &state), None);
-        if let crate::cluster::Work::Upgrade(upgrade) = &mut state.procedures[0].work {
-            upgrade.phase = crate::cluster::UpgradePhase::Exchange;
+        if let matriarch_core::cluster::Work::Upgrade(upgrade) = &mut state.procedures[0].work {
+            upgrade.phase = matriarch_core::cluster::UpgradePhase::Exchange;
         }
         assert_eq!(refusal(r#"{"pause":true}"#, &state), Some(ResultCode::Conflict));
     }

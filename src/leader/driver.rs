@@ -1,11 +1,14 @@
 //! The leader's loop: evaluates the rules when reports arrive, and carries out what `core` decides.
 
-use super::core::{ANSWER_MS, Action, Core, LeaderObservation, VoterAnswer};
 use super::reports::{Agreed, MemberReports};
-use crate::clock;
-use crate::cluster::envelope::{self, Kind};
-use crate::cluster::{Command, MemberName, Moment, Outcome, PeerMessage, PeerReply, Settings, State, Vote};
-use matriarch_raft::{Awaited, Group, Latest};
+use matriarch_base::clock;
+use matriarch_core::cluster::envelope::{self, Kind};
+use matriarch_core::cluster::{
+    Command, MemberName, Moment, Outcome, PeerMessage, PeerReply, Settings, State, Vote,
+};
+use matriarch_core::leader::{ANSWER_MS, Action, Core, LeaderObservation, VoterAnswer};
+use matriarch_raft::Group;
+use matriarch_watch::{Awaited, Latest};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};

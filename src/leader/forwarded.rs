@@ -10,12 +10,13 @@
 
 use super::NodeRequests;
 use super::requests::ClusterRequests;
-use crate::clock;
-use crate::cluster::envelope::{self, Kind};
-use crate::cluster::{
+use matriarch_base::clock;
+use matriarch_core::cluster::envelope::{self, Kind};
+use matriarch_core::cluster::{
     ForwardedRequest, MemberName, NodeRequest, PeerMessage, PeerReply, RequestResult, ResultCode, refusal,
 };
-use matriarch_raft::{AskError, Awaited, Latest};
+use matriarch_raft::AskError;
+use matriarch_watch::{Awaited, Latest};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

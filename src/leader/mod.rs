@@ -14,7 +14,6 @@
 //! refused when it is applied.
 
 mod configure;
-pub mod core;
 mod driver;
 mod forwarded;
 mod membership;
@@ -22,17 +21,16 @@ pub mod node_requests;
 pub mod peer_service;
 #[cfg(test)]
 mod peers_test;
-pub mod reports;
 mod requests;
-mod switchover;
 mod switchover_outcome;
 
 pub use driver::{run, watch_lead, watch_state};
 pub use forwarded::ForwardedRequests;
+pub use matriarch_core::leader::reports;
+use matriarch_core::leader::switchover;
 pub use membership::see_off;
 pub use node_requests::NodeRequests;
 pub use peer_service::PeerService;
 pub use reports::MemberReports;
 pub use requests::ClusterRequests;
-pub use switchover::check_request as requested_switchover;
 pub(crate) use switchover::title;

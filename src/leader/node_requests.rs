@@ -1,6 +1,6 @@
 //! Requests of operators to this node: a bounded queue into the node loop, with a response to each.
 
-use crate::cluster::{NodeRequest, RequestResult, ResultCode, refusal};
+use matriarch_core::cluster::{NodeRequest, RequestResult, ResultCode, refusal};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 

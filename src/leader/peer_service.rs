@@ -4,14 +4,15 @@ use super::forwarded::ForwardedRequests;
 use super::membership;
 use super::reports::MemberReports;
 use super::requests::ClusterRequests;
-use crate::clock;
-use crate::cluster::envelope::{self, Kind};
-use crate::cluster::{
+use matriarch_base::clock;
+use matriarch_core::cluster::envelope::{self, Kind};
+use matriarch_core::cluster::{
     ClusterRequest, Epoch, EpochClaim, Gate, MemberName, Moment, PeerMessage, PeerReply, Report,
     ReportResponse, Settings, State, VipStatus,
 };
-use crate::config;
-use matriarch_raft::{Group, Inbox, Latest, Peer};
+use matriarch_core::config;
+use matriarch_raft::{Group, Inbox, Peer};
+use matriarch_watch::Latest;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -214,7 +215,10 @@ impl Inbox for PeerService {
                 Ok(PeerMessage::Forwarded(errand)) => match self.group.get() {
                     Some((_, _, errands)) => {
                         if errand.begins
-                            && !matches!(errand.order, crate::cluster::NodeRequest::ReadDifference { .. })
+                            && !matches!(
+                                errand.order,
+                                matriarch_core::cluster::NodeRequest::ReadDifference { .. }
+                            )
                         {
                             tracing::info!(
                                 "request forwarded by {}: {}",

@@ -1,9 +1,10 @@
 //! Raft groups for this module's tests: real sockets and stores, no PostgreSQL.
 
-use crate::cluster::{Settings, State};
 use crate::leader::{ClusterRequests, MemberReports};
 use crate::node::machine::Replica;
-use matriarch_raft::{Awaited, Group, Inbox, Latest, Status};
+use matriarch_core::cluster::{Settings, State};
+use matriarch_raft::{Group, Inbox, Status};
+use matriarch_watch::{Awaited, Latest};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;

@@ -13,22 +13,24 @@
 
 use super::configure::{configure, site};
 use super::driver::partners;
-use super::membership::{self, Votes};
+use super::membership;
 use super::reports::{Agreed, MemberReports};
 use super::switchover;
-use crate::clock;
-use crate::cluster::envelope::{self, Kind};
-use crate::cluster::{
+use matriarch_base::clock;
+use matriarch_core::cluster::envelope::{self, Kind};
+use matriarch_core::cluster::{
     Act, ClusterRequest, Command, Moment, Outcome, PeerMessage, PeerReply, Refusal, RequestResult,
     ResultCode, Revision, Settings, State, Switchover, UpgradeRequest, Vote, refusal,
 };
-use crate::decide::bootstrap;
-use crate::decide::rules::{self, Verdict};
-use crate::decide::switchover::CANDIDATE_WAIT_MS;
-use crate::decide::view::View;
-use crate::procedure::restart_request::Request;
-use crate::procedure::{self, Proposal, rolling_restart, upgrade};
-use matriarch_raft::{AskError, Awaited, Group, Latest};
+use matriarch_core::decide::bootstrap;
+use matriarch_core::decide::rules::{self, Verdict};
+use matriarch_core::decide::switchover::CANDIDATE_WAIT_MS;
+use matriarch_core::decide::view::View;
+use matriarch_core::leader::Decision;
+use matriarch_core::procedure::restart_request::Request;
+use matriarch_core::procedure::{self, Proposal, rolling_restart, upgrade};
+use matriarch_raft::{AskError, Group};
+use matriarch_watch::{Awaited, Latest};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -54,42 +56,6 @@ pub struct ClusterRequests {
     pub(crate) reports: Arc<MemberReports>,
     pub(crate) state: watch::Receiver<Arc<State>>,
     pub(crate) settings: watch::Receiver<Arc<Settings>>,
-}
-
-/// An order that was not refused.
-pub(super) enum Decision {
-    /// Answer without a change.
-    Answer(RequestResult),
-    /// The change to propose, the rule's name, the reason, and the answer once it is applied.
-    Propose(Box<Act>, &'static str, String, RequestResult),
-}
-
-impl Decision {
-    /// Proposes a change that is answered with `text`.
-    pub(super) fn done(act: Act, rule: &'static str, reason: String, text: impl Into<String>) -> Self {
-        Self::Propose(
-            Box::new(act),
-            rule,
-            reason,
-            RequestResult::text(ResultCode::Done, text),
-        )
-    }
-
-    /// Proposes a step of a procedure, and names the procedure in `response`.
-    pub(super) fn step(step: Proposal, response: RequestResult) -> Self {
-        let response = RequestResult {
-            procedure: Some(step.id),
-            ..response
-        };
-        Self::Propose(Box::new(step.act), step.rule, step.reason, response)
-    }
-}
-
-impl From<Proposal> for Decision {
-    fn from(step: Proposal) -> Self {
-        let response = RequestResult::text(ResultCode::Accepted, step.reason.clone());
-        Self::step(step, response)
-    }
 }
 
 impl ClusterRequests {
@@ -328,7 +294,7 @@ impl ClusterRequests {
                 dry_run,
             } => membership::remove(
                 state,
-                &Votes::without(&self.group, state, member),
+                &membership::votes_without(&self.group, state, member),
                 member,
                 (*force, *dry_run),
             ),

@@ -2,7 +2,8 @@
 
 use super::super::peers_test::{self, Node, PATIENCE};
 use super::*;
-use matriarch_raft::{Inbox, Latest, Peer};
+use matriarch_raft::{Inbox, Peer};
+use matriarch_watch::Latest;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::OnceLock;

@@ -1,7 +1,7 @@
 //! The log file and its rotation.
 
 use super::LogError;
-use crate::config::Log;
+use matriarch_core::config::Log;
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;

@@ -1,7 +1,7 @@
 //! The `tracing` layer: turns events into [`Record`]s and puts them into the queue.
 
 use super::writer::Command;
-use crate::clock;
+use matriarch_base::clock;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,7 +38,7 @@ impl<S: Subscriber> tracing_subscriber::Layer<S> for Layer {
         let mut record = Record {
             at_ms: clock::wall_ms(),
             level: *metadata.level(),
-            name: metadata.target().replace("::", "."),
+            name: super::logger_name(metadata.target()),
             file: metadata.file().unwrap_or_default(),
             line: metadata.line().unwrap_or(0),
             thread: std::thread::current().name().unwrap_or_default().to_owned(),

@@ -19,8 +19,8 @@ mod writer;
 
 pub use file::LOG_NAME;
 
-use crate::config::Log;
 use layer::Layer;
+use matriarch_core::config::Log;
 use std::path::PathBuf;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
@@ -29,6 +29,10 @@ use tracing_subscriber::{EnvFilter, Registry, reload};
 
 /// How long to wait for the writer thread.
 const FLUSH: Duration = Duration::from_secs(2);
+
+/// Loggers are named as if all of `src/` were one crate: each of [`CRATES`] at the beginning of a module path stands for this.
+const MAIN_CRATE: &str = "matriarch::";
+const CRATES: [&str; 3] = ["matriarch_core::", "matriarch_base::", "matriarch_"];
 
 /// The log file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -134,9 +138,25 @@ fn directives(log: &Log) -> String {
     };
     let mut all = format!("{level},{raft},sled=warn,tokio_postgres=warn,hyper=warn,rustls=warn");
     for (name, wanted) in &log.loggers {
-        all.push_str(&format!(",{}={}", name.replace('.', "::"), self::level(wanted)));
+        let target = name.replace('.', "::");
+        for prefix in CRATES.into_iter().chain([MAIN_CRATE]) {
+            all.push_str(&format!(
+                ",{}={}",
+                target.replacen(MAIN_CRATE, prefix, 1),
+                self::level(wanted)
+            ));
+        }
     }
     all
+}
+
+/// The name of a module's logger, such as `matriarch.postgres.sql`.
+fn logger_name(target: &str) -> String {
+    let inner = CRATES.iter().find_map(|prefix| target.strip_prefix(prefix));
+    match inner.filter(|inner| !inner.starts_with("raft") && !inner.starts_with("storage")) {
+        Some(inner) => format!("{MAIN_CRATE}{inner}").replace("::", "."),
+        None => target.replace("::", "."),
+    }
 }
 
 /// Translates a level's name from Patroni's to the filter's.
@@ -146,5 +166,27 @@ fn level(name: &str) -> &'static str {
         "WARNING" | "WARN" => "warn",
         "ERROR" | "CRITICAL" | "FATAL" => "error",
         _ => "info",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logger_names_do_not_depend_on_crates() {
+        for (target, name) in [
+            ("matriarch::api", "matriarch.api"),
+            ("matriarch_postgres::sql", "matriarch.postgres.sql"),
+            ("matriarch_core::leader", "matriarch.leader"),
+            ("matriarch_raft::net", "matriarch_raft.net"),
+        ] {
+            assert_eq!(logger_name(target), name);
+            let log = Log {
+                loggers: [(name.to_owned(), "DEBUG".to_owned())].into(),
+                ..Log::default()
+            };
+            assert!(directives(&log).contains(&format!(",{target}=debug")), "{name}");
+        }
     }
 }

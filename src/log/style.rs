@@ -1,9 +1,9 @@
 //! Formats a record as a line in Python's `logging` format, or as a JSON object.
 
 use super::layer::Record;
-use crate::clock;
-use crate::config::{Log, LogField, LogPiece};
 use jiff::tz::TimeZone;
+use matriarch_base::clock;
+use matriarch_core::config::{Log, LogField, LogPiece};
 use serde_json::{Map, Value};
 use tracing::Level;
 
@@ -154,7 +154,7 @@ fn number(level: Level) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::LogFormat;
+    use matriarch_core::config::LogFormat;
 
     fn record() -> Record {
         Record {

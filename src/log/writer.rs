@@ -5,7 +5,7 @@ use super::file::LogFile;
 use super::journal;
 use super::layer::Record;
 use super::style::Style;
-use crate::config::Log;
+use matriarch_core::config::Log;
 use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

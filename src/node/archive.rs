@@ -1,14 +1,14 @@
 //! The task that keeps the WAL archive complete. It runs beside the node loop, which never waits for it, and leaves every
 //! decision to [`ArchiveKeeper`].
 
-use super::core::Observation;
 use super::postgres_ops::PostgresOps;
-use crate::clock;
-use crate::cluster::{AgedReport, ArchiveReport, Endpoint, Lsn, MemberName, Report, State};
-use crate::decide::archive::{ArchiveKeeper, Store};
-use crate::decide::view;
-use crate::postgres::{Archiver, PostgresError};
-use matriarch_raft::{Awaited, Latest};
+use matriarch_base::clock;
+use matriarch_core::cluster::{AgedReport, ArchiveReport, Endpoint, Lsn, MemberName, Report, State};
+use matriarch_core::decide::archive::{ArchiveKeeper, Store};
+use matriarch_core::decide::view;
+use matriarch_core::node::Observation;
+use matriarch_postgres::{Archiver, PostgresError};
+use matriarch_watch::{Awaited, Latest};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,15 +2,15 @@
 //!
 //! It only acts. Whether it is created, started or removed is decided by the procedure that uses it, such as `procedure::upgrade`.
 
-use super::core::DesiredConfig;
 use super::local_settings::setup;
 use super::operations::{blocking, demote};
 use super::postgres_ops::PostgresOps;
-use crate::cluster::{Failure, Moment, Settings, Shared, SyncMode, transient};
-use crate::config::{self, Config, PostgresConfig};
-use crate::guard::{Guard, GuardOptions};
-use crate::postgres::{Beside, OperatorFiles, Postgres, Session, UpgradeData, Upstream, WorkerError};
-use matriarch_raft::Latest;
+use matriarch_core::cluster::{Failure, Moment, Settings, Shared, SyncMode, transient};
+use matriarch_core::config::{self, Config, PostgresConfig};
+use matriarch_core::node::DesiredConfig;
+use matriarch_guard::{Guard, GuardOptions};
+use matriarch_postgres::{Beside, OperatorFiles, Postgres, Session, UpgradeData, Upstream, WorkerError};
+use matriarch_watch::Latest;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -125,7 +125,7 @@ impl Place {
     pub(super) async fn attach(&self) -> Result<Auxiliary, Failure> {
         let dir = self.config.raft.data_dir.clone();
         make_folder(&dir)?;
-        let exe = crate::helper::installed_binary()
+        let exe = matriarch_base::helper::installed_binary()
             .map_err(Failure::transient)?
             .to_owned();
         let options = GuardOptions {
@@ -210,7 +210,7 @@ impl Auxiliary {
             slot_sync: Some(false),
             in_vain: false,
             is_awaited: false,
-            restore: crate::postgres::RestoreGate::Closed,
+            restore: matriarch_postgres::RestoreGate::Closed,
             closes: false,
             cluster: None,
         }

@@ -4,7 +4,7 @@
 //! are outdated. `on_reload` runs beside the others, because it changes nothing.
 
 use super::postgres_ops::PostgresOps;
-use crate::cluster::Role;
+use matriarch_core::cluster::Role;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;

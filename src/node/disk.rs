@@ -1,9 +1,9 @@
 //! Checks whether PostgreSQL could write to a directory: free space, mount options and, if no server runs there, a real
 //! write.
 
-use super::core::{DiskCheck, DiskUse};
-use crate::cluster::{Failure, Usage, transient};
-use crate::postgres::{self, Tablespace};
+use matriarch_core::cluster::{Failure, Usage, transient};
+use matriarch_core::node::{DiskCheck, DiskUse};
+use matriarch_postgres::{self as postgres, Tablespace};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;

@@ -6,10 +6,6 @@
 use super::archive::ArchiveTask;
 use super::backup::BackupTask;
 use super::callbacks::Callbacks;
-use super::core::{
-    Action, Core, Event, GroupObservation, HolderObservation, LeaderAnswer, Observation, Operation,
-    OperationResult, Probed, ServerObservation, Slot, Unfit,
-};
 use super::facts::{self, ExtraFacts};
 use super::gap::Gap;
 use super::held_lease::HeldLease;
@@ -22,20 +18,26 @@ use super::requests;
 use super::vip_lease::VipLease;
 use super::{disk, probe, reachability};
 use crate::certificates::Certificates;
-use crate::clock;
-use crate::cluster::{
-    self, Code, Condition, Facts, Moment, Monitoring, NodeRequest, PostgresState, ProxyStatus, Report,
-    Settings, State, VipStatus,
-};
-use crate::config::{Config, Effective, Renewal, VipRole};
-use crate::decide::remote::RemoteServer;
-use crate::guard::{GuardState, Signal, WatchdogState};
 use crate::leader::MemberReports;
 use crate::leader::node_requests::PendingRequest;
+use crate::node::renewal::Renewal;
 use crate::notify::PgbouncerStates;
-use crate::postgres::Postgres;
 use crate::vip::Hold;
-use matriarch_raft::{Awaited, Group, Latest};
+use matriarch_base::clock;
+use matriarch_core::cluster::{
+    self, Code, Condition, Facts, Failure, Moment, Monitoring, NodeRequest, PostgresState, ProxyStatus,
+    Report, Settings, State, VipStatus,
+};
+use matriarch_core::config::{Config, Effective, VipRole};
+use matriarch_core::decide::remote::RemoteServer;
+use matriarch_core::node::{
+    Action, Core, Event, GroupObservation, HolderObservation, LeaderAnswer, Observation, Operation,
+    OperationResult, Probed, ServerObservation, Slot, Unfit,
+};
+use matriarch_guard::{GuardState, Signal, WatchdogState};
+use matriarch_postgres::Postgres;
+use matriarch_raft::Group;
+use matriarch_watch::{Awaited, Latest};
 use nix::unistd::Pid;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -143,7 +145,7 @@ async fn finished(job: &mut Option<Job>) -> OperationResult {
         None => std::future::pending().await,
     };
     *job = None;
-    done.unwrap_or_else(|why| OperationResult::Failed(why.into()))
+    done.unwrap_or_else(|why| OperationResult::Failed(Failure::transient(why)))
 }
 
 /// Waits until an operation has ended.
@@ -162,7 +164,7 @@ struct Inputs {
     probed: watch::Receiver<Probed>,
     renewal: watch::Receiver<Arc<Config>>,
     remote: watch::Receiver<Option<Arc<RemoteServer>>>,
-    survey: watch::Receiver<Arc<crate::cluster::Survey>>,
+    survey: watch::Receiver<Arc<matriarch_core::cluster::Survey>>,
     /// Results of tasks beside the loop.
     results: mpsc::Receiver<Event>,
 }
@@ -516,7 +518,7 @@ impl Driver {
                 {
                     let dir = ops.postgres.data_dir().to_owned();
                     self.sweep = Some(tokio::task::spawn_blocking(move || {
-                        if let Err(why) = crate::guard::signal_all(dir, signal) {
+                        if let Err(why) = matriarch_guard::signal_all(dir, signal) {
                             tracing::error!(
                                 "could not stop the processes of PostgreSQL, which may still accept writes: {why}"
                             );
@@ -759,7 +761,7 @@ fn vip_status(parts: &NodeParts, now: Moment) -> VipStatus {
         return VipStatus::No;
     }
     let (lives, hold) = (parts.proxy_lives.latest(), parts.hold.latest());
-    let yields = crate::decide::vip::yields(
+    let yields = matriarch_core::decide::vip::yields(
         parts.pgbouncer.latest().summary(),
         &parts.config.name,
         &parts.answer.latest().digest,

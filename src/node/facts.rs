@@ -1,14 +1,14 @@
 //! Builds this node's view of the cluster, which the REST API, the command line and the proxy read.
 
-use super::core::Observation;
 use super::gap::Gap;
 use crate::certificates::Certificates;
-use crate::cluster::{
+use crate::leader::MemberReports;
+use matriarch_core::cluster::{
     AgedReport, Facts, GuardStatus, LeaderStatus, LeaseStatus, LocalObservations, MemberName, Moment,
     ProxyStatus, RaftStatus, Report, State, WatchdogStatus,
 };
-use crate::guard::{GuardState, WatchdogState};
-use crate::leader::MemberReports;
+use matriarch_core::node::Observation;
+use matriarch_guard::{GuardState, WatchdogState};
 use matriarch_raft::{Peer, Status};
 use std::sync::Arc;
 

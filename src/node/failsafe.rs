@@ -5,12 +5,12 @@
 //! `docs/design.md`, section 3.
 
 use super::held_lease::HeldLease;
-use crate::clock;
-use crate::cluster::{Epoch, Facts, Failure, LeaseGrant, Moment, transient};
-use crate::config::Renewal;
+use crate::node::renewal::Renewal;
 use crate::rest_client::{ApiRequest, Trust, exchange};
 use axum::http::Method;
-use matriarch_raft::Latest;
+use matriarch_base::clock;
+use matriarch_core::cluster::{Epoch, Facts, Failure, LeaseGrant, Moment, transient};
+use matriarch_watch::Latest;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -105,7 +105,7 @@ async fn ask(question: &Question, renewal: &Renewal) -> Result<(), Failure> {
         asked.spawn(ask_one(name, url, body.clone(), trust.clone(), patience));
     }
     while let Some(said) = asked.join_next().await {
-        said??;
+        said.map_err(Failure::transient)??;
     }
     Ok(())
 }

@@ -6,13 +6,13 @@
 //! leader is unknown here, and the next leader must know too.
 
 use super::postgres_ops::PostgresOps;
-use crate::clock;
-use crate::cluster::envelope::{self, Kind};
-use crate::cluster::{
+use matriarch_base::clock;
+use matriarch_core::cluster::envelope::{self, Kind};
+use matriarch_core::cluster::{
     Epoch, EpochClaim, Failure, Lsn, MemberInfo, PeerMessage, PeerReply, PostgresReport, PostgresState,
     Report, Role, WalEnd,
 };
-use crate::config::Config;
+use matriarch_core::config::Config;
 use matriarch_raft::{MessageSender, Settings};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -129,6 +129,6 @@ mod tests {
 
     #[test]
     fn the_format_is_frozen() {
-        crate::formats::assert_frozen::<Note>("fence_note");
+        matriarch_testing::assert_frozen::<Note>("fence_note");
     }
 }

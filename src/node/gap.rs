@@ -1,7 +1,7 @@
 //! Measures how long the cluster had no primary before this node served: from the former primary's last sign of life to
 //! the opening of the gate here.
 
-use crate::cluster::{Epoch, EpochClaim, Facts, Moment, PostgresState, Role};
+use matriarch_core::cluster::{Epoch, EpochClaim, Facts, Moment, PostgresState, Role};
 
 /// Records which node serves when. Both ends are measured on this node's clock, so no clocks are compared. The beginning
 /// is known to within one report of the former primary, so a gap is never understated by more than `report_interval`.
@@ -57,7 +57,7 @@ fn elsewhere(facts: &Facts) -> Option<(Epoch, Moment)> {
 mod tests {
     use super::*;
     use crate::api::fixtures::{NOW, facts};
-    use crate::cluster::{LeaseStatus, Origin, Primacy, Timeline};
+    use matriarch_core::cluster::{LeaseStatus, Origin, Primacy, Timeline};
     use std::sync::Arc;
 
     /// node1 sees node0 serve epoch 1 until 150 ms before `NOW`, then serves epoch 2 itself.

@@ -1,7 +1,8 @@
 //! Reports that nodes at the members' addresses do not belong to this node's Raft group, with the command that resolves it.
 
-use crate::config::Config;
-use matriarch_raft::{Awaited, Conflict, Status};
+use matriarch_core::config::Config;
+use matriarch_raft::{Conflict, Status};
+use matriarch_watch::Awaited;
 use std::sync::Arc;
 use tokio::sync::watch;
 

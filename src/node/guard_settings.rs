@@ -1,11 +1,12 @@
 //! Keeps the guard's orders current: the notice to send if the daemon cannot, and the watchdog to feed.
 
 use super::fence_notice::Note;
-use crate::clock;
-use crate::cluster::{Moment, Report, Settings};
-use crate::config::{Config, WatchdogMode};
-use crate::guard::{Guard, Messenger, WatchdogDriver, WatchdogOrder, WatchdogState};
-use matriarch_raft::{Awaited, Group, Latest};
+use matriarch_base::clock;
+use matriarch_core::cluster::{Moment, Report, Settings};
+use matriarch_core::config::{Config, WatchdogMode};
+use matriarch_guard::{Guard, Messenger, WatchdogDriver, WatchdogOrder, WatchdogState};
+use matriarch_raft::Group;
+use matriarch_watch::{Awaited, Latest};
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -82,7 +83,7 @@ impl GuardSettings {
             program: self.exe.clone(),
             command: "fence-notice".to_owned(),
             args: vec![note, config.path.to_str()?.to_owned()],
-            env: crate::guard::hidden_variables(),
+            env: matriarch_guard::hidden_variables(),
             dir: std::env::current_dir().unwrap_or_default(),
         })
     }

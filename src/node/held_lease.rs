@@ -3,11 +3,11 @@
 //! A grant moves the guard's deadline as soon as it arrives, so that a slow step of the node loop does not cost the
 //! lease. If the loop hangs, `may_report` returns false, and the lease is no longer renewed.
 
-use super::core::LeaseObservation;
-use super::core::lease::{Enforcer, Lease};
-use crate::cluster::{Epoch, LeaseGrant, Lsn, Moment};
-use crate::guard::Guard;
-use matriarch_raft::Latest;
+use matriarch_core::cluster::{Epoch, LeaseGrant, Lsn, Moment};
+use matriarch_core::node::LeaseObservation;
+use matriarch_core::node::lease::{Enforcer, Lease};
+use matriarch_guard::Guard;
+use matriarch_watch::Latest;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// This node's lease and the guard that enforces it.
@@ -25,9 +25,11 @@ struct Inner {
 }
 
 /// A witness has no guard, and never a lease.
-impl Enforcer for &Option<Guard> {
+struct ByGuard<'a>(&'a Option<Guard>);
+
+impl Enforcer for ByGuard<'_> {
     fn arm(&mut self, epoch: Epoch, until: Moment) -> bool {
-        let armed = self.as_ref().map(|guard| guard.arm(epoch, until));
+        let armed = self.0.as_ref().map(|guard| guard.arm(epoch, until));
         if let Some(Err(why)) = &armed {
             tracing::warn!("could not set the guard's lease deadline (epoch {epoch}): {why}");
         }
@@ -35,13 +37,14 @@ impl Enforcer for &Option<Guard> {
     }
 
     fn disarm(&mut self) {
-        if let Some(guard) = self {
+        if let Some(guard) = self.0 {
             guard.disarm();
         }
     }
 
     fn is_free(&self) -> bool {
-        self.as_ref()
+        self.0
+            .as_ref()
             .is_some_and(|guard| guard.watch().latest().armed.is_none())
     }
 }
@@ -89,7 +92,7 @@ impl HeldLease {
     pub fn accept(&self, grant: LeaseGrant, sent_at: Moment) {
         let mut inner = self.lock();
         inner.vouched = false;
-        if inner.lease.accept(grant, sent_at, &mut &self.guard) {
+        if inner.lease.accept(grant, sent_at, &mut ByGuard(&self.guard)) {
             tracing::info!("the primary's lease (epoch {}) is enforced again", grant.epoch);
         }
     }
@@ -98,12 +101,12 @@ impl HeldLease {
     pub fn vouch(&self, grant: LeaseGrant, sent_at: Moment) {
         let mut inner = self.lock();
         inner.vouched = true;
-        inner.lease.vouch(grant, sent_at, &mut &self.guard);
+        inner.lease.vouch(grant, sent_at, &mut ByGuard(&self.guard));
     }
 
     /// Removes the deadline of a running lease, because the cluster is paused.
     pub fn loosen(&self, epoch: Epoch, now: Moment) {
-        if self.lock().lease.loosen(epoch, now, &mut &self.guard) {
+        if self.lock().lease.loosen(epoch, now, &mut ByGuard(&self.guard)) {
             tracing::info!(
                 "cluster is paused: the primary keeps running even if its lease (epoch {epoch}) expires"
             );
@@ -112,12 +115,12 @@ impl HeldLease {
 
     /// Lets the next grant set a deadline again after a pause.
     pub fn tighten(&self, epoch: Epoch, now: Moment) {
-        self.lock().lease.tighten(epoch, now, &mut &self.guard);
+        self.lock().lease.tighten(epoch, now, &mut ByGuard(&self.guard));
     }
 
     /// Has the guard enforce the deadline of every grant for `epoch` from now on; returns false if there is no lease yet.
     pub fn enforce(&self, epoch: Epoch) -> bool {
-        self.lock().lease.enforce(epoch, &mut &self.guard)
+        self.lock().lease.enforce(epoch, &mut ByGuard(&self.guard))
     }
 
     /// Takes over the deadline that an earlier daemon has left with the guard.
@@ -127,7 +130,7 @@ impl HeldLease {
 
     /// Has the guard drop the deadline, because no process of a primary is left.
     pub fn stand_down(&self) {
-        self.lock().lease.stand_down(&mut &self.guard);
+        self.lock().lease.stand_down(&mut ByGuard(&self.guard));
     }
 
     /// Tells the guard a position near the end of the WAL, where it would start reading without this daemon.

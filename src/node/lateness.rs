@@ -1,6 +1,6 @@
 //! Measures how late this node's real-time threads run. The cluster chooses the duration of leases from that.
 
-use crate::cluster::Moment;
+use matriarch_core::cluster::Moment;
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 

@@ -1,7 +1,8 @@
 //! The ledger: the few facts that must survive a restart, in a small file outside the data directory that is replaced
 //! atomically.
 
-use crate::cluster::{Epoch, Incarnation, Lsn, Timeline};
+use matriarch_core::cluster::{Epoch, Incarnation, Lsn, Timeline};
+pub use matriarch_core::node::ledger::{DataOperation, Facts};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -13,90 +14,8 @@ const FILE: &str = "node.json";
 /// release cannot use (docs/design.md, section 12).
 const VERSION: u32 = 1;
 
-/// An operation on the data directory that leaves unusable data if interrupted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DataOperation {
-    /// Creating the database cluster.
-    Bootstrap,
-    /// Copying it from another member.
-    Clone,
-    /// Rewinding it.
-    Rewind,
-}
-
 /// The file that `demote-cluster --offline` writes.
 const DEMOTION: &str = "demotion.json";
-
-/// Content of the ledger.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Facts {
-    version: u32,
-    /// The highest epoch in which a primary was, or may have been, started or promoted here.
-    pub used: Epoch,
-    /// The fencing promise: this node never streams from a primary of an older epoch again.
-    #[serde(default)]
-    pub promised: Epoch,
-    /// Identifies this copy of the data.
-    pub incarnation: Option<Incarnation>,
-    /// Whether that incarnation was given to data that was already there, and not by a clone or a rewind.
-    #[serde(default)]
-    pub found_data: bool,
-    /// System identifier of the database cluster that the data belongs to.
-    pub system_id: Option<u64>,
-    /// The newest timeline that this copy reached as an agreed primary, or as a standby of one.
-    #[serde(default)]
-    pub reached: Option<Timeline>,
-    /// Whether the running PostgreSQL is an adopted one that this cluster has not changed yet.
-    #[serde(default)]
-    pub guest: bool,
-    /// Permanent replication slots that exist, or existed, on the local server.
-    #[serde(default)]
-    pub slots: BTreeSet<String>,
-    /// The longest time for which this node may still have promised not to take over (failsafe mode), ms.
-    #[serde(default)]
-    pub pledged_ms: u64,
-    /// How far the primary of an epoch had written when this node gave such a promise.
-    #[serde(default)]
-    pub kept: Option<(Epoch, Lsn)>,
-    /// While the data changes places with that of another major version: that one's system identifier and copy.
-    #[serde(default)]
-    pub exchanging: Option<(u64, Incarnation)>,
-    /// Whether this standby leader is, or was, cloned to rebuild its cluster, which has not yet agreed on the new timeline.
-    #[serde(default)]
-    pub rebuilds: bool,
-    /// The system identifier of that clone, while the cluster has agreed on another one.
-    #[serde(default)]
-    pub upstream_id: Option<u64>,
-    /// Whether the data that this clone replaces is kept.
-    #[serde(default)]
-    pub keeps_old: bool,
-    /// The last known generation of the cluster.
-    #[serde(default)]
-    pub generation: u64,
-    /// The change of the dynamic configuration by which an operator has demoted that generation, as JSON text, until it is committed.
-    #[serde(default)]
-    pub demotion: Option<String>,
-    /// The unfinished operation.
-    pub doing: Option<DataOperation>,
-    /// Whether there was no ledger, and this node has not learned the agreed epoch since: it may have used every epoch up to
-    /// that one.
-    #[serde(default)]
-    pub is_new: bool,
-}
-
-impl Facts {
-    /// Whether this node has never belonged to a cluster, as far as the ledger knows.
-    pub fn is_newcomer(&self) -> bool {
-        let used = (self.used, self.promised) != (Epoch(0), Epoch(0));
-        !used && self.system_id.is_none() && self.doing.is_none()
-    }
-
-    /// Discards what a ledger restored from an older copy cannot know: which epochs were used, and what the data has
-    /// acknowledged. The data gets a new incarnation when it is next inspected.
-    pub fn invalidate(&mut self) {
-        (self.incarnation, self.reached, self.is_new) = (None, None, true);
-    }
-}
 
 /// The ledger cannot be read or written; the node cannot continue safely.
 #[derive(Debug, thiserror::Error)]
@@ -252,6 +171,6 @@ mod tests {
 
     #[test]
     fn the_format_is_frozen() {
-        crate::formats::assert_frozen::<Facts>("ledger");
+        matriarch_testing::assert_frozen::<Facts>("ledger");
     }
 }

@@ -1,8 +1,8 @@
 //! The settings of this node's PostgreSQL: those of the node file, and shared ones where the node file has none.
 
-use crate::cluster::{CopyCommand, Settings, Shared};
-use crate::config::{self, Config, Effective, PostgresConfig};
-use crate::postgres;
+use matriarch_core::cluster::{CopyCommand, Settings, Shared};
+use matriarch_core::config::{self, Config, Effective, PostgresConfig};
+use matriarch_postgres as postgres;
 use std::sync::Arc;
 
 /// The node file, and the shared settings that apply where it has none.
@@ -112,7 +112,7 @@ pub(super) fn setup(config: &Config, section: &PostgresConfig, shared: &Shared) 
         replication: login(&section.auth.replication),
         rewind: login(&section.auth.rewind),
         proxy: config.proxy.as_ref().map(|proxy| {
-            let role = crate::proxy::proxy_role(proxy, section);
+            let role = crate::proxy_control::proxy_role(proxy, section);
             postgres::Login {
                 username: role.username,
                 password: role.password,

@@ -1,8 +1,8 @@
 //! The replicated state machine: applies commands, publishes each new state, writes and restores snapshots.
 
-use crate::cluster::apply::apply;
-use crate::cluster::envelope::{self, Kind};
-use crate::cluster::{Command, Settings, State, Vote};
+use matriarch_core::cluster::apply::apply;
+use matriarch_core::cluster::envelope::{self, Kind};
+use matriarch_core::cluster::{Command, Settings, State, Vote};
 use matriarch_raft::{Halt, Lead, Machine};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -34,11 +34,11 @@ impl Replica {
     fn publish(&self, config_changed: bool) {
         if config_changed && !self.state.config.is_empty() {
             // The configuration was checked before it was proposed; a node that cannot read it keeps the old settings.
-            match crate::config::settings(&self.state.config) {
+            match matriarch_core::config::settings(&self.state.config) {
                 Ok(mut settings) => {
                     if !self.takes_commands {
-                        crate::config::without_commands(&mut settings);
-                        for key in crate::config::changed_commands("{}", &self.state.config) {
+                        matriarch_core::config::without_commands(&mut settings);
+                        for key in matriarch_core::config::changed_commands("{}", &self.state.config) {
                             tracing::warn!(
                                 "dynamic configuration: {key} is ignored while postgresql.dynamic_commands is false"
                             );

@@ -6,7 +6,7 @@
 //!   results of operations -----------+                      +--> operations: initdb, start, promote, copy, rewind, stop
 //! ```
 //!
-//! [`core`] holds every decision and nothing else: no clock, no file, no task. The [`driver`] collects what is seen, has the
+//! [`matriarch_core::node`] holds every decision and nothing else: no clock, no file, no task. The [`driver`] collects what is seen, has the
 //! core take a step, and carries out its actions in order. [`operations`] do the work on PostgreSQL; at most one runs at a
 //! time, apart from two that only serve a running primary and one on an auxiliary instance.
 //!
@@ -18,7 +18,6 @@ mod archive;
 mod auxiliary;
 mod backup;
 mod callbacks;
-pub mod core;
 mod disk;
 mod driver;
 mod facts;
@@ -38,6 +37,7 @@ mod postgres_ops;
 mod probe;
 mod reachability;
 mod remote;
+pub mod renewal;
 pub mod reporter;
 mod requests;
 mod scripts;
@@ -46,12 +46,12 @@ mod start_error;
 pub mod vip_lease;
 mod volumes;
 
-pub use core::info;
 pub use driver::{Driver, LoopExit, NodeError, NodeParts};
+pub use matriarch_core::node::info;
 pub(crate) use operations::upgrade::resume_exchange;
 pub use postgres_ops::PostgresOps;
 
 /// A random number that identifies a run of the daemon.
 pub fn random_run() -> u64 {
-    getrandom::u64().unwrap_or_else(|_| crate::clock::boot_ns())
+    getrandom::u64().unwrap_or_else(|_| matriarch_base::clock::boot_ns())
 }

@@ -1,18 +1,18 @@
 //! The task that takes a node's measurements for the health model. The node loop never waits for it, and a result that is too old is
 //! not reported.
 
-use super::core::Observation;
 use super::disk;
 use super::postgres_ops::PostgresOps;
-use crate::clock;
-use crate::cluster::{
+use matriarch_base::clock;
+use matriarch_core::cluster::{
     Collations, Endpoint, Facts, Failure, Lsn, Measurements, MemberName, Moment, PostgresState,
     ServerMeasurements, Settings, waits_for_standbys,
 };
-use crate::config::{Config, PostgresConfig, overridden_settings};
-use crate::decide::slots::is_promotable;
-use crate::postgres::{self, ConfigurationFiles, Postgres, PostgresError, Probe};
-use matriarch_raft::{Awaited, Latest};
+use matriarch_core::config::{Config, PostgresConfig, overridden_settings};
+use matriarch_core::decide::slots::is_promotable;
+use matriarch_core::node::Observation;
+use matriarch_postgres::{self as postgres, ConfigurationFiles, Postgres, PostgresError, Probe};
+use matriarch_watch::{Awaited, Latest};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -185,7 +185,7 @@ impl Task<'_> {
             };
             let host: Result<_, Failure> = tokio::task::spawn_blocking(inspect)
                 .await
-                .unwrap_or_else(|why| Err(why.into()));
+                .unwrap_or_else(|why| Err(Failure::transient(why)));
             let installed = match input.standby.clone() {
                 Some(postgres) => tokio::task::spawn_blocking(move || postgres.installed_majors())
                     .await
@@ -296,7 +296,7 @@ impl Task<'_> {
 
 /// See [`Measurements::networks`]. A host of containers has hundreds of link-local addresses.
 fn networks() -> Vec<String> {
-    let all = crate::sys::local_networks()
+    let all = matriarch_base::sys::local_networks()
         .into_iter()
         .flatten()
         .map(|(_, network)| network);
@@ -407,7 +407,7 @@ impl Waits {
 fn outdated(processes: [(&str, Option<i32>); 3]) -> std::io::Result<Vec<String>> {
     let mut names = Vec::new();
     for (name, pid) in processes {
-        if pid.map_or(Ok(false), crate::helper::is_outdated)? {
+        if pid.map_or(Ok(false), matriarch_base::helper::is_outdated)? {
             names.push(name.to_owned());
         }
     }

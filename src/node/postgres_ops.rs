@@ -1,18 +1,18 @@
 //! Operations on the local PostgreSQL, with this node's configuration applied.
 
-use super::core::DesiredConfig;
 use super::local_settings::{LocalSettings, setup};
 use super::operations::blocking;
 use super::operations::upgrade::TargetHandle;
 use super::scripts::Scripts;
 use super::settings_filter::{Scope, SettingsFilter};
 use super::start_error::StartErrorCapture;
-use crate::clock;
-use crate::cluster::{Failure, Settings, Shared, transient};
-use crate::config::{self, Config, Effective, PostgresConfig, SYNCHRONIZES_SLOTS};
-use crate::guard::{Guard, StartSpec, WatchdogState};
-use crate::postgres::{self, Postgres, ServerConf, Session, Streams, Trial, UpgradeData};
-use matriarch_raft::{Awaited, Latest};
+use matriarch_base::clock;
+use matriarch_core::cluster::{Failure, Settings, Shared, transient};
+use matriarch_core::config::{self, Config, Effective, PostgresConfig, SYNCHRONIZES_SLOTS};
+use matriarch_core::node::DesiredConfig;
+use matriarch_guard::{Guard, StartSpec, WatchdogState};
+use matriarch_postgres::{self as postgres, Postgres, ServerConf, Session, Streams, Trial, UpgradeData};
+use matriarch_watch::{Awaited, Latest};
 use nix::unistd::{AccessFlags, access};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -185,7 +185,7 @@ impl PostgresOps {
             let value = serde_json::to_string(cluster).map_err(Failure::permanent)?;
             effective
                 .parameters
-                .insert(crate::cluster::ClusterInfo::PARAMETER.to_owned(), value);
+                .insert(matriarch_core::cluster::ClusterInfo::PARAMETER.to_owned(), value);
         }
         if wanted.in_vain {
             effective.search_seldom();
@@ -286,7 +286,7 @@ impl PostgresOps {
     pub async fn start(
         &self,
         settings: &Settings,
-        epoch: Option<crate::cluster::Epoch>,
+        epoch: Option<matriarch_core::cluster::Epoch>,
     ) -> Result<bool, Failure> {
         self.postgres.self_test().await?;
         if let Some(why) = config::version_warning(settings, self.postgres.version().num) {
@@ -366,7 +366,7 @@ impl PostgresOps {
     }
 
     /// Waits until the guard confirms that it enforces the deadline of `epoch`: nothing may be writable before.
-    pub async fn enforced(&self, epoch: crate::cluster::Epoch) -> Result<(), Failure> {
+    pub async fn enforced(&self, epoch: matriarch_core::cluster::Epoch) -> Result<(), Failure> {
         let mut watch = self.guard.watch();
         let armed = watch.when(|state| state.armed.is_some_and(|(of, _)| of == epoch));
         match tokio::time::timeout(ENFORCED_WITHIN, armed).await {

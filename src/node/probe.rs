@@ -6,12 +6,12 @@
 //! A probe that takes longer than a second continues: on a saturated processor, one that was restarted every second would
 //! never be answered, and the server would count as hung.
 
-use super::core::Probed;
-use crate::clock;
-use crate::cluster::{Moment, Settings, Timeline};
-use crate::guard::GuardState;
-use crate::postgres::{Postgres, PostgresError, Probe, ServerStatus, Session, retain_memory};
-use matriarch_raft::{Awaited, Latest};
+use matriarch_base::clock;
+use matriarch_core::cluster::{Moment, Settings, Timeline};
+use matriarch_core::node::Probed;
+use matriarch_guard::GuardState;
+use matriarch_postgres::{Postgres, PostgresError, Probe, ServerStatus, Session, retain_memory};
+use matriarch_watch::{Awaited, Latest};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -242,7 +242,7 @@ pub async fn free_memory_late(mut probed: watch::Receiver<Probed>, mut guard: wa
         let _ = tokio::time::timeout(FREE_MEMORY_AFTER, restarted).await;
         // The runtime's threads have real-time priority, and would take a CPU from whatever continues on this machine.
         let _ = std::thread::Builder::new().spawn(move || {
-            crate::sys::be_nice(19);
+            matriarch_base::sys::be_nice(19);
             drop(memory);
         });
     }

@@ -1,8 +1,8 @@
 //! Connects to the node of a primary whose daemon is silent, from where its standbys connect from: to its PostgreSQL, and if
 //! that refuses the connection, to its daemon. What follows from the result is `core/primary.rs`.
 
-use super::core::Primary;
-use crate::cluster::Reachability;
+use matriarch_core::cluster::Reachability;
+use matriarch_core::node::Primary;
 use matriarch_raft::Group;
 use std::io::ErrorKind;
 use std::time::Duration;

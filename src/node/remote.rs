@@ -1,13 +1,13 @@
 //! Polls other clusters: a standby leader the one that it follows, and a primary those that could be promoted in its place.
 
-use crate::clock;
-use crate::cluster::{
+use matriarch_base::clock;
+use matriarch_core::cluster::{
     ClusterInfo, ClusterRole, Endpoint, PostgresReport, Report, RewindSource, Settings, State, Survey,
 };
-use crate::config::Config;
-use crate::decide::remote::{RemoteServer, choose};
-use crate::postgres::{Postgres, PostgresError};
-use matriarch_raft::{Awaited, Latest};
+use matriarch_core::config::Config;
+use matriarch_core::decide::remote::{RemoteServer, choose};
+use matriarch_postgres::{Postgres, PostgresError};
+use matriarch_watch::{Awaited, Latest};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

@@ -1,15 +1,18 @@
 //! Sends this node's report to every voter, at every interval and at once after a change or an election, and processes
 //! the responses.
 
-use super::core::LeaderAnswer;
 use super::held_lease::HeldLease;
 use super::lateness::Lateness;
 use super::vip_lease::VipLease;
-use crate::clock;
-use crate::cluster::envelope::{self, Kind};
-use crate::cluster::{Gate, LeaseStatus, Moment, PeerMessage, PeerReply, Report, ReportResponse, Settings};
 use crate::leader::PeerService;
-use matriarch_raft::{Awaited, Group, Latest};
+use matriarch_base::clock;
+use matriarch_core::cluster::envelope::{self, Kind};
+use matriarch_core::cluster::{
+    Gate, LeaseStatus, Moment, PeerMessage, PeerReply, Report, ReportResponse, Settings,
+};
+use matriarch_core::node::LeaderAnswer;
+use matriarch_raft::Group;
+use matriarch_watch::{Awaited, Latest};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

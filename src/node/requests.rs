@@ -1,10 +1,11 @@
 //! Requests of operators that are handled beside the node loop: a reload, and the validation of a configuration change or a new binary.
 
-use super::core::Observation;
 use super::postgres_ops::PostgresOps;
 use super::settings_filter::Scope;
-use crate::cluster::{Failure, Refusal, RequestResult, ResultCode, Settings, permanent, refusal};
-use crate::config::{self, Config, NewParameters, Renewal};
+use crate::node::renewal::Renewal;
+use matriarch_core::cluster::{Failure, Refusal, RequestResult, ResultCode, Settings, permanent, refusal};
+use matriarch_core::config::{self, Config, NewParameters};
+use matriarch_core::node::Observation;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -93,7 +94,9 @@ pub(super) async fn check_session_moves(ops: Option<PostgresOps>) -> RequestResu
     match ops {
         Some(ops) => RequestResult::text(
             ResultCode::Done,
-            crate::proxy::move_obstacles(&ops.session).await.join("\n"),
+            crate::proxy_control::move_obstacles(&ops.session)
+                .await
+                .join("\n"),
         ),
         None => refusal!(Unsuitable, "this node has no PostgreSQL").into(),
     }
@@ -101,7 +104,7 @@ pub(super) async fn check_session_moves(ops: Option<PostgresOps>) -> RequestResu
 
 /// Runs `matriarch check` with the installed binary, so that the daemon is not replaced by one that cannot start.
 pub(super) async fn check_binary(config: &Config) -> Result<(), Failure> {
-    let binary = crate::helper::installed_binary().map_err(Failure::permanent)?;
+    let binary = matriarch_base::helper::installed_binary().map_err(Failure::permanent)?;
     let mut command = tokio::process::Command::new(binary);
     command
         .arg("check")

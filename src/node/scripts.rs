@@ -1,8 +1,8 @@
 //! Runs the operator's scripts: callbacks, `pre_promote`, `before_stop`, `post_bootstrap`.
 
 use super::local_settings::LocalSettings;
-use crate::cluster::{Failure, Settings, transient};
-use crate::postgres::Postgres;
+use matriarch_core::cluster::{Failure, Settings, transient};
+use matriarch_postgres::Postgres;
 use std::time::Duration;
 
 /// Timeout of `before_stop`, which delays a clean stop.

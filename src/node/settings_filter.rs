@@ -10,11 +10,11 @@
 //! restart requested by an operator checks everything again.
 
 use super::ledger::write_durably;
-use crate::cluster::{Failure, MemberHosts};
-use crate::config::{self, Effective};
-use crate::guard::Guard;
-use crate::postgres::{self, HbaChange, Postgres, PostgresError, Refused, Trial};
-use matriarch_raft::Latest;
+use matriarch_core::cluster::{Failure, MemberHosts};
+use matriarch_core::config::{self, Effective};
+use matriarch_guard::Guard;
+use matriarch_postgres::{self as postgres, HbaChange, Postgres, PostgresError, Refused, Trial};
+use matriarch_watch::Latest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -358,7 +358,7 @@ impl SettingsFilter {
             postgres.postmaster().make_run_dirs(&all, &own).map(|()| included)
         };
         let made = tokio::task::spawn_blocking(work).await;
-        vetted.included = Some(made??);
+        vetted.included = Some(made.map_err(Failure::transient)??);
         Ok(())
     }
 
@@ -487,6 +487,6 @@ mod tests {
 
     #[test]
     fn the_format_is_frozen() {
-        crate::formats::assert_frozen::<LastStart>("last_start");
+        matriarch_testing::assert_frozen::<LastStart>("last_start");
     }
 }

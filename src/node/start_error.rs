@@ -1,8 +1,8 @@
 //! Captures PostgreSQL's error message at a start that follows a failed one.
 
-use crate::guard::{Exit, Guard, GuardState};
-use crate::postgres::{Postmaster, StartLog, StartSpec};
-use matriarch_raft::{Awaited, Latest};
+use matriarch_guard::{Exit, Guard, GuardState};
+use matriarch_postgres::{Postmaster, StartLog, StartSpec};
+use matriarch_watch::{Awaited, Latest};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::runtime::Handle;

@@ -1,7 +1,7 @@
 //! This node's lease of the proxies' virtual IP address, held only while its own proxy runs.
 
-use crate::cluster::{Moment, VipStatus};
 use crate::vip::Hold;
+use matriarch_core::cluster::{Moment, VipStatus};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Time without a failure before the address is requested, ms. A response takes at most half of this, so that one to a

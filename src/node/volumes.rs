@@ -4,7 +4,7 @@
 
 use super::ledger::write_durably;
 use super::postgres_ops::PostgresOps;
-use crate::postgres;
+use matriarch_postgres as postgres;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -147,6 +147,6 @@ mod tests {
 
     #[test]
     fn the_format_is_frozen() {
-        crate::formats::assert_frozen::<Record>("volumes");
+        matriarch_testing::assert_frozen::<Record>("volumes");
     }
 }

@@ -1,6 +1,6 @@
 //! PgBouncer's admin console. The connection is kept open, so that a command does not have to log in first.
 
-use crate::config::{Pgbouncer, SocketAddress};
+use matriarch_core::config::{Pgbouncer, SocketAddress};
 use std::io;
 use std::time::Duration;
 use tokio::task::JoinHandle;

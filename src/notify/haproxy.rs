@@ -2,8 +2,8 @@
 
 use super::topology::WriterStatus;
 use super::{FactsReceiver, RETRY_DELAY, WarnOnce, current_status, wait};
-use crate::cluster::MemberName;
-use crate::config::{Haproxy, SocketAddress};
+use matriarch_core::cluster::MemberName;
+use matriarch_core::config::{Haproxy, SocketAddress};
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;

@@ -29,12 +29,12 @@ mod topology;
 
 pub use states::PgbouncerStates;
 
-use crate::clock;
-use crate::cluster::Facts;
-use crate::config::Notify;
 use crate::log::WarnOnce;
 use haproxy::HaproxyClient;
-use matriarch_raft::{Awaited, Latest};
+use matriarch_base::clock;
+use matriarch_core::cluster::Facts;
+use matriarch_core::config::Notify;
+use matriarch_watch::{Awaited, Latest};
 use pgbouncer::PgbouncerClient;
 use states::Publisher;
 use std::path::Path;

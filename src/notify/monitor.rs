@@ -5,8 +5,8 @@
 use super::console::{CONSOLE_DATABASE, Console};
 use super::states::{Health, Publisher};
 use super::{FactsReceiver, WarnOnce, current_status};
-use crate::clock;
-use crate::config::{Pgbouncer, SocketAddress};
+use matriarch_base::clock;
+use matriarch_core::config::{Pgbouncer, SocketAddress};
 use std::io;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

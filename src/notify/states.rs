@@ -1,7 +1,7 @@
 //! What the tasks of the PgBouncer instances contribute to this node's report.
 
-use crate::cluster::{Code, Condition, PgbouncerStatus, Revision};
-use crate::config::SocketAddress;
+use matriarch_core::cluster::{Code, Condition, PgbouncerStatus, Revision};
+use matriarch_core::config::SocketAddress;
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 

@@ -1,7 +1,7 @@
 //! Which members serve writers, as far as this node can tell others.
 
-use crate::cluster::{Endpoint, EpochClaim, Facts, MemberName, Moment, Revision};
 use crate::vip;
+use matriarch_core::cluster::{Endpoint, EpochClaim, Facts, MemberName, Moment, Revision};
 use std::collections::BTreeSet;
 
 /// A primary whose gate is open.
@@ -91,7 +91,7 @@ fn pause_request(facts: &Facts) -> Option<Revision> {
 mod tests {
     use super::*;
     use crate::api::fixtures::{NOW, facts, name};
-    use crate::cluster::{Epoch, Primacy, Report, Switchover, SwitchoverUnderWay};
+    use matriarch_core::cluster::{Epoch, Primacy, Report, Switchover, SwitchoverUnderWay};
     use std::sync::Arc;
 
     fn shown(facts: &Facts, now: Moment) -> String {

@@ -2,8 +2,8 @@
 
 use super::error::PostgresError;
 use super::files::{self, Owner};
-use crate::clock;
-use crate::cluster::{MAJORS, Moment, NEWEST_TESTED};
+use matriarch_base::clock;
+use matriarch_core::cluster::{MAJORS, Moment, NEWEST_TESTED};
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;

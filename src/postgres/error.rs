@@ -1,6 +1,6 @@
 //! Errors of PostgreSQL operations, grouped by what the caller does next.
 
-use crate::cluster::Failure;
+use matriarch_core::cluster::Failure;
 use std::path::{Path, PathBuf};
 
 /// An error of an operation on the local PostgreSQL.

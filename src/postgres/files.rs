@@ -2,7 +2,7 @@
 
 use super::error::PostgresError;
 use super::run::Program;
-use crate::sys;
+use matriarch_base::sys;
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::{AccessFlags, faccessat};
 use std::fs::{self, File, OpenOptions};
@@ -72,7 +72,7 @@ pub(super) fn set_owner(owner: Option<Owner>) {
 /// A superuser of the database can create links and files in the server's directories, so root must read and write nothing
 /// there that the owner could not. A running server also reads new files at once: a file that belongs to root, even for a
 /// moment, terminates a standby that looks for new timelines and fails a base backup.
-pub(crate) fn as_owner() -> Option<sys::FileUserHeld> {
+pub fn as_owner() -> Option<sys::FileUserHeld> {
     let user = OWNER.lock().unwrap_or_else(PoisonError::into_inner).clone();
     user.map(|user| user.hold())
 }
@@ -94,7 +94,7 @@ fn access<T>(path: &Path, work: impl Fn() -> io::Result<T>) -> io::Result<T> {
 
 /// Whether only root can have changed the path to `path`: root owns every directory and link on it, and other users cannot
 /// write there, or only in a directory with the sticky bit.
-pub(crate) fn only_root_can_change(path: &Path) -> bool {
+pub fn only_root_can_change(path: &Path) -> bool {
     const OTHERS_WRITE: u32 = 0o022;
     const STICKY: u32 = 0o1000;
     let is_roots = |dir: &Path| {
@@ -221,7 +221,11 @@ pub(super) struct Temporary(pub(super) PathBuf);
 impl Temporary {
     /// A path that is not in use.
     pub(super) fn new() -> Self {
-        let name = format!("matriarch-{}-{}", std::process::id(), crate::clock::boot_ns());
+        let name = format!(
+            "matriarch-{}-{}",
+            std::process::id(),
+            matriarch_base::clock::boot_ns()
+        );
         Self(std::env::temp_dir().join(name))
     }
 

@@ -2,7 +2,7 @@
 
 use super::files::Owner;
 use super::{PostgresError, Setup, Version, binaries, sys};
-use crate::clock;
+use matriarch_base::clock;
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
 use std::fs::File;

@@ -2,8 +2,8 @@
 
 use super::sql::routes;
 use super::{Postgres, PostgresError, sys};
-use crate::config::STARS;
-use crate::guard;
+use matriarch_core::config::STARS;
+use matriarch_guard as guard;
 use std::ffi::OsString;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;

@@ -3,7 +3,7 @@
 //! A scratch instance ends a recovery. It must choose the reserved timeline, and fork it exactly where the end of its WAL was read.
 
 use super::{Postgres, PostgresError, files};
-use crate::cluster::{Fork, NEWEST_TESTED, Timeline};
+use matriarch_core::cluster::{Fork, NEWEST_TESTED, Timeline};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use tokio::sync::{Mutex, watch};

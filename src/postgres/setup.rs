@@ -1,6 +1,7 @@
 //! The node's settings as far as PostgreSQL's programs and files need them.
 
 use super::files;
+use crate::Upstream;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -77,20 +78,6 @@ pub struct Login {
     pub options: BTreeMap<String, String>,
 }
 
-/// The server from which a standby streams.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Upstream {
-    /// Its host.
-    pub host: String,
-    /// Its port.
-    pub port: u16,
-    /// The replication slot for this node on that server.
-    pub slot: Option<String>,
-    /// The `application_name` of the connection if it must differ from the member's name, so that the standby does not count
-    /// as synchronous.
-    pub alias: Option<String>,
-}
-
 /// The contents of PostgreSQL's configuration files.
 #[derive(Clone, Debug, Default)]
 pub struct ServerConf {
@@ -108,36 +95,4 @@ pub struct ServerConf {
     pub names: Option<String>,
     /// Parameters with which the server would not start, and their previous values, which replace those of ALTER SYSTEM.
     pub refused: BTreeMap<String, Option<String>>,
-}
-
-/// The name of the replication slot for a member.
-pub fn slot_name(member: &str) -> String {
-    let mut name = String::new();
-    for c in member.chars().flat_map(char::to_lowercase) {
-        match c {
-            'a'..='z' | '0'..='9' | '_' => name.push(c),
-            '-' | '.' => name.push('_'),
-            other => name += &format!("u{:04}", u32::from(other)),
-        }
-    }
-    name.truncate(63);
-    name
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn slot_names() {
-        for (member, slot) in [
-            ("node1", "node1"),
-            ("PG-1.eu", "pg_1_eu"),
-            ("a b", "au0032b"),
-            ("ä", "u0228"),
-        ] {
-            assert_eq!(slot_name(member), slot);
-        }
-        assert_eq!(slot_name(&"x".repeat(80)).len(), 63);
-    }
 }

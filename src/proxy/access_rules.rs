@@ -4,7 +4,7 @@
 
 use super::hba::Rule;
 use super::state::lock;
-use crate::cluster::{Endpoint, Moment};
+use matriarch_core::cluster::{Endpoint, Moment};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, Write};

@@ -15,10 +15,10 @@ use super::startup::Startup;
 use super::state::{ProxyState, lock};
 use super::stream::Stream;
 use super::superuser::RoleRecord;
-use crate::clock;
-use crate::cluster::{Code, Condition, Endpoint, Moment};
 use ipnet::IpNet;
-use matriarch_raft::Latest;
+use matriarch_base::clock;
+use matriarch_core::cluster::{Code, Condition, Endpoint, Moment};
+use matriarch_watch::Latest;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -155,7 +155,7 @@ impl Evidence {
                 .filter_map(|text| text.parse().ok())
                 .collect(),
             // A daemon of version 0.9.0 describes no server.
-            None => crate::sys::local_networks()
+            None => matriarch_base::sys::local_networks()
                 .into_iter()
                 .flatten()
                 .map(|(_, network)| network)
@@ -279,7 +279,7 @@ async fn has_name(address: IpAddr, pattern: &str) -> Match {
         if !is_suffix && matches!(resolves(&pattern), Ok(false)) {
             return Ok(false);
         }
-        match crate::sys::host_name(address)?.map(|name| name.to_ascii_lowercase()) {
+        match matriarch_base::sys::host_name(address)?.map(|name| name.to_ascii_lowercase()) {
             Some(name) if name == pattern || is_suffix && name.ends_with(&pattern) => resolves(&name),
             _ => Ok(false),
         }

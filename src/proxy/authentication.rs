@@ -32,8 +32,8 @@ use super::startup::Startup;
 use super::state::ProxyState;
 use super::stream::Stream;
 use super::superuser::RoleRecord;
-use crate::cluster::Epoch;
-use matriarch_raft::{Awaited, Latest};
+use matriarch_core::cluster::Epoch;
+use matriarch_watch::{Awaited, Latest};
 use std::time::Duration;
 
 /// PostgreSQL's limit for an authentication message of the client, in bytes. Requests of the server are shorter.

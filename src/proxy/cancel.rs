@@ -9,7 +9,7 @@
 use super::session::BackendKey;
 use super::state::ProxyState;
 use super::{proxy_protocol, server};
-use matriarch_raft::Latest;
+use matriarch_watch::Latest;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -7,8 +7,8 @@
 
 use super::session::{Answer, Batch, Proofs, Ticket};
 use super::state::ProxyState;
-use crate::cluster::{Endpoint, Epoch};
-use matriarch_raft::{Awaited, Latest};
+use matriarch_core::cluster::{Endpoint, Epoch};
+use matriarch_watch::{Awaited, Latest};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

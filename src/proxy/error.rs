@@ -1,19 +1,24 @@
 //! Errors of the proxy's setup and supervision. All are reported to the operator.
 
 use super::messages::PROTOCOL;
-use crate::helper::SpawnError;
+use matriarch_base::helper::SpawnError;
 use std::io;
 use std::path::{Path, PathBuf};
 
 /// Why the proxy cannot be run as configured.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ProxyError {
+pub enum ProxyError {
     /// A port cannot be opened; a retry may succeed.
     #[error("the proxy could not listen on {0}: {1}")]
     Listen(String, #[source] io::Error),
     /// A file cannot be used; a retry is useless until it changes.
     #[error("{}: {why}", path.display())]
-    File { path: PathBuf, why: String },
+    File {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        why: String,
+    },
     /// The same for the CA of the servers.
     #[error("the proxy could not load the server CA file (sslrootcert): {0}")]
     ServerCa(String),

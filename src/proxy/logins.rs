@@ -5,8 +5,8 @@
 //! too long loses its slot if another one needs it. Clients on this machine have slots of their own, for operators and health
 //! checks.
 
-use crate::clock;
-use crate::cluster::Moment;
+use matriarch_base::clock;
+use matriarch_core::cluster::Moment;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -3,9 +3,9 @@
 //! A daemon may be upgraded while its proxy keeps running, so after a release a field may only be added with a default; any other
 //! change needs a new [`PROTOCOL`].
 
-use crate::cluster::{Endpoint, Epoch, Moment, ProxyStatus};
-use crate::config::{AccessRule, MoveSessions};
-use crate::helper::Names;
+use matriarch_base::helper::Names;
+use matriarch_core::cluster::{Endpoint, Epoch, Moment, ProxyStatus};
+use matriarch_core::config::{AccessRule, MoveSessions};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt;
@@ -163,7 +163,7 @@ pub struct Lease {
 /// A message from the daemon to the proxy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Request {
+pub enum Request {
     /// Replaces the options.
     Options(Box<ProxyOptions>),
     /// Replaces the routes.
@@ -177,7 +177,7 @@ pub(crate) enum Request {
 /// A message from the proxy to the daemon.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Event {
+pub enum Event {
     /// The first message on every connection.
     Greeting {
         /// The protocol version of the proxy.
@@ -194,9 +194,9 @@ pub(crate) enum Event {
 }
 
 /// The protocol version of this program.
-pub(crate) const PROTOCOL: u32 = 1;
+pub const PROTOCOL: u32 = 1;
 /// The names of the proxy's socket and lock file in the Raft data directory.
-pub(crate) const NAMES: Names = Names {
+pub const NAMES: Names = Names {
     socket: Cow::Borrowed(c"proxy.sock"),
     lock: "proxy.lock",
 };
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn the_format_is_frozen() {
-        crate::formats::assert_frozen::<Request>("proxy_request");
-        crate::formats::assert_frozen::<Event>("proxy_event");
+        matriarch_testing::assert_frozen::<Request>("proxy_request");
+        matriarch_testing::assert_frozen::<Event>("proxy_event");
     }
 }

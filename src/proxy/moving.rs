@@ -19,9 +19,9 @@ use super::session::{
 use super::state::ProxyState;
 use super::stream::Stream;
 use super::superuser::Scan;
-use crate::cluster::{Endpoint, Epoch};
 use futures_util::FutureExt;
-use matriarch_raft::{Awaited, Latest};
+use matriarch_core::cluster::{Endpoint, Epoch};
+use matriarch_watch::{Awaited, Latest};
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;

@@ -9,10 +9,10 @@ use super::messages::{Lease, ProxyOptions, Routes};
 use super::proxy_protocol;
 use super::state::ProxyState;
 use super::stream::Stream;
-use crate::clock;
-use crate::cluster::{Endpoint, Moment};
-use crate::helper::Channel;
-use matriarch_raft::Latest;
+use matriarch_base::clock;
+use matriarch_base::helper::Channel;
+use matriarch_core::cluster::{Endpoint, Moment};
+use matriarch_watch::Latest;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
@@ -131,7 +131,7 @@ fn merge(known: &Routes, statuses: Vec<PeerStatus>, asked_at: Moment) -> Option<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Epoch;
+    use matriarch_core::cluster::Epoch;
 
     fn at(port: u16) -> Endpoint {
         Endpoint {
@@ -186,6 +186,6 @@ mod tests {
 
     #[test]
     fn the_format_is_frozen() {
-        crate::formats::assert_frozen::<PeerStatus>("proxy_peer_status");
+        matriarch_testing::assert_frozen::<PeerStatus>("proxy_peer_status");
     }
 }

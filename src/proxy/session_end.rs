@@ -4,7 +4,7 @@ use super::error_response::Refusal;
 use super::moving::MoveError;
 use super::relay::Relay;
 use super::session::{self, Fixed};
-use matriarch_raft::Latest;
+use matriarch_watch::Latest;
 
 /// Why a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

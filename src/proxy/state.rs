@@ -6,9 +6,9 @@ use super::messages::{Lease, ProxyOptions, Routes};
 use super::session::{BackendKey, Userlist};
 use super::superuser::SuperuserConnections;
 use super::tls::Tls;
-use crate::clock;
-use crate::cluster::{Endpoint, Epoch, Moment, ProxyStatus, UNMOVED};
 use futures_util::task::AtomicWaker;
+use matriarch_base::clock;
+use matriarch_core::cluster::{Endpoint, Epoch, Moment, ProxyStatus, UNMOVED};
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;
@@ -485,7 +485,7 @@ impl Drop for Registration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use matriarch_raft::Latest;
+    use matriarch_watch::Latest;
 
     #[test]
     fn a_lease_applies_only_to_its_epoch_and_an_older_one_is_ignored() {

@@ -72,8 +72,9 @@ impl Stream {
 
     /// How many retransmissions or probes in a row the peer has not acknowledged.
     pub(crate) fn unanswered_packets(&self) -> u8 {
-        self.socket()
-            .map_or(0, |socket| crate::sys::unanswered_packets(socket.as_fd()))
+        self.socket().map_or(0, |socket| {
+            matriarch_base::sys::unanswered_packets(socket.as_fd())
+        })
     }
 
     /// Whether the proxy encrypts the connection.

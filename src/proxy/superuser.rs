@@ -13,12 +13,12 @@ use super::session::{Effects, LoginError, Stored, Verifier};
 use super::startup::Startup;
 use super::state::{ProxyState, lock};
 use super::stream::is_local;
-use crate::clock;
-use crate::cluster::{Endpoint, Epoch, Moment};
-use crate::config::MoveSessions;
-use crate::postgres::{DISABLE_TIMEOUTS, SCAN_APPLICATION};
-use crate::tls::client::{Verification, client_config};
-use matriarch_raft::{Awaited, Latest};
+use matriarch_base::clock;
+use matriarch_base::sql::{DISABLE_TIMEOUTS, SCAN_APPLICATION};
+use matriarch_base::tls::client::{Verification, client_config};
+use matriarch_core::cluster::{Endpoint, Epoch, Moment};
+use matriarch_core::config::MoveSessions;
+use matriarch_watch::{Awaited, Latest};
 use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -111,7 +111,7 @@ impl Connection {
 ///
 /// # Errors
 /// The proxy could not read the roles and rules there, and would refuse the server's clients.
-pub(crate) async fn check_login(role: &ProxyRole, server: &Endpoint) -> Result<(), Failure> {
+pub async fn check_login(role: &ProxyRole, server: &Endpoint) -> Result<(), Failure> {
     match Connection::open(role, server, None).await?.role {
         Some(_) => Ok(()),
         None => Err(Failure::refused("the role is not a superuser")),
@@ -400,7 +400,7 @@ async fn read_during_promotion(client: &Client) -> Option<Effects> {
 }
 
 /// Reads and judges the objects of the connection's database; `None` if that fails or there are too many.
-pub(super) async fn read_effects(client: &Client) -> Option<Effects> {
+pub async fn read_effects(client: &Client) -> Option<Effects> {
     let mut rows = client.query(OBJECTS, &[&i64::from(MAX_OBJECTS)]).await.ok()?;
     match client.query_typed(PLACEHOLDERS, &[]).await {
         Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {}
@@ -429,7 +429,7 @@ fn stored(text: &str) -> Stored {
 }
 
 /// Why connecting failed.
-pub(crate) enum Failure {
+pub enum Failure {
     /// The server refuses the role, or another server answers at its address. Retrying soon is useless.
     Refused(String),
     /// The server may answer soon.

@@ -5,9 +5,9 @@
 use super::messages::Routes;
 use super::state::ProxyState;
 use super::superuser::APPLICATION;
-use crate::cluster::{Endpoint, Epoch};
-use crate::postgres::DRAINED_APPLICATION;
-use matriarch_raft::Awaited;
+use matriarch_base::sql::DRAINED_APPLICATION;
+use matriarch_core::cluster::{Endpoint, Epoch};
+use matriarch_watch::Awaited;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -7,10 +7,10 @@ use super::error::ProxyError;
 use super::messages::{Certificate, ProxyOptions};
 use super::state::ProxyState;
 use super::stream::{Rewind, Stream};
-use crate::config::Secret;
-use crate::tls::client::{Verification, client_config};
-use crate::tls::keys::private_key;
-use matriarch_raft::Latest;
+use matriarch_base::tls::client::{Verification, client_config};
+use matriarch_base::tls::keys::private_key;
+use matriarch_core::config::Secret;
+use matriarch_watch::Latest;
 use rustls::ServerConfig;
 use rustls::server::NoServerSessionStorage;
 use rustls_pki_types::pem::PemObject;
@@ -61,7 +61,7 @@ impl ClientTls {
             password,
             owner,
         } = certificate;
-        let _as_owner = owner.map(|uid| crate::sys::FileUser::new(uid, None).hold());
+        let _as_owner = owner.map(|uid| matriarch_base::sys::FileUser::new(uid, None).hold());
         let chain = CertificateDer::pem_file_iter(certfile)
             .and_then(Iterator::collect::<Result<Vec<_>, _>>)
             .map_err(ProxyError::file(certfile))?;
@@ -94,16 +94,9 @@ impl ClientTls {
     }
 }
 
-/// Why the proxy could not use its own certificate, or else this one of the server.
-pub(crate) fn check_certificate(
-    section: &crate::config::Proxy,
-    shown: Option<(PathBuf, PathBuf)>,
-) -> Option<ProxyError> {
-    let local = super::routing::Local {
-        shown,
-        ..Default::default()
-    };
-    ClientTls::load(&super::routing::options(section, None, &local, None, &[]).certificate?).err()
+/// Why the proxy could not load this certificate, if so.
+pub fn check_certificate(certificate: &Certificate) -> Option<ProxyError> {
+    ClientTls::load(certificate).err()
 }
 
 /// The `tls-server-end-point` hash: by the hash function of the certificate's signature, but SHA-256 in place of MD5 and SHA-1.

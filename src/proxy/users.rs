@@ -4,7 +4,7 @@
 use super::error::ProxyError;
 use super::session::Userlist;
 use super::state::ProxyState;
-use matriarch_raft::Latest;
+use matriarch_watch::Latest;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;

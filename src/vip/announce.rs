@@ -2,7 +2,7 @@
 
 use super::Vip;
 use super::link::Link;
-use crate::sys;
+use matriarch_base::sys;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

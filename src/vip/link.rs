@@ -58,7 +58,7 @@ pub fn interface_name(vip: &Vip) -> Result<String, LinkError> {
             .map(|_| name.clone())
             .map_err(|_| LinkError::Missing(name.clone()));
     }
-    let networks = crate::sys::local_networks()
+    let networks = matriarch_base::sys::local_networks()
         .map_err(LinkError::Socket)?
         .into_iter();
     let fitting = networks.filter(|(_, network)| network.contains(&vip.address));
@@ -112,7 +112,7 @@ impl Link {
     /// Of several addresses of one network, Linux uses the oldest as the source of connections, and by default removes the others
     /// with it (`promote_secondaries`). After a restart of the network, that could be the virtual IP.
     pub fn prefix_for(&self, vip: &Vip) -> Result<u8, LinkError> {
-        let networks = crate::sys::local_networks().map_err(LinkError::Socket)?;
+        let networks = matriarch_base::sys::local_networks().map_err(LinkError::Socket)?;
         let is_shared = networks.iter().any(|(label, network)| {
             label.split(':').next() == Some(&self.name)
                 && network.addr() != vip.address

@@ -40,17 +40,17 @@ mod link;
 pub(crate) use connections::peers;
 pub use link::interface_name;
 
-use crate::clock;
-use crate::cluster::{Facts, Moment, PostgresState, Role};
-use crate::decide::lease::{STOP_MARGIN_MS, is_endless};
 use crate::log::WarnOnce;
-use matriarch_raft::Awaited;
+use matriarch_base::clock;
+use matriarch_core::cluster::{Facts, Moment, PostgresState, Role};
+use matriarch_core::decide::lease::{STOP_MARGIN_MS, is_endless};
+use matriarch_watch::Awaited;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-pub use crate::config::{Vip, VipRole};
 pub use link::{Link, LinkError};
+pub use matriarch_core::config::{Vip, VipRole};
 
 /// How often the facts are evaluated if they do not change.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -7,16 +7,16 @@ use super::node::{Daemon, GuardSlot, Job, Node, place_of};
 use super::postgres::Proc;
 use super::world::World;
 use super::{guard, machine, membership, operator, oracle, reports};
-use matriarch::cluster::{
+use matriarch_core::cluster::{
     Epoch, EpochClaim, Measurements, Monitoring, Pause, PostgresState, Reachability, Report, Role, VipStatus,
     WalSender,
 };
-use matriarch::guard::GuardState;
-use matriarch::node::core::{
-    self, Action, GroupObservation, HolderObservation, Observation, Operation, Primary, Probed,
+use matriarch_core::guard::GuardState;
+use matriarch_core::node::{
+    self as core, Action, GroupObservation, HolderObservation, Observation, Operation, Primary, Probed,
     ServerObservation, Slot, Stop,
 };
-use matriarch::postgres::{InForce, Probe, ServerStatus};
+use matriarch_core::postgres::{InForce, Probe, ServerStatus};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -381,7 +381,8 @@ fn answer_to_probe(world: &World, n: usize) -> Option<Probe> {
         in_recovery: standby,
         timeline: Some(followed.unwrap_or(pg.timeline())),
         location: (!standby).then_some(end),
-        received: (standby && pg.received_since_start).then_some(matriarch::cluster::Lsn(end.0 + pg.torn)),
+        received: (standby && pg.received_since_start)
+            .then_some(matriarch_core::cluster::Lsn(end.0 + pg.torn)),
         replayed: standby.then(|| pg.lsn(pg.replayed)),
         replay_conflict: standby && world.nodes[n].delays.reader,
         wal_receiver: (streaming || super::site::streams_to(world, n)).then(|| "streaming".to_owned()),
@@ -460,15 +461,15 @@ impl Daemon {
         run: u64,
         voters: usize,
         running: Option<Epoch>,
-        ledger: &matriarch::node::ledger::Facts,
+        ledger: &matriarch_core::node::ledger::Facts,
         seen: &Observation,
     ) -> Self {
         let info = core::info(&seen.config, seen.group.id, ledger);
         Self {
             run,
             core: core::Core::new(run, ledger.clone(), running, seen),
-            lead: matriarch::leader::core::Core::default(),
-            member_reports: matriarch::leader::MemberReports::default(),
+            lead: matriarch_core::leader::Core::default(),
+            member_reports: matriarch_core::leader::reports::MemberReports::default(),
             lease: core::lease::Lease::default(),
             answer: core::LeaderAnswer::default(),
             probed: Probed::default(),

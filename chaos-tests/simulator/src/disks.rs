@@ -10,8 +10,8 @@ use super::postgres::{Pg, Proc};
 use super::random::SeededRng;
 use super::world::World;
 use super::{machine, operator};
-use matriarch::cluster::{NodeRequest, Report, WalStatus};
-use matriarch::node::ledger::Facts;
+use matriarch_core::cluster::{NodeRequest, Report, WalStatus};
+use matriarch_core::node::ledger::Facts;
 
 /// What happens to a disk.
 #[derive(Clone, Copy, Debug)]

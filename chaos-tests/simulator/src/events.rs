@@ -4,10 +4,10 @@ use super::faults::Fault;
 use super::raft;
 use super::world::World;
 use super::{clients, daemon, faults, guard, leader, machine, operations, reports, server, streams};
-use matriarch::cluster::{
+use matriarch_core::cluster::{
     Command, MemberName, Moment, NodeRequest, Reachability, Report, ReportResponse, Revision, UpgradeRequest,
 };
-use matriarch::node::core::{self, Primary};
+use matriarch_core::node::{self as core, Primary};
 use std::rc::Rc;
 
 /// Between two looks of a Raft voter at its timers.
@@ -21,7 +21,7 @@ pub enum Message {
     Reply(Option<Box<ReportResponse>>, u64),
     Poke,
     Upgrade(UpgradeRequest),
-    Restore(matriarch::cluster::BackupRequest),
+    Restore(matriarch_core::cluster::BackupRequest),
     Forward(Rc<Command>),
     /// The leader asks, at this time, how old the newest report of this member is.
     HeardOf(MemberName, Moment),

@@ -6,7 +6,7 @@ use super::node::{Delays, place};
 use super::postgres::Proc;
 use super::world::World;
 use super::{guard, machine, membership, operator, oracle, server, site, upgrade};
-use matriarch::cluster::NodeRequest;
+use matriarch_core::cluster::NodeRequest;
 
 /// Whom a fault hits; a role is looked up when it happens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,7 +114,7 @@ pub enum Fault {
     /// An operator runs a procedure.
     Procedure(super::procedure::Case),
     /// An operator cancels one.
-    Cancel(matriarch::cluster::Revision),
+    Cancel(matriarch_core::cluster::Revision),
     /// This happens to the next node that comes to this step of an upgrade.
     AtStep(upgrade::Step, upgrade::Harm),
 }
@@ -263,7 +263,7 @@ fn ordered(world: &mut World, fault: Fault) {
             operator::order_node(world, who, NodeRequest::Reinitialize { force, from_leader });
         }
         Fault::Procedure(case) => super::procedure::begin(world, case),
-        Fault::Cancel(id) => operator::request(world, |view| matriarch::procedure::cancel(view, id)),
+        Fault::Cancel(id) => operator::request(world, |view| matriarch_core::procedure::cancel(view, id)),
         Fault::Upgrade(in_place) => upgrade::operate(world, in_place),
         Fault::AtStep(step, harm) => world.net.traps.upgrade = Some((step, harm)),
         Fault::PromoteCluster(with_token) => site::promote(world, with_token),

@@ -4,7 +4,7 @@ use super::events::Event;
 use super::mutation::Mutation;
 use super::node::Guard;
 use super::world::World;
-use matriarch::cluster::Moment;
+use matriarch_core::cluster::Moment;
 
 /// The guard begins this long before the deadline.
 const QUIT_BEFORE_MS: u64 = 300;

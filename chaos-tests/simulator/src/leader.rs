@@ -6,14 +6,16 @@ use super::node::{PendingProposal, place, place_of_id};
 use super::raft::Entry;
 use super::world::World;
 use super::{daemon, faults, mutation, operator, oracle, reports, server};
-use matriarch::cluster::apply::apply;
-use matriarch::cluster::{Act, Command, MemberName, Moment, Outcome, Pause, Quorum, State, SyncMode, Vote};
-use matriarch::decide::rules::Verdict;
-use matriarch::decide::sync;
-use matriarch::decide::view::View;
-use matriarch::leader::core::{Action, LeaderObservation, VoterAnswer};
-use matriarch::leader::reports::{Agreed, Evaluation};
-use matriarch::node::core as node;
+use matriarch_core::cluster::apply::apply;
+use matriarch_core::cluster::{
+    Act, Command, MemberName, Moment, Outcome, Pause, Quorum, State, SyncMode, Vote,
+};
+use matriarch_core::decide::rules::Verdict;
+use matriarch_core::decide::sync;
+use matriarch_core::decide::view::View;
+use matriarch_core::leader::reports::{Agreed, Evaluation};
+use matriarch_core::leader::{Action, LeaderObservation, VoterAnswer};
+use matriarch_core::node;
 use std::rc::Rc;
 use std::sync::Arc;
 

@@ -81,11 +81,11 @@ pub use mutation::Mutation;
 pub use procedure::{Case, Disturbance, Script};
 
 use events::Event;
-use matriarch::cluster::{
+use matriarch_core::cluster::{
     Act, Command, CrossSite, Epoch, Fitness, MemberName, Outcome, Settings, StandbyCluster, State, SyncMode,
     Timeline, Vote, apply,
 };
-use matriarch::node::info;
+use matriarch_core::node::info;
 use random::SeededRng;
 pub use scenarios::Scenario;
 use world::World;

@@ -6,7 +6,7 @@ use super::node::{Clock, Guard};
 use super::postgres::Proc;
 use super::world::World;
 use super::{daemon, oracle, streams};
-use matriarch::cluster::{Epoch, Settings, State};
+use matriarch_core::cluster::{Epoch, Settings, State};
 use std::sync::Arc;
 
 /// The beginning: agreed long ago, `a` was primary of epoch 1, then everything was switched off.

@@ -9,7 +9,7 @@ use super::mutation::Mutation;
 use super::postgres::Proc;
 use super::world::World;
 use super::{operator, oracle};
-use matriarch::cluster::{Act, State};
+use matriarch_core::cluster::{Act, State};
 
 /// An operator tries again so soon.
 const AGAIN_MS: u64 = 200;

@@ -1,9 +1,9 @@
 //! Protections of the design, each of which a run can leave out: a checker that cannot fail proves nothing.
 
 use super::world::World;
-use matriarch::cluster::{Act, Moment, Quorum, State, Timeline};
-use matriarch::decide::rules::Verdict;
-use matriarch::leader::reports::Evaluation;
+use matriarch_core::cluster::{Act, Moment, Quorum, State, Timeline};
+use matriarch_core::decide::rules::Verdict;
+use matriarch_core::leader::reports::Evaluation;
 
 /// What is left out. It bends the model around the judgement, or what goes into and comes out of it; the product has
 /// no switch for any of it.

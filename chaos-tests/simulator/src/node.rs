@@ -2,12 +2,13 @@
 
 use super::postgres::Pg;
 use super::raft::Raft;
-use matriarch::cluster::{Epoch, Incarnation, MemberName, Moment, Report, Settings, State};
-use matriarch::config::{self, Config, Effective};
-use matriarch::leader::{self, MemberReports};
-use matriarch::node::core::lease::{Enforcer, Lease};
-use matriarch::node::core::{Core, LeaderAnswer, Operation, Probed};
-use matriarch::node::ledger::Facts;
+use matriarch_core::cluster::{Epoch, Incarnation, MemberName, Moment, Report, Settings, State};
+use matriarch_core::config::{self, Config, Effective};
+use matriarch_core::leader::reports::MemberReports;
+use matriarch_core::leader::{self};
+use matriarch_core::node::lease::{Enforcer, Lease};
+use matriarch_core::node::ledger::Facts;
+use matriarch_core::node::{Core, LeaderAnswer, Operation, Probed};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
@@ -93,7 +94,7 @@ pub struct Daemon {
     /// The decisions of this node: the very ones that ship.
     pub core: Core,
     /// The decisions of the Raft leader.
-    pub lead: leader::core::Core,
+    pub lead: leader::Core,
     pub member_reports: MemberReports,
     pub lease: Lease,
     pub answer: LeaderAnswer,
@@ -193,7 +194,10 @@ pub struct Node {
     /// The copies of restores, by name; they are on disk.
     pub copies: std::collections::BTreeMap<String, Pg>,
     /// The progress of its jobs for restores.
-    pub jobs: Vec<(matriarch::cluster::Revision, matriarch::cluster::MemberProgress)>,
+    pub jobs: Vec<(
+        matriarch_core::cluster::Revision,
+        matriarch_core::cluster::MemberProgress,
+    )>,
     /// The gate of this node is open, in this epoch.
     pub gate: Option<Epoch>,
     /// The postmaster that ran when an operator asked for something that ends with another one, also in a pause.

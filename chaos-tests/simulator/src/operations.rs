@@ -7,9 +7,9 @@ use super::node::{Job, place_of};
 use super::postgres::Proc;
 use super::world::World;
 use super::{daemon, faults, restore, server, site, streams, upgrade};
-use matriarch::cluster::{Epoch, Failure, Lsn, Promise, Timeline, WalEnd};
-use matriarch::node::core::{DesiredConfig, Operation, OperationResult, Slot, Stop};
-use matriarch::postgres::{Control, DataDir, Proof, WalOnDisk};
+use matriarch_core::cluster::{Epoch, Failure, Lsn, Promise, Timeline, WalEnd};
+use matriarch_core::node::{DesiredConfig, Operation, OperationResult, Slot, Stop};
+use matriarch_core::postgres::{Control, DataDir, Proof, WalOnDisk};
 use std::collections::BTreeMap;
 
 /// How long a stop waits for those who stream: shorter than in the product, so that runs see what comes after.

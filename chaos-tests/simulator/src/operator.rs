@@ -6,13 +6,13 @@ use super::leader;
 use super::node::place;
 use super::postgres::Proc;
 use super::world::World;
-use matriarch::cluster::{
+use matriarch_core::cluster::{
     Act, Command, NodeRequest, Refusal, State, SwitchoverRequest, UpgradeRequest, Vote,
 };
-use matriarch::decide::view::View;
-use matriarch::leader::reports::Agreed;
-use matriarch::procedure::overlap::{Activity, admit};
-use matriarch::procedure::{self, Proposal};
+use matriarch_core::decide::view::View;
+use matriarch_core::leader::reports::Agreed;
+use matriarch_core::procedure::overlap::{Activity, admit};
+use matriarch_core::procedure::{self, Proposal};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -173,7 +173,7 @@ pub fn request(world: &mut World, decide: impl FnOnce(&View<'_>) -> Result<Propo
 fn ask(world: &mut World, wanted: SwitchoverRequest) {
     order(world, |world, leader, _| {
         let judged = judge(world, leader, |view| {
-            matriarch::leader::requested_switchover(view, &wanted)
+            matriarch_core::leader::switchover::check_request(view, &wanted)
         })?;
         match judged {
             Ok(asked) => {

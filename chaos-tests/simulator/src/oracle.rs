@@ -2,7 +2,7 @@
 
 use super::postgres::Proc;
 use super::world::World;
-use matriarch::cluster::{Command, Epoch, Outcome, Revision, State, SyncMode, Vote};
+use matriarch_core::cluster::{Command, Epoch, Outcome, Revision, State, SyncMode, Vote};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// What was seen, and the first promise that broke.

@@ -1,7 +1,7 @@
 //! One PostgreSQL as far as a promise depends on it: its log on disk, its process, who streams, who waits.
 
 use super::random::SeededRng;
-use matriarch::cluster::{Epoch, Fork, Lsn, Timeline, WalEnd};
+use matriarch_core::cluster::{Epoch, Fork, Lsn, Timeline, WalEnd};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Where every log begins.

@@ -9,12 +9,12 @@ use super::operator;
 use super::random::SeededRng;
 use super::site::SETTING;
 use super::world::World;
-use matriarch::cluster::{
+use matriarch_core::cluster::{
     Act, Procedure, ProcedureOutcome, RestartPhase, RestoreMode, RestorePhase, Revision, SiteSwitch, State,
     UpgradePhase, UpgradeRequest, Work,
 };
-use matriarch::procedure::restart_request::Request;
-use matriarch::procedure::{self, rolling_restart, site_switch};
+use matriarch_core::procedure::restart_request::Request;
+use matriarch_core::procedure::{self, rolling_restart, site_switch};
 use std::collections::BTreeMap;
 
 /// What an operator does. Each request is repeated until it is admitted.
@@ -160,7 +160,7 @@ pub fn operate(world: &mut World, script: Script, since: Revision) {
             operator::request(world, |view| {
                 site_switch::promote(
                     view,
-                    site_switch::Permit::Lost(matriarch::cluster::Moment(0)),
+                    site_switch::Permit::Lost(matriarch_core::cluster::Moment(0)),
                     view.state.config.replace(SETTING, ""),
                 )
             });

@@ -1,7 +1,7 @@
 //! Raft as far as the judgement depends on it: terms, pre-votes, votes, a replicated log, ReadIndex rounds, hand-over.
 
 use super::random::SeededRng;
-use matriarch::cluster::Command;
+use matriarch_core::cluster::Command;
 use std::rc::Rc;
 
 /// Between two heartbeats, microseconds.

@@ -5,8 +5,8 @@ use super::guard;
 use super::mutation::Mutation;
 use super::node::{GuardSlot, LeaseRequest, Node};
 use super::world::World;
-use matriarch::cluster::{Epoch, EpochClaim, LeaseGrant, LeaseStatus, Moment, Report, ReportResponse};
-use matriarch::node::core::LeaderAnswer;
+use matriarch_core::cluster::{Epoch, EpochClaim, LeaseGrant, LeaseStatus, Moment, Report, ReportResponse};
+use matriarch_core::node::LeaderAnswer;
 use std::sync::Arc;
 
 const ASK_DEADLINE: u64 = 500_000;

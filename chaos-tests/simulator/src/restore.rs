@@ -11,13 +11,13 @@ use super::operations::{POLL, again, press, stop_cleanly};
 use super::postgres::{Pg, Proc};
 use super::world::World;
 use super::{operator, oracle};
-use matriarch::cluster::{
+use matriarch_core::cluster::{
     BackupRequest, DataMove, Epoch, Failure, Lsn, MemberProgress, RecoveryTarget, Restore, RestoreMode,
     RestorePhase, RestorePlan, RestoredCopy, State,
 };
-use matriarch::node::core::{OperationResult, Slot};
-use matriarch::procedure::backup;
-use matriarch::procedure::backup::duty::{CopyOrder, Job, job};
+use matriarch_core::node::{OperationResult, Slot};
+use matriarch_core::procedure::backup;
+use matriarch_core::procedure::backup::duty::{CopyOrder, Job, job};
 use std::collections::BTreeMap;
 
 /// The repository, and what the oracle remembers of restores.

@@ -7,7 +7,7 @@ use super::mutation::Mutation;
 use super::net::NetworkQuality;
 use super::procedure::Case;
 use super::random::SeededRng;
-use matriarch::cluster::SyncMode;
+use matriarch_core::cluster::SyncMode;
 
 /// The run of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -228,7 +228,7 @@ impl Scenario {
             Mutation::TagUnheard => (Self::TagAndDie, off),
             Mutation::TargetBehind | Mutation::TargetAlone => (Self::UpgradeStep, sync),
             Mutation::RestoreUnarchived => {
-                let script = super::Script::Restore(matriarch::cluster::RestoreMode::Cluster, true);
+                let script = super::Script::Restore(matriarch_core::cluster::RestoreMode::Cluster, true);
                 (Self::Procedure(super::Case { script, at: None }), sync)
             }
             Mutation::PromotionAwaitsReaders => (Self::ReadersAndDie, off),

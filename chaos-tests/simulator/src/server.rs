@@ -5,7 +5,7 @@ use super::mutation::Mutation;
 use super::postgres::{Names, Proc, Wait};
 use super::world::World;
 use super::{clients, daemon, faults, oracle, streams};
-use matriarch::cluster::Epoch;
+use matriarch_core::cluster::Epoch;
 
 /// Starts the postmaster: as a primary of `epoch`, or as a standby.
 pub fn start_postmaster(world: &mut World, n: usize, epoch: Option<Epoch>) -> u64 {

@@ -7,10 +7,10 @@ use super::postgres::{Pg, Proc};
 use super::random::SeededRng;
 use super::world::World;
 use super::{operator, streams};
-use matriarch::cluster::{
+use matriarch_core::cluster::{
     ClusterId, ClusterInfo, ClusterRole, Endpoint, Epoch, SiteToken, State, Survey, WalEnd,
 };
-use matriarch::procedure::site_switch::{self, Permit};
+use matriarch_core::procedure::site_switch::{self, Permit};
 use std::sync::Arc;
 
 /// The other site's host in `standby_cluster`.
@@ -156,7 +156,7 @@ pub fn promote(world: &mut World, with_token: bool) {
         to: world.agreed().handover.id,
     });
     operator::request(world, |view| {
-        let permit = token.map_or(Permit::Lost(matriarch::cluster::Moment(0)), Permit::Token);
+        let permit = token.map_or(Permit::Lost(matriarch_core::cluster::Moment(0)), Permit::Token);
         site_switch::promote(view, permit, view.state.config.replace(SETTING, ""))
     });
     world.soon(100, 101, Event::Fault(Fault::PromoteCluster(with_token)));

@@ -12,12 +12,12 @@ use super::postgres::{Pg, Proc};
 use super::random::SeededRng;
 use super::world::World;
 use super::{daemon, operator};
-use matriarch::cluster::{Failure, Incarnation, Revision, TargetPrimary, Upgrade, UpgradeRequest};
-use matriarch::node::core::{OperationResult, Slot, TargetWork, VersionChange};
-use matriarch::procedure::upgrade::duty::{
+use matriarch_core::cluster::{Failure, Incarnation, Revision, TargetPrimary, Upgrade, UpgradeRequest};
+use matriarch_core::node::{OperationResult, Slot, TargetWork, VersionChange};
+use matriarch_core::procedure::upgrade::duty::{
     Disposal, Stage, TargetDuty, TargetObservation, TargetOutcome, TargetRecord,
 };
-use matriarch::procedure::upgrade::why_not_ready;
+use matriarch_core::procedure::upgrade::why_not_ready;
 use std::collections::HashSet;
 
 /// The target instance of a node; it is on disk.
@@ -215,7 +215,7 @@ fn build(world: &mut World, n: usize, upgrade: &Upgrade) {
                 system: (1_000 + fresh, upgrade.target),
                 ..Pg::new()
             };
-            pg.log[0].timeline = matriarch::procedure::upgrade::first_timeline(&node.state).0;
+            pg.log[0].timeline = matriarch_core::procedure::upgrade::first_timeline(&node.state).0;
             pg
         }
         Some(Target { mut pg, .. }) => {

@@ -11,7 +11,7 @@ use super::oracle::Oracle;
 use super::raft;
 use super::random::SeededRng;
 use super::streams::Stream;
-use matriarch::cluster::{Moment, State, SyncMode};
+use matriarch_core::cluster::{Moment, State, SyncMode};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;

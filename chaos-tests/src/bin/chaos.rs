@@ -118,7 +118,7 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
     };
     let seed = arguments
         .seed
-        .unwrap_or_else(|| matriarch::clock::wall_ms() % 100_000);
+        .unwrap_or_else(|| matriarch_base::clock::wall_ms() % 100_000);
     let options = Options {
         ttl: TTL_S,
         takes_backups: arguments.backups,
@@ -148,7 +148,7 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
         mode,
         kinds,
         actions,
-        ttl_ms: matriarch::decide::lease::ttl_for_distance(arguments.round_trip.unwrap_or(0) * 5 / 4)
+        ttl_ms: matriarch_core::decide::lease::ttl_for_distance(arguments.round_trip.unwrap_or(0) * 5 / 4)
             .max(2_000),
         loud: true,
         upgrade: arguments.upgrade,

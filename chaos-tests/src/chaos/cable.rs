@@ -5,7 +5,7 @@ use crate::chaos::Error;
 use crate::chaos::netns::Netns;
 use crate::chaos::rng::Rng;
 use crate::sys;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::unistd::{gettid, read, write};

@@ -4,7 +4,7 @@ use crate::chaos::Error;
 use crate::chaos::inject_membership::{self, RemovedMember};
 use crate::chaos::testbed::{Testbed, Tool};
 use crate::chaos::{inject_data, inject_disk, inject_fsync, inject_network, inject_process, inject_timing};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 
 macro_rules! faults {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {

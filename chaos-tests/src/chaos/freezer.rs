@@ -1,7 +1,7 @@
 //! A control group for one node: all its processes stand still at once, as on a machine that is paused.
 
 use crate::chaos::Error;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;

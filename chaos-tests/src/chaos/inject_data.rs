@@ -10,7 +10,7 @@ use crate::chaos::production::archive::{Archive, Condition};
 use crate::chaos::production::poll;
 use crate::chaos::testbed::{NODES, Testbed};
 use crate::processes;
-use matriarch::cluster::Lsn;
+use matriarch_core::cluster::Lsn;
 use nix::sys::signal::Signal;
 use std::fs;
 use std::io::ErrorKind;
@@ -105,7 +105,7 @@ async fn fail_over(fault: Fault, testbed: &mut Testbed, primary: usize) -> Resul
     .await;
     let witness = match elected {
         Ok(node) => {
-            let took = crate::chaos::testbed::seconds(matriarch::clock::boot_ns() - injected.since);
+            let took = crate::chaos::testbed::seconds(matriarch_base::clock::boot_ns() - injected.since);
             format!(
                 "the primary was killed, and {} took over after {took:.1} s",
                 testbed.cluster.nodes[node].name
@@ -225,7 +225,7 @@ async fn old_disk(
     let snapshot = dir.with_extension("snapshot");
     let freezer = testbed.freezer(node)?;
     // The first pass runs beside the node, so that the freeze for the second one is too short for a failover.
-    let started_s = i64::try_from(matriarch::clock::wall_ms() / 1_000).unwrap();
+    let started_s = i64::try_from(matriarch_base::clock::wall_ms() / 1_000).unwrap();
     mirror_node(&dir, &snapshot, i64::MIN)?;
     freezer.set(true)?;
     let copied = mirror_node(&dir, &snapshot, started_s - 1);

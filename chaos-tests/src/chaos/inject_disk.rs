@@ -5,7 +5,7 @@ use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
 use crate::chaos::inject_process::kill_nodes;
 use crate::chaos::testbed::{NODES, Testbed};
 use crate::processes;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -4,7 +4,7 @@ use crate::chaos::Error;
 use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
 use crate::chaos::testbed::{NODES, Testbed};
 use crate::rest;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
 /// Load makes PostgreSQL sync all the time; a daemon does so when something is agreed.

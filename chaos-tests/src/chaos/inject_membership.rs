@@ -8,7 +8,7 @@ use crate::chaos::Error;
 use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
 use crate::chaos::testbed::{NODES, Testbed};
 use crate::processes;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
 /// An answer to an order that takes longer is not waited for: somebody may just have died.

@@ -6,7 +6,7 @@ use crate::chaos::cable::{Cable, Delay};
 use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
 use crate::chaos::network::{Direction, PacketLoss, Port};
 use crate::chaos::testbed::{NODES, Testbed};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
 /// How long a cut may take to swallow its first packet: nodes speak several times a second, PostgreSQL when it has

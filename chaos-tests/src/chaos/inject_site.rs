@@ -5,7 +5,7 @@ use crate::chaos::network::{Direction, Port};
 use crate::chaos::production::poll;
 use crate::chaos::testbed::{Testbed, seconds};
 use crate::chaos::{Error, inject_disk};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 use tokio::task::JoinSet;
 

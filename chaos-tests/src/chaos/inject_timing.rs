@@ -5,7 +5,7 @@ use crate::chaos::fault::{self, Fault, InjectedFault, UndoStep};
 use crate::chaos::inject_process::kill_nodes;
 use crate::chaos::testbed::{NODES, Testbed};
 use crate::processes;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
 /// How long the moment is waited for.
@@ -39,7 +39,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
                 .postgres
                 .sql("SELECT extract(epoch FROM now())::bigint")
                 .await;
-            let here = i64::try_from(matriarch::clock::wall_ms() / 1000).unwrap();
+            let here = i64::try_from(matriarch_base::clock::wall_ms() / 1000).unwrap();
             let there = now.as_ref().ok().and_then(|text| text.parse::<i64>().ok());
             let Some(there) = there.filter(|there| (there - here - offset_s).abs() <= 60) else {
                 testbed.preload(node)?.set_clock(0, 100)?;

@@ -102,9 +102,9 @@ impl Load {
 
     /// Waits until so many transactions sent from now on are acknowledged; false when the deadline came first.
     pub async fn flows(&self, commits: usize, deadline_s: u64) -> bool {
-        let since = matriarch::clock::boot_ns();
+        let since = matriarch_base::clock::boot_ns();
         while self.writer.acked_since(since) + self.acknowledged_since(since) < commits {
-            if matriarch::clock::boot_ns() - since > deadline_s * 1_000_000_000 {
+            if matriarch_base::clock::boot_ns() - since > deadline_s * 1_000_000_000 {
                 return false;
             }
             tokio::time::sleep(Duration::from_millis(25)).await;

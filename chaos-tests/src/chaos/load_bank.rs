@@ -4,7 +4,7 @@ use crate::chaos::history::{Call, OperationOutcome, Total, Transfer};
 use crate::chaos::load::{self, ClientGroup};
 use crate::chaos::rng::Rng;
 use crate::chaos::session::{Destination, Failure, STAMP, Session};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
 /// Accounts and the ledger.

@@ -5,7 +5,7 @@ use crate::chaos::load::{self, ClientGroup};
 use crate::chaos::rng::Rng;
 use crate::chaos::session::{Destination, Session};
 use crate::writer::{Outcome, Write};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 use tokio_postgres::{NoTls, Statement};
 

@@ -3,7 +3,7 @@
 use crate::chaos::history::{Call, OperationOutcome, StandbyRead, Total};
 use crate::chaos::load::{self, ClientGroup};
 use crate::chaos::session::{Destination, Failure, Session};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 use tokio_postgres::Statement;
 

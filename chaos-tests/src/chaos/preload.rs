@@ -33,7 +33,7 @@ impl Preload {
 
     /// From now on, the wall clock differs from this machine's by `offset_s` and runs at `percent` of its rate.
     pub fn set_clock(&self, offset_s: i64, percent: u32) -> Result<(), Error> {
-        let now_ns = matriarch::clock::wall_ms().cast_signed() * 1_000_000;
+        let now_ns = matriarch_base::clock::wall_ms().cast_signed() * 1_000_000;
         let shift = [offset_s * 1_000_000_000, now_ns, i64::from(percent) - 100];
         // The file is mapped, so it must not be truncated.
         let file = fs::OpenOptions::new()

@@ -15,7 +15,7 @@ use crate::chaos::testbed::{Testbed, seconds};
 use crate::chaos::upgrade::Upgrader;
 use crate::chaos::verdict::{self, Mode, UndoneFault, Verdict};
 use crate::chaos::watch::{self, Sample, Watch};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 

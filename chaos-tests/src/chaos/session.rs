@@ -3,7 +3,7 @@
 use crate::chaos::history::{Call, OperationOutcome};
 use crate::chaos::network;
 use crate::rest::RestApi;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::future::Future;
 use std::net::Ipv4Addr;
 use std::sync::Arc;

@@ -19,7 +19,7 @@ use crate::chaos::testbed::{Testbed, seconds};
 use crate::chaos::verdict::Verdict;
 use crate::cluster::TestCluster;
 use crate::processes;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};

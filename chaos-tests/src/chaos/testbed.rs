@@ -14,7 +14,7 @@ use crate::chaos::production::{AS_SERVICE, Production};
 use crate::cluster::{FORM_S, TestCluster};
 use crate::node::{NodeHost, matriarch_binary};
 use crate::node_file::Options;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::Uid;
 use std::cell::RefCell;

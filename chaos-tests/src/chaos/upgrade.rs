@@ -10,7 +10,7 @@ use crate::chaos::production::server::Server;
 use crate::node::{FORGOT_TARGET, matriarch_binary};
 use crate::writer::Outcome;
 use crate::{Options, TestCluster, plain};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use crate::cluster::TestCluster;
 use crate::rest::RestApi;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use serde_json::Value;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! The proxy admits whom PostgreSQL would. The oracle is a direct connection from the same address.
 
 use crate::{FAILOVER_S, RETURN_S, matriarch};
-use matriarch::cluster::{Code, Condition, Severity};
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::chaos::rng::Rng;
 use matriarch_chaos::{FORM_S, Node, Options, TestCluster, certificate, processes};
+use matriarch_core::cluster::{Code, Condition, Severity};
 use nix::sys::signal::Signal;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use std::net::{Ipv4Addr, SocketAddr};

@@ -32,7 +32,7 @@ impl Authority {
             let key = rcgen::KeyPair::generate().unwrap();
             let names = vec![node.name.clone(), node.ip.to_string()];
             let mut params = rcgen::CertificateParams::new(names).unwrap();
-            let end_s = matriarch::clock::wall_ms() / 1_000 + days * DAY_S;
+            let end_s = matriarch_base::clock::wall_ms() / 1_000 + days * DAY_S;
             params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(end_s);
             let certificate = params.signed_by(&key, &self.issuer).unwrap();
             std::fs::write(node.dir.join("cert.pem"), certificate.pem()).unwrap();

@@ -129,7 +129,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         let data = self.dir.path().join("data");
         processes::kill_all_of(&data);
-        matriarch::postgres::free_memory_below(&data);
+        matriarch_postgres::free_memory_below(&data);
     }
 }
 

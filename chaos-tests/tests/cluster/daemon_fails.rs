@@ -59,7 +59,7 @@ async fn a_frozen_daemon_is_failed_over_and_rejoins_when_it_resumes() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;
-    let since = matriarch::clock::boot_ns();
+    let since = matriarch_base::clock::boot_ns();
     cluster.nodes[old].freeze_daemon();
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
     assert!(

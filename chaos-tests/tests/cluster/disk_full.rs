@@ -1,8 +1,8 @@
 //! A disk that takes no more: another node serves, and the node comes back by itself once there is room.
 
 use crate::{Clients, FAILOVER_S, RETURN_S};
-use matriarch::cluster::{Code, Condition};
 use matriarch_chaos::{Options, TestCluster, disk};
+use matriarch_core::cluster::{Code, Condition};
 
 /// The promise: within this time another node accepts rows.
 const GIVE_WAY_S: f64 = 30.0;
@@ -83,7 +83,7 @@ async fn a_full_disk_of_the_primary(mode: Option<&'static str>) {
         .await
         .unwrap();
     crowd.await_flow(&cluster).await;
-    let since = matriarch::clock::boot_ns();
+    let since = matriarch_base::clock::boot_ns();
     cluster.disks[old].fill();
     let new = cluster.await_primary(30, |i| i != old).await;
     crowd.await_flow(&cluster).await;

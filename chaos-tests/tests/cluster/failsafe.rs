@@ -46,7 +46,7 @@ async fn stops(cluster: &TestCluster, primary: usize, writer: &Writer) {
             cluster.nodes[primary].postgres.sql("SELECT 1").await.is_err()
         })
         .await;
-    let since = matriarch::clock::boot_ns();
+    let since = matriarch_base::clock::boot_ns();
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(writer.acked_since(since) < FLOW, "somebody writes");
 }

@@ -1,7 +1,7 @@
 //! The whole machine stands still for longer than the lease, and goes on: who is first, the guard or a client's commit?
 
 use crate::{FAILOVER_S, RETURN_S};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::freezer::Freezer;
 use matriarch_chaos::{Node, TestCluster, Writer, writer};
 use std::time::Duration;

@@ -41,7 +41,7 @@ async fn a_hang(mode: Option<&'static str>) -> Verdict {
     let cluster = cluster(mode, HANG_S).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;
-    let since = matriarch::clock::boot_ns();
+    let since = matriarch_base::clock::boot_ns();
     let frozen = cluster.nodes[old].postgres.freeze();
     assert!(frozen.len() > 3, "only {frozen:?} stood still");
     let new = cluster.await_primary(10 * HANG_S + 20, |i| i != old).await;

@@ -1,9 +1,9 @@
 //! `matriarch status` on real PostgreSQL: each fault raises its condition, and its repair makes the cluster healthy again.
 
 use crate::{FAILOVER_S, RETURN_S, matriarch};
-use matriarch::cluster::Code;
 use matriarch_chaos::chaos::preload::Preload;
 use matriarch_chaos::{Node, Options, TestCluster, processes};
+use matriarch_core::cluster::Code;
 use tokio_postgres::NoTls;
 
 /// The exit code and the output of `matriarch status` with the file of this node.

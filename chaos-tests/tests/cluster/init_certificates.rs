@@ -30,7 +30,7 @@ async fn an_ip_address_is_verified_by_every_installed_libpq() {
     );
     let server =
         format!("host={ip} port={POSTGRES_PORT} user=postgres sslmode=verify-full sslrootcert=ca.crt");
-    let installed = matriarch::postgres::MAJORS.filter_map(plain::bin_dir_of);
+    let installed = matriarch_postgres::MAJORS.filter_map(plain::bin_dir_of);
     for bin in installed.chain([plain::bin_dir()]) {
         // The client certificate's default path is in a home directory that this user may not read.
         let server = format!("{server} sslcert=none");

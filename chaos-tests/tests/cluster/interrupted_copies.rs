@@ -15,7 +15,7 @@ pub(crate) async fn catch_who(
     what: &str,
     is_it: impl Fn(&processes::Process) -> bool,
 ) -> i32 {
-    let deadline = matriarch::clock::boot_ns() + 60_000_000_000;
+    let deadline = matriarch_base::clock::boot_ns() + 60_000_000_000;
     loop {
         let found = processes::of(&cluster.nodes[node].dir)
             .into_iter()
@@ -27,7 +27,7 @@ pub(crate) async fn catch_who(
             }
         }
         assert!(
-            matriarch::clock::boot_ns() < deadline,
+            matriarch_base::clock::boot_ns() < deadline,
             "no {what} was seen\n{}",
             cluster.portrait().await
         );

@@ -72,7 +72,7 @@ async fn sessions_survive_daemon_restarts_while_paused() {
         node.await_exit().await;
     }
     // No daemon, no quorum, no lease: the primary goes on, for nobody fences it.
-    let since = matriarch::clock::boot_ns();
+    let since = matriarch_base::clock::boot_ns();
     cluster
         .until("rows long after every lease", 20, async || {
             let last = crowd.pinned[primary].last_ack();

@@ -8,7 +8,7 @@ async fn the_postmaster_is_killed_and_no_acknowledged_row_is_lost() {
     let cluster = TestCluster::grown(3, Options::calm()).await;
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     let crowd = Clients::gather(&cluster).await;
-    let since = matriarch::clock::boot_ns();
+    let since = matriarch_base::clock::boot_ns();
     cluster.nodes[old].postgres.kill_postmaster();
     crowd.await_flow(&cluster).await;
     let (verdict, writes) = crowd.judge(&cluster).await;

@@ -88,7 +88,7 @@ async fn systemd_is_notified_of_state_changes_and_the_log_file_records_the_shutd
 
 #[test]
 fn under_systemd_a_daemon_that_cannot_start_delays_its_exit() {
-    let started = matriarch::clock::now();
+    let started = matriarch_base::clock::now();
     let output = Command::new(matriarch_binary())
         .args(["run", "/nonexistent/node.yml"])
         .env("NOTIFY_SOCKET", "/nonexistent/notify")
@@ -96,7 +96,7 @@ fn under_systemd_a_daemon_that_cannot_start_delays_its_exit() {
         .unwrap();
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(output.stderr.starts_with(b"Error: "), "{output:?}");
-    assert!(matriarch::clock::now().since(started) >= 5_000);
+    assert!(matriarch_base::clock::now().since(started) >= 5_000);
 }
 
 /// Everything that any process of the cluster shows in the list of processes, until the flag is set.

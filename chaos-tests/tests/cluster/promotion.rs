@@ -2,8 +2,8 @@
 
 use crate::standby_cluster::{following, standby_leader};
 use crate::{Clients, FAILOVER_S, RETURN_S};
-use matriarch::cluster::Code;
 use matriarch_chaos::{FORM_S, Node, Options, TestCluster, processes};
+use matriarch_core::cluster::Code;
 use tokio_postgres::{Client, NoTls};
 
 /// Waits until the primary's commits wait for this many standbys.

@@ -2,7 +2,7 @@
 
 use crate::{FAILOVER_S, RETURN_S};
 use matriarch_chaos::{Node, Options, Pinned, TestCluster, processes, writer};
-use matriarch_raft::Latest;
+use matriarch_watch::Latest;
 use std::io::{Read as _, Write as _};
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -71,13 +71,13 @@ fn answered_at(address: (Ipv4Addr, u16)) -> u64 {
         Ok::<_, std::io::Error>(first)
     };
     assert_eq!(asked().expect("answered in time"), *b"R");
-    matriarch::clock::boot_ns()
+    matriarch_base::clock::boot_ns()
 }
 
 /// How long so many clients wait for a server that they ask directly and at once: each needs a process of its own.
 async fn floor_ms(node: &Node, clients: usize) -> u64 {
     let port = node.postgres.client_config().get_ports()[0];
-    let begun = matriarch::clock::boot_ns();
+    let begun = matriarch_base::clock::boot_ns();
     let address = (node.ip, port);
     let asking = |_| spawn_blocking(move || answered_at(address));
     let mut latest = begun;
@@ -96,7 +96,7 @@ async fn server(client: &Client) -> Result<(String, bool), Error> {
 
 /// How many were shown out because what they sent was nonsense.
 async fn refused(node: &Node) -> u64 {
-    let deadline = matriarch::clock::now().plus(20_000);
+    let deadline = matriarch_base::clock::now().plus(20_000);
     loop {
         let text = node.rest.get("/metrics").await.unwrap_or_default().1;
         let garbage =
@@ -105,7 +105,7 @@ async fn refused(node: &Node) -> u64 {
         if let Some((_, value)) = value {
             return value.parse().unwrap();
         }
-        assert!(matriarch::clock::now() < deadline, "no such metric:\n{text}");
+        assert!(matriarch_base::clock::now() < deadline, "no such metric:\n{text}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -208,14 +208,14 @@ async fn garbage_costs_a_counter(node: &Node) {
         let _ = nonsense.read(&mut [0; 16]).await;
     }
     server(&session(node, RW).await.unwrap()).await.unwrap();
-    let deadline = matriarch::clock::now().plus(20_000);
+    let deadline = matriarch_base::clock::now().plus(20_000);
     loop {
         let counted = refused(node).await;
         if counted - before == 1_000 {
             break;
         }
         assert!(
-            matriarch::clock::now() < deadline,
+            matriarch_base::clock::now() < deadline,
             "only {} of 1000 were counted in 20 s",
             counted - before
         );
@@ -234,7 +234,7 @@ async fn clients_that_wait_through_a_failover_are_served_by_the_next_primary() {
     let held = session(&cluster.nodes[others[0]], RW).await.unwrap();
     // One that is in a transaction cannot be taken along, and is told so in a word.
     held.batch_execute("BEGIN; SELECT 1").await.unwrap();
-    let killed = matriarch::clock::boot_ns();
+    let killed = matriarch_base::clock::boot_ns();
     cluster.nodes[old].kill_whole();
     let (mut waiting, mut knocking) = (Vec::new(), Vec::new());
     for i in 0..20 {
@@ -311,7 +311,7 @@ async fn new_connections_notice_nothing_of_a_switchover() {
                 let mut longest = Duration::ZERO;
                 let (mut places, mut half_done) = (Vec::new(), 0);
                 while !stopped.latest() {
-                    let begun = matriarch::clock::boot_ns();
+                    let begun = matriarch_base::clock::boot_ns();
                     // What it asks may be cut when the primary stops, and once its log-in, half done at that moment.
                     let client = match open(&config).await {
                         Ok(client) => client,
@@ -321,7 +321,7 @@ async fn new_connections_notice_nothing_of_a_switchover() {
                             continue;
                         }
                     };
-                    longest = longest.max(Duration::from_nanos(matriarch::clock::boot_ns() - begun));
+                    longest = longest.max(Duration::from_nanos(matriarch_base::clock::boot_ns() - begun));
                     if let Ok((at, _)) = server(&client).await
                         && places.last() != Some(&at)
                     {
@@ -356,9 +356,9 @@ fn asking(
     let task = tokio::spawn(async move {
         let mut longest = Duration::ZERO;
         while !stopped.latest() {
-            let begun = matriarch::clock::boot_ns();
+            let begun = matriarch_base::clock::boot_ns();
             client.query_one("SELECT 1", &[]).await?;
-            longest = longest.max(Duration::from_nanos(matriarch::clock::boot_ns() - begun));
+            longest = longest.max(Duration::from_nanos(matriarch_base::clock::boot_ns() - begun));
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(longest)

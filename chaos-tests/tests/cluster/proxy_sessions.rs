@@ -174,9 +174,9 @@ async fn idle_sessions_survive_a_switchover_and_end_in_a_failover() {
         at_work.push(tokio::spawn(async move {
             let mut longest = 0;
             while !stop.load(Ordering::SeqCst) {
-                let begun = matriarch::clock::boot_ns();
+                let begun = matriarch_base::clock::boot_ns();
                 let row = client.query_one(&statement, &[&"x"]).await?;
-                longest = longest.max((matriarch::clock::boot_ns() - begun) / 1_000_000);
+                longest = longest.max((matriarch_base::clock::boot_ns() - begun) / 1_000_000);
                 assert_eq!(row.get::<_, String>(0), format!("{number} x"));
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }

@@ -14,11 +14,11 @@ async fn two_of_three_are_lost_and_the_primary_stops_accepting_writes_in_time() 
     let primary = cluster.await_primary(20, |_| true).await;
     let crowd = Clients::gather(&cluster).await;
     let lost = cluster.others(primary);
-    let since = matriarch::clock::boot_ns();
+    let since = matriarch_base::clock::boot_ns();
     for node in &lost {
         cluster.nodes[*node].kill_whole();
     }
-    let dead = matriarch::clock::boot_ns();
+    let dead = matriarch_base::clock::boot_ns();
     cluster
         .until("the end of PostgreSQL without a quorum", 20, async || {
             cluster.nodes[primary].postgres.processes().is_empty()
@@ -130,7 +130,7 @@ async fn losing_the_raft_leader_on_a_replica_does_not_affect_the_primary() {
     let crowd = Clients::gather(&cluster).await;
     let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
     cluster.nodes[leader].kill_daemon();
-    let killed = matriarch::clock::boot_ns();
+    let killed = matriarch_base::clock::boot_ns();
     cluster
         .until("another Raft leader", FAILOVER_S, async || {
             cluster.nodes[primary]
@@ -144,7 +144,9 @@ async fn losing_the_raft_leader_on_a_replica_does_not_affect_the_primary() {
     let lease = Duration::from_secs_f64(cluster.options.ttl);
     let over = killed + u64::try_from(lease.as_nanos()).unwrap();
     cluster
-        .until("a lease later", 20, async || matriarch::clock::boot_ns() > over)
+        .until("a lease later", 20, async || {
+            matriarch_base::clock::boot_ns() > over
+        })
         .await;
     crowd.await_flow(&cluster).await;
     assert_eq!(crowd.writer.connections(), 1, "the writing client noticed");

@@ -87,7 +87,7 @@ fn hurt(cluster: &mut TestCluster, node: usize, kind: u64, plight: &mut Injected
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_faults_never_cause_two_writers_and_all_nodes_recover() {
-    let seed = number("STORM_SEED", matriarch::clock::boot_ns() | 1);
+    let seed = number("STORM_SEED", matriarch_base::clock::boot_ns() | 1);
     let faults = number("STORM_FAULTS", u64::try_from(FAULTS).unwrap());
     let pause_ms = number("STORM_PAUSE_MS", PAUSE_MS);
     let mut rng = Rng(seed);

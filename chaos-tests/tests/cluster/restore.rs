@@ -2,9 +2,9 @@
 
 use crate::health::{await_condition, await_healthy};
 use crate::{FAILOVER_S, RETURN_S, matriarch};
-use matriarch::cluster::Code;
 use matriarch_chaos::cluster::give_to_postgres;
 use matriarch_chaos::{Options, TestCluster};
+use matriarch_core::cluster::Code;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::path::{Path, PathBuf};
@@ -79,7 +79,7 @@ async fn backups_are_taken_tested_and_restored_across_a_failover() {
     assert!(run(&cluster, first, 0, &["status"]).await.contains("last passed"));
     // A label in local time would make pgBackRest refuse the backups of a node that is further west.
     let label = entries(&repository.join("backup/main"), |name| name.ends_with('F')).remove(0);
-    let soon = matriarch::clock::timestamp(matriarch::clock::wall_ms() + 60_000);
+    let soon = matriarch_base::clock::timestamp(matriarch_base::clock::wall_ms() + 60_000);
     assert!(
         label < label.with_file_name(soon.strftime("%Y%m%d-%H%M%S").to_string()),
         "{label:?}"

@@ -3,14 +3,14 @@
 use crate::health::{await_condition, await_healthy};
 use crate::restore::{PASSPHRASE, await_idle, entries, query_copy, run};
 use crate::{FAILOVER_S, RETURN_S, matriarch};
-use matriarch::clock::boot_ns;
-use matriarch::cluster::Code;
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::addresses::Addresses;
 use matriarch_chaos::node::Node;
 use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::s3::{self, S3Server};
 use matriarch_chaos::writer::{self, Write};
 use matriarch_chaos::{FORM_S, Options, TestCluster, Writer, plain, processes};
+use matriarch_core::cluster::Code;
 use std::collections::BTreeSet;
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;

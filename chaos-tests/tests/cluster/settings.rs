@@ -282,11 +282,11 @@ async fn a_configuration_change_through_one_node_is_visible_through_the_others()
             .await;
         for node in 0..cluster.nodes.len() {
             let shown = cluster.find("what is the latest", 20, async || {
-                let begun = matriarch::clock::boot_ns();
+                let begun = matriarch_base::clock::boot_ns();
                 let text = cluster.latest(node, "/config").await;
                 let config: serde_json::Value = serde_json::from_str(&text).unwrap();
                 // A node that hears of no leader for so long shows what it has.
-                let gave_up = matriarch::clock::boot_ns() - begun >= 1_000_000_000;
+                let gave_up = matriarch_base::clock::boot_ns() - begun >= 1_000_000_000;
                 let shown = &config["app"]["round"];
                 (*shown == round || !gave_up).then(|| shown.clone())
             });

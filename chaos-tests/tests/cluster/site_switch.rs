@@ -4,9 +4,9 @@ use crate::health::{await_condition, await_status};
 use crate::standby_cluster::standby_leader;
 use crate::wal_gone::inode;
 use crate::{FAILOVER_S, RETURN_S};
-use matriarch::cluster::Code;
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::{FORM_S, Node, Options, TestCluster, processes};
+use matriarch_core::cluster::Code;
 use std::path::Path;
 
 /// Runs a command, and requires this exit status.

@@ -2,8 +2,8 @@
 
 use crate::wal_gone::inode;
 use crate::{FAILOVER_S, RETURN_S};
-use matriarch::cluster::MAJORS;
 use matriarch_chaos::{FORM_S, Node, Options, TestCluster, plain};
+use matriarch_core::cluster::MAJORS;
 
 /// What makes a cluster follow the server of this node.
 pub fn following(node: &Node) -> String {
@@ -207,7 +207,7 @@ async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_com
             cluster.is_some_and(|(_, text)| text.contains("this standby cluster has diverged"))
         })
         .await;
-    crate::health::await_condition(&second, 0, 2, matriarch::cluster::Code::UpstreamNotFollowed).await;
+    crate::health::await_condition(&second, 0, 2, matriarch_core::cluster::Code::UpstreamNotFollowed).await;
     let rebuilt = leader().await;
     let diverged = &second.nodes[rebuilt];
     assert_eq!(rows(diverged).await, "2", "nothing is discarded without consent");

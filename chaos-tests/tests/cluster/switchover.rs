@@ -104,7 +104,7 @@ async fn moves_without_a_loss(mode: Option<&'static str>) {
         let (to, asked) = (others[0], others[1]);
         let readers = cluster.nodes[asked].postgres.postmaster_pid();
         let before: Vec<usize> = cluster.nodes.iter().map(|node| node.log().len()).collect();
-        let since = matriarch::clock::boot_ns();
+        let since = matriarch_base::clock::boot_ns();
         let body = switchover(&cluster, present, to);
         // A node that neither leads nor is concerned answers as well as any.
         let (status, text) = cluster.nodes[asked]
@@ -213,7 +213,7 @@ async fn neither_another_stalled_standby_nor_a_stalled_login_blocks_a_switchover
     let (to, bystander) = (cluster.others(old)[0], cluster.others(old)[1]);
     let frozen = cluster.nodes[bystander].postgres.freeze_receiver();
     crowd.await_flow(&cluster).await;
-    let (begun, since) = (cluster.nodes[old].log().len(), matriarch::clock::boot_ns());
+    let (begun, since) = (cluster.nodes[old].log().len(), matriarch_base::clock::boot_ns());
     let body = switchover(&cluster, old, to);
     let node = &cluster.nodes[old];
     let stall_login = async {
@@ -268,7 +268,7 @@ async fn a_scheduled_switchover_is_shown_deleted_and_carried_out() {
     assert_eq!(answer, (200, "scheduled switchover deleted".to_owned()));
     let answer = node.rest.order("DELETE", "/switchover", "").await;
     assert_eq!(answer, (404, "no switchover is scheduled".to_owned()));
-    let soon = matriarch::clock::wall_ms() / 1_000 + 12;
+    let soon = matriarch_base::clock::wall_ms() / 1_000 + 12;
     let find = format!(
         "SELECT to_char(to_timestamp({soon}) AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS') || 'Z'"
     );

@@ -52,7 +52,7 @@ async fn quorum_failover_from_a_killed_node_waits_for_neither_lease_nor_fence_af
     let (old, _) = cluster.await_leader_elsewhere(20).await;
     await_names(&cluster, old, &names(&cluster, "quorum", &cluster.others(old))).await;
     let crowd = Clients::gather(&cluster).await;
-    let killed = matriarch::clock::boot_ns();
+    let killed = matriarch_base::clock::boot_ns();
     cluster.nodes[old].kill_whole();
     crowd.await_flow(&cluster).await;
     cluster.await_primary(FAILOVER_S, |i| i != old).await;
@@ -91,7 +91,7 @@ async fn failover_does_not_wait_for_a_long_crash_recovery_of_unacknowledged_comm
     }
     let tail = "SET synchronous_commit = local; CREATE TABLE tail (n int)";
     cluster.nodes[old].postgres.sql(tail).await.unwrap();
-    let killed = matriarch::clock::boot_ns();
+    let killed = matriarch_base::clock::boot_ns();
     cluster.nodes[old].postgres.kill_postmaster();
     crowd.await_flow(&cluster).await;
     let new = cluster.await_primary(FAILOVER_S, |_| true).await;

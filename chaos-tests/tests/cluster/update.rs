@@ -50,7 +50,7 @@ async fn await_outdated(cluster: &TestCluster, node: usize) {
         let conditions = cluster.nodes[node].rest.conditions().await.unwrap_or_default();
         conditions
             .iter()
-            .any(|found| found.code == matriarch::cluster::Code::BinaryOutdated)
+            .any(|found| found.code == matriarch_core::cluster::Code::BinaryOutdated)
     };
     cluster.until("binary-outdated", RETURN_S, is_reported).await;
 }
@@ -111,7 +111,7 @@ async fn return_by_snapshot(cluster: &mut TestCluster, node: usize) {
         {
             break;
         }
-        marker = format!("{}", 1_000_000 + matriarch::clock::wall_ms() % 100_000_000);
+        marker = format!("{}", 1_000_000 + matriarch_base::clock::wall_ms() % 100_000_000);
         let change = format!(r#"{{"maximum_lag_on_failover": {marker}}}"#);
         cluster.nodes[others[0]]
             .rest

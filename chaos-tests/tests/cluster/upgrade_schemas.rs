@@ -3,12 +3,12 @@
 use crate::health::await_condition;
 use crate::upgrade::{Operator, READY_S, logical, upgradable};
 use crate::{RETURN_S, matriarch};
-use matriarch::clock;
-use matriarch::cluster::Code;
+use matriarch_base::clock;
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::cluster::give_to_postgres;
 use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::{TestCluster, plain};
+use matriarch_core::cluster::Code;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

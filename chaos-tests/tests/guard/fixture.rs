@@ -1,8 +1,8 @@
 //! One guard with its data directory and its PostgreSQL, and waiting for what they do.
 
-use matriarch::guard::{Guard, GuardOptions, GuardState, Signal, StartSpec};
 use matriarch_chaos::node::matriarch_binary;
-use matriarch_raft::{Awaited, Latest};
+use matriarch_guard::{Guard, GuardOptions, GuardState, Signal, StartSpec};
+use matriarch_watch::{Awaited, Latest};
 use nix::unistd::{Pid, User, geteuid};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -188,7 +188,7 @@ impl Drop for Fixture {
         for pid in self.inhabitants() {
             kill(pid, Signal::SIGKILL);
         }
-        matriarch::postgres::free_memory_below(self.home.path());
+        matriarch_postgres::free_memory_below(self.home.path());
     }
 }
 

@@ -12,13 +12,13 @@ mod margin;
 use fixture::{
     Fixture, comm, cpu_ms, eventually, in_some_attempt, kill, memory_kb, postgres_user, run, until,
 };
-use matriarch::clock;
-use matriarch::cluster::{Epoch, Moment};
-use matriarch::decide::lease::ENDLESS_MS;
-use matriarch::guard::{Exit, GuardError, Signal, StartSpec};
+use matriarch_base::clock;
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::processes;
-use matriarch_raft::Latest;
+use matriarch_core::cluster::{Epoch, Moment};
+use matriarch_core::decide::lease::ENDLESS_MS;
+use matriarch_guard::{Exit, GuardError, Signal, StartSpec};
+use matriarch_watch::Latest;
 use nix::unistd::geteuid;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! How much of the guard's margin a fence needs under load: the last acknowledged commit, measured against the deadline.
 
 use crate::fixture::{Fixture, PATIENCE, postgres_user, program, until};
-use matriarch::clock;
-use matriarch::cluster::Epoch;
+use matriarch_base::clock;
+use matriarch_core::cluster::Epoch;
 use nix::time::{ClockId, clock_gettime};
 use std::os::unix::process::CommandExt;
 use std::path::Path;

@@ -1,10 +1,10 @@
 //! Rewinds and base backups, also interrupted ones: nothing that is half done starts.
 
 use super::site::{Server, Site, timed, until};
-use matriarch::cluster::{CopyId, Revision, Timeline};
-use matriarch::postgres::{CopyDir, DataDir, Postgres, Probe};
 use matriarch_chaos::cluster::give_to_postgres;
 use matriarch_chaos::processes;
+use matriarch_core::cluster::{CopyId, Revision, Timeline};
+use matriarch_postgres::{CopyDir, DataDir, Postgres, Probe};
 use std::path::Path;
 
 /// A primary that wrote on after its standby was promoted without it; it is down, the new one serves on timeline 3.

@@ -1,9 +1,9 @@
 //! What is found, chosen and written before any server runs.
 
 use super::site::Site;
-use matriarch::clock::boot_ns;
-use matriarch::postgres::{DataDir, Postgres, PostgresError, ServerConf};
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::{cluster::postgres_ids, plain};
+use matriarch_postgres::{DataDir, Postgres, PostgresError, ServerConf};
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
@@ -176,7 +176,7 @@ async fn an_untested_version_must_pass_the_self_test() {
     for (case, (changed, change, expected)) in cases.into_iter().enumerate() {
         let dir = site.path().join(format!("bin{case}"));
         std::fs::create_dir(&dir).unwrap();
-        for program in matriarch::postgres::PROGRAMS {
+        for program in matriarch_postgres::PROGRAMS {
             // The data directory has its real version only while the server runs.
             let run = match program {
                 "initdb" => r#""$real" "$@" && echo 25 >"$2/PG_VERSION""#,

@@ -2,7 +2,7 @@
 //! starts it, and does both once the half segment is gone.
 
 use super::site::{Server, Site, until};
-use matriarch::cluster::Timeline;
+use matriarch_core::cluster::Timeline;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
 //! A session is followed on one connection and taken to another, by every way of logging in.
 
 use crate::site::{Server, Site, until};
-use matriarch::proxy::session::{
+use matriarch_proxy::session::{
     At, BackendState, Credentials, Effects, Examination, Examined, Fixed, Login, LoginError, SECRET,
     SessionState, SessionTracker, Step, Userlist, with_insertions,
 };

@@ -1,13 +1,13 @@
 //! Servers without a guard or a daemon, in a directory of their own.
 
-use matriarch::clock::boot_ns;
-use matriarch::cluster::Endpoint;
-use matriarch::postgres::{
-    Login, Postgres, PostgresError, Probe, ServerConf, Session, Setup, Tablespace, Upstream,
-};
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::cluster::postgres_ids;
 use matriarch_chaos::processes;
+use matriarch_core::cluster::Endpoint;
+use matriarch_postgres::{
+    Login, Postgres, PostgresError, Probe, ServerConf, Session, Setup, Tablespace, Upstream,
+};
 use nix::unistd::chown;
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -117,7 +117,7 @@ impl Site {
 impl Drop for Site {
     fn drop(&mut self) {
         processes::kill_all_of(self.dir.path());
-        matriarch::postgres::free_memory_below(self.dir.path());
+        matriarch_postgres::free_memory_below(self.dir.path());
     }
 }
 
@@ -143,7 +143,7 @@ impl Server {
 
     /// As its node would report them.
     pub(crate) fn tablespaces(&self) -> Vec<Tablespace> {
-        matriarch::postgres::tablespaces(self.data_dir())
+        matriarch_postgres::tablespaces(self.data_dir())
     }
 
     /// What its configuration files say by default.

@@ -1,11 +1,11 @@
 //! A primary, its standbys, promotion and what follows it.
 
 use super::site::{PASSWORD, Server, Site, show, timed, until};
-use matriarch::clock::boot_ns;
-use matriarch::cluster::{Fork, Lsn, MemberName, Timeline};
-use matriarch::postgres::PostgresError;
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::{plain, processes};
-use matriarch_raft::Awaited;
+use matriarch_core::cluster::{Fork, Lsn, MemberName, Timeline};
+use matriarch_postgres::PostgresError;
+use matriarch_watch::Awaited;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
@@ -61,7 +61,7 @@ async fn only_a_segment_with_more_than_a_megabyte_of_wal_is_left_before_a_switch
 async fn a_switchover_waits_while_the_state_of_a_session_is_read() {
     let site = Site::new();
     let primary = site.primary(0).await;
-    let slow = format!("{}SELECT pg_sleep(1.2)", matriarch::postgres::AWAITED_QUERY);
+    let slow = format!("{}SELECT pg_sleep(1.2)", matriarch_base::sql::AWAITED_QUERY);
     let running = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
     let drain = async {
         until("the query", 20, async || primary.number(running).await == 1).await;
@@ -125,7 +125,7 @@ async fn a_refused_connection_method_falls_back_to_another() {
     conf.hba = Some(rules.map(str::to_owned).into());
     primary.postgres.conf().write(&conf).await.unwrap();
     primary.session.reload().await.unwrap();
-    let fresh = matriarch::postgres::Session::new(&primary.postgres);
+    let fresh = matriarch_postgres::Session::new(&primary.postgres);
     until("the new rules hold", 10, async || {
         let rules = "SELECT count(*) FROM pg_hba_file_rules WHERE auth_method = 'peer'";
         primary.number(rules).await == 1
@@ -151,8 +151,8 @@ async fn peer_authentication_as_the_data_directory_owner_needs_no_password() {
     primary.postgres.conf().write(&conf).await.unwrap();
     primary.session.reload().await.unwrap();
     primary.setup.superuser.password = None;
-    let postgres = matriarch::postgres::Postgres::new(primary.setup.clone()).unwrap();
-    let fresh = matriarch::postgres::Session::new(&postgres);
+    let postgres = matriarch_postgres::Postgres::new(primary.setup.clone()).unwrap();
+    let fresh = matriarch_postgres::Session::new(&postgres);
     until("an answer over the socket", 20, async || {
         fresh.probe().await.is_ok()
     })
@@ -392,7 +392,7 @@ async fn fail_over(times: &mut [Vec<f64>; 3]) {
     assert_eq!(probe.start_time, started, "no restart");
     let target = new.probed().await.location;
     let follows =
-        |probe: &matriarch::postgres::Probe| probe.timeline == Some(Timeline(3)) && probe.replayed >= target;
+        |probe: &matriarch_postgres::Probe| probe.timeline == Some(Timeline(3)) && probe.replayed >= target;
     other.until("it has what was written since", 10, follows).await;
     times[2].push(timed(new.session.checkpoint()).await.0);
     assert_eq!(other.number("SELECT count(*) FROM rows").await, 2);

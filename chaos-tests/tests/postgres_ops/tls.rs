@@ -1,8 +1,8 @@
 //! A server that takes connections over TLS only, from whoever shows a certificate.
 
 use super::site::{Server, Site, until};
-use matriarch::postgres::{Login, Postgres, PostgresError, Probe, Session};
 use matriarch_chaos::cluster::postgres_ids;
+use matriarch_postgres::{Login, Postgres, PostgresError, Probe, Session};
 use nix::unistd::chown;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,9 @@
 //! Where the log of a killed server ends, compared with where PostgreSQL's own recovery ends.
 
 use super::site::{Server, Site, show, timed, until};
-use matriarch::cluster::{Lsn, Timeline};
-use matriarch::postgres::Probe;
 use matriarch_chaos::processes;
+use matriarch_core::cluster::{Lsn, Timeline};
+use matriarch_postgres::Probe;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;

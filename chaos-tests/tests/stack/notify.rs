@@ -3,7 +3,7 @@
 use crate::haproxy;
 use crate::pgbouncer::{Pooler, Servers};
 use crate::{FAILOVER_S, RETURN_S, arrive, arrives_at, front, through};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::companions::{self, program};
 use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::{FORM_S, Node, Options, TestCluster};

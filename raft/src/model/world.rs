@@ -26,7 +26,8 @@ use crate::store::log::LogStore;
 use crate::types::{GroupIdentity, Runtime};
 use crate::wire::envelope::seal;
 use crate::wire::stored::NodeBytes;
-use crate::{Latest, join, observe, timers};
+use crate::{join, observe, timers};
+use matriarch_watch::Latest;
 
 /// A protection that is removed; the judge has to detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

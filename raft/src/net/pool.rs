@@ -10,7 +10,6 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::Latest;
 use crate::machine::Peer;
 use crate::net::auth::{self, Credentials, Refusal};
 use crate::net::round_trip::RoundTrips;
@@ -20,6 +19,7 @@ use crate::sequence::Sequence;
 use crate::types::Identity;
 use crate::wire::envelope::{open, seal};
 use crate::wire::message::{Lane, Request, Response};
+use matriarch_watch::Latest;
 
 /// Shortest and longest backoff after a failed connection attempt.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(300));

@@ -9,7 +9,7 @@
     dead_code
 )]
 
-use matriarch_raft::Awaited;
+use matriarch_watch::Awaited;
 use std::sync::Arc;
 
 use tokio::net::{TcpListener, TcpStream};

@@ -17,9 +17,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use matriarch_raft::{
-    Awaited, Group, Halt, Inbox, Latest, Lead, Machine, Peer, Settings, StartError, Status, TlsFiles,
-};
+use matriarch_raft::{Group, Halt, Inbox, Lead, Machine, Peer, Settings, StartError, Status, TlsFiles};
+use matriarch_watch::{Awaited, Latest};
 use tokio::sync::watch;
 use tokio::time::timeout;
 

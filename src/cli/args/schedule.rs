@@ -1,11 +1,11 @@
 //! Parses the time of `--scheduled`.
 
 use crate::cli::{CliError, Console, refused};
-use crate::clock;
 use jiff::Zoned;
 use jiff::civil::Time;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
+use matriarch_base::clock;
 
 /// The time of `action` as ISO 8601 with a zone: `--scheduled`, or else the answer to a prompt. `None` means at once.
 pub(crate) fn given_or_asked(

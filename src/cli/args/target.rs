@@ -2,9 +2,9 @@
 
 use crate::certificates::Certificates;
 use crate::cli::{CliError, Console};
-use crate::config::{self, Operator, REST_PORT};
 use crate::rest_client::{Trust, addresses};
 use clap::Args;
+use matriarch_core::config::{self, Operator, REST_PORT};
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -1,7 +1,7 @@
 //! `--watch` and `-W`: commands that repeat.
 
-use crate::config::Invalid;
 use clap::Args;
+use matriarch_core::config::Invalid;
 use std::time::Duration;
 
 /// Interval of `-W`, seconds.

@@ -5,13 +5,13 @@ use crate::cli::args::program_name::CommandStatus;
 use crate::cli::cluster::Cluster;
 use crate::cli::output::table::Table;
 use crate::cli::{CliError, Console, Target};
-use crate::cluster::utc;
-use crate::health::size;
-use crate::procedure::backup::catalog::BackupInfo;
-use crate::procedure::status::RunState;
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::{Args, Subcommand};
+use matriarch_core::cluster::utc;
+use matriarch_core::health::size;
+use matriarch_core::procedure::backup::catalog::BackupInfo;
+use matriarch_core::procedure::status::RunState;
 use serde_json::json;
 use std::time::Duration;
 

@@ -6,13 +6,13 @@ use crate::api;
 use crate::certificates::Certificates;
 use crate::cli::output::yaml;
 use crate::cli::{CliError, Console};
-use crate::cluster::{Settings, SyncMode};
-use crate::config::{self, Config, PemContent, PemFile, Problem, Secret, WatchdogMode};
 use crate::daemon;
 use crate::node::PostgresOps;
 use crate::node::ledger::{Ledger, LedgerError};
-use crate::postgres::{DataDir, Postgres};
 use clap::Args;
+use matriarch_core::cluster::{Settings, SyncMode};
+use matriarch_core::config::{self, Config, PemContent, PemFile, Problem, Secret, WatchdogMode};
+use matriarch_postgres::{DataDir, Postgres};
 use nix::unistd::{AccessFlags, access};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -136,10 +136,11 @@ fn machine(findings: &mut Findings, config: &Config) {
             .and_then(|vip| crate::vip::interface_name(vip).err())
             .map(|why| why.to_string()),
     );
-    if !crate::sys::permits_real_time() {
-        findings
-            .notes
-            .push(format!("for the current user, {}", crate::sys::NO_REAL_TIME));
+    if !matriarch_base::sys::permits_real_time() {
+        findings.notes.push(format!(
+            "for the current user, {}",
+            matriarch_base::sys::NO_REAL_TIME
+        ));
     }
     let mut listeners = Vec::new();
     let peers = config.raft.bind_addr.as_ref().unwrap_or(&config.raft.self_addr);
@@ -322,7 +323,7 @@ fn ports(findings: &mut Findings, key: &str, address: &str) {
 mod tests {
     use super::*;
     use crate::cli::args::program_name::ProgramName;
-    use crate::postgres::PROGRAMS;
+    use matriarch_postgres::PROGRAMS;
 
     fn check(path: &Path, env: &BTreeMap<String, String>) -> (String, u8) {
         findings(path, env).report()
@@ -352,8 +353,14 @@ mod tests {
     fn a_valid_file_prints_warnings_and_then_success() {
         let dir = tempfile::tempdir().unwrap();
         let (text, code) = checked(dir.path(), "database: postgres");
-        let priority = format!("note: for the current user, {}\n", crate::sys::NO_REAL_TIME);
-        assert_eq!(text.contains(&priority), !crate::sys::permits_real_time());
+        let priority = format!(
+            "note: for the current user, {}\n",
+            matriarch_base::sys::NO_REAL_TIME
+        );
+        assert_eq!(
+            text.contains(&priority),
+            !matriarch_base::sys::permits_real_time()
+        );
         assert_eq!(
             text.replace(&priority, ""),
             "warning: DIR/node.yml:3: raft.partner_addrs: lists no other node, so failover is not possible\n\

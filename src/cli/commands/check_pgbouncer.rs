@@ -1,6 +1,6 @@
 //! Checks that the installed PgBouncer can run the files of `matriarch init --pgbouncer`.
 
-use crate::config::Config;
+use matriarch_core::config::Config;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 

@@ -4,11 +4,12 @@ use super::check::Findings;
 use crate::certificates::Certificates;
 use crate::cli::client::Client;
 use crate::cli::{Cluster, Target, block_on, refused};
-use crate::cluster::Endpoint;
-use crate::config::{self, Config, Proxy};
-use crate::postgres::{ClientRules, Postgres};
-use crate::proxy::{LoginFailure, check_login, proxy_role};
+use crate::proxy_control::proxy_role;
 use ipnet::IpNet;
+use matriarch_core::cluster::Endpoint;
+use matriarch_core::config::{self, Config, Proxy};
+use matriarch_postgres::{ClientRules, Postgres};
+use matriarch_proxy::{LoginFailure, check_login};
 use nix::sys::resource::{Resource, getrlimit};
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -51,7 +52,7 @@ pub(super) fn certificate(findings: &mut Findings, config: &Config, postgres: &P
     let shown = known.shown_or_configured(config, &config.bootstrap.settings);
     // A file in the data directory arrives with the clone.
     let shown = shown.filter(|(file, _)| known.has_server || file.exists());
-    let why = crate::proxy::check_certificate(proxy, shown)?;
+    let why = matriarch_proxy::check_certificate(&crate::proxy_control::certificate(proxy, shown)?)?;
     findings.errors.push(format!(
         "{}: proxy: could not load the certificate: {why}; the fallback to TLS passthrough was removed. \
          Hint: set proxy.certfile and proxy.keyfile, and proxy.keyfile_password for an encrypted key",

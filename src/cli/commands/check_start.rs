@@ -2,9 +2,9 @@
 
 use super::check::Findings;
 use crate::cli::{CliError, block_on};
-use crate::config::{self, Config, PostgresConfig};
 use crate::daemon::DaemonError;
-use crate::postgres::{Postgres, PostgresError, Trial, expand_members};
+use matriarch_core::config::{self, Config, PostgresConfig};
+use matriarch_postgres::{Postgres, PostgresError, Trial, expand_members};
 use std::collections::BTreeMap;
 
 /// Tries the parameters and access rules of the file.

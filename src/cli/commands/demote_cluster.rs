@@ -4,10 +4,10 @@
 use super::site_switch::Change;
 use crate::api::object;
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
-use crate::config;
 use crate::node::ledger::Ledger;
 use axum::http::Method;
 use clap::Args;
+use matriarch_core::config;
 use serde_json::json;
 use std::time::Duration;
 

@@ -1,12 +1,12 @@
 //! `matriarch fence-notice`: started by the guard if its daemon does not take the notice of a fence.
 
 use crate::cli::{CliError, block_on, refused};
-use crate::cluster::{Epoch, Lsn};
-use crate::config;
 use crate::daemon;
 use crate::node::fence_notice::{FenceNotice, Note};
 use crate::vip;
 use clap::Args;
+use matriarch_core::cluster::{Epoch, Lsn};
+use matriarch_core::config;
 use std::path::PathBuf;
 
 /// Notify the voters that this node's epoch has ended.

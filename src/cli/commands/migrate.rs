@@ -4,8 +4,8 @@
 //! patroni.yml > node.yml` gives a valid node file, once the lines under "to do" are done.
 
 use crate::cli::{CliError, Console};
-use crate::config::{self, Migration, MigrationOptions, Problem};
 use clap::Args;
+use matriarch_core::config::{self, Migration, MigrationOptions, Problem};
 use nix::unistd::{Uid, User, geteuid};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -237,7 +237,7 @@ mod tests {
         ] {
             let (shown, done) = migrated(&format!("{file}.yml"), &wishes);
             recorded(
-                &format!("cli/testdata/migrate/{file}.txt"),
+                &format!("src/cli/testdata/migrate/{file}.txt"),
                 &format!("{}\n{}", commented(&shown), done.text),
             );
         }
@@ -266,7 +266,7 @@ mod tests {
             write!(text, "\nmatriarch migrate --ttl 2\n\n{}", report(&file, &done)).unwrap();
             let name = file.file_stem().unwrap().to_str().unwrap();
             recorded(
-                &format!("cli/testdata/templates/{name}.txt"),
+                &format!("src/cli/testdata/templates/{name}.txt"),
                 &text.replace(&format!("{}/", dir.display()), ""),
             );
             let own = tempfile::tempdir().unwrap();

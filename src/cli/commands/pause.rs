@@ -3,10 +3,10 @@
 use super::reload::loop_wait_s;
 use crate::cli::document::flag;
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
-use crate::clock;
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::Args;
+use matriarch_base::clock;
 use serde_json::json;
 use std::time::Duration;
 use tokio::time::sleep;

@@ -4,18 +4,18 @@
 //! can be lost by it, so it says so and asks for the cluster's name.
 
 use crate::cli::{CliError, CommandStatus, Console, block_on, refused};
-use crate::clock;
-use crate::cluster::envelope::{self, Kind};
-use crate::cluster::survivor::SurvivorData;
-use crate::cluster::{MemberName, Pause, Settings, State};
-use crate::config::{self, Config};
 use crate::daemon::{DaemonError, raft_settings};
-use crate::decide::lease;
 use crate::node::PostgresOps;
 use crate::node::ledger::Ledger;
 use crate::node::machine::Replica;
-use crate::postgres::{DataDir, PostgresError};
 use clap::Args;
+use matriarch_base::clock;
+use matriarch_core::cluster::envelope::{self, Kind};
+use matriarch_core::cluster::survivor::SurvivorData;
+use matriarch_core::cluster::{MemberName, Pause, Settings, State};
+use matriarch_core::config::{self, Config};
+use matriarch_core::decide::lease;
+use matriarch_postgres::{DataDir, PostgresError};
 use matriarch_raft::{Recovered, StartError};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -114,7 +114,7 @@ impl Recover {
                 return Err(refused!("The cluster name does not match; nothing was changed."));
             }
         }
-        let wait = lease::move_at(crate::cluster::Moment(0), None, state.wait_ttl_ms).0;
+        let wait = lease::move_at(matriarch_core::cluster::Moment(0), None, state.wait_ttl_ms).0;
         let line = format!("Waiting {wait} ms for all leases granted by other nodes to expire.");
         console.say(&line)?;
         std::thread::sleep(Duration::from_millis(wait));

@@ -6,10 +6,10 @@ use crate::cli::args::program_name::ProgramName;
 use crate::cli::args::role::Role;
 use crate::cli::document::number;
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target};
-use crate::cluster::ResultCode;
 use crate::rest_client::{ApiRequest, REQUEST_TIMEOUT};
 use axum::http::Method;
 use clap::Args;
+use matriarch_core::cluster::ResultCode;
 
 /// Default of `loop_wait`, seconds.
 pub(super) const LOOP_WAIT_S: u64 = 10;

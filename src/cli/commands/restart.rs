@@ -7,11 +7,11 @@ use crate::cli::args::role::Role;
 use crate::cli::args::schedule;
 use crate::cli::cluster::{Cluster, Member};
 use crate::cli::{CliError, CommandStatus, Console, Target, refused};
-use crate::cluster::ResultCode;
-use crate::procedure::status::RunState;
 use crate::rest_client::{ApiRequest, ApiResponse, RequestError};
 use axum::http::Method;
 use clap::Args;
+use matriarch_core::cluster::ResultCode;
+use matriarch_core::procedure::status::RunState;
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -5,13 +5,13 @@ use crate::cli::args::program_name::CommandStatus;
 use crate::cli::cluster::Cluster;
 use crate::cli::output::table::Table;
 use crate::cli::{CliError, Console, Target, refused};
-use crate::cluster::{RecoveryTarget, RestoreMode};
-use crate::procedure::restore::find::{FIND_TIMEOUT, Finding, MOST};
-use crate::procedure::status::{ProcedureStatus, RestoreStatus, RunState};
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use jiff::{Span, Timestamp, Zoned};
+use matriarch_core::cluster::{RecoveryTarget, RestoreMode};
+use matriarch_core::procedure::restore::find::{FIND_TIMEOUT, Finding, MOST};
+use matriarch_core::procedure::status::{ProcedureStatus, RestoreStatus, RunState};
 use serde_json::{Value, json};
 
 const IN_PLACE: &str = "A restore in place overwrites the data directory of a standby now, even if the target turns out to be unreachable. The \

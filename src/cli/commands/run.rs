@@ -1,10 +1,10 @@
 //! `matriarch run FILE`: the daemon.
 
 use crate::cli::error::CliError;
-use crate::config::{self, Config};
 use crate::daemon;
 use crate::log::Logging;
 use clap::Args;
+use matriarch_core::config::{self, Config};
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -64,12 +64,12 @@ impl Run {
 
 /// Raises this thread's priority as far as permitted. Child processes, PostgreSQL above all, start with the normal one.
 fn raise_priority() {
-    drop(crate::sys::hurry());
+    drop(matriarch_base::sys::hurry());
 }
 
 fn serve(config: Config, journal: &Logging) -> Result<(), CliError> {
     raise_priority();
-    drop(crate::sys::favour_session());
+    drop(matriarch_base::sys::favour_session());
     let workers = Builder::new_multi_thread()
         .on_thread_start(raise_priority)
         .worker_threads(WORKERS)
@@ -81,7 +81,7 @@ fn serve(config: Config, journal: &Logging) -> Result<(), CliError> {
     let threads = daemon::Threads {
         speaker,
         keeper,
-        real_time: crate::sys::permits_real_time(),
+        real_time: matriarch_base::sys::permits_real_time(),
     };
     let daemon = daemon::run(config, journal.clone(), threads);
     // Spawned on a worker. Polled by this thread, it would cost two wake-ups per event: a worker's and this thread's.
@@ -103,11 +103,11 @@ fn serve(config: Config, journal: &Logging) -> Result<(), CliError> {
 fn restart() -> std::io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
-    let mut command = match crate::helper::installed_binary() {
+    let mut command = match matriarch_base::helper::installed_binary() {
         Ok(exe) => std::process::Command::new(exe),
         Err(error) => return error,
     };
-    crate::sys::hand_down_capabilities(&mut command);
+    matriarch_base::sys::hand_down_capabilities(&mut command);
     command.arg0(name).args(arguments).exec()
 }
 
@@ -133,7 +133,7 @@ fn urgent_runtime(name: &str) -> std::io::Result<(Handle, oneshot::Sender<()>)> 
 
 /// Sets real-time priority for this thread; if that is not permitted, raises it as far as possible.
 fn set_real_time_priority() {
-    if crate::sys::real_time(daemon::PRIORITY).is_err() {
+    if matriarch_base::sys::real_time(daemon::PRIORITY).is_err() {
         raise_priority();
     }
 }

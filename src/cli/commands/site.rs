@@ -5,13 +5,13 @@
 use super::procedure;
 use crate::cli::client::Client;
 use crate::cli::{CliError, Cluster, CommandStatus, Console, Target, refused};
-use crate::clock;
-use crate::cluster::{ClusterInfo, ClusterRole, ResultCode, SiteToken};
-use crate::health::size;
-use crate::procedure::site_switch::status::SiteStatus;
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::{Args, Subcommand};
+use matriarch_base::clock;
+use matriarch_core::cluster::{ClusterInfo, ClusterRole, ResultCode, SiteToken};
+use matriarch_core::health::size;
+use matriarch_core::procedure::site_switch::status::SiteStatus;
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -3,8 +3,8 @@
 use super::procedure;
 use crate::cli::output::console::{Console, local_time};
 use crate::cli::{CliError, Cluster, CommandStatus, Format, refused};
-use crate::procedure::status::RunState;
 use axum::http::Method;
+use matriarch_core::procedure::status::RunState;
 use serde_json::Value;
 
 /// A change of what a whole cluster is.

@@ -6,11 +6,11 @@ use crate::cli::cluster::{Cluster, Member};
 use crate::cli::output::console::{Console, local_time};
 use crate::cli::output::member_table::titled;
 use crate::cli::{CliError, CommandStatus, Format, Target, refused};
-use crate::cluster::{ResultCode, SwitchoverRequest};
-use crate::health::Health;
 use crate::rest_client::{ApiRequest, ApiResponse};
 use axum::http::Method;
 use clap::Args;
+use matriarch_core::cluster::{ResultCode, SwitchoverRequest};
+use matriarch_core::health::Health;
 use serde_json::{Value, json};
 use std::time::Duration;
 

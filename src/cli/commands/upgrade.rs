@@ -7,10 +7,10 @@ use crate::cli::cluster::Cluster;
 use crate::cli::document::array;
 use crate::cli::error::CliError;
 use crate::cli::output::console::Console;
-use crate::procedure::status::{ProcedureStatus, RunState};
 use crate::rest_client::ApiRequest;
 use axum::http::Method;
 use clap::{Args, Subcommand};
+use matriarch_core::procedure::status::{ProcedureStatus, RunState};
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -2,8 +2,8 @@
 
 use crate::cli::args::program_name::ProgramName;
 use crate::cli::error::{CliError, Style};
-use crate::clock;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use matriarch_base::clock;
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use std::io::{self, BufRead, ErrorKind, Write};
 use std::path::Path;

@@ -3,9 +3,9 @@
 use super::rows::{Column, Format, ResultTable};
 use super::yaml;
 use crate::cli::document::{array, conditions, flag, text};
-use crate::cluster::{Code, Condition};
-use crate::config::{POSTGRES_PORT, host_port};
 use crate::leader::title;
+use matriarch_core::cluster::{Code, Condition};
+use matriarch_core::config::{POSTGRES_PORT, host_port};
 use serde_json::Value;
 use std::collections::BTreeSet;
 

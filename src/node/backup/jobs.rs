@@ -1,18 +1,18 @@
 //! Carries out the jobs of `procedure::backup::duty`.
 
 use super::Input;
-use crate::clock;
-use crate::cluster::{
+use crate::node::disk;
+use matriarch_base::clock;
+use matriarch_core::cluster::{
     Failure, Lsn, MemberProgress, RecoveryTarget, RestoreMode, RestorePlan, RestoredCopy, Revision,
     permanent, transient,
 };
-use crate::health::size;
-use crate::node::disk;
-use crate::postgres::{BackupCopy, CopyDir, Repository, Stanza};
-use crate::procedure::backup::catalog::Catalog;
-use crate::procedure::backup::duty::{CopyOrder, Job};
-use crate::procedure::backup::schedule::retention;
-use matriarch_raft::Latest;
+use matriarch_core::health::size;
+use matriarch_core::procedure::backup::catalog::Catalog;
+use matriarch_core::procedure::backup::duty::{CopyOrder, Job};
+use matriarch_core::procedure::backup::schedule::retention;
+use matriarch_postgres::{BackupCopy, CopyDir, Repository, Stanza};
+use matriarch_watch::Latest;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;

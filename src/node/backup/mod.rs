@@ -4,18 +4,18 @@
 mod jobs;
 mod survey;
 
-use super::core::Observation;
 use super::postgres_ops::PostgresOps;
-use crate::cluster::{
+use matriarch_core::cluster::{
     Failure, MemberProgress, NodeRequest, Report, RepositoryStatus, RequestResult, ResultCode, Revision,
     State, refusal, transient,
 };
-use crate::config::{Config, Effective};
-use crate::postgres::{Repository, Stanza};
-use crate::procedure::backup::duty::{self, Job};
-use crate::procedure::backup::stanza::{self, Verdict};
-use crate::procedure::restore::find::{FIND_TIMEOUT, Finding, Search};
-use matriarch_raft::Latest;
+use matriarch_core::config::{Config, Effective};
+use matriarch_core::node::Observation;
+use matriarch_core::procedure::backup::duty::{self, Job};
+use matriarch_core::procedure::backup::stanza::{self, Verdict};
+use matriarch_core::procedure::restore::find::{FIND_TIMEOUT, Finding, Search};
+use matriarch_postgres::{Repository, Stanza};
+use matriarch_watch::Latest;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::runtime::Handle;
@@ -92,7 +92,7 @@ impl BackupTask {
         let (state, me) = (&seen.state, &seen.config.name);
         // A state from before the last entries could order a copy that is already in production.
         self.caught_up |=
-            seen.answer.at > crate::cluster::Moment(0) && state.revision >= seen.answer.revision;
+            seen.answer.at > matriarch_core::cluster::Moment(0) && state.revision >= seen.answer.revision;
         let wanted = state
             .running()
             .filter(|_| self.caught_up)
@@ -197,7 +197,7 @@ impl BackupTask {
     }
 }
 
-fn backup_config(config: &Config) -> Option<&crate::config::BackupConfig> {
+fn backup_config(config: &Config) -> Option<&matriarch_core::config::BackupConfig> {
     config.postgresql.as_ref()?.backup.as_ref()
 }
 
@@ -317,7 +317,9 @@ impl Input {
     /// The OIDs of the tablespaces.
     async fn tablespaces(&self) -> Result<std::collections::BTreeSet<u32>, Failure> {
         let dir = self.ops.postgres.setup().data_dir.clone();
-        let all = tokio::task::spawn_blocking(move || crate::postgres::tablespaces(&dir)).await?;
+        let all = tokio::task::spawn_blocking(move || matriarch_postgres::tablespaces(&dir))
+            .await
+            .map_err(Failure::transient)?;
         Ok(all
             .into_iter()
             .filter_map(|(oid, _)| oid.to_string().parse().ok())

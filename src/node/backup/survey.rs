@@ -1,14 +1,14 @@
 //! Reads the repository periodically for the health model. The primary also requests the backups and tests that are due.
 
 use super::Input;
-use crate::clock;
-use crate::cluster::{
+use matriarch_base::clock;
+use matriarch_core::cluster::{
     ClusterRequest, Failure, Lsn, Moment, RepositoryStatus, ResultCode, Timeline, WalFile, transient,
 };
-use crate::postgres::Repository;
-use crate::procedure::backup::catalog::Catalog;
-use crate::procedure::backup::schedule::{Situation, TEST_REASON, due};
-use matriarch_raft::{Awaited, Latest};
+use matriarch_core::procedure::backup::catalog::Catalog;
+use matriarch_core::procedure::backup::schedule::{Situation, TEST_REASON, due};
+use matriarch_postgres::Repository;
+use matriarch_watch::{Awaited, Latest};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

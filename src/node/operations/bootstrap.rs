@@ -6,11 +6,11 @@
 use super::restart::serve_from_disk;
 use super::start_deadline::StartDeadline;
 use super::{Successors, blocking, in_epoch};
-use crate::cluster::{Epoch, Failure, Timeline, transient};
-use crate::config::Restore;
-use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::recovery_parameters;
+use matriarch_core::cluster::{Epoch, Failure, Timeline, transient};
+use matriarch_core::config::Restore;
+use matriarch_core::node::{DesiredConfig, OperationResult};
+use matriarch_postgres::recovery_parameters;
 use tokio::sync::watch;
 
 /// Creates the database cluster (or uses the existing one), its roles and its first configuration. `others`: the newest timeline

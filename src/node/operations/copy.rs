@@ -5,9 +5,9 @@
 //! again. A method whose copies never came to stream is passed over.
 
 use super::blocking;
-use crate::cluster::{CopyCommand, Endpoint, Failure, permanent, transient};
-use crate::node::core::{OperationResult, Source};
 use crate::node::postgres_ops::PostgresOps;
+use matriarch_core::cluster::{CopyCommand, Endpoint, Failure, permanent, transient};
+use matriarch_core::node::{OperationResult, Source};
 use tokio::sync::watch;
 
 /// The name of the built-in method that restores from `backup.repository`.

@@ -4,9 +4,9 @@
 //! candidate of a switchover has it before its promotion, and this copy ends exactly where the next timeline begins: it
 //! follows without a rewind. Interrupted or not, a stop ends the epoch.
 
-use crate::cluster::Failure;
 use crate::node::postgres_ops::PostgresOps;
-use matriarch_raft::Latest;
+use matriarch_core::cluster::Failure;
+use matriarch_watch::Latest;
 use nix::sys::signal::Signal;
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ pub(super) async fn fence(ops: &PostgresOps) -> Result<(), Failure> {
     ops.guard.kill_all().await.map_err(Failure::from)
 }
 
-/// Stops PostgreSQL once running transactions have finished; proxies hold back new ones. `proxies`: see [`Session::drain`](crate::postgres::Session::drain).
+/// Stops PostgreSQL once running transactions have finished; proxies hold back new ones. `proxies`: see [`Session::drain`](matriarch_postgres::Session::drain).
 pub(super) async fn hand_over(ops: &PostgresOps, proxies: usize, patience: Duration) -> Result<(), Failure> {
     let postmaster = ops.guard.watch().latest().postmaster;
     if let Err(why) = ops.session.drain(postmaster, proxies).await {

@@ -6,11 +6,11 @@
 use super::promote::STREAM_END_MS;
 use super::start_deadline::StartDeadline;
 use super::{ASK_EVERY, until};
-use crate::clock;
-use crate::cluster::{ClusterRole, Epoch, Failure, Lsn, Moment, Promise, transient};
-use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::Probe;
+use matriarch_base::clock;
+use matriarch_core::cluster::{ClusterRole, Epoch, Failure, Lsn, Moment, Promise, transient};
+use matriarch_core::node::{DesiredConfig, OperationResult};
+use matriarch_postgres::Probe;
 
 /// Starts a standby.
 pub(super) async fn start(ops: &PostgresOps, wanted: &DesiredConfig) -> Result<OperationResult, Failure> {

@@ -32,14 +32,14 @@ mod unblock;
 pub(super) mod upgrade;
 mod upkeep;
 
-use super::core::{LeaderAnswer, Operation, OperationResult, Stop};
 use super::postgres_ops::PostgresOps;
-use crate::clock;
-use crate::cluster::{Epoch, Failure, Fork, Lsn, MemberName, Timeline, transient};
-use crate::decide::fragment;
-use crate::guard::GuardError;
-use crate::postgres::{PostgresError, Probe, Progress, ServerStatus};
-use matriarch_raft::{Awaited, Latest};
+use matriarch_base::clock;
+use matriarch_core::cluster::{Epoch, Failure, Fork, Lsn, MemberName, Timeline, transient};
+use matriarch_core::decide::fragment;
+use matriarch_core::node::{LeaderAnswer, Operation, OperationResult, Stop};
+use matriarch_guard::GuardError;
+use matriarch_postgres::{PostgresError, Probe, Progress, ServerStatus};
+use matriarch_watch::{Awaited, Latest};
 use start_deadline::StartDeadline;
 use std::future::Future;
 use std::time::Duration;
@@ -215,26 +215,13 @@ fn good(result: Result<(), impl Into<Failure>>) -> OperationResult {
     )
 }
 
-impl From<GuardError> for Failure {
-    fn from(error: GuardError) -> Self {
-        match error {
-            GuardError::Unusable(_) => Self::permanent(error),
-            _ => Self::transient(error),
-        }
-    }
-}
-
-impl From<tokio::task::JoinError> for Failure {
-    fn from(error: tokio::task::JoinError) -> Self {
-        Self::transient(error)
-    }
-}
-
 /// Runs blocking disk operations on another thread.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, PostgresError> + Send + 'static,
 ) -> Result<T, Failure> {
-    Ok(tokio::task::spawn_blocking(work).await??)
+    Ok(tokio::task::spawn_blocking(work)
+        .await
+        .map_err(Failure::transient)??)
 }
 
 /// Where this timeline began, by its history file.

@@ -2,12 +2,12 @@
 //! itself: a failure is reported, and the others go on. Interrupted, it is done again.
 
 use super::{blocking, demote, follow};
-use crate::cluster::{Endpoint, Failure, Lsn, PermanentSlot, transient};
-use crate::config::SYNCHRONIZES_SLOTS;
-use crate::node::core::{DesiredConfig, LogicalSlots, OperationResult, SlotWork};
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{LogicalSlotState, SlotFiles, SlotPlaces, slot_name};
-use matriarch_raft::Latest;
+use matriarch_core::cluster::{Endpoint, Failure, Lsn, PermanentSlot, transient};
+use matriarch_core::config::SYNCHRONIZES_SLOTS;
+use matriarch_core::node::{DesiredConfig, LogicalSlots, OperationResult, SlotWork};
+use matriarch_postgres::{LogicalSlotState, SlotFiles, SlotPlaces, slot_name};
+use matriarch_watch::Latest;
 use std::collections::BTreeMap;
 use std::slice::from_ref;
 use std::time::Duration;
@@ -357,7 +357,7 @@ pub(super) async fn copy(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::SlotPlace;
+    use matriarch_postgres::SlotPlace;
 
     #[test]
     fn a_slot_copy_outside_the_local_wal_is_never_complete() {

@@ -7,11 +7,11 @@
 use super::follow::received_nothing;
 use super::start_deadline::StartDeadline;
 use super::{ASK_EVERY, Successors, fork_of, in_epoch, until};
-use crate::clock;
-use crate::cluster::{Epoch, Failure, Lsn, MemberName, Timeline, transient};
-use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{Archiver, MissingWal, Probe, SlotFiles};
+use matriarch_base::clock;
+use matriarch_core::cluster::{Epoch, Failure, Lsn, MemberName, Timeline, transient};
+use matriarch_core::node::{DesiredConfig, OperationResult};
+use matriarch_postgres::{Archiver, MissingWal, Probe, SlotFiles};
 use std::time::Duration;
 
 /// Timeout for the end of a WAL stream, ms; it usually takes 100 ms.

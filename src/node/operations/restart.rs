@@ -6,11 +6,11 @@
 
 use super::start_deadline::StartDeadline;
 use super::{Successors, demote, follow, in_epoch, until};
-use crate::clock;
-use crate::cluster::{Epoch, Failure, Settings, WalEnd, transient};
-use crate::node::core::{DesiredConfig, OperationResult};
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::Probe;
+use matriarch_base::clock;
+use matriarch_core::cluster::{Epoch, Failure, Settings, WalEnd, transient};
+use matriarch_core::node::{DesiredConfig, OperationResult};
+use matriarch_postgres::Probe;
 use std::time::Duration;
 
 /// Time that a standby gets to stop cleanly before its restart.

@@ -4,12 +4,12 @@
 //! Interrupted before the entry, the cluster continues as after any stop of the primary. A move is repeated until it is complete.
 
 use super::{STOP_PRIMARY, STOP_STANDBY, blocking, demote};
-use crate::cluster::{
+use crate::node::postgres_ops::PostgresOps;
+use matriarch_core::cluster::{
     BackupRequest, ClusterRequest, DataMove, Epoch, Failure, Lsn, WalEnd, WalFile, transient,
 };
-use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{CopyDir, Repository, Stanza};
-use matriarch_raft::Latest;
+use matriarch_postgres::{CopyDir, Repository, Stanza};
+use matriarch_watch::Latest;
 use std::time::Duration;
 use tokio::time::timeout;
 

@@ -3,18 +3,19 @@
 //! Begins where a former primary has WAL that the cluster gave up. The ledger says so meanwhile: interrupted data is of no
 //! use, and a copy replaces it.
 
-use crate::cluster::{Endpoint, Failure, permanent};
-use crate::health::size;
 use crate::node::disk;
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::ClusterHistory;
+use matriarch_core::cluster::{Endpoint, Failure, permanent};
+use matriarch_core::health::size;
+use matriarch_postgres::ClusterHistory;
 
 /// Rewinds the data. pg_rewind first fetches `missing` bytes of WAL from the archive; after a restore, that can be the WAL of days.
 pub(super) async fn rewind(ops: &PostgresOps, from: &Endpoint, missing: u64) -> Result<(), Failure> {
     let dir = ops.postgres.wal().dir();
     if missing > 0
         && tokio::task::spawn_blocking(move || disk::free_in(&dir))
-            .await?
+            .await
+            .map_err(Failure::transient)?
             .is_some_and(|free| missing > free / 2)
     {
         return Err(permanent!(

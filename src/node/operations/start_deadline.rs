@@ -1,9 +1,9 @@
 //! The deadline of a server that starts, recovers or is being promoted. It is extended while the server makes progress
 //! and no other member could take over: stopping it would only begin the same recovery again.
 
-use crate::clock;
-use crate::cluster::Moment;
-use crate::postgres::Progress;
+use matriarch_base::clock;
+use matriarch_core::cluster::Moment;
+use matriarch_postgres::Progress;
 
 /// Time without any activity of its processes after which a server is stuck, ms.
 const STILL_MS: u64 = 30_000;

@@ -2,10 +2,10 @@
 //!
 //! Nothing is concluded from this: the caller still waits until it sees the outcome, so a timeout never replaces a promise.
 
-use crate::clock;
-use crate::cluster::Moment;
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::PostgresError;
+use matriarch_base::clock;
+use matriarch_core::cluster::Moment;
+use matriarch_postgres::PostgresError;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::time::Duration;

@@ -1,13 +1,13 @@
 //! What a server needs while it serves, and what is read of one that does not run. Interrupted, it is done again.
 
 use super::{fork_of, permanent_slots, upgrade};
-use crate::clock;
-use crate::cluster::{Failure, Lsn, MemberName, Timeline, transient};
-use crate::config;
-use crate::node::core::{Before, LogicalSlots, Operation, OperationResult, SlotWork};
 use crate::node::postgres_ops::PostgresOps;
 use crate::node::volumes::Volumes;
-use crate::postgres::{DataDir, Postgres, PostgresError};
+use matriarch_base::clock;
+use matriarch_core::cluster::{Failure, Lsn, MemberName, Timeline, transient};
+use matriarch_core::config;
+use matriarch_core::node::{Before, LogicalSlots, Operation, OperationResult, SlotWork};
+use matriarch_postgres::{DataDir, Postgres, PostgresError};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -51,7 +51,9 @@ pub(super) async fn inspect(ops: PostgresOps, founding: bool) -> Result<Operatio
             Err(why) => Ok((DataDir::NotOurs(why.to_string()), None)),
         }
     };
-    let (found, mut initial) = tokio::task::spawn_blocking(look).await??;
+    let (found, mut initial) = tokio::task::spawn_blocking(look)
+        .await
+        .map_err(Failure::transient)??;
     let is_empty = matches!(found, DataDir::Absent | DataDir::Empty | DataDir::Incomplete(_));
     if let Some(target) = source
         .settings
@@ -78,7 +80,7 @@ pub(super) async fn prepare_data_dir(ops: &PostgresOps, operation: &Operation) -
         Operation::Clone { .. } | Operation::MoveData(_) => {
             let volumes = Volumes::of(ops);
             let checked = tokio::task::spawn_blocking(move || volumes.require_mounted()).await;
-            checked?.map_err(Failure::transient)?;
+            checked.map_err(Failure::transient)?.map_err(Failure::transient)?;
         }
         Operation::Bootstrap { .. } | Operation::Rewind { .. } => {}
         _ => return Ok(()),

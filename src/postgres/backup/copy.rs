@@ -5,18 +5,19 @@
 
 use super::copy_dir::{COMPLETE, CopyDir};
 use super::repository::{LONG, Repository, read_error};
-use crate::cluster::{
+use crate::conf::syntax;
+use crate::conf::write::origins;
+use crate::datadir::control;
+use crate::run::Program;
+use crate::sql::connections::Connection;
+use crate::sql::session::{refused, words};
+use crate::{Control, PostgresError, files};
+use matriarch_core::cluster::{
     CopyId, CopyKind, Failure, Fork, RestoreAttempt, RestoreMode, RestoredCopy, Revision, permanent,
     transient,
 };
-use crate::postgres::conf::syntax;
-use crate::postgres::conf::write::origins;
-use crate::postgres::run::Program;
-use crate::postgres::sql::connections::Connection;
-use crate::postgres::sql::session::{refused, words};
-use crate::postgres::{Control, PostgresError, files};
-use crate::procedure::backup::duty::CopyOrder;
-use matriarch_raft::Awaited;
+use matriarch_core::procedure::backup::duty::CopyOrder;
+use matriarch_watch::Awaited;
 use nix::sys::signal::{SIGINT, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
@@ -311,7 +312,7 @@ impl BackupCopy {
     /// It is not on the reserved timeline.
     pub async fn settle(&self, order: &CopyOrder) -> Result<Fork, Failure> {
         let read = |dir: &CopyDir| {
-            let timeline = Control::read(dir.postgres.programs(), &dir.data())?.timeline;
+            let timeline = control::read(dir.postgres.programs(), &dir.data())?.timeline;
             dir.postgres
                 .wal()
                 .settle_history(&dir.data().join("pg_wal"), timeline)
@@ -363,7 +364,7 @@ impl BackupCopy {
         };
         let ended = self.with_server(transient!("the copy is incomplete"), stop).await;
         let control = self
-            .on_disk(|dir| Control::read(dir.postgres.programs(), &dir.data()))
+            .on_disk(|dir| control::read(dir.postgres.programs(), &dir.data()))
             .await?;
         if is_stopping.into_inner() && control.state == "shut down" {
             Ok(())
@@ -481,7 +482,7 @@ fn configure(
 ) -> Result<(), PostgresError> {
     let (postgres, data, owner) = (&dir.postgres, dir.data(), dir.postgres.owner());
     dir.open()?;
-    let control = Control::read(postgres.programs(), &data)?;
+    let control = control::read(postgres.programs(), &data)?;
     for name in ["max_prepared_transactions", "max_locks_per_transaction"] {
         // The value may have been raised after the backup.
         settings.entry(name.to_owned()).or_insert_with(|| {

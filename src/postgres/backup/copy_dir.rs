@@ -10,17 +10,17 @@
 //! not copy names that begin with `pgsql_tmp`. An exchange moves PostgreSQL's data and nothing else: configuration files, certificates
 //! and logs stay where they are.
 
-use crate::cluster::{CopyId, Timeline};
-use crate::postgres::datadir::external_dirs::{
+use crate::datadir::external_dirs::{
     ExternalDir, SPACES, WAL, external_dirs, make_links_absolute, repoint_link,
 };
-use crate::postgres::server::processes::kill_orphans;
-use crate::postgres::{Postgres, PostgresError, Tablespace, files, free_memory_below};
+use crate::server::processes::kill_orphans;
+use crate::{Postgres, PostgresError, Tablespace, files, free_memory_below};
+use matriarch_core::cluster::{CopyId, Timeline};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The directory of the copies inside a data directory that has a file system of its own.
-pub(in crate::postgres) const COPIES_INSIDE: &str = "pgsql_tmp.matriarch";
+pub(crate) const COPIES_INSIDE: &str = "pgsql_tmp.matriarch";
 const HIDDEN: &str = "pgsql_tmp.";
 /// The file that says that the member's former data has been moved here completely, and has not run since.
 const KEPT: &str = "kept";

@@ -1,11 +1,11 @@
 //! Reads the archived WAL with pg_waldump, for `procedure::restore::find`.
 
 use super::repository::{Repository, SHORT, Stanza};
-use crate::cluster::{Failure, Lsn, RecoveryTarget, transient};
-use crate::postgres::wal::end::waldump;
-use crate::postgres::{PostgresError, Session, files};
-use crate::procedure::backup::catalog::{BackupInfo, Catalog};
-use crate::procedure::restore::find::{RelationFile, Search, TimeSearch, record};
+use crate::wal::end::waldump;
+use crate::{PostgresError, Session, files};
+use matriarch_core::cluster::{Failure, Lsn, RecoveryTarget, transient};
+use matriarch_core::procedure::backup::catalog::{BackupInfo, Catalog};
+use matriarch_core::procedure::restore::find::{RelationFile, Search, TimeSearch, record};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -173,7 +173,11 @@ impl Repository {
         mut each: impl FnMut(Read<'_>) -> bool + Send,
     ) -> Result<(), Failure> {
         let (size, end) = (catalog.segment, catalog.reach(start));
-        let scratch = files::Temporary(self.config.dir.join(format!("wal-{}", crate::clock::boot_ns())));
+        let scratch = files::Temporary(
+            self.config
+                .dir
+                .join(format!("wal-{}", matriarch_base::clock::boot_ns())),
+        );
         files::make_private_dir(&scratch.0, self.postgres.owner())?;
         // The last record that was read. Each batch begins with it, because the next one may continue in a later segment.
         let (mut last, mut fetched, mut continues) = (None, start.0, true);
@@ -247,5 +251,5 @@ impl Repository {
 
 /// pg_waldump reads one timeline, so the segments of its ancestors get its name.
 fn local_name(catalog: &Catalog, at: Lsn) -> String {
-    crate::cluster::WalFile::Segment(catalog.timeline, at).name(catalog.segment)
+    matriarch_core::cluster::WalFile::Segment(catalog.timeline, at).name(catalog.segment)
 }

@@ -1,13 +1,15 @@
 //! Fills the member's own data directory from the repository: for a new standby, or for the first primary of a new cluster.
 
 use super::repository::{Repository, SHORT, Stanza};
-use crate::cluster::{Endpoint, Failure, Lsn, RecoveryTarget, Timeline, WalFile, permanent, transient};
-use crate::postgres::conf::syntax;
-use crate::postgres::sql::routes::connect_to_member;
-use crate::postgres::sql::session::{refused, with_timeout};
-use crate::postgres::wal::timelines::history_line;
-use crate::postgres::{Postgres, PostgresError, Tablespace, files};
-use crate::procedure::backup::catalog::Catalog;
+use crate::conf::syntax;
+use crate::sql::routes::connect_to_member;
+use crate::sql::session::{refused, with_timeout};
+use crate::wal::timelines::history_line;
+use crate::{Postgres, PostgresError, Tablespace, files};
+use matriarch_core::cluster::{
+    Endpoint, Failure, Lsn, RecoveryTarget, Timeline, WalFile, permanent, transient,
+};
+use matriarch_core::procedure::backup::catalog::Catalog;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 

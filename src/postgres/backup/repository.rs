@@ -1,14 +1,14 @@
 //! Runs pgBackRest on the repository. The daemon never opens a file there itself, so storage that hangs blocks only a child process.
 
-use crate::cluster::{Failure, Lsn, RecoveryTarget, Timeline, WalFile, permanent, transient};
-use crate::config::BackupConfig;
-use crate::postgres::datadir::external_dirs::ExternalDir;
-use crate::postgres::run::{Program, Programs};
-use crate::postgres::sql::session::parse_lsn;
-use crate::postgres::wal::timelines::{history_line, history_path};
-use crate::postgres::{Postgres, PostgresError, Session, Tablespace, files};
-use crate::procedure::backup::catalog::{BackupInfo, Catalog};
+use crate::datadir::external_dirs::ExternalDir;
+use crate::run::{Program, Programs};
+use crate::sql::session::parse_lsn;
+use crate::wal::timelines::{history_line, history_path};
+use crate::{Postgres, PostgresError, Session, Tablespace, files};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use matriarch_core::cluster::{Failure, Lsn, RecoveryTarget, Timeline, WalFile, permanent, transient};
+use matriarch_core::config::BackupConfig;
+use matriarch_core::procedure::backup::catalog::{BackupInfo, Catalog};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -225,7 +225,7 @@ impl Repository {
             .secrets
             .values()
             .fold(message.to_owned(), |text, secret| {
-                text.replace(secret.reveal(), crate::config::STARS)
+                text.replace(secret.reveal(), matriarch_core::config::STARS)
             });
         let words = masked.replace(char::is_control, " ");
         words
@@ -254,7 +254,7 @@ impl Repository {
             self.postgres.data_dir().join("global/pg_control"),
             self.identity_dir().join("global"),
         );
-        let fresh = files::Temporary(dir.join(crate::clock::boot_ns().to_string()));
+        let fresh = files::Temporary(dir.join(matriarch_base::clock::boot_ns().to_string()));
         let _as_owner = files::as_owner();
         std::fs::create_dir_all(&dir)
             // Without this file, new versions of pgBackRest reject the control file of a backup that is not recovered yet.
@@ -634,7 +634,7 @@ fn supports(text: &str, major: u32) -> Result<(), Failure> {
 /// Whether a pgBackRest on the search path supports the PostgreSQL that is used by default; blocking.
 pub fn has_pgbackrest() -> bool {
     let output = std::process::Command::new(PROGRAM).arg("version").output();
-    let postgres = crate::postgres::binaries::programs(None, &BTreeMap::new());
+    let postgres = crate::binaries::programs(None, &BTreeMap::new());
     output
         .ok()
         .zip(postgres.ok())

@@ -4,10 +4,10 @@
 //! File" of its manual. What depends on more than the text (role membership, included files, regular expressions, host names, external
 //! authentication) is assumed to admit the connection: only a certain rejection is reported.
 
-use crate::cluster::MemberHosts;
-use crate::postgres::sql::routes::{hosts, modes};
-use crate::postgres::{ConfFiles, Login, PostgresError, files};
+use crate::sql::routes::{hosts, modes};
+use crate::{ConfFiles, Login, PostgresError, files};
 use ipnet::IpNet;
+use matriarch_core::cluster::MemberHosts;
 use nix::unistd::{Uid, User};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
@@ -152,7 +152,7 @@ impl ConfFiles {
         let check = self
             .postgres
             .blocking(move |postgres| postgres.conf().find_lockout(&change));
-        crate::postgres::sql::session::with_timeout("the check of pg_hba.conf", DEADLINE, check).await
+        crate::sql::session::with_timeout("the check of pg_hba.conf", DEADLINE, check).await
     }
 
     fn find_lockout(&self, change: &HbaChange) -> Result<Option<String>, PostgresError> {
@@ -483,7 +483,7 @@ fn origins(host: &str) -> Vec<Origin> {
 }
 
 fn local_networks() -> Option<Vec<IpNet>> {
-    crate::sys::local_networks()
+    matriarch_base::sys::local_networks()
         .ok()
         .map(|all| all.into_iter().map(|(_, network)| network).collect())
 }

@@ -4,7 +4,7 @@
 //! If `config_dir` is elsewhere, the files are copied there. Backups are kept in the data directory under Patroni's names
 //! (`pg_hba.conf.backup`); a new copy restores missing files from them.
 
-use crate::postgres::{ConfFiles, PostgresError, files};
+use crate::{ConfFiles, PostgresError, files};
 use std::path::PathBuf;
 
 /// The files that are backed up. The first is never restored from its backup: Matriarch writes it anew.

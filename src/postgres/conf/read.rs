@@ -1,9 +1,9 @@
 //! Reads the configuration of an existing database cluster: which files its server uses, and what they say.
 
 use super::{syntax, write};
-use crate::postgres::files::is_same_path;
-use crate::postgres::run::Program;
-use crate::postgres::{ConfFiles, PostgresError, files};
+use crate::files::is_same_path;
+use crate::run::Program;
+use crate::{ConfFiles, PostgresError, files};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -11,11 +11,11 @@
 
 use super::validate::{PLAIN_LOG_SETTINGS, Refused};
 use super::{syntax, write};
-use crate::clock;
-use crate::config;
-use crate::postgres::run::Program;
-use crate::postgres::server::shared_memory;
-use crate::postgres::{Postgres, PostgresError, files};
+use crate::run::Program;
+use crate::server::shared_memory;
+use crate::{Postgres, PostgresError, files};
+use matriarch_base::clock;
+use matriarch_core::config;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};

@@ -1,6 +1,6 @@
 //! Reads and writes the subset of PostgreSQL's configuration file syntax that Matriarch uses.
 
-use crate::postgres::{PostgresError, files};
+use crate::{PostgresError, files};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

@@ -4,8 +4,8 @@
 //! only a start reveals, such as a missing library or conflicting parameters, are found by start_check.rs.
 
 use super::syntax;
-use crate::postgres::run::Program;
-use crate::postgres::{PostgresError, StartCheck};
+use crate::run::Program;
+use crate::{PostgresError, StartCheck};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,8 +1,8 @@
 //! Writes PostgreSQL's configuration files.
 
 use super::syntax;
-use crate::cluster::waits_for_standbys;
-use crate::postgres::{Postgres, PostgresError, ServerConf, Setup, files};
+use crate::{Postgres, PostgresError, ServerConf, Setup, files};
+use matriarch_core::cluster::waits_for_standbys;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -153,10 +153,7 @@ impl ConfFiles {
 
 /// The default of `max_active_replication_origins`. Before version 18, `max_replication_slots` was that limit, and a server whose data
 /// has more origins does not start. A major upgrade leaves one for each database.
-pub(in crate::postgres) fn origins(
-    parameters: &BTreeMap<String, String>,
-    major: u32,
-) -> Option<(&'static str, &str)> {
+pub(crate) fn origins(parameters: &BTreeMap<String, String>, major: u32) -> Option<(&'static str, &str)> {
     let slots = parameters.get("max_replication_slots")?;
     (major >= 18 && slots.parse().is_ok_and(|slots: u32| slots > 10))
         .then_some(("max_active_replication_origins", slots.as_str()))
@@ -212,7 +209,7 @@ fn managed_parameters<'a>(conf: &'a ServerConf, commits: Option<&str>) -> Vec<&'
     let weak = waits && commits.is_some_and(|commits| !waits_for_standbys(commits));
     let ours = RECOVERY
         .into_iter()
-        .chain([RESTARTS, crate::cluster::ClusterInfo::PARAMETER])
+        .chain([RESTARTS, matriarch_core::cluster::ClusterInfo::PARAMETER])
         .chain(names);
     let refused = conf.refused.keys().map(String::as_str);
     ours.chain(weak.then_some(COMMITS)).chain(refused).collect()

@@ -3,10 +3,10 @@
 use super::contents::set_standby_signal;
 use super::external_dirs::{CopyLayout, copy_links};
 use super::old_data::is_ours;
-use crate::cluster::Endpoint;
-use crate::postgres::run::Program;
-use crate::postgres::sql::conninfo::Remote;
-use crate::postgres::{NewData, PostgresError, Tablespace, UpgradeData, files};
+use crate::run::Program;
+use crate::sql::conninfo::Remote;
+use crate::{NewData, PostgresError, Tablespace, UpgradeData, files};
+use matriarch_core::cluster::Endpoint;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -38,7 +38,7 @@ impl NewData {
             setup
                 .with_connection(program, "-d", Remote::Replication, from)
                 .args(["-X", "stream", "-c", "fast", "--progress", "--no-password"])
-                .arg(format!("--label={}", crate::postgres::wal::archiver::CLONE_LABEL))
+                .arg(format!("--label={}", crate::wal::archiver::CLONE_LABEL))
                 .args(layout.options.clone())
         };
         let show = |line: &str| {
@@ -51,7 +51,7 @@ impl NewData {
         // After a major upgrade this node may still have the programs of the former version.
         if let Some(major) = incompatible(&finished.last_lines) {
             let dir = UpgradeData::of(&self.postgres).programs_of(major)?;
-            let programs = crate::postgres::run::Programs {
+            let programs = crate::run::Programs {
                 dir,
                 ..programs.clone()
             };
@@ -66,10 +66,7 @@ impl NewData {
     }
 
     /// Creates the empty directory for a copy with these tablespaces, and chooses its external directories.
-    pub(in crate::postgres) async fn stage(
-        &self,
-        spaces: &[Tablespace],
-    ) -> Result<(PathBuf, CopyLayout), PostgresError> {
+    pub(crate) async fn stage(&self, spaces: &[Tablespace]) -> Result<(PathBuf, CopyLayout), PostgresError> {
         let (setup, owner) = (self.postgres.setup(), self.postgres.owner());
         let (dir, target) = (&setup.real_data_dir(), self.staging_dir());
         setup.write_pgpass(owner)?;
@@ -91,11 +88,7 @@ impl NewData {
     }
 
     /// Removes an unfinished copy.
-    pub(in crate::postgres) async fn unstage(
-        &self,
-        target: &Path,
-        layout: &CopyLayout,
-    ) -> Result<(), PostgresError> {
+    pub(crate) async fn unstage(&self, target: &Path, layout: &CopyLayout) -> Result<(), PostgresError> {
         for fresh in &layout.fresh {
             files::remove_tree_async(&fresh.place).await?;
         }
@@ -103,7 +96,7 @@ impl NewData {
     }
 
     /// Makes a complete copy the data directory.
-    pub(in crate::postgres) fn complete(&self, target: &Path) -> Result<(), PostgresError> {
+    pub(crate) fn complete(&self, target: &Path) -> Result<(), PostgresError> {
         let (dir, owner) = (&self.postgres.setup().real_data_dir(), self.postgres.owner());
         let (external_dirs, old_data) = (self.postgres.external_dirs(), self.postgres.old_data());
         // The source may have had no signal file at that moment; a copy must only ever start as a standby.

@@ -1,31 +1,17 @@
 //! The data directory: what it holds, its signal files, and the marker of the cluster to which it belongs.
 
 use super::old_data;
-use crate::config::KEPT_BY_PATRONI;
-use crate::postgres::files::Owner;
-use crate::postgres::server::lock_files;
-use crate::postgres::{Control, Postgres, PostgresError, binaries, files};
+use crate::datadir::control;
+use crate::files::Owner;
+use crate::server::lock_files;
+use crate::{Control, DataDir, Postgres, PostgresError, binaries, files};
+use matriarch_core::config::KEPT_BY_PATRONI;
 use std::path::Path;
 
 /// The file that names the cluster to which the data belongs.
 pub(super) const MARKER: &str = "matriarch.json";
 /// Directories that identify an incomplete database cluster when PG_VERSION is missing.
 const CLUSTER_DIRS: [&str; 4] = ["base", "global", "pg_wal", "pg_tblspc"];
-
-/// The state of the data directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DataDir {
-    /// It does not exist.
-    Absent,
-    /// It is an empty directory.
-    Empty,
-    /// It holds an incomplete database cluster; the text says what is missing.
-    Incomplete(String),
-    /// It holds a database cluster.
-    Present(Control),
-    /// It holds something that Matriarch must not change; the text tells the operator what to do.
-    NotOurs(String),
-}
 
 /// The data directory.
 pub struct PgData {
@@ -102,7 +88,7 @@ impl PgData {
 
     /// Reads the control file; blocking.
     pub fn control(&self) -> Result<Control, PostgresError> {
-        Control::read(self.postgres.programs(), self.postgres.data_dir())
+        control::read(self.postgres.programs(), self.postgres.data_dir())
     }
 
     /// Whether the directory holds a database cluster, complete or not.

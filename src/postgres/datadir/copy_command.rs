@@ -1,8 +1,8 @@
 //! Has an operator's command fill the data directory: a replica method, or the restore of a backup.
 
 use super::old_data::is_ours;
-use crate::cluster::{CopyCommand, Endpoint};
-use crate::postgres::{CommandError, Control, DataDir, NewData, files};
+use crate::{CommandError, Control, DataDir, NewData, files};
+use matriarch_core::cluster::{CopyCommand, Endpoint};
 use std::path::Path;
 use std::time::Duration;
 
@@ -72,7 +72,7 @@ impl NewData {
     }
 
     /// Removes what a command has left. A directory that cannot be renamed is emptied; old data that was moved aside into it stays.
-    fn remove_unfinished(&self, dir: &Path) -> Result<(), crate::postgres::PostgresError> {
+    fn remove_unfinished(&self, dir: &Path) -> Result<(), crate::PostgresError> {
         if !files::cannot_be_renamed(dir) {
             return self.postgres.external_dirs().remove_copy(dir);
         }

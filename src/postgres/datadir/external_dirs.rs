@@ -13,7 +13,8 @@
 //! The links of a data directory always lead to its own data, also after it was moved aside. Every step can be interrupted
 //! at any point and repeated.
 
-use crate::postgres::{Postgres, PostgresError, files, slot_name};
+use crate::Tablespace;
+use crate::{Postgres, PostgresError, files, slot_name};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
@@ -22,11 +23,8 @@ use std::path::{Path, PathBuf};
 
 /// Suffix of the subdirectory for an unfinished copy.
 const NEW: &str = ".matriarch-new";
-pub(in crate::postgres) const WAL: &str = "pg_wal";
-pub(in crate::postgres) const SPACES: &str = "pg_tblspc";
-
-/// A tablespace: its OID and the directory that its link leads to.
-pub type Tablespace = (u32, String);
+pub(crate) const WAL: &str = "pg_wal";
+pub(crate) const SPACES: &str = "pg_tblspc";
 
 /// The tablespaces outside a data directory; blocking.
 pub fn tablespaces(data_dir: &Path) -> Vec<Tablespace> {
@@ -37,15 +35,15 @@ pub fn tablespaces(data_dir: &Path) -> Vec<Tablespace> {
 }
 
 /// A link in a data directory and its target.
-pub(in crate::postgres) struct ExternalDir {
+pub(crate) struct ExternalDir {
     /// The link's path in the data directory: `pg_wal` or `pg_tblspc/16384`.
-    pub(in crate::postgres) link: String,
-    pub(in crate::postgres) place: PathBuf,
+    pub(crate) link: String,
+    pub(crate) place: PathBuf,
     is_relative: bool,
 }
 
 impl ExternalDir {
-    pub(in crate::postgres) fn new(link: String, place: PathBuf) -> Self {
+    pub(crate) fn new(link: String, place: PathBuf) -> Self {
         Self {
             link,
             place,
@@ -53,12 +51,12 @@ impl ExternalDir {
         }
     }
 
-    pub(in crate::postgres) fn oid(&self) -> Option<u32> {
+    pub(crate) fn oid(&self) -> Option<u32> {
         self.link.strip_prefix(SPACES)?.strip_prefix('/')?.parse().ok()
     }
 }
 
-pub(in crate::postgres) fn external_dirs(root: &Path) -> Result<Vec<ExternalDir>, PostgresError> {
+pub(crate) fn external_dirs(root: &Path) -> Result<Vec<ExternalDir>, PostgresError> {
     let spaces = files::names(&root.join(SPACES))?.unwrap_or_default();
     let links = spaces.iter().map(|name| format!("{SPACES}/{name}"));
     let mut found = Vec::new();
@@ -94,7 +92,7 @@ fn is_wal_entry(name: &str) -> bool {
 }
 
 /// Makes relative links absolute, so that they keep their targets when the data directory is moved.
-pub(in crate::postgres) fn make_links_absolute(root: &Path) -> Result<(), PostgresError> {
+pub(crate) fn make_links_absolute(root: &Path) -> Result<(), PostgresError> {
     let relative = external_dirs(root)?.into_iter().filter(|part| part.is_relative);
     relative
         .into_iter()
@@ -116,11 +114,7 @@ pub(super) fn copy_links(old: &Path, new: &Path) -> Result<(), PostgresError> {
 }
 
 /// Points the link to `to` atomically.
-pub(in crate::postgres) fn repoint_link(
-    root: &Path,
-    part: &ExternalDir,
-    to: &Path,
-) -> Result<(), PostgresError> {
+pub(crate) fn repoint_link(root: &Path, part: &ExternalDir, to: &Path) -> Result<(), PostgresError> {
     let fresh = root.join("matriarch-link.tmp");
     files::remove_file(&fresh)?;
     files::link(to, &fresh)?;
@@ -128,11 +122,11 @@ pub(in crate::postgres) fn repoint_link(
 }
 
 /// Where pg_basebackup or initdb creates the external directories of a new data directory until it is complete.
-pub(in crate::postgres) struct CopyLayout {
+pub(crate) struct CopyLayout {
     /// The program's options: the operator's, with the directories replaced by staging directories.
     pub(crate) options: Vec<String>,
     /// The staging directories that the program creates.
-    pub(in crate::postgres) fresh: Vec<ExternalDir>,
+    pub(crate) fresh: Vec<ExternalDir>,
 }
 
 /// This node's use of such directories.
@@ -353,11 +347,7 @@ impl ExternalDirs {
     }
 
     /// The names in `dir` that belong to this external directory.
-    pub(in crate::postgres) fn contents(
-        &self,
-        part: &ExternalDir,
-        dir: &Path,
-    ) -> Result<Vec<String>, PostgresError> {
+    pub(crate) fn contents(&self, part: &ExternalDir, dir: &Path) -> Result<Vec<String>, PostgresError> {
         let version = format!("PG_{}_", self.major);
         let mut names = files::names(dir)?.unwrap_or_default();
         names.retain(|name| match part.oid() {
@@ -367,12 +357,7 @@ impl ExternalDirs {
         Ok(names)
     }
 
-    pub(in crate::postgres) fn move_part(
-        &self,
-        part: &ExternalDir,
-        from: &Path,
-        to: &Path,
-    ) -> Result<(), PostgresError> {
+    pub(crate) fn move_part(&self, part: &ExternalDir, from: &Path, to: &Path) -> Result<(), PostgresError> {
         files::move_all(&self.contents(part, from)?, from, to)
     }
 
@@ -407,7 +392,7 @@ impl ExternalDirs {
 }
 
 /// The option `--tablespace-mapping=old=new`; a `=` in a path is escaped with a backslash.
-pub(in crate::postgres) fn mapping(from: &str, to: &str) -> String {
+pub(crate) fn mapping(from: &str, to: &str) -> String {
     let escaped = |path: &str| path.replace('=', "\\=");
     format!("--tablespace-mapping={}={}", escaped(from), escaped(to))
 }

@@ -1,8 +1,8 @@
 //! Creates a database cluster with initdb.
 
-use crate::postgres::files::Temporary;
-use crate::postgres::run::Program;
-use crate::postgres::{DataDir, NewData, PostgresError, files};
+use crate::files::Temporary;
+use crate::run::Program;
+use crate::{DataDir, NewData, PostgresError, files};
 use std::time::Duration;
 
 /// Long enough for a slow disk to flush a few thousand files.

@@ -1,6 +1,6 @@
 //! Where a new data directory is made until it is complete.
 
-use crate::postgres::{Postgres, PostgresError, files};
+use crate::{Postgres, PostgresError, files};
 use std::path::{Path, PathBuf};
 
 /// The directory of an unfinished copy inside a data directory that cannot be renamed.

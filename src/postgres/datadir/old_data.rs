@@ -2,8 +2,8 @@
 
 use super::contents::MARKER;
 use super::external_dirs::{SPACES, make_links_absolute};
-use crate::postgres::files::Owner;
-use crate::postgres::{Postgres, PostgresError, files};
+use crate::files::Owner;
+use crate::{Postgres, PostgresError, files};
 use std::path::{Path, PathBuf};
 
 const MOVED: &str = ".moved-";
@@ -23,7 +23,7 @@ pub(crate) fn is_ours(name: &str) -> bool {
         || name.ends_with(".matriarch-new")
         || name.ends_with(FAILED)
         || name == "lost+found"
-        || name == crate::postgres::backup::COPIES_INSIDE
+        || name == crate::backup::COPIES_INSIDE
 }
 
 /// The data directories that were moved aside: `<data_dir>.moved-<n>`.
@@ -73,7 +73,7 @@ impl OldData {
                 self.postgres.data_dir().display()
             )));
         };
-        crate::postgres::server::shared_memory::free(path);
+        crate::server::shared_memory::free(path);
         let doomed = self.path(REMOVED, number);
         self.postgres.external_dirs().remove_data(&doomed)?;
         files::rename(path, &doomed)?;
@@ -134,7 +134,7 @@ impl OldData {
         } else {
             files::with_suffix(&dir, FAILED)
         };
-        crate::postgres::server::shared_memory::free(&failed);
+        crate::server::shared_memory::free(&failed);
         let external_dirs = self.postgres.external_dirs();
         external_dirs.remove_data(&failed)?;
         external_dirs.move_aside(&dir, FAILED)?;

@@ -3,9 +3,9 @@
 //! Nobody can connect meanwhile, and nothing is archived. The recovery always ends on a new timeline: data of the backup's origin
 //! must not be taken for a standby's. The superuser gets the password of the node file, which the backup may not have.
 
-use crate::postgres::files::Temporary;
-use crate::postgres::run::Program;
-use crate::postgres::{Postgres, PostgresError, files};
+use crate::files::Temporary;
+use crate::run::Program;
+use crate::{Postgres, PostgresError, files};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use std::collections::BTreeMap;
 use std::time::Duration;

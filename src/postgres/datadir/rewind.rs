@@ -1,13 +1,14 @@
 //! Rewinds diverged data to its last common point with another server's, using pg_rewind.
 
 use super::contents::set_standby_signal;
-use crate::cluster::Endpoint;
-use crate::postgres::run::Program;
-use crate::postgres::sql::connections::query;
-use crate::postgres::sql::conninfo::Remote;
-use crate::postgres::sql::routes::connect_to_member;
-use crate::postgres::sql::session::STATEMENT_TIMEOUT;
-use crate::postgres::{Control, Postgres, PostgresError, files};
+use crate::datadir::control;
+use crate::run::Program;
+use crate::sql::connections::query;
+use crate::sql::conninfo::Remote;
+use crate::sql::routes::connect_to_member;
+use crate::sql::session::STATEMENT_TIMEOUT;
+use crate::{Control, Postgres, PostgresError, files};
+use matriarch_core::cluster::Endpoint;
 use std::path::Path;
 use std::time::Duration;
 
@@ -118,7 +119,7 @@ impl Rewind<'_> {
     /// pages, not WAL: it would report that nothing is to be done, and the diverged WAL would be replayed later.
     async fn replay_remaining(&self, dir: &Path) -> Result<(), PostgresError> {
         let (postgres, place) = (self.postgres.clone(), dir.to_owned());
-        let read = move || Control::read(postgres.programs(), &place);
+        let read = move || control::read(postgres.programs(), &place);
         // A primary's clean stop or crash is handled by pg_rewind.
         if files::run_blocking(read).await?.state != STOPPED_STANDBY {
             return Ok(());

@@ -2,7 +2,7 @@
 //! postmaster that has not been reaped, empty ones after a power failure, those that a base backup copied from its source, and
 //! those whose process id has been reused.
 
-use crate::postgres::{PostgresError, Postmaster, files};
+use crate::{PostgresError, Postmaster, files};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! Finds the process that occupies the port or the socket of the local server, through /proc; blocking.
 
-use crate::postgres::Postmaster;
+use crate::Postmaster;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs};
 use std::path::Path;
@@ -65,7 +65,7 @@ pub(crate) fn process(pid: i32) -> String {
 /// The process that holds the lock file of a socket, if it is alive.
 fn locked_by(socket: &Path) -> Option<i32> {
     let lock = socket.with_file_name(format!("{}.lock", socket.file_name()?.to_str()?));
-    let text = crate::postgres::files::read(&lock).ok()??;
+    let text = crate::files::read(&lock).ok()??;
     let pid: i32 = text.lines().next()?.trim().parse().ok()?;
     Path::new(&format!("/proc/{pid}")).exists().then_some(pid)
 }

@@ -1,7 +1,7 @@
 //! The server's main process: how it is started, and whether it runs.
 
-use crate::postgres::files::is_same_path;
-use crate::postgres::{Postgres, PostgresError, StartSpec, files};
+use crate::files::is_same_path;
+use crate::{Postgres, PostgresError, StartSpec, files};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

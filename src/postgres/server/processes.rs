@@ -1,6 +1,6 @@
 //! The child processes of a postmaster.
 
-use crate::postgres::{Postgres, Postmaster};
+use crate::{Postgres, Postmaster};
 use std::collections::BTreeMap;
 use std::fs;
 

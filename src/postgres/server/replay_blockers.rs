@@ -4,8 +4,8 @@
 //! A blocked startup process does not read the configuration again, so lowering `max_standby_streaming_delay` would not
 //! end a wait that has begun, and a new `primary_conninfo` has no effect until it has ended.
 
-use crate::postgres::sql::session::{PROBE_TIMEOUT, refused, with_timeout};
-use crate::postgres::{PostgresError, Session};
+use crate::sql::session::{PROBE_TIMEOUT, refused, with_timeout};
+use crate::{PostgresError, Session};
 
 /// Terminates the sessions that the startup process waits for. PostgreSQL names the holders of a lock only; for the other
 /// conflicts these are the sessions that could cause them. `pg_blocking_pids()` does not know the startup process.

@@ -1,6 +1,6 @@
 //! Creates the directories that a server needs at its start and that a reboot may have removed, such as those in /run.
 
-use crate::postgres::{PostgresError, Postmaster, files};
+use crate::{PostgresError, Postmaster, files};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

@@ -5,8 +5,8 @@
 //! postmaster.pid names the System V segment, which begins with PostgreSQL's `PGShmemHeader`. The header names the control
 //! segment of dynamic shared memory, a file in `/dev/shm`, which lists the other segments.
 
-use crate::postgres::files;
-use crate::sys;
+use crate::files;
+use matriarch_base::sys;
 use nix::fcntl::OFlag;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};

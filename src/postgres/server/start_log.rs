@@ -7,8 +7,8 @@
 //!
 //! With PostgreSQL's logging collector, the last messages may be in its files instead, in any of its three formats.
 
-use crate::clock;
-use crate::postgres::{Postmaster, StartSpec, files};
+use crate::{Postmaster, StartSpec, files};
+use matriarch_base::clock;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::unistd::{Gid, Uid, Whence, chown, lseek};
 use std::collections::VecDeque;

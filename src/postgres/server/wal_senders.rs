@@ -6,8 +6,8 @@
 //! before.
 
 use super::processes::children;
-use crate::cluster::{Lsn, Moment};
-use crate::postgres::Postmaster;
+use crate::Postmaster;
+use matriarch_core::cluster::{Lsn, Moment};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Creates, advances and drops the members' physical replication slots on the local server.
 
-use crate::cluster::{Lsn, MemberName};
-use crate::postgres::{Connections, PostgresError, slot_name};
+use crate::{Connections, PostgresError, slot_name};
+use matriarch_core::cluster::{Lsn, MemberName};
 use std::sync::Arc;
 
 /// The members' replication slots on the local server.

@@ -9,12 +9,12 @@
 //! That it has existed is recorded as a replication origin, `matriarch_slot_<name>`. Unlike the slot, that catalog row reaches every
 //! standby, clone and backup.
 
-use crate::cluster::{Endpoint, Lsn};
-use crate::postgres::server::processes::children;
-use crate::postgres::sql::connections::query;
-use crate::postgres::sql::routes::connect_to_member;
-use crate::postgres::sql::session::{STATEMENT_TIMEOUT, refused, with_timeout};
-use crate::postgres::{Postgres, PostgresError, Slots, files};
+use crate::server::processes::children;
+use crate::sql::connections::query;
+use crate::sql::routes::connect_to_member;
+use crate::sql::session::{STATEMENT_TIMEOUT, refused, with_timeout};
+use crate::{Postgres, PostgresError, Slots, files};
+use matriarch_core::cluster::{Endpoint, Lsn};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;

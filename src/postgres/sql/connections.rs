@@ -4,7 +4,7 @@ use super::probe::{self, Loaded};
 use super::routes::{Route, routes};
 use super::session::{STATEMENT_TIMEOUT, refused, with_timeout};
 use super::spare_connections::{Purpose, SpareConnections};
-use crate::postgres::{Postgres, PostgresError, Probe};
+use crate::{Postgres, PostgresError, Probe};
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -105,7 +105,7 @@ impl Connections {
     }
 
     /// A connection to another database than the usual one.
-    pub(crate) async fn connect_to(&self, database: &str) -> Result<Arc<Connection>, PostgresError> {
+    pub async fn connect_to(&self, database: &str) -> Result<Arc<Connection>, PostgresError> {
         self.reuse(database, || async {
             self.log_in_to(database).await.map(Arc::new)
         })
@@ -219,7 +219,7 @@ pub(crate) async fn query(
 }
 
 /// A client and the task that serves its connection; closed when dropped.
-pub(crate) struct Connection {
+pub struct Connection {
     client: Client,
     task: JoinHandle<()>,
 }
@@ -301,7 +301,7 @@ impl OpenConnection {
             None => probe::loaded(&self.client.query_one(probe::LOADED, &[]).await?)?,
         };
         self.loaded = Some((at, loaded.clone()));
-        Probe::read(&row, loaded)
+        probe::read(&row, loaded)
     }
 
     /// The answer to a query for one text.

@@ -1,9 +1,9 @@
 //! Connection strings, the password file and the service file for libpq.
 
-use crate::cluster::Endpoint;
-use crate::postgres::files::Owner;
-use crate::postgres::run::Program;
-use crate::postgres::{Login, PostgresError, Setup, Upstream, files};
+use crate::files::Owner;
+use crate::run::Program;
+use crate::{Login, PostgresError, Setup, Upstream, files};
+use matriarch_core::cluster::Endpoint;
 use std::path::{Path, PathBuf};
 
 /// Timeouts with which libpq gives up an unresponsive server after about two seconds.
@@ -59,7 +59,7 @@ impl Setup {
 
     /// Adds the arguments with which a program connects to `from`. Any user can read a command line, so the password of a
     /// certificate's key is passed in a service file.
-    pub(in crate::postgres) fn with_connection(
+    pub(crate) fn with_connection(
         &self,
         program: Program,
         option: &str,
@@ -132,7 +132,7 @@ impl Setup {
     }
 
     /// Writes the password file and, if a key has a password, the service file.
-    pub(in crate::postgres) fn write_pgpass(&self, owner: Option<Owner>) -> Result<(), PostgresError> {
+    pub(crate) fn write_pgpass(&self, owner: Option<Owner>) -> Result<(), PostgresError> {
         let mut text = String::new();
         for login in [&self.replication, &self.rewind, &self.superuser] {
             if let Some(password) = &login.password {

@@ -2,10 +2,11 @@
 
 use super::connections::Parameters;
 use super::session::with_timeout;
-use crate::clock;
-use crate::cluster::Moment;
-use crate::postgres::server::processes::children;
-use crate::postgres::{PostgresError, Session};
+use crate::server::processes::children;
+use crate::{PostgresError, Session};
+use matriarch_base::clock;
+use matriarch_base::sql::{AWAITED_QUERY, DRAINED_APPLICATION, SCAN_APPLICATION};
+use matriarch_core::cluster::Moment;
 use std::time::Duration;
 
 /// How long an idle server waits for the notices of the proxies, in milliseconds. A proxy that is later loses its sessions.
@@ -22,16 +23,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How long logins are awaited, in milliseconds; a client that takes longer may be slow or no PostgreSQL client.
 const LOGIN_WAIT_MS: u64 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-
-/// The `application_name` with which a proxy reads what it must ask the old primary about its sessions.
-pub const SCAN_APPLICATION: &str = "matriarch proxy scan";
-
-/// The `application_name` of one connection of each proxy whose sessions have left the old primary.
-pub const DRAINED_APPLICATION: &str = "matriarch proxy drained";
-
-/// The beginning of a proxy's query without whose result a session would be ended. Many run at once and end together, so they count as
-/// progress while they run.
-pub const AWAITED_QUERY: &str = "/* matriarch: session state */ ";
 
 /// Counts the clients that are in a transaction or are beginning one, with the connections named `$1`; and the proxies' connections
 /// named `$2`, a name that an ordinary user could take too; and the running queries that begin with `$3`.

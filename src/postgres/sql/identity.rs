@@ -5,8 +5,8 @@
 //! child of the local postmaster, which costs one query. `postmaster.pid` in the data directory names the local postmaster;
 //! PostgreSQL exits when that file no longer names it.
 
-use crate::postgres::files::{self, is_same_path};
-use crate::postgres::server::processes::stat;
+use crate::files::{self, is_same_path};
+use crate::server::processes::stat;
 use std::path::Path;
 use tokio::net::UnixStream;
 use tokio_postgres::{Client, SimpleQueryMessage};
@@ -59,7 +59,7 @@ impl OtherServer {
     pub(crate) fn text(&self, data_dir: &Path) -> String {
         let who = self.0.map_or(
             "another PostgreSQL server".to_owned(),
-            crate::postgres::server::port_owner::process,
+            crate::server::port_owner::process,
         );
         format!(
             "the connection reached {who}, not the PostgreSQL server in {}. Hint: stop the other server or change postgresql.listen",

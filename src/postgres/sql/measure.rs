@@ -1,8 +1,8 @@
 //! The statements of the health model. They work on primaries and standbys of every supported version.
 
 use super::session::{refused, with_timeout};
-use crate::cluster::{Collations, ServerMeasurements};
-use crate::postgres::{PostgresError, Session};
+use crate::{PostgresError, Session};
+use matriarch_core::cluster::{Collations, ServerMeasurements};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;

@@ -1,6 +1,7 @@
 //! The state of a running server, read with one SQL statement.
 
-use crate::cluster::{Lsn, Timeline, WalSender};
+use crate::{InForce, Probe};
+use matriarch_core::cluster::{Lsn, Timeline, WalSender};
 use std::collections::BTreeMap;
 use tokio_postgres::Row;
 
@@ -63,94 +64,11 @@ FROM pg_catalog.pg_settings g WHERE pending_restart";
 /// A setting that waits for a restart: its name, its current value and its value after the restart.
 pub(super) type Pending = (String, String, String);
 
-/// The current values of the settings on which durability and failover depend.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct InForce {
-    /// `synchronous_standby_names`.
-    pub names: String,
-    /// The server's `synchronous_commit`, for sessions that do not set their own.
-    pub commits: String,
-    /// `primary_conninfo`.
-    pub conninfo: String,
-    /// `restart_after_crash`.
-    pub restarts: bool,
-    /// `matriarch.cluster`.
-    pub cluster: Option<String>,
-    /// `fsync`.
-    pub fsync: bool,
-    /// `full_page_writes`.
-    pub full_pages: bool,
-}
-
-impl std::fmt::Debug for InForce {
-    /// Omits the connection string, which may hold a password.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("InForce")
-            .field("names", &self.names)
-            .field("commits", &self.commits)
-            .finish_non_exhaustive()
-    }
-}
-
 /// What is read once after each reload.
 #[derive(Clone, Default)]
 pub(super) struct Loaded {
     pending: Vec<Pending>,
     commits: String,
-}
-
-/// A logical replication slot.
-#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
-pub struct ProbedSlot {
-    /// Standby: PostgreSQL has copied it from the primary.
-    pub is_synced: bool,
-    /// It is neither temporary nor invalidated.
-    pub is_durable: bool,
-    /// Its database, plugin and `two_phase`, for comparison only.
-    pub definition: String,
-}
-
-/// The result of a probe.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Probe {
-    /// The server is a standby.
-    pub in_recovery: bool,
-    /// The timeline that a primary writes or a standby receives.
-    pub timeline: Option<Timeline>,
-    /// Primary: the end of the flushed WAL.
-    pub location: Option<Lsn>,
-    /// Standby: the end of the WAL received and flushed since its start.
-    pub received: Option<Lsn>,
-    /// Standby: the end of the replayed WAL.
-    pub replayed: Option<Lsn>,
-    /// Standby: the commit time of the last replayed transaction.
-    pub replayed_timestamp: Option<String>,
-    /// Standby: replay is paused.
-    pub replay_paused: bool,
-    /// Standby: replay waits for a query that conflicts with it.
-    pub replay_conflict: bool,
-    /// Standby: the status of its WAL receiver, if one runs.
-    pub wal_receiver: Option<String>,
-    /// `restore_command` is set.
-    pub restores: bool,
-    /// Standby: the end of the primary's WAL as last reported by it.
-    pub latest_end: Option<Lsn>,
-    /// Standby: the host from which it streams.
-    pub sender_host: Option<String>,
-    /// The start time of the postmaster, as `2026-11-21 02:41:13.370277+00:00`.
-    pub start_time: String,
-    /// `server_version_num`.
-    pub server_version: u32,
-    /// Database system identifier.
-    pub system_id: Option<u64>,
-    /// The logical replication slots, by name.
-    pub logical_slots: BTreeMap<String, ProbedSlot>,
-    /// The WAL senders of the server.
-    pub walsenders: Vec<WalSender>,
-    /// Settings that wait for a restart: name, current value, value after the restart.
-    pub pending_restart: Vec<(String, String, String)>,
-    /// The settings on which durability and failover depend.
-    pub in_force: InForce,
 }
 
 type SenderRow = (
@@ -163,64 +81,51 @@ type SenderRow = (
     Option<String>,
 );
 
-impl Probe {
-    /// Whether the server is a standby that is streaming.
-    pub fn is_streaming(&self) -> bool {
-        self.in_recovery && self.wal_receiver.as_deref() == Some("streaming")
-    }
-
-    /// Standby: the names of the logical slots that PostgreSQL has synchronized.
-    pub fn synced_slots(&self) -> impl Iterator<Item = &String> {
-        let synced = self.logical_slots.iter().filter(|(_, slot)| slot.is_synced);
-        synced.map(|(name, _)| name)
-    }
-
-    pub(super) fn read(row: &Row, loaded: Loaded) -> Result<Self, tokio_postgres::Error> {
-        let lsn = |name: &str| -> Result<Option<Lsn>, tokio_postgres::Error> {
-            Ok(row
-                .try_get::<_, Option<String>>(name)?
-                .and_then(|text| text.parse().ok()))
-        };
-        // The statement above produces this JSON in exactly these shapes.
-        let senders: Vec<SenderRow> = serde_json::from_str(row.try_get("walsenders")?).unwrap_or_default();
-        let slots: Option<&str> = row.try_get("logical_slots")?;
-        let number = |name: &str| row.try_get::<_, Option<i64>>(name);
-        Ok(Self {
-            in_recovery: row.try_get("standby")?,
-            timeline: number("timeline")?
-                .and_then(|number| u32::try_from(number).ok())
-                .map(Timeline),
-            location: lsn("location")?,
-            received: lsn("received")?,
-            replayed: lsn("replayed")?,
-            replayed_timestamp: row.try_get("replayed_timestamp")?,
-            replay_paused: row.try_get("replay_paused")?,
-            replay_conflict: row.try_get("replay_conflict")?,
-            wal_receiver: row.try_get("wal_receiver")?,
-            logical_slots: slots
-                .and_then(|text| serde_json::from_str(text).ok())
-                .unwrap_or_default(),
-            restores: row.try_get("restores")?,
-            latest_end: lsn("latest_end")?,
-            sender_host: row.try_get("sender_host")?,
-            start_time: row.try_get("start_time")?,
-            server_version: number("server_version")?
-                .and_then(|number| u32::try_from(number).ok())
-                .unwrap_or(0),
-            system_id: number("system_id")?.map(i64::cast_unsigned),
-            walsenders: senders.into_iter().map(sender).collect(),
-            pending_restart: loaded.pending,
-            in_force: InForce {
-                names: row.try_get("names")?,
-                commits: loaded.commits,
-                conninfo: row.try_get("conninfo")?,
-                restarts: row.try_get("restarts")?,
-                cluster: row.try_get("cluster")?,
-                fsync: row.try_get("fsync")?,
-                full_pages: row.try_get("full_pages")?,
-            },
-        })
-    }
+pub(super) fn read(row: &Row, loaded: Loaded) -> Result<Probe, tokio_postgres::Error> {
+    let lsn = |name: &str| -> Result<Option<Lsn>, tokio_postgres::Error> {
+        Ok(row
+            .try_get::<_, Option<String>>(name)?
+            .and_then(|text| text.parse().ok()))
+    };
+    // The statement above produces this JSON in exactly these shapes.
+    let senders: Vec<SenderRow> = serde_json::from_str(row.try_get("walsenders")?).unwrap_or_default();
+    let slots: Option<&str> = row.try_get("logical_slots")?;
+    let number = |name: &str| row.try_get::<_, Option<i64>>(name);
+    Ok(Probe {
+        in_recovery: row.try_get("standby")?,
+        timeline: number("timeline")?
+            .and_then(|number| u32::try_from(number).ok())
+            .map(Timeline),
+        location: lsn("location")?,
+        received: lsn("received")?,
+        replayed: lsn("replayed")?,
+        replayed_timestamp: row.try_get("replayed_timestamp")?,
+        replay_paused: row.try_get("replay_paused")?,
+        replay_conflict: row.try_get("replay_conflict")?,
+        wal_receiver: row.try_get("wal_receiver")?,
+        logical_slots: slots
+            .and_then(|text| serde_json::from_str(text).ok())
+            .unwrap_or_default(),
+        restores: row.try_get("restores")?,
+        latest_end: lsn("latest_end")?,
+        sender_host: row.try_get("sender_host")?,
+        start_time: row.try_get("start_time")?,
+        server_version: number("server_version")?
+            .and_then(|number| u32::try_from(number).ok())
+            .unwrap_or(0),
+        system_id: number("system_id")?.map(i64::cast_unsigned),
+        walsenders: senders.into_iter().map(sender).collect(),
+        pending_restart: loaded.pending,
+        in_force: InForce {
+            names: row.try_get("names")?,
+            commits: loaded.commits,
+            conninfo: row.try_get("conninfo")?,
+            restarts: row.try_get("restarts")?,
+            cluster: row.try_get("cluster")?,
+            fsync: row.try_get("fsync")?,
+            full_pages: row.try_get("full_pages")?,
+        },
+    })
 }
 
 pub(super) fn loaded(row: &Row) -> Result<Loaded, tokio_postgres::Error> {

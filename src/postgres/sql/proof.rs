@@ -2,9 +2,9 @@
 
 use super::connections::Connection;
 use super::session::{CHECKPOINT_TIMEOUT, parse_lsn, refused, with_timeout};
-use crate::clock;
-use crate::cluster::{Lsn, Moment};
-use crate::postgres::{Connections, PostgresError, Session};
+use crate::{Connections, PostgresError, Proof, Session};
+use matriarch_base::clock;
+use matriarch_core::cluster::{Lsn, Moment};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,21 +14,6 @@ const POLL_MS: (u64, u64) = (2, 50);
 const LOOK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of one attempt; a standby that is disconnected may need several attempts.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The change of synchronous standbys to prove.
-#[derive(Clone, Debug)]
-pub struct Proof {
-    /// The value of `synchronous_standby_names` that was written.
-    pub names: String,
-    /// The names of the synchronous standbys.
-    pub members: Vec<String>,
-    /// How many of them must have all WAL.
-    pub count: u32,
-    /// The former synchronous standbys that no longer are; all former ones if the required number has grown.
-    pub dropped: Vec<String>,
-    /// The server ran without synchronous standbys before.
-    pub first: bool,
-}
 
 impl Session {
     /// Carries out the proof on a connection of its own, in these steps:
@@ -57,7 +42,7 @@ impl Session {
                 ATTEMPT_TIMEOUT,
             ),
         };
-        with_timeout(what, timeout, proof.attempt(&self.connections, ahead)).await
+        with_timeout(what, timeout, attempt(proof, &self.connections, ahead)).await
     }
 
     /// Carries out step 1 of the next proof in advance, after a reload. The proof repeats it if it is for other names.
@@ -85,45 +70,43 @@ impl Session {
     }
 }
 
-impl Proof {
-    async fn attempt(
-        &self,
-        connections: &Connections,
-        mut ahead: Option<(String, Arc<Connection>)>,
-    ) -> Result<(), PostgresError> {
-        const FLUSHED: &str = "SELECT pg_catalog.pg_current_wal_flush_lsn()::text";
-        let begun = clock::now();
-        let live = loop {
-            if let Some((names, live)) = ahead.take()
-                && names == self.names
-                && read_names(&live).await.is_ok_and(|now| now == names)
-            {
-                break live;
-            }
-            let live = connections.connect().await?;
-            let names = read_names(&live.client).await?;
-            if names == self.names && (!live.is_spare || is_answered(connections).await) {
-                break live.client;
-            }
-            pause(begun).await;
-        };
-        if self.count == 0 {
-            return Ok(());
+async fn attempt(
+    proof: &Proof,
+    connections: &Connections,
+    mut ahead: Option<(String, Arc<Connection>)>,
+) -> Result<(), PostgresError> {
+    const FLUSHED: &str = "SELECT pg_catalog.pg_current_wal_flush_lsn()::text";
+    let begun = clock::now();
+    let live = loop {
+        if let Some((names, live)) = ahead.take()
+            && names == proof.names
+            && read_names(&live).await.is_ok_and(|now| now == names)
+        {
+            break live;
         }
-        if self.first {
-            live.run("perform a checkpoint", "CHECKPOINT").await?;
+        let live = connections.connect().await?;
+        let names = read_names(&live.client).await?;
+        if names == proof.names && (!live.is_spare || is_answered(connections).await) {
+            break live.client;
         }
-        end_streams(&live, &self.dropped).await?;
-        let mark = "SET synchronous_commit = local; \
-             SELECT pg_catalog.pg_logical_emit_message(true, 'matriarch', 'synchronous standbys')";
-        live.run("write a WAL record", mark).await?;
-        let position: String = live.value("read the current WAL position", FLUSHED, &[]).await?;
-        let mark = parse_lsn("read the current WAL position", &position)?;
-        while count_flushed(&live, &self.members, mark).await? < i64::from(self.count) {
-            pause(begun).await;
-        }
-        Ok(())
+        pause(begun).await;
+    };
+    if proof.count == 0 {
+        return Ok(());
     }
+    if proof.first {
+        live.run("perform a checkpoint", "CHECKPOINT").await?;
+    }
+    end_streams(&live, &proof.dropped).await?;
+    let mark = "SET synchronous_commit = local; \
+             SELECT pg_catalog.pg_logical_emit_message(true, 'matriarch', 'synchronous standbys')";
+    live.run("write a WAL record", mark).await?;
+    let position: String = live.value("read the current WAL position", FLUSHED, &[]).await?;
+    let mark = parse_lsn("read the current WAL position", &position)?;
+    while count_flushed(&live, &proof.members, mark).await? < i64::from(proof.count) {
+        pause(begun).await;
+    }
+    Ok(())
 }
 
 /// Sleeps for a twentieth of the time since `begun`, so that backing off prolongs a wait by 5 % at most.

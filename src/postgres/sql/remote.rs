@@ -2,12 +2,12 @@
 //!
 //! psql makes the replication connection, so that it is authenticated and encrypted exactly like the WAL stream.
 
-use crate::cluster::{ClusterInfo, Endpoint, RewindSource, Timeline, WalEnd};
-use crate::decide::remote::RemoteServer;
-use crate::postgres::run::Program;
-use crate::postgres::sql::conninfo::Remote;
-use crate::postgres::wal::timelines::history_line;
-use crate::postgres::{Postgres, PostgresError};
+use crate::run::Program;
+use crate::sql::conninfo::Remote;
+use crate::wal::timelines::history_line;
+use crate::{Postgres, PostgresError};
+use matriarch_core::cluster::{ClusterInfo, Endpoint, RewindSource, Timeline, WalEnd};
+use matriarch_core::decide::remote::RemoteServer;
 use std::time::Duration;
 
 /// Deadline of one connection with its commands.
@@ -24,7 +24,7 @@ impl Postgres {
         endpoint: Endpoint,
         known: Option<&RemoteServer>,
     ) -> Result<RemoteServer, PostgresError> {
-        let asked_at = crate::clock::now();
+        let asked_at = matriarch_base::clock::now();
         // A server without the parameter would log an error at every poll.
         let is_foreign = known.is_some_and(|known| known.is_reachable && known.cluster.is_none());
         let show = format!("SHOW {}", ClusterInfo::PARAMETER);
@@ -84,7 +84,7 @@ impl Postgres {
     /// The file cannot be written.
     pub async fn ensure_pgpass(&self) -> Result<(), PostgresError> {
         self.blocking(
-            |postgres: &Self| match crate::postgres::files::try_exists(&postgres.setup().pgpass)? {
+            |postgres: &Self| match crate::files::try_exists(&postgres.setup().pgpass)? {
                 true => Ok(()),
                 false => postgres.setup().write_pgpass(postgres.owner()),
             },

@@ -2,7 +2,7 @@
 
 use super::connections::Connection;
 use super::session::with_timeout;
-use crate::postgres::{Login, Postgres, PostgresError, Session};
+use crate::{Login, Postgres, PostgresError, Session};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use std::time::Duration;
 
@@ -36,11 +36,7 @@ impl Postgres {
         with_timeout("creating roles", DEADLINE, work).await
     }
 
-    pub(in crate::postgres) async fn create_roles_on(
-        &self,
-        client: &Connection,
-        new: bool,
-    ) -> Result<(), PostgresError> {
+    pub(crate) async fn create_roles_on(&self, client: &Connection, new: bool) -> Result<(), PostgresError> {
         let setup = self.setup();
         let (superuser, replication, rewind) = (&setup.superuser, &setup.replication, &setup.rewind);
         client

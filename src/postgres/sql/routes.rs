@@ -3,12 +3,13 @@
 use super::connections::Connection;
 use super::identity::{self, OtherServer};
 use super::session::{PROBE_TIMEOUT, words};
-use crate::cluster::Endpoint;
-use crate::config::Secret;
-use crate::postgres::files::Owner;
-use crate::postgres::{Login, PostgresError, Setup};
-use crate::sys::as_effective_user;
-use crate::tls::client::{ClientIdentity, Verification, client_config};
+use crate::files::Owner;
+use crate::{Login, PostgresError, Setup};
+use matriarch_base::sql::DISABLE_TIMEOUTS;
+use matriarch_base::sys::as_effective_user;
+use matriarch_base::tls::client::{ClientIdentity, Verification, client_config};
+use matriarch_core::cluster::Endpoint;
+use matriarch_core::config::Secret;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, socket};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -22,11 +23,6 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 /// The session has superuser rights: no user's function may replace a system function. Timeouts are enforced by the caller.
 const SETTINGS: &str = "-c role=none -c search_path=pg_catalog -c statement_timeout=0 -c lock_timeout=0 -c default_transaction_read_only=off \
     -c default_transaction_isolation=read\\ committed -c idle_in_transaction_session_timeout=0 -c local_preload_libraries=";
-
-/// Disables the timeouts that older servers do not know, and would reject at login.
-pub const DISABLE_TIMEOUTS: &str = "SELECT pg_catalog.set_config('idle_session_timeout', '0', false) \
-    WHERE pg_catalog.current_setting('idle_session_timeout', true) <> '0'; \
-    SELECT pg_catalog.set_config('transaction_timeout', '0', false) WHERE pg_catalog.current_setting('transaction_timeout', true) <> '0'";
 
 /// A way to connect to the local server.
 #[derive(Clone)]

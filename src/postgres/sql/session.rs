@@ -3,8 +3,8 @@
 
 use super::connections::OpenConnection;
 use super::spare_connections::Purpose;
-use crate::cluster::{Lsn, MemberName};
-use crate::postgres::{Connections, Postgres, PostgresError, Probe, Slots};
+use crate::{Connections, Postgres, PostgresError, Probe, Slots};
+use matriarch_core::cluster::{Lsn, MemberName};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -308,7 +308,10 @@ pub(crate) fn refused(what: &'static str) -> impl FnOnce(tokio_postgres::Error) 
 }
 
 /// Parses a WAL position that the server returned for the statement `what`.
-pub(crate) fn parse_lsn(what: &'static str, text: &str) -> Result<crate::cluster::Lsn, PostgresError> {
+pub(crate) fn parse_lsn(
+    what: &'static str,
+    text: &str,
+) -> Result<matriarch_core::cluster::Lsn, PostgresError> {
     text.parse().map_err(|_| PostgresError::Refused {
         what,
         why: format!("invalid WAL position \"{text}\""),

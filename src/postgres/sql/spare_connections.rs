@@ -3,9 +3,9 @@
 
 use super::connections::{Connection, OpenConnection};
 use super::session::{STATEMENT_TIMEOUT, with_timeout};
-use crate::clock;
-use crate::cluster::Moment;
-use crate::postgres::{Connections, PostgresError};
+use crate::{Connections, PostgresError};
+use matriarch_base::clock;
+use matriarch_core::cluster::Moment;
 use std::sync::{Arc, PoisonError};
 
 /// For this long after a rejected login, in milliseconds, the spare connections are used at once: each attempt adds a line

@@ -4,9 +4,9 @@
 //! table wait until the target instance has caught up and both have taken a snapshot, and go on while the snapshots are read.
 
 use super::{Contents, Database, LONG, QUIET};
-use crate::postgres::PostgresError;
-use crate::postgres::sql::connections::Connection;
-use crate::postgres::sql::session::{refused, with_timeout};
+use crate::PostgresError;
+use crate::sql::connections::Connection;
+use crate::sql::session::{refused, with_timeout};
 use futures_util::SinkExt;
 use postgres_protocol::escape::escape_literal;
 use std::sync::Arc;

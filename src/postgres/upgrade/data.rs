@@ -2,17 +2,17 @@
 
 use super::rehearsal::PGOPTIONS;
 use super::{Beside, Contents, Exchange, SHORT};
-use crate::clock;
-use crate::cluster::{Endpoint, Lsn, Timeline};
-use crate::postgres::datadir::contents::set_standby_signal;
-use crate::postgres::datadir::external_dirs::external_dirs;
-use crate::postgres::run::Program;
-use crate::postgres::server::shared_memory;
-use crate::postgres::sql::conninfo::quoted;
-use crate::postgres::sql::routes;
-use crate::postgres::wal::end::segment_name;
-use crate::postgres::wal::timelines::history_path;
-use crate::postgres::{Postgres, PostgresError, Tablespace, binaries, files};
+use crate::datadir::contents::set_standby_signal;
+use crate::datadir::external_dirs::external_dirs;
+use crate::run::Program;
+use crate::server::shared_memory;
+use crate::sql::conninfo::quoted;
+use crate::sql::routes;
+use crate::wal::end::segment_name;
+use crate::wal::timelines::history_path;
+use crate::{Postgres, PostgresError, Tablespace, binaries, files};
+use matriarch_base::clock;
+use matriarch_core::cluster::{Endpoint, Lsn, Timeline};
 use tokio::sync::watch;
 
 use nix::sys::signal::{Signal, kill};

@@ -6,9 +6,9 @@
 //! It lists its tables, because one for all tables would make UPDATE fail on new keyless tables of a restored dump.
 
 use super::{Contents, Database, LONG, NAME, QUIET, SHORT, schema};
-use crate::clock;
-use crate::postgres::sql::session::{refused, with_timeout};
-use crate::postgres::{PostgresError, Session};
+use crate::sql::session::{refused, with_timeout};
+use crate::{PostgresError, Session};
+use matriarch_base::clock;
 use postgres_protocol::escape::escape_literal;
 use std::time::Duration;
 use tokio_postgres::error::SqlState;

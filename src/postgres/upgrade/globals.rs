@@ -1,8 +1,8 @@
 //! Roles and what they may do with each database, which a major upgrade carries over by themselves: logical replication knows only rows.
 
 use super::{Contents, NEUTRAL, SHORT, unquoted};
-use crate::postgres::PostgresError;
-use crate::postgres::sql::session::with_timeout;
+use crate::PostgresError;
+use crate::sql::session::with_timeout;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Every role, membership, setting and comment: a name, and the statements that create it, give it its present form, and remove it. Whatever a

@@ -11,11 +11,11 @@
 //! only the rest; PostgreSQL's manual describes the same with `rsync --hard-links`. Files are touched as their owner, and that blocks.
 
 use super::{Beside, Contents, SHORT, UpgradeData};
-use crate::cluster::{Lsn, Timeline};
-use crate::postgres::datadir::external_dirs::{SPACES, WAL, external_dirs};
-use crate::postgres::sql::session::parse_lsn;
-use crate::postgres::wal::end::segment_of;
-use crate::postgres::{Postgres, PostgresError, files};
+use crate::datadir::external_dirs::{SPACES, WAL, external_dirs};
+use crate::sql::session::parse_lsn;
+use crate::wal::end::segment_of;
+use crate::{Postgres, PostgresError, files};
+use matriarch_core::cluster::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
@@ -404,6 +404,6 @@ mod tests {
 
     #[test]
     fn the_format_is_frozen() {
-        crate::formats::assert_frozen::<Manifest>("upgrade_manifest");
+        matriarch_testing::assert_frozen::<Manifest>("upgrade_manifest");
     }
 }

@@ -1,10 +1,10 @@
 //! What stands in the way of an upgrade, or of the change of places: a table of queries, each with its sentence.
 
 use super::{Contents, Database, OperatorFiles, SHORT, UpgradeData, in_each};
-use crate::config::is_unknown_to;
-use crate::postgres::conf::syntax;
-use crate::postgres::run::{Program, Programs};
-use crate::postgres::{PostgresError, files, tablespaces};
+use crate::conf::syntax;
+use crate::run::{Program, Programs};
+use crate::{PostgresError, files, tablespaces};
+use matriarch_core::config::is_unknown_to;
 use std::collections::BTreeSet;
 use std::path::Path;
 

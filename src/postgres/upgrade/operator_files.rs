@@ -3,11 +3,11 @@
 //! A target instance reads a digest of the settings: one file, without the lines that name the first server's directories and ports. The
 //! files themselves go along when the two change places.
 
-use crate::config::is_unknown_to;
-use crate::postgres::conf::syntax;
-use crate::postgres::conf::syntax::{Setting, settings};
-use crate::postgres::datadir::old_data::is_ours;
-use crate::postgres::{Postgres, PostgresError, files};
+use crate::conf::syntax;
+use crate::conf::syntax::{Setting, settings};
+use crate::datadir::old_data::is_ours;
+use crate::{Postgres, PostgresError, files};
+use matriarch_core::config::is_unknown_to;
 use std::fs::{self, Metadata};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -9,12 +9,12 @@
 //! Every part is on the file system where it will be used, so an exchange only renames. Backups do not copy names that begin with
 //! `pgsql_tmp`; pg_rewind removes them.
 
-use crate::postgres::backup::COPIES_INSIDE;
-use crate::postgres::datadir::external_dirs::{
+use crate::backup::COPIES_INSIDE;
+use crate::datadir::external_dirs::{
     ExternalDir, WAL, external_dirs, make_links_absolute, mapping, repoint_link,
 };
-use crate::postgres::datadir::old_data::is_ours;
-use crate::postgres::{Postgres, PostgresError, Tablespace, files, slot_name};
+use crate::datadir::old_data::is_ours;
+use crate::{Postgres, PostgresError, Tablespace, files, slot_name};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -339,6 +339,6 @@ mod tests {
 
     #[test]
     fn the_format_is_frozen() {
-        crate::formats::assert_frozen::<Exchange>("upgrade_exchange");
+        matriarch_testing::assert_frozen::<Exchange>("upgrade_exchange");
     }
 }

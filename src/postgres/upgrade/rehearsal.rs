@@ -2,11 +2,11 @@
 //! expressions that are computed for replicated rows.
 
 use super::{Contents, LONG, QUIET, Schemas, UpgradeData, rows_of};
-use crate::postgres::run::Program;
-use crate::postgres::server::shared_memory;
-use crate::postgres::sql::connections::Connection;
-use crate::postgres::sql::session::{refused, with_timeout};
-use crate::postgres::{Postgres, PostgresError, files};
+use crate::run::Program;
+use crate::server::shared_memory;
+use crate::sql::connections::Connection;
+use crate::sql::session::{refused, with_timeout};
+use crate::{Postgres, PostgresError, files};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use postgres_protocol::escape::escape_literal;

@@ -2,11 +2,11 @@
 
 use super::freeze::PUBLICATIONS;
 use super::{Database, LONG, NAME, QUIET, SHORT, in_each};
-use crate::clock;
-use crate::cluster::{Incarnation, Lsn, MemberName};
-use crate::postgres::sql::conninfo::quoted;
-use crate::postgres::sql::session::{parse_lsn, with_timeout};
-use crate::postgres::{PostgresError, Session};
+use crate::sql::conninfo::quoted;
+use crate::sql::session::{parse_lsn, with_timeout};
+use crate::{PostgresError, Session};
+use matriarch_base::clock;
+use matriarch_core::cluster::{Incarnation, Lsn, MemberName};
 use postgres_protocol::escape::escape_literal;
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;

@@ -5,7 +5,7 @@
 
 use super::rehearsal::PrivateServer;
 use super::{Contents, LONG, NAME, NEUTRAL, QUIET, SHORT, in_each, unquoted};
-use crate::postgres::PostgresError;
+use crate::PostgresError;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 

@@ -4,8 +4,8 @@
 //! and the restartpoints of a standby remove these segments here, so this is the last chance for the rest.
 
 use super::archiver::{HOLD, expand};
-use crate::cluster::{Lsn, Timeline, WalFile};
-use crate::postgres::{Postgres, PostgresError, Wal, files};
+use crate::{Postgres, PostgresError, Remaining, Wal, files};
+use matriarch_core::cluster::{Lsn, Timeline, WalFile};
 use std::time::Duration;
 
 /// Limit for archiving one segment; a slower archive counts as failed.
@@ -13,24 +13,6 @@ const DEADLINE: Duration = Duration::from_secs(300);
 const READY: &str = ".ready";
 /// Runs the command through a shell, as PostgreSQL does.
 const SCRIPT: &str = r#"cd "$1" && eval "$2""#;
-
-/// Selects queued segments.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Remaining {
-    /// Only if the data has this system identifier.
-    pub system_id: u64,
-    /// Only up to this timeline: a later one was begun by a promotion outside of the cluster.
-    pub timeline: Timeline,
-    /// Only those that begin before this position.
-    pub before: Lsn,
-}
-
-impl Remaining {
-    fn selects(self, system_id: u64, file: Option<&WalFile>) -> bool {
-        system_id == self.system_id
-            && matches!(file, Some(WalFile::Segment(timeline, start)) if *timeline <= self.timeline && *start < self.before)
-    }
-}
 
 impl Wal {
     /// Archives the files marked `.ready`, oldest first, until one fails; a failure is logged and does not stop the caller.
@@ -47,10 +29,7 @@ impl Wal {
         let control = self.postgres.control().await?;
         if control.state == "shut down" && files::exists(&self.dir().join("archive_status").join(HOLD)) {
             let why = "archiving is suspended, because the archive may hold another server's timeline of this number";
-            return Err(crate::postgres::run::Program::failed(
-                "archive_command",
-                why.to_owned(),
-            ));
+            return Err(crate::run::Program::failed("archive_command", why.to_owned()));
         }
         let Some((command, pending)) = self
             .postgres
@@ -80,7 +59,7 @@ impl Wal {
         self.postgres
             .run_command("sh", &args, &[], DEADLINE)
             .await
-            .map_err(|why| crate::postgres::run::Program::failed("archive_command", why.to_string()))
+            .map_err(|why| crate::run::Program::failed("archive_command", why.to_string()))
     }
 
     async fn try_archive_remaining(&self, only: Option<Remaining>) -> Result<(), PostgresError> {

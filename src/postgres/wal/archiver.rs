@@ -1,16 +1,17 @@
-//! Access to the server's archiver and to the WAL archive, for [`ArchiveKeeper`](crate::decide::archive::Keeper).
+//! Access to the server's archiver and to the WAL archive, for [`ArchiveKeeper`](matriarch_core::decide::archive::Keeper).
 //!
 //! Files are archived only by PostgreSQL's archiver, through its status files, so every `archive_command` and
 //! `archive_library` works as it does for the server's own WAL. The archive is read only through `restore_command`.
 
-use super::restore_gate::{RestoreGate, ungated};
-use crate::clock;
-use crate::cluster::{Endpoint, Lsn, Timeline, WalFile};
-use crate::decide::archive::{Lookup, Server, Store};
-use crate::postgres::sql::connections::OpenConnection;
-use crate::postgres::sql::routes::connect_to_member;
-use crate::postgres::sql::session::{STATEMENT_TIMEOUT, refused, with_timeout};
-use crate::postgres::{Postgres, PostgresError, Session, files};
+use super::restore_gate::ungated;
+use crate::RestoreGate;
+use crate::sql::connections::OpenConnection;
+use crate::sql::routes::connect_to_member;
+use crate::sql::session::{STATEMENT_TIMEOUT, refused, with_timeout};
+use crate::{Postgres, PostgresError, Session, files};
+use matriarch_base::clock;
+use matriarch_core::cluster::{Endpoint, Lsn, Timeline, WalFile};
+use matriarch_core::decide::archive::{Lookup, Server, Store};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeSet;

@@ -5,9 +5,9 @@
 //! damaged.
 
 use super::end::{Record, header_size, segment_name, waldump};
-use crate::cluster::{Lsn, Timeline, WalEnd};
-use crate::postgres::run::Program;
-use crate::postgres::{Control, PostgresError, Wal, files};
+use crate::run::Program;
+use crate::{Control, PostgresError, Wal, files};
+use matriarch_core::cluster::{Lsn, Timeline, WalEnd};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -183,7 +183,7 @@ fn is_incomplete(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::wal::end::tests::control;
+    use crate::wal::end::tests::control;
 
     #[test]
     fn a_segment_may_hold_no_whole_record() {

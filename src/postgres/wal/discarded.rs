@@ -4,9 +4,9 @@
 //! directory, they are in `discarded-wal` in the daemon's own directory: pg_rewind would remove them from the data directory.
 
 use super::end::{contiguous_range, segment_name};
-use crate::clock;
-use crate::cluster::{Fork, Lsn, Timeline, WalEnd};
-use crate::postgres::{DataDir, Postgres, PostgresError, files};
+use crate::{ClusterHistory, DataDir, Postgres, PostgresError, files};
+use matriarch_base::clock;
+use matriarch_core::cluster::{Fork, Lsn, Timeline, WalEnd};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -20,33 +20,6 @@ const MAX_BYTES: u64 = 1 << 30;
 const FREE_SPACE_DIVISOR: u64 = 4;
 /// Age at which a copy is removed, seconds.
 const MAX_AGE_S: u64 = 7 * 24 * 3600;
-
-/// The cluster's history, which tells where the local WAL departs from it.
-#[derive(Clone, Debug, Default)]
-pub struct ClusterHistory {
-    /// The cluster's first timeline.
-    pub first: Option<Timeline>,
-    /// The beginnings of its later timelines, oldest first.
-    pub forks: Vec<Fork>,
-    /// Where the local WAL may differ from the cluster's on the same timeline.
-    pub diverged_at: Option<Lsn>,
-}
-
-impl ClusterHistory {
-    /// Where a WAL leaves this history, if that is known. `own`: its timelines, oldest first, each with its end.
-    fn departure(&self, own: &[(Timeline, Lsn)]) -> Option<Lsn> {
-        let successors = own.iter().skip(1).map(|(timeline, _)| Some(*timeline));
-        let mut steps = own.iter().zip(successors.chain([None]));
-        let fork = steps.find_map(|((timeline, end), next)| {
-            match self.forks.iter().rfind(|fork| fork.parent == *timeline) {
-                Some(fork) if (Some(fork.timeline), fork.switch) == (next, *end) => None,
-                Some(fork) => Some(fork.switch.min(*end)),
-                None => (next > self.first).then_some(*end),
-            }
-        });
-        fork.into_iter().chain(self.diverged_at).min()
-    }
-}
 
 /// What was kept.
 #[derive(Debug)]

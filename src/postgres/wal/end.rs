@@ -3,10 +3,11 @@
 //! The position follows the convention of `pg_current_wal_flush_lsn`: an end at a page boundary lies before the next page's
 //! header, so that the position of a standby that received everything does not compare as lower.
 
-use crate::cluster::{Lsn, Timeline, WalEnd, WalFile};
-use crate::postgres::datadir::control::Control;
-use crate::postgres::run::Program;
-use crate::postgres::{DataDir, Postgres, PostgresError, files};
+use crate::Control;
+use crate::WalOnDisk;
+use crate::run::Program;
+use crate::{DataDir, Postgres, PostgresError, files};
+use matriarch_core::cluster::{Lsn, Timeline, WalEnd, WalFile};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -18,17 +19,6 @@ const DEADLINE: Duration = Duration::from_secs(120);
 const BEFORE_HINT: [u64; 3] = [256 << 10, 2 << 20, 32 << 20];
 /// Sizes in bytes of the header of a segment's first page and of every other page.
 const HEADERS: (u64, u64) = (40, 24);
-
-/// The WAL of a stopped server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WalOnDisk {
-    /// The end of the last complete record.
-    pub end: WalEnd,
-    /// The position where its recovery would begin.
-    pub redo: Lsn,
-    /// A running standby has received whole records after `end`.
-    pub is_damaged: bool,
-}
 
 /// A record as pg_waldump prints it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,7 +79,7 @@ pub struct Wal {
 
 impl Wal {
     /// Its directory.
-    pub(crate) fn dir(&self) -> PathBuf {
+    pub fn dir(&self) -> PathBuf {
         self.postgres.data_dir().join("pg_wal")
     }
 
@@ -204,7 +194,7 @@ impl Wal {
 }
 
 /// pg_waldump for a range of the segments in `dir`; `quiet`: it only validates the records, which is several times faster.
-pub(in crate::postgres) fn waldump(
+pub(crate) fn waldump(
     dir: &Path,
     timeline: Timeline,
     range: Range<u64>,
@@ -244,7 +234,7 @@ pub(crate) fn segment_name(timeline: Timeline, at: u64, segment: u64) -> String 
 }
 
 /// Parses the timeline and the start position from the name of a segment file.
-pub(in crate::postgres) fn segment_of(name: &str, segment: u64) -> Option<(Timeline, u64)> {
+pub(crate) fn segment_of(name: &str, segment: u64) -> Option<(Timeline, u64)> {
     match WalFile::parse(name, segment)? {
         WalFile::Segment(timeline, start) => Some((timeline, start.0)),
         _ => None,

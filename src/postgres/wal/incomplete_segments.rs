@@ -10,8 +10,8 @@
 //! the file is removed, and it is removed only while no WAL receiver writes it.
 
 use super::end::{segment_name, segment_of};
-use crate::cluster::{Lsn, Timeline};
-use crate::postgres::{PostgresError, Wal, files};
+use crate::{PostgresError, Wal, files};
+use matriarch_core::cluster::{Lsn, Timeline};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fs::File;
@@ -104,7 +104,7 @@ fn skip_unreadable(path: &Path, why: &io::Error) -> bool {
 /// Whether `child` starts like `parent` but is zero from some point before the fork to its end, where `parent` is not.
 fn is_half(child: &Path, parent: &Path, fork: u64) -> io::Result<bool> {
     let (mut child, mut parent) = {
-        let _as_owner = crate::postgres::files::as_owner();
+        let _as_owner = crate::files::as_owner();
         (File::open(child)?, File::open(parent)?)
     };
     let mut last = vec![0; usize::try_from(TAIL.min(fork)).map_err(io::Error::other)?];

@@ -1,8 +1,8 @@
 //! Finds the oldest WAL in pg_wal; a standby that needs an older segment must get it from an archive.
 
 use super::end::segment_of;
-use crate::cluster::Lsn;
-use crate::postgres::Wal;
+use crate::Wal;
+use matriarch_core::cluster::Lsn;
 
 impl Wal {
     /// The start of the oldest segment of any timeline; blocking. `None` if there is none.

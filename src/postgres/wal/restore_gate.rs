@@ -8,10 +8,11 @@
 //! backups and pg_rewind leave out, and it does not apply beside `recovery.signal`: a restored copy must never be cut off
 //! from the archive by it.
 
-use crate::cluster::Timeline;
-use crate::postgres::conf::syntax;
-use crate::postgres::server::processes::children;
-use crate::postgres::{Postgres, PostgresError, files};
+use crate::RestoreGate;
+use crate::conf::syntax;
+use crate::server::processes::children;
+use crate::{Postgres, PostgresError, files};
+use matriarch_core::cluster::Timeline;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
@@ -25,17 +26,6 @@ const GATE: &str = "pg_stat_tmp/matriarch_restore";
 const TRAP: &str = "trap 'exit 1' USR1; ";
 /// How often running calls are interrupted, and the pause in between.
 const INTERRUPTS: (u32, Duration) = (40, Duration::from_millis(2));
-
-/// What the server may fetch from the archive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RestoreGate {
-    /// Nothing.
-    Closed,
-    /// Segments, and history files up to this timeline: it must not follow a timeline that another server has archived.
-    UpTo(Timeline),
-    /// Everything.
-    Open,
-}
 
 fn prefix() -> String {
     format!(

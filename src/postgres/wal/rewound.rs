@@ -2,9 +2,9 @@
 
 use super::archiver::is_whole;
 use super::restore_gate::ungated;
-use crate::cluster::{Lsn, Timeline, WalFile};
-use crate::decide::archive::Lookup;
-use crate::postgres::{Postgres, PostgresError, files};
+use crate::{Postgres, PostgresError, files};
+use matriarch_core::cluster::{Lsn, Timeline, WalFile};
+use matriarch_core::decide::archive::Lookup;
 
 /// Where a segment is fetched to, relative to the data directory. PostgreSQL uses the same name, and removes a leftover.
 const FETCHED: &str = "pg_wal/RECOVERYXLOG";
@@ -14,7 +14,7 @@ impl Postgres {
     ///
     /// # Errors
     /// A segment cannot be fetched. The data directory must then not be started.
-    pub(in crate::postgres) async fn complete_rewound_wal(
+    pub(crate) async fn complete_rewound_wal(
         &self,
         restore_command: Result<String, PostgresError>,
     ) -> Result<(), PostgresError> {

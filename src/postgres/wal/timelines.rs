@@ -1,7 +1,7 @@
 //! The timeline history files in pg_wal: where timelines forked off, and which numbers are in use.
 
-use crate::cluster::{Fork, Lsn, Timeline};
-use crate::postgres::{Control, PostgresError, Wal, files};
+use crate::{Control, PostgresError, Wal, files};
+use matriarch_core::cluster::{Fork, Lsn, Timeline};
 use std::path::{Path, PathBuf};
 
 /// An empty file in pg_wal whose name continues with the timeline that a promotion of this server was to begin.
@@ -18,7 +18,7 @@ impl Wal {
     }
 
     /// Gives the unused numbers between two timelines an empty history file in this WAL directory.
-    pub(in crate::postgres) fn skip_timelines(
+    pub(crate) fn skip_timelines(
         &self,
         dir: &Path,
         after: Timeline,
@@ -37,7 +37,7 @@ impl Wal {
     ///
     /// PostgreSQL names the timeline that recovery was to follow as the parent, even if it stopped on an ancestor of that one. A standby
     /// would then follow that ancestor too far, so the entries from the target on are replaced by one.
-    pub(in crate::postgres) fn settle_history(
+    pub(crate) fn settle_history(
         &self,
         dir: &Path,
         timeline: Timeline,
@@ -210,7 +210,7 @@ impl Wal {
     }
 }
 
-pub(in crate::postgres) fn history_path(dir: &Path, timeline: Timeline) -> PathBuf {
+pub(crate) fn history_path(dir: &Path, timeline: Timeline) -> PathBuf {
     dir.join(format!("{:08X}.history", timeline.0))
 }
 

@@ -237,13 +237,13 @@ fn arguments(tokens: &[Item]) -> Option<Vec<&[Item]>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::golden::recorded;
+    use matriarch_testing::recorded;
     use std::fmt::Write;
     use std::path::Path;
 
     #[test]
     fn definitions_are_classified_as_recorded() {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/proxy/session/testdata/effects.txt");
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("session/testdata/effects.txt");
         let script = std::fs::read_to_string(&file).unwrap();
         let mut found = String::new();
         for line in script.lines().filter(|line| !line.starts_with('|')) {

@@ -129,7 +129,7 @@ impl Examination {
 fn query(session: &SessionState) -> Vec<u8> {
     let custom: Vec<_> = session.custom.iter().map(|name| literal(name)).collect();
     [
-        crate::postgres::AWAITED_QUERY.as_bytes(),
+        matriarch_base::sql::AWAITED_QUERY.as_bytes(),
         b"SELECT 'custom', name, pg_catalog.current_setting(name, true) FROM pg_catalog.unnest(ARRAY[",
         &custom.join(&b", "[..]),
         b"]::pg_catalog.text[]) AS name WHERE pg_catalog.current_setting(name, true) IS NOT NULL \

@@ -1,7 +1,7 @@
 //! Checks the results of reading client SQL against testdata/sql.txt.
 
 use super::*;
-use crate::decide::golden::recorded;
+use matriarch_testing::recorded;
 use proptest::prelude::*;
 use std::fmt::Write;
 use std::path::Path;
@@ -32,7 +32,7 @@ fn told(reading: &Reading) -> String {
 
 #[test]
 fn sql_is_parsed_as_recorded_however_it_is_split() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/proxy/session/testdata/sql.txt");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("session/testdata/sql.txt");
     let script = std::fs::read_to_string(&file).unwrap();
     let mut found = String::new();
     for line in script.lines().filter(|line| !line.starts_with('|')) {

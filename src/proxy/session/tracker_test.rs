@@ -3,7 +3,7 @@
 use super::super::login::{At, Login, Step};
 use super::super::userlist::Credentials;
 use super::*;
-use crate::decide::golden::recorded;
+use matriarch_testing::recorded;
 use proptest::prelude::*;
 use std::fmt::Write;
 use std::path::Path;
@@ -168,7 +168,7 @@ fn land(tracker: &mut SessionTracker) {
 
 #[test]
 fn protocol_exchanges_are_tracked_as_recorded() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/proxy/session/testdata/sessions.txt");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("session/testdata/sessions.txt");
     let script = std::fs::read_to_string(&file).unwrap();
     let (mut found, mut tracker) = (String::new(), logged_in());
     for line in script.lines().filter(|line| !line.starts_with('|')) {

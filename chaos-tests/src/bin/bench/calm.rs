@@ -1,7 +1,7 @@
 //! A saturated processor: no primary may change by them alone, and a lost node is still replaced.
 
 use super::seconds;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::cpu_load::{self, CpuLoad, Load};
 use matriarch_chaos::writer::Write;
 use matriarch_chaos::{Options, TestCluster, Writer, writer};

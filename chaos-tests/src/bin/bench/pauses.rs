@@ -5,7 +5,7 @@
 
 use super::chart::{self, Measured, Row};
 use super::{Arguments, seconds, spread, spread_counts, switchover};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::chaos::network::{Direction, Port};
 use matriarch_chaos::chaos::testbed::{Tool, in_testbed};

@@ -3,7 +3,7 @@
 
 use super::switchover::fill;
 use super::{seconds, spread};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::node::{Node, matriarch_binary};
 use matriarch_chaos::s3::{self, S3Server};
 use matriarch_chaos::{Options, TestCluster, Writer, plain, writer};

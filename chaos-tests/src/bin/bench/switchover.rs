@@ -5,7 +5,7 @@
 //! longest of the seconds before stands beside it), and clients that were sent away.
 
 use super::{seconds, spread, spread_counts};
-use matriarch::clock::{boot_ns, wall_ms};
+use matriarch_base::clock::{boot_ns, wall_ms};
 use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::{Options, TestCluster, plain};
 use std::path::{Path, PathBuf};

@@ -3,7 +3,7 @@
 
 use super::switchover::{Row, fill, options, under_load};
 use super::{Arguments, seconds, spread, spread_counts};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::{TestCluster, Writer, oracle, plain, writer};
 use std::path::Path;

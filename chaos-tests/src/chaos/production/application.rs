@@ -9,7 +9,7 @@ use crate::chaos::network;
 use crate::chaos::testbed::{NODES, seconds};
 use crate::generated::PGBOUNCER_PORT;
 use crate::node_file::PASSWORD;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use rustls::ClientConfig;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

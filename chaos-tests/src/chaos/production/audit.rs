@@ -8,7 +8,7 @@ use super::{DATABASES, Error, Production, application, poll, subscriber};
 use crate::addresses::POSTGRES_PORT;
 use crate::chaos::history::{History, OperationOutcome, Step};
 use crate::processes;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::Path;
 use std::time::Duration;
@@ -203,7 +203,7 @@ impl Audit<'_> {
             let findings = self.check_restore(&dir).await;
             let findings = findings.unwrap_or_else(|error| vec![failure(error)]);
             processes::kill_all_of(&dir);
-            matriarch::postgres::free_memory_below(&dir);
+            matriarch_postgres::free_memory_below(&dir);
             let is_late = Duration::from_nanos(boot_ns() - begun) > self.patience;
             if findings.is_empty() || is_late {
                 break findings;

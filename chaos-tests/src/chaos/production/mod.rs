@@ -31,7 +31,7 @@ pub use super::Error;
 use crate::chaos::network::Network;
 use crate::cluster::{FORM_S, TestCluster};
 use archive::Archive;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use node_files::NodeFiles;
 use operator::Terminal;
 use rustls::ClientConfig;

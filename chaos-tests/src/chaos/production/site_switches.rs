@@ -11,7 +11,7 @@ use crate::chaos::network::{Direction, Port};
 use crate::chaos::rng::Rng;
 use crate::chaos::testbed::{NODES, Testbed, seconds};
 use crate::node::Node;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

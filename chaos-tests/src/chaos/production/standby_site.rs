@@ -7,7 +7,7 @@ use super::server::{Server, await_primary};
 use crate::chaos::network::Network;
 use crate::chaos::testbed::NODES;
 use crate::cluster::TestCluster;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
 /// The warning of a standby leader that has replayed WAL which the upstream primary lacks.

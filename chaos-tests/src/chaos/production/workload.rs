@@ -9,7 +9,7 @@ use crate::chaos::run::Plan;
 use crate::chaos::verdict::{Mode, UndoneFault, Verdict};
 use crate::cluster::TestCluster;
 use crate::plain;
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 
 /// Limit for a client to get its answer, and for a copy to catch up, once the cluster is healthy.

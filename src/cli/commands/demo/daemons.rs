@@ -3,8 +3,8 @@
 use super::screen::print_error;
 use super::setup::{DemoNode, Workspace};
 use crate::cli::{CliError, refused};
-use crate::clock;
-use crate::cluster::Moment;
+use matriarch_base::clock;
+use matriarch_core::cluster::Moment;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs::OpenOptions;

@@ -19,10 +19,10 @@ mod status;
 mod writer;
 
 use crate::cli::{CliError, block_on, refused};
-use crate::clock;
-use crate::cluster::Moment;
 use clap::Args;
 use daemons::Daemons;
+use matriarch_base::clock;
+use matriarch_core::cluster::Moment;
 use screen::{Frame, Screen, say};
 use setup::Workspace;
 use std::net::Ipv4Addr;

@@ -6,7 +6,7 @@ use super::status::{ClusterView, Member};
 use super::writer::WriteStats;
 use crate::cli::output::member_table::{Members, titled};
 use crate::cli::output::rows::Format;
-use crate::clock;
+use matriarch_base::clock;
 use std::collections::VecDeque;
 use std::io::{IsTerminal, Write};
 

@@ -2,7 +2,7 @@
 
 use super::screen::print_error;
 use crate::cli::{CliError, refused};
-use crate::config::{PEER_PORT, REST_PORT};
+use matriarch_core::config::{PEER_PORT, REST_PORT};
 use nix::unistd::{Uid, User, chown};
 use std::fs::Permissions;
 use std::io::Write;
@@ -67,7 +67,7 @@ impl Workspace {
         let workspace = Self {
             dir,
             nodes,
-            has_backups: crate::postgres::has_pgbackrest(),
+            has_backups: matriarch_postgres::has_pgbackrest(),
         };
         workspace.check_ports()?;
         let owner = owner_of_data()?;
@@ -79,7 +79,7 @@ impl Workspace {
 
     /// Removes the directory; reports what cannot be removed.
     pub(crate) fn remove(&self) {
-        crate::postgres::free_memory_below(&self.dir);
+        matriarch_postgres::free_memory_below(&self.dir);
         if let Err(error) = std::fs::remove_dir_all(&self.dir) {
             print_error(&format!("could not remove {}: {error}", self.dir.display()));
         }
@@ -254,7 +254,7 @@ mod tests {
         for node in &workspace.nodes {
             let file = workspace.dir.join(&node.name);
             std::fs::write(&file, workspace.node_file(node)).unwrap();
-            let loaded = crate::config::load(&file, &BTreeMap::new()).expect("a good node file");
+            let loaded = matriarch_core::config::load(&file, &BTreeMap::new()).expect("a good node file");
             assert_eq!(loaded.warnings, Vec::<String>::new());
         }
         workspace.remove();

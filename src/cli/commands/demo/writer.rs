@@ -1,9 +1,9 @@
 //! The demo's client: commits one row after another, as an application would, and measures interruptions.
 
 use super::setup::{DemoNode, Workspace};
-use crate::clock;
-use crate::cluster::Moment;
-use matriarch_raft::Latest;
+use matriarch_base::clock;
+use matriarch_core::cluster::Moment;
+use matriarch_watch::Latest;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};

@@ -88,7 +88,7 @@ pub(super) fn issue_certificate(
 
 /// Sets the validity, beginning one day in the past because clocks may differ.
 fn set_validity(params: &mut CertificateParams, years: u64) {
-    let now = Duration::from_secs(crate::clock::wall_ms() / 1_000);
+    let now = Duration::from_secs(matriarch_base::clock::wall_ms() / 1_000);
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(Duration::from_secs(86_400));
     params.not_after = epoch + now + Duration::from_secs(years * YEAR_S);

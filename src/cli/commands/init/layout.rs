@@ -2,8 +2,8 @@
 
 use super::{Member, is_plain};
 use crate::cli::{CliError, refused};
-use crate::cluster::Failure;
 use clap::Args;
+use matriarch_core::cluster::Failure;
 use std::collections::BTreeSet;
 
 #[derive(Args, Debug, Default, PartialEq)]

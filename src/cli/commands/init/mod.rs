@@ -15,12 +15,12 @@ mod pgbouncer;
 
 use crate::cli::secrets::secret;
 use crate::cli::{CliError, CommandStatus, Console, refused};
-use crate::cluster::{Failure, RecoveryTarget};
-use crate::config::{NodeTemplate, PEER_PORT, POSTGRES_PORT, REST_PORT, host_port};
-use crate::postgres::MEMBERS;
 use certificates::{authority, issue_certificate};
 use clap::Args;
 use ipnet::IpNet;
+use matriarch_core::cluster::{Failure, RecoveryTarget};
+use matriarch_core::config::{NodeTemplate, PEER_PORT, POSTGRES_PORT, REST_PORT, host_port};
+use matriarch_postgres::MEMBERS;
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{ErrorKind, Write};

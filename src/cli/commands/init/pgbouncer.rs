@@ -2,8 +2,8 @@
 
 use super::{HOME, write};
 use crate::cli::{CliError, refused};
-use crate::config::Pgbouncer;
 use ipnet::IpNet;
+use matriarch_core::config::Pgbouncer;
 use std::path::Path;
 
 /// The key that is true in the node file of a node with these files.

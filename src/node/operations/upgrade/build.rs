@@ -3,17 +3,17 @@
 
 use super::check;
 use super::target::{Target, control};
-use crate::clock;
-use crate::cluster::{Failure, Lsn};
 use crate::node::auxiliary::{Auxiliary, Place};
 use crate::node::operations::blocking;
 use crate::node::random_run;
-use crate::postgres::{
+use matriarch_base::clock;
+use matriarch_core::cluster::{Failure, Lsn};
+use matriarch_core::procedure::upgrade::duty::{Resume, Stage, TargetOutcome};
+use matriarch_core::procedure::upgrade::first_timeline;
+use matriarch_postgres::{
     Begin, Database, Postgres, PostgresError, ServerConf, UpgradeData, recovery_parameters, tablespaces,
 };
-use crate::procedure::upgrade::duty::{Resume, Stage, TargetOutcome};
-use crate::procedure::upgrade::first_timeline;
-use matriarch_raft::Latest;
+use matriarch_watch::Latest;
 use std::time::Duration;
 
 /// How long a heartbeat may take to arrive.

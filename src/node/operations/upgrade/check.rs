@@ -3,19 +3,21 @@
 use super::TargetHandle;
 use super::record::folder;
 use super::target::{COPY, SCRATCH, TARGET, Target};
-use crate::cluster::{
+use matriarch_core::cluster::{
     Failure, RequestResult, ResultCode, Settings, Upgrade, UpgradePhase, permanent, transient,
 };
-use crate::config::{Config, PostgresConfig, effective, untested_version};
-use matriarch_raft::Latest;
+use matriarch_core::config::{Config, PostgresConfig, effective, untested_version};
+use matriarch_watch::Latest;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::node::disk;
 use crate::node::operations::blocking;
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{Beside, Obstacles, OperatorFiles, Postgres, Session, Trial, UpgradeData, tablespaces};
-use crate::procedure::upgrade::check_versions;
+use matriarch_core::procedure::upgrade::check_versions;
+use matriarch_postgres::{
+    Beside, Obstacles, OperatorFiles, Postgres, Session, Trial, UpgradeData, tablespaces,
+};
 use serde_json::json;
 use std::path::Path;
 

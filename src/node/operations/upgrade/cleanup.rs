@@ -2,13 +2,13 @@
 
 use super::record;
 use super::target::{COPY, TARGET, control};
-use crate::clock;
-use crate::cluster::{Failure, transient};
 use crate::node::auxiliary::{Auxiliary, Place};
 use crate::node::operations::blocking;
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{Session, UpgradeData};
-use crate::procedure::upgrade::duty::{Disposal, TargetObservation, TargetOutcome};
+use matriarch_base::clock;
+use matriarch_core::cluster::{Failure, transient};
+use matriarch_core::procedure::upgrade::duty::{Disposal, TargetObservation, TargetOutcome};
+use matriarch_postgres::{Session, UpgradeData};
 
 /// The place of whatever data is in the directory with this suffix; no server is started there.
 pub(super) fn existing(ops: &PostgresOps, suffix: &'static str) -> Place {

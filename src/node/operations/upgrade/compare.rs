@@ -1,9 +1,9 @@
 //! Before a cutover or rollback: what logical replication does not replicate is carried over, and both versions are compared.
 
 use super::target::Target;
-use crate::cluster::{Failure, transient};
 use crate::node::auxiliary::Auxiliary;
-use crate::postgres::{Database, Schemas, Session};
+use matriarch_core::cluster::{Failure, transient};
+use matriarch_postgres::{Database, Schemas, Session};
 
 /// What both versions held when they were found equal.
 pub(super) struct Compared {

@@ -6,15 +6,15 @@
 
 use super::target::{TARGET, Target};
 use super::{check, cleanup, record};
-use crate::clock;
-use crate::cluster::{Failure, Lsn, Revision, UpgradeRequest, permanent, transient};
 use crate::node::auxiliary::Auxiliary;
-use crate::node::core::{DesiredConfig, VersionChange};
 use crate::node::operations::{blocking, demote};
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{Database, OperatorFiles, PostgresError, Session, UpgradeData};
-use crate::procedure::upgrade::duty::Stage;
-use matriarch_raft::Latest;
+use matriarch_base::clock;
+use matriarch_core::cluster::{Failure, Lsn, Revision, UpgradeRequest, permanent, transient};
+use matriarch_core::node::{DesiredConfig, VersionChange};
+use matriarch_core::procedure::upgrade::duty::Stage;
+use matriarch_postgres::{Database, OperatorFiles, PostgresError, Session, UpgradeData};
+use matriarch_watch::Latest;
 use std::sync::Arc;
 use std::time::Duration;
 

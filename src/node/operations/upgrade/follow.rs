@@ -2,10 +2,10 @@
 
 use super::check;
 use super::target::{Target, control};
-use crate::cluster::{Endpoint, Failure, TargetPrimary, transient};
 use crate::node::auxiliary::Auxiliary;
-use crate::postgres::{Tablespace, UpgradeData, Upstream};
-use crate::procedure::upgrade::duty::{Stage, TargetOutcome};
+use matriarch_core::cluster::{Endpoint, Failure, TargetPrimary, transient};
+use matriarch_core::procedure::upgrade::duty::{Stage, TargetOutcome};
+use matriarch_postgres::{Tablespace, UpgradeData, Upstream};
 
 impl Target {
     /// Keeps the target instance streaming from `source`.

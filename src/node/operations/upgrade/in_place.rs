@@ -5,18 +5,18 @@
 
 use super::TargetHandle;
 use super::target::{Target, control};
-use crate::clock;
-use crate::cluster::{
+use crate::node::auxiliary::{Auxiliary, Place};
+use crate::node::operations::blocking;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use matriarch_base::clock;
+use matriarch_core::cluster::{
     Failure, Incarnation, Lsn, Moment, NodeRequest, RequestResult, ResultCode, State, TargetPrimary,
     transient,
 };
-use crate::node::auxiliary::{Auxiliary, Place};
-use crate::node::operations::blocking;
-use crate::postgres::{Assembly, Difference, UpgradeData};
-use crate::procedure::upgrade::duty::Stage;
-use crate::procedure::upgrade::why_not_ready;
-use base64::prelude::{BASE64_STANDARD, Engine};
-use matriarch_raft::{Awaited, Latest};
+use matriarch_core::procedure::upgrade::duty::Stage;
+use matriarch_core::procedure::upgrade::why_not_ready;
+use matriarch_postgres::{Assembly, Difference, UpgradeData};
+use matriarch_watch::{Awaited, Latest};
 use std::collections::HashSet;
 use std::path::PathBuf;
 use std::sync::Arc;

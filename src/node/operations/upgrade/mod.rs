@@ -23,18 +23,18 @@ mod record;
 mod rollback;
 mod target;
 
-use crate::clock;
-use crate::cluster::{
-    ClusterRequest, Failure, NodeRequest, RequestResult, ResultCode, Settings, UpgradeRequest, transient,
-};
-use crate::config::Config;
 use crate::leader::ClusterRequests;
 use crate::node::auxiliary::Auxiliary;
-use crate::node::core::TargetWork;
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{Exchange, PostgresError};
-use crate::procedure::upgrade::duty::{Disposal, TargetDuty, TargetOutcome};
-use matriarch_raft::Latest;
+use matriarch_base::clock;
+use matriarch_core::cluster::{
+    ClusterRequest, Failure, NodeRequest, RequestResult, ResultCode, Settings, UpgradeRequest, transient,
+};
+use matriarch_core::config::Config;
+use matriarch_core::node::TargetWork;
+use matriarch_core::procedure::upgrade::duty::{Disposal, TargetDuty, TargetOutcome};
+use matriarch_postgres::{Exchange, PostgresError};
+use matriarch_watch::Latest;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use target::Target;
@@ -99,7 +99,7 @@ pub(in crate::node) async fn answer(
     ops: Option<PostgresOps>,
     order: NodeRequest,
 ) -> RequestResult {
-    if let Err(refusal) = crate::procedure::upgrade::check_cluster(settings) {
+    if let Err(refusal) = matriarch_core::procedure::upgrade::check_cluster(settings) {
         return refusal.into();
     }
     let done = match (order, ops) {

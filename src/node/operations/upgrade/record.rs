@@ -1,11 +1,11 @@
 //! The record of this node's target instance: a file in the Raft directory, written after the state that it describes is on disk.
 
-use crate::cluster::{Failure, Incarnation, Revision, permanent, transient};
-use crate::config::Config;
 use crate::node::auxiliary::make_folder;
 use crate::node::ledger::write_durably;
 use crate::node::random_run;
-use crate::procedure::upgrade::duty::{Stage, TargetRecord};
+use matriarch_core::cluster::{Failure, Incarnation, Revision, permanent, transient};
+use matriarch_core::config::Config;
+use matriarch_core::procedure::upgrade::duty::{Stage, TargetRecord};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
@@ -92,6 +92,6 @@ mod tests {
 
     #[test]
     fn the_format_is_frozen() {
-        crate::formats::assert_frozen::<TargetRecord>("upgrade_target");
+        matriarch_testing::assert_frozen::<TargetRecord>("upgrade_target");
     }
 }

@@ -5,11 +5,11 @@
 //! because the schema is frozen during an upgrade.
 
 use super::target::{Target, control};
-use crate::clock;
-use crate::cluster::Failure;
 use crate::node::auxiliary::Auxiliary;
-use crate::postgres::{Begin, Database, UpgradeData};
-use crate::procedure::upgrade::duty::{Stage, TargetOutcome};
+use matriarch_base::clock;
+use matriarch_core::cluster::Failure;
+use matriarch_core::procedure::upgrade::duty::{Stage, TargetOutcome};
+use matriarch_postgres::{Begin, Database, UpgradeData};
 
 /// A worker that fails for good has done so again within this time, ms.
 const ERROR_AGE_MS: u64 = 3_000;

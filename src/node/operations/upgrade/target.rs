@@ -1,15 +1,15 @@
 //! The target instance during one operation, and the steps that several operations share.
 
 use super::{TargetHandle, check, cleanup, record};
-use crate::cluster::{
-    Failure, Incarnation, Settings, TargetPrimary, Upgrade, UpgradeRequest, permanent, transient,
-};
-use crate::config::{Config, PostgresConfig, effective};
 use crate::node::auxiliary::{Auxiliary, Place, make_folder};
 use crate::node::operations::blocking;
 use crate::node::postgres_ops::PostgresOps;
-use crate::postgres::{Control, OperatorFiles, Postgres, ServerConf, Session, UpgradeData, Upstream};
-use crate::procedure::upgrade::duty::{Stage, TargetRecord};
+use matriarch_core::cluster::{
+    Failure, Incarnation, Settings, TargetPrimary, Upgrade, UpgradeRequest, permanent, transient,
+};
+use matriarch_core::config::{Config, PostgresConfig, effective};
+use matriarch_core::procedure::upgrade::duty::{Stage, TargetRecord};
+use matriarch_postgres::{Control, OperatorFiles, Postgres, ServerConf, Session, UpgradeData, Upstream};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use tokio::net::TcpListener;

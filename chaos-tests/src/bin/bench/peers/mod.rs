@@ -6,7 +6,7 @@
 mod patroni;
 mod system;
 
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::chaos::Error;
 use matriarch_chaos::oracle;
 use matriarch_chaos::writer::Write;

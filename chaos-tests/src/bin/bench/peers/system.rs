@@ -1,7 +1,7 @@
 //! A cluster of three, ours or Patroni's: both answer the same REST paths, and both are processes of a directory.
 
 use super::patroni::{Patroni, Programs, Timings};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::addresses::{POSTGRES_PORT, REST_PORT};
 use matriarch_chaos::chaos::Error;
 use matriarch_chaos::companions::{self, Running, program};

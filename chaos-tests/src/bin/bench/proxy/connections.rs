@@ -1,7 +1,7 @@
 //! What many connections cost at a server that does nothing: while they rest, and when they have gone.
 
 use super::targets::{self, Target};
-use matriarch::clock::boot_ns;
+use matriarch_base::clock::boot_ns;
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT};
 use matriarch_chaos::chaos::Error;
 use matriarch_chaos::crowd;

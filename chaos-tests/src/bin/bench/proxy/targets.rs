@@ -93,7 +93,7 @@ struct Server(std::path::PathBuf);
 impl Drop for Server {
     fn drop(&mut self) {
         processes::kill_all_of(&self.0);
-        matriarch::postgres::free_memory_below(&self.0);
+        matriarch_postgres::free_memory_below(&self.0);
     }
 }
 

@@ -1,0 +1,9 @@
+//! TLS for connections that this node opens: which servers it trusts, and which certificate it presents.
+//!
+//! The REST API, the proxy and the Raft port each define for themselves who may connect. The API and the proxy read their private
+//! keys with `keys`, and the API trusts clients' certificates with `pinned`.
+
+pub mod client;
+pub mod keys;
+pub mod pinned;
+mod signatures;

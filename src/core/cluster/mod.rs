@@ -1,0 +1,87 @@
+//! Data types that the cluster's nodes agree on or send each other.
+//!
+//! Nothing here reads a clock, opens a file or uses the network. [`state::State`] is the state that the Raft log
+//! builds up. [`command::Command`] enters the log. [`report::Report`] is sent beside the log and never replicated.
+//! All are encoded with named fields; [`envelope`] says how they may change.
+
+pub mod apply;
+mod apply_check;
+mod apply_switchover;
+pub mod archive;
+pub mod backup;
+pub mod command;
+pub mod condition;
+mod copies;
+pub mod envelope;
+mod error;
+pub mod facts;
+pub mod history;
+pub mod ids;
+pub mod local_observations;
+pub mod member;
+pub mod monitoring;
+pub mod pause;
+pub mod primacy;
+pub mod procedure;
+pub mod remote;
+pub mod report;
+pub mod request;
+pub mod schedule;
+pub mod settings;
+pub mod site_token;
+pub mod state;
+pub mod survivor;
+pub mod switchover;
+pub mod sync;
+pub mod wal;
+pub mod wal_check;
+
+pub use crate::{permanent, refusal, transient};
+pub use archive::{ArchiveReport, WalFile};
+pub use backup::{
+    Backup, BackupRecord, BackupRequest, RESTORE_RULE, RecoveryTarget, Replaced, RepositoryStatus, Restore,
+    RestoreAttempt, RestoreMode, RestorePhase, RestorePlan, RestoredCopy, TestedBackup, is_in_future, utc,
+};
+pub use command::{Act, Command, Outcome, Vote};
+pub use condition::{Code, Condition, Severity, Topic};
+pub use copies::{CopyId, CopyKind, DataMove};
+pub use error::{Failure, Refusal};
+pub use facts::{Facts, Gate, LeaseStatus, RaftStatus, WalSender};
+pub use history::{Event, Promotion};
+pub use ids::{Epoch, Incarnation, MemberName, Moment, Revision};
+pub use local_observations::{
+    CertificateStatus, GuardStatus, LocalObservations, ProxyStatus, UNMOVED, WatchdogStatus,
+};
+pub use member::{Endpoint, Fitness, Member, MemberHosts, MemberInfo, Tags};
+pub use monitoring::{
+    ArchiverStatus, Collations, Measurements, Monitoring, PgbouncerStatus, ServerMeasurements, Usage,
+};
+pub use pause::Pause;
+pub use primacy::{Origin, Primacy};
+pub use procedure::{
+    MAJORS, MemberProgress, NEWEST_TESTED, Procedure, ProcedureOutcome, RestartPhase, RollingRestart,
+    SiteSwitch, TargetPrimary, Upgrade, UpgradePhase, Work,
+};
+pub use remote::{
+    ClusterId, ClusterInfo, ClusterRole, Demotion, Handover, RemoteReport, RewindSource, Survey,
+    UpstreamReport,
+};
+pub use report::{
+    AgedReport, BootstrapOffer, EpochClaim, Fork, LeaderStatus, LeaseGrant, PeerMessage, PeerReply,
+    PostgresReport, PostgresState, Promise, Reachability, Rebuild, Report, ReportResponse, Role,
+    STANDBY_MINIMUMS, Sender, SyncProof, VipStatus,
+};
+pub use request::{
+    ClusterRequest, ForwardedRequest, NodeRequest, RequestResult, ResultCode, SiteRequest, SwitchoverRequest,
+    UpgradeRequest,
+};
+pub use settings::{
+    CopyCommand, CrossSite, PermanentSlot, PostgresSettings, ReplicaMethods, Settings, Shared, SlotPattern,
+    StandbyCluster, SyncMode,
+};
+pub use site_token::SiteToken;
+pub use state::State;
+pub use switchover::{ScheduledTime, Switchover, SwitchoverUnderWay};
+pub use sync::{Quorum, Sync, waits_for_standbys};
+pub use wal::{Lsn, Timeline, WalEnd};
+pub use wal_check::{WalCheck, WalStatus};

@@ -1,0 +1,256 @@
+//! The situations of `testdata/conditions.txt`, which records what each leads to.
+
+use super::assess;
+use crate::cluster::{
+    ArchiverStatus, ClusterRole, Facts, Lsn, Measurements, Moment, Origin, Pause, PostgresReport,
+    PostgresState, Primacy, Report, RepositoryStatus, RewindSource, Role, ServerMeasurements, Severity,
+    StandbyCluster, SyncMode, TestedBackup, Timeline, UpstreamReport, Usage, WalEnd,
+};
+use crate::fixtures::{NOW, facts, make_synchronous, name, recorded};
+use std::fmt::Write;
+use std::sync::Arc;
+
+fn report(facts: &mut Facts, node: usize) -> &mut Report {
+    &mut Arc::make_mut(&mut facts.members)[node].report
+}
+
+fn postgres(facts: &mut Facts, node: usize) -> &mut PostgresReport {
+    report(facts, node).postgres.as_mut().unwrap()
+}
+
+fn measured(facts: &mut Facts, node: usize) -> &mut Measurements {
+    Arc::make_mut(report(facts, node).monitoring.measurements.as_mut().unwrap())
+}
+
+fn server(facts: &mut Facts, node: usize) -> &mut ServerMeasurements {
+    measured(facts, node).server.as_mut().unwrap()
+}
+
+fn asynchronous(facts: &mut Facts) {
+    Arc::make_mut(&mut facts.settings).synchronous_mode = SyncMode::Off;
+    Arc::make_mut(&mut facts.state).sync.quorums.clear();
+}
+
+fn leave_quorum(facts: &mut Facts, node: usize) {
+    Arc::make_mut(&mut facts.state).sync.quorums[0]
+        .members
+        .remove(&name(node));
+}
+
+fn become_witness(facts: &mut Facts) {
+    leave_quorum(facts, 2);
+    Arc::make_mut(&mut facts.state)
+        .members
+        .get_mut(&name(2))
+        .unwrap()
+        .info
+        .postgres = None;
+    (report(facts, 2).info.postgres, report(facts, 2).postgres) = (None, None);
+}
+
+fn upstream(facts: &mut Facts) -> &mut UpstreamReport {
+    become_standby_cluster(facts);
+    report(facts, 0)
+        .remote
+        .as_mut()
+        .unwrap()
+        .upstream
+        .as_mut()
+        .unwrap()
+}
+
+fn become_standby_cluster(facts: &mut Facts) {
+    asynchronous(facts);
+    Arc::make_mut(&mut facts.settings).standby_cluster = Some(StandbyCluster {
+        host: Some("upstream".to_owned()),
+        port: 5432,
+        slot: None,
+        recovery: Default::default(),
+        replica_methods: Vec::new(),
+        synchronous: false,
+    });
+    if let Primacy::Held { origin, .. } = &mut Arc::make_mut(&mut facts.state).primacy {
+        *origin = Origin::Standby;
+    }
+    Arc::make_mut(&mut facts.state).handover.role = ClusterRole::Standby;
+    let upstream = UpstreamReport {
+        endpoint: facts
+            .settings
+            .standby_cluster
+            .as_ref()
+            .unwrap()
+            .endpoints()
+            .pop()
+            .unwrap(),
+        system_id: postgres(facts, 1).system_id.unwrap(),
+        is_primary: true,
+        is_reachable: true,
+        age_ms: 0,
+        end: WalEnd {
+            timeline: Timeline(1),
+            lsn: postgres(facts, 1).received.unwrap(),
+        },
+        rewind: RewindSource::Ready,
+    };
+    report(facts, 0).remote.get_or_insert_default().upstream = Some(upstream);
+    *postgres(facts, 0) = PostgresReport {
+        role: Role::Replica,
+        ..postgres(facts, 1).clone()
+    };
+    report(facts, 0).serves = false;
+}
+
+fn archiver(facts: &mut Facts, stalled_ms: u64, failed: Option<&str>) {
+    server(facts, 0).archiver = Some(ArchiverStatus {
+        pending: 3,
+        stalled_ms,
+        failed: failed.map(str::to_owned),
+        last: None,
+    });
+}
+
+/// The members' wall clocks in their last reports, in seconds.
+fn clocks(facts: &mut Facts, seconds: [u64; 3]) {
+    for (node, seconds) in seconds.into_iter().enumerate() {
+        report(facts, node).sent_wall_ms = Some(seconds * 1_000);
+    }
+}
+
+/// Daily backups and restore tests, of which the last are dated so many days from now.
+fn backups(facts: &mut Facts, backup_days: i64, test_days: i64) {
+    const DAY_MS: u64 = 86_400_000;
+    let at = |days| 20_000_u64.saturating_add_signed(days) * DAY_MS;
+    report(facts, 0).monitoring.repository = Some(Arc::new(RepositoryStatus {
+        read_ms: Some(at(0)),
+        last: Some(("aF".to_owned(), at(backup_days))),
+        interval_ms: DAY_MS,
+        test_interval_ms: DAY_MS,
+        ..RepositoryStatus::default()
+    }));
+    Arc::make_mut(&mut facts.state).backups.tested = Some(TestedBackup {
+        label: "aF".to_owned(),
+        at_ms: at(test_days),
+        duration_ms: 0,
+    });
+}
+
+/// A description, the expected status, and the change to a sound cluster in quorum mode.
+type Situation = (&'static str, Severity, fn(&mut Facts));
+
+#[rustfmt::skip]
+const SITUATIONS: &[Situation] = {
+    use Severity::{Critical, Ok, Unknown, Warning};
+    &[
+        ("quorum mode", Ok, |_| ()),
+        ("asynchronous mode", Ok, asynchronous),
+        ("one synchronous standby", Ok, |f| { leave_quorum(f, 2); Arc::make_mut(&mut f.settings).synchronous_mode = SyncMode::On; }),
+        ("strict mode", Ok, |f| Arc::make_mut(&mut f.settings).synchronous_mode_strict = true),
+        ("a witness", Ok, become_witness),
+        ("a standby cluster", Ok, become_standby_cluster),
+        ("one failure of archive_command", Ok, |f| archiver(f, 2_000, Some("000000010000000000000005"))),
+        ("clocks differ slightly, and a report is old", Ok, |f| { clocks(f, [100, 103, 94]); Arc::make_mut(&mut f.members)[2].age_ms = 2_500; }),
+        ("clocks differ", Warning, |f| clocks(f, [100, 3_700, 90])),
+        ("recent backups", Ok, |f| backups(f, -1, -1)),
+        ("an old backup", Warning, |f| backups(f, -3, 0)),
+        ("a backup is dated in the future", Warning, |f| backups(f, 365, 0)),
+        ("an old restore test", Warning, |f| backups(f, 0, -3)),
+        ("a restore test is dated in the future", Warning, |f| backups(f, 0, 365)),
+        ("a witness in strict mode", Warning, |f| { become_witness(f); Arc::make_mut(&mut f.settings).synchronous_mode_strict = true; }),
+        ("one machine is off", Warning, |f| { leave_quorum(f, 2); Arc::make_mut(&mut f.members)[2].age_ms = 60_000; }),
+        ("a long ttl does not hide that", Warning, |f| { Arc::make_mut(&mut f.settings).ttl_ms = 30_000; Arc::make_mut(&mut f.members)[2].age_ms = 5_000; }),
+        ("both standbys lag", Warning, |f| { asynchronous(f); postgres(f, 0).location = Some(Lsn(1 << 30)); }),
+        ("both standbys sort differently", Warning, |f| Arc::make_mut(&mut f.state).collation_mismatches = [1, 2].map(|n| (name(n), "libc da_DK".to_owned())).into()),
+        ("a stalled standby", Warning, |f| leave_quorum(f, 2)),
+        ("a pause", Warning, |f| Arc::make_mut(&mut f.state).pause = Pause::On),
+        ("a role does not wait", Warning, |f| server(f, 0).weak_commits = vec!["role app (local)".to_owned()]),
+        ("members differ", Warning, |f| { postgres(f, 2).server_version = 150_017; server(f, 2).hba_digest = "other".to_owned(); }),
+        ("an untested version", Warning, |f| for n in 0..3 { postgres(f, n).server_version = 250_000; }),
+        ("transaction IDs run out", Warning, |f| server(f, 0).xid_age = 1_200_000_000),
+        ("replay is blocked", Warning, |f| server(f, 1).replay_stalled_ms = 40_000),
+        ("the binary was replaced", Warning, |f| measured(f, 1).outdated = vec!["guard".to_owned(), "proxy".to_owned()]),
+        ("a limit is lowered", Warning, |f| postgres(f, 0).pending_restart = vec![("max_connections".into(), "200".into(), "100".into())]),
+        ("a forgotten slot", Warning, |f| server(f, 0).inactive_slot = Some(("cdc".to_owned(), 20 << 30))),
+        ("a standby would not archive", Warning, |f| for (n, mode) in [(0, "on"), (2, "off")] { measured(f, n).shared_settings.insert("archive_mode".into(), mode.into()); }),
+        ("a standby leader does not replay", Warning, |f| { become_standby_cluster(f); postgres(f, 0).replay_paused = true; }),
+        ("the upstream server is a standby", Warning, |f| upstream(f).is_primary = false),
+        ("the upstream server is silent", Critical, |f| upstream(f).age_ms = 9_000),
+        ("a standby cluster lags", Warning, |f| upstream(f).end.lsn.0 += 1 << 30),
+        ("a demoted cluster has no primary to follow", Critical, |f| { upstream(f).is_primary = false; Arc::make_mut(&mut f.state).handover.role = ClusterRole::Demoted; }),
+        ("the upstream stream is stalled", Critical, |f| { become_standby_cluster(f); server(f, 0).upstream_stalled_ms = 12_000; }),
+        ("the primary acknowledges alone", Critical, |f| { leave_quorum(f, 1); leave_quorum(f, 2); Arc::make_mut(&mut f.state).sync.quorums[0].count = 0; }),
+        ("the synchronous standbys are not confirmed", Critical, |f| Arc::make_mut(&mut f.state).sync.quorums.insert(0, crate::cluster::Quorum::only(name(0), None))),
+        ("the gate stays closed", Critical, |f| report(f, 0).serves = false),
+        ("commits wait", Critical, |f| server(f, 0).commit_wait_ms = 20_000),
+        ("no free connection", Critical, |f| server(f, 0).connections = Usage { used: 97, limit: 97 }),
+        ("a full disk", Critical, |f| measured(f, 2).volumes = [("/srv/pg".to_owned(), Usage { used: 98 << 30, limit: 100 << 30 })].into()),
+        ("archive_command fails", Critical, |f| archiver(f, 6_000, Some("000000010000000000000005"))),
+        ("archive_command hangs", Critical, |f| archiver(f, 40_000, None)),
+        ("a changed password", Critical, |f| measured(f, 2).replication_errors = Some([(name(1), "password authentication failed".to_owned())].into())),
+        ("no member has the virtual IP", Critical, |f| report(f, 0).monitoring.vip = Some(([10, 0, 0, 9].into(), false))),
+        ("a standby cluster does not stream", Critical, |f| { become_standby_cluster(f); postgres(f, 0).replication_state = None; }),
+        ("no majority", Critical, |f| { f.last_seen = Moment(NOW.0 - 60_000); f.raft.silent_voters = vec!["node0".into(), "node2".into()]; }),
+        ("no contact with the leader", Unknown, |f| f.last_seen = Moment(NOW.0 - 60_000)),
+        ("no measurements", Unknown, |f| report(f, 2).monitoring.measurements = None),
+        ("logins were not tested", Unknown, |f| measured(f, 2).replication_errors = None),
+    ]
+};
+
+#[test]
+fn a_question_that_could_not_be_checked_is_not_answered_with_ok() {
+    let mut facts = facts(1);
+    make_synchronous(&mut facts, SyncMode::Quorum);
+    postgres(&mut facts, 0).state = PostgresState::Stopped;
+    assert_eq!(assess(&facts, NOW).durability.status, Severity::Unknown);
+
+    facts.last_seen = Moment(NOW.0 - 60_000);
+    facts.raft.silent_voters = vec!["node0".into(), "node2".into()];
+    let health = assess(&facts, NOW);
+    for answer in [
+        health.writes,
+        health.failover,
+        health.durability,
+        health.resources,
+    ] {
+        assert_ne!(answer.status, Severity::Ok);
+    }
+}
+
+#[test]
+fn situations() {
+    let mut text = String::new();
+    for (what, expected, change) in SITUATIONS {
+        let mut facts = facts(1);
+        make_synchronous(&mut facts, SyncMode::Quorum);
+        change(&mut facts);
+        let health = assess(&facts, NOW);
+        assert_eq!(health.status, *expected, "{what}: {:?}", health.conditions);
+        writeln!(
+            text,
+            "# {what}: {}; {}",
+            health.status.as_str(),
+            health.failover.summary
+        )
+        .unwrap();
+        for condition in &health.conditions {
+            writeln!(
+                text,
+                "{} [{}] {condition}",
+                condition.severity.as_str(),
+                condition.code.as_str()
+            )
+            .unwrap();
+        }
+    }
+    recorded("health/testdata/conditions.txt", &text);
+}
+
+#[test]
+fn a_code_of_a_newer_version_keeps_its_severity() {
+    let text = r#"{"code": "invented", "severity": "critical", "member": null, "message": "m", "hint": "h"}"#;
+    let mut facts = facts(1);
+    report(&mut facts, 2)
+        .monitoring
+        .conditions
+        .push(serde_json::from_str(text).unwrap());
+    assert_eq!(assess(&facts, NOW).status, Severity::Critical);
+}

@@ -1,0 +1,402 @@
+//! The decisions of the Raft leader about what its rules say: what to propose, whom to ask, and who should lead instead.
+//!
+//! ```text
+//!   MemberReports::judge --> Judgement + LeaderSeen --> Core::step --> Vec<Action>
+//! ```
+//!
+//! No clock, no socket, no task. `leader/driver.rs` carries the actions out; the simulator does too.
+
+mod decision;
+mod log_throttle;
+pub mod membership;
+mod reachability;
+pub mod reports;
+pub mod switchover;
+pub mod switchover_outcome;
+
+pub use reachability::{ANSWER_MS, VoterAnswer};
+
+use crate::cluster::{Act, Command, MemberName, Moment, Settings, State};
+use crate::decide::rules::Verdict;
+use crate::decide::view::SilentHolder;
+use crate::decide::{fence, lease};
+pub use decision::Decision;
+use log_throttle::LogThrottle;
+use reachability::ReachabilityCheck;
+use reports::Evaluation;
+
+/// How often to evaluate the rules when no report arrives, ms: silence counts too.
+const TICK_MS: u64 = 50;
+/// The same while the cluster is healthy: no report can become late meanwhile (`Evaluation::calm`).
+const CALM_TICK_MS: u64 = 150;
+/// The same while another node leads: only a change of leadership matters, and it wakes the loop itself.
+const FOLLOWER_TICK_MS: u64 = 200;
+/// Shortest interval between requests for reports, because each makes every node query its PostgreSQL.
+const POKE_EVERY_MS: u64 = 15;
+/// The same while the primary is silent, so that information about its PostgreSQL stays current.
+const POKE_SILENT_EVERY_MS: u64 = 100;
+/// The same when the primary's daemon has just begun to refuse connections.
+const POKE_REFUSED_EVERY_MS: u64 = 25;
+/// For this long all members are asked repeatedly after that, because the processes of a node do not all end at once. Then a
+/// report is late, which is reason enough to ask.
+const REFUSAL_IS_NEW_MS: u64 = 500;
+/// Interval between attempts to transfer Raft leadership away from the primary's node.
+const TRANSFER_EVERY_MS: u64 = 5_000;
+/// How long a new leader waits before such a transfer. Its predecessor may be shutting down and still count as caught up, and no lease is
+/// renewed between a transfer that is not taken up and the next election.
+const NEW_LEADER_MS: u64 = 1_000;
+/// By how much another voter must be better placed to get the leadership, so that varying round trips do not move it back.
+const BETTER_BY_MS: u64 = 25;
+
+/// What the leader sees besides the members' reports.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaderObservation<'a> {
+    /// This node.
+    pub me: &'a MemberName,
+    /// Its clock.
+    pub now: Moment,
+    /// Its wall clock, milliseconds since 1970.
+    pub wall_ms: u64,
+    /// The agreed state.
+    pub state: &'a State,
+    /// Its dynamic configuration.
+    pub settings: &'a Settings,
+    /// Raft ids of the other voters that are alive and have the whole log.
+    pub caught_up: &'a [u64],
+    /// The primary's daemon refuses connections. A broken connection is the first sign of a killed node, long before a report is
+    /// late; it causes no failover by itself, because the daemon may only be restarting.
+    pub holder_refuses: bool,
+    /// Why this node has found no Raft group.
+    pub waiting: Option<&'a str>,
+}
+
+/// Something for the leader to do.
+#[derive(Clone, Debug)]
+pub enum Action {
+    /// Evaluate again at once, after the messages that have already arrived: this node may have been paused, and not the one
+    /// that seems silent.
+    Reevaluate,
+    /// Write a line to the log; a warning needs an operator.
+    Log {
+        /// The rule that decided, for a proposal.
+        rule: Option<&'static str>,
+        /// The line.
+        line: String,
+        /// Whether an operator must act.
+        warns: bool,
+    },
+    /// Request a new report from every member.
+    RequestReports,
+    /// Ask these voters for the age of their newest report from this member.
+    QueryReachability {
+        /// The member.
+        member: MemberName,
+        /// Raft ids of the voters.
+        voters: Vec<u64>,
+        /// When they are asked, for [`VoterAnswer`].
+        asked_at: Moment,
+    },
+    /// Propose this command.
+    Propose(Box<Command>),
+    /// Transfer Raft leadership to this voter.
+    Transfer {
+        /// Its Raft id.
+        to: u64,
+        /// Why, for the log.
+        why: String,
+    },
+}
+
+/// The leader's memory between two evaluations.
+#[derive(Debug, Default)]
+pub struct Core {
+    /// Something may be wrong: the first unhealthy result only triggers a second evaluation.
+    alert: bool,
+    /// When to evaluate again without news, ms.
+    wait_ms: Option<u64>,
+    /// Since when the primary's daemon refuses connections.
+    refused_since: Option<Moment>,
+    poked_at: Moment,
+    /// Since when reports are missing that another voter may receive.
+    stuck_since: Option<Moment>,
+    /// How many voters were given the lead for that reason.
+    turn: usize,
+    transferred_at: Moment,
+    leads_since: Option<Moment>,
+    reachability: ReachabilityCheck,
+    throttle: LogThrottle,
+}
+
+impl Core {
+    /// Whether a verdict counts: it is the second one since something may be wrong.
+    pub fn is_alert(&self) -> bool {
+        self.alert
+    }
+
+    /// Time until the next evaluation if nothing is heard, ms.
+    pub fn wait_ms(&self, leads: bool) -> u64 {
+        match leads {
+            true => self.wait_ms.unwrap_or(TICK_MS),
+            false => FOLLOWER_TICK_MS,
+        }
+    }
+
+    /// Applies a voter's answer.
+    pub fn heard_of(&mut self, answer: VoterAnswer) {
+        self.reachability.answered(answer);
+    }
+
+    /// Decides what follows from an evaluation of the rules; without one this node does not lead.
+    pub fn step(&mut self, judgement: Option<Evaluation>, seen: &LeaderObservation<'_>) -> Vec<Action> {
+        let Some(judgement) = judgement else {
+            return self.follow(seen);
+        };
+        self.leads_since.get_or_insert(seen.now);
+        let refused = self.is_newly_refused(seen);
+        self.wait_ms = Some(match judgement.changes_in_ms {
+            _ if refused => POKE_REFUSED_EVERY_MS,
+            _ if judgement.calm => CALM_TICK_MS,
+            // A silence is evaluated as soon as it reaches a limit.
+            changes => changes.unwrap_or(TICK_MS).min(TICK_MS),
+        });
+        let was_alert = std::mem::replace(&mut self.alert, !judgement.calm || refused);
+        if self.alert && !was_alert {
+            return vec![Action::Reevaluate];
+        }
+        let mut actions = Vec::new();
+        actions.extend(self.line(&judgement, seen.now));
+        actions.extend(self.poke(&judgement, refused, seen.now));
+        if judgement.silent_holder.is_none() {
+            self.reachability = ReachabilityCheck::default();
+        }
+        match judgement.verdict {
+            Verdict::Propose(act, reason) => {
+                self.stuck_since = None;
+                actions.push(Action::Propose(Box::new(Command {
+                    expected: Some(seen.state.revision),
+                    vote: judgement.vote,
+                    rule: judgement.rule.to_owned(),
+                    reason,
+                    at_ms: seen.wall_ms,
+                    act,
+                })));
+            }
+            Verdict::Wait(_) => {
+                let transfer = match &judgement.silent_holder {
+                    Some(silent_holder) => self.seek_hearer(silent_holder, seen, &mut actions),
+                    None => None,
+                };
+                actions.extend(transfer.or_else(|| self.stand(&judgement, seen)));
+            }
+        }
+        actions
+    }
+
+    /// Forgets what only a leader needs.
+    fn follow(&mut self, seen: &LeaderObservation<'_>) -> Vec<Action> {
+        *self = Self {
+            throttle: std::mem::take(&mut self.throttle),
+            transferred_at: self.transferred_at,
+            turn: self.turn,
+            ..Self::default()
+        };
+        let why = seen
+            .waiting
+            .map(|why| crate::cluster::LeaderStatus::without_group(why).reason);
+        let due = why.filter(|why| self.throttle.should_remind(why, seen.now));
+        let warning = |line| Action::Log {
+            rule: None,
+            line,
+            warns: true,
+        };
+        due.into_iter().map(warning).collect()
+    }
+
+    /// Whether the primary's daemon has begun to refuse connections a moment ago, and the primary may be fenced before its lease
+    /// expires.
+    fn is_newly_refused(&mut self, seen: &LeaderObservation<'_>) -> bool {
+        let since = self.refused_since.unwrap_or(seen.now);
+        self.refused_since = seen.holder_refuses.then_some(since);
+        seen.holder_refuses
+            && seen.now.since(since) < REFUSAL_IS_NEW_MS
+            && fence::may_fence_early(seen.state, seen.settings)
+    }
+
+    fn line(&mut self, judgement: &Evaluation, now: Moment) -> Option<Action> {
+        let rule = judgement.rule;
+        let line = match &judgement.verdict {
+            Verdict::Propose(_, reason) => Some(reason.clone()),
+            Verdict::Wait(reason) => {
+                // The remaining lease time in the reason changes each time, so only the rule is compared.
+                let line = match rule {
+                    "await-lease-expiry" => rule.to_owned(),
+                    _ => format!("{rule}: {reason}"),
+                };
+                let is_due = match rule {
+                    "bootstrap" => self.throttle.should_remind(&line, now),
+                    _ => self.throttle.should_log(&line, now),
+                };
+                is_due.then(|| format!("no action: {line}"))
+            }
+        };
+        let proposes = matches!(judgement.verdict, Verdict::Propose(..));
+        line.map(|line| Action::Log {
+            rule: proposes.then_some(rule),
+            line,
+            warns: matches!(
+                judgement.verdict,
+                Verdict::Propose(Act::CancelSwitchover { .. }, _)
+            ),
+        })
+    }
+
+    fn poke(&mut self, judgement: &Evaluation, refused: bool, now: Moment) -> Option<Action> {
+        let pause_ms = match (judgement.wants_news, refused) {
+            (true, _) => POKE_EVERY_MS,
+            (_, true) => POKE_REFUSED_EVERY_MS,
+            _ if judgement.holder_late => POKE_SILENT_EVERY_MS,
+            _ => return None,
+        };
+        if now.since(self.poked_at) < pause_ms {
+            return None;
+        }
+        self.poked_at = now;
+        Some(Action::RequestReports)
+    }
+
+    /// Looks for a voter that hears the silent primary, and gives it the lead.
+    fn seek_hearer(
+        &mut self,
+        silent_holder: &SilentHolder,
+        seen: &LeaderObservation<'_>,
+        actions: &mut Vec<Action>,
+    ) -> Option<Action> {
+        let voters = eligible_voters(seen, &silent_holder.holder);
+        let holder = &silent_holder.holder;
+        let asked = self.reachability.due(&voters, silent_holder, seen.now);
+        if !asked.is_empty() {
+            actions.push(Action::QueryReachability {
+                member: holder.clone(),
+                voters: asked,
+                asked_at: seen.now,
+            });
+        }
+        let to = self.reachability.successor(silent_holder)?;
+        self.reachability = ReachabilityCheck::default();
+        let why = format!("which can reach {holder}");
+        Some(Action::Transfer { to, why })
+    }
+
+    /// Whether another node should lead although nothing is wrong with Raft.
+    fn stand(&mut self, judgement: &Evaluation, seen: &LeaderObservation<'_>) -> Option<Action> {
+        let rule = judgement.rule;
+        if !is_stuck(rule) {
+            self.stuck_since = None;
+        } else if seen.now.since(*self.stuck_since.get_or_insert(seen.now)) > patience_ms(seen.state) {
+            // The voters in turn, so that each one gets to lead soon.
+            self.stuck_since = None;
+            let place = self.turn.checked_rem(seen.caught_up.len()).unwrap_or(0);
+            self.turn = self.turn.wrapping_add(1);
+            let why = "which may reach members that this node cannot".to_owned();
+            return seen
+                .caught_up
+                .get(place)
+                .map(|to| Action::Transfer { to: *to, why });
+        }
+        // Losing the primary and the leader at once costs an additional election. Not during a promotion: the new primary's
+        // first lease would wait for the next leader.
+        let settled = rule == crate::decide::rules::HEALTHY && seen.state.is_confirmed();
+        let holder = seen.state.primacy.holder();
+        let is_new = seen.now.since(self.leads_since?) < NEW_LEADER_MS;
+        let is_due = settled && !is_new && seen.now.since(self.transferred_at) > TRANSFER_EVERY_MS;
+        is_due.then_some(())?;
+        let cost = |id: &u64| judgement.leader_costs.get(id).copied();
+        let to = *seen
+            .caught_up
+            .iter()
+            .min_by_key(|id| cost(id).unwrap_or(u64::MAX))?;
+        let why = if holder == Some(seen.me) {
+            "because this node runs the primary".to_owned()
+        } else {
+            let is_better = cost(&to)? + BETTER_BY_MS < cost(&seen.state.member(seen.me)?.info.raft_id)?;
+            is_better.then(|| "whose location allows a faster failover".to_owned())?
+        };
+        self.transferred_at = seen.now;
+        Some(Action::Transfer { to, why })
+    }
+}
+
+/// Voters that could lead.
+fn eligible_voters(seen: &LeaderObservation<'_>, holder: &MemberName) -> Vec<u64> {
+    let members = seen.state.members.values().map(|member| &member.info);
+    members
+        .filter(|info| info.name != *holder)
+        .map(|info| info.raft_id)
+        .filter(|id| seen.caught_up.contains(id))
+        .collect()
+}
+
+/// Whether the leader waits for reports that it may never receive while another voter does: a permanent network cut
+/// between two of three nodes must not keep the third from leading.
+fn is_stuck(rule: &str) -> bool {
+    matches!(
+        rule,
+        "failover-blocked"
+            | "await-standbys"
+            | "no-candidate"
+            | "await-promotion"
+            | "resuming"
+            | "lease-unknown"
+            | "await-candidate"
+    )
+}
+
+/// How long a leader that is stuck waits before it transfers leadership, milliseconds. An operator's order that
+/// accepts data loss waits until every lease has expired, and each new leader starts that wait again, so there it
+/// takes longer.
+fn patience_ms(state: &State) -> u64 {
+    match &state.switchover {
+        Some(_) => TRANSFER_EVERY_MS + lease::move_at(Moment(0), None, state.wait_ttl_ms).0,
+        None => TRANSFER_EVERY_MS,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::script::Scenario;
+
+    #[test]
+    fn a_new_leader_on_the_primarys_node_does_not_return_the_leadership_at_once() {
+        let cluster = Scenario::healthy_cluster(&["a", "b", "c"]);
+        let mut core = Core::default();
+        let mut transfers_after = |ms: u64| {
+            let evaluation = Evaluation {
+                rule: crate::decide::rules::HEALTHY,
+                verdict: Verdict::Wait(String::new()),
+                vote: crate::cluster::Vote { term: 1, node: 1 },
+                wants_news: false,
+                holder_late: false,
+                silent_holder: None,
+                calm: true,
+                changes_in_ms: None,
+                leader_costs: Default::default(),
+            };
+            let seen = LeaderObservation {
+                me: &MemberName::from("a"),
+                now: Moment(60_000 + ms),
+                wall_ms: 0,
+                state: &cluster.state,
+                settings: &cluster.settings,
+                caught_up: &[2],
+                holder_refuses: false,
+                waiting: None,
+            };
+            let actions = core.step(Some(evaluation), &seen);
+            actions
+                .iter()
+                .any(|action| matches!(action, Action::Transfer { .. }))
+        };
+        assert_eq!([0, 900, 1_000].map(&mut transfers_after), [false, false, true]);
+    }
+}

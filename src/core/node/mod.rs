@@ -1,0 +1,638 @@
+//! The decisions of one node, as a state machine without clock, files, sockets or tasks.
+//!
+//! ```text
+//!   Event + Seen --> Core::step --> Vec<Action>
+//!
+//!   hear     the event changes what is remembered
+//!   take_in  so does what is seen: server, standby, read_back, health, primary
+//!   judge    the duty, from the agreed state and this node's own situation (`decide::duty`)
+//!   next     the operations to begin towards it (pure)
+//!   begin    ledger, then the guard's deadline, then PostgreSQL
+//!   report   what the leader and the other nodes learn
+//! ```
+//!
+//! Every step recomputes the duty from what is true now; events only make it happen sooner. `node/driver.rs` collects what
+//! is seen and carries out the actions. The simulator (`chaos-tests/simulator`) does the same with a modelled world.
+
+mod action;
+pub mod answer;
+mod begin;
+mod callbacks;
+mod cutover;
+mod data;
+mod duty;
+mod failsafe;
+mod finish;
+mod guard_pulse;
+mod health;
+mod impostors;
+pub mod lease;
+pub mod ledger;
+mod next;
+mod observation;
+mod operation;
+mod operator;
+mod other_clusters;
+mod pause;
+mod pgbouncer;
+mod primary;
+mod read_back;
+mod rebuild;
+mod replication;
+mod report;
+mod requests;
+mod restore;
+mod server;
+mod slots;
+mod standby;
+mod status_messages;
+mod target;
+#[cfg(test)]
+mod tests;
+mod wal_check;
+
+pub use action::{Action, Event, Unfit};
+pub use answer::LeaderAnswer;
+pub use health::{DiskCheck, DiskUse};
+pub use observation::{
+    GroupObservation, HolderObservation, LeaseObservation, Observation, Probed, ServerObservation,
+};
+pub use operation::{
+    Before, DesiredConfig, Operation, OperationResult, Slot, Source, Stop, TargetWork, VersionChange,
+};
+pub use primary::Primary;
+pub use report::info;
+pub use slots::{LogicalSlots, SlotWork};
+
+use crate::cluster::{Epoch, Failure, Incarnation, Moment, Origin, Report, SyncMode, WalEnd};
+use crate::decide;
+use crate::decide::duty::{Duty, Process};
+use crate::guard::Exit;
+use crate::postgres::ServerStatus;
+use callbacks::{Callback, Callbacks};
+use data::DataDirStatus;
+use failsafe::FailsafePromise;
+use guard_pulse::GuardPulse;
+use health::Health;
+use ledger::Facts;
+use operation::{Kind, RunningOperations};
+use primary::PrimaryWatch;
+use read_back::{Finding, ReadBack};
+use replication::Replication;
+use requests::Requests;
+use server::{PostmasterEnd, Server};
+use slots::SlotKeeper;
+use standby::Standby;
+use status_messages::Lines;
+use std::collections::BTreeMap;
+use tracing::Level;
+
+/// Longest time between two steps, ms.
+const TICK_MS: u64 = 200;
+/// Time that a stopping daemon gives the leader to learn that its epoch has ended, ms.
+const FAREWELL_MS: u64 = 1_000;
+
+/// What one node remembers, and the decisions that it makes.
+#[derive(Debug)]
+pub struct Core {
+    /// Random number that identifies this run of the daemon.
+    run: u64,
+    /// Facts that survive a restart.
+    ledger: Facts,
+    server: Server,
+    data: DataDirStatus,
+    standby: Standby,
+    wal: wal_check::WalWatch,
+    replication: Replication,
+    read_back: ReadBack,
+    requests: Requests,
+    health: Health,
+    primary: PrimaryWatch,
+    /// When a primary of this cluster was last known to run.
+    primary_seen_at: Option<Moment>,
+    slots: SlotKeeper,
+    restore: cutover::RestoreStatus,
+    target: target::TargetStatus,
+    callbacks: Callbacks,
+    pulse: GuardPulse,
+    under_way: RunningOperations,
+    retries: Retries,
+    duty: Duty,
+    /// Whether this node has applied everything that the leader had applied when it first answered.
+    caught_up: bool,
+    /// Set once the daemon was told to stop: since when PostgreSQL is down.
+    leaving: Option<Option<Moment>>,
+    told: LastPublished,
+    /// The actions of the present step.
+    actions: Actions,
+}
+
+/// The actions of one step, in order.
+#[derive(Debug, Default)]
+struct Actions(Vec<Action>);
+
+impl Actions {
+    fn push(&mut self, action: Action) {
+        self.0.push(action);
+    }
+
+    fn info(&mut self, line: impl Into<String>) {
+        self.push(Action::Log(Level::INFO, line.into()));
+    }
+
+    fn warn(&mut self, line: impl Into<String>) {
+        self.push(Action::Log(Level::WARN, line.into()));
+    }
+
+    fn error(&mut self, line: impl Into<String>) {
+        self.push(Action::Log(Level::ERROR, line.into()));
+    }
+
+    fn call_back(&mut self, due: Option<Callback>) {
+        if let Some((action, role)) = due {
+            self.push(Action::Callback(action, role));
+        }
+    }
+}
+
+/// What earlier attempts have taught.
+#[derive(Debug, Default)]
+struct Retries {
+    /// Earliest time of the next attempt, by kind of operation that failed.
+    at: BTreeMap<Kind, Moment>,
+    /// Consecutive failures to inspect the data or to read the end of its WAL.
+    unreadable: u32,
+    /// Consecutive failures to copy or rewind the data.
+    failed_copies: u32,
+    /// Copies made since this node last streamed from a primary.
+    copies: usize,
+    /// Clones that have failed or completed since then, or since an operator asked for one; each uses the next source.
+    clones: u32,
+    /// End of the WAL before the last rewind.
+    rewound: Option<WalEnd>,
+}
+
+impl Retries {
+    /// Whether this may be tried now.
+    fn may(&self, what: Kind, now: Moment) -> bool {
+        self.at.get(&what).is_none_or(|at| now >= *at)
+    }
+
+    fn postpone(&mut self, what: Kind, until: Moment) {
+        self.at.insert(what, until);
+    }
+
+    /// Lets the next clone begin at once, with the first source.
+    fn forget_clones(&mut self) {
+        self.clones = 0;
+        self.at.remove(&Kind::Clone);
+    }
+}
+
+/// What was last told to others.
+#[derive(Debug)]
+struct LastPublished {
+    report: Report,
+    /// When the leader requested a report; only a newer one answers it.
+    poked_at: Option<Moment>,
+    lines: Lines,
+}
+
+impl Core {
+    /// Starts with the facts of the ledger. `running`: the epoch of a primary that ran on while there was no daemon.
+    pub fn new(run: u64, ledger: Facts, running: Option<Epoch>, seen: &Observation) -> Self {
+        let report = Report::first(info(&seen.config, seen.group.id, &ledger));
+        Self {
+            run,
+            server: Server {
+                running,
+                ..Server::default()
+            },
+            data: DataDirStatus::default(),
+            standby: Standby::default(),
+            wal: wal_check::WalWatch::new(ledger.system_id),
+            replication: Replication {
+                pledge: FailsafePromise::left(ledger.pledged_ms, seen.now),
+                ..Replication::default()
+            },
+            requests: Requests::left(&ledger),
+            ledger,
+            read_back: ReadBack::default(),
+            health: Health::default(),
+            primary: PrimaryWatch::new(seen.now),
+            primary_seen_at: None,
+            slots: SlotKeeper::default(),
+            target: target::TargetStatus::default(),
+            restore: cutover::RestoreStatus::default(),
+            callbacks: Callbacks::default(),
+            pulse: GuardPulse::new(seen),
+            under_way: RunningOperations::default(),
+            retries: Retries::default(),
+            duty: Duty::Wait("starting".to_owned()),
+            caught_up: false,
+            leaving: None,
+            told: LastPublished {
+                report,
+                poked_at: None,
+                lines: Lines::default(),
+            },
+            actions: Actions::default(),
+        }
+    }
+
+    /// The present duty, for tests and traces.
+    pub fn duty(&self) -> &Duty {
+        &self.duty
+    }
+
+    /// For how long nothing needs to be done unless an event comes, ms: the end of the lease and silence bring none.
+    pub fn rest_ms(&self, lease: LeaseObservation, now: Moment) -> u64 {
+        let ends = Some(decide::lease::stop_at(lease.until));
+        let due = ends.into_iter().chain(self.primary.late_at());
+        let left = due.map(|at| at.since(now)).filter(|ms| *ms > 0);
+        left.fold(TICK_MS, u64::min)
+    }
+
+    /// Takes in an event and what is seen now; returns what to do, in this order.
+    pub fn step(&mut self, event: Event, seen: &Observation) -> Vec<Action> {
+        self.hear(event, seen);
+        if let Err(why) = self.pass(seen) {
+            self.actions.push(Action::Exit(Err(why)));
+        }
+        std::mem::take(&mut self.actions).0
+    }
+
+    fn hear(&mut self, event: Event, seen: &Observation) {
+        let now = seen.now;
+        match event {
+            Event::Observe => {}
+            Event::ReportRequested => {
+                self.told.poked_at = Some(now);
+                self.primary.worry(now);
+            }
+            Event::Finished(slot, done) => {
+                if let Some(ended) = self.under_way.at(slot).take() {
+                    self.settle(&ended.operation, done, seen);
+                }
+            }
+            Event::ArmFailed(epoch) => {
+                self.under_way.main = None;
+                self.server.running = None;
+                self.replication.configured = None;
+                self.server.ended = Some((epoch, "the guard did not accept the lease deadline".to_owned()));
+            }
+            Event::DiskChecked(check) => {
+                self.health.tablespaces = check.tablespaces;
+                self.health.is_full_of_wal = check.is_full_of_wal;
+                let found = check
+                    .fault
+                    .as_ref()
+                    .map_or(Ok(()), |why| Err(Failure::transient(why)));
+                match (self.health.checked(found, now), check.fault) {
+                    (true, Some(why)) => self.actions.warn(why),
+                    (true, None) => self.actions.info("the disk is usable again"),
+                    _ => {}
+                }
+            }
+            Event::BinaryChecked(result) => self.binary_checked(result, seen),
+            Event::Reached(primary, found) => self.primary.reached(primary, found, now),
+            Event::ConfigurationSaved => self.server.saving = false,
+            Event::Reread => self.replication.reread = true,
+            Event::Request(order, ticket) => self.take_request(&order, ticket, seen),
+            Event::Stop if seen.state.pause.is_on() => {
+                self.actions
+                    .info("shutting down; PostgreSQL is left as it is because the cluster is paused");
+                self.actions.push(Action::Release);
+                self.actions.push(Action::Exit(Ok(())));
+            }
+            Event::Stop => {
+                self.actions.info("shutting down; stopping PostgreSQL first");
+                self.leaving = Some(None);
+            }
+        }
+    }
+
+    /// One pass: takes in what is seen, decides the duty, begins the next operations, reports.
+    fn pass(&mut self, seen: &Observation) -> Result<(), Unfit> {
+        let is_primary = self.server.running.is_some();
+        let renews = self.pulse.look(seen, is_primary, &mut self.actions);
+        if let Some(why) = &seen.group.fatal
+            && !self.is_withdrawing(seen)
+        {
+            return Err(Unfit::Raft(why.clone()));
+        }
+        self.look_at_health(seen);
+        self.watch_target(seen);
+        self.take_in(seen)?;
+        let (runs_epoch, serves) = (self.server.running.is_some(), self.server.is_primary());
+        let leads = serves || seen.elsewhere().is_some();
+        let due = self.callbacks.look(self.process(seen), runs_epoch, leads);
+        self.actions.call_back(due);
+        self.compare_settings(seen);
+        self.bind_lease(seen);
+        self.note_repair(seen);
+        self.cancel_sourceless_reinit(seen);
+        self.watch_rebuild(seen);
+        self.watch_other_clusters(seen);
+        let owed = self.restrict_by_other_clusters(self.decide_duty(seen), seen);
+        let owed = self.restrict_by_wal(owed, seen);
+        self.duty = self.rewind_to_upstream(owed, seen);
+        self.watch_restarts(seen);
+        if !matches!(self.duty, Duty::Fence(_)) {
+            self.drop_stale(seen);
+        }
+        self.watch_pause_request(seen);
+        let steps = self.next_steps(seen);
+        let owns = matches!(steps[..], [next::Step::TakeOwnership]);
+        steps.into_iter().for_each(|step| self.take_step(step, seen));
+        if owns {
+            let steps = self.next_steps(seen);
+            steps.into_iter().for_each(|step| self.take_step(step, seen));
+        }
+        if let Some(operation) = self.next_on_target(seen) {
+            self.begin(operation, seen);
+        }
+        let calm = self.status_line(seen);
+        for line in self.told.lines.look(seen, calm) {
+            self.actions.info(line);
+        }
+        if self.caught_up
+            && let Some(line) = self.told.lines.delays(seen)
+        {
+            self.actions.warn(line);
+        }
+        self.save_configuration(seen);
+        self.publish(seen, renews);
+        if self.may_exit(seen) {
+            if seen.state.upgrade().is_some() && self.release_target() {
+                self.actions.push(Action::StopTarget);
+            }
+            self.actions.push(Action::Exit(Ok(())));
+        }
+        Ok(())
+    }
+
+    /// Takes in crashes, hangs and the state of the disk.
+    fn look_at_health(&mut self, seen: &Observation) {
+        let Some(section) = &seen.config.postgresql else {
+            return;
+        };
+        let (guard, now) = (&seen.guard, seen.now);
+        let exit = seen.last_exit();
+        // After its deadline the guard stops a primary, and a dying guard takes PostgreSQL with it.
+        let guarded = self.server.running.is_some() && now >= decide::lease::stop_at(seen.lease.until);
+        let ours = self.under_way.stops() || guarded || guard.last_exit == Some(Exit::GuardDied);
+        if self.health.saw(guard.postmaster, ours, &exit, now) {
+            let due = self.callbacks.ended();
+            self.actions.call_back(due);
+            self.actions.push(Action::LogPortOwner);
+        }
+        if let Some(need) = self.health.look(&section.data_dir, now) {
+            self.actions.push(Action::CheckDisk(need));
+        }
+        if self.hangs_ms(seen).is_some() && seen.has_successor() {
+            self.health.hangs(now);
+        }
+    }
+
+    /// Takes in what the guard, the probe and the leader have reported; fails if this node must not take part.
+    fn take_in(&mut self, seen: &Observation) -> Result<(), Unfit> {
+        self.may_take_part(seen)?;
+        let (answer, state) = (&seen.answer, &seen.state);
+        if self.ledger.guest && self.process(seen) == Process::Down && self.under_way.is_idle() {
+            self.record(|facts| facts.guest = false);
+        }
+        if !self.caught_up && answer.at > Moment(0) && state.revision >= answer.revision {
+            self.caught_up = true;
+            self.give_up_earlier_epoch(seen);
+            if self.ledger.is_new {
+                // The ledger was lost, and cannot say which epochs were used here.
+                self.record(|facts| (facts.used, facts.is_new) = (state.epoch, false));
+            }
+        }
+        self.watch_restore(seen);
+        if let Some(primary) = self.primary.look(seen) {
+            self.actions.push(Action::CheckReachability(primary));
+        }
+        // Only an operator gives a diverged copy up, even if the primary has removed the WAL that it would need.
+        if self.divergence().is_none()
+            && let Some(why) = self.standby.look(seen, &mut self.data)
+        {
+            self.actions
+                .warn(format!("this standby cannot continue replication: {why}"));
+        }
+        self.standby.archive.look(seen, self.data.redo);
+        self.slots.look(seen);
+        self.watch_pledge(seen.now);
+        let followed = self.standby.streamed_in(seen.guard.postmaster) == Some(state.epoch);
+        if followed {
+            (self.restore.catches_up_in, self.restore.is_rewound) = (None, false);
+            self.retries.copies = 0;
+            self.retries.forget_clones();
+        }
+        let led = self.server.promoted_in == Some(state.epoch);
+        let reached = state.timeline();
+        if state.is_confirmed() && (followed || led) && reached.is_some() {
+            self.record(|facts| facts.reached = reached);
+        }
+        self.note_end(seen);
+        self.watch_wal(seen);
+        self.why_foreign(seen)
+            .map_or(Ok(()), |why| Err(Unfit::Misplaced(why)))?;
+        if state.system_id.is_some() && self.data.system_id() == state.system_id {
+            self.record(|facts| facts.system_id = state.system_id);
+        }
+        Ok(())
+    }
+
+    /// Records how a postmaster would end, and that it has.
+    fn note_end(&mut self, seen: &Observation) {
+        let process = self.process(seen);
+        if process != Process::Ending || !seen.guard.connected {
+            self.server.ending_since = None;
+        } else {
+            self.server.ending_since.get_or_insert(seen.now);
+        }
+        if seen.guard.connected && seen.guard.postmaster.is_none() && self.server.is_end_unasked() {
+            self.server.killed_at.get_or_insert(seen.now);
+        }
+        if process == Process::Down
+            && self.under_way.is_idle()
+            && let Some(epoch) = self.server.running.take()
+        {
+            let exit = seen.last_exit();
+            let trouble = self.server.trouble.clone();
+            let why = trouble.unwrap_or_else(|| format!("PostgreSQL {exit}"));
+            self.server.promoted_in = None;
+            self.data.set_end(None, seen.now);
+            self.actions.push(Action::Disarm);
+            self.server.ended = Some((epoch, why));
+        }
+    }
+
+    /// Compares the newest probe with the written and the agreed settings.
+    fn compare_settings(&mut self, seen: &Observation) {
+        self.read_back.look(seen);
+        let writes = self.under_way.main().is_some_and(Operation::configures);
+        let Some(probe) = self.read_back.probe(seen).filter(|_| !writes) else {
+            return;
+        };
+        let promise = self.replication.promise.map(|promise| promise.epoch);
+        let promised = promise.is_some() && promise == seen.state.primacy.fencing();
+        let told = self.replication.configured.as_ref();
+        let told = told.filter(|_| !self.replication.reread);
+        let situation = (self.server.is_primary(), promised);
+        for finding in self.read_back.compare(seen, &probe, situation, told) {
+            match finding {
+                Finding::Unreplicated(why) => {
+                    self.actions.warn(format!(
+                        "{why}: commits were acknowledged without standbys, so only this node may be primary for now"
+                    ));
+                    self.abort(Slot::Proof);
+                    self.replication.configured = None;
+                }
+                Finding::PromiseVoid => {
+                    self.actions.warn(
+                        "primary_conninfo was changed externally while an epoch is being fenced; stopping replication again",
+                    );
+                    self.replication.promise = None;
+                }
+                Finding::Changed(names) => {
+                    self.actions.warn(format!(
+                        "external change of {names} detected; restoring the configured values. Hint: use `matriarch edit-config` \
+                         to change a setting"
+                    ));
+                    self.replication.configured = None;
+                }
+                Finding::NeedsOperator(why) => self.actions.warn(why),
+            }
+        }
+    }
+
+    /// Publishes the report; an important change is sent at once.
+    fn publish(&mut self, seen: &Observation, renews: bool) {
+        if seen.guard.postmaster.is_some() {
+            self.server.ending = PostmasterEnd::now(&self.under_way);
+        }
+        let report = self.report(seen);
+        let answers = |at: &mut Moment| seen.probed.at >= *at || seen.guard.postmaster.is_none();
+        let awaited = self.told.poked_at.take_if(answers).is_some();
+        let urgent = awaited || self.told.report.differs(&report);
+        self.told.report = report.clone();
+        let report = Box::new(report);
+        self.actions.push(Action::Publish {
+            report,
+            urgent,
+            renews,
+        });
+    }
+
+    /// Whether a stopping daemon may exit: PostgreSQL is down, and the leader has had time to learn so.
+    fn may_exit(&mut self, seen: &Observation) -> bool {
+        // An adopted PostgreSQL that this cluster has not changed keeps running.
+        let is_down = self.process(seen) == Process::Down || self.hosts_guest(seen);
+        let is_over = is_down && self.under_way.is_idle();
+        match &mut self.leaving {
+            None => false,
+            // A witness has nothing to stop.
+            Some(_) if !seen.has_postgres() => true,
+            Some(_) if !is_over => false,
+            Some(gone_at) => {
+                let since = *gone_at.get_or_insert(seen.now);
+                !seen.is_holder() || seen.now.since(since) > FAREWELL_MS
+            }
+        }
+    }
+
+    /// State of the PostgreSQL process, as far as a duty depends on it.
+    fn process(&self, seen: &Observation) -> Process {
+        let rewinds = matches!(self.under_way.main(), Some(Operation::Rewind { .. }));
+        seen.process(rewinds)
+    }
+
+    /// Whether the running PostgreSQL is an adopted one that this cluster has not changed yet: it already ran here when this
+    /// node joined its first cluster.
+    fn hosts_guest(&self, seen: &Observation) -> bool {
+        let runs = matches!(self.process(seen), Process::Up(_));
+        self.ledger.guest && runs && self.server.running.is_none()
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.leaving.is_some()
+    }
+
+    /// Whether clients may be served, also while another member is prepared to take over.
+    fn is_serving(&self) -> bool {
+        match self.duty {
+            Duty::Serve(epoch) => self.requests.restarts_after() != Some(epoch),
+            Duty::StepDown(_) | Duty::ChangeVersion(_) | Duty::StopForRestore(_) => {
+                let running = self.under_way.main();
+                !matches!(
+                    running,
+                    Some(Operation::Stop(_) | Operation::ChangeVersion { .. } | Operation::StopForRestore(_))
+                )
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether acknowledged commits are safe and, with `stale_reads_wait`, whether no other node can still serve an older
+    /// state.
+    fn gate_is_open(&self, seen: &Observation) -> bool {
+        let (state, settings) = (&seen.state, &seen.settings);
+        let proved = self.replication.barrier.is_some() && self.replication.barrier == self.server.running;
+        let synchronous = state.sync.is_on() || settings.synchronous_mode != SyncMode::Off;
+        let origin = state.primacy.origin().map(|(origin, _)| origin);
+        let stale = settings.stale_reads_wait
+            && origin == Some(Origin::Promotion)
+            && seen.now < decide::lease::move_at(self.primary.epoch_since(), None, state.wait_ttl_ms);
+        (proved || !synchronous) && !stale
+    }
+
+    /// Whether someone else is stopping PostgreSQL: a person, an init system or a distribution's tool. The node does not
+    /// interfere during a pause or with an adopted server.
+    fn is_stopped_by_others(&self, seen: &Observation) -> bool {
+        let is_this = seen.guard.postmaster.is_some() && seen.probed.postmaster == seen.guard.postmaster;
+        let hands_off = self.under_way.stops() || seen.state.pause.is_on() || self.hosts_guest(seen);
+        is_this && seen.probed.status == Some(ServerStatus::Stopping) && !hands_off
+    }
+
+    /// For how long a serving primary has not answered SQL, ms, if longer than `primary_hang_timeout`. A start or a recovery
+    /// does not count.
+    fn hangs_ms(&self, seen: &Observation) -> Option<u64> {
+        let limit = seen.settings.primary_hang_timeout_ms;
+        let ms = seen.now.since(seen.probed.hanging_since?);
+        (limit > 0 && self.server.promoted_in.is_some() && ms > limit).then_some(ms)
+    }
+
+    /// A new identity for a copy of the data: no two are the same, because a daemon draws `run` anew and makes at most one
+    /// copy in a millisecond.
+    fn new_copy(&self, seen: &Observation) -> Incarnation {
+        // SplitMix64's output function, which maps different numbers to different ones.
+        let mut x = self.run.wrapping_add(seen.now.0);
+        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        Incarnation(x ^ (x >> 31))
+    }
+
+    /// Changes the ledger; what follows in this step happens only once that is on disk.
+    fn record(&mut self, change: impl FnOnce(&mut Facts)) {
+        let before = self.ledger.clone();
+        change(&mut self.ledger);
+        if self.ledger != before {
+            self.actions.push(Action::Record(self.ledger.clone()));
+        }
+    }
+
+    fn abort(&mut self, slot: Slot) {
+        if self.under_way.at(slot).take().is_some() {
+            self.actions.push(Action::Abort(slot));
+        }
+    }
+
+    /// Lets an operator's request continue, even during a pause, until this node streams from the primary.
+    fn finish_in_pause(&mut self) {
+        self.requests.finishing = true;
+        self.standby.streamed_in = None;
+    }
+}

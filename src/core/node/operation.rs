@@ -1,0 +1,567 @@
+//! The operations on PostgreSQL as data: what is to be done, and with what. `node/operations` carries them out.
+
+use crate::cluster::{
+    DataMove, Endpoint, Epoch, Failure, Fork, Incarnation, Lsn, MemberName, Moment, Promise, Revision,
+    Settings, StandbyCluster, SyncProof, Timeline, Upgrade, WalEnd, waits_for_standbys,
+};
+use crate::decide::sync::BLOCKING_NAMES;
+use crate::node::slots::{LogicalSlots, SlotWork};
+use crate::postgres::{ClusterHistory, DataDir, Probe, Proof, Remaining, Tablespace, Upstream, WalOnDisk};
+use crate::procedure::upgrade::duty::{TargetDuty, TargetOutcome};
+use serde::Serialize;
+use std::sync::Arc;
+
+/// The configuration that PostgreSQL should have.
+#[derive(Clone, Debug, PartialEq)]
+pub struct DesiredConfig {
+    /// Dynamic configuration.
+    pub settings: Arc<Settings>,
+    /// The members that `pg_hba.conf` must admit.
+    pub members: Vec<crate::cluster::MemberHosts>,
+    /// The server to stream from.
+    pub upstream: Option<Upstream>,
+    /// `synchronous_standby_names`; `None` in asynchronous mode.
+    pub names: Option<String>,
+    /// The slots of the standbys that may be elected: no logical replication may be ahead of them. `None` without such standbys.
+    pub counted_slots: Option<String>,
+    /// The cluster that a standby leader follows.
+    pub elsewhere: Option<Box<StandbyCluster>>,
+    /// Whether PostgreSQL 17 and newer synchronize logical slots by themselves; `None` leaves that to the operator.
+    pub slot_sync: Option<bool>,
+    /// Whether there is no primary to stream from: frequent attempts would only fill the logs of both servers.
+    pub in_vain: bool,
+    /// Whether a new primary accepts no clients until a standby streams from it.
+    pub is_awaited: bool,
+    /// What `restore_command` may fetch.
+    pub restore: crate::postgres::RestoreGate,
+    /// Whether clients may only read, because another server is about to take over.
+    pub closes: bool,
+    /// What the server publishes for other clusters.
+    pub cluster: Option<Box<crate::cluster::ClusterInfo>>,
+}
+
+impl DesiredConfig {
+    /// Whether commits do not wait for standbys under this configuration.
+    pub(super) fn is_nameless(&self) -> bool {
+        self.names.as_ref().is_none_or(String::is_empty)
+    }
+
+    /// Whether a standby may be promoted before this configuration is in force. Until then it acknowledges no commit, sends nothing to
+    /// a logical consumer, and publishes the same to other clusters.
+    pub fn may_follow_promotion(&self, standby: &Probe) -> bool {
+        let found = &standby.in_force;
+        let published = self
+            .cluster
+            .as_ref()
+            .and_then(|info| serde_json::to_string(info).ok());
+        found.names == BLOCKING_NAMES
+            && waits_for_standbys(&found.commits)
+            && standby.logical_slots.is_empty()
+            && found.cluster == published
+    }
+}
+
+/// The server to copy from, and what may be removed for the copy.
+#[derive(Clone, Debug)]
+pub struct Source {
+    /// Address of the server. `None`: there is none, and only a method that works without it can be used.
+    pub at: Option<Endpoint>,
+    /// Its tablespaces.
+    pub spaces: Vec<Tablespace>,
+    /// The system identifier that the copy must have.
+    pub system_id: Option<u64>,
+    /// How many copies were made since this node last streamed: the methods that made them are passed over.
+    pub made: usize,
+    /// The methods to use, by name; empty: the configured ones.
+    pub methods: Vec<String>,
+    /// Whether an operator or a setting allows removing the old data first if there is no room for both.
+    pub may_remove: bool,
+    /// Whether the old data is never removed: it has commits that the source lacks, or the source is another database cluster.
+    pub keeps_old: bool,
+    /// A replication slot to create on the server if it is missing.
+    pub slot: Option<String>,
+    /// The cluster's timeline, if the backup repository is tried before the server.
+    pub repository: Option<Timeline>,
+}
+
+/// Why and how PostgreSQL is stopped cleanly.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Stop {
+    /// A standby stops before its data is rewound or replaced, or because this node is no member (`why`).
+    Standby {
+        /// Why it is stopped for good.
+        why: Option<String>,
+    },
+    /// The daemon stops.
+    Leaving {
+        /// Time for a fast shutdown, seconds.
+        patience_s: u64,
+    },
+    /// Another member becomes primary.
+    Switchover {
+        /// `switchover` or `failover`.
+        word: &'static str,
+        /// The next primary.
+        to: MemberName,
+    },
+    /// An operator requested a restart of the primary of this epoch.
+    Restart(Epoch),
+    /// Somebody else has begun to stop it.
+    Begun,
+    /// The primary stops to follow the primary of another cluster.
+    Demoted,
+}
+
+/// What a primary is stopped for.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Before {
+    /// A restart.
+    Restart,
+    /// `switchover` or `failover`, and the next primary.
+    Switchover(&'static str, MemberName),
+    /// Its target instance takes over.
+    ChangeVersion(VersionChange),
+    /// The cutover of a restore, in this epoch.
+    Restore(Epoch),
+}
+
+/// How the target instance takes over from the primary.
+#[derive(Clone, Debug, PartialEq)]
+pub struct VersionChange {
+    /// The primary's epoch.
+    pub epoch: Epoch,
+    /// The upgrade, as it is agreed.
+    pub upgrade: Box<Upgrade>,
+    /// Dynamic configuration.
+    pub settings: Arc<Settings>,
+    /// Members that need a replication slot.
+    pub slots: Vec<MemberName>,
+    /// How many standbys must have everything that the target instance has.
+    pub standbys: u32,
+}
+
+/// An operation on the target instance of a major upgrade.
+#[derive(Clone, Debug)]
+pub struct TargetWork {
+    /// What is to be done.
+    pub duty: TargetDuty,
+    /// The upgrade, unless its cleanup has begun.
+    pub upgrade: Option<Upgrade>,
+    /// Dynamic configuration.
+    pub settings: Arc<Settings>,
+    /// The tablespaces of the primary.
+    pub spaces: Vec<Tablespace>,
+}
+
+/// An operation on PostgreSQL. It continues while the duty asks for the same, and is aborted otherwise.
+#[derive(Clone, Debug)]
+pub enum Operation {
+    /// Inspect the data directory; with `founding` also the configuration for a cluster bootstrapped from it.
+    Inspect {
+        /// Whether no database cluster is agreed on yet.
+        founding: bool,
+    },
+    /// Read the end of a stopped server's WAL.
+    ReadEnd {
+        /// A position near it.
+        near: Option<Lsn>,
+        /// How much a running standby has received.
+        received: Option<Lsn>,
+        /// The newest timeline known in the data directory.
+        timeline: Option<Timeline>,
+    },
+    /// Move the remains of an interrupted creation aside.
+    Clear,
+    /// Create the database cluster, or use the existing one, and serve as primary in this epoch.
+    Bootstrap {
+        /// The epoch.
+        epoch: Epoch,
+        /// Its configuration.
+        wanted: DesiredConfig,
+        /// Whether there is no data yet.
+        create: bool,
+        /// The newest timeline of any other member's data: a restored backup must come to a later one.
+        others: Option<Timeline>,
+    },
+    /// Make an adopted primary the first one of this cluster.
+    Adopt {
+        /// The epoch.
+        epoch: Epoch,
+        /// Its configuration.
+        wanted: DesiredConfig,
+    },
+    /// Start the stopped primary again, in this epoch.
+    Restart {
+        /// The epoch.
+        epoch: Epoch,
+        /// Its configuration.
+        wanted: DesiredConfig,
+        /// The end of its WAL, which crash recovery must reach.
+        end: Option<WalEnd>,
+        /// Time allowed for the start if an operator chose one, seconds.
+        timeout_s: Option<u64>,
+    },
+    /// Promote the running standby.
+    Promote {
+        /// The epoch.
+        epoch: Epoch,
+        /// Its configuration.
+        wanted: DesiredConfig,
+        /// The timeline before the promotion, and the one that it must reach.
+        timelines: (Timeline, Timeline),
+        /// The position that its replay must reach.
+        min_lsn: Option<Lsn>,
+        /// Members that need a replication slot.
+        slots: Vec<MemberName>,
+        /// Copies of logical replication slots that lack catalog rows: nobody may use them.
+        incomplete: Vec<String>,
+    },
+    /// Continue with a primary that ran on while the daemon was restarted.
+    Resume {
+        /// Its epoch.
+        epoch: Epoch,
+        /// Its agreed timeline.
+        timeline: Option<Timeline>,
+    },
+    /// Archive these of the segments that a stopped former primary has queued.
+    ArchiveRemaining(Remaining),
+    /// Start as a standby.
+    StartStandby(DesiredConfig),
+    /// Write changed settings, such as the primary to stream from, and reload them.
+    Configure {
+        /// The configuration.
+        wanted: DesiredConfig,
+        /// Whether the server accepts connections.
+        answers: bool,
+    },
+    /// Maintain the replication slots of a serving primary, and write its first checkpoint.
+    MaintainPrimary {
+        /// Whether the checkpoint is still to be written.
+        checkpoint: bool,
+        /// The slots, if their maintenance is due.
+        work: Option<Box<SlotWork>>,
+    },
+    /// Maintain the replication slots that a standby keeps.
+    SyncStandbySlots(Box<SlotWork>),
+    /// Restart a standby, and copy logical replication slots from the primary meanwhile.
+    CopySlots {
+        /// The configuration.
+        wanted: Box<DesiredConfig>,
+        /// The slots to copy, and the primary that has them.
+        missing: Option<(Vec<String>, Endpoint)>,
+        /// The slots to remove.
+        stranded: Vec<String>,
+    },
+    /// Fulfil the fencing promise of this epoch: end the stream, and read the end of the WAL.
+    Promise {
+        /// The epoch.
+        epoch: Epoch,
+        /// Its configuration, without a server to stream from.
+        wanted: DesiredConfig,
+        /// Whether PostgreSQL runs.
+        running: bool,
+        /// The end of a stopped server's WAL, as far as it is known.
+        near: Option<Lsn>,
+    },
+    /// End what keeps a standby from following the primary: a WAL receiver that does not exit, and conflicting queries.
+    Unblock {
+        /// Whether sessions that conflict with recovery are terminated.
+        readers: bool,
+    },
+    /// Prove that the synchronous standbys have received all WAL.
+    Prove {
+        /// The change that is proved.
+        synced: SyncProof,
+        /// How.
+        proof: Proof,
+        /// It omits a checkpoint that the change requires, so it only opens the gate, and a complete proof follows.
+        is_barrier_only: bool,
+    },
+    /// Restart a standby at an operator's request.
+    RestartStandby {
+        /// Its configuration.
+        wanted: DesiredConfig,
+        /// Time allowed for the start, seconds.
+        timeout_s: u64,
+    },
+    /// Restart a standby whose replay is paused because a setting is lower than the primary's.
+    RestartForParameters(DesiredConfig),
+    /// Write a checkpoint before the primary of this epoch is stopped.
+    Prepare {
+        /// The epoch.
+        epoch: Epoch,
+        /// What it is stopped for.
+        before: Before,
+    },
+    /// Stop at once, for this reason.
+    Fence(String),
+    /// Stop cleanly.
+    Stop(Stop),
+    /// Replace the data by a copy of another server's.
+    Clone {
+        /// The other server.
+        from: Source,
+        /// Identifies the new copy.
+        copy: Incarnation,
+        /// Tells which WAL is discarded.
+        history: ClusterHistory,
+        /// Why it is needed.
+        why: String,
+    },
+    /// Rewind the data to the point where it diverged from the primary's.
+    Rewind {
+        /// The primary.
+        from: Endpoint,
+        /// Identifies the data afterwards.
+        copy: Incarnation,
+        /// Tells which WAL is discarded.
+        history: ClusterHistory,
+        /// Why it is needed.
+        why: String,
+    },
+    /// Stop the primary of this epoch once its target instance has everything, and have that one take over (major upgrade).
+    ChangeVersion {
+        /// How.
+        change: VersionChange,
+        /// The primary's configuration.
+        wanted: DesiredConfig,
+    },
+    /// Exchange the data directories of the two instances, in this generation of the upgrade.
+    Exchange(Revision),
+    /// Stop the primary of this epoch with all WAL archived, and have the cluster agree on the cutover of a restore.
+    StopForRestore(Epoch),
+    /// Move data into or out of the data directory for a restore.
+    MoveData(DataMove),
+    /// Work on the target instance only.
+    Target(Box<TargetWork>),
+}
+
+/// Which operations may run at the same time: one in each slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Slot {
+    /// Everything that changes PostgreSQL's state.
+    Main,
+    /// The proof of the synchronous standbys: it may wait for standbys that operations in `Main` serve.
+    Proof,
+    /// The checkpoint before a stop: this node still serves.
+    Checkpoint,
+    /// Work on an auxiliary instance.
+    Auxiliary,
+}
+
+impl Operation {
+    /// Where it runs.
+    pub fn slot(&self) -> Slot {
+        match self {
+            Self::Prove { .. } => Slot::Proof,
+            Self::Prepare { .. } => Slot::Checkpoint,
+            Self::Target(_) => Slot::Auxiliary,
+            _ => Slot::Main,
+        }
+    }
+
+    /// Whether it ends the postmaster.
+    pub fn stops(&self) -> bool {
+        matches!(
+            self,
+            Self::Fence(_)
+                | Self::Stop(_)
+                | Self::RestartStandby { .. }
+                | Self::RestartForParameters(_)
+                | Self::CopySlots { .. }
+                | Self::ChangeVersion { .. }
+                | Self::Exchange(_)
+                | Self::StopForRestore(_)
+                | Self::MoveData(_)
+        )
+    }
+
+    /// Whether it may be aborted for a more urgent one.
+    pub fn may_abort(&self) -> bool {
+        !matches!(
+            self,
+            Self::Fence(_)
+                | Self::Stop(_)
+                | Self::Inspect { .. }
+                | Self::ReadEnd { .. }
+                | Self::Resume { .. }
+                | Self::ChangeVersion { .. }
+                | Self::Exchange(_)
+                | Self::StopForRestore(_)
+                | Self::MoveData(_)
+        )
+    }
+
+    /// Whether it may change PostgreSQL's settings.
+    pub fn configures(&self) -> bool {
+        !matches!(
+            self,
+            Self::Inspect { .. }
+                | Self::ReadEnd { .. }
+                | Self::Resume { .. }
+                | Self::Clear
+                | Self::ArchiveRemaining(_)
+                | Self::Prove { .. }
+                | Self::MaintainPrimary { .. }
+                | Self::SyncStandbySlots(_)
+                | Self::Unblock { .. }
+                | Self::Prepare { .. }
+        )
+    }
+
+    /// The epoch in which it makes PostgreSQL the primary.
+    pub fn epoch(&self) -> Option<Epoch> {
+        match self {
+            Self::Bootstrap { epoch, .. }
+            | Self::Adopt { epoch, .. }
+            | Self::Restart { epoch, .. }
+            | Self::Promote { epoch, .. } => Some(*epoch),
+            _ => None,
+        }
+    }
+
+    /// Its kind.
+    pub fn kind(&self) -> Kind {
+        match self {
+            Self::Inspect { .. } => Kind::Inspect,
+            Self::ReadEnd { .. } => Kind::ReadEnd,
+            Self::Clear => Kind::Clear,
+            Self::Bootstrap { .. } | Self::Adopt { .. } => Kind::Bootstrap,
+            Self::Restart { .. } | Self::RestartStandby { .. } => Kind::Restart,
+            Self::Promote { .. } => Kind::Promote,
+            Self::Resume { .. } => Kind::Resume,
+            Self::ArchiveRemaining(_) => Kind::Archive,
+            Self::StartStandby(_) => Kind::Start,
+            Self::Configure { .. } => Kind::Configure,
+            Self::MaintainPrimary { .. } => Kind::Maintain,
+            Self::SyncStandbySlots(_) => Kind::SyncSlots,
+            Self::CopySlots { .. } => Kind::CopySlots,
+            Self::Promise { .. } => Kind::Promise,
+            Self::Unblock { .. } => Kind::Unblock,
+            Self::Prove { .. } => Kind::Prove,
+            Self::RestartForParameters(_) => Kind::Raise,
+            Self::Prepare { .. } => Kind::Checkpoint,
+            Self::Fence(_) => Kind::Fence,
+            Self::Stop(_) => Kind::Stop,
+            Self::Clone { .. } => Kind::Clone,
+            Self::Rewind { .. } => Kind::Rewind,
+            Self::ChangeVersion { .. } => Kind::ChangeVersion,
+            Self::Exchange(_) | Self::MoveData(_) => Kind::Exchange,
+            Self::StopForRestore(_) => Kind::Stop,
+            Self::Target(_) => Kind::Target,
+        }
+    }
+}
+
+/// The kinds of [`Operation`], by which retries are postponed. Messages show them in lower case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+#[allow(missing_docs, reason = "each is described at its operation")]
+pub enum Kind {
+    Inspect,
+    ReadEnd,
+    Clear,
+    Bootstrap,
+    Restart,
+    Promote,
+    Resume,
+    Archive,
+    Start,
+    Configure,
+    Maintain,
+    SyncSlots,
+    CopySlots,
+    Promise,
+    Unblock,
+    Prove,
+    Raise,
+    Checkpoint,
+    Fence,
+    Stop,
+    Clone,
+    Rewind,
+    ChangeVersion,
+    Exchange,
+    Target,
+}
+
+impl std::fmt::Display for Kind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// Result of an operation.
+#[derive(Clone, Debug)]
+pub enum OperationResult {
+    /// The data directory was inspected. Existing data may come with a dynamic configuration.
+    Inspected(DataDir, Option<String>),
+    /// The end of the WAL was read, and where its timeline began.
+    End(Option<WalOnDisk>, Option<Fork>),
+    /// The end of the WAL was not read, because the database cluster has disappeared since it was inspected.
+    DataGone,
+    /// PostgreSQL is primary in this epoch, on a timeline that began there.
+    Promoted(Epoch, Option<Fork>),
+    /// PostgreSQL did not become primary; whatever was started has been stopped.
+    NotPromoted(Epoch, String),
+    /// The operator's script refused the promotion; nothing was changed.
+    Declined(Epoch, String),
+    /// The fencing promise is fulfilled.
+    Promised(Promise),
+    /// A standby was started.
+    Started {
+        /// Whether it runs with higher values than configured; the configured ones take effect at its next start.
+        raised: bool,
+    },
+    /// A clone was made from the backup repository, and lies on the history of the cluster's timeline.
+    RestoredBackup,
+    /// The replication slots were maintained.
+    SlotsMaintained(Box<LogicalSlots>),
+    /// An operation on the target instance succeeded.
+    Target(TargetOutcome),
+    /// An operation without a result succeeded.
+    Succeeded,
+    /// An operation without a result failed.
+    Failed(Failure),
+}
+
+/// A running operation.
+#[derive(Clone, Debug)]
+pub(super) struct Running {
+    pub(super) operation: Operation,
+    pub(super) begun: Moment,
+}
+
+/// The running operations.
+#[derive(Debug, Default)]
+pub(super) struct RunningOperations {
+    pub(super) main: Option<Running>,
+    pub(super) proof: Option<Running>,
+    pub(super) checkpoint: Option<Running>,
+    pub(super) auxiliary: Option<Running>,
+}
+
+impl RunningOperations {
+    pub(super) fn at(&mut self, slot: Slot) -> &mut Option<Running> {
+        match slot {
+            Slot::Main => &mut self.main,
+            Slot::Proof => &mut self.proof,
+            Slot::Checkpoint => &mut self.checkpoint,
+            Slot::Auxiliary => &mut self.auxiliary,
+        }
+    }
+
+    /// The operation in the main slot.
+    pub(super) fn main(&self) -> Option<&Operation> {
+        self.main.as_ref().map(|running| &running.operation)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.main.is_none()
+    }
+
+    /// Whether the postmaster that runs now is being stopped by this node.
+    pub(super) fn stops(&self) -> bool {
+        self.main().is_some_and(Operation::stops)
+    }
+}

@@ -1,0 +1,644 @@
+//! Text scenarios: what a node does after each step.
+//!
+//! A script describes the cluster in the words of `decide/script.rs`, and this node's machine with `server`, `lease`, `data`
+//! and `group`. `step` has the core take a step; the lines that begin with `|` are the recorded actions. Operations end with
+//! `done`, `failed WHY` and the like. `MATRIARCH_RECORD=1 cargo test node::core` records them; review the diff.
+
+use super::*;
+use crate::cluster::{
+    AgedReport, EpochClaim, Failure, Lsn, NodeRequest, Promise, TargetPrimary, Timeline, UpgradePhase,
+    VipStatus, Work,
+};
+use crate::config::{self, Config};
+use crate::decide::remote::RemoteServer;
+use crate::decide::script::Scenario;
+use crate::decide::script_words::{fork, number, timeline, wal_end, words};
+use crate::guard::GuardState;
+use crate::node::ledger::DataOperation;
+use crate::postgres::{Control, DataDir, InForce, Probe, WalOnDisk};
+use crate::procedure::upgrade::duty::{TargetDuty, TargetObservation, TargetOutcome};
+use matriarch_testing::recorded;
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// One node under test.
+struct Fixture {
+    cluster: Scenario,
+    seen: Observation,
+    core: Core,
+    ledger: Facts,
+    disk: Result<(), String>,
+    /// Whether no leader has answered yet.
+    unheard: bool,
+    /// The system identifier of the target instance, zero for none; `None` while its inspection hangs.
+    target: Option<u64>,
+}
+
+fn node_file(name: &str) -> Config {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("node.yml");
+    let text = format!(
+        "scope: story\nname: {name}\nrestapi: {{listen: '{name}:8008', connect_address: '{name}:8008'}}\nraft:\n  self_addr: \
+         {name}:2222\n  data_dir: /raft\n  password: of-this-test-only\npostgresql:\n  listen: {name}:5432\n  connect_address: {name}:5432\n  data_dir: /data\n  \
+         authentication:\n    superuser: {{username: postgres, password: a}}\n    replication: {{username: rep, password: b}}\n"
+    );
+    std::fs::write(&path, text).unwrap();
+    config::load(&path, &BTreeMap::new()).unwrap().config
+}
+
+impl Fixture {
+    /// A replica, `b`, whose daemon has just started beside a stopped PostgreSQL.
+    fn new() -> Self {
+        let cluster = Scenario::healthy_cluster(&["a", "b", "c"]);
+        let config = Arc::new(node_file("b"));
+        let section = config.postgresql.as_ref().unwrap();
+        let settings = Arc::new(cluster.settings.clone());
+        let effective = Arc::new(config::effective(section, "story", &settings, 15));
+        let seen = Observation {
+            now: cluster.now,
+            wall_ms: cluster.wall_ms,
+            remote: None,
+            survey: Arc::default(),
+            config,
+            state: Arc::default(),
+            settings,
+            effective,
+            answer: LeaderAnswer::default(),
+            group: GroupObservation::default(),
+            holder: HolderObservation::default(),
+            guard: GuardState {
+                connected: true,
+                clean: true,
+                ..GuardState::default()
+            },
+            heartbeat: 0,
+            probed: Probed::default(),
+            server: ServerObservation::default(),
+            lease: LeaseObservation {
+                is_bound: true,
+                ..LeaseObservation::default()
+            },
+            progress: None,
+            vip: VipStatus::No,
+            monitoring: Default::default(),
+        };
+        let mut ledger = Facts::default();
+        (ledger.used, ledger.system_id) = (Epoch(1), Some(7));
+        ledger.incarnation = Some(Incarnation(2));
+        Self {
+            core: Core::new(5, ledger.clone(), None, &seen),
+            cluster,
+            seen,
+            ledger,
+            disk: Ok(()),
+            unheard: false,
+            target: Some(0),
+        }
+    }
+
+    /// Another daemon starts: `running=1` if a primary of that epoch ran on meanwhile, `doing=clone` and `guest` as the ledger
+    /// says.
+    fn restart(&mut self, words: &[(String, String)]) {
+        let mut running = None;
+        for (key, value) in words {
+            match (key.as_str(), value.as_str()) {
+                ("running", epoch) => running = Some(Epoch(number(epoch))),
+                ("doing", "bootstrap") => self.ledger.doing = Some(DataOperation::Bootstrap),
+                ("doing", "clone") => self.ledger.doing = Some(DataOperation::Clone),
+                ("doing", "rewind") => self.ledger.doing = Some(DataOperation::Rewind),
+                ("doing", _) => self.ledger.doing = None,
+                ("used", epoch) => self.ledger.used = Epoch(number(epoch)),
+                ("pledged", ms) => self.ledger.pledged_ms = number(ms),
+                ("guest", _) => self.ledger.guest = true,
+                ("new", _) => self.ledger.is_new = true,
+                _ => panic!("daemon: {key}"),
+            }
+        }
+        self.look();
+        self.core = Core::new(6, self.ledger.clone(), running, &self.seen);
+    }
+
+    fn look(&mut self) {
+        let (cluster, seen) = (&self.cluster, &mut self.seen);
+        if *seen.settings != cluster.settings {
+            seen.settings = Arc::new(cluster.settings.clone());
+            let section = seen.config.postgresql.as_ref().unwrap();
+            seen.effective = Arc::new(config::effective(section, "story", &seen.settings, 15));
+        }
+        seen.now = cluster.now;
+        seen.heartbeat += 1;
+        seen.state = Arc::new(cluster.state.clone());
+        let reports = cluster.heard.values().map(|heard| AgedReport {
+            report: heard.report.clone(),
+            age_ms: cluster.now.since(heard.at),
+        });
+        seen.answer.digest = Arc::new(reports.collect());
+        (seen.answer.at, seen.answer.revision) = (cluster.now, cluster.state.revision);
+        if self.unheard {
+            seen.answer = LeaderAnswer::default();
+        }
+        seen.probed.at = cluster.now;
+        seen.probed.asked_at = cluster.now;
+    }
+
+    fn step(&mut self, event: Event) -> String {
+        self.look();
+        let before = self.core.told.report.clone();
+        let mut events = vec![event];
+        let mut text = String::new();
+        while let Some(event) = events.pop() {
+            for action in self.core.step(event, &self.seen) {
+                match &action {
+                    Action::CheckDisk(_) => events.push(Event::DiskChecked(super::DiskCheck {
+                        fault: self.disk.clone().err(),
+                        ..Default::default()
+                    })),
+                    Action::SaveConfiguration(_) => events.push(Event::ConfigurationSaved),
+                    Action::Publish { .. } | Action::Abort(Slot::Auxiliary) => {}
+                    Action::Begin(Operation::Target(work)) if work.duty == TargetDuty::Inspect => {
+                        events.extend(self.inspect_target())
+                    }
+                    Action::Begin(Operation::Target(work))
+                        if matches!(work.duty, TargetDuty::CleanUp { disposal: None, .. }) =>
+                    {
+                        events.push(Event::Finished(
+                            Slot::Auxiliary,
+                            OperationResult::Target(TargetOutcome::Done),
+                        ))
+                    }
+                    _ => writeln!(text, "{}", self.action(&action)).unwrap(),
+                }
+            }
+        }
+        writeln!(text, "owes {:?}", self.core.duty).unwrap();
+        let claim = &self.core.told.report.epoch_claim;
+        if *claim != before.epoch_claim {
+            writeln!(text, "says {claim:?}").unwrap();
+            let postgres = self.core.told.report.postgres.as_ref();
+            if let (EpochClaim::Ended { end: None, .. }, Some(redo)) =
+                (claim, postgres.and_then(|postgres| postgres.redo))
+            {
+                writeln!(text, "reports redo from {redo}").unwrap();
+            }
+        }
+        let conditions = self.core.told.report.monitoring.conditions.iter();
+        for condition in conditions.filter(|condition| !before.monitoring.conditions.contains(condition)) {
+            writeln!(text, "reports {condition}").unwrap();
+        }
+        match (before.pause_request, self.core.told.report.pause_request) {
+            (None, Some(_)) => text.push_str("requests a pause\n"),
+            (Some(_), None) => text.push_str("withdraws the pause request\n"),
+            _ => {}
+        }
+        if self.core.told.report.serves != before.serves {
+            writeln!(
+                text,
+                "clients may {}come",
+                if before.serves { "not " } else { "" }
+            )
+            .unwrap();
+        }
+        text
+    }
+
+    fn inspect_target(&self) -> Option<Event> {
+        let data = Some(self.target?)
+            .filter(|id| *id > 0)
+            .map(|id| (id, Timeline(1)));
+        let found = TargetObservation {
+            exists: data.is_some(),
+            data: Ok(data),
+            record: Ok(None),
+        };
+        Some(Event::Finished(
+            Slot::Auxiliary,
+            OperationResult::Target(TargetOutcome::Found(found)),
+        ))
+    }
+
+    fn action(&mut self, action: &Action) -> String {
+        match action {
+            Action::Record(facts) => {
+                let text = difference(&self.ledger, facts);
+                self.ledger = facts.clone();
+                format!("ledger: {text}")
+            }
+            Action::Arm(epoch) => format!("guard: enforce epoch {epoch}"),
+            Action::Disarm => "guard: no deadline".to_owned(),
+            Action::Begin(operation) => format!("begin {}", described(operation)),
+            Action::Abort(slot) => format!("abort {slot:?}"),
+            Action::Log(level, line) => format!("{}: {line}", level.to_string().to_lowercase()),
+            Action::Answer { done, .. } => format!("answer {} {}", done.http_status(), done.text),
+            Action::Exit(Err(why)) => format!("exit: {why}"),
+            Action::Exit(Ok(())) => "exit".to_owned(),
+            other => format!("{other:?}"),
+        }
+    }
+
+    /// Ends the running operation in the slot that `words` name.
+    fn end(&mut self, how: &str, words: &[(String, String)]) -> String {
+        let value = |name: &str| {
+            words
+                .iter()
+                .find(|(key, _)| key == name)
+                .map(|(_, value)| value.as_str())
+        };
+        let slot = match value("of") {
+            Some("proof") => Slot::Proof,
+            Some("target") => Slot::Auxiliary,
+            Some("checkpoint") => Slot::Checkpoint,
+            _ => Slot::Main,
+        };
+        let end = value("end").map(wal_end);
+        let done = match how {
+            "done" => OperationResult::Succeeded,
+            "started" => OperationResult::Started { raised: false },
+            "promoted" => {
+                OperationResult::Promoted(Epoch(number(value("epoch").unwrap())), value("fork").map(fork))
+            }
+            "promised" => {
+                OperationResult::Promised(Promise::new(Epoch(number(value("epoch").unwrap())), end.unwrap()))
+            }
+            "read" => OperationResult::End(
+                end.map(|end| WalOnDisk {
+                    end,
+                    redo: end.lsn,
+                    is_damaged: false,
+                }),
+                value("fork").map(fork),
+            ),
+            "found" => OperationResult::Inspected(found(words), None),
+            "failed" if value("permanent").is_some() => {
+                OperationResult::Failed(Failure::permanent(value("why").unwrap()))
+            }
+            "failed" => OperationResult::Failed(Failure::transient(value("why").unwrap())),
+            "not-promoted" => OperationResult::NotPromoted(
+                Epoch(number(value("epoch").unwrap())),
+                value("why").unwrap().to_owned(),
+            ),
+            _ => panic!("nothing ends with '{how}'"),
+        };
+        self.step(Event::Finished(slot, done))
+    }
+
+    /// Applies a statement on this node's machine, or returns the events that it asks for.
+    fn apply(&mut self, subject: &str, words: &[(String, String)]) -> bool {
+        match subject {
+            "server" => words.iter().for_each(|(key, value)| self.server(key, value)),
+            "lease" => {
+                for (key, value) in words {
+                    match key.as_str() {
+                        "epoch" => self.seen.lease.epoch = Epoch(number(value)),
+                        "left" => self.seen.lease.until = self.cluster.now.plus(number(value)),
+                        _ => panic!("lease: {key}"),
+                    }
+                }
+            }
+            "target" => {
+                self.target = words
+                    .iter()
+                    .find(|(key, _)| key == "id")
+                    .map(|(_, id)| number(id));
+                self.core.release_target();
+            }
+            "upgrade" => {
+                let mut procedure = crate::fixtures::upgrade(self.cluster.state.revision);
+                let Work::Upgrade(upgrade) = &mut procedure.work else {
+                    unreachable!()
+                };
+                let system_id = words.first().map_or(0, |(_, id)| number(id));
+                upgrade.primary = Some(TargetPrimary {
+                    member: "b".into(),
+                    system_id,
+                    timeline: Timeline(1),
+                    copy: Incarnation(9),
+                });
+                if words.iter().any(|(key, _)| key == "cutover") {
+                    upgrade.phase = UpgradePhase::Cutover(self.cluster.state.epoch);
+                }
+                self.cluster.state.procedures = vec![procedure];
+            }
+            "upstream" => {
+                let value = |name| words.iter().find(|(key, _)| key == name).map(|(_, value)| value);
+                let section = self.cluster.settings.standby_cluster.as_mut().unwrap();
+                section.slot = value("slot").cloned();
+                let restore = value("restore").map(|line| ("restore_command".to_owned(), line.clone()));
+                section.recovery = restore.into_iter().collect();
+                self.seen.remote = Some(Arc::new(RemoteServer {
+                    endpoint: section.endpoints().remove(0),
+                    system_id: number(value("system").unwrap()),
+                    major: value("major").unwrap().parse().unwrap(),
+                    is_reachable: value("unreachable").is_none(),
+                    is_primary: true,
+                    end: wal_end("1@0/5000000"),
+                    history: Vec::new(),
+                    cluster: None,
+                    rewind: crate::cluster::RewindSource::Ready,
+                    asked_at: self.seen.now,
+                }));
+            }
+            "group" => self.seen.group.expelled = words.first().map(|(_, why)| why.clone()),
+            "pgbouncer" => {
+                for (name, state) in words {
+                    let monitoring = match name.as_str() {
+                        "b" => &mut self.seen.monitoring,
+                        name => {
+                            &mut self
+                                .cluster
+                                .heard
+                                .get_mut(&name.into())
+                                .unwrap()
+                                .report
+                                .monitoring
+                        }
+                    };
+                    let request = self.core.told.report.pause_request;
+                    monitoring.pgbouncer.get_or_insert_default().answered =
+                        request.filter(|_| state == "paused");
+                }
+            }
+            "daemon" => self.restart(words),
+            "answer" => self.unheard = words.iter().any(|(key, _)| key == "none"),
+            "disk" => {
+                let why = words.first().filter(|(key, _)| key == "why");
+                self.disk = why.map_or(Ok(()), |(_, why)| Err(why.clone()));
+            }
+            "successor" => {
+                let others = words.iter().map(|(name, _)| (name.as_str().into(), None));
+                self.seen.answer.standing = Some(crate::cluster::LeaderStatus {
+                    candidates: others.collect(),
+                    ..crate::cluster::LeaderStatus::default()
+                });
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    fn server(&mut self, key: &str, value: &str) {
+        let (guard, probed) = (&mut self.seen.guard, &mut self.seen.probed);
+        match key {
+            "down" => {
+                (guard.postmaster, guard.clean) = (None, true);
+                *probed = Probed::default();
+            }
+            "ending" => (guard.postmaster, guard.clean) = (None, false),
+            "starting" => {
+                (guard.postmaster, guard.clean) = (Some(number(value) as i32), false);
+                *probed = Probed::default();
+            }
+            "replica" | "primary" => {
+                let pid = if value.is_empty() {
+                    100
+                } else {
+                    number(value) as i32
+                };
+                (guard.postmaster, guard.clean) = (Some(pid), false);
+                let standby = key == "replica";
+                probed.postmaster = Some(pid);
+                probed.probe = Some(Arc::new(Probe {
+                    in_recovery: standby,
+                    timeline: Some(Timeline(1)),
+                    location: (!standby).then_some(Lsn(0x500_0000)),
+                    received: standby.then_some(Lsn(0x500_0000)),
+                    replayed: standby.then_some(Lsn(0x500_0000)),
+                    in_force: InForce {
+                        commits: "on".to_owned(),
+                        fsync: true,
+                        full_pages: true,
+                        ..InForce::default()
+                    },
+                    ..Probe::default()
+                }));
+            }
+            "exit" => {
+                guard.last_exit = Some(match value.split_once(' ') {
+                    Some(("signal", signal)) => Exit::Signal(signal.parse().unwrap()),
+                    _ => Exit::Code(value.parse().unwrap()),
+                })
+            }
+            "conninfo" => self.seen.server.conninfo = value.to_owned(),
+            "unwatched" => self.seen.server.unwatched = Some(value.to_owned()),
+            "stopping" => probed.status = Some(ServerStatus::Stopping),
+            "silent" => {
+                let since = Moment(self.cluster.now.0 - number(value));
+                (probed.failing_since, probed.hanging_since) = (Some(since), Some(since));
+            }
+            _ => {
+                let probe = Arc::make_mut(probed.probe.as_mut().unwrap());
+                match key {
+                    "streams" => probe.wal_receiver = Some("streaming".to_owned()),
+                    "receiver" => probe.wal_receiver = Some(value.to_owned()),
+                    "conflict" => probe.replay_conflict = value != "no",
+                    "cut" => probe.wal_receiver = None,
+                    "timeline" => probe.timeline = Some(timeline(value)),
+                    "names" => value.clone_into(&mut probe.in_force.names),
+                    "reads" => value.clone_into(&mut probe.in_force.conninfo),
+                    _ => panic!("server: {key}"),
+                }
+            }
+        }
+    }
+}
+
+fn found(words: &[(String, String)]) -> DataDir {
+    match words.first().map(|(key, value)| (key.as_str(), value.as_str())) {
+        Some(("nothing", _)) => DataDir::Absent,
+        Some(("incomplete", why)) => DataDir::Incomplete(why.to_owned()),
+        Some(("foreign", why)) => DataDir::NotOurs(why.to_owned()),
+        Some(("system", id)) => DataDir::Present(Control {
+            recovery_timeline: Timeline(0),
+            system_id: number(id),
+            timeline: Timeline(1),
+            state: String::new(),
+            standby: false,
+            checkpoint: Lsn(0),
+            redo: Lsn(0x28),
+            segment: 0,
+            page: 0,
+            wal_log_hints: true,
+            checksums: true,
+            at_least: BTreeMap::new(),
+        }),
+        other => panic!("found {other:?}"),
+    }
+}
+
+/// What an operation is given, as far as an operator would want to know.
+fn described(operation: &Operation) -> String {
+    let configured = |wanted: &DesiredConfig| {
+        let from = wanted.upstream.as_ref().map(|upstream| {
+            let alias = upstream.alias.as_ref().map(|alias| format!(" as '{alias}'"));
+            format!(" from {}{}", upstream.host, alias.unwrap_or_default())
+        });
+        let names = wanted.names.as_ref().map(|names| format!(", names '{names}'"));
+        format!("{}{}", from.unwrap_or_default(), names.unwrap_or_default())
+    };
+    match operation {
+        Operation::StartStandby(wanted)
+        | Operation::RestartForParameters(wanted)
+        | Operation::RestartStandby { wanted, .. } => {
+            format!("{}{}", operation.kind(), configured(wanted))
+        }
+        Operation::Target(work) => format!("target: {:?}", work.duty),
+        Operation::Configure { wanted, .. } => format!("configure{}", configured(wanted)),
+        Operation::Promote {
+            epoch,
+            wanted,
+            timelines: (from, to),
+            ..
+        } => format!(
+            "promote in epoch {epoch}, timeline {from} to {to}{}",
+            configured(wanted)
+        ),
+        Operation::Restart { epoch, wanted, .. } => {
+            format!("restart in epoch {epoch}{}", configured(wanted))
+        }
+        Operation::Bootstrap { epoch, create, .. } => format!("bootstrap in epoch {epoch}, create: {create}"),
+        Operation::Promise { epoch, running, .. } => format!("promise epoch {epoch}, running: {running}"),
+        Operation::Unblock { readers } => format!("unblock, readers: {readers}"),
+        Operation::Prove {
+            synced,
+            is_barrier_only: true,
+            ..
+        } => format!("write the barrier of epoch {}", synced.epoch),
+        Operation::Prove { synced, .. } => {
+            format!("prove change {} of epoch {}", synced.serial, synced.epoch)
+        }
+        Operation::Fence(why) => format!("fence: {why}"),
+        Operation::Stop(stop) => format!("stop: {stop:?}"),
+        Operation::Clone { from, why, .. } => match &from.at {
+            Some(at) => {
+                let kept = from.keeps_old.then_some(", keeping the old data");
+                let slot = from.slot.as_ref().map(|slot| format!(", with slot {slot}"));
+                format!(
+                    "copy from {at}{}{}: {why}",
+                    kept.unwrap_or_default(),
+                    slot.unwrap_or_default()
+                )
+            }
+            None => format!("restore: {why}"),
+        },
+        Operation::Rewind { from, why, .. } => format!("rewind from {from}: {why}"),
+        other => other.kind().to_string(),
+    }
+}
+
+fn difference(before: &Facts, after: &Facts) -> String {
+    let mut changes = Vec::new();
+    let mut note = |differs: bool, text: String| changes.extend(differs.then_some(text));
+    note(before.used != after.used, format!("epoch {} is used", after.used));
+    note(
+        before.promised != after.promised,
+        format!("nothing older than epoch {} is followed", after.promised),
+    );
+    note(
+        before.incarnation != after.incarnation,
+        "another copy of the data".to_owned(),
+    );
+    note(
+        before.reached != after.reached,
+        format!("reached {:?}", after.reached),
+    );
+    note(before.doing != after.doing, format!("doing {:?}", after.doing));
+    note(before.guest != after.guest, format!("adopted: {}", after.guest));
+    note(
+        before.system_id != after.system_id,
+        "the system identifier".to_owned(),
+    );
+    note(
+        before.pledged_ms != after.pledged_ms,
+        format!("promised to take over from nobody for {} ms", after.pledged_ms),
+    );
+    note(
+        before.exchanging != after.exchanging,
+        format!("exchanging for {:?}", after.exchanging),
+    );
+    note(
+        before.rebuilds != after.rebuilds,
+        format!("rebuilds: {}", after.rebuilds),
+    );
+    note(
+        before.upstream_id != after.upstream_id,
+        format!("upstream {:?}", after.upstream_id),
+    );
+    note(before.kept != after.kept, format!("{:?} was there", after.kept));
+    note(before.is_new != after.is_new, format!("new: {}", after.is_new));
+    changes.join(", ")
+}
+
+fn order(words: &[(String, String)]) -> NodeRequest {
+    match words.first().map(|(key, _)| key.as_str()) {
+        Some("restart") => NodeRequest::Restart {
+            request: "{}".to_owned(),
+        },
+        Some("reinit") => NodeRequest::Reinitialize {
+            force: false,
+            from_leader: false,
+        },
+        Some("keep") => {
+            let value = |name| &words.iter().find(|(key, _)| key == name).unwrap().1;
+            NodeRequest::KeepPrimary {
+                primary: value("keep").clone(),
+                epoch: Epoch(number(value("epoch"))),
+                ttl_ms: number(value("ttl")),
+                position: Lsn(0x500_0000 + number(value("ahead"))),
+            }
+        }
+        other => panic!("order: {other:?}"),
+    }
+}
+
+fn transcript(script: &str) -> String {
+    let mut bench = Fixture::new();
+    let mut text = String::new();
+    for line in script.lines().filter(|line| !line.starts_with('|')) {
+        writeln!(text, "{line}").unwrap();
+        let line = line.split_once('#').map_or(line, |(line, _)| line).trim();
+        let (subject, rest) = line.split_once(": ").unwrap_or((line, ""));
+        let given = words(rest);
+        if bench.apply(subject, &given) {
+            continue;
+        }
+        let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
+        let found = match verb {
+            "step" => bench.step(Event::Observe),
+            "unarmed" => bench.step(Event::ArmFailed(Epoch(number(rest)))),
+            "stop" => bench.step(Event::Stop),
+            "order" => bench.step(Event::Request(order(&words(rest)), 1)),
+            "done" | "started" | "promoted" | "promised" | "read" | "found" | "failed" | "not-promoted" => {
+                bench.end(verb, &words(rest))
+            }
+            _ => {
+                assert_eq!(bench.cluster.apply_line(line), None, "unknown: {line}");
+                continue;
+            }
+        };
+        found.lines().for_each(|line| writeln!(text, "| {line}").unwrap());
+    }
+    text
+}
+
+#[test]
+fn scenarios() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("node/testdata");
+    let entries = dir.read_dir().unwrap();
+    let mut files: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
+    files.sort();
+    assert!(!files.is_empty());
+    for file in files {
+        let script = std::fs::read_to_string(&file).unwrap();
+        recorded(&file, &transcript(&script));
+    }
+}
+
+#[test]
+fn no_two_copies_have_the_same_identity() {
+    let mut bench = Fixture::new();
+    let mut copies = std::collections::BTreeSet::new();
+    for _ in 0..1_000 {
+        bench.seen.now = bench.seen.now.plus(1);
+        assert!(copies.insert(bench.core.new_copy(&bench.seen)));
+    }
+}

@@ -1,0 +1,7 @@
+//! The values that the node core exchanges with the PostgreSQL layer: what was observed, and the arguments of operations.
+
+mod data;
+mod server;
+
+pub use data::{ClusterHistory, Control, DataDir, Remaining, RestoreGate, Tablespace, WalOnDisk};
+pub use server::{InForce, Probe, ProbedSlot, Proof, ServerStatus, Upstream, slot_name};

@@ -1,0 +1,113 @@
+//! The current node file: read again on SIGHUP and `POST /reload`, and published to its users.
+
+use matriarch_core::config::{Config, Ctl, Loaded, Problem, load, operator, reread};
+use matriarch_watch::Latest;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// Holds the current configuration. The environment is that of the start; it cannot be changed from outside.
+pub struct Renewal {
+    env: BTreeMap<String, String>,
+    publish: watch::Sender<Arc<Config>>,
+}
+
+impl Renewal {
+    /// Starts with the configuration that the daemon was started with.
+    pub fn new(config: Arc<Config>, env: BTreeMap<String, String>) -> Self {
+        let (publish, _) = watch::channel(config);
+        Self { env, publish }
+    }
+
+    /// Subscribes to every reload, even if nothing changed: PostgreSQL's configuration files are written again then.
+    pub fn watch(&self) -> watch::Receiver<Arc<Config>> {
+        self.publish.subscribe()
+    }
+
+    /// Publishes the current configuration again, so that the files it names are read again.
+    pub fn repeat(&self) {
+        self.publish.send_modify(|_| ());
+    }
+
+    /// Reads and applies the file. An invalid file changes nothing; problems and warnings are logged.
+    pub fn renew(&self) {
+        match self.read() {
+            Ok(loaded) => self.take(loaded),
+            Err(problems) => {
+                for problem in problems {
+                    tracing::error!("could not reload the configuration file: {problem}");
+                }
+            }
+        }
+    }
+
+    /// Reads the file without applying it.
+    ///
+    /// # Errors
+    /// All problems in the file.
+    pub fn read(&self) -> Result<Loaded, Vec<Problem>> {
+        let path = self.publish.latest().path.clone();
+        let loaded = load(&path, &self.env)?;
+        // A reload must not stop a running proxy.
+        match self.publish.latest().proxy.is_some() && !loaded.config.proxy_errors.is_empty() {
+            true => Err(loaded.config.proxy_errors),
+            false => Ok(loaded),
+        }
+    }
+
+    /// `ctl:` of the file, with what `restapi:` says in its place: how this node calls others. `None` if the file is invalid.
+    pub fn ctl(&self) -> Option<Ctl> {
+        let path = self.publish.latest().path.clone();
+        operator(&path, &self.env).ok().map(|operator| operator.ctl)
+    }
+
+    /// Applies a configuration, except for keys that need a restart of the daemon.
+    pub fn take(&self, loaded: Loaded) {
+        let old = self.publish.latest();
+        for warning in &loaded.warnings {
+            tracing::warn!("{warning}");
+        }
+        let new = reread(&old, loaded.config);
+        if !new.needs_restart.is_empty() {
+            let keys = new.needs_restart.join(", ");
+            tracing::warn!("configuration file reloaded; changes to {keys} require a restart of the daemon");
+        } else if new.config == *old {
+            tracing::info!("configuration file reloaded; no settings changed");
+        } else {
+            tracing::info!("reloaded the configuration file");
+        }
+        self.publish.send_replace(Arc::new(new.config));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use matriarch_watch::Awaited;
+
+    const FILE: &str = "scope: demo\nname: n1\nrestapi:\n  listen: 127.0.0.1:8008\nraft:\n  self_addr: 127.0.0.1:2222\n  \
+         partner_addrs: ['127.0.0.1:2223', '127.0.0.1:2224']\n  data_dir: /r\n";
+
+    #[test]
+    fn an_invalid_file_changes_nothing_and_a_valid_one_is_published() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("node.yml");
+        std::fs::write(&path, FILE).unwrap();
+        let env = BTreeMap::new();
+        let config = Arc::new(load(&path, &env).unwrap().config);
+        let renewal = Renewal::new(config.clone(), env);
+        let mut watch = renewal.watch();
+        std::fs::write(&path, format!("{FILE}tags: [\n")).unwrap();
+        renewal.renew();
+        assert!(!watch.has_changed().unwrap());
+        std::fs::write(&path, format!("{FILE}tags:\n  nosync: true\n")).unwrap();
+        renewal.renew();
+        assert!(watch.has_changed().unwrap());
+        assert!(watch.latest_and_update().tags.nosync);
+        renewal.renew();
+        assert!(
+            watch.has_changed().unwrap(),
+            "PostgreSQL's files are written again"
+        );
+    }
+}

@@ -1,0 +1,153 @@
+//! Test support: freezes the JSON formats that two releases exchange or read from each other's files (docs/design.md, section 12).
+//!
+//! `testdata/NAME.txt` has one line for each field and each variant that a type can contain:
+//!
+//! ```text
+//! $.members{}.info.level u16        a field of a struct in a map
+//! $.primacy::Held.epoch u64         a field of a variant
+//! $.slots list, optional            a field that may be missing
+//! $.slots[] string                  its elements
+//! ```
+//!
+//! Lines are never changed or removed. `MATRIARCH_RECORD=1 cargo test --lib frozen` adds those of a compatible change.
+
+mod tracer;
+
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+
+/// The kind of value at each path.
+type Shape = BTreeMap<String, String>;
+
+/// The end of the kind of a field that a reader does not require.
+const OPTIONAL: &str = ", optional";
+
+/// Optional fields that are no longer written and are ignored when read. Their names must not be used again.
+const RETIRED: [&str; 7] = [
+    "$::options.asker.owner",
+    "$::options.asker.socket",
+    "$.routes.behind",
+    "$.monitoring.pool",
+    "$::status.pool",
+    "$::options.pool",
+    "$::routes.behind",
+];
+
+/// Fails if `T` does not have the format that is recorded under this name.
+pub fn assert_frozen<T: DeserializeOwned>(name: &str) {
+    let file = format!("{}/formats/testdata/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+    let text = std::fs::read_to_string(&file).unwrap_or_default();
+    let lines = text.lines().map(|line| line.split_once(' ').unwrap());
+    let mut recorded: Shape = lines.map(|(path, kind)| (path.into(), kind.into())).collect();
+    let present = tracer::shape::<T>();
+    let breaks = incompatibilities(&recorded, &present);
+    assert!(
+        breaks.is_empty(),
+        "{file}: this change breaks other releases:\n{}",
+        breaks.join("\n")
+    );
+    let added: Vec<_> = present
+        .keys()
+        .filter(|path| !recorded.contains_key(*path))
+        .cloned()
+        .collect();
+    if added.is_empty() {
+        return;
+    }
+    assert!(
+        std::env::var_os("MATRIARCH_RECORD").is_some(),
+        "{file} lacks {added:?}. An older release cannot read a new variant: see docs/design.md, section 12. MATRIARCH_RECORD=1 adds them."
+    );
+    recorded.extend(
+        added
+            .into_iter()
+            .map(|path| (path.clone(), present[&path].clone())),
+    );
+    let lines = recorded.iter().map(|(path, kind)| format!("{path} {kind}\n"));
+    std::fs::write(file, lines.collect::<String>()).unwrap();
+}
+
+/// Why values of the `recorded` shape and of the `present` one cannot be read as the other.
+fn incompatibilities(recorded: &Shape, present: &Shape) -> Vec<String> {
+    let changed = recorded
+        .iter()
+        .filter_map(|(path, kind)| match present.get(path) {
+            None if RETIRED
+                .iter()
+                .any(|field| path == field || path.starts_with(&format!("{field}."))) =>
+            {
+                None
+            }
+            None => Some(format!("{path} was removed or renamed")),
+            Some(now) if now == kind || now.strip_suffix(OPTIONAL) == Some(kind) => None,
+            Some(now) => Some(format!("{path} was \"{kind}\" and is \"{now}\"")),
+        });
+    let required = present.iter().filter_map(|(path, kind)| {
+        let (parent, field) = path.rsplit_once('.')?;
+        let is_field = field
+            .chars()
+            .all(|letter| letter.is_alphanumeric() || letter == '_');
+        (is_field
+            && recorded.contains_key(parent)
+            && !recorded.contains_key(path)
+            && !kind.ends_with(OPTIONAL))
+        .then(|| format!("{path} is new and has no default"))
+    });
+    changed.chain(required).collect()
+}
+
+#[allow(dead_code, reason = "only the shapes of these types are used")]
+mod tests {
+    use super::*;
+    use serde::Deserialize;
+
+    #[derive(Deserialize)]
+    enum Role {
+        Primary { epoch: u64 },
+        Standby,
+    }
+
+    #[derive(Deserialize)]
+    struct Old {
+        roles: Vec<Role>,
+        lag: Option<u32>,
+    }
+
+    fn compared<New: DeserializeOwned>() -> Vec<String> {
+        incompatibilities(&tracer::shape::<Old>(), &tracer::shape::<New>())
+    }
+
+    #[test]
+    fn a_field_may_be_added_only_with_a_default() {
+        #[derive(Deserialize)]
+        struct New {
+            roles: Vec<Role>,
+            lag: Option<u32>,
+            #[serde(default)]
+            allowed: bool,
+            whole: Option<Old>,
+            refused: bool,
+        }
+        assert_eq!(compared::<New>(), ["$.refused is new and has no default"]);
+    }
+
+    #[test]
+    fn nothing_may_be_renamed_or_change_its_type() {
+        #[derive(Deserialize)]
+        enum Renamed {
+            Primary { epoch: u32 },
+            Replica,
+        }
+        #[derive(Deserialize)]
+        struct New {
+            roles: Vec<Renamed>,
+            lag: u32,
+        }
+        let expected = [
+            "$.lag was \"nullable u32, optional\" and is \"u32\"",
+            "$.roles[]::Primary.epoch was \"u64\" and is \"u32\"",
+            "$.roles[]::Standby was removed or renamed",
+        ];
+        assert_eq!(compared::<New>(), expected);
+    }
+}

@@ -1,9 +1,0 @@
-//! TLS for connections that this node opens: which servers it trusts, and which certificate it presents.
-//!
-//! The REST API, the proxy and the Raft port each define for themselves who may connect. The API and the proxy read their private
-//! keys with `keys`, and the API trusts clients' certificates with `pinned`.
-
-pub(crate) mod client;
-pub(crate) mod keys;
-pub(crate) mod pinned;
-mod signatures;
