@@ -1,7 +1,7 @@
 # All configuration keys of Matriarch, each with a description and its default or an example value.
 #
 # An uncommented key shows its default value, or an example if the key is required. A commented-out key shows an
-# example; it has no default unless its description states one. This file is generated from src/config/keys.rs and
+# example; it has no default unless its description states one. This file is generated from src/core/config/keys.rs and
 # checked by a test (to regenerate it, run MATRIARCH_RECORD=1 cargo test reference).
 #
 # Environment variables override the file. They are named after the section and key: PATRONI_NAME,

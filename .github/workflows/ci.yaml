@@ -1,16 +1,19 @@
-# The same check as on a contributor's machine: .ci/run calls `make lint` and `make test`.
+# The same check as on a contributor's machine: .ci/run calls `make lint`, `make test` and `make test-full`. The long runs are weekly.
 name: CI
 
 on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * 0"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
@@ -19,14 +22,28 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - name: Install Rust
-        run: |
-          version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-          rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
-          rustup default "$version"
-      # As root, so that the tests with network namespaces and small disks are not skipped. PostgreSQL's user must be able to
-      # reach the checkout.
-      - name: Lint and test
-        run: |
-          chmod o+x "$HOME"
-          sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "CARGO_HOME=$HOME/.cargo" .ci/run
+      - uses: ./.github/actions/run
+        with:
+          command: .ci/run
+
+  weekly:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        target:
+          - chaos MINUTES=20
+          - test-compat FROM=ed23d8e4 # version 0.9.0
+          - test-long
+          - test-versions VERSIONS="13 14"
+          - test-versions VERSIONS="15 16"
+          - test-versions VERSIONS="17 18"
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: ./.github/actions/run
+        with:
+          command: make ${{ matrix.target }}

@@ -12,8 +12,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// How often a condition is looked at.
-const POLL: Duration = Duration::from_millis(25);
+/// The least and the longest pause between two checks of a condition, milliseconds. In between, it is a twentieth of the wait so far.
+const POLL_MS: (u64, u64) = (25, 250);
+/// The beginning of the panic after a wait has expired. CI retries no other failure, so a guarantee must be checked by an assertion.
+pub const TIMED_OUT: &str = "timed out after";
 /// How long the processes of a cluster may take to end at its end.
 const END_DEADLINE_S: u64 = 10;
 /// How long the founding of a cluster may take, and a copy of its data: a disk that is busy with other work can take a
@@ -177,16 +179,49 @@ impl TestCluster {
 
     /// Waits until `look` finds something, and answers what it found: a second look might find something else.
     pub async fn find<T>(&self, what: &str, deadline_s: u64, look: impl AsyncFn() -> Option<T>) -> T {
-        let begun = matriarch_base::clock::boot_ns();
-        loop {
-            if let Some(found) = look().await {
-                return found;
-            }
-            if matriarch_base::clock::boot_ns().saturating_sub(begun) > deadline_s * 1_000_000_000 {
-                panic!("waited {deadline_s} s in vain: {what}\n{}", self.portrait().await);
-            }
-            tokio::time::sleep(POLL).await;
+        match poll(deadline_s, look).await {
+            Some(found) => found,
+            None => panic!(
+                "{TIMED_OUT} {deadline_s} s waiting for: {what}\n{}",
+                self.portrait().await
+            ),
         }
+    }
+
+    /// Whether `condition` comes to hold in time.
+    pub async fn holds_within(&self, deadline_s: u64, condition: impl AsyncFn() -> bool) -> bool {
+        poll(deadline_s, async || condition().await.then_some(()))
+            .await
+            .is_some()
+    }
+
+    /// The first value of a statement on the primary, where it must succeed.
+    pub async fn sql(&self, statement: &str) -> String {
+        let primary = self.await_primary(FORM_S, |_| true).await;
+        self.nodes[primary]
+            .postgres
+            .sql(statement)
+            .await
+            .expect(statement)
+    }
+
+    /// Waits until the cluster has taken and tested its first backup, and no procedure is running. Returns the primary.
+    pub async fn await_first_backup(&self) -> usize {
+        let is_idle = async || {
+            let primary = self.primary().await?;
+            let node = &self.nodes[primary];
+            node.rest.get_json("/status").await?["backups"]["tested_ms"].as_u64()?;
+            let (code, list) = node.try_command("procedure list").await;
+            (code == 0 && !list.contains("running")).then_some(primary)
+        };
+        self.find("the first backup and its test", FORM_S, is_idle).await
+    }
+
+    /// Takes a backup, after those that the cluster takes by itself.
+    pub async fn take_backup(&self) {
+        self.nodes[self.await_first_backup().await]
+            .command("backup now")
+            .await;
     }
 
     /// A value of `GET /patroni` of a node that is there: one that is busy for a moment is asked again.
@@ -230,21 +265,19 @@ impl TestCluster {
         .await
     }
 
-    /// Has `from` hand over to `to`. Asked again where it was called off, for which a machine that stands still for a
-    /// moment is reason enough.
+    /// Waits until `to` streams, and has `from` switch over to it. The first request must succeed.
     pub async fn switch_over(&self, from: usize, to: usize) {
-        let name = |node: usize| &self.nodes[node].name;
-        let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, name(from), name(to));
-        self.until(
-            "a switchover that is not called off",
-            FORM_S,
-            async || match self.nodes[from].rest.order("POST", "/switchover", &body).await {
-                (200, _) => true,
-                (412 | 503, _) => self.nodes[to].rest.is_primary().await,
-                (status, text) => panic!("{status} {text}"),
-            },
-        )
-        .await;
+        let (from, to) = (&self.nodes[from], &self.nodes[to]);
+        let is_ready = async || {
+            matches!(from.rest.get("/leader").await, Some((200, _)))
+                && to.rest.is_streaming().await
+                && from.rest.explain("/sync/settled").await.as_deref() != Some("false")
+        };
+        self.until("the candidate of a switchover streams", FORM_S, is_ready)
+            .await;
+        let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, from.name, to.name);
+        let (status, text) = from.rest.order("POST", "/switchover", &body).await;
+        assert_eq!(status, 200, "{text}\n{}", self.portrait().await);
     }
 
     /// Waits until there is one primary, every other node that holds data streams on the same timeline, and as many vote as
@@ -380,6 +413,21 @@ impl TestCluster {
     }
 }
 
+async fn poll<T>(deadline_s: u64, look: impl AsyncFn() -> Option<T>) -> Option<T> {
+    let begun = matriarch_base::clock::now();
+    loop {
+        let found = look().await;
+        let waited_ms = matriarch_base::clock::now().since(begun);
+        if found.is_some() || waited_ms > deadline_s * 1_000 {
+            return found;
+        }
+        tokio::time::sleep(Duration::from_millis(
+            (waited_ms / 20).clamp(POLL_MS.0, POLL_MS.1),
+        ))
+        .await;
+    }
+}
+
 impl Drop for TestCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -411,6 +459,11 @@ impl Drop for TestCluster {
         if std::thread::panicking() && std::env::var_os("MATRIARCH_KEEP").is_some() {
             eprintln!("kept: {}", self.dir.path().display());
             self.dir.disable_cleanup(true);
+        }
+        if let Some(crash) = self.nodes.iter().find_map(Node::crash) {
+            assert!(std::thread::panicking(), "Matriarch has crashed: {crash}");
+            // In the form of a panic, so that the failure does not count as a mere timeout.
+            eprintln!("Matriarch has panicked at some time:\n{crash}");
         }
     }
 }

@@ -2,8 +2,10 @@
 
 use crate::addresses::{PEER_PORT, POSTGRES_PORT, REST_PORT};
 use crate::cluster::give_to_postgres;
-use crate::node::Node;
+use crate::node::{Node, matriarch};
+use crate::node_file::PASSWORD;
 use crate::rest::Credentials;
+use crate::{Options, TestCluster, plain};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
@@ -22,6 +24,72 @@ pub fn pgbouncer_binary() -> Option<PathBuf> {
     let named = |variable| std::env::var_os(variable).map(PathBuf::from);
     let home = named("PGBOUNCER_HOME").unwrap_or_else(|| "/var/tmp/matriarch-pgbouncer".into());
     Some(named("PGBOUNCER").unwrap_or_else(|| home.join("pgbouncer"))).filter(|path| path.exists())
+}
+
+/// A cluster named `main` on the loopback interface, with the files of `matriarch init OPTIONS`; nothing runs yet. `{repository}` in the
+/// options stands for a new directory. `edit` changes each node file.
+pub async fn cluster(count: usize, options: &str, edit: impl Fn(&mut Value)) -> TestCluster {
+    let mut cluster = TestCluster::new(
+        count,
+        Options {
+            services: true,
+            synchronous_mode: Some("quorum"),
+            ..Options::default()
+        },
+    );
+    cluster.use_repository(None);
+    let output = cluster.dir().join("init");
+    let options = options.replace(
+        "{repository}",
+        &cluster.dir().join("repository").display().to_string(),
+    );
+    let programs = plain::bin_dir_of(plain::major()).unwrap_or_else(plain::bin_dir);
+    let mut line = format!(
+        "init --scope main -o {} --bin-dir {} {options}",
+        output.display(),
+        programs.display()
+    );
+    line.extend(cluster.nodes.iter().map(|node| format!(" {}", node.ip)));
+    let (code, text) = matriarch(&line.split_whitespace().collect::<Vec<_>>()).await;
+    assert_eq!(code, 0, "{line}: {text}");
+    let tls = trusting(&authority(&cluster)).expect("init writes a CA certificate");
+    for node in &mut cluster.nodes {
+        let mut file = on_loopback(&output, node).expect("the files of init are copied");
+        edit(&mut file);
+        write_node_file(node, &file, &tls).expect("the node file is written");
+    }
+    cluster
+}
+
+/// The CA certificate of such a cluster.
+pub fn authority(cluster: &TestCluster) -> PathBuf {
+    cluster.dir().join("init/ca.crt")
+}
+
+/// Fits a node's files to a machine that all nodes share, and on which they and the test connect from 127.0.0.1.
+fn on_loopback(output: &Path, node: &Node) -> io::Result<Value> {
+    let ip = node.ip;
+    let mut file = copy_files(output, node, |text| {
+        text.replace("'0.0.0.0:", &format!("'{ip}:"))
+            .replace("listen_addr = *", &format!("listen_addr = {ip}"))
+            .replace("host=127.0.0.1", &format!("host={ip}"))
+            // Peer authentication needs an operating system user of the superuser's name.
+            .replace("local all all peer", "local all all trust")
+    })?;
+    if let Some(proxy) = file.get_mut("proxy") {
+        proxy["listen"] = json!(ip.to_string());
+    }
+    for role in ["superuser", "replication", "rewind"] {
+        file["postgresql"]["authentication"][role]["password"] = json!(PASSWORD);
+    }
+    file["postgresql"]["pg_hba"]
+        .as_array_mut()
+        .expect("init writes rules")
+        .extend([
+            json!("hostssl replication replicator 127.0.0.1/32 scram-sha-256"),
+            json!("host all postgres 127.0.0.1/32 scram-sha-256"),
+        ]);
+    Ok(file)
 }
 
 /// Copies the node's files from the output directory of `init`, each changed by `edit`, and returns its node file.

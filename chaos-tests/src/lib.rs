@@ -36,6 +36,7 @@
 pub mod addresses;
 pub mod certificate;
 pub mod chaos;
+pub mod clients;
 pub mod cluster;
 pub mod companions;
 pub mod cpu_load;
@@ -57,6 +58,7 @@ mod sys;
 pub mod watchdog_device;
 pub mod writer;
 
+pub use clients::Clients;
 pub use cluster::{FORM_S, TestCluster};
 pub use disk::Disk;
 pub use node::Node;

@@ -8,12 +8,18 @@ use crate::rest::RestApi;
 use nix::sys::signal::Signal;
 use std::fs::OpenOptions;
 use std::net::Ipv4Addr;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 /// A file in the directory of a node whose Raft directory was removed while it had the target instance of an upgrade.
 pub const FORGOT_TARGET: &str = "forgot-target";
+
+/// What a process of Matriarch prints when it panics.
+const PANICKED: &str = " panicked at ";
+/// The time limit of a command, which may run a whole procedure.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How a daemon is started where its node does not live on this machine's own network.
 pub trait NodeHost: Send + Sync {
@@ -44,6 +50,8 @@ pub struct Node {
     /// The node's own binary, once one was installed.
     installed: Option<PathBuf>,
     daemon: Option<Child>,
+    /// How a daemon of this node has crashed.
+    fatal_exit: Option<ExitStatus>,
     pgbouncer: Option<Child>,
     home: Option<Box<dyn NodeHost>>,
     /// Its daemon begins a session, as a service does.
@@ -67,6 +75,7 @@ impl Node {
             environment: Vec::new(),
             installed: None,
             daemon: None,
+            fatal_exit: None,
             pgbouncer: None,
             home,
             is_service: false,
@@ -154,6 +163,41 @@ impl Node {
         self.installed = Some(path);
     }
 
+    /// Runs a command with this node's file, and returns its exit code and output.
+    pub async fn try_command(&self, line: &str) -> (i32, String) {
+        let file = self.file().display().to_string();
+        let words: Vec<_> = ["-c", &file].into_iter().chain(line.split_whitespace()).collect();
+        tokio::time::timeout(COMMAND_TIMEOUT, matriarch(&words))
+            .await
+            .expect(line)
+    }
+
+    /// The same for a command that must succeed.
+    pub async fn command(&self, line: &str) -> String {
+        let (code, output) = self.try_command(line).await;
+        assert_eq!(code, 0, "{line}: {output}");
+        output
+    }
+
+    /// Describes a crash of its daemon, guard or proxy, if there was one.
+    pub fn crash(&self) -> Option<String> {
+        let log = self.log();
+        let found = [PANICKED, "has overflowed its stack"]
+            .iter()
+            .find_map(|words| log.find(words));
+        let logged = found.map(|at| log[at..].lines().take(2).collect());
+        logged.or(self.fatal_exit.map(|status| status.to_string()))
+    }
+
+    fn note_exit(&mut self, status: ExitStatus) {
+        if matches!(
+            status.signal(),
+            Some(libc::SIGABRT | libc::SIGSEGV | libc::SIGILL)
+        ) {
+            self.fatal_exit = Some(status);
+        }
+    }
+
     /// The node file.
     pub fn file(&self) -> PathBuf {
         self.dir.join("node.yml")
@@ -182,6 +226,7 @@ impl Node {
             .try_wait()
             .expect("the daemon can be waited for")?;
         self.daemon = None;
+        self.note_exit(status);
         Some(status)
     }
 
@@ -282,7 +327,7 @@ impl Node {
     /// Takes note that the daemon was killed.
     pub fn reap(&mut self) {
         if let Some(mut child) = self.daemon.take() {
-            child.wait().expect("a killed daemon can be waited for");
+            self.note_exit(child.wait().expect("a killed daemon can be waited for"));
         }
     }
 
@@ -317,6 +362,19 @@ impl Node {
     fn log_path(&self) -> PathBuf {
         self.dir.with_extension("log")
     }
+}
+
+/// Runs a command as an operator does: its exit code, and all that it says.
+pub async fn matriarch(words: &[&str]) -> (i32, String) {
+    let mut command = tokio::process::Command::new(matriarch_binary());
+    let output = command.args(words).kill_on_drop(true).output().await.unwrap();
+    let text = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8(text).unwrap();
+    assert!(
+        output.status.code().is_some() && !text.contains(PANICKED),
+        "{words:?} has crashed: {text}"
+    );
+    (output.status.code().unwrap(), text)
 }
 
 /// The daemon's binary: `MATRIARCH_BIN`, else the one cargo built beside this program.

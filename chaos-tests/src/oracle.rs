@@ -46,15 +46,6 @@ impl Verdict {
         );
     }
 
-    /// For a major upgrade, after which timelines are counted anew: two servers that both accept writes show in lost rows only.
-    #[must_use]
-    pub fn across_versions(self) -> Self {
-        Self {
-            overlaps: Vec::new(),
-            ..self
-        }
-    }
-
     /// Fails also when an acknowledged row is gone.
     pub fn demand_nothing_lost(&self) {
         self.demand_sound();
@@ -64,6 +55,20 @@ impl Verdict {
             self.lost.len(),
             head(&self.lost)
         );
+    }
+}
+
+/// Replaces the timelines, which each major version counts anew, with the order in which the primaries first acknowledged a commit.
+pub fn number_primaries(writes: &mut [Write]) {
+    writes.sort_by_key(|write| write.ended);
+    let mut numbers = HashMap::new();
+    for write in writes {
+        if let Outcome::Acked { timeline } = &mut write.outcome {
+            let next = i32::try_from(numbers.len()).unwrap();
+            *timeline = *numbers
+                .entry((write.node, write.server, *timeline))
+                .or_insert(next);
+        }
     }
 }
 
@@ -192,6 +197,7 @@ mod tests {
         let outcome = Outcome::Acked { timeline };
         Write {
             writer: 1,
+            server: None,
             seq,
             node,
             sent: sent_ms * 1_000_000,

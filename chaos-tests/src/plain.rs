@@ -58,6 +58,41 @@ pub fn bin_dir_of(major: u32) -> Option<PathBuf> {
         .find(|dir| dir.join("pg_upgrade").is_file())
 }
 
+/// The newest version up to 18, or up to `TO`, that a cluster can be upgraded to.
+pub fn newer_major() -> Option<u32> {
+    let newest = std::env::var("TO").map_or(18, |to| to.parse().expect("TO is a major version"));
+    let Some(new) = (major() + 1..=newest).rfind(|major| bin_dir_of(*major).is_some()) else {
+        crate::skipped!("there is no version newer than {}", major());
+        return None;
+    };
+    Some(new)
+}
+
+/// Whether a pgBackRest is installed that supports those programs; if not, the test is reported as skipped.
+pub fn has_pgbackrest() -> bool {
+    let said = Command::new("pgbackrest")
+        .arg("version")
+        .output()
+        .map(|said| said.stdout)
+        .unwrap_or_default();
+    let minor = String::from_utf8_lossy(&said)
+        .trim()
+        .split('.')
+        .nth(1)
+        .and_then(|minor| minor.parse().ok());
+    // It refuses a PostgreSQL that is newer than itself.
+    let needed = match major() {
+        ..=15 => 41,
+        16 => 48,
+        17 => 54,
+        _ => 57,
+    };
+    if minor < Some(needed) {
+        crate::skipped!("pgbackrest 2.{needed} or newer is not installed");
+    }
+    minor >= Some(needed)
+}
+
 /// Runs one of PostgreSQL's programs to its end as the right user, and fails with its output.
 pub fn run(program: &str, arguments: &[&str]) -> String {
     try_run(program, arguments).unwrap_or_else(|text| panic!("{program} {arguments:?} failed: {text}"))

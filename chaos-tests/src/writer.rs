@@ -5,7 +5,7 @@ use crate::node::Node;
 use matriarch_base::clock::boot_ns;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::task::JoinHandle;
 use tokio_postgres::{Client, Config, NoTls, Statement};
 
@@ -17,7 +17,7 @@ const STATEMENT_DEADLINE: Duration = Duration::from_secs(3);
 /// Pause before the next attempt after a failed one.
 const RETRY: Duration = Duration::from_millis(10);
 /// Pause of a pinned client between two rows: it shows who accepts, it is not the load.
-const PINNED_PACE: Duration = Duration::from_millis(5);
+const PINNED_PACE: Duration = Duration::from_millis(20);
 
 /// Makes the table of the rows. The writing client numbers them; nothing in the table prevents a double.
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS judge (writer int NOT NULL, seq bigint NOT NULL)";
@@ -32,7 +32,11 @@ macro_rules! timeline {
 pub(crate) use timeline;
 
 /// Writes a row and says on which timeline: each timeline has one writer.
-const INSERT: &str = concat!("INSERT INTO judge VALUES ($1, $2) RETURNING ", timeline!());
+const INSERT: &str = concat!(
+    "INSERT INTO judge VALUES ($1, $2) RETURNING ",
+    timeline!(),
+    ", pg_postmaster_start_time()"
+);
 
 /// What became of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +61,8 @@ pub struct Write {
     pub seq: i64,
     /// Index of the node it was sent to.
     pub node: usize,
+    /// The start time of the server that acknowledged it, if known.
+    pub server: Option<SystemTime>,
     /// When it was sent.
     pub sent: u64,
     /// When the answer came or was given up.
@@ -250,7 +256,7 @@ async fn write_on(
             match outcome {
                 Outcome::Acked { .. } if pace.is_zero() => {}
                 Outcome::Acked { .. } => tokio::time::sleep(pace).await,
-                Outcome::Refused if is_pinned => tokio::time::sleep(RETRY).await,
+                Outcome::Refused if is_pinned => tokio::time::sleep(pace).await,
                 Outcome::Refused | Outcome::Unknown => break,
             }
         }
@@ -282,7 +288,10 @@ impl Session {
     async fn connect(node: usize, config: &Config, is_pinned: bool) -> Option<Self> {
         let (client, connection) = config.connect(NoTls).await.ok()?;
         let driver = Driver(Some(tokio::spawn(connection)));
-        if !is_pinned {
+        if is_pinned {
+            // A standby would log every refusal.
+            client.batch_execute("SET log_min_messages = fatal").await.ok()?;
+        } else {
             let row = client.query_one("SELECT pg_is_in_recovery()", &[]).await.ok()?;
             if row.get::<_, bool>(0) {
                 return None;
@@ -305,15 +314,16 @@ impl Session {
         )
         .await;
         let ended = boot_ns();
-        let outcome = match answer {
+        let outcome = match &answer {
             Ok(Ok(row)) => Outcome::Acked { timeline: row.get(0) },
-            Ok(Err(error)) if is_refusal(&error) => Outcome::Refused,
+            Ok(Err(error)) if is_refusal(error) => Outcome::Refused,
             Ok(Err(_)) | Err(_) => Outcome::Unknown,
         };
         Write {
             writer,
             seq,
             node: self.node,
+            server: answer.ok().and_then(Result::ok).map(|row| row.get(1)),
             sent,
             ended,
             outcome,

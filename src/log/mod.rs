@@ -25,7 +25,7 @@ use std::path::PathBuf;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::{EnvFilter, Registry, reload};
+use tracing_subscriber::{Registry, filter::Targets, reload};
 
 /// How long to wait for the writer thread.
 const FLUSH: Duration = Duration::from_secs(2);
@@ -48,7 +48,7 @@ pub struct LogError {
 #[derive(Clone)]
 pub struct Logging {
     queue: SyncSender<writer::Command>,
-    filter: reload::Handle<EnvFilter, Registry>,
+    filter: reload::Handle<Targets, Registry>,
 }
 
 impl Logging {
@@ -59,7 +59,7 @@ impl Logging {
     pub fn start(log: &Log) -> Result<Self, LogError> {
         let (queue, commands) = sync_channel(log.queue.max(1));
         let dropped = writer::start(log, commands)?;
-        let (filter, handle) = reload::Layer::new(EnvFilter::new(directives(log)));
+        let (filter, handle) = reload::Layer::new(targets(log));
         let layer = Layer {
             queue: queue.clone(),
             dropped,
@@ -84,7 +84,7 @@ impl Logging {
             // Without an answer in time, the writer thread has ended or hangs, and there is no error to report.
             answered.recv_timeout(FLUSH).unwrap_or(Ok(()))?;
         }
-        let _ = self.filter.reload(EnvFilter::new(directives(log)));
+        let _ = self.filter.reload(targets(log));
         Ok(())
     }
 
@@ -124,12 +124,19 @@ impl WarnOnce {
     }
 }
 
+/// The level of each module. An invalid directive is ignored.
+fn targets(log: &Log) -> Targets {
+    let all = std::env::var("MATRIARCH_LOG").unwrap_or_else(|_| directives(log));
+    let valid: Vec<_> = all
+        .split(',')
+        .filter(|one| one.parse::<Targets>().is_ok())
+        .collect();
+    valid.join(",").parse().unwrap_or_default()
+}
+
 /// Our own modules log at the configured level. openraft logs much at INFO that only its developers need, and without a leader it
 /// repeats that a hundred times a second.
 fn directives(log: &Log) -> String {
-    if let Ok(own) = std::env::var("MATRIARCH_LOG") {
-        return own;
-    }
     let level = level(&log.level);
     let raft = if level == "debug" {
         "openraft=info"
@@ -186,7 +193,14 @@ mod tests {
                 loggers: [(name.to_owned(), "DEBUG".to_owned())].into(),
                 ..Log::default()
             };
-            assert!(directives(&log).contains(&format!(",{target}=debug")), "{name}");
+            assert!(
+                targets(&log).would_enable(target, &tracing::Level::DEBUG),
+                "{name}"
+            );
+            assert!(
+                !targets(&log).would_enable("matriarch::vip", &tracing::Level::DEBUG),
+                "{name}"
+            );
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Measures how late this node's real-time threads run. The cluster chooses the duration of leases from that.
 
 use matriarch_core::cluster::Moment;
+use matriarch_core::decide::lease::ORDINARY_DELAY_MS;
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
@@ -12,8 +13,6 @@ const TIMES: usize = 3;
 /// Longest normal delay, ms: timers are exact to a few milliseconds, and what waits for a heartbeat is up to half an
 /// interval late.
 const USUAL_MS: u64 = 60;
-/// Delay to expect without real-time priority on a machine whose processors are saturated, ms.
-const ORDINARY_MS: u64 = 500;
 
 /// Recent delays.
 pub struct Lateness {
@@ -25,7 +24,7 @@ impl Lateness {
     /// `real_time`: whether the threads have real-time priority.
     pub fn new(real_time: bool) -> Self {
         Self {
-            least_ms: if real_time { 0 } else { ORDINARY_MS },
+            least_ms: if real_time { 0 } else { ORDINARY_DELAY_MS },
             seen: Mutex::default(),
         }
     }
@@ -70,6 +69,6 @@ mod tests {
         lateness.note(300, at(900));
         assert_eq!(lateness.ms(at(900)), 200);
         assert_eq!(lateness.ms(at(10_001)), 0, "the first is forgotten");
-        assert_eq!(Lateness::new(false).ms(at(0)), ORDINARY_MS);
+        assert_eq!(Lateness::new(false).ms(at(0)), ORDINARY_DELAY_MS);
     }
 }

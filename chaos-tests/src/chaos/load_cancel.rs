@@ -85,6 +85,7 @@ async fn insert_one(
     };
     let write = Write {
         writer: WRITER,
+        server: None,
         seq,
         node: session.node,
         sent,

@@ -411,7 +411,8 @@ pub fn in_testbed_with(
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     std::thread::scope(|scope| {
-        let outcome = scope.spawn(body).join();
-        assert!(outcome.is_ok(), "{name} failed");
+        if let Err(panic) = scope.spawn(body).join() {
+            std::panic::resume_unwind(panic);
+        }
     });
 }

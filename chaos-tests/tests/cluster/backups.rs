@@ -2,6 +2,7 @@
 
 use crate::{RETURN_S, matriarch};
 use matriarch_chaos::cluster::{give_to_postgres, postgres_ids};
+use matriarch_chaos::plain::has_pgbackrest;
 use matriarch_chaos::{FORM_S, Options, TestCluster};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -68,30 +69,6 @@ async fn pgbackrest(dir: &Path, words: &[&str]) {
     let said =
         String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "pgbackrest {words:?}: {said}");
-}
-
-pub fn has_pgbackrest() -> bool {
-    let said = Command::new("pgbackrest")
-        .arg("version")
-        .output()
-        .map(|said| said.stdout)
-        .unwrap_or_default();
-    let minor = String::from_utf8_lossy(&said)
-        .trim()
-        .split('.')
-        .nth(1)
-        .and_then(|minor| minor.parse().ok());
-    // It refuses a PostgreSQL that is newer than itself.
-    let needed = match matriarch_chaos::plain::major() {
-        ..=15 => 41,
-        16 => 48,
-        17 => 54,
-        _ => 57,
-    };
-    if minor < Some(needed) {
-        matriarch_chaos::skipped!("pgbackrest 2.{needed} or newer is not installed");
-    }
-    minor >= Some(needed)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

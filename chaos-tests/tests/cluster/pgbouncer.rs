@@ -1,6 +1,6 @@
 //! A current PgBouncer on the files of `matriarch init --pgbouncer`.
 
-use crate::upgrade::{Operator, newer_major};
+use crate::upgrade::Operator;
 use crate::{FAILOVER_S, RETURN_S, matriarch};
 use matriarch_base::clock;
 use matriarch_chaos::generated::{self, PGBOUNCER_PORT};
@@ -48,37 +48,15 @@ impl Pooled {
         }
         let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
-        let mut cluster = TestCluster::new(
+        let backups = if has_backups { "--backup {repository}" } else { "" };
+        let mut cluster = generated::cluster(
             count,
-            Options {
-                services: true,
-                ..Options::synchronous("quorum")
-            },
-        );
-        let (output, repository) = (cluster.dir().join("init"), cluster.dir().join("repository"));
-        let bin = plain::bin_dir_of(plain::major()).unwrap_or_else(plain::bin_dir);
-        let mut line = format!(
-            "init --pgbouncer --clients 127.0.0.1/32 -o {} --bin-dir {}",
-            output.display(),
-            bin.display()
-        );
-        line.extend(cluster.nodes.iter().map(|node| format!(" {}", node.ip)));
-        line.extend(has_backups.then(|| format!(" --backup {}", repository.display())));
-        cluster.use_repository(None);
-        succeed(&line).await;
-        let tls = generated::trusting(&output.join("ca.crt")).unwrap();
-        for node in &mut cluster.nodes {
-            let ip = node.ip;
-            let edit = |text: String| {
-                text.replace("'0.0.0.0:", &format!("'{ip}:"))
-                    .replace("listen_addr = *", &format!("listen_addr = {ip}"))
-                    .replace("host=127.0.0.1", &format!("host={ip}"))
-            };
-            let mut file = generated::copy_files(&output, node, edit).unwrap();
-            adapt(&mut file, node);
-            generated::write_node_file(node, &file, &tls).unwrap();
-            node.start();
-        }
+            &format!("--pgbouncer --clients 127.0.0.1/32 {backups}"),
+            adapt,
+        )
+        .await;
+        let tls = generated::trusting(&generated::authority(&cluster)).unwrap();
+        cluster.nodes.iter_mut().for_each(Node::start);
         cluster.await_whole(FORM_S).await;
         let pooled = Self {
             cluster,
@@ -98,12 +76,7 @@ impl Pooled {
     }
 
     async fn sql(&self, statement: &str) -> String {
-        let primary = self.cluster.await_primary(FAILOVER_S, |_| true).await;
-        self.cluster.nodes[primary]
-            .postgres
-            .sql(statement)
-            .await
-            .expect(statement)
+        self.cluster.sql(statement).await
     }
 
     /// Runs a command on the first node.
@@ -200,22 +173,12 @@ impl Pooled {
     }
 }
 
-/// Fits a node file to a busy machine on which all nodes connect from 127.0.0.1.
-fn adapt(file: &mut Value, node: &Node) {
-    file["proxy"]["listen"] = json!(node.ip.to_string());
+/// Fits a node file to a busy machine, and prepares it for an upgrade.
+fn adapt(file: &mut Value) {
     let shared = &mut file["bootstrap"]["dcs"];
     shared["ttl"] = json!(6);
     shared["fence_after"] = json!("2500ms");
     shared["postgresql"]["parameters"]["wal_level"] = json!("logical");
-    for role in ["superuser", "replication", "rewind"] {
-        file["postgresql"]["authentication"][role]["password"] = json!(PASSWORD);
-    }
-    file["postgresql"]["pg_hba"].as_array_mut().unwrap().extend([
-        json!("hostssl replication replicator 127.0.0.1/32 scram-sha-256"),
-        json!("host all postgres 127.0.0.1/32 scram-sha-256"),
-    ]);
-    // Peer authentication needs an operating system user of the superuser's name.
-    file["postgresql"]["pg_hba"][0] = json!("local all all trust");
 }
 
 async fn succeed(line: &str) -> String {
@@ -275,7 +238,7 @@ async fn of_2000_clients_only_those_active_in_a_failover_get_an_error() {
     commits += pooled
         .without_errors(&format!("restart cluster1 {primary} --force"))
         .await;
-    if let Some(new) = newer_major() {
+    if let Some(new) = plain::newer_major() {
         cluster.await_whole(RETURN_S).await;
         let operator = Operator(cluster.nodes[0].file().display().to_string());
         operator.say(&format!("start --to {new}")).await;
@@ -315,9 +278,7 @@ async fn a_restore_pauses_pgbouncer_and_recreates_its_role() {
     let Some(pooled) = Pooled::start(1, true).await else {
         return;
     };
-    let file = pooled.cluster.nodes[0].file().display().to_string();
-    let is_taken = async || matriarch(&["-c", &file, "backup", "now"]).await.0 == 0;
-    pooled.cluster.until("a backup", RETURN_S, is_taken).await;
+    pooled.cluster.take_backup().await;
     let rename = |from, to| format!("ALTER ROLE pgbouncer_auth{from} RENAME TO pgbouncer_auth{to}");
     pooled.sql(&rename("", "_other")).await;
     pooled.sql("SELECT pg_create_restore_point('without_role')").await;

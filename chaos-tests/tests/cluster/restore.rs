@@ -60,7 +60,7 @@ pub fn entries(dir: &Path, matches: impl Fn(&str) -> bool) -> Vec<PathBuf> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backups_are_taken_tested_and_restored_across_a_failover() {
-    if !crate::backups::has_pgbackrest() {
+    if !matriarch_chaos::plain::has_pgbackrest() {
         return;
     }
     let mut options = Options::synchronous("quorum");

@@ -23,15 +23,6 @@ async fn start(cluster: &mut TestCluster) -> usize {
     primary
 }
 
-async fn sql(cluster: &TestCluster, statement: &str) -> String {
-    let primary = cluster.await_primary(FAILOVER_S, |_| true).await;
-    cluster.nodes[primary]
-        .postgres
-        .sql(statement)
-        .await
-        .unwrap_or_else(|why| panic!("{statement}: {why}"))
-}
-
 /// Checks that every member gives this answer, and that amcheck finds nothing wrong on any.
 async fn expect_everywhere(cluster: &TestCluster, query: &str, answer: &str) {
     let primary = cluster.await_whole(RETURN_S).await;
@@ -66,16 +57,6 @@ async fn find(cluster: &TestCluster, operation: &str, table: &str) -> String {
         .to_owned()
 }
 
-/// Takes a backup, after one that may be running.
-async fn take_backup(cluster: &TestCluster) {
-    let file = cluster.nodes[0].file().display().to_string();
-    cluster
-        .until("a backup", RETURN_S, async || {
-            matriarch(&["-c", &file, "backup", "now"]).await.0 == 0
-        })
-        .await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_right_after_a_failover_waits_for_the_first_checkpoint() {
     if plain::major() >= 19 {
@@ -94,9 +75,8 @@ async fn a_backup_right_after_a_failover_waits_for_the_first_checkpoint() {
     checkpointers.iter().copied().for_each(processes::freeze);
     cluster.nodes[old].kill_whole();
     let new = &cluster.nodes[cluster.await_primary(FAILOVER_S, |node| node != old).await];
-    let file = new.file().display().to_string();
-    let is_taken = async || matriarch(&["-c", &file, "backup", "now"]).await.0 == 0;
-    tokio::join!(cluster.until("a backup", RETURN_S, is_taken), async {
+
+    tokio::join!(cluster.take_backup(), async {
         let waiting = "SELECT count(*) > 1 FROM pg_stat_activity WHERE wait_event = 'CheckpointStart'";
         let both_wait = async || new.postgres.sql(waiting).await.is_ok_and(|answer| answer == "t");
         cluster
@@ -117,7 +97,7 @@ const COUNT: &str = "SELECT count(*) FROM t";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
-    if !crate::backups::has_pgbackrest() {
+    if !matriarch_chaos::plain::has_pgbackrest() {
         return;
     }
     let (addresses, options) = (
@@ -137,35 +117,31 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
     let first = start(&mut cluster).await;
     let space = if is_spread { "fast" } else { "pg_default" };
     if is_spread {
-        sql(
-            &cluster,
-            &format!(
+        cluster
+            .sql(&format!(
                 "CREATE TABLESPACE fast LOCATION '{}/fast'",
                 cluster.dir().display()
-            ),
-        )
-        .await;
+            ))
+            .await;
     }
-    sql(&cluster, &format!("CREATE EXTENSION amcheck; CREATE TABLE t (id int PRIMARY KEY) TABLESPACE {space}; CREATE TABLE u AS SELECT 1 AS id")).await;
-    sql(&cluster, "INSERT INTO t SELECT generate_series(1, 1000)").await;
-    take_backup(&cluster).await;
-    sql(
-        &cluster,
-        "INSERT INTO t VALUES (1001); ALTER ROLE replicator PASSWORD 'an-old-one' VALID UNTIL '2020-01-01'",
+    cluster.sql(&format!("CREATE EXTENSION amcheck; CREATE TABLE t (id int PRIMARY KEY) TABLESPACE {space}; CREATE TABLE u AS SELECT 1 AS id")).await;
+    cluster.sql("INSERT INTO t SELECT generate_series(1, 1000)").await;
+    cluster.take_backup().await;
+    cluster.sql("INSERT INTO t VALUES (1001); ALTER ROLE replicator PASSWORD 'an-old-one' VALID UNTIL '2020-01-01'",
     )
     .await;
-    sql(&cluster, "DELETE FROM t WHERE id > 500").await;
-    sql(
-        &cluster,
-        &format!("ALTER ROLE replicator PASSWORD '{PASSWORD}' VALID UNTIL 'infinity'"),
-    )
-    .await;
-    sql(&cluster, "DROP TABLE u").await;
+    cluster.sql("DELETE FROM t WHERE id > 500").await;
+    cluster
+        .sql(&format!(
+            "ALTER ROLE replicator PASSWORD '{PASSWORD}' VALID UNTIL 'infinity'"
+        ))
+        .await;
+    cluster.sql("DROP TABLE u").await;
     // The target is on an earlier timeline, and the copy is inside a mount point.
     cluster.switch_over(first, if first == 2 { 0 } else { 2 }).await;
     cluster.await_whole(RETURN_S).await;
-    sql(&cluster, "TRUNCATE t").await;
-    sql(&cluster, "INSERT INTO t VALUES (7)").await;
+    cluster.sql("TRUNCATE t").await;
+    cluster.sql("INSERT INTO t VALUES (7)").await;
     run(&cluster, 0, 0, &["edit-config", "--force", "-p", "work_mem=7MB"]).await;
     find(&cluster, "DROP TABLE", " u in database postgres").await;
     find(&cluster, "TRUNCATE", "t in database postgres").await;
@@ -176,7 +152,7 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
     let output = run(&cluster, 0, 1, &["restore", "--to", &target, "--member", "node3"]).await;
     assert!(output.contains("EVERY commit"), "{output}");
     assert_eq!(
-        (query_copy(&output, COUNT).await, sql(&cluster, COUNT).await),
+        (query_copy(&output, COUNT).await, cluster.sql(COUNT).await),
         ("1001".into(), "1".into())
     );
     let primary = cluster.await_whole(RETURN_S).await;
@@ -202,16 +178,16 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
             node.log()
         );
     }
-    sql(&cluster, "INSERT INTO t VALUES (0)").await;
-    take_backup(&cluster).await;
+    cluster.sql("INSERT INTO t VALUES (0)").await;
+    cluster.take_backup().await;
     // The end of a backup is known to the second.
-    sql(&cluster, "SELECT pg_sleep(1)").await;
-    let restored_at = sql(&cluster, "SELECT now()::text FROM pg_sleep(1)").await;
+    cluster.sql("SELECT pg_sleep(1)").await;
+    let restored_at = cluster.sql("SELECT now()::text FROM pg_sleep(1)").await;
 
     run(&cluster, 0, 0, &["restore", "rollback", "--force"]).await;
     expect_everywhere(&cluster, "SELECT sum(id) FROM t", "7").await;
 
-    let rolled_back_at = sql(&cluster, "SELECT now()::text").await;
+    let rolled_back_at = cluster.sql("SELECT now()::text").await;
 
     // The timeline that the rollback has given up can be restored.
     await_idle(&cluster, 0).await;
@@ -236,7 +212,7 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
     }
 
     let standby = cluster.others(cluster.await_whole(RETURN_S).await)[0];
-    sql(&cluster, "ALTER SYSTEM SET temp_buffers = '11MB'").await;
+    cluster.sql("ALTER SYSTEM SET temp_buffers = '11MB'").await;
     let before = cluster.nodes[standby].log().len();
     run(
         &cluster,
@@ -275,11 +251,14 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
     );
 
     // pgBackRest and PostgreSQL alone reach the present.
-    sql(&cluster, "INSERT INTO t VALUES (-1)").await;
-    let segment = sql(&cluster, crate::SWITCH_SEGMENT).await;
+    cluster.sql("INSERT INTO t VALUES (-1)").await;
+    let segment = cluster.sql(crate::SWITCH_SEGMENT).await;
     cluster
         .until("the archiver", RETURN_S, async || {
-            sql(&cluster, "SELECT last_archived_wal FROM pg_stat_archiver").await >= segment
+            cluster
+                .sql("SELECT last_archived_wal FROM pg_stat_archiver")
+                .await
+                >= segment
         })
         .await;
     assert_eq!(restore_plainly(&cluster), "1003");
@@ -330,7 +309,7 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_worker_of_a_restore_survives_the_daemon() {
-    if !crate::backups::has_pgbackrest() {
+    if !matriarch_chaos::plain::has_pgbackrest() {
         return;
     }
     let mut cluster = TestCluster::new(1, Options::calm());
@@ -345,10 +324,14 @@ async fn no_worker_of_a_restore_survives_the_daemon() {
     };
     cluster.until("a restore test", FORM_S, is_tested).await;
     await_idle(&cluster, 0).await;
-    sql(&cluster, "CREATE TABLE t AS SELECT generate_series(1, 1000)").await;
-    sql(&cluster, "DROP TABLE t").await;
+    cluster
+        .sql("CREATE TABLE t AS SELECT generate_series(1, 1000)")
+        .await;
+    cluster.sql("DROP TABLE t").await;
     // No target brings this one back.
-    sql(&cluster, "CREATE TABLE brief AS SELECT 1; DROP TABLE brief").await;
+    cluster
+        .sql("CREATE TABLE brief AS SELECT 1; DROP TABLE brief")
+        .await;
     let target = find(&cluster, "DROP TABLE", " t in").await;
     let found = run(&cluster, 0, 0, &["restore", "find"]).await;
 
@@ -379,19 +362,17 @@ async fn no_worker_of_a_restore_survives_the_daemon() {
     cluster.nodes[0].start();
     let cut_over = async || matriarch(&["-c", &file, "restore", "cutover", "--force"]).await.0 == 0;
     cluster.until("the cutover", RETURN_S, cut_over).await;
-    assert_eq!(sql(&cluster, COUNT).await, "1000");
+    assert_eq!(cluster.sql(COUNT).await, "1000");
     assert_eq!(found.matches("DROP").count(), 1, "{found}");
 
     // Nor does a failed copy leave anything in the location of a tablespace.
     let place = cluster.dir().join("space");
     std::fs::create_dir(&place).unwrap();
     matriarch_chaos::cluster::give_to_postgres(&place);
-    sql(
-        &cluster,
-        &format!("CREATE TABLESPACE s LOCATION '{}'", place.display()),
-    )
-    .await;
-    sql(&cluster, "DROP TABLESPACE s").await;
+    cluster
+        .sql(&format!("CREATE TABLESPACE s LOCATION '{}'", place.display()))
+        .await;
+    cluster.sql("DROP TABLESPACE s").await;
     let output = run(&cluster, 0, 1, &["restore", "--to", "nowhere", "--side-copy"]).await;
     assert!(
         output.contains("a tablespace was created") && entries(&place, |_| true).is_empty(),
@@ -401,7 +382,7 @@ async fn no_worker_of_a_restore_survives_the_daemon() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn standbys_rejoin_after_a_restore_to_a_prepared_transaction() {
-    if !crate::backups::has_pgbackrest() {
+    if !matriarch_chaos::plain::has_pgbackrest() {
         return;
     }
     let mut options = Options::calm();
@@ -416,9 +397,9 @@ async fn standbys_rejoin_after_a_restore_to_a_prepared_transaction() {
     }
 
     // No standby is overwritten for a time behind a gap.
-    let lost = sql(&cluster, "SELECT pg_walfile_name(pg_switch_wal()) FROM txid_current(), pg_sleep(1), pg_create_restore_point('lost')").await;
-    let behind = sql(&cluster, "SELECT now()::text").await;
-    take_backup(&cluster).await;
+    let lost = cluster.sql("SELECT pg_walfile_name(pg_switch_wal()) FROM txid_current(), pg_sleep(1), pg_create_restore_point('lost')").await;
+    let behind = cluster.sql("SELECT now()::text").await;
+    cluster.take_backup().await;
     let archive = cluster.dir().join(format!(
         "repository/archive/main/{}-1/{}",
         plain::major(),
@@ -438,18 +419,14 @@ async fn standbys_rejoin_after_a_restore_to_a_prepared_transaction() {
         "{output}"
     );
 
-    sql(
-        &cluster,
-        "CREATE EXTENSION amcheck; CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)",
-    )
-    .await;
-    sql(
-        &cluster,
-        "BEGIN; INSERT INTO t VALUES (2); PREPARE TRANSACTION 'p'",
-    )
-    .await;
-    sql(&cluster, "SELECT pg_create_restore_point('prepared')").await;
-    sql(&cluster, "COMMIT PREPARED 'p'").await;
+    cluster
+        .sql("CREATE EXTENSION amcheck; CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+        .await;
+    cluster
+        .sql("BEGIN; INSERT INTO t VALUES (2); PREPARE TRANSACTION 'p'")
+        .await;
+    cluster.sql("SELECT pg_create_restore_point('prepared')").await;
+    cluster.sql("COMMIT PREPARED 'p'").await;
     run(&cluster, 0, 0, &["restore", "--to", "prepared", "--force"]).await;
     expect_everywhere(&cluster, COUNT, "1").await;
     let (standby, scope) = (
@@ -513,7 +490,7 @@ fn restore_plainly(cluster: &TestCluster) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_cluster_is_created_again_from_an_encrypted_s3_repository() {
-    if !crate::backups::has_pgbackrest() {
+    if !matriarch_chaos::plain::has_pgbackrest() {
         return;
     }
     let Some(program) = s3::program() else {
@@ -524,14 +501,14 @@ async fn a_lost_cluster_is_created_again_from_an_encrypted_s3_repository() {
     let location = format!("{}  passphrase: {PASSPHRASE}\n", server.settings);
     lost.use_repository(Some(&location));
     let first = start(&mut lost).await;
-    sql(&lost, "CREATE EXTENSION amcheck; CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 1000)").await;
+    lost.sql("CREATE EXTENSION amcheck; CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 1000)").await;
     run(&lost, first, 0, &["edit-config", "--force", "-p", "work_mem=7MB"]).await;
 
     // No failover waits for the repository.
     server.hang(true);
     lost.nodes[first].kill_whole();
     let primary = lost.await_primary(FAILOVER_S, |node| node != first).await;
-    sql(&lost, "INSERT INTO t VALUES (0)").await;
+    lost.sql("INSERT INTO t VALUES (0)").await;
     server.hang(false);
     lost.nodes[first].start();
     await_healthy(&lost, primary).await;
@@ -575,7 +552,7 @@ async fn a_lost_cluster_is_created_again_from_an_encrypted_s3_repository() {
 
     await_condition(&cluster, primary, 2, Code::BackupSuspended).await;
     run(&cluster, primary, 1, &["backup", "now"]).await;
-    assert_eq!(sql(&cluster, "SHOW archive_command").await, "/bin/true");
+    assert_eq!(cluster.sql("SHOW archive_command").await, "/bin/true");
     run(&cluster, primary, 1, &["backup", "resume"]).await;
     assert_eq!(
         cluster.nodes[primary]
@@ -597,7 +574,7 @@ async fn a_lost_cluster_is_created_again_from_an_encrypted_s3_repository() {
     cluster.until("a backup and its test", RETURN_S, has_backup).await;
     await_healthy(&cluster, primary).await;
     await_idle(&cluster, primary).await;
-    sql(&cluster, "INSERT INTO t VALUES (-1)").await;
+    cluster.sql("INSERT INTO t VALUES (-1)").await;
     let output = run(
         &cluster,
         primary,
@@ -631,7 +608,7 @@ async fn phase(cluster: &TestCluster) -> Option<String> {
     None
 }
 
-/// Part of `make chaos-restore`. `RESTORE_MODE=--in-place` tests that mode.
+/// Part of `make test-long`. `RESTORE_MODE=--in-place` tests that mode.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes about ten minutes"]
 async fn every_node_is_killed_in_every_phase() {
@@ -641,11 +618,9 @@ async fn every_node_is_killed_in_every_phase() {
     let mut cluster = TestCluster::new(3, Options::synchronous("quorum"));
     cluster.use_repository(None);
     start(&mut cluster).await;
-    sql(
-        &cluster,
-        "CREATE EXTENSION amcheck; CREATE TABLE t (id serial PRIMARY KEY)",
-    )
-    .await;
+    cluster
+        .sql("CREATE EXTENSION amcheck; CREATE TABLE t (id serial PRIMARY KEY)")
+        .await;
     let (file, mode) = (
         cluster.dir().join("operator.yml"),
         std::env::var("RESTORE_MODE").ok(),
@@ -656,13 +631,13 @@ async fn every_node_is_killed_in_every_phase() {
         .into_iter()
         .flat_map(|phase| (0..3).map(move |role| (phase, role)));
     for (round, (wanted, role)) in rounds.enumerate() {
-        sql(&cluster, "INSERT INTO t DEFAULT VALUES").await;
+        cluster.sql("INSERT INTO t DEFAULT VALUES").await;
         let (restored, target) = (
-            sql(&cluster, COUNT).await,
-            sql(&cluster, "SELECT pg_current_wal_insert_lsn()").await,
+            cluster.sql(COUNT).await,
+            cluster.sql("SELECT pg_current_wal_insert_lsn()").await,
         );
-        sql(&cluster, "INSERT INTO t DEFAULT VALUES").await;
-        let (former, rolls_back) = (sql(&cluster, COUNT).await, round % 2 == 1);
+        cluster.sql("INSERT INTO t DEFAULT VALUES").await;
+        let (former, rolls_back) = (cluster.sql(COUNT).await, round % 2 == 1);
         let victim = (cluster.await_whole(RETURN_S).await + role) % 3;
         // The operator repeats each request until the restore has had the wanted end.
         let (mut is_killed, mut is_cut_over, began) = (false, false, boot_ns());
@@ -718,7 +693,7 @@ async fn every_node_is_killed_in_every_phase() {
     await_healthy(&cluster, 0).await;
 }
 
-/// Part of `make chaos-restore`.
+/// Part of `make test-long`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes about five minutes"]
 async fn random_moments_have_exactly_the_rows_committed_by_then() {

@@ -51,8 +51,7 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
     sql("CREATE TABLE rows (id int)").await;
     sql("INSERT INTO rows VALUES (1)").await;
 
-    // Without real-time priority, the default lease is extended, and `status` warns of that.
-    let options = Options::calm().with(&format!("standby_cluster: {}", following(source)));
+    let options = Options::default().with(&format!("standby_cluster: {}", following(source)));
     let mut second = TestCluster::new(3, options);
     second.nodes.iter_mut().for_each(Node::start);
     let leader = second

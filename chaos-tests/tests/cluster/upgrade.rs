@@ -62,19 +62,9 @@ async fn version(cluster: &TestCluster) -> u32 {
         .unwrap()
 }
 
-/// The newest version up to 18, or up to `TO`, that a cluster can be upgraded to.
-pub fn newer_major() -> Option<u32> {
-    let newest = std::env::var("TO").map_or(18, |to| to.parse().expect("TO is a major version"));
-    let Some(new) = (plain::major() + 1..=newest).rfind(|major| plain::bin_dir_of(*major).is_some()) else {
-        matriarch_chaos::skipped!("there is no version newer than {}", plain::major());
-        return None;
-    };
-    Some(new)
-}
-
 /// A cluster, its operator, and the version that it can be upgraded to.
 pub async fn upgradable(options: Options) -> Option<(TestCluster, Operator, u32)> {
-    let new = newer_major()?;
+    let new = plain::newer_major()?;
     let cluster = TestCluster::grown(3, options.upgradable()).await;
     let operator = Operator(cluster.nodes[0].file().display().to_string());
     Some((cluster, operator, new))
@@ -368,8 +358,8 @@ async fn major_upgrade_cutover_and_rollback() {
             !second.join("postmaster.pid").exists()
         })
         .await;
-    let (verdict, _) = crowd.judge(&cluster).await;
-    verdict.across_versions().demand_nothing_lost();
+    let verdict = crowd.judge_across_versions(&cluster).await;
+    verdict.demand_nothing_lost();
     let primary = cluster.await_whole(RETURN_S).await;
     cluster
         .until("the schema may be changed again", RETURN_S, async || {
@@ -480,12 +470,7 @@ async fn rollback_is_possible_again_after_a_failover() {
     assert_eq!(version(&cluster).await, plain::major());
     let found = "SELECT ascii(r) || ' ' || current_setting('work_mem') FROM parent JOIN parted USING (id)";
     assert_eq!(ask(&cluster, found).await, "228 7MB");
-    crowd
-        .judge(&cluster)
-        .await
-        .0
-        .across_versions()
-        .demand_nothing_lost();
+    crowd.judge_across_versions(&cluster).await.demand_nothing_lost();
 }
 
 /// What target instances refuse is upgraded in place. Attempts that fail leave the old version as it was; in the one that succeeds no
@@ -575,12 +560,7 @@ async fn an_in_place_upgrade_copies_no_tables_to_the_standbys() {
         .await,
         "20001large"
     );
-    crowd
-        .judge(&cluster)
-        .await
-        .0
-        .across_versions()
-        .demand_nothing_lost();
+    crowd.judge_across_versions(&cluster).await.demand_nothing_lost();
 }
 
 /// The primary's daemon, guard or whole node dies at any moment of a switch: it has happened or not, and nothing acknowledged is lost.
@@ -633,8 +613,8 @@ async fn a_cutover_survives_the_crash_of_any_process() {
             "exit status {code} is not the outcome: {said}"
         );
     }
-    let (verdict, _) = crowd.judge(&cluster).await;
-    verdict.across_versions().demand_nothing_lost();
+    let verdict = crowd.judge_across_versions(&cluster).await;
+    verdict.demand_nothing_lost();
 }
 
 /// `TRIALS=50` for more.

@@ -100,7 +100,7 @@ async fn cluster_with_room_for(databases: usize) -> Option<(TestCluster, Operato
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-#[ignore = "takes about eight minutes: make test-upgrade"]
+#[ignore = "takes about eight minutes: make test-long"]
 async fn what_is_not_a_row_is_carried_over_or_refused() {
     let Some((cluster, operator, new)) = cluster_with_room_for(TENANTS).await else {
         return;
@@ -281,7 +281,7 @@ async fn what_is_not_a_row_is_carried_over_or_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes about ten minutes: make test-upgrade"]
+#[ignore = "takes about ten minutes: make test-long"]
 async fn a_hundred_databases_are_cut_over_and_rolled_back() {
     const DATABASES: usize = 100;
     let Some((cluster, operator, new)) = cluster_with_room_for(DATABASES).await else {
@@ -326,7 +326,7 @@ async fn a_hundred_databases_are_cut_over_and_rolled_back() {
 
 /// pg_partman starts a worker at every reload, and so during the cutover.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes about three minutes: make test-upgrade"]
+#[ignore = "takes about three minutes: make test-long"]
 async fn background_workers_run_once_and_delay_no_cutover() {
     let has_libraries = |major| {
         plain::bin_dir_of(major).is_some_and(|dir| {
@@ -516,7 +516,7 @@ fn the_freeze_has_no_side_effects(cluster: &TestCluster, shop: &Server) {
 
 /// `DUMP` is a file of pg_dumpall, such as that of an application or of PostgreSQL's regression database.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a dump: make test-upgrade DUMP=file"]
+#[ignore = "needs a dump: make test-long DUMP=file"]
 async fn a_dump_is_equal_across_cutover_and_rollback() {
     let (cluster, operator, new) = cluster_with_room_for(TENANTS).await.expect("a newer PostgreSQL");
     let server = Server::of(&cluster, cluster.await_whole(RETURN_S).await, new);

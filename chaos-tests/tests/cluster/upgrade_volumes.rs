@@ -85,7 +85,7 @@ async fn await_rows(cluster: &TestCluster, major: u32, rows: u32) {
 async fn backups_follow_a_cutover_and_a_rollback_on_several_volumes() {
     let addresses = Addresses::take(3);
     let Some((mut cluster, operator)) =
-        spread_out(&addresses, 13, 15).filter(|_| crate::backups::has_pgbackrest())
+        spread_out(&addresses, 13, 15).filter(|_| matriarch_chaos::plain::has_pgbackrest())
     else {
         return;
     };
@@ -167,7 +167,7 @@ async fn backups_follow_a_cutover_and_a_rollback_on_several_volumes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes about six minutes: make test-upgrade"]
+#[ignore = "takes about six minutes: make test-long"]
 async fn an_in_place_upgrade_keeps_volumes_and_logical_slots() {
     let addresses = Addresses::take(3);
     let Some((mut cluster, operator)) = spread_out(&addresses, 17, 18) else {

@@ -1,5 +1,5 @@
 //! The replicated records of cluster-wide procedures. The rules that change them, and the meaning of each phase, are in
-//! `src/procedure`.
+//! `src/core/procedure`.
 
 use super::backup::{Backup, Restore, RestoredCopy};
 use super::error::Failure;

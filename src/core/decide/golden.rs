@@ -179,7 +179,7 @@ fn answer(scenario: &Scenario, question: &str, fired: &mut BTreeSet<&'static str
     }
 }
 
-/// Runs every script in a folder of `src/decide/testdata` and returns the rules that fired.
+/// Runs every script in a folder of `src/core/decide/testdata` and returns the rules that fired.
 pub(crate) fn run_all(folder: &str) -> BTreeSet<&'static str> {
     let dir = testdata(folder);
     let mut files: Vec<PathBuf> = dir
@@ -208,7 +208,7 @@ pub(crate) fn run_all(folder: &str) -> BTreeSet<&'static str> {
     fired
 }
 
-/// Path of a file or folder in `src/decide/testdata`.
+/// Path of a file or folder in `src/core/decide/testdata`.
 pub(crate) fn testdata(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("decide/testdata")

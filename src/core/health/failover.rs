@@ -2,7 +2,7 @@
 
 use super::{Evidence, list, measurements, running};
 use crate::cluster::{Code, Condition, Fitness, MemberName, Report, Severity, Topic};
-use crate::decide::lease::ttl_for_distance;
+use crate::decide::lease::{ORDINARY_DELAY_MS, ttl_for, ttl_for_distance};
 use crate::decide::slots::is_promotable;
 use crate::decide::tolerance::outage_without;
 use std::collections::BTreeMap;
@@ -37,7 +37,16 @@ pub(super) fn check(evidence: &Evidence<'_>, found: &mut Vec<Condition>) {
         .map(|aged| aged.report.round_trip_ms())
         .max()
         .unwrap_or(0);
-    if state.ttl_ms > facts.settings.ttl_ms.max(ttl_for_distance(round_trip_ms * 5 / 4)) {
+    let mut usual_ms = facts.settings.ttl_ms.max(ttl_for_distance(round_trip_ms * 5 / 4));
+    // Neither is the lack of real-time priority, which `matriarch check` and the log point out.
+    if facts
+        .members
+        .iter()
+        .any(|aged| aged.report.late_ms == ORDINARY_DELAY_MS)
+    {
+        usual_ms = usual_ms.max(ttl_for(ORDINARY_DELAY_MS));
+    }
+    if state.ttl_ms > usual_ms {
         let text = format!(
             "the members are overloaded, so the lease was extended to {} s, and a failover may take that long",
             state.ttl_ms / 1_000

@@ -9,7 +9,7 @@
 //! $.slots[] string                  its elements
 //! ```
 //!
-//! Lines are never changed or removed. `MATRIARCH_RECORD=1 cargo test --lib frozen` adds those of a compatible change.
+//! Lines are never changed or removed. `MATRIARCH_RECORD=1 cargo test --workspace --lib frozen` adds those of a compatible change.
 
 mod tracer;
 

@@ -14,7 +14,7 @@ use std::time::Instant;
 /// Runs the real judgement over simulated worlds.
 #[derive(Parser)]
 struct Arguments {
-    /// Run the fixed set of simulations and mutations that is part of `make test`.
+    /// Run the fixed set of simulations and mutations that is part of `make test-full`.
     #[arg(long, exclusive = true)]
     check: bool,
     /// How many runs.

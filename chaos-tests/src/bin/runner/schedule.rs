@@ -1,0 +1,99 @@
+//! Decides when a test may start.
+
+use std::time::{Duration, Instant};
+
+/// The period over which the use of the CPUs is measured.
+const PERIOD: Duration = Duration::from_millis(1_500);
+/// The idle share from which another test is started, in percent.
+const SPARE_PERCENT: u64 = 35;
+
+/// Tests by a part of their names; the first match decides.
+const GROUPS: &[(&str, Group)] = &[
+    ("system/calm::", Group::Alone),
+    ("system/chaos::", Group::Heavy),
+    ("system/sites::", Group::Heavy),
+    ("system/vip::", Group::Heavy),
+    ("system/demo::", Group::Heavy),
+    ("system/documentation::", Group::Heavy),
+    ("system/differential::", Group::Heavy),
+    ("system/drivers::", Group::Heavy),
+    ("system/proxy::", Group::Heavy),
+    ("system/ui::", Group::Heavy),
+    ("pgbouncer::of_2000", Group::Heavy),
+    ("guarantees/procedures::", Group::Long),
+    ("cluster/upgrade", Group::Long),
+    ("cluster/restore", Group::Long),
+    ("cluster/standby_cluster", Group::Long),
+    ("guarantees/", Group::Cluster),
+    ("cluster/", Group::Cluster),
+];
+
+/// How a test shares the machine. Earlier groups start first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Group {
+    /// It saturates a CPU on purpose, so nothing runs beside it.
+    Alone,
+    /// It has many clients or tight timings, and counts as two tests. Only one of these runs at a time.
+    Heavy,
+    /// It would run alone at the end if it started late.
+    Long,
+    Cluster,
+    Other,
+}
+
+impl Group {
+    pub(crate) fn of(id: &str) -> Self {
+        GROUPS
+            .iter()
+            .find(|(part, _)| id.contains(part))
+            .map_or(Self::Other, |(_, group)| *group)
+    }
+
+    /// One test runs for each CPU, and up to twice as many while they leave time unused.
+    pub(crate) fn may_start(self, running: &[Self], cpus: usize, has_spare_time: bool) -> bool {
+        let has_heavy = running.contains(&Self::Heavy);
+        let load = running.len() + usize::from(has_heavy);
+        match self {
+            _ if running.is_empty() => true,
+            _ if self == Self::Alone || running.contains(&Self::Alone) => false,
+            Self::Heavy if has_heavy => false,
+            _ => load < cpus || has_spare_time && load < 2 * cpus,
+        }
+    }
+}
+
+/// The use of the machine's CPUs in the current period.
+pub(crate) struct CpuUse {
+    since: Instant,
+    /// Clock ticks at that time, from `/proc/stat`.
+    idle: u64,
+    total: u64,
+}
+
+impl Default for CpuUse {
+    fn default() -> Self {
+        let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+        let ticks: Vec<u64> = text
+            .split_whitespace()
+            .skip(1)
+            .take(8)
+            .filter_map(|word| word.parse().ok())
+            .collect();
+        Self {
+            since: Instant::now(),
+            idle: ticks.get(3).copied().unwrap_or(0),
+            total: ticks.iter().sum(),
+        }
+    }
+}
+
+impl CpuUse {
+    /// Whether a period has just ended in which the CPUs were idle for long enough.
+    pub(crate) fn has_spare_time(&mut self) -> bool {
+        if self.since.elapsed() < PERIOD {
+            return false;
+        }
+        let before = std::mem::take(self);
+        100 * self.idle.saturating_sub(before.idle) > SPARE_PERCENT * self.total.saturating_sub(before.total)
+    }
+}

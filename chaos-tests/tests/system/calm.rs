@@ -1,0 +1,46 @@
+//! A saturated processor moves nothing. No other test runs meanwhile.
+//! `make bench-calm` does it for minutes, with more, and with busy queries.
+
+use matriarch_chaos::cpu_load::{self, CpuLoad, Load};
+use matriarch_chaos::{Options, TestCluster, Writer, writer};
+use std::time::Duration;
+
+/// Without real-time threads the lease was lost within seven seconds.
+const LOADED: Duration = Duration::from_secs(12);
+const PATIENCE_S: u64 = 120;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_primary_keeps_its_lease_under_forty_busy_processes() {
+    if !matriarch_base::sys::permits_real_time() {
+        matriarch_chaos::skipped!("real-time priority is not permitted here");
+        return;
+    }
+    cpu_load::to_one_processor();
+    let options = Options {
+        synchronous_mode: Some("quorum"),
+        services: true,
+        ..Options::default()
+    };
+    let cluster = TestCluster::grown(3, options).await;
+    writer::prepare(&cluster).await;
+    let (primary, _) = cluster.await_leader_elsewhere(PATIENCE_S).await;
+    let epoch = cluster.told(primary, "/matriarch/epoch").await;
+    let pid = cluster.nodes[primary].postgres.postmaster_pid();
+    let burden = CpuLoad::begin(Load::Processes(40), &cluster, primary).await;
+    let client = Writer::start(&cluster);
+    tokio::time::sleep(LOADED).await;
+    client.await_flow(&cluster, 3, PATIENCE_S).await;
+    drop(burden);
+    assert_eq!(
+        cluster.told(primary, "/matriarch/epoch").await,
+        epoch,
+        "primacy moved"
+    );
+    assert_eq!(
+        cluster.nodes[primary].postgres.postmaster_pid(),
+        pid,
+        "PostgreSQL was stopped"
+    );
+    assert_eq!(client.connections(), 1, "the client was thrown out");
+    client.stop().await;
+}

@@ -1,0 +1,198 @@
+#!/usr/bin/env bash
+# Runs the code blocks of the documentation, unchanged, on a cluster that is installed by following them. Needs root.
+# Usage: run.sh MATRIARCH_BINARY POSTGRES_BIN_DIR
+# Fails if a block of the files in COVERED is neither run nor listed as not runnable. To cover another guide, add it there.
+set -euo pipefail
+COVERED=(install.md runbook.md)
+
+if [ $$ -ne 1 ]; then
+  # Every process, mount and network device ends with this PID namespace.
+  WORK=$(mktemp -d)
+  trap 'rmdir "$WORK"' EXIT
+  WORK=$WORK unshare --mount --net --pid --fork --kill-child --mount-proc "$0" "$@"
+  exit
+fi
+HERE=$(dirname "$(realpath "$0")")
+ROOT=$HERE/../../../..
+# shellcheck source=machines.sh
+. "$HERE/machines.sh"
+mount -t tmpfs -o mode=755 tmpfs "$WORK"
+mkdir "$WORK/home" "$WORK/proc"
+mount --bind /proc "$WORK/proc"
+cp "$1" "$WORK/home/matriarch"
+cp -r "$ROOT/configs" "$WORK/home"
+export PATH=/usr/local/bin:$2:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8 LC_ALL=C.UTF-8 PGPASSWORD=change-me
+trap '[ $? -eq 0 ] || tail -n 15 "$WORK"/journal.* | cut -c 1-300' EXIT
+ip link add br0 type bridge
+ip link set br0 up
+N1=10.0.0.11 N2=10.0.0.12 N3=10.0.0.13 N4=10.0.0.14
+
+# Prints a line `FILE|HEADING|NUMBER|TEXT` for each line of each code block.
+blocks() {
+  (cd "$ROOT/docs" && awk '
+    /^ *```/ { inside = !inside; number += inside; next }
+    inside { print FILENAME "|" heading "|" number "|" $0; next }
+    /^#/ { heading = $0; sub(/^#+ /, "", heading); number = 0 }' "${COVERED[@]}")
+}
+
+# Prints the block with this key, and records it as covered.
+block() {
+  echo "$1" >>"$WORK/covered"
+  blocks | grep -F "$1|" | cut -d '|' -f 4- || fail "there is no block $1"
+}
+
+# Runs a block on a machine. Its standard input answers the prompts.
+run() {
+  local commands
+  commands=$(block "$2")
+  echo "=== ($SECONDS s) on $1: $2" >&2
+  on "$1" "$commands" <<<"${3:-}"
+}
+
+# Runs a block with `matriarch init` on the administrator's machine, and then the commands that it prints.
+run_init() {
+  local commands
+  commands=$(block "$1")
+  echo "=== ($SECONDS s) $1" >&2
+  (cd "$WORK/home" && PATH=$HERE/bin:$WORK/home:$PATH && bash -eo pipefail -c "$commands" | sed -n 's/^  //p' | sed 's/ &&$//' >"$WORK/printed" &&
+    bash -e "$WORK/printed")
+}
+
+install_matriarch() {
+  boot "$1"
+  run "$1" 'install.md|0. Prerequisites|1'
+  run "$1" 'install.md|1. Install the binary|2'
+  run "$1" 'install.md|2. Install the systemd unit|1'
+}
+
+sql() { on $N1 "psql -XAt 'host=10.0.0.100 user=app connect_timeout=3' -c \"$1\""; }
+listed_primary() { on $N1 'matriarch list -f tsv' | awk -F '\t' '$4 == "Leader" { sub(/:.*/, "", $3); print $3 }' | grep .; }
+# No leader is listed until a restarted daemon has probed its server.
+primary() { for _ in $(seq 100); do listed_primary && return; sleep 0.2; done; fail "no primary is listed"; }
+voters() { [ "$(on $N1 'matriarch member list -f tsv' | grep -cE $'\t(voter|leader)\t')" = "$1" ]; }
+reports() { (on "$1" "matriarch $2" 2>&1 || true) | grep -F -- "$3"; }
+
+# Waits until the cluster is healthy, checks that it has every row, and adds one.
+rows=0
+check() {
+  await "a healthy cluster" on $N1 'matriarch status'
+  await "${1:-3} voters" voters "${1:-3}"
+  [ "$(sql 'SELECT count(*) FROM t')" = $rows ] || fail "rows were lost"
+  sql 'INSERT INTO t VALUES (1)' >/dev/null
+  rows=$((rows + 1))
+}
+
+block 'install.md|0. Prerequisites|2' >/dev/null     # assumes an existing firewall
+block 'install.md|1. Install the binary|1' >/dev/null # the binary is given
+block 'runbook.md|Audit log|1' >/dev/null             # output, not commands
+block 'runbook.md|A logical slot was created without the failover option|1' >/dev/null # has placeholders; needs PostgreSQL 17
+block 'runbook.md|The last primary is lost as well|1' >/dev/null # has placeholders
+
+for machine in $N1 $N2 $N3; do install_matriarch $machine; done
+run_init 'install.md|3. Generate node files, certificates and passwords|1'
+run $N1 'install.md|3. Generate node files, certificates and passwords|2'
+run $N1 'install.md|4. Start the cluster|1'
+await "a healthy cluster" on $N1 'matriarch status'
+run $N2 'install.md|4. Start the cluster|2'
+run "$(primary)" 'install.md|5. Connect clients|1'
+for machine in $N1 $N2 $N3; do await "the database" on $machine 'sudo -u postgres psql -c "" app'; done
+run $N2 'install.md|5. Connect clients|2' 'CREATE TABLE t (id int)'
+run $N2 'install.md|5. Connect clients|3' '\conninfo'
+on $N2 "psql -c '' 'host=db.example.com hostaddr=10.0.0.100 user=app sslmode=verify-full sslrootcert=/etc/matriarch/ca.crt'"
+# shellcheck disable=SC2016
+on $N1 'grep -x "CapPrm:.0*" "/proc/$(pgrep -x matriarch-proxy)/status"' || fail "the proxy has capabilities"
+run "$(primary)" 'install.md|6. Test failover|1'
+check
+run "$(primary)" 'install.md|6. Test failover|2'
+await "the failover" reports $N1 explain 'epoch 2'
+check
+run $N1 'install.md|6. Test failover|3'
+
+# The virtual IP is removed although the daemon hangs, and although the service does not run as root.
+hung=$(primary)
+on "$hung" "kill -STOP \$(cat /run/matriarch.pid)"
+await "the guard's notification" grep -F 'fence-notice: the primary' "$WORK"/journal.*
+! grep -F 'fence-notice: vip:' "$WORK"/journal.* || fail "the virtual IP was not removed"
+on "$hung" "kill -CONT \$(cat /run/matriarch.pid)"
+check
+on $N1 "journalctl() { :; }; $(block 'runbook.md|Runbook|1')"
+
+# A node file that would lock out replication changes nothing.
+on $N2 "cp /etc/matriarch/node.yml /run/node.yml; sed -i '/hostssl replication/d' /etc/matriarch/node.yml"
+reports $N2 'reload node2 --force' 'would lock out replication to node1'
+on $N2 'systemctl reload matriarch'
+await "the rejection" reports $N1 status '[setting-rejected]'
+on $N2 'grep "replication replicator 10.0.0.11/32" /var/lib/postgresql/cluster1/pg_hba.conf'
+on $N2 'cat /run/node.yml >/etc/matriarch/node.yml; systemctl reload matriarch'
+
+# A binary that cannot run replaces nothing; a good one replaces every process.
+for machine in $N1 $N2 $N3; do on $machine 'install /bin/false /usr/bin/matriarch'; done
+await "the warning" on $N1 '(./matriarch status || true) | grep -c "still run the old one" | grep -x 3'
+on $N1 '(./matriarch restart --rolling --force 2>&1 || true) | grep "the daemon was not replaced"'
+for machine in $N1 $N2 $N3; do run $machine 'install.md|1. Install the binary|2'; done
+run $N1 'runbook.md|Stopping and updating nodes|1' y
+check
+for machine in $N1 $N2 $N3; do
+  on $machine '! (ls -l /proc/[0-9]*/exe 2>&1 || true) | grep "matriarch (deleted)"' || fail "$machine still runs the old binary"
+done
+
+run_init 'runbook.md|Renewing certificates|1'
+# A node that is added later gets a password that has changed since `init`.
+on "$(primary)" "sudo -u postgres psql -c \"ALTER ROLE replicator PASSWORD 'changed'\""
+for machine in $N1 $N2 $N3; do
+  on $machine "sed -i \"/username: replicator/{n;s/'.*'/'changed'/}\" /etc/matriarch/node.yml; systemctl reload matriarch"
+done
+install_matriarch $N4
+run_init 'runbook.md|Adding a node|1'
+await "the new standby" on $N4 'matriarch list | grep "node4.*streaming"'
+check
+run $N1 'runbook.md|Removing a member|1' y | grep 'Voters after the removal: node1, node2, node3.'
+destroy $N4
+rm -r "$WORK/home/cluster1/node4"
+check
+on $N1 '! grep 10.0.0.14 /var/lib/postgresql/cluster1/pg_hba.conf' || fail "a removed member is still admitted"
+
+run $N1 'runbook.md|The data directory is rejected|1'
+check
+run $N1 'runbook.md|The Raft store is damaged|1'
+check
+
+for machine in $N1 $N2 $N3; do on $machine 'systemctl stop matriarch' & done
+wait
+for machine in $N1 $N2 $N3; do on $machine 'rm -r /var/lib/matriarch/node*; systemctl start matriarch'; done
+await "the hint" reports $N1 list 'matriarch bootstrap'
+run $N1 'runbook.md|Every Raft directory is lost|1' cluster1
+check
+
+await "the last row on node1" on $N1 "[ \"\$(sudo -u postgres psql -XAt app -c 'SELECT count(*) FROM t')\" = $rows ]"
+crash $N2
+crash $N3
+run $N1 'runbook.md|Recovery from one surviving node|1' cluster1
+await "a primary" sql 'SELECT 1'
+run $N2 'runbook.md|Recovery from one surviving node|2'
+on $N3 "$(block 'runbook.md|Recovery from one surviving node|2' | sed s/node2/node3/g)"
+check
+
+for machine in $N2 $N3; do crash $machine; done
+for machine in $N2 $N3; do on $machine 'rm -r /var/lib/matriarch/* /var/lib/postgresql/cluster1; systemctl start matriarch'; done
+await "the hint" reports $N1 list 'matriarch recover'
+run $N1 'runbook.md|Most machines were replaced|1' cluster1
+check
+
+# With another voter down, a moved member waits and keeps its Raft store.
+on $N2 'systemctl stop matriarch'
+on $N3 "ip address del $N3/24 dev eth0; ip address add 10.0.0.23/24 dev eth0"
+ln -s $N3 "$WORK/machines/10.0.0.23"
+run_init "runbook.md|Changing a member's address|1"
+await "the message" grep 'waiting for a majority of the other voters' "$WORK/journal.13"
+on $N3 'test ! -e /var/lib/matriarch/node3/removed-store'
+on $N2 'systemctl start matriarch'
+await "the new address" reports $N1 'member list -f tsv' 10.0.0.23:2222
+check
+# Its vote counts, and the old one does not.
+crash $N1
+await "a failover" on $N2 "psql 'host=10.0.0.100 user=app connect_timeout=3' -c 'SET statement_timeout = 3000' -c 'CREATE TABLE IF NOT EXISTS u ()'"
+
+missing=$(blocks | cut -d '|' -f 1-3 | sort -u | grep -vxFf "$WORK/covered" || true)
+[ -z "$missing" ] || fail "these blocks are not tested: $missing"
+echo "all blocks passed in $SECONDS s"
