@@ -59,9 +59,9 @@ test-compat: prepare
 	PREVIOUS_BIN=$$previous $(call daemon,integration) \
 	  cargo test --workspace --test cluster --locked -- --ignored --nocapture update::
 
-## Run the tests of upgrades and restores that take many minutes each (45 in all). ONLY=upgrade_ or ONLY=restore_ selects one kind.
+## Run the tests of upgrades and restores that take many minutes each (45 minutes in total). ONLY=upgrade_ or ONLY=restore_ selects one kind.
 ## RESTORE_MODE=--in-place restores in place, and TO=19 sets the target version.
-## With DUMP=file, a file of pg_dumpall, compare its dumps across a cutover and a rollback instead.
+## DUMP=file instead loads that output of pg_dumpall, and compares dumps across a cutover and a rollback.
 test-long: prepare
 	@.ci/versions 17 18 $(TO)
 	$(call build_daemon,integration)
@@ -156,8 +156,8 @@ chaos-sim:
 
 ## Run random faults and operator commands against a production-like cluster in its own network, then audit every copy of the data.
 ## Requires root. SEED=7 repeats a schedule; MODE=async|on|quorum sets the replication mode.
-## ROUND_TRIP=30 uses two data sites and a witness that are so many milliseconds apart.
-## SITE_SWITCHES=22 instead switches so many times between two clusters, each time with a fault.
+## ROUND_TRIP=30 uses two data sites and a witness that are that many milliseconds apart.
+## SITE_SWITCHES=22 instead switches that many times between two clusters, each time with a fault.
 ## ONLY=kill-primary,cut-primary or EXCEPT=... selects faults (see target/harness/chaos --list).
 ## PGBOUNCER=path names the nodes' PgBouncer, version 1.21 or later; by default one is downloaded from Debian.
 ## PG=18 selects the PostgreSQL version. SITES=2 adds a standby cluster. PROFILE=bare runs only the three nodes.

@@ -64,7 +64,7 @@ proxy:
   # Whether replication connections are allowed through the proxy from other hosts.
   allow_replication: false
   #authentication:
-    # Role that the proxy uses for its own queries. Default: the superuser. A role that is not a superuser needs pg_monitor. Roles and pg_hba.conf are then read from this node's server, as the superuser; logins from other hosts fail while that server is down or has different rules.
+    # Superuser that the proxy uses for its own queries. Every server must admit it from the members. Default: postgresql.authentication.superuser.
     #username: proxy
     # Password of this role.
     #password: a-secret
@@ -289,7 +289,7 @@ postgresql:
     #on_start: /usr/local/bin/notify.sh
   # Command to run before promotion. If its exit status is not 0, another member is chosen.
   #pre_promote: /usr/local/bin/may-i.sh
-  # Whether the dynamic configuration may set anything on this node, including callbacks, archive_command, shared_preload_libraries and pg_hba. false: it may set only parameters on a built-in allow list, none of which names a file, a library or a command or affects authentication; all others belong in this file.
+  # Whether the dynamic configuration may set anything on this node, including callbacks, archive_command, shared_preload_libraries and pg_hba. false: it may set only parameters on a built-in allow list, none of which names a file, a library or a command or affects authentication; all others belong in this file. A change requires a restart of the daemon.
   dynamic_commands: true
   # With dynamic_commands: false, the hosts that standby_cluster.host may name, besides those of bootstrap.dcs.standby_cluster.host in this file. Names are compared, not resolved.
   #upstream_hosts: [10.2.0.21, 10.2.0.22, 10.2.0.23]
@@ -490,7 +490,7 @@ log:
 #   postgresql.krbsrvname: it is not implemented
 #   bootstrap.users: Patroni 4 does not create users either. Hint: create roles in bootstrap.post_bootstrap
 #   proxy.tls: the proxy always terminates TLS. Hint: remove the key
-#   proxy.pool_mode|default_pool_size|max_server_connections|max_pinned_connections|query_wait_timeout|pin_on_unknown_code|debug_always_release: the proxy no longer pools connections; PgBouncer does. Hint: remove the key
+#   proxy.pool_mode|pool_size|default_pool_size|max_server_connections|max_pinned_connections|query_wait_timeout|pin_on_unknown_code|debug_always_release: the proxy no longer pools connections; PgBouncer does. Hint: remove the key
 #   bootstrap.dcs.postgresql.connect_address|proxy_address|listen|config_dir|data_dir|pgpass|authentication|bin_dir|bin_name|database|custom_conf|use_unix_socket|use_unix_socket_repl|krbsrvname: it is read only from the postgresql section of the node's configuration file
 #   bootstrap.dcs.max_timelines_history|primary_race_backoff: it is not implemented
 #   log.traceback_level: Matriarch does not log tracebacks

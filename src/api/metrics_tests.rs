@@ -108,7 +108,7 @@ fn the_metrics_documentation_matches_the_endpoint() {
         let (_, tail) = rest.split_once("<!-- end -->").unwrap();
         page = format!("{head}{begin}{table}\n<!-- end -->{tail}");
     }
-    recorded("../docs/metrics.md", &page);
+    recorded("docs/metrics.md", &page);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Formatting of answers: status, body, JSON in Patroni's style, and the HTML error page.
 
 use axum::http::{HeaderName, HeaderValue, StatusCode};
-use matriarch_core::cluster::{RequestResult, ResultCode};
+use matriarch_core::cluster::RequestResult;
 use serde::Serialize;
 use serde_json::ser::{Formatter, Serializer};
 use std::io::{self, Write};

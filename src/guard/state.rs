@@ -1,6 +1,6 @@
 //! Types of the guard's interface: what the daemon can request, the guard's state and the errors.
 
-use matriarch_core::cluster::{Epoch, Failure, Moment};
+use matriarch_core::cluster::{Epoch, Failure};
 pub use matriarch_core::guard::{Exit, GuardState, WatchdogFault, WatchdogState};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;

@@ -388,7 +388,7 @@ mod tests {
         );
         assert_eq!(
             WatchdogFault::NoWatchdog(libc::ENOTTY).to_string(),
-            "the device is not a watchdog: Not a typewriter"
+            "the device is not a watchdog: Inappropriate ioctl for device"
         );
     }
 

@@ -19,8 +19,8 @@ use super::switchover;
 use matriarch_base::clock;
 use matriarch_core::cluster::envelope::{self, Kind};
 use matriarch_core::cluster::{
-    Act, ClusterRequest, Command, Moment, Outcome, PeerMessage, PeerReply, Refusal, RequestResult,
-    ResultCode, Revision, Settings, State, Switchover, UpgradeRequest, Vote, refusal,
+    ClusterRequest, Command, Moment, Outcome, PeerMessage, PeerReply, Refusal, RequestResult, ResultCode,
+    Revision, Settings, State, Switchover, UpgradeRequest, Vote, refusal,
 };
 use matriarch_core::decide::bootstrap;
 use matriarch_core::decide::rules::{self, Verdict};
@@ -28,7 +28,7 @@ use matriarch_core::decide::switchover::CANDIDATE_WAIT_MS;
 use matriarch_core::decide::view::View;
 use matriarch_core::leader::Decision;
 use matriarch_core::procedure::restart_request::Request;
-use matriarch_core::procedure::{self, Proposal, rolling_restart, upgrade};
+use matriarch_core::procedure::{self, rolling_restart, upgrade};
 use matriarch_raft::{AskError, Group};
 use matriarch_watch::{Awaited, Latest};
 use std::sync::Arc;

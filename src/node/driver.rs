@@ -439,6 +439,7 @@ impl Driver {
             round_trips_ms: parts.group.round_trips_ms(),
             round_trip_limit_ms: Some(parts.group.round_trip_limit_ms()),
             measurements: self.monitor.latest(guard.postmaster, now),
+            proxy_reaches_primary: parts.proxy.latest().and_then(|proxy| proxy.reaches_primary),
             pgbouncer: parts.pgbouncer.latest().summary(),
             repository: self.backups.status(&parts.config),
             vip: parts
@@ -762,6 +763,7 @@ fn vip_status(parts: &NodeParts, now: Moment) -> VipStatus {
     }
     let (lives, hold) = (parts.proxy_lives.latest(), parts.hold.latest());
     let yields = matriarch_core::decide::vip::yields(
+        parts.proxy.latest().and_then(|proxy| proxy.reaches_primary),
         parts.pgbouncer.latest().summary(),
         &parts.config.name,
         &parts.answer.latest().digest,

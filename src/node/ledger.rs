@@ -1,10 +1,8 @@
 //! The ledger: the few facts that must survive a restart, in a small file outside the data directory that is replaced
 //! atomically.
 
-use matriarch_core::cluster::{Epoch, Incarnation, Lsn, Timeline};
 pub use matriarch_core::node::ledger::{DataOperation, Facts};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use serde::Serialize;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};

@@ -170,6 +170,7 @@ impl PgbouncerClient {
     /// Waits for running transactions to end, but only while the pause is still useful.
     async fn pause(&mut self, facts: &mut FactsReceiver, stopped: &watch::Receiver<bool>) -> io::Result<()> {
         let (console, statements) = (self.console().await?, self.statements_for("PAUSE"));
+        let was_paused = self.state.paused_at.is_some();
         std::fs::write(&self.pause_marker, "")?;
         self.state.paused_at.get_or_insert_with(clock::now);
         self.state.system_id = current_status(facts).and_then(|status| status.system_id);
@@ -198,6 +199,8 @@ impl PgbouncerClient {
         };
         match outcome {
             Ok(()) => tracing::info!("paused PgBouncer at {}", self.address),
+            // No other node uses the generated PgBouncer, so an operator has paused it, and it is not resumed.
+            Err(_) if self.section.auth_query && !was_paused => self.forget_pause()?,
             Err(refusal) => {
                 tracing::debug!("PAUSE: {refusal}; assuming that another node has already paused PgBouncer")
             }
@@ -213,6 +216,10 @@ impl PgbouncerClient {
                 tracing::debug!("RESUME: {refusal}; assuming that PgBouncer has already been resumed")
             }
         }
+        self.forget_pause()
+    }
+
+    fn forget_pause(&mut self) -> io::Result<()> {
         self.state.paused_at = None;
         match std::fs::remove_file(&self.pause_marker) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

@@ -11,10 +11,11 @@
 use super::access_rules::LoadedRules;
 use super::error_response::Refusal;
 use super::hba::{self, Attempt, Demand, Match, Rule, UNKNOWN_NETWORKS};
+use super::messages::ProxyRole;
 use super::startup::Startup;
 use super::state::{ProxyState, lock};
 use super::stream::Stream;
-use super::superuser::RoleRecord;
+use super::superuser::{self, Failure, RoleRecord};
 use ipnet::IpNet;
 use matriarch_base::clock;
 use matriarch_core::cluster::{Code, Condition, Endpoint, Moment};
@@ -32,6 +33,8 @@ const REFRESH: Duration = Duration::from_secs(2);
 const UNREADABLE_MS: u64 = 5_000;
 /// How long a rule is reported after it has last caused a refusal, in milliseconds; and how many are.
 const REPORTED: (u64, usize) = (600_000, 5);
+/// The interval at which the proxy's own login is tried again, in milliseconds: after a success, and after a failure.
+const LOGIN_CHECK_MS: (u64, u64) = (60_000, 5_000);
 /// The time limit for resolving a host name.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -58,11 +61,58 @@ pub(crate) struct AccessRules {
     pub(super) loaded: LoadedRules,
     /// The servers whose rules cannot be read, and since when.
     unreadable: Mutex<BTreeMap<Endpoint, Moment>>,
+    /// The last trial of the proxy's own login, by server.
+    logins: Mutex<BTreeMap<Endpoint, LoginCheck>>,
     /// Why logins were refused that PostgreSQL might have admitted, and when last.
     refusals: Mutex<BTreeMap<String, Moment>>,
 }
 
+/// An open connection does not show that the proxy could open another, so it also tries a new one.
+struct LoginCheck {
+    /// What the login depends on; it is tried again when either changes.
+    inputs: (ProxyRole, RoleRecord),
+    valid_until: Moment,
+    refusal: Option<String>,
+}
+
 impl AccessRules {
+    /// Tries the proxy's own login at this server, unless the last result still applies.
+    async fn check_login(&self, server: &Endpoint, inputs: (ProxyRole, RoleRecord)) {
+        if lock(&self.logins)
+            .get(server)
+            .is_some_and(|last| last.inputs == inputs && clock::now() < last.valid_until)
+        {
+            return;
+        }
+        let (refusal, valid_ms) = match superuser::check_login(&inputs.0, server).await {
+            Ok(()) => (None, LOGIN_CHECK_MS.0),
+            Err(Failure::Refused(why)) => (Some(why), LOGIN_CHECK_MS.1),
+            Err(Failure::Network) => (
+                lock(&self.logins)
+                    .get(server)
+                    .and_then(|last| last.refusal.clone()),
+                LOGIN_CHECK_MS.1,
+            ),
+        };
+        let valid_until = clock::now().plus(valid_ms);
+        lock(&self.logins).insert(
+            server.clone(),
+            LoginCheck {
+                inputs,
+                valid_until,
+                refusal,
+            },
+        );
+    }
+
+    /// Whether clients can be admitted to this server; `None` while a failure is recent.
+    pub(crate) fn is_readable(&self, server: &Endpoint) -> Option<bool> {
+        match lock(&self.unreadable).get(server) {
+            Some(since) => (clock::now().since(*since) >= UNREADABLE_MS).then_some(false),
+            None => Some(true),
+        }
+    }
+
     /// The rules of a server that was last reloaded at this time.
     async fn of(&self, proxy: &ProxyState, server: &Endpoint, at: SystemTime) -> Option<Arc<[Rule]>> {
         if let Some(rules) = self.loaded.get(server, at, clock::now()) {
@@ -96,6 +146,12 @@ impl AccessRules {
             );
             found.push(Condition::new(Code::ProxyRulesUnreadable, text));
         }
+        for (server, check) in lock(&self.logins).iter() {
+            found.extend(check.refusal.iter().map(|why| {
+                let text = format!("its proxy can no longer log in to {server}, and will refuse clients once it has to reconnect: {why}");
+                Condition::new(Code::ProxyRulesUnreadable, text)
+            }));
+        }
         found
     }
 }
@@ -114,12 +170,25 @@ pub(super) async fn save(proxy: Arc<ProxyState>, dir: PathBuf) {
 
 /// Keeps the rules of the servers that clients are routed to up to date. Never returns.
 pub(super) async fn run(proxy: Arc<ProxyState>) {
-    let no_user = Startup::default();
     loop {
         let routes = proxy.routes.latest();
         proxy.access.loaded.retain(&routes.all);
+        let role = proxy.options.latest().asker.clone();
+        let own = Startup {
+            user: role
+                .as_ref()
+                .map(|role| role.username.clone())
+                .unwrap_or_default(),
+            ..Startup::default()
+        };
+        lock(&proxy.access.logins)
+            .retain(|server, _| routes.rw.as_ref() == Some(server) || routes.ro.contains(server));
         let read = routes.rw.iter().chain(&routes.ro).map(async |server| {
-            let evidence = Evidence::read(&proxy, server, &no_user).await;
+            let evidence = Evidence::read(&proxy, server, &own).await;
+            match role.clone().zip(evidence.role) {
+                Some(inputs) => Box::pin(proxy.access.check_login(server, inputs)).await,
+                None => drop(lock(&proxy.access.logins).remove(server)),
+            }
             let since = lock(&proxy.access.unreadable).get(server).copied();
             evidence
                 .rules
@@ -245,6 +314,13 @@ impl Admission {
         };
         let own = match (demand, self.own.first()) {
             (Some(demand), _) if rule.is_met_by(demand, &self.own) => return Ok(()),
+            (Some(Demand::Nothing), Some(own)) if own.method == "pam" && rule.method == "pam" => {
+                return Err(cannot_evaluate(
+                    proxy,
+                    rule,
+                    "a PAM service that asks for no password",
+                ));
+            }
             (Some(_), Some(own)) => format!("authenticates the proxy's address by {own}"),
             (Some(_), None) => "uses another method for the proxy's address".to_owned(),
             (None, _) => "rejects them from the proxy's address".to_owned(),
@@ -255,7 +331,13 @@ impl Admission {
 }
 
 fn cannot_evaluate(proxy: &ProxyState, rule: &Rule, what: &str) -> Refusal {
-    report(proxy, rule, &format!("it cannot evaluate {what}"))
+    report(
+        proxy,
+        rule,
+        &format!(
+            "it cannot evaluate {what}. Hint: change the rule, or connect these clients directly to PostgreSQL"
+        ),
+    )
 }
 
 fn report(proxy: &ProxyState, rule: &Rule, why: &str) -> Refusal {

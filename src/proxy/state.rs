@@ -9,6 +9,7 @@ use super::tls::Tls;
 use futures_util::task::AtomicWaker;
 use matriarch_base::clock;
 use matriarch_core::cluster::{Endpoint, Epoch, Moment, ProxyStatus, UNMOVED};
+use matriarch_watch::Latest;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;
@@ -286,6 +287,12 @@ impl ProxyState {
             cancels: sum(|counters| &counters.cancels),
             moved: sum(|counters| &counters.moved),
             unmoved,
+            reaches_primary: self
+                .routes
+                .latest()
+                .rw
+                .as_ref()
+                .and_then(|primary| self.access.is_readable(primary)),
             conditions: self.access.conditions(),
             bytes_in: sum(|counters| &counters.bytes_in),
             bytes_out: sum(|counters| &counters.bytes_out),

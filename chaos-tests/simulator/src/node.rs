@@ -210,9 +210,11 @@ impl Node {
     pub fn new(me: usize, voters: usize, witness: bool, clock: Clock) -> Self {
         let mut pg = Pg::new();
         pg.present = !witness;
-        let mut ledger = Facts::default();
-        ledger.used = Epoch(1);
-        ledger.incarnation = (!witness).then_some(Incarnation(me as u64 + 1));
+        let ledger = Facts {
+            used: Epoch(1),
+            incarnation: (!witness).then_some(Incarnation(me as u64 + 1)),
+            ..Facts::default()
+        };
         Self {
             name: MemberName(NAMES[me].to_owned()),
             me,

@@ -397,6 +397,23 @@ async fn a_standby_never_answers_for_a_primary_that_refuses_the_proxy() {
         "host all all 127.0.0.1/32 scram-sha-256\nhost all +staff all scram-sha-256",
     )
     .await;
+    cluster
+        .sql("CREATE ROLE proxy LOGIN SUPERUSER PASSWORD 'secret'")
+        .await;
+    cluster.edit_files(|text| {
+        text.replace(
+            "proxy: {",
+            "proxy: {authentication: {username: proxy, password: secret}, ",
+        )
+    });
+    standby.command("reload --force").await;
+    let has_changed_role = async || {
+        cluster.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'matriarch proxy' AND usename <> 'proxy'").await;
+        cluster.sql("SELECT count(*) FROM pg_stat_activity WHERE usename = 'proxy' AND backend_start < now() - interval '1 s'").await == "2"
+    };
+    cluster
+        .until("both proxies use their own role", FORM_S, has_changed_role)
+        .await;
     ANN.at(standby, RW).await.unwrap();
     // The standby appears to be streaming and up to date.
     let sender = primary
@@ -405,13 +422,15 @@ async fn a_standby_never_answers_for_a_primary_that_refuses_the_proxy() {
         .await
         .unwrap();
     processes::send(sender.parse().unwrap(), Signal::SIGSTOP);
-    let sql = "SET synchronous_commit = local; REVOKE team FROM ann; ALTER ROLE postgres VALID UNTIL '2000-01-01'; COMMIT; \
-         SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'matriarch proxy'";
+    let sql = "SET synchronous_commit = local; REVOKE team FROM ann; ALTER ROLE proxy PASSWORD 'other'";
+    primary.postgres.sql(sql).await.unwrap();
+    await_condition(&cluster, Code::ProxyRulesUnreadable, "once it has to reconnect").await;
+    let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'proxy'";
     primary.postgres.sql(sql).await.unwrap();
     ANN.at(primary, POSTGRES_PORT).await.unwrap_err();
     tokio::select! {
         outcome = ANN.at(standby, RW) => assert!(outcome.is_err()),
-        _ = await_condition(&cluster, Code::ProxyRulesUnreadable, "") => {}
+        _ = await_condition(&cluster, Code::ProxyRulesUnreadable, "refuses logins") => {}
     }
     let (code, output) = matriarch(&["check", standby.file().to_str().unwrap()]).await;
     assert!(
@@ -510,7 +529,7 @@ async fn check_stops_an_update_that_would_lock_clients_out() {
     check(1, "hostssl all all 127.0.0.9/32 scram-sha-256").await;
     drop(connected);
     load_rules(&cluster, "host all all 127.0.0.0/8 trust\nhost all all all md5").await;
-    check(0, "requires none of the proxy").await;
+    check(0, "lets the proxy connect without one").await;
 
     let original = std::fs::read_to_string(&file).unwrap();
     for (old, new, code, text) in [

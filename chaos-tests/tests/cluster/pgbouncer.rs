@@ -5,7 +5,7 @@ use crate::{FAILOVER_S, RETURN_S, matriarch};
 use matriarch_base::clock;
 use matriarch_chaos::generated::{self, PGBOUNCER_PORT};
 use matriarch_chaos::node_file::PASSWORD;
-use matriarch_chaos::{FORM_S, Node, Options, TestCluster, plain, processes, skipped};
+use matriarch_chaos::{FORM_S, Node, TestCluster, plain, processes, skipped};
 use matriarch_core::cluster::Code;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};

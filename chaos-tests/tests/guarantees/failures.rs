@@ -88,23 +88,28 @@ async fn a_primary_whose_daemon_hangs_is_fenced_and_does_not_resume_its_epoch() 
 async fn a_standby_that_lacks_acknowledged_commits_is_not_promoted() {
     let mut cluster = start(3, "").await;
     let clients = Clients::gather(&cluster).await;
-    for lagging in [1, 2] {
-        let old = await_redundancy(&cluster).await;
-        let standbys = cluster.others(old);
-        let freeze = |standby: &usize| cluster.nodes[*standby].postgres.freeze_receiver();
-        let receivers: Vec<_> = standbys.iter().take(lagging).map(freeze).collect();
-        clients.await_flow(&cluster).await;
-        cluster.nodes[old].kill_whole();
-        for (standby, receiver) in standbys.iter().zip(receivers) {
-            cluster.nodes[*standby].postgres.discard_receiver(receiver);
-        }
-        if lagging == standbys.len() {
-            assert_no_promotion(&cluster, &standbys).await;
-        } else {
-            clients.await_flow(&cluster).await;
-        }
-        cluster.nodes[old].start();
-    }
+    let old = await_redundancy(&cluster).await;
+    let lagging = cluster.others(old)[0];
+    let receiver = cluster.nodes[lagging].postgres.freeze_receiver();
+    clients.await_flow(&cluster).await;
+    cluster.nodes[old].kill_whole();
+    cluster.nodes[lagging].postgres.discard_receiver(receiver);
+    clients.await_flow(&cluster).await;
+    cluster.nodes[old].start();
+
+    // Without any standby, the primary acknowledges commits alone.
+    let old = await_redundancy(&cluster).await;
+    cluster.sql("ALTER ROLE replicator NOLOGIN").await;
+    cluster
+        .sql("SELECT pg_terminate_backend(pid) FROM pg_stat_replication")
+        .await;
+    clients.await_flow(&cluster).await;
+    cluster.nodes[old].kill_whole();
+    assert_no_promotion(&cluster, &cluster.others(old)).await;
+    cluster.nodes[old].start();
+    cluster
+        .sql("SET synchronous_commit = local; ALTER ROLE replicator LOGIN")
+        .await;
     audit(&cluster, clients).await;
 }
 

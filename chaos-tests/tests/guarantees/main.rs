@@ -28,7 +28,7 @@ async fn start(count: usize, options: &str) -> TestCluster {
     cluster
 }
 
-/// Waits until the primary reports that any one member may fail, and returns that primary.
+/// Waits until all standbys are in the settled quorum, and returns the primary.
 async fn await_redundancy(cluster: &TestCluster) -> usize {
     let is_redundant = async || {
         let primary = cluster.await_whole(WAIT_S).await;

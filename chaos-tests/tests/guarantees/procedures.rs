@@ -150,7 +150,11 @@ async fn a_major_upgrade_and_its_rollback_lose_nothing() {
     node.command(&format!("upgrade start --to {new} --force")).await;
     let clients = Clients::gather(&cluster).await;
     for (step, major) in [("cutover", new), ("rollback", plain::major())] {
-        let is_ready = async || node.command("upgrade status").await.contains("\nReady");
+        let is_ready = async || {
+            // Each call starts a process.
+            tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+            node.command("upgrade status").await.contains("\nReady")
+        };
         cluster
             .until("the target instances follow", FORM_S, is_ready)
             .await;

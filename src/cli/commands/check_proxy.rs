@@ -34,7 +34,7 @@ pub(crate) fn listeners(proxy: &Proxy) -> [(&'static str, String); 2] {
 
 /// The value, or a warning that this part was not checked.
 fn or_warn<T>(findings: &mut Findings, what: &str, read: Result<T, impl Display>) -> Option<T> {
-    let hint = "run `matriarch check` as the daemon's user";
+    let hint = "run `matriarch check` again, as the daemon's user";
     read.map_err(|why| {
         findings
             .warnings
@@ -104,8 +104,9 @@ pub(super) fn login(findings: &mut Findings, config: &Config, env: &BTreeMap<Str
             )),
             Err(LoginFailure::Refused(why)) => findings.errors.push(format!(
                 "{file}: {key}: the proxy refuses the clients of {name}, because it cannot read the roles there as \"{user}\": {why}. \
-                 Hint: use a superuser with a SCRAM password, and admit it with \"host {database} {user} {{members}} scram-sha-256\" \
-                 in postgresql.pg_hba"
+                 Hint: check the password and the TLS settings. The role must be a superuser with a SCRAM password; admit it with \
+                 \"hostssl {database} {user} {{members}} scram-sha-256\" (\"host\" without TLS) at the top of postgresql.pg_hba, and run \
+                 `matriarch reload`"
             )),
         }
     }
@@ -195,7 +196,7 @@ impl Usage<'_> {
             found.push(Lockout {
                 is_error: self.is_serving,
                 message: format!(
-                    "the proxy refuses clients that need a password, because \"{rule}\" in {place} requires none of the proxy. \
+                    "the proxy refuses clients that need a password, because \"{rule}\" in {place} lets the proxy connect without one. \
                      Hint: use the clients' method in that rule"
                 ),
             });

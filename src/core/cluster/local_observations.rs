@@ -96,6 +96,8 @@ pub struct ProxyStatus {
     pub bytes_out: u64,
     /// Clients rejected by pg_hba.conf or `proxy.access`.
     pub rejected: u64,
+    /// Whether it can admit clients to the primary; `None` without a primary, and during the first seconds of a failure.
+    pub reaches_primary: Option<bool>,
     /// Its problems.
     pub conditions: Vec<super::Condition>,
 }

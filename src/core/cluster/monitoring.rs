@@ -18,6 +18,9 @@ pub struct Monitoring {
     pub measurements: Option<Arc<Measurements>>,
     /// The configured virtual IP, and whether it is on this machine.
     pub vip: Option<(IpAddr, bool)>,
+    /// [`ProxyStatus::reaches_primary`](super::ProxyStatus::reaches_primary), if the node has a proxy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxy_reaches_primary: Option<bool>,
     /// The instances of `notify.pgbouncer`, if there are any.
     pub pgbouncer: Option<PgbouncerStatus>,
     /// The backup repository, if one is configured.

@@ -39,6 +39,11 @@ pub fn reread(old: &Config, mut new: Config) -> ReloadedConfig {
             fixed.restore("postgresql.config_dir", &old.config_dir, &mut new.config_dir);
             fixed.restore("postgresql.bin_dir", &old.bin_dir, &mut new.bin_dir);
             fixed.restore("postgresql.bin_name", &old.bin_name, &mut new.bin_name);
+            fixed.restore(
+                "postgresql.dynamic_commands",
+                &old.dynamic_commands,
+                &mut new.dynamic_commands,
+            );
         }
         (None, None) => {}
         _ => fixed.restore("postgresql", &old.postgresql, &mut new.postgresql),

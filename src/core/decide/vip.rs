@@ -7,7 +7,7 @@
 
 use super::lease;
 use super::view::ReceivedReport;
-use crate::cluster::{AgedReport, MemberName, Moment, PgbouncerStatus, VipStatus};
+use crate::cluster::{AgedReport, MemberName, Moment, Monitoring, PgbouncerStatus, VipStatus};
 use std::collections::BTreeMap;
 
 /// A member that has not reported for this long is not chosen.
@@ -15,17 +15,25 @@ const SILENT_MS: u64 = 1_000;
 /// The kernel removes an address with a coarse clock, so it may outlive a dead daemon by this much.
 const KERNEL_SLACK_MS: u64 = 500;
 
-/// Whether a member leaves the address to another one because its own PgBouncer is down. If none has a working one, the address still
-/// serves the clients of the proxy.
-pub fn yields(own: Option<PgbouncerStatus>, me: &MemberName, members: &[AgedReport]) -> bool {
+/// Whether a member leaves the address to another one that shows that it serves clients better: its proxy reaches the primary, or else
+/// its PgBouncer works. If no other does, the address stays, and still serves whom it can.
+pub fn yields(
+    reaches_primary: Option<bool>,
+    pgbouncer: Option<PgbouncerStatus>,
+    me: &MemberName,
+    members: &[AgedReport],
+) -> bool {
     let is_up = |status: Option<PgbouncerStatus>| status?.is_up;
-    let is_better = |AgedReport { report, age_ms }: &AgedReport| {
+    let is_better = |other: &Monitoring| match (reaches_primary, other.proxy_reaches_primary) {
+        (Some(own), Some(other)) if own != other => other,
+        _ => is_up(pgbouncer) == Some(false) && is_up(other.pgbouncer) == Some(true),
+    };
+    members.iter().any(|AgedReport { report, age_ms }| {
         report.member() != me
             && *age_ms < SILENT_MS
             && report.vip_status != VipStatus::No
-            && is_up(report.monitoring.pgbouncer) == Some(true)
-    };
-    is_up(own) == Some(false) && members.iter().any(is_better)
+            && is_better(&report.monitoring)
+    })
 }
 
 /// The leader's last grant.
@@ -104,6 +112,27 @@ mod tests {
     }
 
     #[test]
+    fn a_member_that_cannot_reach_the_primary_yields_only_to_one_that_can() {
+        let answers = [None, Some(false), Some(true)];
+        for (own, other) in answers
+            .into_iter()
+            .flat_map(|own| answers.map(|other| (own, other)))
+        {
+            let mut report = Report {
+                vip_status: VipStatus::Eligible,
+                ..Report::default()
+            };
+            report.monitoring.proxy_reaches_primary = other;
+            let found = yields(own, None, &"a".into(), &[AgedReport { report, age_ms: 0 }]);
+            assert_eq!(
+                found,
+                own == Some(false) && other == Some(true),
+                "{own:?}, {other:?}"
+            );
+        }
+    }
+
+    #[test]
     fn a_member_whose_pgbouncer_is_down_yields_only_to_one_that_can_serve() {
         let status = |is_up| {
             Some(PgbouncerStatus {
@@ -117,7 +146,7 @@ mod tests {
                 ..Default::default()
             };
             report.monitoring.pgbouncer = status(other);
-            yields(status(own), &"a".into(), &[AgedReport { report, age_ms }])
+            yields(None, status(own), &"a".into(), &[AgedReport { report, age_ms }])
         };
         let (up, down) = (Some(true), Some(false));
         assert!(yields(down, up, VipStatus::Eligible, 0));

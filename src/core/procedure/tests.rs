@@ -9,9 +9,8 @@ use super::restart_request::Request;
 use super::upgrade::duty::{Local, Stage, TargetObservation, TargetRecord, duty};
 use super::{Proposal, backup, cancel, phase, plan, rolling_restart};
 use crate::cluster::{
-    BackupRequest, Failure, Fork, Incarnation, Lsn, MemberName, MemberProgress, Moment, Procedure,
-    RecoveryTarget, Refusal, RestoreMode, RestorePlan, RestoredCopy, Revision, TargetPrimary, Timeline,
-    Upgrade, UpgradePhase, UpgradeRequest, Work,
+    BackupRequest, Failure, Fork, Incarnation, Lsn, MemberName, MemberProgress, Moment, RecoveryTarget,
+    Refusal, RestoreMode, RestorePlan, RestoredCopy, Revision, TargetPrimary, Timeline, UpgradeRequest, Work,
 };
 use crate::decide::random::apply_act;
 use crate::decide::script::Scenario;

@@ -37,7 +37,6 @@ use matriarch_base::clock;
 use matriarch_core::cluster::{Epoch, Failure, Fork, Lsn, MemberName, Timeline, transient};
 use matriarch_core::decide::fragment;
 use matriarch_core::node::{LeaderAnswer, Operation, OperationResult, Stop};
-use matriarch_guard::GuardError;
 use matriarch_postgres::{PostgresError, Probe, Progress, ServerStatus};
 use matriarch_watch::{Awaited, Latest};
 use start_deadline::StartDeadline;

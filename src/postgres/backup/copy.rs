@@ -11,7 +11,7 @@ use crate::datadir::control;
 use crate::run::Program;
 use crate::sql::connections::Connection;
 use crate::sql::session::{refused, words};
-use crate::{Control, PostgresError, files};
+use crate::{PostgresError, files};
 use matriarch_core::cluster::{
     CopyId, CopyKind, Failure, Fork, RestoreAttempt, RestoreMode, RestoredCopy, Revision, permanent,
     transient,

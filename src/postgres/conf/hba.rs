@@ -344,6 +344,7 @@ impl Client<'_> {
         });
         let role = match_list(users, |word| match word {
             "all" => Match::Yes,
+            _ if word.strip_prefix('+') == Some(user) => Match::Yes,
             _ if word.starts_with('+') => Match::Maybe,
             name => match_name(name, user),
         });

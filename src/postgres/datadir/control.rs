@@ -2,7 +2,7 @@
 
 use crate::run::{Program, Programs};
 use crate::{Control, PostgresError};
-use matriarch_core::cluster::{Lsn, STANDBY_MINIMUMS, Timeline};
+use matriarch_core::cluster::{STANDBY_MINIMUMS, Timeline};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::str::FromStr;

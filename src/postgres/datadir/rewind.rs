@@ -7,7 +7,7 @@ use crate::sql::connections::query;
 use crate::sql::conninfo::Remote;
 use crate::sql::routes::connect_to_member;
 use crate::sql::session::STATEMENT_TIMEOUT;
-use crate::{Control, Postgres, PostgresError, files};
+use crate::{Postgres, PostgresError, files};
 use matriarch_core::cluster::Endpoint;
 use std::path::Path;
 use std::time::Duration;

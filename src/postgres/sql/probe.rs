@@ -2,7 +2,6 @@
 
 use crate::{InForce, Probe};
 use matriarch_core::cluster::{Lsn, Timeline, WalSender};
-use std::collections::BTreeMap;
 use tokio_postgres::Row;
 
 /// The statement works on primaries and standbys of every supported version.

@@ -5,7 +5,7 @@
 
 use super::archiver::{HOLD, expand};
 use crate::{Postgres, PostgresError, Remaining, Wal, files};
-use matriarch_core::cluster::{Lsn, Timeline, WalFile};
+use matriarch_core::cluster::{Lsn, WalFile};
 use std::time::Duration;
 
 /// Limit for archiving one segment; a slower archive counts as failed.
@@ -126,6 +126,7 @@ fn expand_placeholders(command: &str, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use matriarch_core::cluster::Timeline;
 
     #[test]
     fn only_older_segments_of_the_clusters_own_wal_are_selected() {

@@ -6,7 +6,7 @@
 use super::end::{contiguous_range, segment_name};
 use crate::{ClusterHistory, DataDir, Postgres, PostgresError, files};
 use matriarch_base::clock;
-use matriarch_core::cluster::{Fork, Lsn, Timeline, WalEnd};
+use matriarch_core::cluster::{Lsn, Timeline, WalEnd};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -251,6 +251,7 @@ fn is_commit(line: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use matriarch_core::cluster::Fork;
 
     #[test]
     fn the_divergence_point_is_the_first_position_outside_the_history() {

@@ -791,7 +791,7 @@ mod tests {
             new: NewCluster::default(),
         };
         for member in &all {
-            let file = format!("../configs/three-nodes/{}.yml", member.name);
+            let file = format!("configs/three-nodes/{}.yml", member.name);
             recorded(&file, &init.node_file(member, &all, &Secrets::example()));
         }
     }
