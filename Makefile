@@ -23,7 +23,7 @@ demo: prepare
 test: prepare
 	@.ci/versions 18 >/dev/null || true
 	@.ci/test short $(ONLY)
-	@echo 'The remaining tests take about 40 minutes: make test-full'
+	@echo 'The remaining tests take about 55 minutes on two cores: make test-full'
 
 ## Run the remaining tests, with an optimized daemon. ONLY=cluster/quorum:: selects some.
 test-full: prepare

@@ -8,7 +8,7 @@
 //! An open connection outlives its certificate, so nothing stops when one expires. From then on every new connection
 //! fails: a cluster looks healthy until the next restart. [`consequence`] names what fails.
 
-use crate::node::renewal::Renewal;
+use crate::renewal::Renewal;
 use matriarch_base::clock;
 use matriarch_core::cluster::CertificateStatus;
 use matriarch_core::config::{Config, PemContent};

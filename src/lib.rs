@@ -82,5 +82,6 @@ pub mod log;
 pub mod node;
 pub mod notify;
 mod proxy_control;
+pub mod renewal;
 mod rest_client;
 pub mod vip;

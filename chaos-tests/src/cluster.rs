@@ -217,11 +217,15 @@ impl TestCluster {
         self.find("the first backup and its test", FORM_S, is_idle).await
     }
 
-    /// Takes a backup, after those that the cluster takes by itself.
+    /// Takes a backup, after any that the cluster begins by itself. The first one that is accepted must succeed.
     pub async fn take_backup(&self) {
-        self.nodes[self.await_first_backup().await]
-            .command("backup now")
-            .await;
+        let accepted = async || {
+            let primary = &self.nodes[self.await_first_backup().await];
+            Some(primary.try_command("backup now").await)
+                .filter(|(_, output)| !output.contains("(backup) is in progress"))
+        };
+        let (code, output) = self.find("no other backup runs", FORM_S, accepted).await;
+        assert_eq!(code, 0, "{output}");
     }
 
     /// A value of `GET /patroni` of a node that is there: one that is busy for a moment is asked again.
@@ -265,15 +269,18 @@ impl TestCluster {
         .await
     }
 
-    /// Waits until `to` streams, and has `from` switch over to it. The first request must succeed.
+    /// Waits until `to` streams and may be promoted, and has `from` switch over to it. The first request must succeed.
     pub async fn switch_over(&self, from: usize, to: usize) {
         let (from, to) = (&self.nodes[from], &self.nodes[to]);
         let is_ready = async || {
-            matches!(from.rest.get("/leader").await, Some((200, _)))
+            let state = from.rest.get_json("/explain").await.unwrap_or_default();
+            let mut members = state["members"].as_array().into_iter().flatten();
+            members.any(|member| member["name"] == to.name.as_str() && member["may_promote"] == true)
+                && state["sync"]["settled"] != false
+                && matches!(from.rest.get("/leader").await, Some((200, _)))
                 && to.rest.is_streaming().await
-                && from.rest.explain("/sync/settled").await.as_deref() != Some("false")
         };
-        self.until("the candidate of a switchover streams", FORM_S, is_ready)
+        self.until("the candidate of a switchover is ready", FORM_S, is_ready)
             .await;
         let body = format!(r#"{{"leader": "{}", "candidate": "{}"}}"#, from.name, to.name);
         let (status, text) = from.rest.order("POST", "/switchover", &body).await;

@@ -7,7 +7,8 @@
 use std::path::{Path, PathBuf};
 
 /// The modules of the main crate, lowest first. Outside its tests, each may use only those before it.
-const MAIN_LAYERS: &str = "log rest_client certificates vip notify proxy_control leader node api daemon cli";
+const MAIN_LAYERS: &str =
+    "log renewal rest_client certificates vip notify proxy_control leader node api daemon cli";
 /// The same for the core.
 const CORE_LAYERS: &str = "cluster decide config procedure health guard postgres leader node";
 

@@ -20,8 +20,8 @@ use super::{disk, probe, reachability};
 use crate::certificates::Certificates;
 use crate::leader::MemberReports;
 use crate::leader::node_requests::PendingRequest;
-use crate::node::renewal::Renewal;
 use crate::notify::PgbouncerStates;
+use crate::renewal::Renewal;
 use crate::vip::Hold;
 use matriarch_base::clock;
 use matriarch_core::cluster::{

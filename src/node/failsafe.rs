@@ -5,7 +5,7 @@
 //! `docs/design.md`, section 3.
 
 use super::held_lease::HeldLease;
-use crate::node::renewal::Renewal;
+use crate::renewal::Renewal;
 use crate::rest_client::{ApiRequest, Trust, exchange};
 use axum::http::Method;
 use matriarch_base::clock;

@@ -37,7 +37,6 @@ mod postgres_ops;
 mod probe;
 mod reachability;
 mod remote;
-pub mod renewal;
 pub mod reporter;
 mod requests;
 mod scripts;

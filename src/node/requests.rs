@@ -2,7 +2,7 @@
 
 use super::postgres_ops::PostgresOps;
 use super::settings_filter::Scope;
-use crate::node::renewal::Renewal;
+use crate::renewal::Renewal;
 use matriarch_core::cluster::{Failure, Refusal, RequestResult, ResultCode, Settings, permanent, refusal};
 use matriarch_core::config::{self, Config, NewParameters};
 use matriarch_core::node::Observation;

@@ -81,7 +81,7 @@ impl Pooled {
 
     /// Runs a command on the first node.
     async fn command(&self, line: &str) -> String {
-        succeed(&format!("-c {} {line}", self.cluster.nodes[0].file().display())).await
+        self.cluster.nodes[0].command(line).await
     }
 
     /// Logs in from the address `from`; also returns the server version that PgBouncer reports.
@@ -181,15 +181,6 @@ fn adapt(file: &mut Value) {
     shared["postgresql"]["parameters"]["wal_level"] = json!("logical");
 }
 
-async fn succeed(line: &str) -> String {
-    let words: Vec<_> = line.split(' ').collect();
-    let (code, text) = tokio::time::timeout(Duration::from_secs(FORM_S), matriarch(&words))
-        .await
-        .expect(line);
-    assert_eq!(code, 0, "{line}: {text}");
-    text
-}
-
 #[derive(Default)]
 struct Load {
     commits: AtomicU64,
@@ -236,7 +227,7 @@ async fn of_2000_clients_only_those_active_in_a_failover_get_an_error() {
     }
     let primary = &cluster.nodes[cluster.await_whole(RETURN_S).await].name;
     commits += pooled
-        .without_errors(&format!("restart cluster1 {primary} --force"))
+        .without_errors(&format!("restart main {primary} --force"))
         .await;
     if let Some(new) = plain::newer_major() {
         cluster.await_whole(RETURN_S).await;
@@ -368,7 +359,7 @@ async fn a_pgbouncer_that_does_not_serve_is_reported_and_prevents_no_restart() {
     pooled
         .await_condition(Some((Code::PgbouncerWaiting, "keeps 1 client waiting")))
         .await;
-    pooled.command("restart cluster1 node1 --force").await;
+    pooled.command("restart main node1 --force").await;
     assert!(pooled.cluster.nodes[0].log().contains("has not paused within"));
     bounded(waiter).await.unwrap().unwrap();
 
@@ -380,7 +371,7 @@ async fn a_pgbouncer_that_does_not_serve_is_reported_and_prevents_no_restart() {
     pooled
         .await_condition(Some((Code::PgbouncerDown, "is not running")))
         .await;
-    pooled.command("restart cluster1 node1 --force").await;
+    pooled.command("restart main node1 --force").await;
     pooled
         .sql("ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO app")
         .await;
@@ -418,8 +409,9 @@ async fn init_and_check_cover_pgbouncer_on_every_node_with_data() {
         ("--renew", "reload pgbouncer", 3),
         ("--move b=10.0.0.6", "reload pgbouncer", 1),
     ] {
-        let text = succeed(&format!("{init} {options}")).await;
-        assert_eq!(text.matches(command).count(), count, "{text}");
+        let line = format!("{init} {options}");
+        let (code, text) = matriarch(&line.split(' ').collect::<Vec<_>>()).await;
+        assert_eq!((code, text.matches(command).count()), (0, count), "{text}");
     }
     let read = |name| std::fs::read_to_string(dir.join(name)).unwrap();
     assert!(
