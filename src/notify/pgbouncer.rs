@@ -199,8 +199,11 @@ impl PgbouncerClient {
         };
         match outcome {
             Ok(()) => tracing::info!("paused PgBouncer at {}", self.address),
-            // No other node uses the generated PgBouncer, so an operator has paused it, and it is not resumed.
-            Err(_) if self.section.auth_query && !was_paused => self.forget_pause()?,
+            // No other node uses the generated PgBouncer, so an operator has paused it, and it is not resumed. With a list of
+            // databases, some of the statements may have succeeded.
+            Err(_) if self.section.auth_query && statements.len() == 1 && !was_paused => {
+                self.forget_pause()?
+            }
             Err(refusal) => {
                 tracing::debug!("PAUSE: {refusal}; assuming that another node has already paused PgBouncer")
             }

@@ -42,7 +42,11 @@ struct Loaded {
 impl Loaded {
     /// Whether these rules are still in force, although the server reports another time of reload.
     fn outlasts(&self, file: &RulesFile, at: SystemTime, now: Moment) -> bool {
-        let is_same_reload = at <= self.at;
+        // A much earlier time means that the server's clock was set back.
+        let is_same_reload = self
+            .at
+            .duration_since(at)
+            .is_ok_and(|gap| gap.as_millis() < UNOBSERVED_MS.into());
         match file.rules {
             Some(_) => is_same_reload && file.is_edited,
             None => is_same_reload || self.observed.is_some_and(|then| now.since(then) < UNOBSERVED_MS),
@@ -143,6 +147,13 @@ mod tests {
                 "a reload after the clock was set back",
                 "valid",
                 9,
+                Some(59_000),
+                false,
+            ),
+            (
+                "the same, with an edit before that",
+                "edited",
+                0,
                 Some(59_000),
                 false,
             ),

@@ -82,8 +82,7 @@ pub(crate) struct RoleRecord {
 #[derive(Clone)]
 struct Connection {
     client: Arc<Client>,
-    /// `None` unless the proxy is a superuser there.
-    role: Option<Statement>,
+    role: Statement,
 }
 
 impl Connection {
@@ -91,11 +90,10 @@ impl Connection {
         let connecting = async {
             let client = connect(asker, server, &asker.database, APPLICATION, system).await?;
             client.batch_execute(FOR_LOGINS).await?;
-            let role = if client.query_typed(IS_SUPERUSER, &[]).await?.is_empty() {
-                None
-            } else {
-                Some(client.prepare(ROLE).await?)
-            };
+            if client.query_typed(IS_SUPERUSER, &[]).await?.is_empty() {
+                return Err(Failure::refused("the role is not a superuser"));
+            }
+            let role = client.prepare(ROLE).await?;
             Ok(Self {
                 client: Arc::new(client),
                 role,
@@ -107,15 +105,12 @@ impl Connection {
     }
 }
 
-/// Logs in at this server as the proxy does, for `matriarch check`.
+/// Logs in at this server as the proxy does, on a new connection.
 ///
 /// # Errors
 /// The proxy could not read the roles and rules there, and would refuse the server's clients.
 pub async fn check_login(role: &ProxyRole, server: &Endpoint) -> Result<(), Failure> {
-    match Connection::open(role, server, None).await?.role {
-        Some(_) => Ok(()),
-        None => Err(Failure::refused("the role is not a superuser")),
-    }
+    Connection::open(role, server, None).await.map(drop)
 }
 
 /// The state of the connection to one server.
@@ -172,14 +167,16 @@ impl SuperuserConnections {
     ) -> Option<RoleRecord> {
         let connection = self.connection(proxy, server).await?;
         let parameters: [&(dyn ToSql + Sync); 2] = [&startup.user, &startup.database];
-        let query = connection
-            .client
-            .query_one(connection.role.as_ref()?, &parameters);
-        let Ok(row) = tokio::time::timeout(TIMEOUT, query).await else {
-            self.forget(server, &connection).await;
-            return None;
+        let query = connection.client.query_one(&connection.role, &parameters);
+        let row = match tokio::time::timeout(TIMEOUT, query).await {
+            Ok(Ok(row)) => row,
+            Ok(Err(error)) if error.code() != Some(&SqlState::INSUFFICIENT_PRIVILEGE) => return None,
+            // The connection hangs, or its role is no longer a superuser. The next one uses the current options.
+            _ => {
+                self.forget(server, &connection).await;
+                return None;
+            }
         };
-        let row = row.ok()?;
         Some(RoleRecord {
             stored: row
                 .try_get::<_, Option<&str>>(0)

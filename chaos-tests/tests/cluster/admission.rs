@@ -439,6 +439,21 @@ async fn a_standby_never_answers_for_a_primary_that_refuses_the_proxy() {
     );
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_are_admitted_again_once_the_role_of_the_proxy_is_corrected() {
+    const ROLE: &str = "proxy: {authentication: {username: app, password: secret}, ";
+    let (cluster, _) = start(1).await;
+    let node = &cluster.nodes[0];
+    cluster.edit_files(|text| text.replace("proxy: {", ROLE));
+    node.command("reload --force").await;
+    await_condition(&cluster, Code::ProxyRulesUnreadable, "not a superuser").await;
+    restart_proxy(&cluster, node).await;
+    await_condition(&cluster, Code::ProxyRulesUnreadable, "refuses logins").await;
+    cluster.edit_files(|text| text.replace(ROLE, "proxy: {"));
+    node.command("reload --force").await;
+    assert_eq!(APP.at(node, RW).await, Ok(()));
+}
+
 /// Begins a login and does not answer the server's request.
 async fn stall(mut stream: TcpStream) -> TcpStream {
     stream

@@ -95,7 +95,7 @@ pub(super) fn login(findings: &mut Findings, config: &Config, env: &BTreeMap<Str
     } else {
         "postgresql.authentication.superuser"
     };
-    let (file, user, database) = (config.path.display(), &role.username, &role.database);
+    let (file, user) = (config.path.display(), &role.username);
     for (name, outcome) in or_warn(findings, "its own login", attempts)? {
         match outcome {
             Ok(()) => {}
@@ -105,7 +105,7 @@ pub(super) fn login(findings: &mut Findings, config: &Config, env: &BTreeMap<Str
             Err(LoginFailure::Refused(why)) => findings.errors.push(format!(
                 "{file}: {key}: the proxy refuses the clients of {name}, because it cannot read the roles there as \"{user}\": {why}. \
                  Hint: check the password and the TLS settings. The role must be a superuser with a SCRAM password; admit it with \
-                 \"hostssl {database} {user} {{members}} scram-sha-256\" (\"host\" without TLS) at the top of postgresql.pg_hba, and run \
+                 \"hostssl all {user} {{members}} scram-sha-256\" (\"host\" without TLS) at the top of postgresql.pg_hba, and run \
                  `matriarch reload`"
             )),
         }

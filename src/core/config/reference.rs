@@ -13,7 +13,7 @@ const HEAD: &str = "\
 #
 # An uncommented key shows its default value, or an example if the key is required. A commented-out key shows an
 # example; it has no default unless its description states one. This file is generated from src/core/config/keys.rs and
-# checked by a test (to regenerate it, run MATRIARCH_RECORD=1 cargo test reference).
+# checked by a test (to regenerate it, run MATRIARCH_RECORD=1 cargo test -p matriarch-core reference).
 #
 # Environment variables override the file. They are named after the section and key: PATRONI_NAME,
 # PATRONI_SCOPE, PATRONI_RESTAPI_LISTEN, PATRONI_RAFT_PARTNER_ADDRS, PATRONI_POSTGRESQL_DATA_DIR,
@@ -186,7 +186,7 @@ fn reference_yaml_matches_the_key_table() {
     let written = std::fs::read_to_string(&file).unwrap_or_default();
     assert!(
         written == rendered,
-        "configs/reference.yaml is stale: MATRIARCH_RECORD=1 cargo test reference"
+        "configs/reference.yaml is stale: MATRIARCH_RECORD=1 cargo test -p matriarch-core reference"
     );
 }
 

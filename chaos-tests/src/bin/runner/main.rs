@@ -51,9 +51,11 @@ struct Finished {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> io::Result<ExitCode> {
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut hangup = signal(SignalKind::hangup())?;
     // Dropping the jobs ends their processes.
     tokio::select! {
         code = run(Arguments::parse()) => code,
+        _ = hangup.recv() => Ok(ExitCode::from(129)),
         _ = interrupt.recv() => Ok(ExitCode::from(130)),
         _ = terminate.recv() => Ok(ExitCode::from(143)),
     }
@@ -84,7 +86,7 @@ async fn run(arguments: Arguments) -> io::Result<ExitCode> {
         {
             for second in run_all(vec![first.test.clone()]).await? {
                 match second.outcome {
-                    Outcome::Passed => first.outcome = Outcome::Flaky,
+                    Outcome::Passed | Outcome::Skipped => first.outcome = Outcome::Flaky,
                     _ => first.output += &second.output,
                 }
             }
