@@ -36,10 +36,14 @@ impl Core {
     pub(super) fn settle(&mut self, operation: &Operation, done: OperationResult, seen: &Observation) {
         match operation {
             Operation::Target(work) => return self.settle_target(&work.duty, done, seen),
-            Operation::MoveData(_) => self.data = DataDirStatus::default(),
+            Operation::MoveData(_) => {
+                self.health.data_moved(seen.now);
+                self.data = DataDirStatus::default();
+            }
             Operation::Exchange(_) => {
                 // Even a failed exchange may have renamed the directories.
                 self.target.exchanged(seen.now);
+                self.health.data_moved(seen.now);
                 self.data = DataDirStatus::default();
                 self.actions.push(Action::FindBinaries);
             }

@@ -84,6 +84,8 @@ pub(super) struct Health {
     hung: Option<Moment>,
     /// Since when the running disk check has not answered.
     checking: Option<Moment>,
+    /// The data was moved while that check was running.
+    has_overlapped: bool,
 }
 
 impl Health {
@@ -117,6 +119,15 @@ impl Health {
             self.disk = None;
         }
         self.next = now;
+    }
+
+    /// Records that the data directory and its tablespaces were moved. A check in the meantime may have found only some of them, so a fault
+    /// is checked again at once.
+    pub(super) fn data_moved(&mut self, now: Moment) {
+        self.has_overlapped = self.checking.is_some();
+        if matches!(self.disk, Some(Err(_))) {
+            self.next = now;
+        }
     }
 
     /// Records that the serving primary hangs. The cause is unknown, and a restart on this node could hang as well.
@@ -157,7 +168,9 @@ impl Health {
             Ok(()) => matches!(self.disk, Some(Err(_))),
         };
         self.bad_looks = if found.is_err() { self.bad_looks + 1 } else { 0 };
-        let pause = if self.postmaster.is_some() {
+        let pause = if std::mem::take(&mut self.has_overlapped) {
+            0
+        } else if self.postmaster.is_some() {
             LOOK_MS
         } else {
             AGAIN_MS
@@ -226,6 +239,25 @@ mod tests {
         health.saw(None, false, "was killed by signal 6", at(ms + 20));
         health.look(Path::new("/srv/pg"), at(ms + 20));
         health.checked(Ok(()), at(ms + 30));
+    }
+
+    #[test]
+    fn a_fault_found_while_the_data_is_moved_is_checked_again_at_once() {
+        let missing = || Err(transient!("a tablespace is missing"));
+        for check_ends_first in [true, false] {
+            let mut health = Health::default();
+            health.look(Path::new("/"), at(0));
+            if check_ends_first {
+                health.checked(missing(), at(10));
+                health.data_moved(at(20));
+            } else {
+                health.data_moved(at(10));
+                health.checked(missing(), at(20));
+            }
+            assert_eq!(health.look(Path::new("/"), at(20)), Some(DiskUse::Rejoin));
+            health.checked(missing(), at(30));
+            assert_eq!(health.look(Path::new("/"), at(40)), None);
+        }
     }
 
     #[test]
