@@ -24,11 +24,11 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(2_500);
 const LOGIN_WAIT_MS: u64 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Counts the clients that are in a transaction or are beginning one, with the connections named `$1`; and the proxies' connections
-/// named `$2`, a name that an ordinary user could take too; and the running queries that begin with `$3`.
-const BUSY_CLIENTS: &str = "SELECT count(*) FILTER (WHERE state <> 'idle' AND application_name NOT LIKE 'matriarch%' OR application_name = $1), \
+/// Counts the clients that are in a transaction or are beginning one; the proxies' connections named `$2`, a name that an ordinary
+/// user could take too; and the proxies' work in progress: connections named `$1`, and running queries that begin with `$3`.
+const BUSY_CLIENTS: &str = "SELECT count(*) FILTER (WHERE state <> 'idle' AND application_name NOT LIKE 'matriarch%'), \
      count(*) FILTER (WHERE application_name = $2 AND pg_catalog.pg_has_role(usesysid, 'pg_monitor', 'USAGE')), \
-     count(*) FILTER (WHERE state <> 'idle' AND pg_catalog.starts_with(query, $3)) \
+     count(*) FILTER (WHERE application_name = $1 OR state <> 'idle' AND pg_catalog.starts_with(query, $3)) \
      FROM pg_catalog.pg_stat_get_activity(NULL) \
      WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid()";
 
@@ -61,7 +61,7 @@ impl Session {
 }
 
 /// Decides when to stop waiting: later on a busy server, where transactions wait for each other, than when none of them
-/// ends.
+/// ends. Only a client's transaction can count as stalled, never the work of a proxy.
 #[derive(Debug)]
 struct Drain {
     /// The number of notices that are expected.
@@ -69,6 +69,8 @@ struct Drain {
     begun: Moment,
     fewest: i64,
     progress: Moment,
+    /// When no transaction was open last.
+    idle: Moment,
 }
 
 impl Drain {
@@ -78,6 +80,7 @@ impl Drain {
             begun: now,
             fewest: i64::MAX,
             progress: now,
+            idle: now,
         }
     }
 
@@ -89,14 +92,15 @@ impl Drain {
         now: Moment,
     ) -> bool {
         let spent = now.since(self.begun);
-        if at_work == 0 {
+        if at_work == 0 && awaited == 0 {
+            self.idle = now;
             return spent >= NOTICE_WAIT_MS && now.since(self.progress) >= STALLED_MS
                 || drained >= self.proxies && (spent >= LOGIN_WAIT_MS || !is_logging_in());
         }
         if at_work < self.fewest || awaited > 0 {
             (self.fewest, self.progress) = (self.fewest.min(at_work), now);
         }
-        spent >= MAX_WAIT_MS || spent >= MIN_WAIT_MS && now.since(self.progress) >= STALLED_MS
+        spent >= MAX_WAIT_MS || spent >= MIN_WAIT_MS && now.since(self.progress.max(self.idle)) >= STALLED_MS
     }
 }
 
@@ -148,6 +152,12 @@ mod tests {
         };
         assert_eq!(end(900), Some(900 + STALLED_MS));
         assert_eq!(end(9_000), Some(MAX_WAIT_MS));
+    }
+
+    #[test]
+    fn a_transaction_that_has_just_begun_is_not_stalled() {
+        let at_work = |ms| i64::from(ms < 10 || (500..520).contains(&ms));
+        assert_eq!(end(at_work, |ms| if ms < 600 { 2 } else { 3 }, 0), Some(600));
     }
 
     #[test]

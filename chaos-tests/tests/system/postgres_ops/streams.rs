@@ -58,17 +58,23 @@ async fn only_a_segment_with_more_than_a_megabyte_of_wal_is_left_before_a_switch
 }
 
 #[tokio::test]
-async fn a_switchover_waits_while_the_state_of_a_session_is_read() {
+async fn a_switchover_waits_while_a_proxy_reads_a_session_or_scans_a_database() {
     let site = Site::new();
     let primary = site.primary(0).await;
-    let slow = format!("{}SELECT pg_sleep(1.2)", matriarch_base::sql::AWAITED_QUERY);
-    let running = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
-    let drain = async {
-        until("the query", 20, async || primary.number(running).await == 1).await;
-        primary.session.drain(None, 0).await.unwrap();
-        assert_eq!(primary.number(running).await, 0);
-    };
-    tokio::join!(primary.sql(&slow), drain);
+    let scan = format!(
+        "SET application_name = '{}';",
+        matriarch_base::sql::SCAN_APPLICATION
+    );
+    for mark in [matriarch_base::sql::AWAITED_QUERY, &scan] {
+        let slow = format!("{mark}SELECT pg_sleep(1.2)");
+        let running = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+        let drain = async {
+            until("the query", 20, async || primary.number(running).await == 1).await;
+            primary.session.drain(None, 0).await.unwrap();
+            assert_eq!(primary.number(running).await, 0, "{slow}");
+        };
+        tokio::join!(primary.sql(&slow), drain);
+    }
 }
 
 #[tokio::test]
