@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// The least and the longest pause between two checks of a condition, milliseconds. In between, it is a twentieth of the wait so far.
 const POLL_MS: (u64, u64) = (25, 250);
-/// The beginning of the panic after a wait has expired. CI retries no other failure, so a guarantee must be checked by an assertion.
+/// The beginning of the panic after a wait has expired. CI retries such a failure, so a guarantee must be checked by an assertion.
 pub const TIMED_OUT: &str = "timed out after";
 /// How long the processes of a cluster may take to end at its end.
 const END_DEADLINE_S: u64 = 10;
@@ -193,6 +193,15 @@ impl TestCluster {
         poll(deadline_s, async || condition().await.then_some(()))
             .await
             .is_some()
+    }
+
+    /// Like [`Self::until`], for data that is lost if it never appears. The failure is an assertion, which CI does not retry.
+    pub async fn assert_eventually(&self, what: &str, deadline_s: u64, condition: impl AsyncFn() -> bool) {
+        assert!(
+            self.holds_within(deadline_s, condition).await,
+            "still false after {deadline_s} s: {what}\n{}",
+            self.portrait().await
+        );
     }
 
     /// The first value of a statement on the primary, where it must succeed.

@@ -119,7 +119,7 @@ impl Archive {
             restored == rows
         };
         cluster
-            .until("a restore has every row", FAILOVER_S, is_complete)
+            .assert_eventually("a restore has every row", FAILOVER_S, is_complete)
             .await;
     }
 }
@@ -453,7 +453,7 @@ async fn a_promoted_standby_cluster_completes_the_archive_and_its_skipped_timeli
     let has = async |second: &TestCluster, rows: &str| {
         let count = async || second.nodes[0].postgres.sql("SELECT count(*) FROM rows").await;
         second
-            .until("the rows arrive", FORM_S, async || {
+            .assert_eventually("the rows arrive", FORM_S, async || {
                 count().await.as_deref() == Ok(rows)
             })
             .await;

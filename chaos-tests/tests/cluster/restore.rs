@@ -161,7 +161,7 @@ async fn backups_are_taken_tested_and_restored_across_a_failover() {
     )
     .unwrap();
     cluster
-        .until("the side copy runs again", RETURN_S, async || {
+        .assert_eventually("the side copy runs again", RETURN_S, async || {
             query_copy(&output, "SELECT count(*) FROM t").await == "1002"
         })
         .await;

@@ -360,8 +360,12 @@ async fn no_worker_of_a_restore_survives_the_daemon() {
 
     std::fs::rename(&aside, &bundle).unwrap();
     cluster.nodes[0].start();
-    let cut_over = async || matriarch(&["-c", &file, "restore", "cutover", "--force"]).await.0 == 0;
-    cluster.until("the cutover", RETURN_S, cut_over).await;
+    let is_ready = async || {
+        let (_, status) = cluster.nodes[0].try_command("restore status").await;
+        status.contains("phase ready") && cluster.is_whole().await
+    };
+    cluster.until("the copy is ready", RETURN_S, is_ready).await;
+    run(&cluster, 0, 0, &["restore", "cutover", "--force"]).await;
     assert_eq!(cluster.sql(COUNT).await, "1000");
     assert_eq!(found.matches("DROP").count(), 1, "{found}");
 

@@ -134,7 +134,9 @@ async fn an_invalidated_logical_slot_is_recreated_only_with_consent() {
         let end = sql(old, "SELECT pg_current_wal_lsn()").await.unwrap();
         let replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
         let has_it = async || sql(new, &replayed).await.as_deref() == Ok("t");
-        cluster.until("the standby has the rows", RETURN_S, has_it).await;
+        cluster
+            .assert_eventually("the standby has the rows", RETURN_S, has_it)
+            .await;
         sql(old, "CHECKPOINT").await.unwrap();
     }
     // The standby's copy would retain WAL for ever.

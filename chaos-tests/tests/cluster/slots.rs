@@ -388,7 +388,9 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
             .as_deref()
             == Ok("3")
     };
-    cluster.until("the standby has the row", RETURN_S, has_it).await;
+    cluster
+        .assert_eventually("the standby has the row", RETURN_S, has_it)
+        .await;
     cluster
         .nodes
         .iter_mut()

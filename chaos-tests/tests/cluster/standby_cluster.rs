@@ -62,7 +62,7 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
     let has = async |cluster: &TestCluster, count: &str| {
         let what = format!("{count} rows on every node");
         cluster
-            .until(&what, RETURN_S, async || {
+            .assert_eventually(&what, RETURN_S, async || {
                 for node in cluster.nodes.iter().filter(|node| node.has_daemon()) {
                     if rows(node).await != count {
                         return false;
@@ -232,7 +232,7 @@ async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_com
     sql(new, "INSERT INTO rows VALUES (4)").await;
     for node in &second.nodes {
         second
-            .until(
+            .assert_eventually(
                 "every member has the rows of the first site",
                 RETURN_S,
                 async || {
@@ -258,7 +258,7 @@ async fn after_a_demotion_a_member_that_lacks_acknowledged_commits_never_leads()
     sql(&cluster.nodes[primary], "CREATE TABLE rows AS SELECT 1 AS id").await;
     let has = async |node: &Node, count: &str| rows(node).await == count;
     cluster
-        .until("the first row", RETURN_S, async || {
+        .assert_eventually("the first row", RETURN_S, async || {
             has(&cluster.nodes[lagging], "1").await
         })
         .await;
@@ -293,7 +293,7 @@ async fn after_a_demotion_a_member_that_lacks_acknowledged_commits_never_leads()
 
     frozen.into_iter().for_each(matriarch_chaos::processes::thaw);
     cluster
-        .until("the second row on the lagging member", RETURN_S, async || {
+        .assert_eventually("the second row on the lagging member", RETURN_S, async || {
             has(node, "2").await
         })
         .await;
@@ -399,7 +399,7 @@ async fn one_command_rebuilds_a_standby_cluster_after_an_upgrade_and_after_its_r
             for node in &second.nodes {
                 let has = async || node.postgres.sql(state).await == Ok(format!("{count} {after}"));
                 second
-                    .until(&format!("{count} rows after the {step}"), RETURN_S, has)
+                    .assert_eventually(&format!("{count} rows after the {step}"), RETURN_S, has)
                     .await;
             }
         };

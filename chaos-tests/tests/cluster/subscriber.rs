@@ -109,7 +109,7 @@ async fn a_subscriber_misses_nothing_when_primaries_are_lost() {
         cluster.nodes[lost].start();
         let what = format!("the subscriber has all {rows} rows");
         subscriber
-            .until(&what, RETURN_S, async || {
+            .assert_eventually(&what, RETURN_S, async || {
                 subscriber.nodes[0].postgres.sql(count).await == Ok(rows.to_string())
             })
             .await;

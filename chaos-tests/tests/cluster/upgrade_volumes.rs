@@ -61,7 +61,7 @@ async fn await_rows(cluster: &TestCluster, major: u32, rows: u32) {
                    (SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'fast'), bt_index_check('far_pkey', true)) FROM far";
         let expected = format!("{rows} {major} {}/fast ", cluster.dir().display());
         cluster
-            .until(&expected, RETURN_S, async || {
+            .assert_eventually(&expected, RETURN_S, async || {
                 node.postgres.sql(sql).await.as_ref() == Ok(&expected)
             })
             .await;

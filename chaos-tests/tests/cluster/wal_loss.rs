@@ -46,7 +46,9 @@ async fn await_rows(cluster: &TestCluster, expected: &str) -> usize {
                 .await;
             found.as_deref() == Ok(expected)
         };
-        cluster.until("a standby has all rows", RETURN_S, has_all).await;
+        cluster
+            .assert_eventually("a standby has all rows", RETURN_S, has_all)
+            .await;
     }
     primary
 }

@@ -142,7 +142,7 @@ impl Job {
         self.output.rewind()?;
         self.output.read_to_end(&mut bytes)?;
         let output = format!("{}{status}\n", String::from_utf8_lossy(&bytes));
-        let outcome = Outcome::of(status.code(), &output);
+        let outcome = Outcome::of(&self.test.id, status.code(), &output);
         self.dir
             .disable_cleanup(outcome.is_failure() && std::env::var_os("MATRIARCH_KEEP").is_some());
         Ok(Finished {

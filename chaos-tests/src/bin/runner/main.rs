@@ -1,7 +1,7 @@
 //! Runs the tests of several programs, each in a process and a directory of its own, and prints one summary. `.ci/test` calls it.
 //!
 //! `cargo test` runs one program after the other, with one test for each CPU, although a cluster test mostly waits. This runner starts
-//! another test whenever CPU time is unused. It retries a test only after a timeout (`outcome.rs`), which no general runner can tell
+//! another test whenever CPU time is unused. It retries a test only after an outage (`outcome.rs`), which no general runner can tell
 //! from a violated guarantee.
 #![allow(clippy::disallowed_methods, reason = "it measures wall time")]
 
@@ -22,7 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// The interval at which running tests are checked.
 const POLL: Duration = Duration::from_millis(10);
-/// More timeouts than this are no accident, and none is retried.
+/// More failures than this are no accident, and none is retried.
 const MAX_RETRIES: usize = 5;
 /// A test that passes faster is only counted.
 const SHOWN: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ const SHOWN: Duration = Duration::from_secs(1);
 struct Arguments {
     /// Run only the tests whose name, `program/module::test`, contains one of these.
     only: Vec<String>,
-    /// Run a test that has timed out once more, alone, and list it as flaky if it passes then.
+    /// Run a test that has timed out or found a server down once more, alone, and list it as flaky if it passes then.
     #[arg(long)]
     retry_timeouts: bool,
     /// The directory for `times.tsv`, `skips` and the output of failed tests.
@@ -82,7 +82,7 @@ async fn run(arguments: Arguments) -> io::Result<ExitCode> {
     if arguments.retry_timeouts && failures <= MAX_RETRIES {
         for first in results
             .iter_mut()
-            .filter(|result| result.outcome == Outcome::TimedOut)
+            .filter(|result| result.outcome == Outcome::Unavailable)
         {
             for second in run_all(vec![first.test.clone()]).await? {
                 match second.outcome {
@@ -177,7 +177,7 @@ fn report(results: &[Finished], arguments: &Arguments, time: Duration) -> io::Re
         results.len(),
         time.as_secs(),
         count(Outcome::Passed),
-        count(Outcome::Failed) + count(Outcome::TimedOut),
+        count(Outcome::Failed) + count(Outcome::Unavailable),
         count(Outcome::Flaky),
         count(Outcome::Skipped),
     );

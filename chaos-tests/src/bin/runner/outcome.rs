@@ -1,4 +1,4 @@
-//! Classifies the result of a test. Only a recognized timeout may be retried: any other failure may be a violated guarantee.
+//! Classifies the result of a test. Only a recognized delay or outage may be retried: any other failure may be a violated guarantee.
 
 use matriarch_chaos::cluster::TIMED_OUT;
 
@@ -6,48 +6,58 @@ use matriarch_chaos::cluster::TIMED_OUT;
 pub(crate) const PANIC: &str = " panicked at ";
 /// The exit code of a test program in which a test has panicked.
 const PANICKED: i32 = 101;
+/// Errors of a request that got no result, as `unwrap` prints them: an expired timeout, a server that is shutting down or
+/// starting, and a closed port.
+const NO_RESULT: [&str; 4] = [
+    "Elapsed(())",
+    "SqlState(E57P01)",
+    "SqlState(E57P03)",
+    "kind: ConnectionRefused",
+];
+/// The tests in which a delay violates a guarantee too.
+const GUARANTEES: &str = "guarantees/";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Passed,
     /// It has not failed, but could not run all its checks here.
     Skipped,
-    /// A wait for an event has expired, and nothing else has gone wrong.
-    TimedOut,
-    /// It has timed out, and passed on its second run.
+    /// A wait has expired or a request got no result, and nothing else has gone wrong.
+    Unavailable,
+    /// It was `Unavailable`, and passed on its second run.
     Flaky,
     Failed,
 }
 
 impl Outcome {
     /// `code` is `None` if the process was killed.
-    pub(crate) fn of(code: Option<i32>, output: &str) -> Self {
-        let is_timeout = |panic: &str| {
-            panic
-                .lines()
-                .nth(1)
-                .is_some_and(|message| message.starts_with(TIMED_OUT))
+    pub(crate) fn of(id: &str, code: Option<i32>, output: &str) -> Self {
+        let is_outage = |panic: &str| {
+            let message = panic.lines().nth(1).unwrap_or_default();
+            let has_no_result = message.starts_with("called `Result::unwrap()`")
+                && NO_RESULT.iter().any(|error| message.contains(error));
+            !id.starts_with(GUARANTEES) && (message.starts_with(TIMED_OUT) || has_no_result)
         };
         let has_passed = output.contains("test result: ok. 1 passed");
         match code {
             Some(0) if has_passed && skips(output).next().is_some() => Self::Skipped,
             Some(0) if has_passed => Self::Passed,
-            Some(PANICKED) if output.contains(PANIC) && output.split(PANIC).skip(1).all(is_timeout) => {
-                Self::TimedOut
+            Some(PANICKED) if output.contains(PANIC) && output.split(PANIC).skip(1).all(is_outage) => {
+                Self::Unavailable
             }
             _ => Self::Failed,
         }
     }
 
     pub(crate) fn is_failure(self) -> bool {
-        matches!(self, Self::Failed | Self::TimedOut)
+        matches!(self, Self::Failed | Self::Unavailable)
     }
 
     pub(crate) fn word(self) -> &'static str {
         match self {
             Self::Passed => "ok",
             Self::Skipped => "skipped",
-            Self::TimedOut => "TIMED OUT",
+            Self::Unavailable => "NO ANSWER",
             Self::Flaky => "FLAKY",
             Self::Failed => "FAILED",
         }
@@ -66,13 +76,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_timeout_without_any_other_failure_may_be_retried() {
+    fn only_an_outage_without_any_other_failure_may_be_retried() {
         let panic = |message: &str| format!("thread 'a' panicked at a.rs:1:1:\n{message}\n");
         let timeout = panic(&format!("{TIMED_OUT} 9 s: a primary"));
+        assert_eq!(Outcome::of("guarantees/a", Some(101), &timeout), Outcome::Failed);
+        let error = |code| {
+            panic(&format!(
+                "called `Result::unwrap()` on an `Err` value: SqlState({code})"
+            ))
+        };
         for (code, output, expected) in [
+            (Some(101), error("E57P01"), Outcome::Unavailable),
+            (Some(101), error("E42P01"), Outcome::Failed),
+            (
+                Some(101),
+                panic("assertion failed: SqlState(E57P01)"),
+                Outcome::Failed,
+            ),
             (Some(0), "test result: ok. 1 passed".to_owned(), Outcome::Passed),
             (Some(0), "test result: ok. 0 passed".to_owned(), Outcome::Failed),
-            (Some(101), timeout.clone(), Outcome::TimedOut),
+            (Some(101), timeout.clone(), Outcome::Unavailable),
             (Some(101), panic("3 acknowledged rows lost"), Outcome::Failed),
             (
                 Some(101),
@@ -82,7 +105,11 @@ mod tests {
             (Some(101), String::new(), Outcome::Failed),
             (None, timeout, Outcome::Failed),
         ] {
-            assert_eq!(Outcome::of(code, &output), expected, "{code:?}: {output}");
+            assert_eq!(
+                Outcome::of("cluster/a", code, &output),
+                expected,
+                "{code:?}: {output}"
+            );
         }
     }
 }
