@@ -366,22 +366,63 @@ mod tests {
     use super::*;
     use crate::decide::script::Scenario;
 
+    fn evaluation(rule: &'static str) -> Evaluation {
+        Evaluation {
+            rule,
+            verdict: Verdict::Wait(String::new()),
+            vote: crate::cluster::Vote { term: 1, node: 1 },
+            wants_news: false,
+            holder_late: false,
+            silent_holder: None,
+            calm: true,
+            changes_in_ms: None,
+            leader_costs: Default::default(),
+        }
+    }
+
+    #[test]
+    fn a_stuck_leader_transfers_leadership_to_each_voter_in_turn() {
+        let cluster = Scenario::healthy_cluster(&["a", "b", "c"]);
+        for rule in [
+            "failover-blocked",
+            "await-standbys",
+            "no-candidate",
+            "await-promotion",
+            "resuming",
+            "lease-unknown",
+            "await-candidate",
+        ] {
+            let mut core = Core::default();
+            let target_after = |ms: u64| {
+                let seen = LeaderObservation {
+                    me: &MemberName::from("b"),
+                    now: Moment(60_000 + ms),
+                    wall_ms: 0,
+                    state: &cluster.state,
+                    settings: &cluster.settings,
+                    caught_up: &[1, 3],
+                    holder_refuses: false,
+                    waiting: None,
+                };
+                let actions = core.step(Some(evaluation(rule)), &seen);
+                actions.iter().find_map(|action| match action {
+                    Action::Transfer { to, .. } => Some(*to),
+                    _ => None,
+                })
+            };
+            assert_eq!(
+                [0, 5_000, 5_001, 5_002, 10_003].map(target_after),
+                [None, None, Some(1), None, Some(3)],
+                "{rule}"
+            );
+        }
+    }
+
     #[test]
     fn a_new_leader_on_the_primarys_node_does_not_return_the_leadership_at_once() {
         let cluster = Scenario::healthy_cluster(&["a", "b", "c"]);
         let mut core = Core::default();
         let mut transfers_after = |ms: u64| {
-            let evaluation = Evaluation {
-                rule: crate::decide::rules::HEALTHY,
-                verdict: Verdict::Wait(String::new()),
-                vote: crate::cluster::Vote { term: 1, node: 1 },
-                wants_news: false,
-                holder_late: false,
-                silent_holder: None,
-                calm: true,
-                changes_in_ms: None,
-                leader_costs: Default::default(),
-            };
             let seen = LeaderObservation {
                 me: &MemberName::from("a"),
                 now: Moment(60_000 + ms),
@@ -392,7 +433,7 @@ mod tests {
                 holder_refuses: false,
                 waiting: None,
             };
-            let actions = core.step(Some(evaluation), &seen);
+            let actions = core.step(Some(evaluation(crate::decide::rules::HEALTHY)), &seen);
             actions
                 .iter()
                 .any(|action| matches!(action, Action::Transfer { .. }))

@@ -585,3 +585,26 @@ fn a_standby_has_its_whole_timeout_to_connect_after_a_slow_start_of_the_primary(
         .look(&agreed, scenario.now, 0, |view| view.sync_since);
     assert_eq!(since, Some(started));
 }
+
+#[test]
+fn a_stream_counts_only_while_the_primary_reports_that_it_advances() {
+    let mut leader = TestLeader::open();
+    let mut stalled_ms = |flushed: u64| {
+        leader.advance(100);
+        leader.hear("b", |_| {});
+        leader.hear("a", |report| {
+            report.postgres.as_mut().unwrap().senders = vec![crate::cluster::Sender {
+                name: "b".to_owned(),
+                streaming: true,
+                flushed: Some(Lsn(flushed)),
+                sync_state: "quorum".to_owned(),
+            }];
+        });
+        let scenario = &leader.scenario;
+        let agreed = agreed(&scenario.state, &scenario.settings);
+        let since = |view: &View<'_>| view.now.since(view.heard[&"b".into()].streamed_at);
+        leader.reports.look(&agreed, scenario.now, 0, since).unwrap()
+    };
+    stalled_ms(1);
+    assert_eq!([2, 2, 2, 3].map(stalled_ms), [0, 100, 200, 0]);
+}
