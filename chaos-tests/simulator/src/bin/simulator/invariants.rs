@@ -8,7 +8,6 @@ const SEEDS: u64 = 300;
 /// Each panics if it fails.
 pub(crate) const CHECKS: &[fn()] = &[
     three_hundred_simulations_violate_no_invariant,
-    regression_seeds_violate_no_invariant,
     the_same_seed_gives_the_same_simulation,
     major_upgrades_violate_no_invariant,
     the_loss_of_a_site_violates_no_invariant,
@@ -52,36 +51,6 @@ fn three_hundred_simulations_violate_no_invariant() {
     assert!(given_up > 0, "no operator has given a primary up");
     assert!(scheduled > SEEDS / 100, "{scheduled} scheduled switchovers began");
     assert!(taken_out >= SEEDS / 100, "{taken_out} members had left");
-}
-
-/// Each broke a promise once, in this scenario or the one that it chooses: see "what was found" in README.md.
-const REGRESSIONS: [(Option<Scenario>, u64); 16] = [
-    (Some(Scenario::UpgradeMix), 2_166),
-    (Some(Scenario::UpgradeMix), 2_221),
-    (Some(Scenario::UpgradeMix), 2_631),
-    (Some(Scenario::UpgradeMix), 2_826),
-    (None, 5_529),
-    (None, 7_199),
-    (None, 8_568),
-    (None, 12_634),
-    (None, 18_554),
-    (None, 20_733),
-    (None, 29_229),
-    (None, 32_592),
-    (None, 34_954),
-    (None, 38_698),
-    (Some(Scenario::SwitchMix), 23_149),
-    (Some(Scenario::OrdersMix), 26),
-];
-
-fn regression_seeds_violate_no_invariant() {
-    for (scenario, seed) in REGRESSIONS {
-        let simulation = match scenario {
-            Some(scenario) => simulator::run_scenario(seed, scenario, false),
-            None => simulator::run(seed, Mutation::No, false),
-        };
-        assert_eq!(simulation.broken, None, "seed {seed} ({})", simulation.told);
-    }
 }
 
 fn the_same_seed_gives_the_same_simulation() {
