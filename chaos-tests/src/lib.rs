@@ -96,3 +96,14 @@ macro_rules! skipped {
         let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
     }};
 }
+
+/// Reports that the running test repeats an attempt that has failed. The runner lists the test as flaky if it passes. A violated
+/// guarantee or a crash must fail the test instead.
+#[macro_export]
+macro_rules! retried {
+    ($($why:tt)*) => {{
+        let line = format!("RETRIED {}\n", format_args!($($why)*));
+        // The test harness would capture and drop the output of `eprintln!`.
+        let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
+    }};
+}

@@ -35,7 +35,7 @@ struct Arguments {
     /// Run a test that has timed out or found a server down once more, alone, and list it as flaky if it passes then.
     #[arg(long)]
     retry_timeouts: bool,
-    /// The directory for `times.tsv`, `skips` and the output of failed tests.
+    /// The directory for `times.tsv`, `skips` and the output of failed and flaky tests.
     #[arg(long)]
     reports: PathBuf,
 }
@@ -85,10 +85,10 @@ async fn run(arguments: Arguments) -> io::Result<ExitCode> {
             .filter(|result| result.outcome == Outcome::Unavailable)
         {
             for second in run_all(vec![first.test.clone()]).await? {
-                match second.outcome {
-                    Outcome::Passed | Outcome::Skipped => first.outcome = Outcome::Flaky,
-                    _ => first.output += &second.output,
+                if !second.outcome.is_failure() {
+                    first.outcome = Outcome::Flaky;
                 }
+                first.output += &second.output;
             }
         }
     }
@@ -162,6 +162,9 @@ fn report(results: &[Finished], arguments: &Arguments, time: Duration) -> io::Re
         let log = dir.join(one.test.id.replace(['/', ':'], "-") + ".log");
         std::fs::write(&log, &one.output)?;
         println!("{} {} ({})", one.outcome.word(), one.test.id, log.display());
+        for why in outcome::retries(&one.output).take(4) {
+            println!("    retried: {why:.300}");
+        }
         for line in one
             .output
             .lines()

@@ -24,7 +24,7 @@ pub(crate) enum Outcome {
     Skipped,
     /// A wait has expired or a request got no result, and nothing else has gone wrong.
     Unavailable,
-    /// It was `Unavailable`, and passed on its second run.
+    /// It passed after repeating a failed attempt (`retried!`), or on its second run after it was `Unavailable`.
     Flaky,
     Failed,
 }
@@ -39,7 +39,10 @@ impl Outcome {
             !id.starts_with(GUARANTEES) && (message.starts_with(TIMED_OUT) || has_no_result)
         };
         let has_passed = output.contains("test result: ok. 1 passed");
+        let has_retried = retries(output).next().is_some();
         match code {
+            Some(0) if has_retried && id.starts_with(GUARANTEES) => Self::Failed,
+            Some(0) if has_passed && has_retried => Self::Flaky,
             Some(0) if has_passed && skips(output).next().is_some() => Self::Skipped,
             Some(0) if has_passed => Self::Passed,
             Some(PANICKED) if output.contains(PANIC) && output.split(PANIC).skip(1).all(is_outage) => {
@@ -71,9 +74,28 @@ pub(crate) fn skips(output: &str) -> impl Iterator<Item = &str> {
         .filter_map(|line| Some(line.split_once("SKIPPED ")?.1))
 }
 
+/// What the test has reported with `retried!`.
+pub(crate) fn retries(output: &str) -> impl Iterator<Item = &str> {
+    output
+        .lines()
+        .filter_map(|line| Some(line.split_once("RETRIED ")?.1))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_test_that_passes_after_a_retry_is_flaky_and_keeps_its_skips() {
+        let reported = "test a ... RETRIED no leader\nSKIPPED a: no root\n";
+        let passed = format!("{reported}test result: ok. 1 passed");
+        assert_eq!(Outcome::of("cluster/a", Some(0), &passed), Outcome::Flaky);
+        assert_eq!(retries(&passed).collect::<Vec<_>>(), ["no leader"]);
+        assert_eq!(skips(&passed).collect::<Vec<_>>(), ["a: no root"]);
+        assert_eq!(Outcome::of("guarantees/a", Some(0), &passed), Outcome::Failed);
+        let failed = format!("{reported}thread 'a' panicked at a.rs:1:1:\n3 acknowledged rows lost\n");
+        assert_eq!(Outcome::of("cluster/a", Some(101), &failed), Outcome::Failed);
+    }
 
     #[test]
     fn only_an_outage_without_any_other_failure_may_be_retried() {
