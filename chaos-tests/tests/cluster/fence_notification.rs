@@ -2,7 +2,7 @@
 
 use crate::certificates::{Authority, RAFT_FILES};
 use crate::{Clients, FAILOVER_S, RETURN_S};
-use matriarch_chaos::{FORM_S, Options, TestCluster};
+use matriarch_chaos::{FORM_S, Options, TestCluster, retried};
 
 /// The rule by which the newest primary was made.
 async fn newest_rule(cluster: &TestCluster, node: usize) -> String {
@@ -23,7 +23,8 @@ async fn newest_rule(cluster: &TestCluster, node: usize) -> String {
         .unwrap_or_else(|| panic!("no event in {explain}"))
 }
 
-/// The word has some 400 ms to be there before the lease is over, less than a busy machine may take.
+/// The word has some 400 ms to be there before the lease is over, less than a busy machine may take. The writes of all
+/// attempts are checked.
 const ATTEMPTS: usize = 8;
 
 /// Waits for another primary; whether the guard's word made it, and not the end of the lease.
@@ -44,7 +45,10 @@ async fn fence_notification_allows_failover_before_lease_expiry_with_a_frozen_da
     let cluster = TestCluster::three().await;
     let crowd = Clients::gather(&cluster).await;
     let mut spoken = false;
-    for _ in 0..ATTEMPTS {
+    for attempt in 0..ATTEMPTS {
+        if attempt > 0 {
+            retried!("the failover waited for the lease");
+        }
         let (old, _) = cluster.await_leader_elsewhere(20).await;
         cluster.nodes[old].freeze_daemon();
         spoken |= moved_by_the_word(&cluster, &crowd, old).await;
@@ -78,7 +82,10 @@ async fn fence_notification_uses_the_raft_certificates_after_the_daemon_is_kille
     cluster.await_whole(FORM_S).await;
     let crowd = Clients::gather(&cluster).await;
     let mut spoken = false;
-    for _ in 0..ATTEMPTS {
+    for attempt in 0..ATTEMPTS {
+        if attempt > 0 {
+            retried!("the failover waited for the lease");
+        }
         let (old, _) = cluster.await_leader_elsewhere(20).await;
         cluster.nodes[old].kill_daemon();
         spoken |= moved_by_the_word(&cluster, &crowd, old).await;

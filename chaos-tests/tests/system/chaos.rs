@@ -15,7 +15,7 @@ use matriarch_chaos::chaos::testbed::{Profile, Testbed, Tool, in_testbed, in_tes
 use matriarch_chaos::chaos::verdict::{Mode, UndoneFault};
 use matriarch_chaos::node_file::PASSWORD;
 use matriarch_chaos::writer::{self, Writer};
-use matriarch_chaos::{Options, oracle};
+use matriarch_chaos::{Options, oracle, retried};
 use std::time::Duration;
 
 /// Far more than a failover by an ended lease may take (ttl + 0.3 s).
@@ -54,7 +54,7 @@ async fn under(
         load.flows(20, FAILOVER_S).await,
         "no writes flow before the fault"
     );
-    // A busy node may not say in time that it is the primary.
+    // This is setup, not a retry: nothing is injected while a busy node does not report in time that it is the primary.
     let end = boot_ns() + FAILOVER_S * 1_000_000_000;
     let injected = loop {
         match fault.inject(testbed, 0).await {
@@ -174,16 +174,20 @@ fn raft_leadership_moves_to_a_voter_that_can_reach_the_primary() {
         client.await_flow(&testbed.cluster, FLOW, FAILOVER_S).await;
         let mut stayed = false;
         for attempt in 0..ATTEMPTS {
+            if attempt > 0 {
+                retried!("Raft leadership was not transferred before the client lost its connection");
+            }
             stayed = cut_from_leader(testbed, &format!("cut{attempt}"), &client).await;
             if stayed {
                 break;
             }
         }
-        assert!(stayed, "primacy moved each time");
+        // The writes of all attempts are checked.
         let writes = client.stop().await;
         let primary = testbed.cluster.await_whole(HEALTH_S).await;
         let verdict = oracle::judge(&testbed.cluster, primary, &writes).await;
         verdict.demand_nothing_lost();
+        assert!(stayed, "the primary changed in every attempt");
     });
 }
 

@@ -2,7 +2,7 @@
 
 use matriarch_chaos::addresses::POSTGRES_PORT;
 use matriarch_chaos::chaos::testbed::{Testbed, in_testbed};
-use matriarch_chaos::{Options, processes};
+use matriarch_chaos::{Options, processes, retried};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
@@ -281,6 +281,7 @@ fn the_virtual_ip_follows_a_running_proxy() {
                 }
                 comes_back += 1;
                 assert!(comes_back < ATTEMPTS, "it has no reason to come back");
+                retried!("the virtual IP returned to the node whose proxy was frozen");
             };
             // Everything of the node is killed and nobody is left to remove the address: the kernel does.
             testbed.cluster.nodes[second].kill_whole();

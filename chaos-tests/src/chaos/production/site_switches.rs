@@ -151,12 +151,13 @@ async fn write(writer: usize, server: Server, rows: mpsc::UnboundedSender<(usize
     }
 }
 
+/// Repeats a command as an operator would, because the injected faults may make it fail. Prints every failed attempt.
 async fn complete(terminal: &Terminal, command: &str) -> Result<(), Error> {
     for attempt in 1..=3 * ATTEMPTS {
         tokio::time::sleep(Duration::from_secs(3)).await;
         match terminal.run(command).await {
             Ok(_) => return Ok(()),
-            Err(why) => eprintln!("  {why}"),
+            Err(why) => eprintln!("  attempt {attempt} failed: {why}"),
         }
         if attempt % ATTEMPTS == 0 {
             eprintln!(

@@ -207,10 +207,13 @@ pub(crate) fn comm(pid: i32) -> String {
 /// program runs.
 const ATTEMPTS: usize = 5;
 
-/// Whether one of some attempts succeeds; the others say why not.
+/// Repeats an attempt that returns an error, which makes the test flaky. An attempt must check a guarantee with an assertion.
 pub(crate) async fn in_some_attempt(once: impl AsyncFn() -> Result<(), String>) {
     let mut failures = Vec::new();
     for _ in 0..ATTEMPTS {
+        if let Some(why) = failures.last() {
+            matriarch_chaos::retried!("{why}");
+        }
         match once().await {
             Ok(()) => return,
             Err(why) => failures.push(why),

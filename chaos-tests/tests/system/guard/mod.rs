@@ -11,7 +11,7 @@ use matriarch_chaos::node::matriarch_binary;
 use matriarch_chaos::processes;
 use matriarch_core::cluster::{Epoch, Moment};
 use matriarch_core::decide::lease::ENDLESS_MS;
-use matriarch_guard::{Exit, GuardError, Signal, StartSpec};
+use matriarch_guard::{Exit, Guard, GuardError, GuardState, Signal, StartSpec};
 use matriarch_watch::Latest;
 use nix::unistd::geteuid;
 use std::os::unix::process::CommandExt;
@@ -202,7 +202,7 @@ async fn last_words_written() -> Result<(), String> {
     assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
     log.ends_with("database system is shut down\n")
         .then_some(())
-        .ok_or(log)
+        .ok_or_else(|| format!("the log lacks the final message:\n{log}"))
 }
 
 /// Commits as fast as it can; the moment of the last acknowledgement.
@@ -259,9 +259,10 @@ async fn renewed_and_fenced() -> Result<(), String> {
     if last <= (deadline.0 - 1000) * 1000 {
         return Err(format!("the last row {last} us, long before {deadline:?}"));
     }
-    if last >= deadline.0 * 1000 {
-        return Err(format!("an acknowledgement at {last} us, after {deadline:?}"));
-    }
+    assert!(
+        last < deadline.0 * 1000,
+        "an acknowledgement at {last} us, after {deadline:?}"
+    );
     assert_eq!((state.postmaster, state.armed, state.exits), (None, None, 1));
     assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
     assert_ne!(comm(busy), "postgres");
@@ -285,6 +286,22 @@ async fn renewed_and_fenced() -> Result<(), String> {
     Ok(())
 }
 
+/// Waits for the fence of epoch 1. A process that is found after the deadline violates the guarantee. A late notification alone
+/// proves nothing, because this program may have been delayed.
+async fn await_fence(fixture: &Fixture, guard: &Guard, deadline: Moment) -> GuardState {
+    let fenced = || until(guard, "fenced", |state| state.fenced == Some(Epoch(1)));
+    let left = Duration::from_millis(deadline.since(clock::now()));
+    if let Ok(state) = tokio::time::timeout(left, fenced()).await {
+        return state;
+    }
+    assert_eq!(
+        fixture.inhabitants(),
+        Vec::<i32>::new(),
+        "processes outlived the deadline"
+    );
+    fenced().await
+}
+
 #[tokio::test]
 async fn stopped_processes_are_killed_in_time() {
     in_some_attempt(async || stopped_and_fenced().await).await;
@@ -300,7 +317,7 @@ async fn stopped_and_fenced() -> Result<(), String> {
     guard.arm(Epoch(1), deadline).unwrap();
     kill(stopped, Signal::SIGSTOP);
     kill(pid, Signal::SIGSTOP);
-    until(&guard, "fenced", |state| state.fenced == Some(Epoch(1))).await;
+    await_fence(&fixture, &guard, deadline).await;
     let told = clock::now();
     assert_eq!(fixture.inhabitants(), Vec::<i32>::new());
     println!(
@@ -429,7 +446,7 @@ async fn found_and_fenced() -> Result<(), String> {
     assert!(!guard.watch().latest().clean);
     let deadline = clock::now().plus(800);
     guard.arm(Epoch(1), deadline).unwrap();
-    let state = until(&guard, "fenced", |state| state.fenced == Some(Epoch(1))).await;
+    let state = await_fence(&fixture, &guard, deadline).await;
     let told = clock::now();
     assert!(state.clean);
     postmaster.wait().unwrap();
