@@ -128,18 +128,16 @@ impl TestCluster {
     /// Two of three nodes begin with an empty database, because a person says that the third has none.
     pub async fn begin_without(&self, absent: usize) {
         let (ip, port) = self.nodes[absent].peer_addr();
+        let (node, hint) = (
+            &self.nodes[self.others(absent)[0]],
+            format!("bootstrap --without {ip}:{port}`"),
+        );
+        let is_ready = async || node.try_command("list").await.1.contains(&hint);
+        self.until("the bootstrap waits for one node only", FORM_S, is_ready)
+            .await;
         let body = format!(r#"{{"without": ["{ip}:{port}"]}}"#);
-        self.until("a cluster begins without one of its nodes", FORM_S, async || {
-            for i in self.others(absent) {
-                let (ip, port) = self.nodes[i].rest_addr();
-                let answer = crate::rest::send(ip, port, "POST", "/bootstrap", &body).await;
-                if matches!(answer, Ok((200, _))) {
-                    return true;
-                }
-            }
-            false
-        })
-        .await;
+        let (status, text) = node.rest.order("POST", "/bootstrap", &body).await;
+        assert_eq!(status, 200, "{text}\n{}", self.portrait().await);
     }
 
     /// Changes every node file.
@@ -276,6 +274,34 @@ impl TestCluster {
             self.primary().await.filter(|i| fits(*i))
         })
         .await
+    }
+
+    /// Waits until `node` knows a running Raft leader, and changes the dynamic configuration. The first request must succeed.
+    pub async fn configure(&self, node: usize, change: &str) {
+        let rest = &self.nodes[node].rest;
+        let has_leader = async || {
+            let name = rest.explain("/raft/leader").await?;
+            let leader = self.nodes.iter().find(|other| other.name == name)?;
+            (leader.rest.explain("/raft/leading").await? == "true").then_some(())
+        };
+        self.find("a Raft leader", FORM_S, has_leader).await;
+        let (status, text) = rest.order("PATCH", "/config", change).await;
+        assert_eq!(status, 200, "{change}: {text}\n{}", self.portrait().await);
+    }
+
+    /// Repeats a request until it is accepted, for cases in which readiness cannot be observed. A repeat makes the test flaky, and a
+    /// node that does not respond fails it.
+    pub async fn retry_request(&self, node: usize, method: &str, path: &str, body: &str) {
+        let is_accepted = async || {
+            let (status, text) = self.nodes[node].rest.order(method, path, body).await;
+            let is_accepted = matches!(status, 200 | 202);
+            if !is_accepted {
+                crate::retried!("{method} {path}: {status} {text}");
+            }
+            is_accepted
+        };
+        self.until(&format!("{method} {path} is accepted"), FORM_S, is_accepted)
+            .await;
     }
 
     /// Waits until `to` streams and may be promoted, and has `from` switch over to it. The first request must succeed.

@@ -425,8 +425,7 @@ async fn sites_that_share_only_an_archive_switch_there_and_back() {
         )
         .await;
         let body = format!(r#"{{"token": "{}"}}"#, token(from).await);
-        let is_accepted = async || new.rest.order("POST", "/promote-cluster", &body).await.0 == 202;
-        to.until("the token is accepted", RETURN_S, is_accepted).await;
+        to.retry_request(0, "POST", "/promote-cluster", &body).await;
         run(new, "procedure watch", 0).await;
         assert_eq!(sql(new, "SELECT count(*) FROM rows").await, rows);
         write(new, 0).await;

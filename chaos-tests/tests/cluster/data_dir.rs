@@ -12,16 +12,7 @@ async fn commit(cluster: &TestCluster, primary: usize, number: usize) {
         r#"{{"postgresql": {{"parameters": {{"work_mem": "{}kB"}}}}}}"#,
         1_000 + number
     );
-    cluster
-        .until("a majority commits a change", RETURN_S, async || {
-            cluster.nodes[primary]
-                .rest
-                .order("PATCH", "/config", &change)
-                .await
-                .0
-                == 200
-        })
-        .await;
+    cluster.configure(primary, &change).await;
 }
 
 async fn await_line(cluster: &TestCluster, node: usize, since: usize, line: &str) {

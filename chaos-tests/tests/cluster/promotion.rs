@@ -379,8 +379,9 @@ async fn promote_held(cluster: &TestCluster, leader: usize, body: &str) -> std::
     let (node, logged) = (&cluster.nodes[leader], cluster.nodes[leader].log().len());
     let hold = node.dir.join("hold");
     std::fs::write(&hold, "").unwrap();
-    let accepted = async || node.rest.order("POST", "/promote-cluster", body).await.0 == 202;
-    cluster.until("the order is accepted", RETURN_S, accepted).await;
+    cluster
+        .retry_request(leader, "POST", "/promote-cluster", body)
+        .await;
     await_election(cluster, leader, logged).await;
     hold
 }

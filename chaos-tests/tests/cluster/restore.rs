@@ -292,19 +292,12 @@ async fn backups_are_taken_tested_and_restored_across_a_failover() {
     std::os::unix::fs::FileExt::write_all_at(&file, b"damage", 4_000).unwrap();
     let output = run(&cluster, primary, 1, &["backup", "now"]).await;
     assert!(output.contains("invalid checksums"), "{output}");
-    let is_refused = async || {
-        let (_, text) = matriarch(&[
-            "-c",
-            cluster.nodes[primary].file().to_str().unwrap(),
-            "backup",
-            "verify",
-        ])
-        .await;
-        text.contains("the restore test failed: backup") && text.contains("invalid checksums")
-    };
-    cluster
-        .until("a test rejects the backup", RETURN_S, is_refused)
-        .await;
+    await_idle(&cluster, primary).await;
+    let output = run(&cluster, primary, 1, &["backup", "verify"]).await;
+    assert!(
+        output.contains("the restore test failed: backup") && output.contains("invalid checksums"),
+        "{output}"
+    );
     assert!(
         run(&cluster, primary, 0, &["backup", "list"])
             .await

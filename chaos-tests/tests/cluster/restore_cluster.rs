@@ -281,20 +281,12 @@ async fn a_cluster_on_several_volumes_is_restored_and_rolled_back() {
     assert_eq!(single.find("the restored server", FORM_S, has_rows).await, "7");
 
     // Its own history does not show which timeline was in production at an earlier time.
-    let relax = async || {
-        single.nodes[0]
-            .rest
-            .order("PATCH", "/config", r#"{"synchronous_mode_strict": false}"#)
-            .await
-            .0
-            == 200
-    };
     single
         .until("the cluster is created", FORM_S, async || {
             single.latest(0, "/config").await.contains("backup_suspended")
         })
         .await;
-    single.until("one node may commit alone", FORM_S, relax).await;
+    single.configure(0, r#"{"synchronous_mode_strict": false}"#).await;
     single.await_primary(FORM_S, |_| true).await;
     run(&single, 0, 0, &["backup", "resume", "--force"]).await;
     let has_backup = async || {
@@ -643,7 +635,7 @@ async fn every_node_is_killed_in_every_phase() {
         cluster.sql("INSERT INTO t DEFAULT VALUES").await;
         let (former, rolls_back) = (cluster.sql(COUNT).await, round % 2 == 1);
         let victim = (cluster.await_whole(RETURN_S).await + role) % 3;
-        // The operator repeats each request until the restore has had the wanted end.
+        // A killed node may abort the restore by design. The operator then repeats the request, which is not a retry of a failed check.
         let (mut is_killed, mut is_cut_over, began) = (false, false, boot_ns());
         let mut command: Option<tokio::task::JoinHandle<(i32, String)>> = None;
         loop {

@@ -299,12 +299,7 @@ async fn a_former_partner_is_refused_after_a_reload() {
     cluster.nodes.iter().for_each(|node| change_password(node, None));
     cluster.nodes[..2].iter_mut().for_each(Node::start);
     let (ip, port) = cluster.nodes[2].peer_addr();
-    let without = format!(r#"{{"without": ["{ip}:{port}"]}}"#);
-    let has_begun = async || {
-        let answer = cluster.nodes[0].rest.send("POST", "/bootstrap", &without).await;
-        answer.is_ok_and(|(status, _)| status < 300)
-    };
-    cluster.until("the bootstrap", FORM_S, has_begun).await;
+    cluster.begin_without(2).await;
     cluster.await_primary(FORM_S, |_| true).await;
     for node in &cluster.nodes[..2] {
         let text = std::fs::read_to_string(node.file()).unwrap();

@@ -272,14 +272,7 @@ async fn a_configuration_change_through_one_node_is_visible_through_the_others()
     cluster.await_primary(20, |_| true).await;
     for round in 0..30 {
         let change = format!(r#"{{"app": {{"round": {round}}}}}"#);
-        cluster
-            .until("the change", 20, async || {
-                let (status, text) = asked(&cluster, round % 3, "PATCH", "/config", &change).await;
-                // While another leader is elected nobody can change anything.
-                assert!(status == 200 || status >= 500, "{status} {text}");
-                status == 200
-            })
-            .await;
+        cluster.configure(round % 3, &change).await;
         for node in 0..cluster.nodes.len() {
             let shown = cluster.find("what is the latest", 20, async || {
                 let begun = matriarch_base::clock::boot_ns();

@@ -15,17 +15,7 @@ async fn grown(nodes: usize) -> (TestCluster, usize) {
 
 async fn set_slots(cluster: &TestCluster, node: usize, slots: &str) {
     let change = format!(r#"{{"slots": {{{slots}}}}}"#);
-    let accepted = async || {
-        cluster.nodes[node]
-            .rest
-            .order("PATCH", "/config", &change)
-            .await
-            .0
-            == 200
-    };
-    cluster
-        .until("the slots are configured", RETURN_S, accepted)
-        .await;
+    cluster.configure(node, &change).await;
 }
 
 /// Waits until a node has exactly these slots, besides those of the members.
@@ -207,10 +197,10 @@ async fn a_switchover_waits_until_the_candidate_has_the_logical_slot() {
     )
     .await;
     sql(old, "SELECT pg_switch_wal(); CHECKPOINT").await;
-    let (name, rest) = (|node: usize| &cluster.nodes[node].name, &cluster.nodes[new].rest);
+    let name = |node: usize| &cluster.nodes[node].name;
     cluster.await_whole(FORM_S).await;
-    let accepted = async || rest.order("POST", "/reinitialize", "{}").await.0 == 200;
-    cluster.until("reinit is accepted", RETURN_S, accepted).await;
+    // The standby may begin a restart for the slot at any time, and refuses requests meanwhile.
+    cluster.retry_request(new, "POST", "/reinitialize", "{}").await;
     let is_cloned = async || cluster.nodes[new].log().matches("copying the data").count() > 1;
     cluster.until("the standby is cloned", RETURN_S, is_cloned).await;
     cluster.await_whole(FORM_S).await;
@@ -237,8 +227,7 @@ async fn a_switchover_waits_until_the_candidate_has_the_logical_slot() {
     cluster.until("the copy is usable", FORM_S, has_copy).await;
     sql(old, "INSERT INTO changes VALUES (2)").await;
     // It stays usable through a restart, although the consumer rests.
-    let is_restarted = async || rest.order("POST", "/restart", "").await.0 == 200;
-    cluster.until("the restart", RETURN_S, is_restarted).await;
+    cluster.retry_request(new, "POST", "/restart", "").await;
     cluster.switch_over(old, new).await;
     assert_eq!(sql(new, take).await, "1");
 }

@@ -2,7 +2,7 @@
 
 use crate::RETURN_S;
 use crate::wal_gone::inode;
-use matriarch_chaos::{FORM_S, Options, TestCluster};
+use matriarch_chaos::{FORM_S, Options, TestCluster, retried};
 
 /// Ten times what may pass between the end of the patience and the end of a slot.
 const GONE_S: u64 = 30;
@@ -52,14 +52,7 @@ async fn slots_of_a_member_that_stays_down_are_dropped_and_recreated_when_it_rej
         "ten minutes are not over"
     );
     // The one that is away may have led Raft.
-    cluster
-        .until("the patience is shorter", RETURN_S, async || {
-            configured(&cluster, primary, r#"{"member_slots_ttl": 1}"#)
-                .await
-                .0
-                == 200
-        })
-        .await;
+    cluster.configure(primary, r#"{"member_slots_ttl": 1}"#).await;
     cluster
         .until("nobody keeps its slot", GONE_S, async || {
             keepers(&cluster, &name, &rest).await == 0
@@ -216,11 +209,7 @@ async fn permanent_slots_survive_a_switchover_and_are_dropped_when_unconfigured(
         )
         .await;
 
-    cluster
-        .until("the slots are named no longer", RETURN_S, async || {
-            configured(&cluster, new, r#"{"slots": null}"#).await.0 == 200
-        })
-        .await;
+    cluster.configure(new, r#"{"slots": null}"#).await;
     cluster
         .until("nobody keeps them", FORM_S, async || {
             let left = places(&cluster, "archive", "restart_lsn").await;
@@ -399,15 +388,27 @@ async fn logical_slots_reach_cascading_standbys_however_they_were_created() {
         cluster.nodes[node].start();
     }
     let order = format!(r#"{{"candidate": "{}"}}"#, cluster.nodes[second].name);
-    cluster
-        .until("an operator has given the primary up", FORM_S, async || {
-            let rest = &cluster.nodes[second].rest;
-            match rest.get("/primary").await {
-                Some((status, _)) => status == 200 || rest.order("POST", "/failover", &order).await.0 == 200,
-                None => false,
-            }
-        })
-        .await;
+    let (name, rest) = (&cluster.nodes[second].name, &cluster.nodes[second].rest);
+    let is_ready = async || {
+        let state = rest.get_json("/explain").await.unwrap_or_default();
+        let mut members = state["members"].as_array().into_iter().flatten();
+        members.any(|member| member["name"] == name.as_str() && member["may_promote"] == true)
+            || rest.is_primary().await
+    };
+    cluster.until("the candidate is ready", FORM_S, is_ready).await;
+    // The request competes with an automatic failover.
+    let is_promoted = async || {
+        if rest.is_primary().await {
+            return true;
+        }
+        let (status, text) = rest.order("POST", "/failover", &order).await;
+        let is_promoted = status == 200 || rest.is_primary().await;
+        if !is_promoted {
+            retried!("POST /failover: {status} {text}");
+        }
+        is_promoted
+    };
+    cluster.until("the failover", FORM_S, is_promoted).await;
     cluster.await_primary(FORM_S, |node| node == second).await;
     for name in ["ours", "theirs"] {
         let unread = format!(

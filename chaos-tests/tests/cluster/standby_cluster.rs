@@ -35,14 +35,6 @@ async fn rows(node: &Node) -> String {
         .unwrap_or_default()
 }
 
-async fn configured(cluster: &TestCluster, node: usize, change: &str) {
-    cluster
-        .until("the configuration is changed", RETURN_S, async || {
-            cluster.nodes[node].rest.order("PATCH", "/config", change).await.0 == 200
-        })
-        .await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary_site() {
     let first = TestCluster::grown(1, Options::calm()).await;
@@ -110,7 +102,7 @@ async fn a_standby_cluster_survives_leader_loss_and_swaps_roles_with_the_primary
     // The sites change places: the first one stops and follows, then the second one is promoted.
     let copy = inode(source);
     let change = format!(r#"{{"standby_cluster": {}}}"#, following(&second.nodes[next]));
-    configured(&first, 0, &change).await;
+    first.configure(0, &change).await;
     first
         .until("the first site follows", RETURN_S, async || {
             status(source, "/standby_leader").await == 200
@@ -199,7 +191,9 @@ async fn a_standby_cluster_follows_the_current_primary_and_is_rebuilt_by_one_com
         .await
         .unwrap();
     sql(new, "INSERT INTO rows VALUES (2), (3)").await;
-    configured(&second, promoted, &format!(r#"{{"standby_cluster": {section}}}"#)).await;
+    second
+        .configure(promoted, &format!(r#"{{"standby_cluster": {section}}}"#))
+        .await;
     second
         .until("the divergence is reported", RETURN_S, async || {
             let cluster = second.nodes[0].rest.get("/cluster").await;
@@ -266,12 +260,12 @@ async fn after_a_demotion_a_member_that_lacks_acknowledged_commits_never_leads()
     sql(&cluster.nodes[primary], "INSERT INTO rows VALUES (2)").await;
 
     // No other site exists, so only two members have the second row.
-    configured(
-        &cluster,
-        primary,
-        r#"{"standby_cluster": {"host": "127.0.0.1", "port": 1}}"#,
-    )
-    .await;
+    cluster
+        .configure(
+            primary,
+            r#"{"standby_cluster": {"host": "127.0.0.1", "port": 1}}"#,
+        )
+        .await;
     let leads = async |node: &Node| node.rest.patroni("/role").await.as_deref() == Some("standby_leader");
     let is_demoted = async || leads(&cluster.nodes[primary]).await;
     cluster.until("the demotion", RETURN_S, is_demoted).await;
@@ -300,12 +294,12 @@ async fn after_a_demotion_a_member_that_lacks_acknowledged_commits_never_leads()
 
     // An upstream server with another system identifier, as after its major upgrade, is reported, and not cloned while a member is down.
     let other = TestCluster::grown(1, Options::calm()).await;
-    configured(
-        &cluster,
-        complete,
-        &format!(r#"{{"standby_cluster": {}}}"#, following(&other.nodes[0])),
-    )
-    .await;
+    cluster
+        .configure(
+            complete,
+            &format!(r#"{{"standby_cluster": {}}}"#, following(&other.nodes[0])),
+        )
+        .await;
     let warns = async || {
         cluster
             .latest(complete, "/cluster")
@@ -461,7 +455,7 @@ async fn without_dynamic_commands_only_hosts_of_the_node_file_are_followed() {
     second.until("the condition", RETURN_S, is_reported).await;
     let (code, text) = crate::matriarch(&["check", node.file().to_str().unwrap()]).await;
     assert!(code == 1 && text.contains(&hint), "{text}");
-    configured(&second, 0, r#"{"loop_wait": 7}"#).await;
+    second.configure(0, r#"{"loop_wait": 7}"#).await;
 
     edit("upstream_hosts: []", &format!("upstream_hosts: [{}]", source.ip)).await;
     await_receivers("1").await;

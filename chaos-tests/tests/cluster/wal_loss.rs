@@ -322,19 +322,7 @@ async fn a_standby_without_wal_reports_it_and_is_cloned_only_from_a_running_prim
     await_log(&cluster, emptied, "pg_wal holds no valid WAL record").await;
 
     // In a pause the dead primary remains the agreed one.
-    let pause = async |cluster: &TestCluster, on: bool| {
-        let change = format!(r#"{{"pause": {on}}}"#);
-        let is_done = async || {
-            cluster.nodes[intact]
-                .rest
-                .order("PATCH", "/config", &change)
-                .await
-                .0
-                == 200
-        };
-        cluster.until("the pause changes", RETURN_S, is_done).await;
-    };
-    pause(&cluster, true).await;
+    cluster.configure(intact, r#"{"pause": true}"#).await;
     cluster.nodes[primary].kill_whole();
     let is_refused = async || {
         let (_, text) = cluster.nodes[intact]
@@ -345,16 +333,24 @@ async fn a_standby_without_wal_reports_it_and_is_cloned_only_from_a_running_prim
     };
     cluster.until("reinit is refused", RETURN_S, is_refused).await;
     cluster.nodes[primary].start();
-    pause(&cluster, false).await;
+    cluster.configure(intact, r#"{"pause": false}"#).await;
     cluster.await_primary(FAILOVER_S, |_| true).await;
-    let is_begun = async || {
-        cluster.nodes[emptied]
+    let knows_primary = async || {
+        let state = cluster.nodes[emptied]
             .rest
-            .order("POST", "/reinitialize", "{}")
+            .get_json("/explain")
             .await
-            .0
-            == 200
+            .unwrap_or_default();
+        let mut members = state["members"].as_array().into_iter().flatten();
+        members.any(|member| {
+            member["role"] == "primary" && member["state"] == "running" && member["present"] == true
+        })
     };
-    cluster.until("reinit is accepted", RETURN_S, is_begun).await;
+    cluster
+        .until("the standby knows the primary", RETURN_S, knows_primary)
+        .await;
+    cluster
+        .retry_request(emptied, "POST", "/reinitialize", "{}")
+        .await;
     await_rows(&cluster, "1000").await;
 }

@@ -132,8 +132,13 @@ async fn whole(ip: Ipv4Addr) -> u16 {
         .expect("the demo's nodes are whole again")
 }
 
-/// Runs a command line of the demo until it succeeds, and returns its output.
+/// Runs a command line of the demo, and returns its output. A failure is retried, which makes the test flaky.
 async fn repeat(line: &str) -> String {
+    until_success(line, |why| matriarch_chaos::retried!("{line}: {why}")).await
+}
+
+/// Runs a command line until it succeeds, and returns its output.
+async fn until_success(line: &str, on_failure: impl Fn(&str)) -> String {
     let work = async {
         loop {
             let output = tokio::process::Command::new("sh")
@@ -144,6 +149,7 @@ async fn repeat(line: &str) -> String {
             if output.status.success() {
                 return String::from_utf8(output.stdout).unwrap();
             }
+            on_failure(&String::from_utf8_lossy(&[output.stderr, output.stdout].concat()));
             tokio::time::sleep(10 * POLL).await;
         }
     };
@@ -165,7 +171,8 @@ async fn drop_a_table_and_get_it_back(demo: &mut Demo) {
         demo.line("psql \"", 1).await.trim()
     );
     let find = demo.line("restore find", 1).await;
-    repeat(&find.replace("restore find", "status")).await;
+    // `status` succeeds once the cluster is healthy and has a backup.
+    until_success(&find.replace("restore find", "status"), |_| {}).await;
     for statement in ["CREATE TABLE", "DROP TABLE"] {
         repeat(&format!(
             "{psql} -c '{}'",
@@ -187,6 +194,8 @@ async fn drop_a_table_and_get_it_back(demo: &mut Demo) {
         repeat(&format!("{psql} -XAtc 'SELECT count(*) FROM orders'")).await,
         "1000\n"
     );
+    let list = find.replace("restore find", "list");
+    until_success(&format!("{list} | grep -q streaming"), |_| {}).await;
     repeat(&find.replace("find", "finish --force")).await;
 }
 
