@@ -328,8 +328,10 @@ bootstrap:
     primary_start_timeout: 300
     # In a synchronous mode, the time allowed for a clean shutdown of the primary before it is killed. Seconds; 0 disables this timeout.
     primary_stop_timeout: 0
-    # Time a primary may fail to respond to queries before it is replaced. Seconds; 0 disables this timeout.
+    # Time a primary may fail a self-test (a disk write, a query, a new connection, or replication to its standbys) before it is replaced. Seconds; 0 disables all replacements of a running primary except for disk errors. If not set, it is at least ttl.
     primary_hang_timeout: 10
+    # Minimum time between two replacements of a running primary because of a failed self-test. It does not delay the failover from a primary that is down or has a disk error, or one that an operator requests. Seconds.
+    primary_hang_cooldown: 10min
     # Upper limit to which ttl is raised automatically while members respond slowly because of CPU saturation or distance; ttl is lowered again afterward. Seconds; a value not greater than ttl disables the extension.
     maximum_ttl: 20
     # How long the replication slot of an absent member is retained on the primary and on every promotable standby. The period starts ttl after the last contact with the member. Seconds; 0 disables retention.
@@ -358,7 +360,7 @@ bootstrap:
     maximum_lag_on_syncnode: -1
     # How long an unresponsive synchronous standby may block commits. Seconds.
     synchronous_standby_timeout: 1
-    # In a synchronous mode, how long the primary may be unreachable before failover starts: the standbys stop streaming from it, so that it cannot acknowledge commits, and one of them is promoted. Must be at least twice report_interval; 0 means waiting for the lease to expire.
+    # In a synchronous mode, how long the primary may be unreachable before failover starts: the standbys stop streaming from it, so that it cannot acknowledge commits, and one of them is promoted. Must be at least twice report_interval; 0 means waiting for the lease to expire. If not set, it is at least ttl minus 1.5 s. A crash or refused connections start the failover at once.
     fence_after: 500ms
     # Whether an unreachable former primary may still serve reads while the new primary accepts connections. allow: it may; wait: the new primary waits until the former primary's lease has expired.
     stale_reads: allow

@@ -64,7 +64,8 @@ pub fn readiness(query: &Query, facts: &Facts, now: Moment) -> StatusCode {
         .unwrap_or_else(|| i64::try_from(facts.settings.maximum_lag_on_failover).unwrap_or(i64::MAX));
     let within_limit = !probe.is_behind(at.map(|lsn| lsn.0), limit);
     let streams = postgres.is_streaming();
-    status(probe.is_running() && postgres.role == Role::Replica && streams && known && within_limit)
+    let works = probe.is_running() && !facts.report.sheds_readers(&facts.members);
+    status(works && postgres.role == Role::Replica && streams && known && within_limit)
 }
 
 fn status(ok: bool) -> StatusCode {
@@ -112,6 +113,7 @@ impl Probe<'_> {
         self.is_running()
             && postgres.role == Role::Replica
             && !postgres.diverged
+            && !self.facts.report.sheds_readers(&self.facts.members)
             && !self.is_standby_leader()
             && !tags.is_some_and(|t| t.noloadbalance)
             && !self

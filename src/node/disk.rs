@@ -144,7 +144,7 @@ fn room(left: u64, read_only: bool, need: DiskUse) -> Result<(), Failure> {
 }
 
 /// Writes to an unnamed file, so that an interrupted check leaves nothing behind.
-fn write(dir: &Path) -> io::Result<()> {
+pub(super) fn write(dir: &Path) -> io::Result<()> {
     let opened = OpenOptions::new()
         .write(true)
         .custom_flags(libc::O_TMPFILE)

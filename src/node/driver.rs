@@ -16,7 +16,7 @@ use super::postgres_ops::PostgresOps;
 use super::remote::RemotePoller;
 use super::requests;
 use super::vip_lease::VipLease;
-use super::{disk, probe, reachability};
+use super::{disk, probe, reachability, self_tests};
 use crate::certificates::Certificates;
 use crate::leader::MemberReports;
 use crate::leader::node_requests::PendingRequest;
@@ -426,7 +426,7 @@ impl Driver {
             .conflict
             .as_ref()
             .map(|it| super::group_conflict::describe(it, &parts.config));
-        let mut conditions = conditions(parts, &guard, &self.inputs.probed.latest());
+        let mut conditions = conditions(parts, &guard);
         conditions.extend(
             archive
                 .warnings
@@ -541,6 +541,17 @@ impl Driver {
             self.workers.spawn(async move {
                 let found = reachability::reach(&primary, &group).await;
                 let _ = results.send(Event::Reached(primary, found)).await;
+            });
+            return;
+        }
+        if let Action::Check(check) = action {
+            let (config, session) = (
+                self.parts.config.clone(),
+                self.parts.ops.as_ref().map(|ops| ops.session.clone()),
+            );
+            self.workers.spawn(async move {
+                let result = self_tests::attempt(check.clone(), config, session).await;
+                let _ = results.send(Event::Checked(check, result)).await;
             });
             return;
         }
@@ -676,8 +687,8 @@ impl Driver {
     }
 }
 
-/// The problems of the certificates, the settings, the helper processes and new connections.
-fn conditions(parts: &NodeParts, guard: &GuardState, probed: &Probed) -> Vec<Condition> {
+/// The problems of the certificates, the settings and the helper processes.
+fn conditions(parts: &NodeParts, guard: &GuardState) -> Vec<Condition> {
     let certificates = parts.certificates.latest();
     let mut found: Vec<_> = certificates
         .warnings
@@ -721,12 +732,6 @@ fn conditions(parts: &NodeParts, guard: &GuardState, probed: &Probed) -> Vec<Con
             .iter()
             .map(|text| Condition::new(Code::SettingRejected, text)),
     );
-    if let Some(probe) = probed.probe.as_ref().filter(|_| probed.failing_since.is_none())
-        && let Some(why) = ops.session.connections.unanswered()
-    {
-        let text = format!("PostgreSQL serves existing sessions, but new connections fail: {why}");
-        found.push(Condition::new(Code::ConnectionsFailing, text).critical_if(!probe.in_recovery));
-    }
     if !guard.connected {
         found.push(Condition::new(
             Code::GuardDown,
@@ -768,5 +773,7 @@ fn vip_status(parts: &NodeParts, now: Moment) -> VipStatus {
         &parts.config.name,
         &parts.answer.latest().digest,
     );
-    parts.vip_lease.look(lives && !yields, hold, now)
+    let (own, members) = (parts.report.subscribe().latest(), parts.answer.latest().digest);
+    let is_impaired = matriarch_core::decide::vip::is_impaired(&own, &members, &parts.settings.latest());
+    parts.vip_lease.look(lives && !yields && !is_impaired, hold, now)
 }

@@ -1,8 +1,9 @@
-//! Measures how late this node's real-time threads run. The cluster chooses the duration of leases from that.
+//! Measures how late this node's real-time threads run, and how often each voter responds late. The cluster chooses the duration of leases
+//! from the former, and the Raft leader from the latter.
 
 use matriarch_core::cluster::Moment;
 use matriarch_core::decide::lease::ORDINARY_DELAY_MS;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, PoisonError};
 
 /// Period that is taken into account, ms.
@@ -18,6 +19,8 @@ const USUAL_MS: u64 = 60;
 pub struct Lateness {
     least_ms: u64,
     seen: Mutex<VecDeque<(Moment, u64)>>,
+    /// By voter, a bit for each of the last 32 reports whose response was late.
+    responses: Mutex<BTreeMap<u64, u32>>,
 }
 
 impl Lateness {
@@ -26,6 +29,7 @@ impl Lateness {
         Self {
             least_ms: if real_time { 0 } else { ORDINARY_DELAY_MS },
             seen: Mutex::default(),
+            responses: Mutex::default(),
         }
     }
 
@@ -38,6 +42,24 @@ impl Lateness {
         if late_ms > USUAL_MS {
             seen.push_back((now, late_ms));
         }
+    }
+
+    /// Records whether a voter has responded to a report in time.
+    pub fn note_response(&self, voter: u64, is_late: bool) {
+        let mut responses = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
+        match responses.get(&voter).map_or(0, |bits| bits << 1) | u32::from(is_late) {
+            0 => responses.remove(&voter),
+            bits => responses.insert(voter, bits),
+        };
+    }
+
+    /// See [`Report::late_responses`](matriarch_core::cluster::Report::late_responses).
+    pub fn late_responses(&self) -> BTreeMap<u64, u32> {
+        let responses = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
+        responses
+            .iter()
+            .map(|(voter, bits)| (*voter, bits.count_ones()))
+            .collect()
     }
 
     /// The delay to expect, ms: one that was reached three times within ten seconds.

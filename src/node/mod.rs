@@ -40,6 +40,7 @@ mod remote;
 pub mod reporter;
 mod requests;
 mod scripts;
+mod self_tests;
 mod settings_filter;
 mod start_error;
 pub mod vip_lease;

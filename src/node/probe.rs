@@ -28,11 +28,9 @@ const LATE: Duration = Duration::from_secs(1);
 const LOST: Duration = Duration::from_secs(30);
 /// Interval of checks how far back the server's WAL reaches, ms.
 const OLDEST_EVERY_MS: u64 = 5_000;
-/// Time from the first answer to the first test of a new login, and the interval of further tests, ms.
+/// Time from the first answer to the first renewal of the spare connections, and the interval of further ones, ms.
 const FIRST_LOG_IN_MS: u64 = 2_000;
 const LOG_IN_EVERY_MS: u64 = 30_000;
-/// The interval of those tests while they get no answer, ms.
-const LOG_IN_AGAIN_MS: u64 = 6_000;
 /// How long the shared memory of a stopped server is kept, unless another one starts; longer than a change of primary takes.
 const FREE_MEMORY_AFTER: Duration = Duration::from_secs(2);
 
@@ -173,9 +171,6 @@ pub async fn run(
         let answered = next.failing_since.is_none();
         if answered {
             pause = STARTING;
-        }
-        if session.connections.is_in_doubt() {
-            log_in_at = log_in_at.min(now.plus(LOG_IN_AGAIN_MS));
         }
         if answered && now >= log_in_at {
             log_in_at = now.plus(LOG_IN_EVERY_MS);

@@ -23,6 +23,8 @@ use tokio::task::{AbortHandle, JoinSet};
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Timeout of a voter's response; then a newer report is sent.
 const ASK_DEADLINE: Duration = Duration::from_millis(500);
+/// A response that takes longer on a local network has probably waited for a TCP retransmission, which takes 200 ms.
+const LATE: Duration = Duration::from_millis(180);
 /// Largest number of unanswered reports to one voter on a local network.
 const UNANSWERED: usize = 3;
 
@@ -130,6 +132,7 @@ impl Reporter {
         report.sent_at = now;
         report.sent_wall_ms = Some(clock::wall_ms());
         report.late_ms = self.lateness.ms(now);
+        report.late_responses = self.lateness.late_responses();
         let position = report.postgres.as_ref().and_then(|postgres| postgres.location);
         self.held_lease.note_position(position);
         if own {
@@ -138,7 +141,15 @@ impl Reporter {
         } else {
             let message = envelope::seal(Kind::Message, &PeerMessage::Report(Box::new(report)));
             // Every voter is asked: which one leads may be known here later than there.
-            if let Ok(bytes) = self.group.report(id, message, ASK_DEADLINE).await
+            let mut response = std::pin::pin!(self.group.report(id, message, ASK_DEADLINE));
+            let timely =
+                tokio::time::timeout(LATE + 3 * self.group.longest_round_trip(), &mut response).await;
+            self.lateness.note_response(id, !matches!(timely, Ok(Ok(_))));
+            let response = match timely {
+                Ok(response) => response,
+                Err(_) => response.await,
+            };
+            if let Ok(bytes) = response
                 && let Ok(reply) = envelope::open::<PeerReply>(Kind::Reply, &bytes)
             {
                 self.take(reply);

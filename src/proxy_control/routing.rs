@@ -180,7 +180,12 @@ pub(super) fn routes(facts: &Facts, heard: Option<&Gate>, max_lag: Option<u64>) 
                     .timeline
                     .is_some_and(|timeline| state.predates_restore(timeline))
         });
-        !tagged && !diverged && seen.age_ms < SILENT_MS && is_near(&seen.report, position, max_lag)
+        let is_impaired = seen.report.sheds_readers(&facts.members);
+        !tagged
+            && !diverged
+            && !is_impaired
+            && seen.age_ms < SILENT_MS
+            && is_near(&seen.report, position, max_lag)
     };
     let named = |seen: &AgedReport| endpoint(seen.report.member());
     let replicas = |are_apart: bool| -> Vec<Endpoint> {

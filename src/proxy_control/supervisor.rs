@@ -29,6 +29,8 @@ const RETRY: Duration = Duration::from_millis(500);
 const SEND: Duration = Duration::from_secs(2);
 /// The proxy reports its counters twice a second; after this silence it is considered hung.
 const SILENT_MS: u64 = 2_500;
+/// After so many of these periods in a row it is killed. They are counted, so that a stall of the daemon itself is only one.
+const SILENCES: u32 = 4;
 /// How long sessions may take to finish when the daemon stops. The local PostgreSQL has already been stopped by then.
 const DRAIN_MS: u64 = 2_000;
 /// A proxy that was told to stop exits within this time.
@@ -63,7 +65,9 @@ pub struct ProxySupervisor {
 /// What was last sent to the proxy, and what it reported.
 #[derive(Default)]
 struct SentState {
+    /// When the present period of silence began, and how many preceded it.
     heard_at: Moment,
+    silences: u32,
     listens: bool,
     isolation: routing::Isolation,
     options: Option<ProxyOptions>,
@@ -145,12 +149,23 @@ impl ProxySupervisor {
                 return Err(ProxyError::Protocol);
             },
             _ = self.stop.when(|stop| *stop) => {}
+            () = async {
+                for _ in 0..SILENCES {
+                    tokio::time::sleep(Duration::from_millis(SILENT_MS)).await;
+                }
+            } => return Ok(self.kill("is not responding")?),
         }
-        let mut sent = SentState::default();
+        let mut sent = SentState {
+            heard_at: clock::now(),
+            ..SentState::default()
+        };
         loop {
             let stopping = self.stop.latest_and_update();
             if stopping || self.config.latest_and_update().proxy.is_none() {
                 return Ok(self.stop_proxy(connection).await?);
+            }
+            if sent.silences >= SILENCES {
+                return Ok(self.kill("is not responding")?);
             }
             for order in self.orders(&mut sent) {
                 connection.send(&order, SEND).await?;
@@ -173,12 +188,14 @@ impl ProxySupervisor {
                 Ok(()) = config.changed() => {}
                 Ok(()) = certificates.changed() => {}
                 Ok(()) = stop.changed() => {}
-                () = tokio::time::sleep(silence), if lives.latest() => {
-                    tracing::warn!("the proxy process is not responding");
-                    lives.send_replace(false);
+                () = tokio::time::sleep(silence) => {
+                    (sent.heard_at, sent.silences) = (clock::now(), sent.silences + 1);
+                    if lives.send_replace(false) {
+                        tracing::warn!("the proxy process is not responding");
+                    }
                 }
                 event = connection.receive() => {
-                    sent.heard_at = clock::now();
+                    (sent.heard_at, sent.silences) = (clock::now(), 0);
                     match event? {
                         Event::Status(tally) => {
                             sent.listens &= tally.conditions.iter().all(|it| it.code != Code::ProxyDown);
@@ -264,11 +281,16 @@ impl ProxySupervisor {
             let _ = connection.send(&Request::Stop(DRAIN_MS), SEND).await;
             while connection.receive::<Event>().await.is_ok() {}
         };
-        // The connection is still open, so the process id is still that of the proxy.
-        if tokio::time::timeout(STOP_TIMEOUT, ended).await.is_err()
-            && let Some(pid) = self.pid.latest()
-        {
-            tracing::warn!("the proxy process did not exit in time after the stop request; killing it");
+        match tokio::time::timeout(STOP_TIMEOUT, ended).await {
+            Ok(()) => Ok(()),
+            Err(_) => self.kill("did not exit in time after the stop request"),
+        }
+    }
+
+    /// Kills the proxy. Call it only while the connection is open, so that the process ID is still that of the proxy.
+    fn kill(&self, why: &str) -> io::Result<()> {
+        if let Some(pid) = self.pid.latest() {
+            tracing::warn!("the proxy process {why}; killing it");
             kill(Pid::from_raw(pid), Signal::SIGKILL)?;
         }
         Ok(())

@@ -33,6 +33,8 @@ const USER_TIMEOUT_MS: (u32, u32) = (1_000, 5_000);
 const DIALS: usize = 2;
 /// Maximum number of idle connections per lane and peer.
 const IDLE: usize = 8;
+/// Number of idle connections that are kept for reports while one is in use.
+const SPARES: usize = 3;
 
 /// The error of a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -207,6 +209,9 @@ impl Pool {
         }
         let until = Instant::now() + deadline;
         let mut frames = self.connected(until).await?;
+        if self.lane == Lane::Report {
+            self.keep_spares();
+        }
         // Connecting takes four round trips. Without time for a fifth, every attempt would close the connection that it has opened.
         if Instant::now() + deadline / 4 > until {
             self.put_back(frames);
@@ -332,6 +337,19 @@ impl Pool {
                 }
             }
             freed.await;
+        }
+    }
+
+    /// Opens another connection if few are idle. One is lost with every late response, and opening it would then need four more round
+    /// trips on a link that loses packets.
+    fn keep_spares(self: &Arc<Self>) {
+        let mut state = self.state();
+        if state.idle.len() < SPARES
+            && state.dialing == 0
+            && state.not_before.is_none_or(|at| Instant::now() >= at)
+        {
+            state.dialing += 1;
+            tokio::spawn(self.clone().dial());
         }
     }
 

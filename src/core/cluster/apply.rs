@@ -35,6 +35,9 @@ pub fn apply(state: &mut State, command: &Command, vote: Vote) -> Outcome {
             ..Handover::default()
         };
     }
+    if command.rule == super::IMPAIRED_RULE {
+        next.impaired_at_ms = Some(command.at_ms);
+    }
     next.lossless_since = lossless_since(state, &next);
     next.prune_wal_checks();
     switchover::follow_up(state, &mut next, &command.act);

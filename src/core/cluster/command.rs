@@ -38,7 +38,7 @@ pub struct Command {
     pub rule: String,
     /// The reason, for people.
     pub reason: String,
-    /// Wall clock of the proposer, milliseconds since 1970; for people, never compared.
+    /// Wall clock of the proposer, milliseconds since 1970; for people, and for [`super::State::impaired_at_ms`].
     pub at_ms: u64,
     /// The change.
     pub act: Act,

@@ -88,7 +88,9 @@ codes! {
     NoPrimary "no-primary" Writes Critical "run `matriarch explain`";
     CommitsBlocked "commits-blocked" Writes Critical "check the synchronous standbys and the primary's disk";
     ConnectionsExhausted "connections-exhausted" Writes Critical "close idle sessions, or raise max_connections";
-    ConnectionsFailing "connections-failing" Writes Warning "check the member's load, its PostgreSQL log, and whether its postmaster is suspended or hung; this condition does not trigger a failover";
+    ConnectionsFailing "connections-failing" Writes Warning "check the member's load, its PostgreSQL log, and whether its postmaster is suspended or hung";
+    DiskFailing "disk-failing" Writes Warning "check that disk and the kernel log of the member; for the primary, `matriarch explain` shows why it has not been replaced";
+    ClientLinkDown "client-link-down" Writes Warning "check the cable and the switch port of that interface";
     ReadOnly "read-only" Writes Critical "reset the parameter; pg_file_settings and \\drds in psql show where it is set";
     UpstreamNotFollowed "upstream-not-followed" Writes Critical "check the upstream cluster, and the PostgreSQL log of the standby leader";
     SiteSwitchPending "site-switch-pending" Writes Critical "complete or cancel the switch; `matriarch site list` shows its state";
@@ -120,6 +122,7 @@ codes! {
     DuplicateStandbyName "duplicate-standby-name" Durability Critical "stop the other server, or change its application_name";
     WalDamaged "wal-damaged" Durability Critical "start the former primary";
     NotStreaming "not-streaming" Durability Warning "check the member's PostgreSQL log";
+    ReplicationLinkDown "replication-link-down" Durability Warning "check the firewalls and the network between the two members";
     ReplicationLag "replication-lag" Durability Warning "check the network, the standby's disk, and queries that delay replay";
     ReplayPaused "replay-paused" Durability Warning "run SELECT pg_wal_replay_resume() there";
     ArchiveFailing "archive-failing" Durability Critical "check archive_command and the primary's PostgreSQL log";
@@ -136,6 +139,7 @@ codes! {
     SlotMissing "slot-missing" Durability Warning "let the slot's consumer advance";
     SlotInactive "slot-inactive" Resources Warning "start the slot's consumer; drop the slot only if its unread changes are no longer needed";
     DiskSpaceLow "disk-space-low" Resources Warning "free or add space; never remove files from pg_wal";
+    DiskSlow "disk-slow" Resources Warning "check the load and the health of that disk, and any limit on its IOPS";
     ConnectionsLow "connections-low" Resources Warning "close idle sessions, or raise the limit";
     XidAge "xid-age" Resources Warning "end old transactions, drop unused slots, and run VACUUM";
     CertificateExpiring "certificate-expiring" Resources Warning "replace the certificate";

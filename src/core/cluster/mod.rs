@@ -27,6 +27,7 @@ pub mod remote;
 pub mod report;
 pub mod request;
 pub mod schedule;
+pub mod self_test;
 pub mod settings;
 pub mod site_token;
 pub mod state;
@@ -75,13 +76,14 @@ pub use request::{
     ClusterRequest, ForwardedRequest, NodeRequest, RequestResult, ResultCode, SiteRequest, SwitchoverRequest,
     UpgradeRequest,
 };
+pub use self_test::{FAILED_MS, LASTING_MS, SelfTests, Test, TestProblem};
 pub use settings::{
     CopyCommand, CrossSite, PermanentSlot, PostgresSettings, ReplicaMethods, Settings, Shared, SlotPattern,
     StandbyCluster, SyncMode,
 };
 pub use site_token::SiteToken;
 pub use state::State;
-pub use switchover::{ScheduledTime, Switchover, SwitchoverUnderWay};
+pub use switchover::{IMPAIRED_RULE, ScheduledTime, Switchover, SwitchoverUnderWay};
 pub use sync::{Quorum, Sync, waits_for_standbys};
 pub use wal::{Lsn, Timeline, WalEnd};
 pub use wal_check::{WalCheck, WalStatus};

@@ -7,6 +7,7 @@ use super::monitoring::Monitoring;
 use super::procedure::MemberProgress;
 use super::remote::RemoteReport;
 use super::request::{ClusterRequest, ForwardedRequest, RequestResult};
+use super::self_test::SelfTests;
 use super::wal::{Lsn, Timeline, WalEnd};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -234,6 +235,9 @@ pub struct PostgresReport {
     pub reached: Option<Timeline>,
     /// It refuses new connections from the daemon, which keeps using its existing ones.
     pub locked_out: bool,
+    /// Standby: it cannot follow the primary, and is cloned when no other standby is.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_stranded: bool,
 }
 
 impl PostgresReport {
@@ -419,6 +423,12 @@ pub struct Report {
     /// Its part in each running procedure, by the procedure's id.
     #[serde(default)]
     pub procedures: BTreeMap<Revision, MemberProgress>,
+    /// The results of its self-tests. Version 0.9.0 neither sends them nor passes them on.
+    #[serde(default)]
+    pub self_tests: Option<SelfTests>,
+    /// How many of its last 32 reports each voter has answered late or not at all, by Raft id; voters with none are omitted.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub late_responses: BTreeMap<u64, u32>,
 }
 
 impl Report {

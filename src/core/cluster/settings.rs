@@ -46,8 +46,10 @@ pub struct Settings {
     pub primary_start_timeout_s: u64,
     /// Longest clean stop in synchronous mode, seconds; zero is unlimited.
     pub primary_stop_timeout_s: u64,
-    /// How long a primary may fail to answer SQL before it is replaced, milliseconds; zero is unlimited.
+    /// How long a primary may fail a self-test before it is replaced, milliseconds; zero is unlimited.
     pub primary_hang_timeout_ms: u64,
+    /// The least time between two such replacements, milliseconds.
+    pub primary_hang_cooldown_ms: u64,
     /// `synchronous_mode`.
     pub synchronous_mode: SyncMode,
     /// Without any standby commits wait for ever, instead of being acknowledged by the primary alone.

@@ -3,6 +3,9 @@
 use super::ids::{Epoch, MemberName, Revision};
 use serde::{Deserialize, Serialize};
 
+/// The name of the rule that begins the replacement of an impaired primary.
+pub const IMPAIRED_RULE: &str = "primary-impaired";
+
 /// A switchover or failover that is scheduled or under way.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Switchover {
@@ -10,7 +13,7 @@ pub struct Switchover {
     pub failover: bool,
     /// The current primary; optional for a failover.
     pub from: Option<MemberName>,
-    /// The new primary; `None` chooses the best candidate.
+    /// The new primary; `None` chooses the best candidate. An operator's failover always names one.
     pub to: Option<MemberName>,
     /// Scheduled time; `None` begins at once.
     pub at: Option<ScheduledTime>,

@@ -17,6 +17,8 @@ use std::sync::LazyLock;
 /// The path of the dynamic configuration in the table of keys.
 pub(crate) const DCS: &str = "bootstrap.dcs";
 const MAX_TTL_MS: u64 = 300_000;
+/// By default, the fence begins this long before the lease of a silent primary expires.
+const FENCE_LEAD_MS: u64 = 1_500;
 
 /// Parses the dynamic configuration (JSON text). Old names, units and quoted numbers are accepted.
 ///
@@ -105,7 +107,8 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
         primary_stop_timeout_s: reader
             .duration_ms("bootstrap.dcs.primary_stop_timeout")
             .div_ceil(1_000),
-        primary_hang_timeout_ms: reader.duration_ms("bootstrap.dcs.primary_hang_timeout"),
+        primary_hang_timeout_ms: limit_ms(reader, "bootstrap.dcs.primary_hang_timeout", ttl_ms),
+        primary_hang_cooldown_ms: reader.duration_ms("bootstrap.dcs.primary_hang_cooldown"),
         member_slots_ttl_ms: reader.duration_ms("bootstrap.dcs.member_slots_ttl"),
         slots: permanent_slots(reader),
         ignored_slots: ignored_slots(reader),
@@ -132,7 +135,11 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
             .unwrap_or_default(),
         maximum_lag_on_syncnode: reader.bytes_if_limited("bootstrap.dcs.maximum_lag_on_syncnode"),
         synchronous_standby_timeout_ms: reader.duration_ms("bootstrap.dcs.synchronous_standby_timeout"),
-        fence_after_ms: reader.duration_ms("bootstrap.dcs.fence_after"),
+        fence_after_ms: limit_ms(
+            reader,
+            "bootstrap.dcs.fence_after",
+            ttl_ms.saturating_sub(FENCE_LEAD_MS),
+        ),
         stale_reads_wait: reader.choice("bootstrap.dcs.stale_reads") == Some("wait"),
     };
     check_sites(reader, &settings);
@@ -143,6 +150,12 @@ pub(crate) fn read(reader: &mut Reader) -> Settings {
     }
     check_synchronous(reader, &settings);
     settings
+}
+
+/// Reads a limit on silence. Unless it is set, it is at least `least_ms`, so that a long `ttl` alone tolerates long stalls.
+fn limit_ms(reader: &mut Reader, key: &str, least_ms: u64) -> u64 {
+    let ms = reader.duration_ms(key);
+    if reader.has(key) { ms } else { ms.max(least_ms) }
 }
 
 /// Refuses settings for sites that would have no effect.
@@ -428,6 +441,29 @@ mod tests {
             let why = ms(text).unwrap_err();
             let told = why.iter().map(ToString::to_string).collect::<String>();
             assert!(told.contains("member_slots_ttl") && told.contains(said), "{told}");
+        }
+    }
+
+    #[test]
+    fn limits_on_silence_follow_ttl_unless_they_are_set() {
+        for (json, expected) in [
+            (r#"{"ttl": 2}"#, (500, 10_000)),
+            (r#"{"ttl": 30}"#, (28_500, 30_000)),
+            (
+                r#"{"ttl": 30, "fence_after": "500ms", "primary_hang_timeout": 10}"#,
+                (500, 10_000),
+            ),
+            (
+                r#"{"ttl": 30, "fence_after": 0, "primary_hang_timeout": 0}"#,
+                (0, 0),
+            ),
+        ] {
+            let found = settings(json).unwrap();
+            assert_eq!(
+                (found.fence_after_ms, found.primary_hang_timeout_ms),
+                expected,
+                "{json}"
+            );
         }
     }
 

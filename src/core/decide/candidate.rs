@@ -1,6 +1,6 @@
 //! Promotion candidates: who may be promoted, in which order, and why each other member may not.
 //!
-//! Order: furthest WAL position, then members whose daemon can log in to PostgreSQL, then those that have the logical
+//! Order: furthest WAL position, then members that pass their self-tests, then those whose daemon can log in to PostgreSQL, then those that have the logical
 //! slots, then those at the preferred site, then `failover_priority`, least replay lag and name.
 //! A tag never outweighs an acknowledged byte (Patroni's users rely on that too).
 
@@ -8,7 +8,9 @@ use super::archive::last_free_disk;
 use super::rules::healthy_epoch;
 use super::sites;
 use super::view::{ReceivedReport, View, last_lsn, streams};
-use crate::cluster::{Fitness, Lsn, MemberName, PostgresState, Refusal, Role, WalEnd, refusal};
+use crate::cluster::{
+    FAILED_MS, Fitness, Lsn, MemberName, PostgresState, Refusal, Role, Test, WalEnd, refusal,
+};
 use std::cmp::Reverse;
 
 /// A member that may be promoted.
@@ -93,10 +95,16 @@ pub(super) fn rank<E: Ord>(view: &View<'_>, name: &MemberName, end: E) -> impl O
     let postgres = view.fresh(name).and_then(|heard| heard.report.postgres.as_ref());
     // Only a preference: roles are replicated, so usually all members are locked out, and one must become primary.
     let locked_out = postgres.is_some_and(|postgres| postgres.locked_out);
+    let is_impaired = view.fresh(name).is_some_and(|heard| {
+        heard
+            .report
+            .failure(&[Test::Login, Test::ClientLink], FAILED_MS)
+            .is_some()
+    });
     let replayed = postgres.and_then(|postgres| postgres.replayed);
     (
         Reverse(end),
-        locked_out,
+        (is_impaired, locked_out),
         preference(view, name),
         Reverse(replayed),
         name.clone(),

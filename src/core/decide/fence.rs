@@ -18,7 +18,7 @@
 //!
 //! No clock, lease or watchdog is part of the proof. The old primary may be paused, cut off or arbitrarily slow; its
 //! guard ends it when its lease expires. So fencing may begin as soon as the primary seems to be gone: after
-//! `fence_after` of silence; at once if its node refuses the connections of all members that report and these are a
+//! `fence_after` of silence that two members confirm; when a failover overrules it (`impaired.rs`); at once if its node refuses the connections of all members that report and these are a
 //! majority; or while the many processes of a crashed server exit. A committed fence is never undone: if the last primary
 //! returns before another is proven, it starts again in a new epoch. `fence_after: 0` uses the same proof, but only after the
 //! lease has expired.
@@ -32,8 +32,8 @@ use super::switchover;
 use super::sync;
 use super::view::{ReceivedReport, View};
 use crate::cluster::{
-    Act, Epoch, EpochClaim, Fitness, Incarnation, Member, MemberName, Moment, PostgresState, Promise,
-    Reachability, Role, Settings, State, WalEnd,
+    Act, Epoch, EpochClaim, FAILED_MS, Fitness, Incarnation, Member, MemberName, Moment, PostgresState,
+    Promise, Reachability, Role, Settings, State, Test, WalEnd,
 };
 
 /// How long to wait for the proof before a returned last primary is started again.
@@ -69,7 +69,7 @@ pub(super) fn fence(view: &View<'_>) -> Option<Verdict> {
             format!("primary {name} has crashed, and its processes are still exiting")
         }
         None if refuses_connections(view, name, epoch) => format!("primary {name} refuses all connections"),
-        None => format!("primary {name} is unreachable"),
+        None => format!("primary {name} {}", view.why_lost()),
     };
     // While a promotion is unconfirmed the former primary stays down; the fence makes it start as a standby.
     let could_start = |member: &Member| {
@@ -106,7 +106,7 @@ pub(super) fn unprovable(view: &View<'_>) -> Option<Verdict> {
 pub(super) fn unavailable_holder<'a>(view: &'a View<'_>) -> Option<(&'a MemberName, Epoch)> {
     view.state.sync.is_on().then_some(())?;
     let held = view.state.primacy.held()?;
-    let is_silent = view.fresh(held.0).is_none() || is_silent(view, held.0);
+    let is_silent = view.fresh(held.0).is_none() || is_silent(view, held.0) || view.is_overruled();
     let away = is_silent || has_lost_contact(view) || refuses_connections(view, held.0, held.1);
     (view.ended().is_some() || away || is_slow_to_exit(view)).then_some(held)
 }
@@ -140,8 +140,8 @@ fn may_begin(view: &View<'_>) -> bool {
     } else {
         view.failover_at()
     };
-    let at_once = by_proof && !still_serves(view, name, epoch);
-    let is_gone = is_silent(view, name) && at_once || refuses_connections(view, name, epoch);
+    let at_once = is_silent(view, name) && is_unreachable(view, name, epoch) || view.is_overruled();
+    let is_gone = by_proof && at_once || refuses_connections(view, name, epoch);
     view.ended().is_some() || is_gone || is_slow_to_exit(view) || view.now >= patient_until
 }
 
@@ -169,17 +169,26 @@ fn refuses_connections(view: &View<'_>, holder: &MemberName, epoch: Epoch) -> bo
         && heard.iter().all(sees)
 }
 
-/// Only the holder's daemon is silent: PostgreSQL still accepts connections. The daemon may restart within the lease
-/// without the loss of a session.
-fn still_serves(view: &View<'_>, holder: &MemberName, epoch: Epoch) -> bool {
-    let others = view.state.members.keys().filter(|name| *name != holder);
-    others
-        .filter_map(|name| view.fresh(name))
-        .any(|heard| heard.report.primary_node == Some((epoch, Reachability::Answers)))
+/// Whether two members have failed to connect to the holder's PostgreSQL since its last report, and none has succeeded. One alone may
+/// have a bad link itself. And if only the holder's daemon is silent, that may restart within the lease without the loss of a session.
+fn is_unreachable(view: &View<'_>, holder: &MemberName, epoch: Epoch) -> bool {
+    let last_word = view.heard.get(holder).map_or(Moment(0), |heard| heard.at);
+    let others = || view.state.members.keys().filter(|name| *name != holder);
+    let found = |heard: &ReceivedReport| {
+        heard
+            .report
+            .primary_node
+            .filter(|(of, _)| *of == epoch)
+            .map(|(_, found)| found)
+    };
+    let reports = || others().filter_map(|name| view.fresh(name));
+    let witnesses = reports().filter(|heard| heard.at > last_word && found(heard).is_some());
+    reports().all(|heard| found(heard) != Some(Reachability::Answers))
+        && witnesses.count() >= others().count().min(2)
 }
 
 /// Whether the copies that can promise now are enough for the proof.
-fn is_provable(view: &View<'_>) -> bool {
+pub(super) fn is_provable(view: &View<'_>) -> bool {
     view.state
         .sync
         .met_by(|name, copy| running_copy(view, name, copy))
@@ -224,7 +233,14 @@ fn should_await_promises(view: &View<'_>) -> bool {
     // A restart would cancel a switchover for which the clients have already been disconnected.
     let is_asked =
         switchover::preferred(view).is_some() && waited < view.with_distance(switchover::CANDIDATE_WAIT_MS);
-    waited < wait_ms && is_sooner(view) || is_asked && can_replace(view, |_| true)
+    // An impaired primary is likely to be impaired again, and could then not be replaced before the cooldown has ended.
+    let is_impaired = view
+        .state
+        .switchover
+        .as_ref()
+        .is_some_and(|asked| asked.failover && asked.to.is_none())
+        && waited < REDO_WAIT_MAX_MS;
+    waited < wait_ms && is_sooner(view) || (is_asked || is_impaired) && can_replace(view, |_| true)
 }
 
 /// The members of which one more must report to know what was acknowledged; `None` if enough report.
@@ -236,7 +252,9 @@ fn running_copy(view: &View<'_>, name: &MemberName, copy: Option<Incarnation>) -
     let heard = view
         .fresh(name)
         .filter(|heard| copy.is_some() && heard.report.info.incarnation == copy);
-    heard.is_some_and(|heard| is_standby(heard) || is_readable(heard))
+    // A promise is written to the Raft directory, and changes files in the data directory.
+    let can_write = |heard: &ReceivedReport| heard.report.failure(&Test::OF_DISKS, FAILED_MS).is_none();
+    heard.is_some_and(|heard| can_write(heard) && (is_standby(heard) || is_readable(heard)))
 }
 
 /// Its server is down, and the end of its log can be read from disk.
@@ -246,12 +264,12 @@ fn is_readable(heard: &ReceivedReport) -> bool {
     postgres.is_some_and(|p| p.system_id.is_some() && down(p.state))
 }
 
-fn is_standby(heard: &ReceivedReport) -> bool {
+pub(super) fn is_standby(heard: &ReceivedReport) -> bool {
     let postgres = heard.report.postgres.as_ref();
     postgres.is_some_and(|p| p.role == Role::Replica && p.state == PostgresState::Running)
 }
 
-fn could_lead(view: &View<'_>, member: &Member) -> bool {
+pub(super) fn could_lead(view: &View<'_>, member: &Member) -> bool {
     may_lead(view, member).is_some_and(is_standby)
 }
 

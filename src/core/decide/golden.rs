@@ -174,6 +174,7 @@ fn answer(scenario: &Scenario, question: &str, fired: &mut BTreeSet<&'static str
                 names(&slots.drop)
             )
         }
+        "leader-costs" => format!("{:?}", super::sites::leader_costs(&view)),
         "duty" => format!("{:?}", duty(&scenario.state, &scenario.local(), scenario.now)),
         _ => panic!("no question is called '{question}'"),
     }

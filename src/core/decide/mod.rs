@@ -13,6 +13,7 @@ pub mod duty;
 pub mod fence;
 mod followers;
 pub mod fragment;
+pub mod impaired;
 pub mod lease;
 pub mod lines;
 mod pause;

@@ -8,11 +8,11 @@ use super::candidate::{Candidate, candidates, check_inherited, named, preference
 use super::lease::PATRONI_LEAST_TTL_MS;
 use super::view::{ReceivedReport, View};
 use super::{
-    archive, bootstrap, collation, fence, followers, pause, redo, sites, standby_cluster, switchover, sync,
-    upkeep, wal_check,
+    archive, bootstrap, collation, fence, followers, impaired, pause, redo, sites, standby_cluster,
+    switchover, sync, upkeep, wal_check,
 };
 use crate::cluster::{
-    Act, Epoch, MemberName, Moment, PostgresState, Role, State, SyncMode, Timeline, WalEnd,
+    Act, Epoch, IMPAIRED_RULE, MemberName, Moment, PostgresState, Role, State, SyncMode, Timeline, WalEnd,
 };
 
 /// How long to wait for the standbys' final WAL positions after the primary has ended its epoch.
@@ -183,6 +183,12 @@ pub const RULES: &[Rule] = &[
         name: "await-standbys",
         description: "Too few standbys have stopped streaming from the failed primary and reported their WAL positions: wait for more.",
         evaluate: fence::proof_wanting,
+    },
+    Rule {
+        name: IMPAIRED_RULE,
+        description: "The primary has failed a self-test for primary_hang_timeout, while a standby has passed it: start a failover, or a \
+            switchover if only its client link is down.",
+        evaluate: impaired::replace,
     },
     Rule {
         name: "sync-set",
@@ -592,7 +598,11 @@ fn rising(view: &View<'_>) -> Option<Verdict> {
 fn healthy(view: &View<'_>) -> Option<Verdict> {
     let heard = view.holding()?;
     fence::unavailable_holder(view).is_none().then_some(())?;
-    stand(format!("{} is renewing its lease", heard.report.member()))
+    let name = heard.report.member();
+    stand(match impaired::why_kept(view) {
+        Some(why) => format!("primary {name} is impaired: {why}"),
+        None => format!("{name} is renewing its lease"),
+    })
 }
 
 /// No timeout ends this wait, and another voter may hear the primary: if it lasts, that one gets to lead. Operators'
@@ -620,7 +630,8 @@ fn lease_running(view: &View<'_>) -> Option<Verdict> {
     }
     let left = over.since(view.now);
     stand(format!(
-        "primary {name} is unreachable; its lease (epoch {epoch}) may be valid for another {left} ms"
+        "primary {name} {}; its lease (epoch {epoch}) may be valid for another {left} ms",
+        view.why_lost()
     ))
 }
 
@@ -674,8 +685,10 @@ fn lease_over(view: &View<'_>) -> Option<Verdict> {
     let (name, best) = silent_and_best(view)?;
     let (_, epoch) = view.state.primacy.held()?;
     let reason = format!(
-        "primary {name} is unreachable and its lease (epoch {epoch}) has expired; {} has WAL up to {}",
-        best.name, best.last_lsn
+        "primary {name} {} and its lease (epoch {epoch}) has expired; {} has WAL up to {}",
+        view.why_lost(),
+        best.name,
+        best.last_lsn
     );
     promote(view, &best, reason)
 }

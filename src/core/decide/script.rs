@@ -269,6 +269,7 @@ impl Scenario {
                     },
                 }
             }
+            "impaired" => self.state.impaired_at_ms = Some(self.wall_ms - number(value)),
             "min" => self.state.min_wal = Some(wal_end(value)),
             "inherited" => self.state.inherited_wal = Some(wal_end(value)),
             "reserved" => self.state.reserved = timeline(value),
@@ -301,6 +302,7 @@ impl Scenario {
             "member_slots_ttl_ms" => self.settings.member_slots_ttl_ms = number(value),
             "ttl_ms" => self.settings.ttl_ms = number(value),
             "maximum_ttl_ms" => self.settings.maximum_ttl_ms = number(value),
+            "primary_hang_timeout_ms" => self.settings.primary_hang_timeout_ms = number(value),
             "failsafe_mode" => self.settings.failsafe_mode = true,
             "use_pg_rewind" => self.settings.postgresql.use_pg_rewind = true,
             "use_slots" => self.settings.postgresql.use_slots = value != "no",
@@ -406,6 +408,14 @@ impl Scenario {
             ("fit", Some(member)) => member.fitness = Fitness::Fit,
             ("unfit", Some(member)) => member.fitness = Fitness::Unfit(value.to_owned()),
             ("trip", _) => heard.report.monitoring.round_trips_ms = [(0, number(value))].into(),
+            // `reaches=2:0,3:7`: the voters by Raft id, each with the number of its late responses.
+            ("reaches", _) => {
+                let voters = value.split(',').map(|pair| pair.split_once(':').unwrap());
+                let late = voters.map(|(id, count)| (number(id), count.parse().unwrap()));
+                heard.report.late_responses = late.collect();
+                let ids = heard.report.late_responses.keys();
+                heard.report.monitoring.round_trips_ms = ids.map(|id| (*id, 0)).collect();
+            }
             ("steady", _) => heard.steady_since = ago(value),
             ("nofailover" | "priority" | "witness" | "site", Some(member)) => {
                 match key {

@@ -3,7 +3,8 @@
 use super::script_sync;
 use crate::cluster::{
     BootstrapOffer, Endpoint, Epoch, EpochClaim, Fork, Incarnation, MemberInfo, PostgresReport,
-    PostgresState, Reachability, Report, Revision, Role, Tags, Timeline, WalEnd,
+    PostgresState, Reachability, Report, Revision, Role, SelfTests, Tags, Test, TestProblem, Timeline,
+    WalEnd,
 };
 
 /// Sets a value in a member's report.
@@ -67,6 +68,34 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             measurements.installed_majors =
                 Some(value.split(',').map(|major| major.parse().unwrap()).collect());
         }
+        "tested" => report.self_tests = Some(SelfTests::default()),
+        "vip" => {
+            report.monitoring.vip = Some(([10, 0, 0, 9].into(), false));
+            report.self_tests.get_or_insert_default().has_primary_vip = value == "primary";
+        }
+        "unproven" => report
+            .self_tests
+            .get_or_insert_default()
+            .unproven
+            .push(test(value)),
+        "fails" | "slow" | "error" => {
+            let mut parts = value.split('/');
+            let (test, for_ms) = (test(parts.next().unwrap()), number(parts.next().unwrap()));
+            let peer = parts.next().map(Into::into);
+            let tests = report.self_tests.get_or_insert_default();
+            tests
+                .problems
+                .retain(|problem| (problem.test, &problem.peer) != (test, &peer));
+            tests.unproven.extend((key != "slow").then_some(test));
+            tests.problems.push(TestProblem {
+                test,
+                peer,
+                detail: format!("{test:?} has a problem"),
+                for_ms,
+                failed_ms: if key == "slow" { 0 } else { for_ms },
+                is_error: key == "error",
+            });
+        }
         "awaits-lease" => report.awaits_lease = true,
         "unread" => report.empty = false,
         "addr" => value.clone_into(&mut report.info.raft_addr),
@@ -126,6 +155,11 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
     }
 }
 
+/// `DataDisk`, as in `fails=DataDisk/10000` or `fails=ReplicationLink/10000/a`.
+fn test(name: &str) -> Test {
+    serde_json::from_value(name.into()).unwrap()
+}
+
 /// `refused`, or `refused/2` for the primary of epoch 2.
 fn reachability(text: &str) -> Option<(Epoch, Reachability)> {
     let (what, epoch) = text.split_once('/').unwrap_or((text, "1"));
@@ -166,6 +200,9 @@ fn set_postgres(postgres: &mut PostgresReport, key: &str, value: &str) {
         "pending" => postgres.pending_restart = vec![(value.to_owned(), "1".to_owned(), "2".to_owned())],
         "reloading" => postgres.is_reloading = value != "no",
         "checkpointed" => postgres.checkpointed = true,
+        "oldest" => postgres.oldest = Some(value.parse().unwrap()),
+        "stranded" => postgres.is_stranded = value != "no",
+        "creating" => postgres.state = PostgresState::CreatingReplica,
         "locked-out" => postgres.locked_out = true,
         "system" => postgres.system_id = (value != "none").then(|| number(value)),
         "fork" => postgres.fork = Some(fork(value)),

@@ -5,12 +5,18 @@ use super::rules::{Verdict, healthy_epoch};
 use super::switchover::{self, choose_candidate};
 use super::sync::may_acknowledge;
 use super::view::{ReceivedReport, View};
-use crate::cluster::{CrossSite, Member, MemberName, Quorum, Refusal, Settings, State, Work, refusal};
+use crate::cluster::{
+    CrossSite, FAILED_MS, Member, MemberName, Quorum, Refusal, Settings, State, Test, Work, refusal,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What it counts against a Raft leader that it would be lost together with the primary, or with standbys, in milliseconds of distance.
 const WITH_PRIMARY_MS: u64 = 10_000;
 const WITH_STANDBYS_MS: u64 = 75;
+/// The cost of a voter that cannot do a leader's work, which outweighs all others.
+pub const IMPAIRED_MS: u64 = 100_000;
+/// A voter renews leases unreliably if it has answered this many more of the primary's reports late than three times as many as the best.
+const LATE_RESPONSES: u32 = 3;
 
 /// Whether every commit that this quorum acknowledges is also at another site than its primary's.
 pub fn crosses(state: &State, quorum: &Quorum) -> bool {
@@ -72,15 +78,31 @@ pub(super) fn failback(view: &View<'_>) -> Option<Verdict> {
     switchover::request(view, to, reason)
 }
 
-/// How unsuitable each voter is as the Raft leader, in milliseconds, by Raft id. Only those are listed that reach every voter that the
-/// primary reaches.
+/// How unsuitable each voter is as the Raft leader, in milliseconds, by Raft id. Only those are listed that are impaired, or reach
+/// every voter that the primary reaches.
 pub fn leader_costs(view: &View<'_>) -> BTreeMap<u64, u64> {
-    let Some(primary) = view.holding().map(|heard| &heard.report) else {
+    // A leader with a bad link hears the primary irregularly, so the last report counts until the lease expires.
+    let holder = view
+        .state
+        .primacy
+        .holder()
+        .and_then(|holder| view.heard.get(holder));
+    let Some(primary) = holder
+        .filter(|heard| view.now.since(heard.at) < view.state.ttl_ms)
+        .map(|heard| &heard.report)
+    else {
         return BTreeMap::new();
     };
     let reached = &primary.monitoring.round_trips_ms;
+    let late = |id: &u64| primary.late_responses.get(id).copied().unwrap_or(0);
+    let least_late = reached.keys().map(late).min().unwrap_or(0);
     let cost = |heard: &ReceivedReport| {
         let (info, own) = (&heard.report.info, &heard.report.monitoring.round_trips_ms);
+        if late(&info.raft_id) >= LATE_RESPONSES + 3 * least_late
+            || heard.report.failure(&[Test::RaftDisk], FAILED_MS).is_some()
+        {
+            return Some((info.raft_id, IMPAIRED_MS));
+        }
         reached
             .keys()
             .all(|id| *id == info.raft_id || own.contains_key(id))
@@ -97,7 +119,7 @@ pub fn leader_costs(view: &View<'_>) -> BTreeMap<u64, u64> {
     view.state
         .members
         .keys()
-        .filter_map(|name| view.fresh(name))
+        .filter_map(|name| view.heard.get(name))
         .filter_map(cost)
         .collect()
 }

@@ -50,6 +50,8 @@ pub(super) fn switchover(view: &View<'_>) -> Option<Verdict> {
 
 pub(super) fn failover(view: &View<'_>) -> Option<Verdict> {
     let (asked, begun) = under_way(view).filter(|(asked, _)| asked.failover)?;
+    // An impaired primary is replaced by the rules for any other that has stopped or is silent.
+    asked.to.as_ref()?;
     after_epoch_end(view, asked, begun).or_else(|| after_lease_end(view, asked, begun))
 }
 
@@ -317,7 +319,10 @@ pub fn data_loss_risk(view: &View<'_>, to: &MemberName) -> Option<String> {
     if let Err(why) = candidate::check_inherited(view, &target) {
         return Some(format!("{to} cannot be promoted yet: {why}"));
     }
-    if let Some(epoch) = healthy_epoch(view) {
+    let is_stuck = view
+        .holding()
+        .is_some_and(|heard| super::impaired::is_stuck(&heard.report));
+    if let Some(epoch) = healthy_epoch(view).filter(|_| !is_stuck) {
         // No primary writes while it catches up, so it must be close and streaming.
         let cut_off = !view.fresh(to).is_some_and(|heard| streams(&heard.report, epoch));
         let why = candidate::check_lag(view, &target)

@@ -23,13 +23,15 @@
 //!
 //! A standby that is gone is dropped after `synchronous_standby_timeout`; until then commits may wait for it. Without
 //! any standby the primary acknowledges alone, unless `synchronous_mode_strict` is set: then no commit is
-//! acknowledged.
+//! acknowledged. The last standbys are kept while the primary itself is the suspect (`impaired.rs`).
 
+use super::impaired;
 use super::rules::{Verdict, healthy_epoch, propose};
 use super::sites;
 use super::view::{ReceivedReport, View, last_lsn, streams};
 use crate::cluster::{
-    Act, Incarnation, Lsn, Member, MemberName, PostgresReport, Quorum, Settings, Sync, SyncMode,
+    Act, Incarnation, LASTING_MS, Lsn, Member, MemberName, PostgresReport, Quorum, Settings, Sync, SyncMode,
+    Test,
 };
 use std::cmp::Reverse;
 
@@ -163,7 +165,7 @@ fn describe(quorum: &Quorum) -> String {
     }
 }
 
-/// The quorum that should acknowledge while the current primary serves.
+/// The quorum that should acknowledge while the current primary serves; `None` keeps the current one.
 fn wanted(view: &View<'_>) -> Option<Quorum> {
     let (holder, epoch) = view.state.primacy.held()?;
     let copy = Some(view.state.member(holder)?.info.incarnation?);
@@ -210,7 +212,35 @@ fn wanted(view: &View<'_>) -> Option<Quorum> {
                 now && advances && member.fitness == crate::cluster::Fitness::Fit
             }
     };
-    Some(choose_quorum(view, holder, copy, is_eligible))
+    let is_sound = |heard: &ReceivedReport| heard.report.failure(&Test::OF_DISKS, LASTING_MS).is_none();
+    let sound = choose_quorum(view, holder, copy, |member, heard, counts| {
+        is_sound(heard) && is_eligible(member, heard, counts)
+    });
+    if !sound.members.is_empty() {
+        return Some(sound);
+    }
+    let quorum = choose_quorum(view, holder, copy, is_eligible);
+    // The standbys that stream under this primary, and are about to be dropped for having stalled.
+    let current = view
+        .state
+        .sync
+        .current()
+        .filter(|current| current.primary == *holder && quorum.members.is_empty());
+    let is_stalled = |name: &&MemberName| {
+        view.state.member(name).is_some_and(may_acknowledge)
+            && !view.state.is_removed(name)
+            && !impostors.is_some_and(|names| names.contains(name))
+    };
+    let stalled = current
+        .iter()
+        .flat_map(|current| current.members.keys())
+        .filter(is_stalled);
+    let streamed_at = stalled
+        .filter_map(|name| Some(view.fresh(name)?.streamed_at.max(floor)))
+        .max();
+    let is_kept = streamed_at
+        .is_some_and(|at| impaired::is_suspect(view, sampled_at.since(at).saturating_sub(allowed)));
+    (!is_kept).then_some(quorum)
 }
 
 /// A standby's position for commits that wait for it: replayed with `synchronous_commit = remote_apply`, else

@@ -1,7 +1,7 @@
 //! Inputs of the leader's rules: the agreed state, each member's newest report with its age, and since when this node
 //! leads.
 
-use super::{fence, lease};
+use super::{fence, impaired, lease};
 use crate::cluster::{
     Epoch, EpochClaim, Lsn, MemberName, Moment, PostgresReport, PostgresState, Report, Role, Settings, State,
     WalEnd,
@@ -185,10 +185,24 @@ impl View<'_> {
         }
     }
 
-    /// The holder, if it is not silent and has not ended its epoch.
+    /// Whether a failover proceeds without the holder, which then counts as silent and gets no lease.
+    pub fn is_overruled(&self) -> bool {
+        impaired::is_overruled(self)
+    }
+
+    /// Why the holder counts as silent, as a verb phrase.
+    pub(super) fn why_lost(&self) -> &'static str {
+        if self.is_overruled() {
+            "cannot hand over"
+        } else {
+            "is unreachable"
+        }
+    }
+
+    /// The holder, if it is neither silent nor overruled, and has not ended its epoch.
     pub fn holding(&self) -> Option<&ReceivedReport> {
         let (name, held) = self.state.primacy.held()?;
-        let heard = self.fresh(name)?;
+        let heard = self.fresh(name).filter(|_| !self.is_overruled())?;
         matches!(heard.report.epoch_claim, EpochClaim::Holding { epoch } if epoch == held).then_some(heard)
     }
 

@@ -7,7 +7,9 @@
 
 use super::lease;
 use super::view::ReceivedReport;
-use crate::cluster::{AgedReport, MemberName, Moment, Monitoring, PgbouncerStatus, VipStatus};
+use crate::cluster::{
+    AgedReport, MemberName, Moment, Monitoring, PgbouncerStatus, Report, Settings, Test, VipStatus,
+};
 use std::collections::BTreeMap;
 
 /// A member that has not reported for this long is not chosen.
@@ -34,6 +36,20 @@ pub fn yields(
             && report.vip_status != VipStatus::No
             && is_better(&report.monitoring)
     })
+}
+
+/// Whether a member leaves the address to another one because it fails a self-test: clients cannot reach it, or its proxy cannot learn of
+/// a new primary.
+pub fn is_impaired(own: &Report, members: &[AgedReport], settings: &Settings) -> bool {
+    let able = members
+        .iter()
+        .filter(|aged| aged.age_ms < SILENT_MS && aged.report.vip_status != VipStatus::No);
+    let others = able.map(|aged| &aged.report);
+    let gives_way = |test: Test| {
+        own.gives_way(&[test], test.limit_ms(settings), others.clone())
+            .is_some()
+    };
+    gives_way(Test::ClientLink) || gives_way(Test::RaftDisk)
 }
 
 /// The leader's last grant.
@@ -79,7 +95,6 @@ pub fn vip_holder<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Report;
 
     const TTL: u64 = 2_000;
     /// When a lease granted at zero has certainly expired.

@@ -1,7 +1,7 @@
 //! Which further failure would the cluster survive?
 
 use super::{Evidence, list, measurements, running};
-use crate::cluster::{Code, Condition, Fitness, MemberName, Report, Severity, Topic};
+use crate::cluster::{Code, Condition, Fitness, LASTING_MS, MemberName, Report, Severity, Test, Topic};
 use crate::decide::lease::{ORDINARY_DELAY_MS, ttl_for, ttl_for_distance};
 use crate::decide::slots::is_promotable;
 use crate::decide::tolerance::outage_without;
@@ -94,7 +94,9 @@ fn prevents_prediction(condition: &Condition) -> bool {
 pub(super) fn outage(evidence: &Evidence<'_>, lost: &[&MemberName]) -> Option<String> {
     let facts = evidence.facts;
     let votes = |report: &&&Report| {
-        !lost.contains(&report.member()) && facts.raft.voter_ids.contains(&report.info.raft_id)
+        report.failure(&[Test::RaftDisk], LASTING_MS).is_none()
+            && !lost.contains(&report.member())
+            && facts.raft.voter_ids.contains(&report.info.raft_id)
     };
     if 2 * evidence.reports.values().filter(votes).count() <= facts.raft.voter_ids.len() {
         return Some("the remaining voters would not be a majority".to_owned());

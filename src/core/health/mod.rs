@@ -9,6 +9,7 @@ mod durability;
 mod failover;
 mod other_clusters;
 mod resources;
+mod self_tests;
 mod sites;
 #[cfg(test)]
 mod tests;
@@ -91,6 +92,9 @@ pub struct MemberHealth {
     pub disk: Option<Usage>,
     /// Whether the cluster would keep working without it.
     pub loss_is_survived: Option<bool>,
+    /// The results of its self-tests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub self_tests: Option<crate::cluster::SelfTests>,
 }
 
 /// Assesses the cluster. The result is `Ok` only on recent evidence from every member.
@@ -109,6 +113,7 @@ pub fn assess(facts: &Facts, now: Moment) -> Health {
     for (name, report) in &evidence.reports {
         let mut own = report.monitoring.conditions.clone();
         own.extend(missing_measurement(report));
+        self_tests::check_member(&evidence, report, &mut own);
         failover::check_member(&evidence, report, &mut own);
         resources::check_member(&evidence, report, &mut own);
         found.extend(own.into_iter().map(|condition| condition.on(name)));
@@ -266,6 +271,7 @@ impl<'a> Evidence<'a> {
             has_proxy: report.is_some_and(|report| report.proxy.is_some()),
             connections: report.and_then(server).map(|server| server.connections),
             disk: volumes.copied().max_by_key(|usage| usage.percent()),
+            self_tests: report.and_then(|report| report.self_tests.clone()),
             loss_is_survived: outage.map(Option::is_none),
         }
     }

@@ -4,7 +4,7 @@ use super::assess;
 use crate::cluster::{
     ArchiverStatus, ClusterRole, Facts, Lsn, Measurements, Moment, Origin, Pause, PostgresReport,
     PostgresState, Primacy, Report, RepositoryStatus, RewindSource, Role, ServerMeasurements, Severity,
-    StandbyCluster, SyncMode, TestedBackup, Timeline, UpstreamReport, Usage, WalEnd,
+    StandbyCluster, SyncMode, Test, TestProblem, TestedBackup, Timeline, UpstreamReport, Usage, WalEnd,
 };
 use crate::fixtures::{NOW, facts, make_synchronous, name, recorded};
 use std::fmt::Write;
@@ -24,6 +24,22 @@ fn measured(facts: &mut Facts, node: usize) -> &mut Measurements {
 
 fn server(facts: &mut Facts, node: usize) -> &mut ServerMeasurements {
     measured(facts, node).server.as_mut().unwrap()
+}
+
+fn fail(facts: &mut Facts, node: usize, test: Test, failed_ms: u64) {
+    let problem = TestProblem {
+        test,
+        peer: None,
+        detail: format!("{test:?} has a problem"),
+        for_ms: 6_000,
+        failed_ms,
+        is_error: test == Test::ClientLink,
+    };
+    report(facts, node)
+        .self_tests
+        .get_or_insert_default()
+        .problems
+        .push(problem);
 }
 
 fn asynchronous(facts: &mut Facts) {
@@ -186,6 +202,12 @@ const SITUATIONS: &[Situation] = {
         ("archive_command fails", Critical, |f| archiver(f, 6_000, Some("000000010000000000000005"))),
         ("archive_command hangs", Critical, |f| archiver(f, 40_000, None)),
         ("a changed password", Critical, |f| measured(f, 2).replication_errors = Some([(name(1), "password authentication failed".to_owned())].into())),
+        ("the primary's disk hangs", Critical, |f| fail(f, 0, Test::DataDisk, 6_000)),
+        ("the primary's disk is slow", Warning, |f| fail(f, 0, Test::DataDisk, 0)),
+        ("a standby's Raft disk fails", Warning, |f| fail(f, 2, Test::RaftDisk, 6_000)),
+        ("the primary starts no sessions", Critical, |f| fail(f, 0, Test::Login, 6_000)),
+        ("a standby has no client link", Warning, |f| fail(f, 2, Test::ClientLink, 6_000)),
+        ("a standby does not reach the primary", Warning, |f| fail(f, 2, Test::ReplicationLink, 6_000)),
         ("no member has the virtual IP", Critical, |f| report(f, 0).monitoring.vip = Some(([10, 0, 0, 9].into(), false))),
         ("a standby cluster does not stream", Critical, |f| { become_standby_cluster(f); postgres(f, 0).replication_state = None; }),
         ("no majority", Critical, |f| { f.last_seen = Moment(NOW.0 - 60_000); f.raft.silent_voters = vec!["node0".into(), "node2".into()]; }),

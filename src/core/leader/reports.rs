@@ -55,6 +55,8 @@ struct Inner {
     /// When this node learned of the phase of each running procedure, by the first revision of that phase.
     phases: BTreeMap<Revision, Moment>,
     withheld: Option<Epoch>,
+    /// The epoch whose holder was [overruled](View::is_overruled) at the last evaluation.
+    overruled: Option<Epoch>,
     standing: LeaderStatus,
 }
 
@@ -371,8 +373,10 @@ impl MemberReports {
         if !inner.note_agreed(state, now) {
             return None;
         }
-        let refused =
-            inner.lead.is_none() || holder != asker || held != epoch || inner.withheld == Some(epoch);
+        let refused = inner.lead.is_none()
+            || holder != asker
+            || held != epoch
+            || [inner.withheld, inner.overruled].contains(&Some(epoch));
         let ended = inner
             .heard
             .get(asker)
@@ -447,6 +451,7 @@ impl MemberReports {
         };
         let checked = |name: &MemberName| (name.clone(), candidate::why_not(&view, name));
         let candidates = state.members.keys().map(checked).collect();
+        let overruled = view.is_overruled().then_some(state.epoch);
         let changes_in_ms = view.changes_in_ms();
         let leader_costs = sites::leader_costs(&view);
         let holder_late = view.is_holder_late();
@@ -469,7 +474,7 @@ impl MemberReports {
         {
             inner.withheld = Some(state.epoch);
         }
-        inner.standing = standing;
+        (inner.standing, inner.overruled) = (standing, overruled);
         if is_late {
             inner.late_at = now;
         }

@@ -7,8 +7,8 @@
 use super::Decision;
 use crate::cluster::schedule::schedule;
 use crate::cluster::{
-    Act, MemberName, Moment, Refusal, RequestResult, ResultCode, Revision, State, Switchover,
-    SwitchoverRequest, SwitchoverUnderWay, SyncMode, refusal,
+    Act, FAILED_MS, MemberName, Moment, Refusal, RequestResult, ResultCode, Revision, State, Switchover,
+    SwitchoverRequest, SwitchoverUnderWay, SyncMode, Test, refusal,
 };
 use crate::decide::switchover::{choose_candidate, data_loss_risk, knows_slots};
 use crate::decide::view::View;
@@ -141,7 +141,10 @@ pub fn check_request(view: &View<'_>, order: &SwitchoverRequest) -> Result<Switc
         .switchover
         .as_ref()
         .filter(|asked| asked.under_way.is_some())
-        && !(failover && view.holding().is_none())
+        && !(failover
+            && view
+                .holding()
+                .is_none_or(|heard| heard.report.failure(&Test::OF_A_PRIMARY, FAILED_MS).is_some()))
     {
         return Err(refusal!(Conflict, "a {} is already in progress", present.word()));
     }

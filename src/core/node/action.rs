@@ -3,6 +3,7 @@
 use super::health::{DiskCheck, DiskUse};
 use super::operation::{Operation, OperationResult, Slot};
 use super::primary::Primary;
+use super::self_tests::{Check, CheckResult};
 use crate::cluster::{self, Epoch, NodeRequest, Reachability, Report, Role};
 use crate::node::ledger::Facts;
 use tracing::Level;
@@ -20,6 +21,8 @@ pub enum Event {
     ArmFailed(Epoch),
     /// The disk was checked.
     DiskChecked(DiskCheck),
+    /// An attempt of a self-test has ended.
+    Checked(Check, CheckResult),
     /// The installed binary was checked.
     BinaryChecked(Result<(), cluster::Failure>),
     /// The node of a silent primary was connected to.
@@ -79,6 +82,8 @@ pub enum Action {
     },
     /// Check whether PostgreSQL can use its disk.
     CheckDisk(DiskUse),
+    /// Make one attempt of a self-test.
+    Check(Check),
     /// Check whether the installed binary could run this node.
     CheckBinary,
     /// Connect to the node of a primary that is silent.

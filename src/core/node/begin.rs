@@ -59,6 +59,7 @@ impl Core {
         if super::target::uses_target(&operation) {
             self.release_target();
         }
+        self.standby.stall.begun(&operation, now);
         match &operation {
             Operation::Inspect { .. }
             | Operation::ReadEnd { .. }
@@ -164,7 +165,7 @@ impl Core {
                 self.actions
                     .info("starting the cutover to the other major version; clients must wait");
                 self.server.trouble = Some("was stopped for the upgrade".to_owned());
-                self.server.cuts_over = self.server.running;
+                self.server.restarts_in_place = self.server.running;
                 self.abort(Slot::Proof);
                 self.callbacks.expect_stop(false);
                 // The operation changes PostgreSQL's settings whether or not it succeeds.

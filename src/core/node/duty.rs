@@ -1,10 +1,14 @@
 //! Decides this node's present duty: what is agreed comes from `decide::duty`, what only this node knows comes first.
 
 use super::observation::Observation;
+use super::operation::Operation;
 use super::{Core, Unfit};
-use crate::cluster::Role;
+use crate::cluster::{FAILED_MS, Role, Test, TestProblem};
 use crate::decide::duty::{self, Duty, Local, Process};
 use crate::decide::lease;
+
+/// Time beyond `primary_hang_timeout` in which the leader may replace a primary before it is restarted in place, ms.
+const REPLACEMENT_MS: u64 = 3_000;
 
 impl Core {
     /// The present duty.
@@ -80,15 +84,43 @@ impl Core {
         }
     }
 
-    /// Why this node's primary must stop although it has its lease.
+    /// The last resort for a server that fails a self-test and was not replaced: it is restarted, unless the cause is likely to remain. That
+    /// is assumed if a disk fails, and for an error, or any failure of a standby, that no other member is free of.
+    pub(super) fn why_to_restart(&self, seen: &Observation) -> Option<&TestProblem> {
+        let (tests, limit_ms) = (&self.tests.results, seen.settings.primary_hang_timeout_ms);
+        // A server that is shutting down fails these tests, too.
+        let is_shutting_down =
+            self.under_way.stops() && !matches!(self.under_way.main(), Some(Operation::Fence(_)));
+        let is_ours = !seen.state.pause.is_on() && !self.hosts_guest(seen) && !is_shutting_down;
+        (limit_ms > 0 && is_ours && tests.failure(&Test::OF_DISKS, FAILED_MS).is_none()).then_some(())?;
+        let problem = tests.failure(&Test::OF_THE_SERVER, limit_ms + REPLACEMENT_MS)?;
+        let is_local = seen.others().any(|other| other.passes(problem.test));
+        (is_local || self.server.is_primary() && !problem.is_error).then_some(problem)
+    }
+
+    /// Why this node's server must stop, although it is a standby or has its lease.
     fn why_to_stop(&self, seen: &Observation) -> Option<String> {
-        if let Some(ms) = self.hangs_ms(seen) {
-            return Some(format!("PostgreSQL has not responded for {} s", ms / 1_000));
+        let tests = &self.tests.results;
+        // A server that does not work cannot shut down cleanly either.
+        let running = self
+            .server
+            .running
+            .and_then(|epoch| seen.state.switchover.as_ref()?.of(epoch));
+        let is_replaced =
+            running.is_some() && seen.state.switchover.as_ref().is_some_and(|asked| asked.failover);
+        let failed = tests
+            .failure(&Test::OF_THE_SERVER, FAILED_MS)
+            .filter(|_| is_replaced);
+        if let Some(problem) = failed.or_else(|| self.why_to_restart(seen)) {
+            return Some(problem.detail.clone());
         }
-        // It steps down for a full disk only if another member can take over.
-        let full = self.health.lasting_fault().filter(|_| seen.has_successor());
-        if let Some(why) = full.filter(|_| self.server.is_primary()) {
-            return Some(why.to_string());
+        // It steps down for a disk error only if another member can take over.
+        let error = tests
+            .failure(&[Test::DataDisk], u64::MAX)
+            .map(|problem| problem.detail.clone());
+        let error = self.health.lasting_fault().map(ToString::to_string).or(error);
+        if error.is_some() && seen.has_successor() && self.server.is_primary() {
+            return error;
         }
         let unwatched = seen.server.unwatched.clone();
         unwatched.filter(|_| self.server.promoted_in.is_some())

@@ -345,7 +345,7 @@ impl Core {
                 self.end_restart(Some(why));
             }
             Operation::ChangeVersion { .. } if seen.guard.postmaster.is_some() => {
-                self.server.cuts_over = None
+                self.server.restarts_in_place = None
             }
             Operation::Configure { .. } => self.replication.configured = None,
             Operation::SyncStandbySlots(_) | Operation::MaintainPrimary { .. } => self.slots.forget(),

@@ -1,9 +1,8 @@
-//! Decides whether this node is fit to run PostgreSQL, by crashes, hangs and the state of its disk.
+//! Decides whether this node is fit to run PostgreSQL, by crashes and the space of its disk. Hangs are found by `self_tests.rs`.
 //!
 //! ```text
 //!   postmaster ends unexpectedly -> counted: after 3 within a minute no promotion and no start for a while
 //!   postmaster gone, operation failed --> disk checked with a write --> unusable: nothing is started, checked every 5 s
-//!   a serving primary hangs ------> no promotion for a while, if another member can take over
 //!   postmaster runs --------------> free space checked every 2 s --> full: no promotion; a primary steps down
 //! ```
 //!
@@ -25,8 +24,6 @@ const WINDOW_MS: u64 = 60_000;
 /// [`SPARED_MS`], because the cause may pass, and this node may be the only one with all data.
 const FIRST_MS: u64 = 5_000;
 const SPARED_MS: u64 = 20_000;
-/// Time within which the others elect a primary if they can, ms; after that a node that hung may be needed again.
-const ELECTED_MS: u64 = 3_000;
 /// Interval of disk checks while PostgreSQL runs, and while the disk is unusable, ms.
 const LOOK_MS: u64 = 2_000;
 const AGAIN_MS: u64 = 5_000;
@@ -80,8 +77,6 @@ pub(super) struct Health {
     /// Consecutive checks that found the disk unusable.
     bad_looks: u32,
     next: Moment,
-    /// When a primary last hung although another member could take over.
-    hung: Option<Moment>,
     /// Since when the running disk check has not answered.
     checking: Option<Moment>,
     /// The data was moved while that check was running.
@@ -128,11 +123,6 @@ impl Health {
         if matches!(self.disk, Some(Err(_))) {
             self.next = now;
         }
-    }
-
-    /// Records that the serving primary hangs. The cause is unknown, and a restart on this node could hang as well.
-    pub(super) fn hangs(&mut self, now: Moment) {
-        self.hung = Some(now);
     }
 
     /// The disk check that begins now, if one is due. `dir` is named if the last one does not answer.
@@ -192,16 +182,7 @@ impl Health {
         self.disk.is_some() || self.checking.is_some_and(late)
     }
 
-    /// Why this node may not be promoted. `fenced`: the others have promised to end the epoch, so they can elect a primary at
-    /// once.
-    pub(super) fn unfit(&self, now: Moment, fenced: bool) -> Option<String> {
-        let spared_ms = if fenced { ELECTED_MS } else { SPARED_MS };
-        let hung = self.hung.filter(|at| now.since(*at) < spared_ms);
-        self.stuck(now)
-            .or_else(|| hung.map(|_| "PostgreSQL was unresponsive".to_owned()))
-    }
-
-    /// Why this node may not even start PostgreSQL.
+    /// Why this node may neither start PostgreSQL nor be promoted.
     pub(super) fn stuck(&self, now: Moment) -> Option<String> {
         if let Some(Err(why)) = &self.disk {
             return Some(why.to_string());
@@ -265,15 +246,15 @@ mod tests {
         let mut health = Health::default();
         run_once(&mut health, 1, false, 0);
         run_once(&mut health, 2, false, 1_000);
-        assert_eq!(health.unfit(at(2_000), false), None);
+        assert_eq!(health.stuck(at(2_000)), None);
         run_once(&mut health, 3, false, 2_000);
-        let why = health.unfit(at(2_100), false).unwrap();
+        let why = health.stuck(at(2_100)).unwrap();
         assert_eq!(
             why,
             "PostgreSQL exited unexpectedly 3 times within a minute (last exit: was killed by signal 6)"
         );
         assert_eq!(
-            health.unfit(at(2_000 + FIRST_MS + 100), false),
+            health.stuck(at(2_000 + FIRST_MS + 100)),
             None,
             "it is tried again"
         );
@@ -285,13 +266,13 @@ mod tests {
             run_once(&mut health, pid, false, ms);
             // `run_once` ends it a moment later.
             assert!(
-                health.unfit(at(ms + spared_ms - 1), false).is_some(),
+                health.stuck(at(ms + spared_ms - 1)).is_some(),
                 "and spared longer"
             );
-            assert_eq!(health.unfit(at(ms + spared_ms + 100), false), None);
+            assert_eq!(health.stuck(at(ms + spared_ms + 100)), None);
         }
         run_once(&mut health, 7, false, 150_000);
-        assert_eq!(health.unfit(at(150_100), false), None, "old ends are forgotten");
+        assert_eq!(health.stuck(at(150_100)), None, "old ends are forgotten");
     }
 
     #[test]
@@ -300,7 +281,7 @@ mod tests {
         for pid in 1..9 {
             run_once(&mut health, pid, true, u64::try_from(pid).unwrap() * 1_000);
         }
-        assert_eq!(health.unfit(at(9_000), false), None);
+        assert_eq!(health.stuck(at(9_000)), None);
         run_once(&mut health, 9, false, 9_000);
         assert_eq!(
             health.ends.len(),
@@ -319,7 +300,7 @@ mod tests {
             "nothing waits for it any longer"
         );
         health.checked(Ok(()), at(10));
-        assert!(health.is_known(at(10)) && health.unfit(at(10), false).is_none());
+        assert!(health.is_known(at(10)) && health.stuck(at(10)).is_none());
         assert_eq!(
             health.look(Path::new("/srv/pg"), at(500_000)),
             None,
@@ -343,17 +324,17 @@ mod tests {
     fn an_unusable_disk_is_rechecked_until_it_is_usable() {
         let mut health = Health::default();
         assert!(health.checked(Err(transient!("the disk is full")), at(0)));
-        assert_eq!(health.unfit(at(0), false).as_deref(), Some("the disk is full"));
+        assert_eq!(health.stuck(at(0)).as_deref(), Some("the disk is full"));
         assert_eq!(health.look(Path::new("/"), at(AGAIN_MS - 1)), None);
         health.doubt(at(100));
         assert_eq!(
-            health.unfit(at(100), false).as_deref(),
+            health.stuck(at(100)).as_deref(),
             Some("the disk is full"),
             "bad news stay until better"
         );
         assert_eq!(health.look(Path::new("/"), at(100)), Some(DiskUse::Rejoin));
         assert!(health.checked(Ok(()), at(200)));
-        assert_eq!(health.unfit(at(200), false), None);
+        assert_eq!(health.stuck(at(200)), None);
     }
 
     #[test]
@@ -361,14 +342,14 @@ mod tests {
         let mut health = Health::default();
         assert_eq!(health.look(Path::new("/srv/pg"), at(0)), Some(DiskUse::Start));
         assert_eq!(health.look(Path::new("/srv/pg"), at(HUNG_MS)), None);
-        assert_eq!(health.unfit(at(HUNG_MS), false), None);
+        assert_eq!(health.stuck(at(HUNG_MS)), None);
         assert_eq!(health.look(Path::new("/srv/pg"), at(HUNG_MS + 1)), None);
         assert_eq!(
-            health.unfit(at(HUNG_MS + 1), false).as_deref(),
+            health.stuck(at(HUNG_MS + 1)).as_deref(),
             Some("the file system of /srv/pg is not responding")
         );
         health.checked(Ok(()), at(20_000));
-        assert_eq!(health.unfit(at(20_000), false), None);
+        assert_eq!(health.stuck(at(20_000)), None);
     }
 
     #[test]
@@ -379,18 +360,5 @@ mod tests {
         assert_eq!(health.lasting_fault(), None);
         health.checked(Err(transient!("the disk is full")), at(LOOK_MS));
         assert!(health.lasting_fault().is_some());
-    }
-
-    #[test]
-    fn a_hung_node_stays_ineligible_while_other_nodes_can_be_elected() {
-        let mut health = Health::default();
-        health.hangs(at(0));
-        assert!(health.unfit(at(SPARED_MS - 1), false).is_some());
-        assert!(health.unfit(at(ELECTED_MS - 1), true).is_some());
-        assert_eq!(
-            health.unfit(at(ELECTED_MS), true),
-            None,
-            "it alone has everything that was acknowledged"
-        );
     }
 }

@@ -42,8 +42,10 @@ mod replication;
 mod report;
 mod requests;
 mod restore;
+mod self_tests;
 mod server;
 mod slots;
+mod stall;
 mod standby;
 mod status_messages;
 mod target;
@@ -62,9 +64,13 @@ pub use operation::{
 };
 pub use primary::Primary;
 pub use report::info;
+pub use self_tests::{Check, CheckResult};
 pub use slots::{LogicalSlots, SlotWork};
 
-use crate::cluster::{Epoch, Failure, Incarnation, Moment, Origin, Report, SyncMode, WalEnd};
+use crate::cluster::{
+    Epoch, FAILED_MS, Failure, Incarnation, Moment, Origin, Report, SelfTests, SyncMode, Test, TestProblem,
+    WalEnd,
+};
 use crate::decide;
 use crate::decide::duty::{Duty, Process};
 use crate::guard::Exit;
@@ -80,6 +86,7 @@ use primary::PrimaryWatch;
 use read_back::{Finding, ReadBack};
 use replication::Replication;
 use requests::Requests;
+use self_tests::SelfTester;
 use server::{PostmasterEnd, Server};
 use slots::SlotKeeper;
 use standby::Standby;
@@ -107,6 +114,7 @@ pub struct Core {
     read_back: ReadBack,
     requests: Requests,
     health: Health,
+    tests: SelfTester,
     primary: PrimaryWatch,
     /// When a primary of this cluster was last known to run.
     primary_seen_at: Option<Moment>,
@@ -219,6 +227,7 @@ impl Core {
             ledger,
             read_back: ReadBack::default(),
             health: Health::default(),
+            tests: SelfTester::new(seen.now),
             primary: PrimaryWatch::new(seen.now),
             primary_seen_at: None,
             slots: SlotKeeper::default(),
@@ -294,6 +303,7 @@ impl Core {
                     _ => {}
                 }
             }
+            Event::Checked(check, result) => self.tests.checked(&check, result, now),
             Event::BinaryChecked(result) => self.binary_checked(result, seen),
             Event::Reached(primary, found) => self.primary.reached(primary, found, now),
             Event::ConfigurationSaved => self.server.saving = false,
@@ -324,6 +334,7 @@ impl Core {
         self.look_at_health(seen);
         self.watch_target(seen);
         self.take_in(seen)?;
+        self.run_self_tests(seen);
         let (runs_epoch, serves) = (self.server.running.is_some(), self.server.is_primary());
         let leads = serves || seen.elsewhere().is_some();
         let due = self.callbacks.look(self.process(seen), runs_epoch, leads);
@@ -338,6 +349,9 @@ impl Core {
         let owed = self.restrict_by_wal(owed, seen);
         self.duty = self.rewind_to_upstream(owed, seen);
         self.watch_restarts(seen);
+        if self.why_to_restart(seen).is_some() {
+            self.server.restarts_in_place = self.server.running;
+        }
         if !matches!(self.duty, Duty::Fence(_)) {
             self.drop_stale(seen);
         }
@@ -372,7 +386,7 @@ impl Core {
         Ok(())
     }
 
-    /// Takes in crashes, hangs and the state of the disk.
+    /// Takes in crashes and the free space of the disk.
     fn look_at_health(&mut self, seen: &Observation) {
         let Some(section) = &seen.config.postgresql else {
             return;
@@ -390,8 +404,33 @@ impl Core {
         if let Some(need) = self.health.look(&section.data_dir, now) {
             self.actions.push(Action::CheckDisk(need));
         }
-        if self.hangs_ms(seen).is_some() && seen.has_successor() {
-            self.health.hangs(now);
+    }
+
+    /// Begins the self-tests that are due, and logs when one begins or ceases to fail.
+    fn run_self_tests(&mut self, seen: &Observation) {
+        let before = std::mem::take(&mut self.tests.results);
+        let is_starved = self.standby.stall.is_newly_starved(seen.now);
+        for check in self.tests.look(seen, &self.health.tablespaces, is_starved) {
+            self.actions.push(Action::Check(check));
+        }
+        let is_new = |problem: &&TestProblem, known: &SelfTests| {
+            problem.has_failed_for(FAILED_MS) && known.failure(&[problem.test], FAILED_MS).is_none()
+        };
+        let now = &self.tests.results;
+        for problem in now.problems.iter().filter(|problem| is_new(problem, &before)) {
+            self.actions.warn(format!("self-test failed: {}", problem.detail));
+        }
+        let is_tested = |problem: &&TestProblem| {
+            seen.guard.postmaster.is_some() || !Test::OF_THE_SERVER.contains(&problem.test)
+        };
+        for problem in before
+            .problems
+            .iter()
+            .filter(is_tested)
+            .filter(|problem| is_new(problem, now))
+        {
+            self.actions
+                .info(format!("self-test no longer fails (was: {})", problem.detail));
         }
     }
 
@@ -414,14 +453,12 @@ impl Core {
         if let Some(primary) = self.primary.look(seen) {
             self.actions.push(Action::CheckReachability(primary));
         }
-        // Only an operator gives a diverged copy up, even if the primary has removed the WAL that it would need.
-        if self.divergence().is_none()
-            && let Some(why) = self.standby.look(seen, &mut self.data)
-        {
-            self.actions
-                .warn(format!("this standby cannot continue replication: {why}"));
+        self.standby.stall.look(seen);
+        if self.divergence().is_none() {
+            self.standby.look(seen, &mut self.data);
         }
-        self.standby.archive.look(seen, self.data.redo);
+        self.give_up_stranded(seen);
+        self.watch_archive_need(seen);
         self.slots.look(seen);
         self.watch_pledge(seen.now);
         let followed = self.standby.streamed_in(seen.guard.postmaster) == Some(state.epoch);
@@ -595,14 +632,6 @@ impl Core {
         let is_this = seen.guard.postmaster.is_some() && seen.probed.postmaster == seen.guard.postmaster;
         let hands_off = self.under_way.stops() || seen.state.pause.is_on() || self.hosts_guest(seen);
         is_this && seen.probed.status == Some(ServerStatus::Stopping) && !hands_off
-    }
-
-    /// For how long a serving primary has not answered SQL, ms, if longer than `primary_hang_timeout`. A start or a recovery
-    /// does not count.
-    fn hangs_ms(&self, seen: &Observation) -> Option<u64> {
-        let limit = seen.settings.primary_hang_timeout_ms;
-        let ms = seen.now.since(seen.probed.hanging_since?);
-        (limit > 0 && self.server.promoted_in.is_some() && ms > limit).then_some(ms)
     }
 
     /// A new identity for a copy of the data: no two are the same, because a daemon draws `run` anew and makes at most one

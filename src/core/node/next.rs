@@ -476,7 +476,7 @@ impl Core {
     }
 
     fn follow(&self, seen: &Observation) -> Option<Operation> {
-        if let Some(stop) = self.fetch_wal_again(seen) {
+        if let Some(stop) = self.fetch_wal_again(seen).or_else(|| self.restart_stalled(seen)) {
             return Some(stop);
         }
         let upstream = seen.upstream();

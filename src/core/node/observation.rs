@@ -2,8 +2,8 @@
 
 use super::answer::LeaderAnswer;
 use crate::cluster::{
-    AgedReport, Endpoint, Epoch, Lsn, MemberName, Moment, Monitoring, Role, Settings, StandbyCluster, State,
-    Timeline, VipStatus,
+    AgedReport, Endpoint, Epoch, Lsn, MemberName, Moment, Monitoring, Report, Role, Settings, StandbyCluster,
+    State, Timeline, VipStatus,
 };
 use crate::config::{Config, Effective};
 use crate::decide::duty::Process;
@@ -193,6 +193,18 @@ impl Observation {
         let digest = &self.answer.digest;
         let seen = digest.iter().find(|seen| seen.report.member() == holder)?;
         Some((seen, seen.age_ms + self.now.since(self.answer.at), epoch))
+    }
+
+    /// The recent reports of the other members.
+    pub(super) fn others(&self) -> impl Iterator<Item = &Report> {
+        let recent = self
+            .answer
+            .digest
+            .iter()
+            .filter(|aged| aged.age_ms + self.now.since(self.answer.at) < STALE_MS);
+        recent
+            .map(|aged| &aged.report)
+            .filter(|report| *report.member() != self.config.name)
     }
 
     /// The last reported WAL position of the serving primary, and whether it was reported after `read_at`, when the end of

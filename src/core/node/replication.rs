@@ -161,15 +161,21 @@ pub(super) fn wanted(
     }
 }
 
-/// The name of a copy that does not count yet: it must not be taken for one that counts, nor for the former copy on this
-/// node.
+/// The name of a copy that could be taken for the former copy on this node. Any other copy keeps the member's name whether or not it is in
+/// the synchronous set, because a new name means a new connection, and PostgreSQL then sends the whole WAL segment again.
 fn alias(seen: &Observation, copy: Option<Incarnation>) -> Option<String> {
     let me = &seen.config.name;
     if let Some(section) = seen.elsewhere().and(seen.config.postgresql.as_ref()) {
         return Some(crate::decide::remote::leader_alias(me, &section.connect));
     }
-    let counts = seen.state.sync.counts(me, copy);
-    (seen.state.sync.is_on() && !counts).then(|| me.uncounted())
+    let sync = &seen.state.sync;
+    let is_registered = copy.is_some()
+        && seen
+            .state
+            .member(me)
+            .is_some_and(|member| member.info.incarnation == copy);
+    let is_unambiguous = is_registered && sync.quorums.iter().all(|quorum| !quorum.members.contains_key(me));
+    (sync.is_on() && !sync.counts(me, copy) && !is_unambiguous).then(|| me.uncounted())
 }
 
 /// `synchronous_standby_names`: the agreed names on the primary. A standby lists only a name that no server has: if it is

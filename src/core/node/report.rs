@@ -4,8 +4,8 @@ use super::Core;
 use super::observation::Observation;
 use super::operation::{Operation, Stop};
 use crate::cluster::{
-    BootstrapOffer, Code, Condition, EpochClaim, Lsn, MemberInfo, PostgresReport, PostgresState, Report,
-    Revision, Role, Sender, WalEnd, WalSender, command,
+    BootstrapOffer, Code, Condition, EpochClaim, LASTING_MS, Lsn, MemberInfo, PostgresReport, PostgresState,
+    Report, Revision, Role, Sender, Test, WalEnd, WalSender, command,
 };
 use crate::config::{self, Config};
 use crate::decide::duty::{Data, Duty, Process};
@@ -91,7 +91,7 @@ impl Core {
             .extend(own.map(|(code, text)| Condition::new(code, text)));
         Report {
             promise: self.replication.promise,
-            again: self.requests.restarts_after().or(self.server.cuts_over),
+            again: self.requests.restarts_after().or(self.server.restarts_in_place),
             scheduled_restart: self.requests.scheduled(),
             synced: self.replication.synced,
             primary_node: self.primary.reachability,
@@ -124,6 +124,8 @@ impl Core {
             unusable_slots: self.slots.unusable().to_vec(),
             impostors,
             late_ms: 0,
+            late_responses: Default::default(),
+            self_tests: Some(self.tests.results.clone()),
             procedures: self
                 .requests
                 .rolling
@@ -149,9 +151,9 @@ impl Core {
     }
 
     fn why_unpromotable(&self, seen: &Observation) -> Option<String> {
-        let fenced = seen.state.primacy.fencing().is_some();
         let tried = self.health.spared.why(seen.now).map(str::to_owned);
-        let unfit = self.health.unfit(seen.now, fenced).or(tried);
+        let unfit = self.health.stuck(seen.now).or(tried);
+        let disk = self.tests.results.failure(&Test::OF_DISKS, LASTING_MS);
         let lacks = || self.why_behind_pledge(seen);
         let late = self
             .data
@@ -162,6 +164,7 @@ impl Core {
         let unagreed =
             unagreed.map(|_| "its data is from an incomplete rebuild of the standby cluster".to_owned());
         unfit
+            .or_else(|| disk.map(|problem| problem.detail.clone()))
             .or_else(|| seen.server.barred.clone())
             .or_else(|| cannot_load_quorum(seen))
             .or(unagreed)
@@ -369,6 +372,7 @@ impl Core {
             continues_replay: self.continues_replay(seen),
             reached: self.ledger.reached,
             locked_out: locked_out(seen).is_some(),
+            is_stranded: self.standby.stall.is_stranded(seen.now),
             tablespaces: self.health.tablespaces.clone(),
             oldest: seen.probed.oldest.filter(|_| pid.is_some()),
             ..PostgresReport::default()

@@ -22,8 +22,9 @@ pub(super) struct Server {
     pub(super) prepared: Option<Epoch>,
     /// The pause of PgBouncer that precedes that stop.
     pub(super) pause_request: Option<PauseRequest>,
-    /// The epoch that the cutover of an upgrade is ending. If that fails, this server starts again: it has the logical slots.
-    pub(super) cuts_over: Option<Epoch>,
+    /// An epoch after which this server starts again instead of a failover. It hung, or is stopped for a cutover: if that fails, only this
+    /// server has the logical slots.
+    pub(super) restarts_in_place: Option<Epoch>,
     /// The newest epoch that ended on this node, and why.
     pub(super) ended: Option<(Epoch, String)>,
     /// How the last postmaster ended, or would end now.

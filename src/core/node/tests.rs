@@ -29,6 +29,8 @@ struct Fixture {
     core: Core,
     ledger: Facts,
     disk: Result<(), String>,
+    /// The results of the checks whose names begin so; `None` for one that does not end.
+    failing: BTreeMap<String, Option<CheckResult>>,
     /// Whether no leader has answered yet.
     unheard: bool,
     /// The system identifier of the target instance, zero for none; `None` while its inspection hangs.
@@ -92,6 +94,7 @@ impl Fixture {
             seen,
             ledger,
             disk: Ok(()),
+            failing: BTreeMap::new(),
             unheard: false,
             target: Some(0),
         }
@@ -154,6 +157,14 @@ impl Fixture {
                         fault: self.disk.clone().err(),
                         ..Default::default()
                     })),
+                    Action::Check(check) => {
+                        let failing = self
+                            .failing
+                            .iter()
+                            .find(|(name, _)| format!("{check:?}").starts_with(*name));
+                        let result = failing.map_or(Some(CheckResult::Passed), |(_, result)| result.clone());
+                        events.extend(result.map(|result| Event::Checked(check.clone(), result)));
+                    }
                     Action::SaveConfiguration(_) => events.push(Event::ConfigurationSaved),
                     Action::Publish { .. } | Action::Abort(Slot::Auxiliary) => {}
                     Action::Begin(Operation::Target(work)) if work.duty == TargetDuty::Inspect => {
@@ -198,6 +209,28 @@ impl Fixture {
                 if before.serves { "not " } else { "" }
             )
             .unwrap();
+        }
+        text
+    }
+
+    /// Takes a step every 200 ms for so many seconds while all members report, and returns what changes, with its time.
+    fn run(&mut self, seconds: u64) -> String {
+        let (mut text, mut owed) = (String::new(), format!("owes {:?}", self.core.duty));
+        for step in 1..=5 * seconds {
+            self.cluster.now = self.cluster.now.plus(200);
+            self.cluster
+                .heard
+                .values_mut()
+                .for_each(|heard| heard.at = self.cluster.now);
+            for line in self.step(Event::Observe).lines() {
+                let is_new = match line.starts_with("owes ") {
+                    true => std::mem::replace(&mut owed, line.to_owned()) != line,
+                    false => !text.contains(line),
+                };
+                if is_new {
+                    writeln!(text, "{}.{} s: {line}", step / 5, step % 5 * 2).unwrap();
+                }
+            }
         }
         text
     }
@@ -364,6 +397,26 @@ impl Fixture {
                 let why = words.first().filter(|(key, _)| key == "why");
                 self.disk = why.map_or(Ok(()), |(_, why)| Err(why.clone()));
             }
+            "check" => {
+                for (name, result) in words {
+                    let result = match result.as_str() {
+                        "hangs" => None,
+                        "passes" => Some(CheckResult::Passed),
+                        "overloaded" => Some(CheckResult::Overloaded("overloaded".to_owned())),
+                        "no-answer" => Some(CheckResult::NoAnswer("no answer".to_owned())),
+                        error => Some(CheckResult::Error(error.to_owned())),
+                    };
+                    self.failing.insert(name.clone(), result);
+                }
+            }
+            "logins" => {
+                let errors = words
+                    .iter()
+                    .filter(|(_, why)| why != "ok")
+                    .map(|(name, why)| (name.as_str().into(), why.clone()));
+                Arc::make_mut(self.seen.monitoring.measurements.get_or_insert_default()).replication_errors =
+                    Some(errors.collect());
+            }
             "successor" => {
                 let others = words.iter().map(|(name, _)| (name.as_str().into(), None));
                 self.seen.answer.standing = Some(crate::cluster::LeaderStatus {
@@ -431,6 +484,9 @@ impl Fixture {
                     "streams" => probe.wal_receiver = Some("streaming".to_owned()),
                     "receiver" => probe.wal_receiver = Some(value.to_owned()),
                     "conflict" => probe.replay_conflict = value != "no",
+                    "awaits" => probe.awaits_wal = value != "no",
+                    "restores" => probe.restores = true,
+                    "at" => probe.location = Some(value.parse().unwrap()),
                     "cut" => probe.wal_receiver = None,
                     "timeline" => probe.timeline = Some(timeline(value)),
                     "names" => value.clone_into(&mut probe.in_force.names),
@@ -604,6 +660,7 @@ fn transcript(script: &str) -> String {
         let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         let found = match verb {
             "step" => bench.step(Event::Observe),
+            "run" => bench.run(number(rest)),
             "unarmed" => bench.step(Event::ArmFailed(Epoch(number(rest)))),
             "stop" => bench.step(Event::Stop),
             "order" => bench.step(Event::Request(order(&words(rest)), 1)),

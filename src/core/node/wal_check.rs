@@ -4,13 +4,12 @@
 use super::Core;
 use super::observation::Observation;
 use super::operation::{Kind, Operation, Stop};
+use super::stall::STUCK_MS;
 use crate::cluster::{Fork, Lsn, Moment, WalEnd, WalStatus};
 use crate::decide::duty::{Data, Duty, Process};
 use crate::decide::view;
 use crate::postgres::ClusterHistory;
 
-/// Time without replay, although the primary serves, after which the WAL that a standby has received is read, ms.
-const STALLED_MS: u64 = 5_000;
 /// A standby is ahead of the primary if this many of the primary's reports, over this time on the primary's clock, show less
 /// WAL. A single report may have been delayed.
 const AHEAD_REPORTS: u32 = 5;
@@ -32,8 +31,6 @@ pub(super) struct WalWatch {
     pub(super) diverged: bool,
     /// While this copy is recorded as reconnected: since when, and how much WAL it had at the first probe after that.
     reconnected: Option<(Moment, Option<Lsn>)>,
-    /// A standby's replay position, and since when it has not advanced although the primary serves.
-    stalled: Option<(Lsn, Moment)>,
     ahead: Option<Ahead>,
 }
 
@@ -108,10 +105,6 @@ impl Core {
         }
         let probe = seen.probe().filter(|probe| probe.in_recovery && !is_down);
         let replayed = probe.and_then(|probe| probe.replayed);
-        let before = self.wal.stalled.filter(|(at, _)| Some(*at) == replayed);
-        let stalled = before.or(replayed.map(|at| (at, seen.now)));
-        let has_more = probe.is_some_and(|probe| probe.received > probe.replayed);
-        self.wal.stalled = stalled.filter(|_| has_more && seen.primary_endpoint(false).is_some());
         let own = match probe.and_then(|probe| probe.timeline).zip(replayed) {
             Some((timeline, lsn)) => Some(WalEnd { timeline, lsn }),
             None => self.wal_end(seen),
@@ -254,7 +247,7 @@ impl Core {
     /// Restarts a standby that cannot replay what it has received: PostgreSQL fetches such WAL again only after a restart.
     pub(super) fn fetch_wal_again(&self, seen: &Observation) -> Option<Operation> {
         let is_due = self.cannot_replay(seen) && self.wal_status(seen).is_none() && !seen.state.pause.is_on();
-        let (replayed, _) = self.wal.stalled.filter(|_| is_due)?;
+        let replayed = seen.probe()?.replayed.filter(|_| is_due)?;
         let why = format!("the WAL that it received after {replayed} is damaged and will be fetched again");
         Some(Operation::Stop(Stop::Standby { why: Some(why) }))
     }
@@ -297,7 +290,8 @@ impl Core {
         }
     }
 
-    fn wal_status(&self, seen: &Observation) -> Option<WalStatus> {
+    /// The recorded status of this copy.
+    pub(super) fn wal_status(&self, seen: &Observation) -> Option<WalStatus> {
         let (name, ledger) = (&seen.config.name, &self.ledger);
         // The new incarnation of data that was found may not be registered yet.
         let inherited = seen
@@ -311,25 +305,25 @@ impl Core {
 
     /// Whether the standby neither streams nor replays what it has received.
     fn is_stalled(&self, seen: &Observation) -> bool {
-        let waits = seen.probe().is_some_and(|probe| !probe.is_streaming());
-        waits
-            && self
-                .wal
-                .stalled
-                .is_some_and(|(_, since)| seen.now.since(since) >= STALLED_MS)
+        let waits = seen
+            .probe()
+            .is_some_and(|probe| !probe.is_streaming() && probe.received > probe.replayed);
+        waits && self.standby.stall.served_ms(seen.now) >= STUCK_MS
     }
 
     /// Whether it is stalled because the next record is damaged, and not by an incomplete one, a pause, a delay or a query.
     fn cannot_replay(&self, seen: &Observation) -> bool {
-        let readable = self.wal_end(seen).zip(self.wal.stalled);
+        let readable = self
+            .wal_end(seen)
+            .zip(seen.probe().and_then(|probe| probe.replayed));
         self.is_stalled(seen)
             && self.data.is_damaged
-            && readable.is_some_and(|(end, (replayed, _))| end.lsn <= replayed)
+            && readable.is_some_and(|(end, replayed)| end.lsn <= replayed)
     }
 }
 
 /// Whether replay waits because of a pause, a delay or a query.
-fn is_held_up(seen: &Observation) -> bool {
+pub(super) fn is_held_up(seen: &Observation) -> bool {
     let delays = seen.effective.recovery.contains_key("recovery_min_apply_delay");
     delays
         || seen

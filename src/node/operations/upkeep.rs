@@ -169,6 +169,10 @@ pub(super) async fn maintain_primary(
     // Members that stream from another standby use no slot here, which must not keep WAL for ever.
     ops.session.slots().advance(&work.reached).await?;
     if checkpoint {
+        let wal = ops.postgres.wal();
+        if let Err(why) = super::blocking(move || wal.restore_partial_segments()).await {
+            tracing::warn!("a standby that has missed the last two promotions may have to be cloned: {why}");
+        }
         // Permanent slots are maintained from the next round on.
         ops.session.checkpoint().await?;
         return Ok(LogicalSlots::default());

@@ -29,9 +29,9 @@ pub(crate) type Parameters<'a> = [&'a (dyn ToSql + Sync)];
 /// The connections to the local server as its superuser.
 pub struct Connections {
     /// The data directory of the server, which identifies it.
-    data_dir: PathBuf,
+    pub(super) data_dir: PathBuf,
     /// The routes to the server, the preferred one first.
-    routes: RwLock<Vec<Route>>,
+    pub(super) routes: RwLock<Vec<Route>>,
     pub(super) spares: Mutex<SpareConnections>,
     /// The connection of the last [`Self::rows`], unless a statement is using it.
     idle: Mutex<Option<Arc<Connection>>>,

@@ -4,6 +4,7 @@ pub(super) mod connections;
 pub(super) mod conninfo;
 pub(super) mod drain;
 pub(super) mod identity;
+mod login_test;
 pub(super) mod measure;
 pub(super) mod probe;
 pub(super) mod proof;

@@ -21,8 +21,9 @@ SELECT s.standby,
   CASE WHEN s.standby THEN to_char(pg_catalog.pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC',
     'YYYY-MM-DD HH24:MI:SS.US') || '+00:00' END AS replayed_timestamp,
   CASE WHEN s.standby THEN pg_catalog.pg_is_wal_replay_paused() ELSE false END AS replay_paused,
-  s.standby AND EXISTS (SELECT FROM pg_catalog.pg_stat_get_activity(NULL) WHERE backend_type = 'startup'
-    AND (wait_event_type = 'Lock' OR wait_event IN ('BufferPin', 'BufferCleanup') OR wait_event LIKE 'RecoveryConflict%')) AS replay_conflict,
+  (w.wait_event_type = 'Lock' OR w.wait_event IN ('BufferPin', 'BufferCleanup') OR w.wait_event LIKE 'RecoveryConflict%') IS TRUE
+    AS replay_conflict,
+  (w.wait_event IN ('RecoveryRetrieveRetryInterval', 'RecoveryWalStream')) IS TRUE AS awaits_wal,
   r.status AS wal_receiver, r.latest_end_lsn::text AS latest_end, r.sender_host,
   to_char(pg_catalog.pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US') || '+00:00'
     AS start_time,
@@ -45,7 +46,9 @@ SELECT s.standby,
   pg_catalog.current_setting('full_page_writes')::boolean AS full_pages,
   pg_catalog.pg_conf_load_time()::text AS loaded
 FROM (SELECT pg_catalog.pg_is_in_recovery() AS standby OFFSET 0) s
-LEFT JOIN (SELECT * FROM pg_catalog.pg_stat_wal_receiver LIMIT 1) r ON true";
+LEFT JOIN (SELECT * FROM pg_catalog.pg_stat_wal_receiver LIMIT 1) r ON true
+LEFT JOIN LATERAL (SELECT wait_event_type, wait_event FROM pg_catalog.pg_stat_get_activity(NULL)
+  WHERE s.standby AND backend_type = 'startup' LIMIT 1) w ON true";
 
 /// Reads what only a reload changes: settings that wait for a restart, and the server's `synchronous_commit`. The new value
 /// of a setting is read from the files only if one is pending. The role that runs this may have its own
@@ -101,6 +104,7 @@ pub(super) fn read(row: &Row, loaded: Loaded) -> Result<Probe, tokio_postgres::E
         replayed_timestamp: row.try_get("replayed_timestamp")?,
         replay_paused: row.try_get("replay_paused")?,
         replay_conflict: row.try_get("replay_conflict")?,
+        awaits_wal: row.try_get("awaits_wal")?,
         wal_receiver: row.try_get("wal_receiver")?,
         logical_slots: slots
             .and_then(|text| serde_json::from_str(text).ok())

@@ -27,8 +27,6 @@ pub(super) struct SpareConnections {
     short: Option<Arc<Connection>>,
     long: Option<Arc<Connection>>,
     refused: Option<(String, Moment)>,
-    /// The error of the last renewal, if the server did not answer it, and whether the one before it failed too.
-    unanswered: Option<(String, bool)>,
 }
 
 impl SpareConnections {
@@ -55,17 +53,6 @@ impl Connections {
     /// The server's message if it rejected the last login.
     pub fn refused(&self) -> Option<String> {
         self.with_spares(|spares| spares.refused.as_ref().map(|(why, _)| why.clone()))
-    }
-
-    /// Whether the last renewal of the spare connections got no answer, and no login has got one since.
-    pub fn is_in_doubt(&self) -> bool {
-        self.with_spares(|spares| spares.unanswered.is_some())
-    }
-
-    /// The last error, if that has happened twice in a row.
-    pub fn unanswered(&self) -> Option<String> {
-        let (why, is_repeated) = self.with_spares(|spares| spares.unanswered.clone())?;
-        is_repeated.then_some(why)
     }
 
     /// A connection for this purpose: a new one, or else the spare one, which others may use at the same time.
@@ -120,11 +107,6 @@ impl Connections {
                 // The existing connections are kept: they may be the last.
                 Err(why) => {
                     tracing::debug!("{why}");
-                    if !matches!(why, PostgresError::LogIn { .. }) {
-                        self.with_spares(|spares| {
-                            spares.unanswered = Some((why.to_string(), spares.unanswered.is_some()));
-                        });
-                    }
                     return;
                 }
             }
@@ -150,7 +132,6 @@ impl Connections {
             Err(_) => return answer,
         };
         let news = self.with_spares(|spares| {
-            spares.unanswered = None;
             let before = spares.refused.take();
             let news = before.is_some() != refused.is_some();
             spares.refused = refused.clone().map(|why| (why, clock::now()));

@@ -72,6 +72,46 @@ impl Wal {
         }))
     }
 
+    /// Keeps the WAL before a short timeline available to standbys; blocking.
+    ///
+    /// A WAL sender reads the last segment of a timeline from the file of the next one. If that timeline has ended in the same segment,
+    /// a promotion with `archive_mode` on has renamed the file to `.partial`, and a standby that has missed both promotions could never
+    /// stream. The file is therefore copied back, and marked as archived. A hard link would be recycled twice.
+    pub fn restore_partial_segments(&self) -> Result<(), PostgresError> {
+        let names = files::names(&self.dir())?.unwrap_or_default();
+        for name in names.iter().filter_map(|name| name.strip_suffix(".partial")) {
+            let (path, owner) = (self.dir().join(name), self.postgres.owner());
+            let partial = files::with_suffix(&path, ".partial");
+            // A checkpoint may remove the file at any time.
+            let size = partial.metadata().map_or(0, |meta| meta.len());
+            let Some((timeline, start)) = size
+                .is_power_of_two()
+                .then(|| super::end::segment_of(name, size))
+                .flatten()
+            else {
+                continue;
+            };
+            let begins_here = self
+                .ancestors(timeline)?
+                .last()
+                .is_some_and(|(_, fork)| fork.0 >= start);
+            if !begins_here || files::try_exists(&path)? {
+                continue;
+            }
+            let bytes = {
+                let _as_owner = files::as_owner();
+                std::fs::read(&partial).map_err(PostgresError::file("read the file", &partial))?
+            };
+            files::replace(&self.dir().join(format!("archive_status/{name}.done")), "", owner)?;
+            files::sync_dir(&self.dir().join("archive_status"))?;
+            let fresh = self.dir().join("matriarch_segment.tmp");
+            files::remove_file(&fresh)?;
+            files::create(&fresh, bytes, owner)?;
+            files::rename(&fresh, &path)?;
+        }
+        Ok(())
+    }
+
     /// The timeline of a promotion that was interrupted after PostgreSQL had created its files.
     ///
     /// PostgreSQL removes `standby.signal`, writes the history file and the end-of-recovery record, and records the timeline in the

@@ -1,0 +1,212 @@
+//! Replaces a primary that renews its lease, but cannot do its work (`docs/design.md`, section 4).
+//!
+//! ```text
+//!   it fails a self-test for the limit, a successor has passed it throughout, and the cooldown is over
+//!     '--> only its client link is down: a switchover
+//!     '--> otherwise a failover, as if an operator had requested it
+//!            '--> the primary stops by itself: the rules for an ended epoch
+//!            '--> it is overruled: the rules for a silent primary, which need nothing from it
+//! ```
+//!
+//! **Safety.** Nothing here moves primacy. An overruled primary only gets no further lease, and may be fenced; neither is ever unsafe.
+
+use super::candidate::{candidates, rank};
+use super::fence;
+use super::rules::{Verdict, propose};
+use super::switchover;
+use super::view::{View, last_lsn};
+use crate::cluster::{Act, FAILED_MS, Refusal, Report, Switchover, SwitchoverUnderWay, Test, refusal};
+
+/// How long a failover waits for a primary that shows no problem to stop by itself, milliseconds.
+const STEP_DOWN_MS: u64 = 15_000;
+
+/// A test that the primary has failed for its limit.
+struct Impairment {
+    test: Test,
+    detail: String,
+}
+
+/// The rule `primary-impaired`.
+pub(super) fn replace(view: &View<'_>) -> Option<Verdict> {
+    let (holder, epoch) = view.state.primacy.held()?;
+    let found = impairment(view)?;
+    let to = successor(view, found.test).ok()?.member().clone();
+    let reason = format!("primary {holder} is impaired: {}; replacing it", found.detail);
+    let asked = Switchover {
+        failover: found.test != Test::ClientLink,
+        from: Some(holder.clone()),
+        under_way: Some(SwitchoverUnderWay { epoch, to }),
+        ..Switchover::default()
+    };
+    propose(Act::RequestSwitchover(asked), reason)
+}
+
+/// Why an impaired primary is not replaced.
+pub(super) fn why_kept(view: &View<'_>) -> Option<String> {
+    let found = impairment(view)?;
+    let why = successor(view, found.test).err()?;
+    Some(format!("{}; it is not replaced, because {why}", found.detail))
+}
+
+fn impairment(view: &View<'_>) -> Option<Impairment> {
+    (view.settings.primary_hang_timeout_ms > 0 && view.state.system_id.is_some()).then_some(())?;
+    let primary = &view.holding()?.report;
+    let tests = primary.self_tests.as_ref()?;
+    let failure = |test: Test| tests.failure(&[test], test.limit_ms(view.settings));
+    let no_carrier = failure(Test::ClientLink);
+    // The primary steps down by itself for a definite error.
+    let hung_disk = failure(Test::DataDisk).filter(|problem| !problem.is_error);
+    let own = hung_disk.or_else(|| Test::OF_THE_SERVER.into_iter().find_map(failure));
+    // A lost carrier confirms what the standbys find.
+    let link_ms = no_carrier.map_or(Test::ReplicationLink.limit_ms(view.settings), |_| FAILED_MS);
+    if own.is_none() && is_cut_off(view, link_ms) {
+        return Some(Impairment {
+            test: Test::ReplicationLink,
+            detail: "its standbys reach each other, but cannot connect to its PostgreSQL".to_owned(),
+        });
+    }
+    let problem = own.or(no_carrier.filter(|_| tests.has_primary_vip))?;
+    Some(Impairment {
+        test: problem.test,
+        detail: problem.detail.clone(),
+    })
+}
+
+/// The reachable standbys that may acknowledge commits.
+fn standbys<'a>(view: &'a View<'_>) -> impl Iterator<Item = &'a Report> {
+    let members = view.state.members.values();
+    let able = members.filter(|member| {
+        super::sync::may_acknowledge(member) && view.state.primacy.holder() != Some(&member.info.name)
+    });
+    let reports = able.filter_map(|member| view.fresh(&member.info.name));
+    reports
+        .filter(|heard| fence::is_standby(heard))
+        .map(|heard| &heard.report)
+}
+
+/// Whether two or more standbys reach each other, and none has reached the primary for `ms`.
+fn is_cut_off(view: &View<'_>, ms: u64) -> bool {
+    let blames_primary = |standby: &Report| {
+        let mut links = standby
+            .problems()
+            .filter(|problem| problem.test == Test::ReplicationLink);
+        let first = links.next().filter(|_| links.next().is_none());
+        first.is_some_and(|link| link.peer.as_ref() == view.state.primacy.holder() && link.has_failed_for(ms))
+    };
+    standbys(view).count() >= 2 && standbys(view).all(blames_primary)
+}
+
+/// The member to which the primary gives way for having failed `test`, or why there is none.
+fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> {
+    let (state, cooldown_ms) = (view.state, view.settings.primary_hang_cooldown_ms);
+    if state.pause.is_on() {
+        return Err(refusal!("the cluster is paused"));
+    }
+    // A failover replaces a switchover that the primary cannot complete.
+    let under_way = state
+        .switchover
+        .as_ref()
+        .filter(|asked| asked.under_way.is_some());
+    if let Some(asked) = under_way.filter(|asked| asked.failover || test == Test::ClientLink) {
+        return Err(refusal!("a {} is in progress", asked.word()));
+    }
+    if state
+        .impaired_at_ms
+        .is_some_and(|at| at.abs_diff(view.wall_ms) < cooldown_ms)
+    {
+        return Err(refusal!(
+            "another replacement began less than {} s ago (primary_hang_cooldown)",
+            cooldown_ms / 1_000
+        ));
+    }
+    let is_sound = |report: &&Report| {
+        Test::OF_A_PRIMARY.into_iter().all(|test| report.passes(test))
+            && (test != Test::ClientLink || report.passes(test))
+    };
+    let none = || refusal!("no standby that can be promoted has passed its self-tests");
+    if test == Test::ClientLink || !state.sync.is_on() {
+        if test == Test::ReplicationLink {
+            return Err(refusal!("commits that no standby has received would be lost"));
+        }
+        let is_cutting_over = state.cutover().is_some() || state.is_stopping_for_restore();
+        let is_ready = |report: &&Report| {
+            test != Test::ClientLink
+                || !is_cutting_over && switchover::choose_candidate(view, Some(report.member())).is_ok()
+        };
+        let reports = candidates(view)
+            .into_iter()
+            .filter_map(|candidate| view.fresh(&candidate.name));
+        return reports
+            .map(|heard| &heard.report)
+            .filter(is_sound)
+            .find(is_ready)
+            .ok_or_else(none);
+    }
+    if !fence::is_provable(view) {
+        return Err(refusal!(
+            "it may be the only available member with all acknowledged commits"
+        ));
+    }
+    let able = state
+        .members
+        .values()
+        .filter(|member| fence::could_lead(view, member));
+    let reports = able.filter_map(|member| Some(&view.fresh(&member.info.name)?.report));
+    let order = |report: &&Report| rank(view, report.member(), report.postgres.as_ref().and_then(last_lsn));
+    reports.filter(is_sound).min_by_key(order).ok_or_else(none)
+}
+
+/// Whether this primary can neither commit nor stop: its disk hangs, and its WAL does not advance.
+pub fn is_stuck(primary: &Report) -> bool {
+    primary.failure(&[Test::DataDisk], FAILED_MS).is_some()
+}
+
+/// Whether a failover no longer waits for the primary to stop by itself. Unless an operator has accepted the loss, that requires the proof
+/// of the synchronous modes, or an asynchronous primary that no longer commits.
+pub(super) fn is_overruled(view: &View<'_>) -> bool {
+    let check = || {
+        let asked = view.state.switchover.as_ref().filter(|asked| asked.failover)?;
+        let (holder, epoch) = view.state.primacy.held()?;
+        // A standby leader is replaced without its help anyway.
+        (asked.of(epoch).is_some() && view.ended().is_none() && !view.state.primacy.is_standby())
+            .then_some(())?;
+        let primary = &view.heard.get(holder)?.report;
+        let is_hopeless = primary.failure(&Test::OF_A_PRIMARY, FAILED_MS).is_some()
+            || is_cut_off(view, FAILED_MS)
+            || view.now.since(view.switchover_since) >= STEP_DOWN_MS;
+        Some(match view.state.sync.is_on() {
+            _ if asked.accept_loss => is_hopeless,
+            true => is_hopeless && fence::is_provable(view),
+            false => is_stuck(primary),
+        })
+    };
+    check().unwrap_or(false)
+}
+
+/// Whether the primary is more likely than its standbys to be the reason why all of them have stalled, for `stalled_ms` beyond
+/// `synchronous_standby_timeout`. Committing without them would then leave an impaired primary with the only copy.
+pub(super) fn is_suspect(view: &View<'_>, stalled_ms: u64) -> bool {
+    let Some(primary) = view.holding() else {
+        return false;
+    };
+    let is_sound = |standby: &&Report| {
+        standby.self_tests.is_some()
+            && standby
+                .problems()
+                .all(|problem| problem.test == Test::ReplicationLink)
+    };
+    let sound = || standbys(view).filter(is_sound);
+    let is_disk_slow = primary
+        .report
+        .problems()
+        .any(|problem| problem.test == Test::DataDisk);
+    let has_link = |standby: &Report| {
+        standby.problems().next().is_none() && standby.postgres.as_ref().is_some_and(|it| it.is_streaming())
+    };
+    // The self-tests need this long to notice.
+    let is_early = stalled_ms < FAILED_MS + 1_000 && sound().count() >= 2;
+    let is_replaceable =
+        view.settings.primary_hang_timeout_ms > 0 && successor(view, Test::ReplicationLink).is_ok();
+    let is_ending = view.state.switchover.as_ref().is_some_and(|asked| asked.failover);
+    is_early || is_disk_slow && sound().any(has_link) || is_cut_off(view, 0) && (is_replaceable || is_ending)
+}

@@ -1,0 +1,310 @@
+//! Schedules this node's self-tests and keeps their results (`docs/design.md`, section 4).
+//!
+//! Each check runs beside the node loop, one attempt at a time. An attempt that does not end counts as failing, so a disk that hangs
+//! needs no timeout and blocks only one thread.
+
+use super::observation::Observation;
+use crate::cluster::{
+    Endpoint, FAILED_MS, Lsn, MemberName, Moment, PostgresState, SelfTests, Test, TestProblem,
+};
+use crate::config::VipRole;
+use crate::postgres::{ServerStatus, Tablespace};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+/// The pauses between two attempts, ms: of the carrier and of a link in doubt, of a write, and of a connection.
+const SHORT_MS: u64 = 1_000;
+const WRITE_MS: u64 = 2_000;
+const CONNECT_MS: u64 = 3_000;
+/// The pause between two connections if the server logs each, ms. It is not used in the first minute of a failure.
+const LOGGED_MS: u64 = 30_000;
+const RECENT_MS: u64 = 60_000;
+/// A synced write of one page that takes longer is slow, ms.
+const SLOW_WRITE_MS: u64 = 400;
+/// If the node loop has made no step for this long, the whole machine may have stalled, and that time does not count, ms.
+const STALLED_MS: u64 = 1_000;
+
+/// What the driver tests.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Check {
+    /// A synced write in the data directory.
+    DataDir(PathBuf),
+    /// The same in pg_wal or a tablespace, unless that is read-only or on the file system of the data directory.
+    Volume(PathBuf),
+    /// The same in the Raft directory.
+    RaftDir(PathBuf),
+    /// A new connection to the server of this postmaster.
+    Login(i32),
+    /// The carrier of the virtual IP's interface.
+    Carrier,
+    /// A TCP connection to this member's PostgreSQL.
+    Connect(MemberName, Endpoint),
+}
+
+impl Check {
+    fn test(&self) -> Test {
+        match self {
+            Self::DataDir(_) | Self::Volume(_) => Test::DataDisk,
+            Self::RaftDir(_) => Test::RaftDisk,
+            Self::Login(_) => Test::Login,
+            Self::Carrier => Test::ClientLink,
+            Self::Connect(..) => Test::ReplicationLink,
+        }
+    }
+
+    /// The directory of a write. Only these checks have no timeout.
+    fn dir(&self) -> Option<&PathBuf> {
+        match self {
+            Self::DataDir(dir) | Self::Volume(dir) | Self::RaftDir(dir) => Some(dir),
+            _ => None,
+        }
+    }
+}
+
+/// The result of one attempt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CheckResult {
+    /// It succeeded.
+    Passed,
+    /// A login succeeded or was refused, and the server has logged it.
+    Logged,
+    /// It got no answer from a server that is working, as during a connection storm.
+    Overloaded(String),
+    /// It got no answer.
+    NoAnswer(String),
+    /// It got an error.
+    Error(String),
+}
+
+/// The history of one check.
+#[derive(Debug, Default)]
+struct Attempts {
+    /// When the running attempt began.
+    running: Option<Moment>,
+    /// When the last one ended, or the check was added.
+    ended_at: Moment,
+    /// Since when every attempt has been slow or has failed, and since when every one has failed.
+    troubled_since: Option<Moment>,
+    failed_since: Option<Moment>,
+    /// The number of consecutive errors.
+    errors: u32,
+    detail: Option<String>,
+}
+
+/// The state of all checks.
+#[derive(Debug)]
+pub(super) struct SelfTester {
+    checks: BTreeMap<Check, Attempts>,
+    /// When each test last failed. The start of the daemon counts as a failure.
+    failed_at: BTreeMap<Test, Moment>,
+    /// The end of the flushed WAL, and when it last advanced.
+    flushed: (Option<Lsn>, Moment),
+    /// The last step, and the first one after a stall.
+    stepped_at: Moment,
+    resumed_at: Moment,
+    is_logged: bool,
+    /// The results as of the last step.
+    pub(super) results: SelfTests,
+}
+
+impl SelfTester {
+    pub(super) fn new(now: Moment) -> Self {
+        let tests = Test::OF_A_PRIMARY.into_iter().chain([Test::ClientLink]);
+        Self {
+            checks: BTreeMap::new(),
+            failed_at: tests.map(|test| (test, now)).collect(),
+            flushed: (None, now),
+            stepped_at: now,
+            resumed_at: now,
+            is_logged: false,
+            results: SelfTests::default(),
+        }
+    }
+
+    /// Applies the result of an attempt.
+    pub(super) fn checked(&mut self, check: &Check, result: CheckResult, now: Moment) {
+        let Some(attempts) = self.checks.get_mut(check) else {
+            return;
+        };
+        let Some(begun) = attempts.running.take() else {
+            return;
+        };
+        if matches!(check, Check::Login(_)) {
+            self.is_logged = matches!(result, CheckResult::Logged | CheckResult::Error(_));
+        }
+        let is_slow = check.dir().is_some() && now.since(begun) > SLOW_WRITE_MS;
+        let has_failed = matches!(result, CheckResult::NoAnswer(_) | CheckResult::Error(_));
+        attempts.errors = if matches!(result, CheckResult::Error(_)) {
+            attempts.errors.saturating_add(1)
+        } else {
+            0
+        };
+        attempts.detail = match result {
+            CheckResult::Passed | CheckResult::Logged => None,
+            CheckResult::Overloaded(why) | CheckResult::NoAnswer(why) | CheckResult::Error(why) => Some(why),
+        };
+        let is_troubled = is_slow || attempts.detail.is_some();
+        attempts.troubled_since = is_troubled.then(|| attempts.troubled_since.unwrap_or(begun));
+        attempts.failed_since = has_failed.then(|| attempts.failed_since.unwrap_or(begun));
+        attempts.ended_at = now;
+    }
+
+    /// Updates the results, and returns the checks to begin. `is_starved`: this standby has just ceased to receive the primary's WAL.
+    pub(super) fn look(
+        &mut self,
+        seen: &Observation,
+        tablespaces: &[Tablespace],
+        is_starved: bool,
+    ) -> Vec<Check> {
+        let now = seen.now;
+        if now.since(std::mem::replace(&mut self.stepped_at, now)) > STALLED_MS {
+            self.resumed_at = now;
+        }
+        let flushed = seen.probe().and_then(|probe| probe.location.or(probe.received));
+        if flushed.is_some() && flushed != self.flushed.0 {
+            self.flushed = (flushed, now);
+        }
+        let wanted = self.wanted(seen, tablespaces);
+        // A volume that has failed is tested until it works, even if the server was stopped because of it.
+        self.checks.retain(|check, attempts| {
+            wanted.contains(check)
+                || check.dir().is_some() && attempts.running.or(attempts.failed_since).is_some()
+        });
+        for check in wanted {
+            self.checks.entry(check).or_insert_with(|| Attempts {
+                ended_at: now,
+                ..Attempts::default()
+            });
+        }
+        self.results = self.summarize(seen);
+        let reports = seen.answer.digest.iter().flat_map(|aged| aged.report.problems());
+        let is_in_doubt = reports
+            .chain(&self.results.problems)
+            .any(|problem| problem.test == Test::Login && problem.for_ms < RECENT_MS);
+        let has_bad_link = self.results.failure(&[Test::ReplicationLink], 0).is_some();
+        let usual_ms = if self.is_logged { LOGGED_MS } else { CONNECT_MS };
+        let mut due = Vec::new();
+        for (check, attempts) in &mut self.checks {
+            let pause_ms = match check {
+                Check::Login(_) if is_in_doubt => CONNECT_MS,
+                Check::Connect(..) if is_starved || has_bad_link => SHORT_MS,
+                Check::Login(_) | Check::Connect(..) => usual_ms,
+                Check::Carrier => SHORT_MS,
+                Check::DataDir(_) | Check::Volume(_) | Check::RaftDir(_) => WRITE_MS,
+            };
+            if attempts.running.is_none() && now.since(attempts.ended_at) >= pause_ms {
+                attempts.running = Some(now);
+                due.push(check.clone());
+            }
+        }
+        due
+    }
+
+    /// The checks that apply now.
+    fn wanted(&self, seen: &Observation, tablespaces: &[Tablespace]) -> Vec<Check> {
+        let mut checks = vec![Check::RaftDir(seen.config.raft.data_dir.clone())];
+        checks.extend(seen.config.vip.as_ref().map(|_| Check::Carrier));
+        let (Some(section), Some(postmaster)) = (&seen.config.postgresql, seen.guard.postmaster) else {
+            return checks;
+        };
+        checks.push(Check::DataDir(section.data_dir.clone()));
+        checks.push(Check::Volume(section.data_dir.join("pg_wal")));
+        checks.extend(tablespaces.iter().map(|(_, place)| Check::Volume(place.into())));
+        checks.extend(accepts_logins(seen).then_some(Check::Login(postmaster)));
+        let streams = !seen.is_holder() && !seen.has_no_upstream() && seen.source().is_none();
+        let Some((holder, primary)) = seen
+            .state
+            .primacy
+            .holder()
+            .zip(seen.primary_endpoint(false))
+            .filter(|_| streams)
+        else {
+            return checks;
+        };
+        let upstream = Check::Connect(holder.clone(), primary);
+        if self
+            .checks
+            .get(&upstream)
+            .is_some_and(|attempts| attempts.failed_since.is_some())
+        {
+            checks.extend(seen.others().filter_map(|report| {
+                let name = report.member();
+                let runs = report.postgres.as_ref()?.state == PostgresState::Running;
+                (runs && name != holder)
+                    .then_some(Check::Connect(name.clone(), report.info.postgres.clone()?))
+            }));
+        }
+        checks.push(upstream);
+        checks
+    }
+
+    fn summarize(&mut self, seen: &Observation) -> SelfTests {
+        let now = seen.now;
+        let elapsed = |since: Moment| now.since(since.max(self.resumed_at));
+        let checked = self.checks.iter().filter_map(|(check, attempts)| {
+            let hanging = attempts
+                .running
+                .filter(|begun| check.dir().is_some() && elapsed(*begun) > SLOW_WRITE_MS);
+            let for_ms = elapsed(attempts.troubled_since.or(hanging)?);
+            let progress = if check.test() == Test::DataDisk {
+                self.flushed.1
+            } else {
+                Moment(0)
+            };
+            let slow = || {
+                check
+                    .dir()
+                    .map(|dir| format!("synced writes to {} are slow or do not complete", dir.display()))
+            };
+            Some(TestProblem {
+                test: check.test(),
+                peer: match check {
+                    Check::Connect(peer, _) => Some(peer.clone()),
+                    _ => None,
+                },
+                detail: attempts.detail.clone().or_else(slow)?,
+                for_ms,
+                failed_ms: attempts
+                    .failed_since
+                    .or(hanging)
+                    .map_or(0, |since| elapsed(since.max(progress))),
+                is_error: attempts.errors >= 2,
+            })
+        });
+        let query = seen
+            .probed
+            .hanging_since
+            .filter(|_| accepts_logins(seen))
+            .map(|since| TestProblem {
+                test: Test::Query,
+                peer: None,
+                detail: "PostgreSQL does not respond to queries".to_owned(),
+                for_ms: elapsed(since),
+                failed_ms: elapsed(since),
+                is_error: false,
+            });
+        let problems: Vec<TestProblem> = checked.chain(query).collect();
+        let failed = problems
+            .iter()
+            .filter(|problem| problem.is_error || problem.has_failed_for(FAILED_MS));
+        self.failed_at.extend(failed.map(|problem| (problem.test, now)));
+        self.failed_at
+            .retain(|test, at| now.since(*at) < test.limit_ms(&seen.settings));
+        SelfTests {
+            problems,
+            unproven: self.failed_at.keys().copied().collect(),
+            has_primary_vip: seen
+                .config
+                .vip
+                .as_ref()
+                .is_some_and(|vip| vip.role == VipRole::Primary),
+        }
+    }
+}
+
+/// Whether the running server has answered since its start, and is not shutting down.
+fn accepts_logins(seen: &Observation) -> bool {
+    seen.guard.postmaster.is_some()
+        && seen.probe().is_some()
+        && seen.probed.status != Some(ServerStatus::Stopping)
+}

@@ -1,0 +1,205 @@
+//! One clock for a standby that neither streams nor replays, and the escalation that follows from it (`docs/design.md`, section 7).
+//!
+//! | after | if | remedy | in |
+//! |---|---|---|---|
+//! | 2 s | its source has removed the WAL, or may have | the archive | `restore.rs` |
+//! | 3 s | its WAL is not part of the agreed history | a rewind | `standby.rs` |
+//! | 5 s | the WAL that it received is damaged | a restart | `wal_check.rs` |
+//! | 5 s | the primary has removed the WAL, and there is no archive | a clone | here |
+//! | 15 s | | the archive | `restore.rs` |
+//! | 30 s | it waits for WAL, and nothing outside this server explains that | a restart | here |
+//! | 30 s more | it needs WAL that is removed, or of an earlier timeline | a clone | here |
+
+use super::Core;
+use super::observation::Observation;
+use super::operation::{Operation, Stop};
+use crate::cluster::{Epoch, Lsn, Moment, PostgresState, Report};
+use crate::decide::duty::{Data, Duty};
+use crate::postgres::Probe;
+
+/// The times of the table above, ms.
+pub(super) const REMOVED_MS: u64 = 2_000;
+pub(super) const DOUBT_MS: u64 = 3_000;
+pub(super) const STUCK_MS: u64 = 5_000;
+pub(super) const ARCHIVE_MS: u64 = 15_000;
+const UNEXPLAINED_MS: u64 = 30_000;
+/// A stream that delivers nothing counts once it has lasted this long, ms. One that the primary ends with an error is shown as
+/// streaming for a moment, too.
+const ESTABLISHED_MS: u64 = 1_000;
+/// The period of a lack of WAL in which the link to the primary is tested more often, ms.
+const STARVED_MS: std::ops::Range<u64> = 300..5_000;
+/// How long a standby announces that it needs a clone before it begins one, and at most, ms.
+const ANNOUNCED_MS: std::ops::Range<u64> = 1_000..60_000;
+
+/// The progress of the running standby.
+#[derive(Debug, Default)]
+pub(super) struct Stall {
+    /// The postmaster and the epoch to which the times refer.
+    of: (Option<i32>, Epoch),
+    received: Option<Lsn>,
+    replayed: Option<Lsn>,
+    /// When it last received or replayed WAL, or had an established stream.
+    advanced_at: Moment,
+    /// When it was last seen without a stream, without a serving primary, and with all that the primary had reported or more WAL.
+    adrift_at: Moment,
+    unserved_at: Moment,
+    fed_at: Moment,
+    /// Whether it was restarted for an unexplained stall, and has had no stream since.
+    was_restarted: bool,
+    /// Since when it needs a clone.
+    stranded_since: Option<Moment>,
+}
+
+impl Stall {
+    /// Takes in the newest probe.
+    pub(super) fn look(&mut self, seen: &Observation) {
+        let (of, now, probe) = ((seen.guard.postmaster, seen.state.epoch), seen.now, seen.probe());
+        let (received, replayed) = probe.map_or((None, None), |probe| (probe.received, probe.replayed));
+        if std::mem::replace(&mut self.of, of) != of
+            || of.0.is_none()
+            || probe.is_some_and(|probe| !probe.in_recovery)
+        {
+            (self.advanced_at, self.adrift_at, self.fed_at) = (now, now, now);
+        }
+        if !probe.is_some_and(|probe| probe.is_streaming()) {
+            self.adrift_at = now;
+        }
+        if seen.primary_endpoint(false).is_none() {
+            self.unserved_at = now;
+        }
+        let is_established = now.since(self.adrift_at) >= ESTABLISHED_MS;
+        self.was_restarted &= !is_established;
+        if is_established || (received, replayed) != (self.received, self.replayed) {
+            self.advanced_at = now;
+        }
+        let written = seen.primary_position(now).map(|(position, _)| position);
+        if received != self.received || written <= received.max(replayed) {
+            self.fed_at = now;
+        }
+        (self.received, self.replayed) = (received, replayed);
+    }
+
+    /// How long it has neither streamed nor replayed, ms.
+    pub(super) fn ms(&self, now: Moment) -> u64 {
+        now.since(self.advanced_at)
+    }
+
+    /// The same, as far as a primary has served meanwhile.
+    pub(super) fn served_ms(&self, now: Moment) -> u64 {
+        now.since(self.advanced_at.max(self.unserved_at))
+    }
+
+    /// Whether it has just ceased to receive the primary's WAL, even if it seems to stream.
+    pub(super) fn is_newly_starved(&self, now: Moment) -> bool {
+        STARVED_MS.contains(&now.since(self.fed_at))
+    }
+
+    /// Whether it needs a clone, and has not begun one.
+    pub(super) fn is_stranded(&self, now: Moment) -> bool {
+        self.stranded_since
+            .is_some_and(|since| now.since(since) < ANNOUNCED_MS.end)
+    }
+
+    /// Records that an operation begins.
+    pub(super) fn begun(&mut self, operation: &Operation, now: Moment) {
+        match operation {
+            Operation::Stop(Stop::Standby { .. }) => {
+                self.was_restarted |= self.served_ms(now) >= UNEXPLAINED_MS
+            }
+            Operation::Clone { .. } | Operation::Rewind { .. } => {
+                (self.was_restarted, self.stranded_since) = (false, None)
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Core {
+    /// Restarts a standby whose stall nothing explains, once.
+    pub(super) fn restart_stalled(&self, seen: &Observation) -> Option<Operation> {
+        let is_due =
+            !self.standby.stall.was_restarted && self.is_unexplained(seen, self.stalled_probe(seen)?);
+        let why = format!(
+            "it has not streamed for {} s, although the primary admits it",
+            UNEXPLAINED_MS / 1_000
+        );
+        is_due.then_some(Operation::Stop(Stop::Standby { why: Some(why) }))
+    }
+
+    /// Gives up a copy that cannot follow the primary, when no other standby is being cloned.
+    pub(super) fn give_up_stranded(&mut self, seen: &Observation) {
+        if !matches!(self.data.data, Data::Present { .. }) {
+            return;
+        }
+        let why = self.why_stranded(seen);
+        let stall = &mut self.standby.stall;
+        if stall.served_ms(seen.now) < STUCK_MS || seen.state.pause.is_on() {
+            stall.stranded_since = None;
+        }
+        let Some(why) = why else { return };
+        let since = *stall.stranded_since.get_or_insert(seen.now);
+        let goes_first = |other: &Report| {
+            other.postgres.as_ref().is_some_and(|postgres| {
+                let has_begun = postgres.state != PostgresState::Running;
+                postgres.state == PostgresState::CreatingReplica
+                    || postgres.is_stranded && (has_begun || *other.member() < seen.config.name)
+            })
+        };
+        if seen.others().any(goes_first) {
+            stall.stranded_since = Some(seen.now);
+        } else if seen.now.since(since) >= ANNOUNCED_MS.start {
+            self.actions
+                .warn(format!("this standby cannot continue replication: {why}"));
+            self.data.data = Data::Broken(why);
+        }
+    }
+
+    /// The probe of a standby that may be restarted or replaced for a stall: it has no WAL receiver at the moment, and is not kept for
+    /// an operator.
+    fn stalled_probe<'a>(&self, seen: &'a Observation) -> Option<&'a Probe> {
+        let is_ours =
+            matches!(self.duty, Duty::Follow(_)) && !seen.state.pause.is_on() && !self.hosts_guest(seen);
+        let is_stuck = self.standby.stall.served_ms(seen.now) >= STUCK_MS && self.divergence().is_none();
+        let probe = seen
+            .probe()
+            .filter(|probe| probe.in_recovery && probe.wal_receiver.is_none())?;
+        (is_ours && is_stuck).then_some(probe)
+    }
+
+    /// Whether replay has long been waiting for WAL although this node and the primary pass their self-tests, and a replication connection
+    /// between them works.
+    fn is_unexplained(&self, seen: &Observation, probe: &Probe) -> bool {
+        let is_admitted = |primary: &Report| {
+            let measurements = seen.monitoring.measurements.as_ref();
+            let errors = measurements.and_then(|all| all.replication_errors.as_ref());
+            errors.is_some_and(|errors| !errors.contains_key(primary.member()))
+        };
+        let is_sound = |primary: &Report| primary.self_tests.is_some() && primary.problems().next().is_none();
+        self.standby.stall.served_ms(seen.now) >= UNEXPLAINED_MS
+            && probe.awaits_wal
+            && self.tests.results.problems.is_empty()
+            && self.wal_status(seen).is_none()
+            && !(seen.is_holder() || seen.has_no_upstream() || seen.source().is_some())
+            && seen
+                .holder_report()
+                .is_some_and(|(primary, ..)| is_sound(&primary.report) && is_admitted(&primary.report))
+    }
+
+    /// Why this standby would wait for ever. A removed segment never comes back, so an outdated report only makes it wait longer.
+    fn why_stranded(&self, seen: &Observation) -> Option<String> {
+        let probe = self.stalled_probe(seen)?;
+        let has = probe.received.max(probe.replayed)?;
+        let has_tried_all = self.standby.stall.was_restarted && self.is_unexplained(seen, probe);
+        // A standby with delayed replay would seem to need WAL that it already has.
+        let has_no_archive = !probe.restores && !super::wal_check::is_held_up(seen);
+        // It requests the whole segment in which it continues, and `oldest` is the beginning of a segment.
+        if let Some((holder, oldest)) = seen.primary_oldest().filter(|(_, oldest)| has < *oldest) {
+            return (has_no_archive || has_tried_all)
+                .then(|| format!("it needs WAL from {has}, but the oldest WAL on {holder} is at {oldest}"));
+        }
+        let own = self.standby.timeline(seen.guard.postmaster)?;
+        (has_tried_all && Some(own) < seen.state.timeline() && self.retries.copies == 0).then(|| {
+            format!("neither the primary nor the archive delivers the WAL of timeline {own} after {has}")
+        })
+    }
+}

@@ -1,0 +1,109 @@
+//! Makes the attempts of the self-tests. `core/node/self_tests.rs` schedules them and judges their results.
+
+use super::disk;
+use crate::vip::{self, Vip};
+use matriarch_core::cluster::{Endpoint, MemberName};
+use matriarch_core::config::Config;
+use matriarch_core::node::{Check, CheckResult};
+use matriarch_postgres::Session;
+use nix::net::if_::InterfaceFlags;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpStream;
+
+/// Timeout of a TCP connection. It is five times the longest round trip that a cluster supports.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The errors of a device or a file system that has failed. A lack of space has its own check, and other errors are not the disk's.
+const DISK_ERRORS: [i32; 6] = [
+    libc::EIO,
+    libc::EROFS,
+    libc::EUCLEAN,
+    libc::ENXIO,
+    libc::ENODEV,
+    libc::ESTALE,
+];
+
+/// Makes one attempt. That of a write never ends if its disk hangs.
+pub(super) async fn attempt(check: Check, config: Arc<Config>, session: Option<Session>) -> CheckResult {
+    let blocking = move |work: Box<dyn FnOnce() -> CheckResult + Send>| async {
+        tokio::task::spawn_blocking(work)
+            .await
+            .unwrap_or(CheckResult::Passed)
+    };
+    match check {
+        Check::DataDir(dir) | Check::RaftDir(dir) => blocking(Box::new(move || write(&dir))).await,
+        Check::Volume(dir) => blocking(Box::new(move || write_volume(&dir, &config))).await,
+        Check::Carrier => {
+            blocking(Box::new(move || {
+                config.vip.as_ref().map_or(CheckResult::Passed, carrier)
+            }))
+            .await
+        }
+        Check::Connect(member, endpoint) => connect(&member, &endpoint).await,
+        Check::Login(postmaster) => match session {
+            Some(session) => session.connections.test_login(postmaster).await,
+            None => CheckResult::Passed,
+        },
+    }
+}
+
+fn write(dir: &Path) -> CheckResult {
+    match disk::write(dir) {
+        Err(why) if why.raw_os_error().is_some_and(|code| DISK_ERRORS.contains(&code)) => {
+            CheckResult::Error(format!("could not write to {}: {why}", dir.display()))
+        }
+        _ => CheckResult::Passed,
+    }
+}
+
+fn write_volume(dir: &Path, config: &Config) -> CheckResult {
+    let device = |dir: &Path| dir.metadata().ok().map(|meta| meta.dev());
+    let data = config
+        .postgresql
+        .as_ref()
+        .and_then(|section| device(&section.data_dir));
+    // Old partitions are often kept on read-only volumes.
+    let is_read_only = || {
+        nix::sys::statvfs::statvfs(dir)
+            .is_ok_and(|stat| stat.flags().contains(nix::sys::statvfs::FsFlags::ST_RDONLY))
+    };
+    if device(dir) == data || is_read_only() {
+        CheckResult::Passed
+    } else {
+        write(dir)
+    }
+}
+
+fn carrier(vip: &Vip) -> CheckResult {
+    let name = match vip::interface_name(vip) {
+        Ok(name) => name,
+        Err(vip::LinkError::Socket(_)) => return CheckResult::Passed,
+        // A network manager removes the addresses of an interface that has lost its carrier.
+        Err(_) => {
+            return CheckResult::Error(format!(
+                "no interface is in the network of the virtual IP {}",
+                vip.address
+            ));
+        }
+    };
+    let mut all = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    match all.any(|entry| entry.interface_name == name && !entry.flags.contains(InterfaceFlags::IFF_RUNNING))
+    {
+        true => CheckResult::Error(format!("interface {name} of the virtual IP has no carrier")),
+        false => CheckResult::Passed,
+    }
+}
+
+/// PostgreSQL logs no error for a connection that is closed before its first byte.
+async fn connect(member: &MemberName, endpoint: &Endpoint) -> CheckResult {
+    let why = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(endpoint.to_string())).await {
+        Ok(Ok(_)) => return CheckResult::Passed,
+        Ok(Err(why)) => why.to_string(),
+        Err(_) => "timed out".to_owned(),
+    };
+    CheckResult::NoAnswer(format!(
+        "could not connect to PostgreSQL on {member} at {endpoint}: {why}"
+    ))
+}

@@ -1,0 +1,85 @@
+//! Tests whether the local server starts new sessions.
+
+use super::session::STATEMENT_TIMEOUT;
+use crate::Connections;
+use matriarch_core::node::CheckResult;
+use std::sync::PoisonError;
+
+const IS_LOGGED: &str = "SELECT current_setting('log_connections') NOT IN ('off', '') OR current_setting('log_disconnections')::boolean";
+/// The SQLSTATE classes of system errors and internal errors. All others refuse a login for load, configuration or authentication.
+const SERVER_ERRORS: [&str; 2] = ["58", "XX"];
+
+impl Connections {
+    /// Logs in once, and disconnects. A server that does not answer has only failed if its postmaster has not run meanwhile; otherwise it
+    /// is overloaded, or the login waits for a lock.
+    pub async fn test_login(&self, postmaster: i32) -> CheckResult {
+        let before = scheduling(postmaster);
+        let (why, has_timed_out) =
+            match tokio::time::timeout(STATEMENT_TIMEOUT, Box::pin(self.try_routes())).await {
+                Ok(CheckResult::NoAnswer(why)) => (why, false),
+                Ok(answered) => return answered,
+                Err(_) => (
+                    format!("no response within {} s", STATEMENT_TIMEOUT.as_secs()),
+                    true,
+                ),
+            };
+        let after = scheduling(postmaster);
+        // A sleeping postmaster proves nothing if the connection has not reached it.
+        let is_stuck =
+            |(state, _): &(char, u64)| matches!(state, 'T' | 't' | 'D') || *state == 'S' && has_timed_out;
+        match after == before && after.as_ref().is_some_and(is_stuck) {
+            true => CheckResult::NoAnswer("the postmaster does not respond to new connections".to_owned()),
+            false => CheckResult::Overloaded(format!("new connections to PostgreSQL fail: {why}")),
+        }
+    }
+
+    async fn try_routes(&self) -> CheckResult {
+        let routes = self.routes.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut result = CheckResult::NoAnswer("the server has no listen address or socket".to_owned());
+        for route in &routes {
+            let failure = match Box::pin(route.connect(&self.data_dir)).await {
+                Ok(connection) => {
+                    let is_logged = connection
+                        .value("read the logging settings", IS_LOGGED, &[])
+                        .await
+                        .unwrap_or(true);
+                    let is_quiet = !is_logged && result != CheckResult::Logged;
+                    return if is_quiet {
+                        CheckResult::Passed
+                    } else {
+                        CheckResult::Logged
+                    };
+                }
+                Err(failure) => failure,
+            };
+            result = match failure.code {
+                Some(code) if SERVER_ERRORS.iter().any(|class| code.code().starts_with(class)) => {
+                    return CheckResult::Error(format!(
+                        "new connections to PostgreSQL fail: {}",
+                        failure.why
+                    ));
+                }
+                // Another route may be admitted, and then meet an error.
+                Some(_) => CheckResult::Logged,
+                None if result == CheckResult::Logged => result,
+                None => CheckResult::NoAnswer(failure.why),
+            };
+        }
+        result
+    }
+}
+
+/// The state of a process, as in `ps`, and the number of its context switches; `None` if that cannot be read.
+fn scheduling(pid: i32) -> Option<(char, u64)> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let field = |name: &str| {
+        status
+            .lines()
+            .find_map(|line| Some(line.strip_prefix(name)?.trim()))
+    };
+    let count = |name| field(name)?.parse::<u64>().ok();
+    Some((
+        field("State:")?.chars().next()?,
+        count("voluntary_ctxt_switches:")? + count("nonvoluntary_ctxt_switches:")?,
+    ))
+}
