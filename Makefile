@@ -150,6 +150,8 @@ SEEDS ?= 10000
 chaos-sim:
 	cargo build --release -p matriarch-simulator
 	target/release/simulator --runs $(SEEDS)
+	target/release/simulator --runs $(SEEDS) --scenario impaired
+	target/release/simulator --runs $(SEEDS) --scenario impairedmix
 	target/release/simulator --runs $(SEEDS) --scenario upgradestep
 	target/release/simulator --runs $(SEEDS) --scenario upgrademix
 	target/release/simulator --runs $(SEEDS) --scenario proceduremix

@@ -93,6 +93,12 @@ impl Disk {
         Stall(self)
     }
 
+    /// Makes every further write fail with EIO.
+    pub fn fail(&self) {
+        let root = std::fs::File::open(&self.at).expect("the disk is there");
+        crate::sys::cut_power(&root).expect("the file system is shut down");
+    }
+
     /// Unmounts it; no process may use it.
     pub fn unmount(&self) {
         assert!(self.try_unmount(), "{} cannot be unmounted", text(&self.at));

@@ -263,6 +263,11 @@ impl Node {
         self.helper_pid("guard")
     }
 
+    /// Process id of the proxy.
+    pub fn proxy_pid(&self) -> Option<i32> {
+        self.helper_pid("proxy")
+    }
+
     fn helper_pid(&self, subcommand: &str) -> Option<i32> {
         let is_helper = |process: &Process| process.args.get(1).is_some_and(|arg| arg == subcommand);
         processes::of(&self.dir)
@@ -273,7 +278,7 @@ impl Node {
 
     /// Kills the proxy alone.
     pub fn kill_proxy(&self) {
-        processes::kill_now(self.helper_pid("proxy").expect("a proxy runs"));
+        processes::kill_now(self.proxy_pid().expect("a proxy runs"));
     }
 
     /// Kills the daemon alone; guard and PostgreSQL stay.

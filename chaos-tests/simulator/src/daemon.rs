@@ -190,6 +190,7 @@ fn carry_out(world: &mut World, n: usize, action: Action) -> Option<core::Event>
         Action::Probe => probe_now(world, n),
         Action::Log(_, line) => world.say(|| format!("{n}: {line}")),
         Action::CheckDisk(_) => return Some(core::Event::DiskChecked(core::DiskCheck::default())),
+        Action::Check(check) => return super::impairments::attempt(world, n, check),
         Action::CheckBinary => return Some(core::Event::BinaryChecked(Ok(()))),
         Action::SaveConfiguration(_) => return Some(core::Event::ConfigurationSaved),
         Action::CheckReachability(primary) => reach(world, n, primary),

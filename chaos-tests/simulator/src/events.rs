@@ -41,6 +41,8 @@ pub enum Event {
     Job(usize, u64, u64, u8),
     Reached(usize, u64, Primary, Reachability),
     Ordered(usize, u64, NodeRequest),
+    /// A write of a self-test completes.
+    Checked(usize, u64, core::Check),
     /// New `synchronous_standby_names` come into force late.
     Names(usize, String),
     GuardLooks(usize, u64),
@@ -86,6 +88,16 @@ pub fn held_up(world: &World, event: &Event) -> Option<u64> {
         Owner::Machine(n) => world.nodes[n].delays.machine_until,
         Owner::Nobody => 0,
     };
+    let writer = match event {
+        Event::Job(n, ..)
+        | Event::Started(n, _)
+        | Event::Promoted(n, ..)
+        | Event::Reaped(n, _)
+        | Event::Flush(n, ..) => Some(*n),
+        Event::Flushed(stream, _) => world.streams.get(stream).map(|stream| stream.to),
+        _ => None,
+    };
+    let until = until.max(writer.map_or(0, |n| world.nodes[n].delays.disk_until));
     (until > world.now).then_some(until)
 }
 
@@ -105,6 +117,7 @@ fn owner(world: &World, event: &Event) -> Owner {
         | Event::Propose(n, ..)
         | Event::Job(n, ..)
         | Event::Reached(n, ..)
+        | Event::Checked(n, ..)
         | Event::Ordered(n, ..) => Owner::Daemon(*n),
         Event::GuardLooks(n, _)
         | Event::GuardBorn(n)
@@ -154,6 +167,9 @@ pub fn happen(world: &mut World, event: Event) {
         Event::Reached(n, run, primary, found) if alive(world, n, run) => {
             daemon::step(world, n, core::Event::Reached(primary, found));
         }
+        Event::Checked(n, run, check) if alive(world, n, run) => {
+            daemon::step(world, n, core::Event::Checked(check, core::CheckResult::Passed));
+        }
         Event::Ordered(n, run, order) if alive(world, n, run) => {
             daemon::excuse(world, n);
             daemon::step(world, n, core::Event::Request(order, 0));
@@ -167,6 +183,7 @@ pub fn happen(world: &mut World, event: Event) {
         | Event::Propose(..)
         | Event::Job(..)
         | Event::Reached(..)
+        | Event::Checked(..)
         | Event::Ordered(..) => {}
         Event::GuardLooks(n, run) => guard::look(world, n, run),
         Event::GuardBorn(n) => guard::born(world, n),

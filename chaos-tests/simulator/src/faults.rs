@@ -56,6 +56,8 @@ pub enum Fault {
     SlowPromotion(FaultTarget, bool),
     /// A disk loses WAL.
     Disk(super::disks::DiskFault),
+    /// A member fails partly.
+    Impair(super::impairments::Impairment),
     /// A long query conflicts with recovery on every standby.
     LongQueries,
     /// This standby's WAL receiver does not exit when it is told to.
@@ -170,6 +172,7 @@ pub fn inject(world: &mut World, fault: Fault) {
             world.soon(ms, ms + 1, Event::Fault(Fault::Feed));
         }
         Fault::Disk(fault) => super::disks::inject(world, fault),
+        Fault::Impair(impairment) => super::impairments::inject(world, impairment),
         Fault::Feed => world.net.starved.fill(false),
         _ => process_fault(world, fault),
     }

@@ -55,6 +55,7 @@ mod domains;
 mod events;
 mod faults;
 mod guard;
+mod impairments;
 mod leader;
 mod machine;
 mod membership;
@@ -155,7 +156,11 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
     let plain = against == Mutation::No
         && matches!(
             scenario,
-            Scenario::Mix | Scenario::OrdersMix | Scenario::UpgradeMix | Scenario::SiteMix
+            Scenario::Mix
+                | Scenario::OrdersMix
+                | Scenario::UpgradeMix
+                | Scenario::SiteMix
+                | Scenario::ImpairedMix
         );
     let has_domains = matches!(scenario, Scenario::DomainLost | Scenario::DomainMix);
     let witnesses =
@@ -190,6 +195,13 @@ fn tell(seed: u64, against: Mutation, mutation: Mutation, only: Option<Scenario>
         config += &format!(
             " trip={ms} remote={} failback={failback_ms}",
             u8::from(mutation != Mutation::SitesIgnored)
+        );
+    }
+    if matches!(scenario, Scenario::Impaired | Scenario::ImpairedMix) {
+        config += &format!(
+            " hang={} cooldown={}",
+            impairments::HANG_MS,
+            dice.between(0, 2) * 600_000
         );
     }
     let faults = scenario.told(mode, &mut dice);
@@ -337,6 +349,8 @@ fn settings_of(config: &str) -> Settings {
                     (Some(domains::SITES[0].to_owned()), number)
             }
             "fence" => settings.fence_after_ms = number,
+            "hang" => settings.primary_hang_timeout_ms = number,
+            "cooldown" => settings.primary_hang_cooldown_ms = number,
             "start" => settings.primary_start_timeout_s = number,
             _ => {}
         }

@@ -25,6 +25,8 @@ pub struct Net {
     pub raft_calm: bool,
     /// Standbys that no WAL reaches.
     pub starved: Vec<bool>,
+    /// The node whose PostgreSQL no other can connect to.
+    pub blocked: Option<usize>,
     /// Machines that take so long to accept a connection that they seem silent.
     pub mute: Vec<bool>,
     /// A cut that is never healed.
@@ -53,6 +55,7 @@ impl Net {
             raft_deaf: vec![false; nodes],
             raft_calm: false,
             starved: vec![false; nodes],
+            blocked: None,
             mute: vec![false; nodes],
             for_ever: None,
             round_trip_ms: 0,
@@ -75,6 +78,7 @@ impl Net {
         self.cut.fill(false);
         self.raft_deaf.fill(false);
         self.starved.fill(false);
+        self.blocked = None;
         self.mute.fill(false);
         self.traps = PendingFaults::default();
     }
@@ -90,7 +94,7 @@ impl Net {
 
     /// WAL goes from here to there.
     pub fn feeds(&self, from: usize, to: usize) -> bool {
-        self.passes(from, to) && !self.starved[to]
+        self.passes(from, to) && !self.starved[to] && self.blocked != Some(from)
     }
 
     /// When a message arrives, microseconds from now: not at all, once or twice.

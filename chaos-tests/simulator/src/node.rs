@@ -158,6 +158,10 @@ pub struct Delays {
     pub machine_until: u64,
     /// Its daemon does.
     pub daemon_until: u64,
+    /// Its data disk does.
+    pub disk_until: u64,
+    /// This postmaster starts no sessions.
+    pub no_logins: Option<u64>,
     /// PostgreSQL replays nothing.
     pub replay: bool,
     /// A promotion takes seconds.

@@ -18,6 +18,8 @@ pub struct Oracle {
     lossy: BTreeSet<Epoch>,
     /// Since when a node's file has said that it is never to be promoted.
     pub tagged_since: Vec<Option<u64>>,
+    /// A node and its postmaster, for a later comparison.
+    pub marked: Option<(usize, u64)>,
     pub scheduled: u64,
     pub taken_out: u64,
     postmasters: BTreeMap<Epoch, (usize, u64)>,
@@ -48,6 +50,7 @@ impl Oracle {
             epochs: BTreeMap::new(),
             lossy: BTreeSet::new(),
             tagged_since: vec![None; nodes],
+            marked: None,
             scheduled: 0,
             taken_out: 0,
             postmasters: BTreeMap::new(),

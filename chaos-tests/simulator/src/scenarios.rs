@@ -108,6 +108,10 @@ pub enum Scenario {
     DomainLost,
     /// The same, with anything at any time.
     DomainMix,
+    /// One member fails partly; the primary is replaced if, and only if, it must be.
+    Impaired,
+    /// Several do, with anything at any time.
+    ImpairedMix,
 }
 
 impl Scenario {
@@ -150,7 +154,9 @@ impl Scenario {
     ];
 
     /// Those that no seed chooses from the list above.
-    const OTHERS: [Self; 12] = [
+    const OTHERS: [Self; 14] = [
+        Self::Impaired,
+        Self::ImpairedMix,
         Self::DomainLost,
         Self::DomainMix,
         Self::ProcedureMix,
@@ -250,6 +256,19 @@ impl Scenario {
         let long = 9_000;
         match self {
             Self::Mix => mix(mode, dice),
+            Self::Impaired => super::impairments::single(mode, dice),
+            Self::ImpairedMix => {
+                let count = dice.between(0, 5);
+                let others = (0..count)
+                    .map(|_| (dice.between(3_000, 17_000), any(mode, dice)))
+                    .collect();
+                [
+                    others,
+                    super::impairments::several(dice),
+                    vec![(dice.between(3_000, 16_000), order(dice))],
+                ]
+                .concat()
+            }
             Self::DomainLost => [lose_site(t, long, dice), vec![(t + 6_000, F::Settled)]].concat(),
             Self::DomainMix => [
                 lose_site(dice.between(3_000, 14_000), dice.between(200, 6_000), dice),
@@ -567,7 +586,7 @@ fn given_up(dice: &mut SeededRng) -> Vec<(u64, Fault)> {
     faults
 }
 
-fn anybody(dice: &mut SeededRng) -> FaultTarget {
+pub fn anybody(dice: &mut SeededRng) -> FaultTarget {
     [
         FaultTarget::Primary,
         FaultTarget::Primary,

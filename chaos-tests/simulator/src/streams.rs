@@ -45,7 +45,7 @@ pub fn connect(world: &mut World, n: usize, pm: u64) {
         || !serves
         || upstream.pg.system != pg.system
         || !world.net.connects(n, from)
-        || world.net.starved[n]
+        || !world.net.feeds(from, n)
         || world.nodes[n].delays.reader
         || !upstream.pg.lets_stream(pg.end())
         || upstream.pg.timeline().0 < pg.target()

@@ -123,6 +123,7 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
         ttl: TTL_S,
         takes_backups: arguments.backups,
         synchronous_mode: mode.setting(),
+        dcs: vec!["primary_hang_cooldown: 0".to_owned()],
         ..Options::default()
     };
     let options = if arguments.upgrade.is_some() {
@@ -137,6 +138,7 @@ fn check(arguments: &Arguments) -> Result<bool, Error> {
     // The thread is moved among the clients here; the runtime it makes lives there.
     let wanted: Vec<_> = kinds.iter().filter_map(|fault| fault.needs()).collect();
     let mut testbed = Testbed::enter(profile, options, &wanted)?;
+    testbed.slack = 1;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()

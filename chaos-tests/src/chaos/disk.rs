@@ -72,6 +72,45 @@ impl Disk {
         self.mount()
     }
 
+    /// Blocks every write, or ends that.
+    pub fn set_frozen(&self, is_frozen: bool) -> Result<(), Error> {
+        run(
+            "fsfreeze",
+            &[
+                if is_frozen { "--freeze" } else { "--unfreeze" },
+                &self.mounted.display().to_string(),
+            ],
+        )
+    }
+
+    /// Limits the writes of the processes in `group` to so many a second, or removes the limit.
+    pub fn limit_iops(&self, group: &super::freezer::Freezer, iops: Option<u32>) -> Result<(), Error> {
+        let device = std::os::unix::fs::MetadataExt::dev(&self.mounted.metadata()?);
+        let device = format!(
+            "{}:{}",
+            nix::sys::stat::major(device),
+            nix::sys::stat::minor(device)
+        );
+        // With control groups of version 1, the processes are in this program's group, and the limit applies to this device only.
+        let groups = std::fs::read_to_string("/proc/self/cgroup")?;
+        let (file, line) = match groups.lines().find_map(|line| line.split_once(":blkio:")) {
+            Some((_, own)) => (
+                PathBuf::from(format!(
+                    "/sys/fs/cgroup/blkio{own}/blkio.throttle.write_iops_device"
+                )),
+                format!("{device} {}", iops.unwrap_or(0)),
+            ),
+            None => (
+                group.members().with_file_name("io.max"),
+                format!(
+                    "{device} wiops={}",
+                    iops.map_or("max".to_owned(), |iops| iops.to_string())
+                ),
+            ),
+        };
+        std::fs::write(&file, line).map_err(|why| format!("{}: {why}", file.display()).into())
+    }
+
     /// Fills the disk. The witness is a write that fails.
     pub fn fill(&self) -> Result<(), Error> {
         let path = self.ballast();

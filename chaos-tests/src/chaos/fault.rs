@@ -3,7 +3,9 @@
 use crate::chaos::Error;
 use crate::chaos::inject_membership::{self, RemovedMember};
 use crate::chaos::testbed::{Testbed, Tool};
-use crate::chaos::{inject_data, inject_disk, inject_fsync, inject_network, inject_process, inject_timing};
+use crate::chaos::{
+    inject_data, inject_disk, inject_fsync, inject_gray, inject_network, inject_process, inject_timing,
+};
 use matriarch_base::clock::boot_ns;
 
 macro_rules! faults {
@@ -141,6 +143,42 @@ faults! {
     LoseOtherSite = "lose-other-site",
     /// The nodes of one site reach only each other and the clients.
     IsolateSite = "isolate-site",
+    /// No write to the primary's disk completes.
+    HungDisk = "hung-disk",
+    /// The same on the standby that leads Raft.
+    HungLeaderDisk = "hung-leader-disk",
+    /// The same on either standby.
+    HungStandbyDisk = "hung-standby-disk",
+    /// The same on the primary, for 6 s.
+    BriefDiskHang = "brief-disk-hang",
+    /// The same on all nodes.
+    AllDisksHang = "all-disks-hang",
+    /// The primary's disk is limited to 2 IOPS.
+    SlowDisk = "slow-disk",
+    /// The primary's postmaster is stopped until it is replaced.
+    HungPostmaster = "hung-postmaster",
+    /// The same on a standby.
+    HungStandbyPostmaster = "hung-standby-postmaster",
+    /// The primary's files in /dev/shm are removed.
+    NoSharedMemory = "no-shared-memory",
+    /// The primary's interface for the virtual IP loses its carrier.
+    ClientLink = "client-link",
+    /// The same on a standby.
+    StandbyClientLink = "standby-client-link",
+    /// The same on the primary, for 2 s.
+    BriefClientLink = "brief-client-link",
+    /// The same on all nodes.
+    AllClientLinks = "all-client-links",
+    /// The standbys reach the primary's node, but not its PostgreSQL.
+    BlockedPort = "blocked-port",
+    /// The standby that leads Raft loses 30% of its packets.
+    LossyLeader = "lossy-leader",
+    /// Either standby does.
+    LossyStandby = "lossy-standby",
+    /// All nodes lose 10% of their packets.
+    LightLoss = "light-loss",
+    /// A proxy process is stopped.
+    HungProxy = "hung-proxy",
 }
 
 impl Fault {
@@ -169,7 +207,22 @@ impl Fault {
             | Self::CutLink
             | Self::Lossy
             | Self::SlowLink
+            | Self::BlockedPort
+            | Self::LossyLeader
+            | Self::LossyStandby
+            | Self::LightLoss
             | Self::CutMajority => Some(Tool::Nft),
+            Self::ClientLink
+            | Self::StandbyClientLink
+            | Self::BriefClientLink
+            | Self::AllClientLinks
+            | Self::HungProxy => Some(Tool::Production),
+            Self::HungDisk
+            | Self::HungLeaderDisk
+            | Self::HungStandbyDisk
+            | Self::BriefDiskHang
+            | Self::AllDisksHang
+            | Self::SlowDisk => Some(Tool::Disk),
             Self::DiskFull | Self::DiskDead | Self::PowerOne | Self::PowerTwo | Self::PowerAll => {
                 Some(Tool::Disk)
             }
@@ -181,17 +234,18 @@ impl Fault {
     /// Whether it needs a healthy cluster, and no other fault or command until that is healthy again. Beside another fault it
     /// could destroy the last copy of a commit, or its demand for a failover could not be met.
     pub fn runs_alone(self) -> bool {
-        matches!(
-            self,
-            Self::OldDiskPrimary
-                | Self::OldDiskNode
-                | Self::DamagedWal
-                | Self::StopReceiver
-                | Self::SlowArchive
-                | Self::HungArchive
-                | Self::LosePrimarySite
-                | Self::LoseOtherSite
-        )
+        inject_gray::is_gray(self)
+            || matches!(
+                self,
+                Self::OldDiskPrimary
+                    | Self::OldDiskNode
+                    | Self::DamagedWal
+                    | Self::StopReceiver
+                    | Self::SlowArchive
+                    | Self::HungArchive
+                    | Self::LosePrimarySite
+                    | Self::LoseOtherSite
+            )
     }
 
     /// Whether it can be used with any number of nodes and a witness.
@@ -276,6 +330,7 @@ impl Fault {
             | Self::KillInSwitchover
             | Self::ClockJump => inject_timing::inject(self, testbed, pick).await,
             Self::ClockDrift => inject_timing::drift(testbed, pick).await,
+            _ => Box::pin(inject_gray::inject(self, testbed, pick)).await,
         }
     }
 }

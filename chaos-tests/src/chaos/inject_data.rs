@@ -79,7 +79,7 @@ fn archive(testbed: &Testbed) -> &Archive {
 }
 
 /// Waits for a primary that, in a synchronous mode, does not acknowledge commits alone, and for standbys that have caught up.
-async fn await_redundancy(testbed: &Testbed) -> Result<usize, Error> {
+pub(super) async fn await_redundancy(testbed: &Testbed) -> Result<usize, Error> {
     let is_synchronous = testbed.cluster.options.synchronous_mode.is_some();
     let query = format!(
         "SELECT count(*) = {} AND (bool_or(sync_state IN ('sync', 'quorum')) OR NOT {is_synchronous}) FROM pg_stat_replication \

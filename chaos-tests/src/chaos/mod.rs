@@ -29,6 +29,7 @@ pub mod history;
 mod inject_data;
 mod inject_disk;
 mod inject_fsync;
+mod inject_gray;
 pub mod inject_membership;
 mod inject_network;
 mod inject_process;

@@ -25,6 +25,9 @@ pub const NETWORK: &str = "10.77.0.0/24";
 /// The clients, as pg_hba.conf writes them.
 pub const CLIENTS: &str = "10.77.0.100/32";
 
+/// A node's interface for the virtual IP; see [`Network::add_client_link`].
+pub const CLIENT_INTERFACE: &str = "eth1";
+
 /// Who sits at a port of the switch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
@@ -39,6 +42,14 @@ impl Port {
         match self {
             Self::Node(i) => format!("p{i}"),
             Self::Clients => "pc".into(),
+        }
+    }
+
+    /// All its devices in the switch, as a set of nft.
+    fn devices(self) -> String {
+        match self {
+            Self::Node(i) => format!("{{ \"p{i}\", \"c{i}\" }}"),
+            Self::Clients => "\"pc\"".into(),
         }
     }
 }
@@ -157,6 +168,36 @@ impl Network {
         Ok(())
     }
 
+    /// Gives a node a second interface at the switch, on which it receives only what is sent to the virtual IP.
+    pub fn add_client_link(&self, i: usize) -> Result<(), Error> {
+        let (home, device) = (&self.nodes[i], format!("c{i}"));
+        self.link(
+            &device,
+            &[
+                "name",
+                CLIENT_INTERFACE,
+                "netns",
+                &home.path().display().to_string(),
+            ],
+        )?;
+        self.switch
+            .run("ip", &["link", "set", &device, "master", "br0", "up"])?;
+        // By default, Linux answers and announces every address on every interface.
+        let settings = "cd /proc/sys/net/ipv4/conf && echo 1 >all/arp_ignore && echo 2 >all/arp_announce && echo 2 >all/rp_filter";
+        home.run("sh", &["-c", settings])?;
+        home.run("ip", &["link", "set", CLIENT_INTERFACE, "up"]).map(drop)
+    }
+
+    /// Turns the switch port of that interface on or off, and with it the carrier.
+    pub fn set_client_link(&self, i: usize, is_up: bool) -> Result<(), Error> {
+        self.switch
+            .run(
+                "ip",
+                &["link", "set", &format!("c{i}"), if is_up { "up" } else { "down" }],
+            )
+            .map(drop)
+    }
+
     /// A pair of devices, of which the other is named so.
     fn link(&self, device: &str, other: &[&str]) -> Result<(), Error> {
         let add = ["link", "add", device, "type", "veth", "peer"];
@@ -203,13 +244,13 @@ impl Network {
             "table bridge {name} {{\n chain cut {{\n  type filter hook forward priority 0; policy accept;\n"
         );
         for way in ways {
-            let (from, to) = (way.from.device(), way.to.device());
+            let (from, to) = (way.from.devices(), way.to.devices());
             let only = way
                 .source_port
                 .map_or_else(String::new, |port| format!("ether type ip tcp sport {port} "));
             let loss = way.loss.condition();
             text.push_str(&format!(
-                "  iifname \"{from}\" oifname \"{to}\" {only}{loss}counter drop\n"
+                "  iifname {from} oifname {to} {only}{loss}counter drop\n"
             ));
         }
         text.push_str(" }\n}\n");

@@ -43,6 +43,8 @@ pub enum Tool {
     Preload,
     /// The pgBackRest repository of the production profile.
     Archive,
+    /// The proxies and the virtual IP of the production profile.
+    Production,
     /// A second site, and nft.
     StandbySite,
     /// Members at several sites.
@@ -77,6 +79,8 @@ pub struct Testbed {
     pub gave_up: Vec<(u64, usize, String)>,
     /// Broken promises that were observed during a fault.
     pub violations: Vec<String>,
+    /// The factor by which a reaction may exceed its bound. Tests allow for a busy machine; `make chaos` sets 1.
+    pub slack: u64,
     /// Members that were taken out and are to come back.
     pub removed_members: Vec<RemovedMember>,
     /// Numbers the cuts.
@@ -199,6 +203,10 @@ impl Testbed {
         }
         if pgbackrest.is_none() {
             missing.insert(Tool::Archive, "the bare profile has no archive".into());
+            missing.insert(
+                Tool::Production,
+                "the bare profile has no proxy and no virtual IP".into(),
+            );
         }
         if !has_standby_site {
             missing.insert(Tool::StandbySite, "there is no second site".into());
@@ -259,6 +267,7 @@ impl Testbed {
         let testbed = Self {
             production,
             violations: Vec::new(),
+            slack: 10,
             cluster,
             network,
             missing: missing.into_inner(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 /// Three times the default `ttl`.
 const STALL: Duration = Duration::from_secs(6);
 
-async fn with_disks(options: Options) -> Option<TestCluster> {
+pub(crate) async fn with_disks(options: Options) -> Option<TestCluster> {
     if let Some(why) = disk::unavailable() {
         matriarch_chaos::skipped!("{why}");
         return None;

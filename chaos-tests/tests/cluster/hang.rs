@@ -64,7 +64,7 @@ async fn a_hang(mode: Option<&'static str>) -> Verdict {
     assert!(
         cluster.nodes[old]
             .log()
-            .contains("PostgreSQL has not responded for"),
+            .contains("PostgreSQL does not respond to queries"),
         "it was replaced for another reason"
     );
     verdict

@@ -43,6 +43,8 @@ async fn status_names_each_fault_and_is_healthy_after_its_repair() {
     let mut options = Options::synchronous("quorum");
     (options.ttl, options.max_connections) = (Options::calm().ttl, 25);
     options.parameters = vec!["archive_mode: 'on'", "archive_command: 'test ! -e {dir}/broken'"];
+    // The faults are to be reported, not repaired.
+    options.dcs.push("primary_hang_timeout: 0".to_owned());
     let mut cluster = TestCluster::grown(3, options).await;
     let primary = cluster.await_whole(RETURN_S).await;
     let (asked, other) = (cluster.others(primary)[0], cluster.others(primary)[1]);

@@ -28,6 +28,7 @@ mod frozen;
 mod hang;
 mod health;
 mod identity;
+mod impaired;
 mod init_certificates;
 mod interrupted_copies;
 mod locked_out;

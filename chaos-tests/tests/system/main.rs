@@ -16,6 +16,7 @@ mod differential;
 mod documentation;
 mod drivers;
 mod encryption;
+mod gray;
 mod guard;
 mod inversion;
 mod postgres;

@@ -20,6 +20,7 @@ const GROUPS: &[(&str, Group)] = &[
     ("system/proxy::", Group::Heavy),
     ("system/ui::", Group::Heavy),
     ("pgbouncer::of_2000", Group::Heavy),
+    ("system/gray::", Group::Long),
     ("guarantees/procedures::", Group::Long),
     ("cluster/upgrade", Group::Long),
     ("cluster/restore", Group::Long),

@@ -82,6 +82,7 @@ impl Production {
         network: &Network,
         pgbackrest: PathBuf,
     ) -> Result<Self, Error> {
+        (0..cluster.data_nodes().len()).try_for_each(|node| network.add_client_link(node))?;
         let dir = cluster.dir().to_owned();
         let archive = Archive::new(&dir, pgbackrest)?;
         let files = NodeFiles::new(&archive, dir.join("authorities.crt"));

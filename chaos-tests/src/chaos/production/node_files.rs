@@ -1,12 +1,13 @@
 //! Node files from `matriarch init --pgbouncer`, with the additions that the documentation describes.
 //!
 //! Added: the primary's virtual IP, pgBackRest, logical decoding and the second site. Changed to fit one machine: paths, ports,
-//! memory, and WAL segments of 1 MB, so that a light load fills many. One `pg_hba.conf` line trusts the checker.
+//! memory, and WAL segments of 1 MB, so that a light load fills many. One `pg_hba.conf` line trusts the checker. Impaired
+//! primaries are replaced without a cooldown.
 
 use super::archive::Archive;
 use super::{Error, VIRTUAL_IP};
 use crate::addresses::POSTGRES_PORT;
-use crate::chaos::network::{CLIENTS, NETWORK};
+use crate::chaos::network::{CLIENT_INTERFACE, CLIENTS, NETWORK};
 use crate::cluster::TestCluster;
 use crate::generated;
 use crate::node::{Node, matriarch_binary};
@@ -46,7 +47,7 @@ impl<'a> NodeFiles<'a> {
     ) -> Result<Arc<ClientConfig>, Error> {
         let mut files = self.generate(cluster, SCOPE)?;
         for file in files.iter_mut().take(cluster.data_nodes().len()) {
-            file["vip"] = json!({"address": format!("{VIRTUAL_IP}/24"), "interface": "eth0"});
+            file["vip"] = json!({"address": format!("{VIRTUAL_IP}/24"), "interface": CLIENT_INTERFACE});
         }
         let Some(standby) = standby else {
             return self.write(cluster, &files);
@@ -140,6 +141,7 @@ impl<'a> NodeFiles<'a> {
         let (archive_command, restore_command) = self.archive.commands(node)?;
         list(&mut file["bootstrap"]["initdb"]).extend([json!({"locale": "C"}), json!({"wal-segsize": 1})]);
         let shared = &mut file["bootstrap"]["dcs"];
+        shared["primary_hang_cooldown"] = json!(0);
         shared["ttl"] = json!(cluster.options.ttl);
         shared["synchronous_mode"] = json!(cluster.options.synchronous_mode.unwrap_or("off"));
         if cluster.options.synchronous_mode.is_none() {

@@ -11,6 +11,7 @@ pub(crate) const CHECKS: &[fn()] = &[
     the_same_seed_gives_the_same_simulation,
     major_upgrades_violate_no_invariant,
     the_loss_of_a_site_violates_no_invariant,
+    impaired_primaries_are_replaced_and_sound_ones_are_not,
     undisturbed_procedures_succeed,
     every_phase_survives_every_disturbance,
 ];
@@ -67,6 +68,15 @@ fn the_same_seed_gives_the_same_simulation() {
             )
         };
         assert_eq!(facts(&first), facts(&second), "seed {seed}");
+    }
+}
+
+fn impaired_primaries_are_replaced_and_sound_ones_are_not() {
+    for scenario in [Scenario::Impaired, Scenario::ImpairedMix] {
+        for seed in 1..=SEEDS / 3 {
+            let simulation = simulator::run_scenario(seed, scenario, false);
+            assert_eq!(simulation.broken, None, "seed {seed} ({})", simulation.told);
+        }
     }
 }
 

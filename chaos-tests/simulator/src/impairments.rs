@@ -1,0 +1,122 @@
+//! Machines that keep running and reporting, but cannot do their work; and the self-tests that find them.
+
+use super::events::Event;
+use super::faults::{Fault, FaultTarget};
+use super::node::place_of;
+use super::random::SeededRng;
+use super::world::World;
+use matriarch_core::cluster::SyncMode;
+use matriarch_core::node::{self as core, Check, CheckResult};
+
+/// `primary_hang_timeout` in the scenarios of this file, milliseconds. The default would not fit into a run.
+pub const HANG_MS: u64 = 3_000;
+/// The time of the first fault: until then the members have not passed their self-tests for long enough.
+const BEGIN_MS: u64 = 6_000;
+
+/// A partial failure.
+#[derive(Clone, Copy, Debug)]
+pub enum Impairment {
+    /// No write to the data disk completes for so many milliseconds, and no process that waits for one exits.
+    Disk(FaultTarget, u64),
+    /// The server starts no sessions until it is restarted.
+    Logins(FaultTarget),
+    /// No member can connect to this node's PostgreSQL, or stream from it.
+    Port(FaultTarget),
+    /// Remembers the primary.
+    Mark,
+    /// Requires that the remembered server has been replaced (`true`) or has kept running, and that clients are served.
+    Expect(bool),
+}
+
+pub fn inject(world: &mut World, impairment: Impairment) {
+    let server = |world: &World| {
+        let n = FaultTarget::Primary.node(world);
+        (n, world.nodes[n].pg.pm)
+    };
+    match impairment {
+        Impairment::Disk(who, ms) => {
+            let n = who.node(world);
+            world.nodes[n].delays.disk_until = world.now + ms * 1_000;
+        }
+        Impairment::Logins(who) => {
+            let n = who.node(world);
+            world.nodes[n].delays.no_logins = Some(world.nodes[n].pg.pm);
+        }
+        Impairment::Port(who) => world.net.blocked = Some(who.node(world)),
+        Impairment::Mark => world.oracle.marked = Some(server(world)),
+        Impairment::Expect(is_replaced) => {
+            if (world.oracle.marked != Some(server(world))) != is_replaced {
+                let what = if is_replaced {
+                    "an impaired primary was not replaced"
+                } else {
+                    "a sound primary was replaced"
+                };
+                world.break_promise(format!("P14: {what}"));
+            }
+            super::operator::check_settled(world);
+        }
+    }
+}
+
+/// Makes one attempt of a self-test; returns its result if it ends at once.
+pub fn attempt(world: &mut World, n: usize, check: Check) -> Option<core::Event> {
+    let delays = world.nodes[n].delays;
+    let result = match &check {
+        Check::DataDir(_) if delays.disk_until > world.now => {
+            let run = world.daemon(n)?.run;
+            world.after(delays.disk_until - world.now, Event::Checked(n, run, check));
+            return None;
+        }
+        Check::Login(_) if delays.no_logins == Some(world.nodes[n].pg.pm) => {
+            CheckResult::Error("no sessions".to_owned())
+        }
+        Check::Connect(_, endpoint) => {
+            let to = place_of(&endpoint.host);
+            match world.net.connects(n, to) && world.net.blocked != Some(to) && world.nodes[to].pg.is_up() {
+                true => CheckResult::Passed,
+                false => CheckResult::NoAnswer("no connection".to_owned()),
+            }
+        }
+        _ => CheckResult::Passed,
+    };
+    Some(core::Event::Checked(check, result))
+}
+
+/// One impairment of an otherwise healthy cluster, and whether the primary must be replaced for it.
+pub fn single(mode: SyncMode, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
+    use FaultTarget::{Leader, Node, Primary, Third};
+    use Impairment::{Disk, Logins, Port};
+    let (impairments, is_replaced) = match dice.below(8) {
+        0 => (vec![Disk(Primary, 11_000)], true),
+        1 => (vec![Logins(Primary)], true),
+        2 => (vec![Port(Primary)], mode != SyncMode::Off),
+        3 => (vec![Disk(Primary, HANG_MS - 500)], false),
+        4 => ((0..3).map(|n| Disk(Node(n), 7_000)).collect(), false),
+        5 => (vec![Disk([Leader, Third][dice.below(2)], 11_000)], false),
+        6 => (vec![Logins([Leader, Third][dice.below(2)])], false),
+        _ => (vec![Port([Leader, Third][dice.below(2)])], false),
+    };
+    let at = BEGIN_MS + dice.between(0, 500);
+    let faults = [Impairment::Mark]
+        .into_iter()
+        .chain(impairments)
+        .map(|fault| (at, fault));
+    faults
+        .chain([(at + 10_500, Impairment::Expect(is_replaced))])
+        .map(|(at, fault)| (at, Fault::Impair(fault)))
+        .collect()
+}
+
+/// A few impairments at any time, to be combined with other faults.
+pub fn several(dice: &mut SeededRng) -> Vec<(u64, Fault)> {
+    let one = |dice: &mut SeededRng| {
+        let (at, who) = (dice.between(3_000, 12_000), super::scenarios::anybody(dice));
+        let impairment = match dice.below(4) {
+            0 => Impairment::Logins(who),
+            1 => Impairment::Port(who),
+            _ => Impairment::Disk(who, dice.between(500, 18_000 - at)),
+        };
+        (at, Fault::Impair(impairment))
+    };
+    (0..dice.between(1, 4)).map(|_| one(dice)).collect()
+}

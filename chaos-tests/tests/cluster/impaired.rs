@@ -1,0 +1,114 @@
+//! Members that run, but cannot do all of their work. `system/gray.rs` has the faults that need a network.
+
+use crate::disk_stall::with_disks;
+use crate::health::await_condition;
+use crate::wal_gone::inode;
+use crate::{Clients, FAILOVER_S, RETURN_S};
+use matriarch_chaos::{Node, Options, TestCluster, processes};
+use matriarch_core::cluster::Code;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_operators_failover_needs_nothing_from_a_primary_whose_disk_hangs() {
+    for (options, flags) in [
+        (Options::synchronous("quorum"), ""),
+        (Options::calm(), " --accept-data-loss"),
+    ] {
+        let Some(mut cluster) = with_disks(options.with("primary_hang_timeout: 0")).await else {
+            return;
+        };
+        cluster.nodes.iter_mut().for_each(Node::start);
+        let old = cluster.await_whole(RETURN_S).await;
+        let (new, clients) = (cluster.others(old)[0], Clients::gather(&cluster).await);
+        let stall = cluster.disks[old].stall();
+        await_condition(&cluster, new, 2, Code::DiskFailing).await;
+        let name = &cluster.nodes[new].name;
+        let line = format!("failover --candidate {name} --force{flags}");
+        cluster.nodes[new].command(&line).await;
+        cluster.await_primary(FAILOVER_S, |node| node == new).await;
+        clients.await_flow(&cluster).await;
+        drop(stall);
+        cluster.await_streaming(old, RETURN_S).await;
+        let verdict = clients.judge(&cluster).await.0;
+        match cluster.options.synchronous_mode {
+            Some(_) => verdict.demand_nothing_lost(),
+            None => verdict.demand_sound(),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn errors_of_an_idle_raft_disk_are_reported_and_end_the_failure_tolerance() {
+    let Some(mut cluster) = with_disks(Options::synchronous("quorum")).await else {
+        return;
+    };
+    // Only the Raft directory is on the disk.
+    cluster.edit_files(|text| {
+        text.replace("/disk/data", "/data")
+            .replace("/raft\n", "/disk/raft\n")
+    });
+    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.await_whole(RETURN_S).await;
+    let (primary, leader) = cluster.await_leader_elsewhere(RETURN_S).await;
+    cluster.disks[3 - primary - leader].fail();
+    let text = await_condition(&cluster, leader, 1, Code::NoFailureTolerance).await;
+    assert!(!text.contains("remains available"), "{text}");
+    assert_eq!(cluster.primary().await, Some(primary));
+}
+
+/// A new name needs a new connection, on which PostgreSQL sends the whole segment again. On a slow link that looks like the next stall.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_keeps_its_name_when_it_leaves_and_joins_the_quorum() {
+    let cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
+    let primary = cluster.await_whole(RETURN_S).await;
+    let (standby, clients) = (
+        &cluster.nodes[cluster.others(primary)[0]],
+        Clients::gather(&cluster).await,
+    );
+    let is_listed = async || {
+        cluster
+            .sql("SHOW synchronous_standby_names")
+            .await
+            .contains(&standby.name)
+    };
+    let (logged, receiver) = (standby.log().len(), standby.postgres.freeze_receiver());
+    cluster
+        .until("its removal", RETURN_S, async || !is_listed().await)
+        .await;
+    processes::thaw(receiver);
+    cluster.until("its return", RETURN_S, is_listed).await;
+    let log = standby.log_since(logged);
+    assert!(!log.contains("\"primary_conninfo\" changed"), "{log}");
+    clients.judge(&cluster).await.0.demand_nothing_lost();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_missed_two_promotions_within_one_segment_streams_without_a_clone() {
+    let mut options = Options::calm();
+    options.parameters = vec!["archive_mode: 'on'", "archive_command: 'true'"];
+    let mut cluster = TestCluster::grown(3, options).await;
+    let mut primary = cluster.await_whole(RETURN_S).await;
+    let away = cluster.others(primary)[0];
+    let before = inode(&cluster.nodes[away]);
+    // Its daemon keeps its vote, while its server misses the promotions.
+    cluster.configure(primary, r#"{"primary_hang_timeout": 0}"#).await;
+    let frozen = cluster.nodes[away].postgres.freeze();
+    for _ in 0..2 {
+        let next = 3 - primary - away;
+        cluster.await_streaming(next, RETURN_S).await;
+        // The fork is then inside a segment, and the former primary follows without a clone, which would begin a new one.
+        let end = cluster.sql("CHECKPOINT; SELECT pg_current_wal_flush_lsn()").await;
+        let has_all = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
+        let has_all = async || cluster.nodes[next].postgres.sql(&has_all).await.as_deref() == Ok("t");
+        cluster.until("the replay of all WAL", RETURN_S, has_all).await;
+        cluster.nodes[primary].kill_whole();
+        cluster.await_primary(FAILOVER_S, |node| node == next).await;
+        cluster.nodes[std::mem::replace(&mut primary, next)].start();
+    }
+    let partial = "SELECT count(*) FROM pg_ls_waldir() WHERE name LIKE '00000002%.partial'";
+    assert_eq!(cluster.sql(partial).await, "1");
+    cluster.nodes[away].kill_whole();
+    frozen.into_iter().for_each(processes::thaw);
+    cluster.nodes[away].start();
+    cluster.await_streaming(away, RETURN_S).await;
+    assert_eq!(inode(&cluster.nodes[away]), before, "it was cloned");
+}

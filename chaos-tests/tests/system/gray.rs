@@ -1,0 +1,116 @@
+//! Partial failures under load, on the files of `matriarch init` with a virtual IP. `inject_gray.rs` has the expected effects of each.
+
+use matriarch_chaos::Options;
+use matriarch_chaos::chaos::fault::Fault;
+use matriarch_chaos::chaos::network::{Direction, Port};
+use matriarch_chaos::chaos::testbed::{Profile, Tool, in_testbed, in_testbed_with};
+use matriarch_chaos::oracle;
+use matriarch_chaos::writer::{self, Writer};
+use std::time::Duration;
+
+const HEALTH_S: u64 = 120;
+
+/// Injects the faults one after the other, and checks that no acknowledged row is lost. `FAULTS=a,b` selects others.
+fn survives(tool: Tool, faults: &[Fault]) {
+    let named = std::env::var("FAULTS")
+        .map(|names| names.split(',').map(|name| Fault::named(name).unwrap()).collect());
+    let faults: Vec<Fault> = named.unwrap_or_else(|_| faults.to_vec());
+    let profile = Profile::Production {
+        has_standby_site: false,
+    };
+    let options = Options {
+        synchronous_mode: Some("quorum"),
+        ..Options::default()
+    };
+    in_testbed_with(
+        profile,
+        options,
+        "partial failures",
+        Some(tool),
+        async |testbed| {
+            testbed.grow().await.unwrap();
+            let primary = testbed.cluster.await_primary(HEALTH_S, |_| true).await;
+            testbed
+                .production
+                .as_ref()
+                .unwrap()
+                .archive
+                .create_stanza(&testbed.cluster.nodes[primary])
+                .unwrap();
+            writer::prepare(&testbed.cluster).await;
+            let writer = Writer::start_paced(&testbed.cluster, Duration::from_millis(50));
+            for (pick, fault) in (0..).zip(&faults) {
+                let injected = fault.inject(testbed, pick).await.unwrap();
+                eprintln!("{}: {}", fault.name(), injected.witness);
+                testbed.await_health(HEALTH_S).await.unwrap();
+            }
+            let writes = writer.stop().await;
+            let primary = testbed.cluster.await_primary(HEALTH_S, |_| true).await;
+            oracle::judge(&testbed.cluster, primary, &writes)
+                .await
+                .demand_nothing_lost();
+            assert_eq!(testbed.violations, Vec::<String>::new());
+            assert_eq!(testbed.gave_up, []);
+        },
+    );
+}
+
+#[test]
+fn a_primary_whose_disk_hangs_is_replaced_but_not_for_a_brief_or_common_stall() {
+    survives(
+        Tool::Disk,
+        &[Fault::BriefDiskHang, Fault::AllDisksHang, Fault::HungDisk],
+    );
+}
+
+#[test]
+fn a_primary_that_starts_no_sessions_is_replaced() {
+    let shared_memory = (matriarch_chaos::plain::major() >= 15).then_some(Fault::NoSharedMemory);
+    survives(
+        Tool::Production,
+        &Vec::from_iter([Fault::HungPostmaster].into_iter().chain(shared_memory)),
+    );
+}
+
+#[test]
+fn a_primary_without_its_client_link_or_its_standbys_is_replaced() {
+    survives(
+        Tool::Nft,
+        &[
+            Fault::BriefClientLink,
+            Fault::AllClientLinks,
+            Fault::ClientLink,
+            Fault::BlockedPort,
+        ],
+    );
+}
+
+#[test]
+fn an_impaired_standby_loses_its_roles_and_does_not_affect_the_primary() {
+    survives(
+        Tool::Disk,
+        &[Fault::HungProxy, Fault::LossyLeader, Fault::HungStandbyDisk],
+    );
+}
+
+#[test]
+fn with_a_long_ttl_a_primary_that_is_silent_for_two_seconds_stays() {
+    let options = Options {
+        ttl: 30.0,
+        synchronous_mode: Some("quorum"),
+        ..Options::default()
+    };
+    in_testbed(options, "a long ttl", Some(Tool::Nft), async |testbed| {
+        testbed.grow().await.unwrap();
+        let cluster = &testbed.cluster;
+        let (primary, _) = cluster.await_leader_elsewhere(HEALTH_S).await;
+        let postmaster = cluster.nodes[primary].postgres.postmaster_pid();
+        let others = cluster.others(primary).into_iter();
+        let ways = others.flat_map(|other| Direction::both(Port::Node(primary), Port::Node(other)));
+        testbed.network.cut("stall", &Vec::from_iter(ways)).unwrap();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        testbed.network.heal("stall").unwrap();
+        assert_eq!(cluster.await_whole(HEALTH_S).await, primary);
+        assert_eq!(cluster.nodes[primary].postgres.postmaster_pid(), postmaster);
+    });
+}
