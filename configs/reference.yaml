@@ -360,7 +360,7 @@ bootstrap:
     maximum_lag_on_syncnode: -1
     # How long an unresponsive synchronous standby may block commits. Seconds.
     synchronous_standby_timeout: 1
-    # In a synchronous mode, how long the primary may be unreachable before failover starts: the standbys stop streaming from it, so that it cannot acknowledge commits, and one of them is promoted. Must be at least twice report_interval; 0 means waiting for the lease to expire. If not set, it is at least ttl minus 1.5 s. A crash or refused connections start the failover at once.
+    # In a synchronous mode, how long the primary may be unreachable before failover starts: the standbys stop streaming from it, so that it cannot acknowledge commits, and one of them is promoted. Must be at least twice report_interval; 0 means waiting for the lease to expire. If not set, it is at least ttl minus 1.5 s. This delay does not apply to a crash or to refused connections.
     fence_after: 500ms
     # Whether an unreachable former primary may still serve reads while the new primary accepts connections. allow: it may; wait: the new primary waits until the former primary's lease has expired.
     stale_reads: allow

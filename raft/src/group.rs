@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use openraft::raft::TransferLeaderRequest;
 use openraft::{LinearizerOption, ReadPolicy};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -181,6 +182,21 @@ impl Group {
                 "node {to} did not take over within {HAND_OVER:?}"
             ))),
         }
+    }
+
+    /// Begins an election as if `leader` had transferred the leadership to this voter, so the others vote at once. Nothing is needed from
+    /// `leader`, and nothing happens if it no longer leads. Returns whether this node has become the leader.
+    pub async fn take_over(&self, leader: u64) -> bool {
+        let Ok(raft) = self.leading() else { return false };
+        let known = metrics(raft);
+        if known.current_leader != Some(leader) {
+            return false;
+        }
+        let request = TransferLeaderRequest::new(known.vote, known.id, None);
+        matches!(
+            timeout(HAND_OVER, raft.handle_transfer_leader(request)).await,
+            Ok(Ok(Ok(())))
+        ) && observe::wait(&self.node, HAND_OVER, |status| status.lead.is_some()).await
     }
 
     /// Reloads the certificates and sets the passwords for new connections. Open connections stay, unless a password

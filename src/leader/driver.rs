@@ -54,6 +54,17 @@ pub async fn run(
         });
         reports.note_lead(vote, clock::now());
         let (now, rules) = (state.latest(), settings.latest());
+        let voters: Vec<u64> = raft.voters.iter().map(|voter| voter.id).collect();
+        if let Some(leader) = &raft.leader
+            && reports.leader_successor(&now, leader.id, &voters, clock::now()) == Some(raft.id)
+            && group.take_over(leader.id).await
+        {
+            tracing::warn!(
+                "took over the Raft leadership from {}, which responds to the primary late or cannot write to its Raft directory",
+                leader.addr
+            );
+            continue;
+        }
         let partners = partners(&group, &now);
         let agreed = Agreed {
             state: &now,

@@ -143,23 +143,28 @@ fn room(left: u64, read_only: bool, need: DiskUse) -> Result<(), Failure> {
     }
 }
 
-/// Writes to an unnamed file, so that an interrupted check leaves nothing behind.
+/// Writes one page to an unnamed file, so that an interrupted check leaves nothing behind.
 pub(super) fn write(dir: &Path) -> io::Result<()> {
-    let opened = OpenOptions::new()
-        .write(true)
-        .custom_flags(libc::O_TMPFILE)
-        .mode(0o600)
-        .open(dir);
-    let mut file = match opened {
-        Ok(file) => file,
-        // On a file system without unnamed files only the free space is checked.
-        Err(why) if matches!(why.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EISDIR)) => {
-            return Ok(());
-        }
-        Err(why) => return Err(why),
+    let write_page = |flags: i32, path: &Path| {
+        let mut file = OpenOptions::new()
+            .write(true)
+            .custom_flags(flags)
+            .mode(0o600)
+            .open(path)?;
+        file.write_all(&[0_u8; 8_192])?;
+        file.sync_all()
     };
-    file.write_all(&[0_u8; 8_192])?;
-    file.sync_all()
+    match write_page(libc::O_TMPFILE, dir) {
+        // NFS has no unnamed files. Backups and pg_rewind skip a file with this prefix.
+        Err(why) if matches!(why.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EISDIR)) => {
+            let (path, _as_owner) = (dir.join("pgsql_tmp.matriarch"), postgres::as_owner());
+            let written = write_page(libc::O_CREAT | libc::O_NOFOLLOW | libc::O_NONBLOCK, &path);
+            // Another check may have removed it.
+            let _ = std::fs::remove_file(&path);
+            written
+        }
+        written => written,
+    }
 }
 
 /// Bytes that a directory tree takes; `None` if it cannot be read.

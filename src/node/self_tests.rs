@@ -33,7 +33,7 @@ pub(super) async fn attempt(check: Check, config: Arc<Config>, session: Option<S
             .unwrap_or(CheckResult::Passed)
     };
     match check {
-        Check::DataDir(dir) | Check::RaftDir(dir) => blocking(Box::new(move || write(&dir))).await,
+        Check::WalDir(dir) | Check::RaftDir(dir) => blocking(Box::new(move || write(&dir))).await,
         Check::Volume(dir) => blocking(Box::new(move || write_volume(&dir, &config))).await,
         Check::Carrier => {
             blocking(Box::new(move || {
@@ -60,16 +60,16 @@ fn write(dir: &Path) -> CheckResult {
 
 fn write_volume(dir: &Path, config: &Config) -> CheckResult {
     let device = |dir: &Path| dir.metadata().ok().map(|meta| meta.dev());
-    let data = config
+    let wal = config
         .postgresql
         .as_ref()
-        .and_then(|section| device(&section.data_dir));
+        .and_then(|section| device(&section.data_dir.join("pg_wal")));
     // Old partitions are often kept on read-only volumes.
     let is_read_only = || {
         nix::sys::statvfs::statvfs(dir)
             .is_ok_and(|stat| stat.flags().contains(nix::sys::statvfs::FsFlags::ST_RDONLY))
     };
-    if device(dir) == data || is_read_only() {
+    if device(dir) == wal || is_read_only() {
         CheckResult::Passed
     } else {
         write(dir)

@@ -381,7 +381,7 @@ fn answer_to_probe(world: &World, n: usize) -> Option<Probe> {
     Some(Probe {
         in_recovery: standby,
         timeline: Some(followed.unwrap_or(pg.timeline())),
-        location: (!standby).then_some(end),
+        location: (!standby).then(|| pg.lsn(pg.flushed)),
         received: (standby && pg.received_since_start)
             .then_some(matriarch_core::cluster::Lsn(end.0 + pg.torn)),
         replayed: standby.then(|| pg.lsn(pg.replayed)),

@@ -62,7 +62,7 @@ pub fn inject(world: &mut World, impairment: Impairment) {
 pub fn attempt(world: &mut World, n: usize, check: Check) -> Option<core::Event> {
     let delays = world.nodes[n].delays;
     let result = match &check {
-        Check::DataDir(_) if delays.disk_until > world.now => {
+        Check::WalDir(_) if delays.disk_until > world.now => {
             let run = world.daemon(n)?.run;
             world.after(delays.disk_until - world.now, Event::Checked(n, run, check));
             return None;

@@ -112,3 +112,69 @@ async fn a_standby_that_missed_two_promotions_within_one_segment_streams_without
     cluster.await_streaming(away, RETURN_S).await;
     assert_eq!(inode(&cluster.nodes[away]), before, "it was cloned");
 }
+
+/// `VACUUM FULL` takes these locks, and the standbys replay them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lock_on_shared_catalogs_stops_no_server() {
+    let cluster = TestCluster::grown(3, Options::synchronous("quorum").with("primary_hang_timeout: 2")).await;
+    let primary = cluster.await_whole(RETURN_S).await;
+    let postmasters = || Vec::from_iter(cluster.nodes.iter().map(|node| node.postgres.postmaster_pid()));
+    let before = postmasters();
+    let config = cluster.nodes[primary].postgres.client_config();
+    let (client, connection) = config.connect(tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client
+        .batch_execute("BEGIN; LOCK pg_authid, pg_database; SELECT pg_sleep(12)")
+        .await
+        .unwrap();
+    assert!(
+        cluster.nodes[primary].rest.is_primary().await,
+        "{}",
+        cluster.portrait().await
+    );
+    client.batch_execute("COMMIT").await.unwrap();
+    assert_eq!(
+        (cluster.await_whole(RETURN_S).await, postmasters()),
+        (primary, before)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_is_replaced_if_only_its_data_volume_hangs_while_its_wal_advances() {
+    let Some(mut cluster) = with_disks(Options::synchronous("quorum").with("primary_hang_timeout: 3")).await
+    else {
+        return;
+    };
+    cluster.nodes.iter_mut().for_each(Node::start);
+    let old = cluster.await_whole(RETURN_S).await;
+    let moved = cluster.others(old)[0];
+    cluster.nodes[moved].kill_whole();
+    let (wal, elsewhere) = (
+        cluster.nodes[moved].data_dir().join("pg_wal"),
+        cluster.nodes[moved].dir.join("wal"),
+    );
+    assert!(
+        std::process::Command::new("mv")
+            .args([&wal, &elsewhere])
+            .status()
+            .unwrap()
+            .success()
+    );
+    std::os::unix::fs::symlink(&elsewhere, &wal).unwrap();
+    cluster.nodes[moved].start();
+    cluster.await_whole(RETURN_S).await;
+    cluster.switch_over(old, moved).await;
+    cluster.await_whole(RETURN_S).await;
+    let config = cluster.nodes[moved].postgres.client_config();
+    let (client, connection) = config.connect(tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    tokio::spawn(async move {
+        while client
+            .batch_execute("SELECT pg_logical_emit_message(true, 'test', ''), pg_sleep(0.1)")
+            .await
+            .is_ok()
+        {}
+    });
+    let _stall = cluster.disks[moved].stall();
+    cluster.await_primary(RETURN_S, |node| node != moved).await;
+}

@@ -260,6 +260,29 @@ async fn leadership_transfers_to_a_caught_up_voter() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_voter_takes_over_only_from_the_leader_that_it_names() {
+    logs();
+    let mut cluster = Cluster::with_long_timeouts(3);
+    for i in 0..3 {
+        cluster.start(i).await;
+    }
+    let leader = cluster.founded().await;
+    let (to, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (old, id) = (cluster.id(leader).await, cluster.id(to).await);
+    cluster
+        .wait(leader, "a level voter", |s| s.peers_level.contains(&(id, true)))
+        .await;
+    assert!(!cluster.group(to).take_over(cluster.id(third).await).await);
+    assert!(cluster.group(to).take_over(old).await);
+    cluster
+        .wait(leader, "the new leader", |s| {
+            s.leader.as_ref().is_some_and(|l| l.id == id)
+        })
+        .await;
+    cluster.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn direct_messages_carry_the_authenticated_sender_name() {
     logs();
     let mut cluster = Cluster::new(3);

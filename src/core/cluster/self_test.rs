@@ -15,7 +15,7 @@ const CARRIER_MS: u64 = 3_500;
 /// A kind of self-test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Test {
-    /// A synced write on each volume of the running server. Advancing WAL counts as a success.
+    /// A synced write on each volume of the running server. For that of pg_wal, advancing WAL counts as a success.
     DataDisk,
     /// A synced write on the volume of the Raft directory.
     RaftDisk,
@@ -86,6 +86,9 @@ pub struct SelfTests {
     pub unproven: Vec<Test>,
     /// Its clients reach the primary through a virtual IP with `role: primary`.
     pub has_primary_vip: bool,
+    /// A data disk has a problem, but WAL has been flushed within [`FAILED_MS`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub wal_advances: bool,
 }
 
 impl SelfTests {

@@ -174,7 +174,12 @@ fn answer(scenario: &Scenario, question: &str, fired: &mut BTreeSet<&'static str
                 names(&slots.drop)
             )
         }
-        "leader-costs" => format!("{:?}", super::sites::leader_costs(&view)),
+        // The member with Raft id 2 leads.
+        "leader-successor" => {
+            let reports = Vec::from_iter(scenario.heard.values().map(|heard| &heard.report));
+            let successor = super::sites::leader_successor(view.state, &reports, 2, &[1, 2, 3]);
+            format!("{successor:?}, costs {:?}", super::sites::leader_costs(&view))
+        }
         "duty" => format!("{:?}", duty(&scenario.state, &scenario.local(), scenario.now)),
         _ => panic!("no question is called '{question}'"),
     }

@@ -19,6 +19,8 @@ use crate::cluster::{Act, FAILED_MS, Refusal, Report, Switchover, SwitchoverUnde
 
 /// How long a failover waits for a primary that shows no problem to stop by itself, milliseconds.
 const STEP_DOWN_MS: u64 = 15_000;
+/// How long the switchover from a primary without its client link may take before a failover replaces it, milliseconds.
+const SWITCHOVER_MS: u64 = 2_000;
 
 /// A test that the primary has failed for its limit.
 struct Impairment {
@@ -33,7 +35,7 @@ pub(super) fn replace(view: &View<'_>) -> Option<Verdict> {
     let to = successor(view, found.test).ok()?.member().clone();
     let reason = format!("primary {holder} is impaired: {}; replacing it", found.detail);
     let asked = Switchover {
-        failover: found.test != Test::ClientLink,
+        failover: !needs_switchover(view, found.test),
         from: Some(holder.clone()),
         under_way: Some(SwitchoverUnderWay { epoch, to }),
         ..Switchover::default()
@@ -96,6 +98,19 @@ fn is_cut_off(view: &View<'_>, ms: u64) -> bool {
     standbys(view).count() >= 2 && standbys(view).all(blames_primary)
 }
 
+/// Whether the primary is stopped cleanly for having failed `test`. That includes checkpoints, which can take minutes, so the synchronous
+/// modes do not wait for it.
+fn needs_switchover(view: &View<'_>, test: Test) -> bool {
+    let is_under_way = view
+        .state
+        .switchover
+        .as_ref()
+        .is_some_and(|asked| asked.under_way.is_some());
+    let is_overdue =
+        is_under_way && view.now.since(view.switchover_since) >= view.with_distance(SWITCHOVER_MS);
+    test == Test::ClientLink && !(is_overdue && view.state.sync.is_on())
+}
+
 /// The member to which the primary gives way for having failed `test`, or why there is none.
 fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> {
     let (state, cooldown_ms) = (view.state, view.settings.primary_hang_cooldown_ms);
@@ -107,12 +122,13 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
         .switchover
         .as_ref()
         .filter(|asked| asked.under_way.is_some());
-    if let Some(asked) = under_way.filter(|asked| asked.failover || test == Test::ClientLink) {
+    if let Some(asked) = under_way.filter(|asked| asked.failover || needs_switchover(view, test)) {
         return Err(refusal!("a {} is in progress", asked.word()));
     }
-    if state
-        .impaired_at_ms
-        .is_some_and(|at| at.abs_diff(view.wall_ms) < cooldown_ms)
+    if under_way.is_none()
+        && state
+            .impaired_at_ms
+            .is_some_and(|at| at.abs_diff(view.wall_ms) < cooldown_ms)
     {
         return Err(refusal!(
             "another replacement began less than {} s ago (primary_hang_cooldown)",
@@ -123,10 +139,14 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
         Test::OF_A_PRIMARY.into_iter().all(|test| report.passes(test))
             && (test != Test::ClientLink || report.passes(test))
     };
-    let none = || refusal!("no standby that can be promoted has passed its self-tests");
-    if test == Test::ClientLink || !state.sync.is_on() {
+    let none = || refusal!("no promotable standby has passed its self-tests");
+    if needs_switchover(view, test) || !state.sync.is_on() {
         if test == Test::ReplicationLink {
             return Err(refusal!("commits that no standby has received would be lost"));
+        }
+        // It could not shut down cleanly, which alone sends all of its WAL.
+        if test == Test::DataDisk && view.holding().is_some_and(|primary| !is_stuck(&primary.report)) {
+            return Err(refusal!("it still commits, and its last commits could be lost"));
         }
         let is_cutting_over = state.cutover().is_some() || state.is_stopping_for_restore();
         let is_ready = |report: &&Report| {
@@ -158,7 +178,8 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
 
 /// Whether this primary can neither commit nor stop: its disk hangs, and its WAL does not advance.
 pub fn is_stuck(primary: &Report) -> bool {
-    primary.failure(&[Test::DataDisk], FAILED_MS).is_some()
+    let tests = primary.self_tests.as_ref().filter(|tests| !tests.wal_advances);
+    tests.is_some_and(|tests| tests.failure(&[Test::DataDisk], FAILED_MS).is_some())
 }
 
 /// Whether a failover no longer waits for the primary to stop by itself. Unless an operator has accepted the loss, that requires the proof
@@ -172,6 +193,7 @@ pub(super) fn is_overruled(view: &View<'_>) -> bool {
             .then_some(())?;
         let primary = &view.heard.get(holder)?.report;
         let is_hopeless = primary.failure(&Test::OF_A_PRIMARY, FAILED_MS).is_some()
+            || asked.to.is_none() && primary.failure(&[Test::ClientLink], FAILED_MS).is_some()
             || is_cut_off(view, FAILED_MS)
             || view.now.since(view.switchover_since) >= STEP_DOWN_MS;
         Some(match view.state.sync.is_on() {

@@ -378,7 +378,7 @@ pub(crate) fn next_timeline(view: &View<'_>) -> Timeline {
 /// Only while the node reports and can be primary: if it fails on the way, it is treated like any other primary that
 /// ended its epoch.
 fn restart_asked(view: &View<'_>) -> Option<Verdict> {
-    let (heard, _, _) = view.ended()?;
+    let (heard, _, why) = view.ended()?;
     let (holder, epoch) = view.state.primacy.held()?;
     view.fresh(holder)?;
     let can = view.state.is_confirmed() && heard.report.unpromotable.is_none();
@@ -387,7 +387,7 @@ fn restart_asked(view: &View<'_>) -> Option<Verdict> {
         member: holder.clone(),
         epoch: view.state.epoch.next(),
     };
-    propose(act, format!("{holder} was stopped at an operator's request"))
+    propose(act, format!("{holder} stopped ({why}) in order to restart"))
 }
 
 fn has_every_byte(view: &View<'_>) -> Option<Verdict> {

@@ -6,7 +6,7 @@ use super::switchover::{self, choose_candidate};
 use super::sync::may_acknowledge;
 use super::view::{ReceivedReport, View};
 use crate::cluster::{
-    CrossSite, FAILED_MS, Member, MemberName, Quorum, Refusal, Settings, State, Test, Work, refusal,
+    CrossSite, FAILED_MS, Member, MemberName, Quorum, Refusal, Report, Settings, State, Test, Work, refusal,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const WITH_PRIMARY_MS: u64 = 10_000;
 const WITH_STANDBYS_MS: u64 = 75;
 /// The cost of a voter that cannot do a leader's work, which outweighs all others.
-pub const IMPAIRED_MS: u64 = 100_000;
+pub(crate) const IMPAIRED_MS: u64 = 100_000;
 /// A voter renews leases unreliably if it has answered this many more of the primary's reports late than three times as many as the best.
 const LATE_RESPONSES: u32 = 3;
 
@@ -81,26 +81,14 @@ pub(super) fn failback(view: &View<'_>) -> Option<Verdict> {
 /// How unsuitable each voter is as the Raft leader, in milliseconds, by Raft id. Only those are listed that are impaired, or reach
 /// every voter that the primary reaches.
 pub fn leader_costs(view: &View<'_>) -> BTreeMap<u64, u64> {
-    // A leader with a bad link hears the primary irregularly, so the last report counts until the lease expires.
-    let holder = view
-        .state
-        .primacy
-        .holder()
-        .and_then(|holder| view.heard.get(holder));
-    let Some(primary) = holder
-        .filter(|heard| view.now.since(heard.at) < view.state.ttl_ms)
-        .map(|heard| &heard.report)
-    else {
+    let Some(primary) = view.holding().map(|heard| &heard.report) else {
         return BTreeMap::new();
     };
     let reached = &primary.monitoring.round_trips_ms;
-    let late = |id: &u64| primary.late_responses.get(id).copied().unwrap_or(0);
-    let least_late = reached.keys().map(late).min().unwrap_or(0);
+    let least_late = reached.keys().map(|id| late(primary, *id)).min().unwrap_or(0);
     let cost = |heard: &ReceivedReport| {
         let (info, own) = (&heard.report.info, &heard.report.monitoring.round_trips_ms);
-        if late(&info.raft_id) >= LATE_RESPONSES + 3 * least_late
-            || heard.report.failure(&[Test::RaftDisk], FAILED_MS).is_some()
-        {
+        if late(primary, info.raft_id) >= LATE_RESPONSES + 3 * least_late || has_failed_disk(&heard.report) {
             return Some((info.raft_id, IMPAIRED_MS));
         }
         reached
@@ -119,9 +107,34 @@ pub fn leader_costs(view: &View<'_>) -> BTreeMap<u64, u64> {
     view.state
         .members
         .keys()
-        .filter_map(|name| view.heard.get(name))
+        .filter_map(|name| view.fresh(name))
         .filter_map(cost)
         .collect()
+}
+
+fn late(primary: &Report, voter: u64) -> u32 {
+    primary.late_responses.get(&voter).copied().unwrap_or(0)
+}
+
+fn has_failed_disk(voter: &Report) -> bool {
+    voter.failure(&[Test::RaftDisk], FAILED_MS).is_some()
+}
+
+/// The voter that takes the leadership from `leader`, if that cannot do a leader's work. `reports` are the recent ones. Every follower
+/// decides this for itself, because a leader with a lossy link could not hand over in time.
+pub fn leader_successor(state: &State, reports: &[&Report], leader: u64, voters: &[u64]) -> Option<u64> {
+    let of = |id: u64| reports.iter().copied().find(|report| report.info.raft_id == id);
+    let holder = state.member(state.primacy.holder()?)?.info.raft_id;
+    let primary = of(holder)?;
+    let is_able = |id: &u64| *id != leader && of(*id).is_some_and(|report| report.passes(Test::RaftDisk));
+    // The primary's own node is never late, even if its link is the bad one.
+    let best = voters
+        .iter()
+        .copied()
+        .filter(is_able)
+        .min_by_key(|id| (*id == holder, late(primary, *id), *id))?;
+    let is_late = best != holder && late(primary, leader) >= LATE_RESPONSES + 3 * late(primary, best);
+    (is_late || of(leader).is_some_and(has_failed_disk)).then_some(best)
 }
 
 /// Checks that these members, apart from `without`, can meet `synchronous_cross_site`.

@@ -122,7 +122,6 @@ pub struct Core {
     /// How many voters were given the lead for that reason.
     turn: usize,
     transferred_at: Moment,
-    gave_way_at: Moment,
     leads_since: Option<Moment>,
     reachability: ReachabilityCheck,
     throttle: LogThrottle,
@@ -169,10 +168,6 @@ impl Core {
         actions.extend(self.poke(&judgement, refused, seen.now));
         if judgement.silent_holder.is_none() {
             self.reachability = ReachabilityCheck::default();
-        }
-        if let Some(transfer) = self.give_way(&judgement, seen) {
-            actions.push(transfer);
-            return actions;
         }
         match judgement.verdict {
             Verdict::Propose(act, reason) => {
@@ -269,20 +264,6 @@ impl Core {
         Some(Action::RequestReports)
     }
 
-    /// Transfers the leadership if this node cannot do a leader's work and another voter can. This precedes every proposal, because the
-    /// verdict may be a consequence of this node's own fault.
-    fn give_way(&mut self, judgement: &Evaluation, seen: &LeaderObservation<'_>) -> Option<Action> {
-        let cost = |id: &u64| judgement.leader_costs.get(id).copied();
-        let is_impaired = cost(&seen.state.member(seen.me)?.info.raft_id)? >= sites::IMPAIRED_MS;
-        (is_impaired && seen.now.since(self.gave_way_at) > NEW_LEADER_MS).then_some(())?;
-        let able = seen.caught_up.iter().filter_map(|id| Some((cost(id)?, *id)));
-        let (_, to) = able.min().filter(|(cost, _)| *cost < sites::IMPAIRED_MS)?;
-        self.gave_way_at = seen.now;
-        let why = "because this node responds to the primary late, or cannot write to its Raft directory"
-            .to_owned();
-        Some(Action::Transfer { to, why })
-    }
-
     /// Looks for a voter that hears the silent primary, and gives it the lead.
     fn seek_hearer(
         &mut self,
@@ -337,7 +318,10 @@ impl Core {
         let why = if holder == Some(seen.me) {
             "because this node runs the primary".to_owned()
         } else {
-            let is_better = cost(&to)? + BETTER_BY_MS < cost(&seen.state.member(seen.me)?.info.raft_id)?;
+            // An impaired leader is replaced by its successor: see `sites::leader_successor`.
+            let own =
+                cost(&seen.state.member(seen.me)?.info.raft_id).filter(|own| *own < sites::IMPAIRED_MS)?;
+            let is_better = cost(&to)? + BETTER_BY_MS < own;
             is_better.then(|| "whose location allows a faster failover".to_owned())?
         };
         self.transferred_at = seen.now;
@@ -434,37 +418,6 @@ mod tests {
                 [None, None, Some(1), None, Some(3)],
                 "{rule}"
             );
-        }
-    }
-
-    #[test]
-    fn an_impaired_leader_gives_way_only_to_a_voter_that_is_not_impaired() {
-        let cluster = Scenario::healthy_cluster(&["a", "b", "c"]);
-        let bad = sites::IMPAIRED_MS;
-        for (costs, expected) in [
-            ([10_000, bad, 0], Some(3)),
-            ([10_000, bad, bad], Some(1)),
-            ([bad, bad, bad], None),
-            ([0, 0, bad], None),
-        ] {
-            let seen = LeaderObservation {
-                me: &MemberName::from("b"),
-                now: Moment(60_000),
-                wall_ms: 0,
-                state: &cluster.state,
-                settings: &cluster.settings,
-                caught_up: &[1, 3],
-                holder_refuses: false,
-                waiting: None,
-            };
-            let mut judgement = evaluation("await-lease-expiry");
-            judgement.leader_costs = (1..).zip(costs).collect();
-            let actions = Core::default().step(Some(judgement), &seen);
-            let target = actions.iter().find_map(|action| match action {
-                Action::Transfer { to, .. } => Some(*to),
-                _ => None,
-            });
-            assert_eq!(target, expected, "{costs:?}");
         }
     }
 

@@ -292,7 +292,9 @@ impl MemberReports {
         // A standby's first report after the end of the epoch has its final position, even if that is unchanged.
         let is_awaited =
             |old: &ReceivedReport| inner.heard.values().any(|holder| holder.ended_at >= Some(old.at));
-        let important = old.is_none_or(|old| old.report.differs(&report) || is_awaited(old));
+        let has_late_voter = !report.late_responses.is_empty() && state.primacy.holder() == Some(&name);
+        let important =
+            has_late_voter || old.is_none_or(|old| old.report.differs(&report) || is_awaited(old));
         let position = state
             .primacy
             .held()
@@ -422,6 +424,21 @@ impl MemberReports {
         let (epoch, at) = inner.last_grant.filter(|(epoch, _)| *epoch == held)?;
         inner.lead?;
         Some((epoch, lease::deadline(at, state.ttl_ms).since(now)))
+    }
+
+    /// See [`sites::leader_successor`].
+    pub fn leader_successor(&self, state: &State, leader: u64, voters: &[u64], now: Moment) -> Option<u64> {
+        let inner = self.lock();
+        let recent = inner
+            .heard
+            .values()
+            .filter(|heard| now.since(heard.at) < state.ttl_ms / 2);
+        sites::leader_successor(
+            state,
+            &Vec::from_iter(recent.map(|heard| &heard.report)),
+            leader,
+            voters,
+        )
     }
 
     /// Evaluates the rules. With `acts`, a verdict that ends the current epoch also withholds its lease.

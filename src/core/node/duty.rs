@@ -85,7 +85,7 @@ impl Core {
     }
 
     /// The last resort for a server that fails a self-test and was not replaced: it is restarted, unless the cause is likely to remain. That
-    /// is assumed if a disk fails, and for an error, or any failure of a standby, that no other member is free of.
+    /// is assumed if a disk fails, and unless another member passes the test. A primary that hangs only needs that no other member fails it.
     pub(super) fn why_to_restart(&self, seen: &Observation) -> Option<&TestProblem> {
         let (tests, limit_ms) = (&self.tests.results, seen.settings.primary_hang_timeout_ms);
         // A server that is shutting down fails these tests, too.
@@ -95,7 +95,10 @@ impl Core {
         (limit_ms > 0 && is_ours && tests.failure(&Test::OF_DISKS, FAILED_MS).is_none()).then_some(())?;
         let problem = tests.failure(&Test::OF_THE_SERVER, limit_ms + REPLACEMENT_MS)?;
         let is_local = seen.others().any(|other| other.passes(problem.test));
-        (is_local || self.server.is_primary() && !problem.is_error).then_some(problem)
+        let is_common = seen
+            .others()
+            .any(|other| other.failure(&[problem.test], FAILED_MS).is_some());
+        (is_local || self.server.is_primary() && !problem.is_error && !is_common).then_some(problem)
     }
 
     /// Why this node's server must stop, although it is a standby or has its lease.

@@ -27,9 +27,9 @@ const STALLED_MS: u64 = 1_000;
 /// What the driver tests.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Check {
-    /// A synced write in the data directory.
-    DataDir(PathBuf),
-    /// The same in pg_wal or a tablespace, unless that is read-only or on the file system of the data directory.
+    /// A synced write in pg_wal.
+    WalDir(PathBuf),
+    /// The same in the data directory or a tablespace, unless that is read-only or on the file system of pg_wal.
     Volume(PathBuf),
     /// The same in the Raft directory.
     RaftDir(PathBuf),
@@ -44,7 +44,7 @@ pub enum Check {
 impl Check {
     fn test(&self) -> Test {
         match self {
-            Self::DataDir(_) | Self::Volume(_) => Test::DataDisk,
+            Self::WalDir(_) | Self::Volume(_) => Test::DataDisk,
             Self::RaftDir(_) => Test::RaftDisk,
             Self::Login(_) => Test::Login,
             Self::Carrier => Test::ClientLink,
@@ -55,7 +55,7 @@ impl Check {
     /// The directory of a write. Only these checks have no timeout.
     fn dir(&self) -> Option<&PathBuf> {
         match self {
-            Self::DataDir(dir) | Self::Volume(dir) | Self::RaftDir(dir) => Some(dir),
+            Self::WalDir(dir) | Self::Volume(dir) | Self::RaftDir(dir) => Some(dir),
             _ => None,
         }
     }
@@ -190,7 +190,7 @@ impl SelfTester {
                 Check::Connect(..) if is_starved || has_bad_link => SHORT_MS,
                 Check::Login(_) | Check::Connect(..) => usual_ms,
                 Check::Carrier => SHORT_MS,
-                Check::DataDir(_) | Check::Volume(_) | Check::RaftDir(_) => WRITE_MS,
+                Check::WalDir(_) | Check::Volume(_) | Check::RaftDir(_) => WRITE_MS,
             };
             if attempts.running.is_none() && now.since(attempts.ended_at) >= pause_ms {
                 attempts.running = Some(now);
@@ -207,8 +207,8 @@ impl SelfTester {
         let (Some(section), Some(postmaster)) = (&seen.config.postgresql, seen.guard.postmaster) else {
             return checks;
         };
-        checks.push(Check::DataDir(section.data_dir.clone()));
-        checks.push(Check::Volume(section.data_dir.join("pg_wal")));
+        checks.push(Check::WalDir(section.data_dir.join("pg_wal")));
+        checks.push(Check::Volume(section.data_dir.clone()));
         checks.extend(tablespaces.iter().map(|(_, place)| Check::Volume(place.into())));
         checks.extend(accepts_logins(seen).then_some(Check::Login(postmaster)));
         let streams = !seen.is_holder() && !seen.has_no_upstream() && seen.source().is_none();
@@ -246,7 +246,7 @@ impl SelfTester {
                 .running
                 .filter(|begun| check.dir().is_some() && elapsed(*begun) > SLOW_WRITE_MS);
             let for_ms = elapsed(attempts.troubled_since.or(hanging)?);
-            let progress = if check.test() == Test::DataDisk {
+            let progress = if matches!(check, Check::WalDir(_)) {
                 self.flushed.1
             } else {
                 Moment(0)
@@ -291,6 +291,8 @@ impl SelfTester {
         self.failed_at
             .retain(|test, at| now.since(*at) < test.limit_ms(&seen.settings));
         SelfTests {
+            wal_advances: now.since(self.flushed.1) < FAILED_MS
+                && problems.iter().any(|problem| problem.test == Test::DataDisk),
             problems,
             unproven: self.failed_at.keys().copied().collect(),
             has_primary_vip: seen

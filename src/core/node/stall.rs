@@ -120,7 +120,7 @@ impl Core {
         let is_due =
             !self.standby.stall.was_restarted && self.is_unexplained(seen, self.stalled_probe(seen)?);
         let why = format!(
-            "it has not streamed for {} s, although the primary admits it",
+            "it has not streamed for {} s, although the primary accepts its replication connections",
             UNEXPLAINED_MS / 1_000
         );
         is_due.then_some(Operation::Stop(Stop::Standby { why: Some(why) }))

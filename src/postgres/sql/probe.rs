@@ -8,6 +8,8 @@ use tokio_postgres::Row;
 ///
 /// `CASE` prevents functions that work only on one side of recovery from being called on the other. A standby without a WAL
 /// receiver knows its timeline only as of its last restart point.
+///
+/// It calls the functions behind `pg_stat_replication` and `pg_replication_slots`, because those views wait for locks on shared catalogs.
 pub(crate) const SQL: &str = "
 SELECT s.standby,
   CASE WHEN s.standby
@@ -29,14 +31,14 @@ SELECT s.standby,
     AS start_time,
   pg_catalog.current_setting('server_version_num')::bigint AS server_version,
   (SELECT system_identifier FROM pg_catalog.pg_control_system()) AS system_id,
-  (SELECT coalesce(json_agg(json_build_array(usename, application_name, host(client_addr), state, sync_state,
+  (SELECT coalesce(json_agg(json_build_array(pg_catalog.pg_get_userbyid(usesysid), application_name, host(client_addr), ws.state, sync_state,
       sync_priority, flush_lsn::text) ORDER BY application_name, pid), '[]')::text
-    FROM pg_catalog.pg_stat_replication) AS walsenders,
+    FROM pg_catalog.pg_stat_get_activity(NULL) JOIN pg_catalog.pg_stat_get_wal_senders() ws USING (pid)) AS walsenders,
   (SELECT json_object_agg(slot_name, json_build_object(
       'is_synced', s.standby AND (to_jsonb(l)->>'synced' = 'true') IS TRUE,
       'is_durable', NOT temporary AND wal_status IS DISTINCT FROM 'lost',
       'definition', concat_ws(' ', datoid, plugin, to_jsonb(l)->>'two_phase')))::text
-    FROM pg_catalog.pg_replication_slots l WHERE slot_type = 'logical') AS logical_slots,
+    FROM pg_catalog.pg_get_replication_slots() l WHERE slot_type = 'logical') AS logical_slots,
   coalesce(pg_catalog.current_setting('restore_command', true), '') <> '' AS restores,
   pg_catalog.current_setting('synchronous_standby_names') AS names,
   pg_catalog.current_setting('primary_conninfo') AS conninfo,
