@@ -6,7 +6,7 @@ use super::switchover::{self, choose_candidate};
 use super::sync::may_acknowledge;
 use super::view::{ReceivedReport, View};
 use crate::cluster::{
-    CrossSite, FAILED_MS, Member, MemberName, Quorum, Refusal, Report, Settings, State, Test, Work, refusal,
+    CrossSite, Member, MemberName, Quorum, Refusal, Report, Settings, State, Test, Work, refusal,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +17,8 @@ const WITH_STANDBYS_MS: u64 = 75;
 pub(crate) const IMPAIRED_MS: u64 = 100_000;
 /// A voter renews leases unreliably if it has answered this many more of the primary's reports late than three times as many as the best.
 const LATE_RESPONSES: u32 = 3;
+/// How long a Raft leader's disk may hang, milliseconds. By then the other voters have noticed if theirs began to hang at the same time.
+const HUNG_DISK_MS: u64 = 3_000;
 
 /// Whether every commit that this quorum acknowledges is also at another site than its primary's.
 pub fn crosses(state: &State, quorum: &Quorum) -> bool {
@@ -117,7 +119,7 @@ fn late(primary: &Report, voter: u64) -> u32 {
 }
 
 fn has_failed_disk(voter: &Report) -> bool {
-    voter.failure(&[Test::RaftDisk], FAILED_MS).is_some()
+    voter.failure(&[Test::RaftDisk], HUNG_DISK_MS).is_some()
 }
 
 /// The voter that takes the leadership from `leader`, if that cannot do a leader's work. `reports` are the recent ones. Every follower
@@ -126,13 +128,16 @@ pub fn leader_successor(state: &State, reports: &[&Report], leader: u64, voters:
     let of = |id: u64| reports.iter().copied().find(|report| report.info.raft_id == id);
     let holder = state.member(state.primacy.holder()?)?.info.raft_id;
     let primary = of(holder)?;
-    let is_able = |id: &u64| *id != leader && of(*id).is_some_and(|report| report.passes(Test::RaftDisk));
-    // The primary's own node is never late, even if its link is the bad one.
-    let best = voters
+    let can_vote = |report: &Report| report.problems().all(|problem| problem.test != Test::RaftDisk);
+    let others = voters
         .iter()
         .copied()
-        .filter(is_able)
-        .min_by_key(|id| (*id == holder, late(primary, *id), *id))?;
+        .filter(|id| *id != leader && of(*id).is_some_and(can_vote));
+    // No lease is renewed during an election that cannot end.
+    (2 * others.clone().count() > voters.len()).then_some(())?;
+    let able = others.filter(|id| of(*id).is_some_and(|report| report.passes(Test::RaftDisk)));
+    // The primary's own node is never late, even if its link is the bad one.
+    let best = able.min_by_key(|id| (*id == holder, late(primary, *id), *id))?;
     let is_late = best != holder && late(primary, leader) >= LATE_RESPONSES + 3 * late(primary, best);
     (is_late || of(leader).is_some_and(has_failed_disk)).then_some(best)
 }
