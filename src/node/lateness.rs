@@ -55,11 +55,10 @@ impl Lateness {
 
     /// See [`Report::late_responses`](matriarch_core::cluster::Report::late_responses).
     pub fn late_responses(&self) -> BTreeMap<u64, u32> {
-        let responses = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
-        responses
-            .iter()
-            .map(|(voter, bits)| (*voter, bits.count_ones()))
-            .collect()
+        self.responses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// The delay to expect, ms: one that was reached three times within ten seconds.

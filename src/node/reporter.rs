@@ -141,17 +141,26 @@ impl Reporter {
         } else {
             let message = envelope::seal(Kind::Message, &PeerMessage::Report(Box::new(report)));
             // Every voter is asked: which one leads may be known here later than there.
-            let mut response = std::pin::pin!(self.group.report(id, message, ASK_DEADLINE));
-            let timely =
-                tokio::time::timeout(LATE + 3 * self.group.longest_round_trip(), &mut response).await;
-            self.lateness.note_response(id, !matches!(timely, Ok(Ok(_))));
-            let response = match timely {
-                Ok(response) => response,
-                Err(_) => response.await,
+            let mut reply = std::pin::pin!(async {
+                let bytes = self.group.report(id, message, ASK_DEADLINE).await.ok()?;
+                envelope::open::<PeerReply>(Kind::Reply, &bytes).ok()
+            });
+            let timely = tokio::time::timeout(LATE + 3 * self.group.longest_round_trip(), &mut reply).await;
+            let is_timely = match &timely {
+                Ok(Some(PeerReply::NotLeader)) => self
+                    .group
+                    .status()
+                    .latest()
+                    .leader
+                    .is_none_or(|leader| leader.id != id),
+                timely => matches!(timely, Ok(Some(_))),
             };
-            if let Ok(bytes) = response
-                && let Ok(reply) = envelope::open::<PeerReply>(Kind::Reply, &bytes)
-            {
+            self.lateness.note_response(id, !is_timely);
+            let reply = match timely {
+                Ok(reply) => reply,
+                Err(_) => reply.await,
+            };
+            if let Some(reply) = reply {
                 self.take(reply);
             }
         }

@@ -426,7 +426,8 @@ pub struct Report {
     /// The results of its self-tests. Version 0.9.0 neither sends them nor passes them on.
     #[serde(default)]
     pub self_tests: Option<SelfTests>,
-    /// How many of its last 32 reports each voter has answered late or not at all, by Raft id; voters with none are omitted.
+    /// Which of its last 32 reports each voter has answered late or not at all, as bits from the newest up, by Raft id; voters with none are
+    /// omitted. A leader that could not confirm its leadership counts as late.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub late_responses: BTreeMap<u64, u32>,
 }

@@ -408,10 +408,10 @@ impl Scenario {
             ("fit", Some(member)) => member.fitness = Fitness::Fit,
             ("unfit", Some(member)) => member.fitness = Fitness::Unfit(value.to_owned()),
             ("trip", _) => heard.report.monitoring.round_trips_ms = [(0, number(value))].into(),
-            // `reaches=2:0,3:7`: the voters by Raft id, each with the number of its late responses.
+            // `reaches=2:0,3:101`: the voters by Raft id, each with the bits of its late responses.
             ("reaches", _) => {
                 let voters = value.split(',').map(|pair| pair.split_once(':').unwrap());
-                let late = voters.map(|(id, count)| (number(id), count.parse().unwrap()));
+                let late = voters.map(|(id, bits)| (number(id), u32::from_str_radix(bits, 2).unwrap()));
                 heard.report.late_responses = late.collect();
                 let ids = heard.report.late_responses.keys();
                 heard.report.monitoring.round_trips_ms = ids.map(|id| (*id, 0)).collect();

@@ -17,6 +17,8 @@ const WITH_STANDBYS_MS: u64 = 75;
 pub(crate) const IMPAIRED_MS: u64 = 100_000;
 /// A voter renews leases unreliably if it has answered this many more of the primary's reports late than three times as many as the best.
 const LATE_RESPONSES: u32 = 3;
+/// The last four reports. If the leader has missed them all, the default lease is about to expire, and earlier ones no longer matter.
+const RECENT: u32 = 0b1111;
 /// How long a Raft leader's disk may hang, milliseconds. By then the other voters have noticed if theirs began to hang at the same time.
 const HUNG_DISK_MS: u64 = 3_000;
 
@@ -114,8 +116,12 @@ pub fn leader_costs(view: &View<'_>) -> BTreeMap<u64, u64> {
         .collect()
 }
 
-fn late(primary: &Report, voter: u64) -> u32 {
+fn late_bits(primary: &Report, voter: u64) -> u32 {
     primary.late_responses.get(&voter).copied().unwrap_or(0)
+}
+
+fn late(primary: &Report, voter: u64) -> u32 {
+    late_bits(primary, voter).count_ones()
 }
 
 fn has_failed_disk(voter: &Report) -> bool {
@@ -138,7 +144,9 @@ pub fn leader_successor(state: &State, reports: &[&Report], leader: u64, voters:
     let able = others.filter(|id| of(*id).is_some_and(|report| report.passes(Test::RaftDisk)));
     // The primary's own node is never late, even if its link is the bad one.
     let best = able.min_by_key(|id| (*id == holder, late(primary, *id), *id))?;
-    let is_late = best != holder && late(primary, leader) >= LATE_RESPONSES + 3 * late(primary, best);
+    let is_urgent = late_bits(primary, leader) & RECENT == RECENT && late_bits(primary, best) & RECENT == 0;
+    let is_late =
+        best != holder && (is_urgent || late(primary, leader) >= LATE_RESPONSES + 3 * late(primary, best));
     (is_late || of(leader).is_some_and(has_failed_disk)).then_some(best)
 }
 
