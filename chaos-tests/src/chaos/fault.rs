@@ -179,6 +179,16 @@ faults! {
     LightLoss = "light-loss",
     /// A proxy process is stopped.
     HungProxy = "hung-proxy",
+    /// A standby's disk is limited to 2 IOPS.
+    SlowStandbyDisk = "slow-standby-disk",
+    /// A standby's files in /dev/shm are removed.
+    NoStandbySharedMemory = "no-standby-shared-memory",
+    /// Idle sessions use all of the primary's connection slots, including the reserved ones.
+    NoConnectionSlots = "no-connection-slots",
+    /// Clients connect to the primary as fast as they can.
+    ConnectionStorm = "connection-storm",
+    /// Every new session waits for a lock on shared catalogs.
+    CatalogLock = "catalog-lock",
 }
 
 impl Fault {
@@ -222,6 +232,7 @@ impl Fault {
             | Self::HungStandbyDisk
             | Self::BriefDiskHang
             | Self::AllDisksHang
+            | Self::SlowStandbyDisk
             | Self::SlowDisk => Some(Tool::Disk),
             Self::DiskFull | Self::DiskDead | Self::PowerOne | Self::PowerTwo | Self::PowerAll => {
                 Some(Tool::Disk)
@@ -246,6 +257,33 @@ impl Fault {
                     | Self::LosePrimarySite
                     | Self::LoseOtherSite
             )
+    }
+
+    /// Whether it leaves two of three nodes and the link between them intact, for however long it lasts.
+    pub fn hits_one_node(self) -> bool {
+        matches!(
+            self,
+            Self::KillPostmaster
+                | Self::KillDaemon
+                | Self::KillGuard
+                | Self::KillPrimary
+                | Self::KillNode
+                | Self::StopDaemon
+                | Self::StopGuard
+                | Self::FreezeNode
+                | Self::FreezePrimary
+                | Self::CutPrimary
+                | Self::IsolatePrimary
+                | Self::CutLeader
+                | Self::CutStandby
+                | Self::OneWayOut
+                | Self::OneWayIn
+                | Self::HalfOpen
+                | Self::DiskDead
+                | Self::PowerOne
+                | Self::RaftLost
+                | Self::SyncDaemon
+        )
     }
 
     /// Whether it can be used with any number of nodes and a witness.

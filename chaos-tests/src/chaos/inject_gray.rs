@@ -5,23 +5,20 @@
 
 use crate::addresses::POSTGRES_PORT;
 use crate::chaos::Error;
+use crate::chaos::availability::{Client, NS, STANDBY_BOUND_S, await_proven, connect};
 use crate::chaos::fault::{Fault, InjectedFault};
 use crate::chaos::network::{Direction, PacketLoss, Port};
-use crate::chaos::production::{VIRTUAL_IP, poll};
 use crate::chaos::testbed::{NODES, Testbed, seconds};
 use crate::processes;
 use matriarch_base::clock::boot_ns;
 use matriarch_core::cluster::Code;
-use matriarch_core::health::Health;
-use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio_postgres::{NoTls, SimpleQueryMessage};
+use tokio_postgres::error::SqlState;
 
-const NS: u64 = 1_000_000_000;
-/// Limit for a healthy cluster before a fault, and for a commit after it.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// The clients of a connection storm.
+const STORM: usize = 12;
 /// The name of the cut in the switch; there is only one at a time.
 const CUT: &str = "gray";
 
@@ -36,6 +33,9 @@ enum Harm {
     StopPostmaster,
     RemoveSharedMemory,
     StopProxy,
+    UseAllConnections,
+    Storm,
+    LockCatalogs,
 }
 
 /// Which nodes it happens to.
@@ -45,7 +45,21 @@ enum Target {
     RaftLeader,
     /// Either standby.
     Standby,
+    Any,
     All,
+}
+
+impl Target {
+    fn nodes(self, primary: usize, leader: usize, pick: u64) -> Vec<usize> {
+        let pick = usize::try_from(pick % 6).unwrap();
+        match self {
+            Self::Primary => vec![primary],
+            Self::RaftLeader => vec![leader],
+            Self::Standby => vec![(primary + 1 + pick % 2) % NODES],
+            Self::Any => vec![pick % NODES],
+            Self::All => (0..NODES).collect(),
+        }
+    }
 }
 
 /// An effect that must be seen while the fault lasts.
@@ -67,10 +81,10 @@ struct Case(Harm, Target, u64, &'static [(Effect, u64)]);
 fn case(fault: Fault, is_synchronous: bool) -> Option<Case> {
     use Effect::{Condition, LeadershipMoves, NoReaders, Replacement, Restart};
     use Harm::{
-        BlockPostgres, DownClientLink, FreezeDisk, LimitDisk, LosePackets, RemoveSharedMemory,
-        StopPostmaster, StopProxy,
+        BlockPostgres, DownClientLink, FreezeDisk, LimitDisk, LockCatalogs, LosePackets, RemoveSharedMemory,
+        StopPostmaster, StopProxy, Storm, UseAllConnections,
     };
-    use Target::{All, Primary, RaftLeader, Standby};
+    use Target::{All, Any, Primary, RaftLeader, Standby};
     Some(match fault {
         Fault::HungDisk => Case(FreezeDisk, Primary, 0, &[(Replacement, 15)]),
         Fault::HungPostmaster => Case(StopPostmaster, Primary, 0, &[(Replacement, 15)]),
@@ -100,12 +114,19 @@ fn case(fault: Fault, is_synchronous: bool) -> Option<Case> {
             6,
             &[(Condition(Code::ClientLinkDown), 8)],
         ),
-        Fault::HungProxy => Case(StopProxy, Standby, 0, &[(Restart, 15)]),
+        Fault::HungProxy => Case(StopProxy, Any, 0, &[(Restart, 15)]),
         Fault::BriefDiskHang => Case(FreezeDisk, Primary, 6, &[]),
         Fault::AllDisksHang => Case(FreezeDisk, All, 15, &[]),
         Fault::BriefClientLink => Case(DownClientLink, Primary, 2, &[]),
         Fault::AllClientLinks => Case(DownClientLink, All, 8, &[]),
         Fault::LightLoss => Case(LosePackets(10), All, 15, &[]),
+        Fault::SlowStandbyDisk => Case(LimitDisk, Standby, 15, &[]),
+        Fault::NoStandbySharedMemory => {
+            Case(RemoveSharedMemory, Standby, 0, &[(NoReaders, 15), (Restart, 25)])
+        }
+        Fault::NoConnectionSlots => Case(UseAllConnections, Primary, 18, &[]),
+        Fault::ConnectionStorm => Case(Storm, Primary, 18, &[]),
+        Fault::CatalogLock => Case(LockCatalogs, Primary, 18, &[]),
         _ => return None,
     })
 }
@@ -120,79 +141,68 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
     let is_synchronous = testbed.cluster.options.synchronous_mode.is_some();
     let Case(harm, target, least_s, effects) = case(fault, is_synchronous).ok_or("not a partial failure")?;
     let (primary, leader) = await_proven(testbed).await?;
-    let nodes = match target {
-        Target::Primary => vec![primary],
-        Target::RaftLeader => vec![leader],
-        Target::Standby => vec![testbed.cluster.others(primary)[usize::from(pick % 2 == 1)]],
-        Target::All => (0..NODES).collect(),
-    };
-    let client = Client::start(testbed);
+    let nodes = target.nodes(primary, leader, pick);
+    let client = Client::start(Client::addresses(testbed));
     let server = client.await_commit(0).await?;
     let mut injected = InjectedFault::new(fault, nodes.clone(), String::new(), Vec::new());
-    let harmed = Harmed::new(testbed, harm, &nodes)?;
+    let harmed = Harmed::new(testbed, harm, &nodes).await?;
     let (since, mut awaited, mut notes, mut violations) =
-        (boot_ns(), effects.to_vec(), Vec::new(), Vec::new());
+        (boot_ns(), effects.to_vec(), Vec::new(), BTreeSet::new());
+    let keeps_quorum = target == Target::Primary && matches!(harm, Harm::FreezeDisk | Harm::LimitDisk);
+    let must_stay = effects.iter().all(|(effect, _)| *effect != Effect::Replacement);
     while !awaited.is_empty() || boot_ns() < since + least_s * NS {
         tokio::time::sleep(Duration::from_millis(100)).await;
+        if keeps_quorum
+            && must_stay
+            && harmed
+                .shows(Effect::Condition(Code::CommitsNotReplicated), leader)
+                .await
+        {
+            violations.insert("the synchronous standbys were dropped".to_owned());
+        }
         for (effect, bound_s) in std::mem::take(&mut awaited) {
             let is_seen = match effect {
-                Effect::Replacement => client.commits().iter().any(|(_, other)| *other != server),
+                Effect::Replacement => client.servers() > 1,
                 _ => harmed.shows(effect, primary).await,
             };
             let took = boot_ns() - since;
             if is_seen {
                 notes.push(format!("{effect:?} after {:.1} s", seconds(took)));
             } else if took > testbed.slack * bound_s * NS {
-                violations.push(format!("no {effect:?} within {} s", testbed.slack * bound_s));
+                violations.insert(format!("no {effect:?} within {} s", testbed.slack * bound_s));
             } else {
                 awaited.push((effect, bound_s));
             }
         }
     }
     drop(harmed);
-    let last = client.await_commit(boot_ns()).await?;
-    if last != server && effects.iter().all(|(effect, _)| *effect != Effect::Replacement) {
-        violations.push("the primary was replaced needlessly".to_owned());
-    }
-    let commits = client.commits();
-    let pause = commits
-        .windows(2)
-        .map(|pair| pair[1].0 - pair[0].0)
-        .max()
-        .unwrap_or(0);
-    notes.push(format!("new sessions paused for {:.1} s", seconds(pause)));
+    let bound_s = (!nodes.contains(&primary)).then_some(testbed.slack * STANDBY_BOUND_S);
+    violations.extend(client.check(must_stay.then_some(&server), bound_s).await);
+    notes.push(format!(
+        "new sessions paused for {:.1} s",
+        seconds(client.longest_pause())
+    ));
     injected.witness = format!("{harm:?} on {nodes:?}: {}", notes.join(", "));
     testbed.violations.extend(
         violations
-            .into_iter()
+            .iter()
             .map(|violation| format!("{}: {violation}", fault.name())),
     );
     Ok(injected)
 }
 
-/// Waits until the standbys are redundant and all members have passed their self-tests; returns the primary and the Raft leader.
-async fn await_proven(testbed: &Testbed) -> Result<(usize, usize), Error> {
-    poll(
-        "members that have passed their self-tests",
-        PATIENCE,
-        async || {
-            let primary = super::inject_data::await_redundancy(testbed).await?;
-            let status = testbed.cluster.nodes[primary].rest.get("/status").await;
-            let health = status.and_then(|(_, text)| serde_json::from_str::<Health>(&text).ok());
-            let is_proven = health.is_some_and(|health| {
-                let passes = |tests: &matriarch_core::cluster::SelfTests| tests.unproven.is_empty();
-                // An earlier release reports none.
-                health.members.iter().all(|member| {
-                    member.loss_is_survived == Some(true) && member.self_tests.as_ref().is_none_or(passes)
-                })
-            });
-            let leader = testbed.cluster.raft_leader().await;
-            Ok(leader
-                .filter(|leader| is_proven && *leader != primary)
-                .map(|leader| (primary, leader)))
-        },
-    )
-    .await
+/// Applies the harm of a fault for as long as `wait` runs, and expects nothing. The nodes may run another product.
+pub async fn apply_during(
+    fault: Fault,
+    testbed: &Testbed,
+    (primary, leader): (usize, usize),
+    wait: impl Future<Output = ()>,
+) -> Result<(), Error> {
+    let Case(harm, target, ..) = case(fault, true).ok_or("not a partial failure")?;
+    let nodes = target.nodes(primary, leader, 0);
+    let _harmed = Harmed::new(testbed, harm, &nodes).await?;
+    wait.await;
+    Ok(())
 }
 
 /// A harm that is undone when this is dropped, also in a panic.
@@ -202,18 +212,49 @@ struct Harmed<'a> {
     nodes: &'a [usize],
     /// The process that was stopped or broken.
     pid: Option<i32>,
+    /// The sessions that do the harm.
+    sessions: Vec<tokio_postgres::Client>,
+    tasks: JoinSet<()>,
 }
 
 impl<'a> Harmed<'a> {
-    fn new(testbed: &'a Testbed, harm: Harm, nodes: &'a [usize]) -> Result<Self, Error> {
+    async fn new(testbed: &'a Testbed, harm: Harm, nodes: &'a [usize]) -> Result<Self, Error> {
         let mut harmed = Self {
             testbed,
             harm,
             nodes,
             pid: None,
+            sessions: Vec::new(),
+            tasks: JoinSet::new(),
         };
         harmed.pid = harmed.process();
         harmed.set(true)?;
+        let address = testbed.cluster.nodes[nodes[0]].ip;
+        match harm {
+            Harm::UseAllConnections => loop {
+                match connect(address, &mut harmed.tasks).await {
+                    Ok(session) => harmed.sessions.push(session),
+                    Err(why) if why.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) => break,
+                    Err(why) => return Err(why.to_string().into()),
+                }
+            },
+            Harm::Storm => {
+                harmed.tasks = JoinSet::from_iter((0..STORM).map(|_| async move {
+                    loop {
+                        let _ = connect(address, &mut JoinSet::new()).await;
+                    }
+                }))
+            }
+            Harm::LockCatalogs => {
+                let session = connect(address, &mut harmed.tasks)
+                    .await
+                    .map_err(|why| why.to_string())?;
+                let sql = "BEGIN; SET LOCAL lock_timeout = '10s'; LOCK pg_authid, pg_database";
+                session.batch_execute(sql).await.map_err(|why| why.to_string())?;
+                harmed.sessions.push(session);
+            }
+            _ => {}
+        }
         Ok(harmed)
     }
 
@@ -266,6 +307,10 @@ impl<'a> Harmed<'a> {
                 pid().map(processes::freeze).map_err(Into::into)
             }
             Harm::StopPostmaster | Harm::StopProxy => pid().map(processes::thaw).map_err(Into::into),
+            // Before version 15, only parallel queries need them.
+            Harm::RemoveSharedMemory if is_on && crate::plain::major() < 15 => {
+                Err("this version starts sessions without shared memory files".into())
+            }
             Harm::RemoveSharedMemory if is_on => {
                 // The nodes share /dev/shm, so only the files that this server has mapped are removed.
                 let server = testbed.cluster.nodes[self.nodes[0]].postgres.processes();
@@ -277,22 +322,18 @@ impl<'a> Harmed<'a> {
                     .split_whitespace()
                     .filter(|word| word.starts_with("/dev/shm/PostgreSQL."));
                 match files.filter(|file| std::fs::remove_file(file).is_ok()).count() {
-                    // Before version 15, only parallel queries need them.
-                    _ if crate::plain::major() < 15 => {
-                        Err("this version starts sessions without shared memory files".into())
-                    }
                     0 => Err("the server has no files in /dev/shm".into()),
                     _ => Ok(()),
                 }
             }
-            Harm::RemoveSharedMemory => Ok(()),
+            Harm::RemoveSharedMemory | Harm::UseAllConnections | Harm::Storm | Harm::LockCatalogs => Ok(()),
         }
     }
 
-    async fn shows(&self, effect: Effect, primary: usize) -> bool {
+    async fn shows(&self, effect: Effect, asked: usize) -> bool {
         let (cluster, index) = (&self.testbed.cluster, self.nodes[0]);
         let node = &cluster.nodes[index];
-        let conditions = async || cluster.nodes[primary].rest.conditions().await;
+        let conditions = async || cluster.nodes[asked].rest.conditions().await;
         match effect {
             Effect::Condition(code) => conditions()
                 .await
@@ -322,74 +363,4 @@ impl Drop for Harmed<'_> {
             eprintln!("could not undo {:?}: {why}", self.harm);
         }
     }
-}
-
-/// Tries five times a second to commit in a new session.
-struct Client {
-    /// When each commit was acknowledged, and the start time of its server.
-    commits: Arc<Mutex<Vec<(u64, String)>>>,
-    _task: JoinSet<()>,
-}
-
-impl Client {
-    fn start(testbed: &Testbed) -> Self {
-        let addresses: Vec<Ipv4Addr> = match testbed.production {
-            Some(_) => vec![VIRTUAL_IP],
-            None => testbed.cluster.nodes.iter().map(|node| node.ip).collect(),
-        };
-        let commits = Arc::<Mutex<Vec<_>>>::default();
-        let shared = Arc::clone(&commits);
-        let task = JoinSet::from_iter([async move {
-            let mut attempts = JoinSet::new();
-            loop {
-                for address in addresses.clone() {
-                    let commits = Arc::clone(&shared);
-                    attempts.spawn(async move {
-                        if let Ok(Some(server)) =
-                            tokio::time::timeout(Duration::from_secs(3), commit(address)).await
-                        {
-                            commits.lock().unwrap().push((boot_ns(), server));
-                        }
-                    });
-                }
-                tokio::time::sleep(Duration::from_millis(200)).await;
-                // Blocked sessions must not use up the server's connections.
-                while attempts.len() >= 4 * addresses.len() {
-                    attempts.join_next().await;
-                }
-            }
-        }]);
-        Self { commits, _task: task }
-    }
-
-    fn commits(&self) -> Vec<(u64, String)> {
-        self.commits.lock().unwrap().clone()
-    }
-
-    /// Waits for a commit after `since`, and returns its server.
-    async fn await_commit(&self, since: u64) -> Result<String, Error> {
-        poll("a commit", PATIENCE, async || {
-            Ok(self
-                .commits()
-                .pop()
-                .filter(|(at, _)| *at > since)
-                .map(|(_, server)| server))
-        })
-        .await
-    }
-}
-
-/// Commits a WAL record, and returns the start time of the server.
-async fn commit(address: Ipv4Addr) -> Option<String> {
-    const SQL: &str = "SELECT pg_postmaster_start_time(), pg_logical_emit_message(true, 'chaos', '') WHERE NOT pg_is_in_recovery()";
-    let target = format!("host={address} port={POSTGRES_PORT} user=postgres connect_timeout=1");
-    let (client, connection) = tokio_postgres::connect(&target, NoTls).await.ok()?;
-    let messages = tokio::select! {
-        messages = client.simple_query(SQL) => messages.ok()?,
-        _ = connection => return None,
-    };
-    messages.iter().find_map(|message| match message {
-        SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
-        _ => None,
-    })
 }

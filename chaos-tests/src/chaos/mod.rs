@@ -19,6 +19,7 @@
 //!
 //! Caveats: one kernel, so one boot-time clock for all nodes; a seed repeats the schedule, not the cluster's state at
 //! that moment. Entering a testbed moves the calling thread into other namespaces for good.
+pub mod availability;
 pub mod cable;
 pub mod disk;
 mod error;
@@ -29,7 +30,7 @@ pub mod history;
 mod inject_data;
 mod inject_disk;
 mod inject_fsync;
-mod inject_gray;
+pub mod inject_gray;
 pub mod inject_membership;
 mod inject_network;
 mod inject_process;

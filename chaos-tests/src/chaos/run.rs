@@ -2,7 +2,6 @@
 
 use crate::chaos::Error;
 use crate::chaos::fault::{Fault, InjectedFault};
-use crate::chaos::final_state;
 use crate::chaos::inject_membership;
 use crate::chaos::load::Load;
 use crate::chaos::production::Production;
@@ -15,6 +14,7 @@ use crate::chaos::testbed::{Testbed, seconds};
 use crate::chaos::upgrade::Upgrader;
 use crate::chaos::verdict::{self, Mode, UndoneFault, Verdict};
 use crate::chaos::watch::{self, Sample, Watch};
+use crate::chaos::{availability, final_state, inject_gray};
 use matriarch_base::clock::boot_ns;
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
@@ -144,7 +144,13 @@ pub fn possible(testbed: &Testbed, kinds: &[Fault]) -> (Vec<Fault>, Vec<String>)
 
 /// Runs a plan in a testbed. `ends_early` becomes true when somebody wants it over.
 pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bool) -> Result<Run, Error> {
-    let (kinds, skipped) = possible(testbed, &plan.kinds);
+    let (mut kinds, mut skipped) = possible(testbed, &plan.kinds);
+    if plan.upgrade.is_some() {
+        let gray = kinds.extract_if(.., |fault| inject_gray::is_gray(*fault));
+        skipped.extend(
+            gray.map(|fault| format!("{}: the upgrade restarts the primary at any time", fault.name())),
+        );
+    }
     let length_ms = u64::try_from(plan.length.as_millis()).unwrap();
     // An upgrade needs all nodes for a while, or it never comes to a switch.
     let stretch = if plan.upgrade.is_some() { 3 } else { 1 };
@@ -170,6 +176,7 @@ pub async fn run(testbed: &mut Testbed, plan: &Plan, ends_early: impl Fn() -> bo
         .upgrade
         .map(|to| Upgrader::start(&testbed.cluster, testbed.production.as_ref(), to, delay));
     let mut stage = Stage {
+        checks_availability: plan.upgrade.is_none() && testbed.cluster.options.sites.is_empty(),
         testbed,
         begun: boot_ns(),
         loud: plan.loud,
@@ -325,6 +332,7 @@ pub async fn check_final_state(
 /// The faults under way.
 struct Stage<'a> {
     testbed: &'a mut Testbed,
+    checks_availability: bool,
     begun: u64,
     loud: bool,
     active: Vec<(u64, InjectedFault)>,
@@ -361,7 +369,7 @@ impl Stage<'_> {
                 self.rebuild_subscriber(operator).await;
                 let begun_ms = (boot_ns() - self.begun) / 1_000_000;
                 delay_ms += begun_ms - now_ms;
-                if entry.fault.runs_alone() {
+                if entry.fault.runs_alone() || self.is_checked(entry) {
                     self.inject_alone(entry, operator).await;
                     let took_ms = (boot_ns() - self.begun) / 1_000_000 - begun_ms;
                     delay_ms += took_ms.saturating_sub(entry.hold_ms / 2);
@@ -377,6 +385,11 @@ impl Stage<'_> {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         self.heal_all().await;
+    }
+
+    /// One in three faults of a single node runs alone, for the checks of [`availability`]. The low bits of `pick` choose the node.
+    fn is_checked(&self, entry: &Entry) -> bool {
+        self.checks_availability && entry.fault.hits_one_node() && (entry.pick >> 32).is_multiple_of(3)
     }
 
     /// Restarts daemons and readmits members for as long as it is polled.
@@ -450,7 +463,10 @@ impl Stage<'_> {
         let name = entry.fault.name();
         let held = self.testbed.held.clone();
         let begin = boot_ns();
-        let outcome = entry.fault.inject(self.testbed, entry.pick).await;
+        let outcome = match self.is_checked(entry) {
+            true => Box::pin(availability::inject(entry.fault, self.testbed, entry.pick)).await,
+            false => entry.fault.inject(self.testbed, entry.pick).await,
+        };
         self.disturbances.push(Disturbance {
             begin,
             end: boot_ns(),

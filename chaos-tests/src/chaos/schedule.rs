@@ -62,9 +62,9 @@ mod tests {
 
     #[test]
     fn schedule_is_deterministic_and_uses_every_fault_before_repeating_one() {
-        let first = draw(7, 600_000, Fault::ALL);
-        assert_eq!(first, draw(7, 600_000, Fault::ALL));
-        assert_ne!(first, draw(8, 600_000, Fault::ALL));
+        let first = draw(7, 900_000, Fault::ALL);
+        assert_eq!(first, draw(7, 900_000, Fault::ALL));
+        assert_ne!(first, draw(8, 900_000, Fault::ALL));
         let mut deck: Vec<Fault> = first
             .iter()
             .take(Fault::ALL.len())
@@ -72,7 +72,7 @@ mod tests {
             .collect();
         deck.sort_unstable();
         assert_eq!(deck, Fault::ALL);
-        assert!(draw(7, 600_000, &[]).is_empty());
+        assert!(draw(7, 900_000, &[]).is_empty());
     }
 
     #[test]

@@ -306,6 +306,17 @@ impl Testbed {
         Ok(())
     }
 
+    /// The same for a production profile that needs a working archive, but no backup and no subscriber.
+    pub async fn grow_with_stanza(&mut self) -> Result<(), Error> {
+        self.grow().await?;
+        let primary = self.cluster.await_primary(FORM_S, |_| true).await;
+        let production = self
+            .production
+            .as_ref()
+            .ok_or("the bare profile has no archive")?;
+        production.archive.create_stanza(&self.cluster.nodes[primary])
+    }
+
     /// The second site, if there is one.
     pub fn standby_site(&mut self) -> Option<&mut StandbySite> {
         self.production.as_mut()?.standby_site.as_mut()

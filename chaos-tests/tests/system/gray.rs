@@ -28,15 +28,7 @@ fn survives(tool: Tool, faults: &[Fault]) {
         "partial failures",
         Some(tool),
         async |testbed| {
-            testbed.grow().await.unwrap();
-            let primary = testbed.cluster.await_primary(HEALTH_S, |_| true).await;
-            testbed
-                .production
-                .as_ref()
-                .unwrap()
-                .archive
-                .create_stanza(&testbed.cluster.nodes[primary])
-                .unwrap();
+            testbed.grow_with_stanza().await.unwrap();
             writer::prepare(&testbed.cluster).await;
             let writer = Writer::start_paced(&testbed.cluster, Duration::from_millis(50));
             for (pick, fault) in (0..).zip(&faults) {

@@ -1,6 +1,7 @@
 //! The virtual address between three machines of our own: it is where the primary is, and the neighbours know.
 
 use matriarch_chaos::addresses::POSTGRES_PORT;
+use matriarch_chaos::chaos::network::CLIENT_INTERFACE;
 use matriarch_chaos::chaos::testbed::{Testbed, in_testbed};
 use matriarch_chaos::{Options, processes, retried};
 use std::net::{SocketAddr, TcpStream};
@@ -45,7 +46,7 @@ fn source_for(testbed: &Testbed, node: usize, destination: &str) -> String {
 
 /// Whether a node's machine has the address.
 fn has(testbed: &Testbed, node: usize, address: &str) -> bool {
-    ip(testbed, node, "-o addr show dev eth0").contains(&format!(" {address}/"))
+    ip(testbed, node, "-o addr show").contains(&format!(" {address}/"))
 }
 
 fn hardware(testbed: &Testbed, node: usize) -> String {
@@ -246,12 +247,30 @@ async fn await_borne(testbed: &Testbed, fits: impl Fn(usize) -> bool) -> usize {
     node
 }
 
-fn proxy_pid(testbed: &Testbed, node: usize) -> i32 {
-    let all = processes::of(&testbed.cluster.nodes[node].dir);
-    let proxy = all
-        .iter()
-        .find(|process| process.args.iter().any(|word| word == "proxy"));
-    proxy.expect("the node's proxy runs").pid
+#[test]
+fn the_virtual_ip_leaves_a_proxy_without_a_carrier_and_the_primary_stays() {
+    let mut options = options(&format!("{ADDRESS}/24"));
+    options.sections = options.sections.replace("eth0", CLIENT_INTERFACE)
+        + "  role: proxy\nproxy:\n  allow_superusers: true\n";
+    in_testbed(options, "a lost carrier", None, async |testbed| {
+        (0..3).for_each(|node| testbed.network.add_client_link(node).unwrap());
+        testbed.grow().await.unwrap();
+        let served = async || found(testbed, PROXY_PORT).await;
+        let primary = testbed.cluster.find("a session", FAILOVER_S, served).await;
+        let holder = testbed
+            .cluster
+            .find("a holder", FAILOVER_S, async || bearer(testbed))
+            .await;
+        testbed.network.set_client_link(holder, false).unwrap();
+        assert_eq!(
+            testbed
+                .cluster
+                .find("a session at another node", FAILOVER_S, served)
+                .await,
+            primary
+        );
+        assert!(!has(testbed, holder, ADDRESS));
+    });
 }
 
 #[test]
@@ -270,7 +289,7 @@ fn the_virtual_ip_follows_a_running_proxy() {
             let second = loop {
                 let first = await_borne(testbed, |_| true).await;
                 // The proxy hangs, and nobody else: its daemon gives the address up.
-                let hung = proxy_pid(testbed, first);
+                let hung = testbed.cluster.nodes[first].proxy_pid().expect("its proxy runs");
                 processes::freeze(hung);
                 await_borne(testbed, |node| node != first).await;
                 processes::thaw(hung);

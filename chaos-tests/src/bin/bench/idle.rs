@@ -18,6 +18,9 @@ pub(crate) async fn measure(ttl: f64, seconds: u64) -> String {
     )
     .await;
     tokio::time::sleep(SETTLE).await;
+    let position = cluster
+        .sql("CHECKPOINT; SELECT pg_current_wal_insert_lsn()")
+        .await;
     let before: Vec<Sample> = sample(&cluster).await;
     let beats = Heartbeats::begin();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
@@ -48,6 +51,10 @@ pub(crate) async fn measure(ttl: f64, seconds: u64) -> String {
             percent(then.postgres_ns, now.postgres_ns),
         ));
     }
+    let written = cluster
+        .sql(&format!("SELECT pg_current_wal_insert_lsn() - '{position}'"))
+        .await;
+    text.push_str(&format!("\nWAL written: {written} bytes. PostgreSQL itself writes one record of 56 bytes after a checkpoint.\n"));
     let percent = |ns: u64| ns as f64 / 1e7 / seconds as f64;
     match floor {
         Ok(floor) => text.push_str(&format!(

@@ -49,6 +49,9 @@ struct Arguments {
     /// Measure Patroni with etcd and HAProxy beside Matriarch instead, from packages that are fetched now.
     #[arg(long)]
     peers: bool,
+    /// Measure partial failures on Patroni and on Matriarch instead. Requires root.
+    #[arg(long)]
+    partial: bool,
     /// Measure what the built-in proxy costs instead, beside HAProxy and PgBouncer.
     #[arg(long)]
     proxy: bool,
@@ -129,6 +132,9 @@ async fn measure(arguments: Arguments) {
     }
     if arguments.peers {
         return show(peers::measure(&arguments.mode, arguments.trials, &arguments.only).await);
+    }
+    if arguments.partial {
+        return show(peers::partial::measure(arguments.trials));
     }
     if arguments.proxy {
         let extent = proxy::Extent {

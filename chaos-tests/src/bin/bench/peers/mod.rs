@@ -3,6 +3,7 @@
 //! Systems are measured one after another on this machine, from registries' packages: etcd from the distribution, Patroni
 //! from PyPI, both unpacked into the measurement's own temporary directory. Nothing of them is left behind.
 
+pub(crate) mod partial;
 mod patroni;
 mod system;
 

@@ -2,15 +2,21 @@
 
 use matriarch_chaos::addresses::{Addresses, POSTGRES_PORT, REST_PORT};
 use matriarch_chaos::chaos::Error;
+use matriarch_chaos::chaos::netns::Netns;
+use matriarch_chaos::chaos::network::{self, CLIENTS};
+use matriarch_chaos::chaos::production::poll;
+use matriarch_chaos::chaos::testbed::Testbed;
 use matriarch_chaos::cluster::{give_to_postgres, postgres_ids};
 use matriarch_chaos::companions::Running;
 use matriarch_chaos::node_file::PASSWORD;
-use matriarch_chaos::{plain, processes};
+use matriarch_chaos::{plain, processes, rest};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
 
 /// The release whose contract we keep.
 const PATRONI: &str = "patroni[etcd3]==4.1.4";
@@ -128,34 +134,45 @@ pub(super) struct Patroni {
     pub(super) nodes: Vec<Ipv4Addr>,
     agents: Vec<Option<Running>>,
     program: PathBuf,
-    _etcd: Vec<Running>,
+    etcd: Vec<Running>,
+    /// The directory and the network namespace of each node, if it is in a testbed.
+    hosts: Vec<(PathBuf, Arc<Netns>)>,
     dir: tempfile::TempDir,
     _addresses: Addresses,
 }
 
 impl Patroni {
-    pub(super) fn new(programs: &Programs, timings: &Timings, mode: &str) -> Result<Self, Error> {
+    /// Starts etcd and writes the files. In a testbed, the cluster uses the network and the disks of its nodes; etcd has another disk.
+    pub(super) fn new(
+        programs: &Programs,
+        timings: &Timings,
+        mode: &str,
+        testbed: Option<&Testbed>,
+    ) -> Result<Self, Error> {
         let addresses = Addresses::take(3);
-        let nodes: Vec<Ipv4Addr> = (0..3).map(|i| addresses.ip(i)).collect();
+        let nodes: Vec<Ipv4Addr> = (0..3)
+            .map(|i| testbed.map_or(addresses.ip(i), |_| network::ip(i)))
+            .collect();
+        let hosts =
+            (0..3).filter_map(|i| Some((testbed?.cluster.nodes[i].dir.clone(), testbed?.network.node(i))));
         let failed = |error: std::io::Error| error.to_string();
         let dir = tempfile::Builder::new()
             .prefix("patroni-")
             .tempdir()
             .map_err(failed)?;
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).map_err(failed)?;
-        let mut etcd = Vec::new();
-        for i in 0..nodes.len() {
-            etcd.push(start_etcd(programs, dir.path(), &nodes, i).map_err(failed)?);
-        }
-        let patroni = Self {
+        let mut patroni = Self {
             agents: nodes.iter().map(|_| None).collect(),
             nodes,
             program: programs.patroni(),
-            _etcd: etcd,
+            etcd: Vec::new(),
+            hosts: hosts.collect(),
             dir,
             _addresses: addresses,
         };
         for i in 0..patroni.nodes.len() {
+            let etcd = patroni.spawn(i, etcd_command(programs, patroni.dir(), &patroni.nodes, i)?)?;
+            patroni.etcd.push(etcd);
             let home = patroni.node_dir(i);
             std::fs::create_dir_all(home.join("socket")).map_err(failed)?;
             std::fs::write(home.join("patroni.yml"), patroni.file(i, timings, mode)).map_err(failed)?;
@@ -170,11 +187,49 @@ impl Patroni {
     }
 
     pub(super) fn node_dir(&self, node: usize) -> PathBuf {
-        self.dir.path().join(format!("node{}", node + 1))
+        match self.hosts.get(node) {
+            Some((dir, _)) => dir.clone(),
+            None => self.dir.path().join(format!("node{}", node + 1)),
+        }
+    }
+
+    fn spawn(&self, node: usize, mut command: Command) -> std::io::Result<Running> {
+        match self.hosts.get(node) {
+            Some((_, netns)) => netns.spawn(command),
+            None => command.spawn(),
+        }
+        .map(Running)
+    }
+
+    /// The node whose etcd leads. If that is `primary`, it is suspended until another one has been elected.
+    pub(super) async fn etcd_leader(&self, primary: usize) -> Result<usize, Error> {
+        let pid = i32::try_from(self.etcd[primary].0.id()).unwrap();
+        let leader = poll(
+            "an etcd leader on a standby",
+            Duration::from_secs(30),
+            async || {
+                for node in (0..self.nodes.len()).filter(|node| *node != primary) {
+                    let metrics = rest::get(self.nodes[node], ETCD_CLIENT_PORT, "/metrics").await;
+                    if metrics.is_some_and(|(_, text)| text.contains("\netcd_server_is_leader 1")) {
+                        return Ok(Some(node));
+                    }
+                }
+                processes::freeze(pid);
+                Ok(None)
+            },
+        )
+        .await;
+        processes::thaw(pid);
+        leader
     }
 
     fn file(&self, node: usize, timings: &Timings, mode: &str) -> String {
         let ip = self.nodes[node];
+        let listen = if self.hosts.is_empty() {
+            ip
+        } else {
+            Ipv4Addr::UNSPECIFIED
+        };
         let home = self.node_dir(node).display().to_string();
         let stores: Vec<String> = self
             .nodes
@@ -193,13 +248,13 @@ impl Patroni {
              retry_timeout: {retry_timeout}\n    maximum_lag_on_failover: 1048576\n    synchronous_mode: '{mode}'\n    \
              postgresql:\n      use_pg_rewind: true\n      use_slots: true\n      parameters:\n        \
              max_connections: 50\n  initdb:\n  - encoding: UTF8\n  - locale: C\n  - data-checksums\n  pg_hba:\n  \
-             - local all all trust\n  - host all all 127.0.0.0/8 scram-sha-256\n  \
-             - host replication all 127.0.0.0/8 scram-sha-256\n",
+             - local all all trust\n  - host all postgres {CLIENTS} trust\n  - host all all samenet scram-sha-256\n  \
+             - host replication all samenet scram-sha-256\n",
             node + 1,
             stores.join(", "),
         );
         text.push_str(&format!(
-            "postgresql:\n  listen: {ip}:{POSTGRES_PORT}\n  connect_address: {ip}:{POSTGRES_PORT}\n  \
+            "postgresql:\n  listen: {listen}:{POSTGRES_PORT}\n  connect_address: {ip}:{POSTGRES_PORT}\n  \
              data_dir: {home}/data\n  bin_dir: {}\n  pgpass: {home}/pgpass\n  authentication:\n",
             plain::bin_dir().display()
         ));
@@ -236,8 +291,10 @@ impl Patroni {
         if let Some((uid, gid)) = postgres_ids() {
             command.uid(uid.as_raw()).gid(gid.as_raw()).env("HOME", &home);
         }
-        let child = command.spawn().map_err(|error| format!("patroni: {error}"))?;
-        self.agents[node] = Some(Running(child));
+        self.agents[node] = Some(
+            self.spawn(node, command)
+                .map_err(|error| format!("patroni: {error}"))?,
+        );
         Ok(())
     }
 
@@ -259,12 +316,13 @@ impl Drop for Patroni {
     }
 }
 
-fn start_etcd(programs: &Programs, dir: &Path, nodes: &[Ipv4Addr], i: usize) -> std::io::Result<Running> {
+fn etcd_command(programs: &Programs, dir: &Path, nodes: &[Ipv4Addr], i: usize) -> std::io::Result<Command> {
     let peer = |i: usize| format!("http://{}:{ETCD_PEER_PORT}", nodes[i]);
     let all: Vec<String> = (0..nodes.len()).map(|i| format!("etcd{i}={}", peer(i))).collect();
     let client = format!("http://{}:{ETCD_CLIENT_PORT}", nodes[i]);
     let log = std::fs::File::create(dir.join(format!("etcd{i}.log")))?;
-    let child = Command::new(programs.etcd())
+    let mut command = Command::new(programs.etcd());
+    command
         .args(["--name", &format!("etcd{i}")])
         .arg("--data-dir")
         .arg(dir.join(format!("etcd{i}")))
@@ -288,7 +346,6 @@ fn start_etcd(programs: &Programs, dir: &Path, nodes: &[Ipv4Addr], i: usize) -> 
         ])
         .stdin(Stdio::null())
         .stdout(Stdio::null())
-        .stderr(log)
-        .spawn()?;
-    Ok(Running(child))
+        .stderr(log);
+    Ok(command)
 }

@@ -86,7 +86,7 @@ impl System {
 
     /// Three of Patroni's.
     pub(super) async fn patroni(programs: &Programs, timings: &Timings, mode: &str) -> Result<Self, Error> {
-        let mut patroni = Patroni::new(programs, timings, mode)?;
+        let mut patroni = Patroni::new(programs, timings, mode, None)?;
         for node in 0..patroni.nodes.len() {
             patroni.start(node)?;
         }
@@ -99,6 +99,25 @@ impl System {
             is_quorum: mode == "quorum",
         };
         system.prepare().await
+    }
+
+    /// A cluster of Patroni in quorum mode without a balancer.
+    pub(super) fn direct(mut patroni: Patroni) -> Result<Self, Error> {
+        (0..patroni.nodes.len()).try_for_each(|node| patroni.start(node))?;
+        Ok(Self {
+            balancer: None,
+            kind: Kind::Patroni(patroni),
+            is_quorum: true,
+        })
+    }
+
+    /// Waits for a whole cluster in which a standby leads Raft; returns the primary and that standby.
+    pub(super) async fn await_roles(&self) -> Result<(usize, usize), Error> {
+        let primary = self.await_whole(super::DEADLINE_S).await?;
+        Ok(match &self.kind {
+            Kind::Ours(cluster) => cluster.await_leader_elsewhere(super::DEADLINE_S).await,
+            Kind::Patroni(patroni) => (primary, patroni.etcd_leader(primary).await?),
+        })
     }
 
     async fn prepare(self) -> Result<Self, Error> {
