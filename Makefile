@@ -1,6 +1,6 @@
 # Development commands. Only the Rust toolchain is required; .ci/prepare installs the other dependencies.
 
-.PHONY: help demo test test-full test-long test-versions test-compat test-drivers check lint release deb rpm tarball
+.PHONY: help demo test test-full test-long test-versions test-compat test-drivers test-watchdog check lint release deb rpm tarball
 .PHONY: bench bench-all bench-sites chaos chaos-sim soak harness prepare
 
 # MATRIARCH_BIN=/absolute/path runs the long tests and the benchmarks on that binary, such as a packaged one. Otherwise they build the
@@ -78,6 +78,12 @@ test-drivers: prepare
 	cargo test --workspace --test system --locked -- drivers:: --nocapture
 	STREAMS=$(STREAMS) cargo test --workspace --test system --locked -- differential:: --nocapture
 
+## Test the kernel's watchdog drivers softdog and i6300esb under QEMU: a node is reset if its daemon and guard are frozen, but not after a
+## clean stop. Requires Debian on x86-64 and the package qemu-system-x86. ONLY=softdog selects one driver.
+test-watchdog: prepare
+	$(call build_daemon,integration)
+	$(call daemon,integration) chaos-tests/watchdog/run $(ONLY)
+
 ## Build all three packages of the checked-out commit, and their checksums, in target/release-VERSION.
 release:
 	@.ci/release
@@ -119,6 +125,7 @@ bench-all: harness
 ## Run one of these measurements:
 ##   calm        a healthy cluster on one saturated CPU, with four loads of LOAD=300 seconds, and a failover at the end
 ##   idle        the memory, CPU time and log entries of an idle cluster
+##   partial     a hung disk, a lost link and other partial failures, beside Patroni (7 minutes per trial). Requires root.
 ##   proxy       the overhead of the built-in proxy, HAProxy and PgBouncer (25 minutes; less with QUICK=1). DUEL=30 makes paired runs
 ##               against HAProxy only, VISITS=1000000 runs more short sessions, and TLS=1 encrypts all connections.
 ##   restore     restores of 2 GB beside plain pgBackRest, their cutovers, and failovers while the repository hangs (15 GB of disk)
@@ -129,11 +136,13 @@ TO ?= 18
 RESTORES ?= 3
 VISITS ?= 100000
 options_calm = --mode $(MODE) --load-seconds $(LOAD)
+options_partial = --trials $(TRIALS)
 options_proxy = --visits $(VISITS) $(if $(QUICK),--quick) $(if $(TLS),--tls) $(if $(DUEL),--duel $(DUEL)) $(if $(ONLY),--only "$(ONLY)")
 options_restore = --scale 137 --trials $(RESTORES)
 options_switchover = --trials $(TRIALS) --mode $(MODE)
 options_upgrade = $(TO) $(options_switchover) $(if $(MANY),--databases 20 --tables 10000 --scale 10 --quick)
 setup_proxy = .ci/prepare chaos; PGBOUNCER=$$(.ci/pgbouncer); export PGBOUNCER;
+setup_partial = $(setup_proxy)
 setup_restore = .ci/seaweedfs || true;
 setup_upgrade = .ci/versions $(TO);
 bench-%: harness

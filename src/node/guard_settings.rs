@@ -34,6 +34,7 @@ impl GuardSettings {
     /// Runs until aborted.
     pub async fn run(self) {
         let (mut watch, mut report) = (self.guard.watch(), self.report.clone());
+        let mut settings = self.settings.clone();
         let mut given = None;
         let mut told = WatchdogState::Off;
         loop {
@@ -56,6 +57,8 @@ impl GuardSettings {
             told = state.watchdog;
             tokio::select! {
                 changed = watch.changed() => if changed.is_err() { return },
+                // Until the cluster has a configuration, the ttl is the default, and the watchdog's timeout would be 1 s.
+                Ok(()) = settings.changed() => {}
                 () = passed(&mut report, looked) => {}
             }
         }
