@@ -9,6 +9,7 @@ use crate::chaos::production::{VIRTUAL_IP, poll};
 use crate::chaos::testbed::{Testbed, seconds};
 use matriarch_base::clock::boot_ns;
 use matriarch_core::health::Health;
+use matriarch_core::procedure::status::{Procedures, RunState};
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
@@ -66,9 +67,18 @@ pub async fn await_proven(testbed: &Testbed) -> Result<(usize, usize), Error> {
                     member.loss_is_survived == Some(true) && member.self_tests.as_ref().is_none_or(passes)
                 })
             });
+            // A rolling restart continues after the operator has interrupted its command.
+            let list = testbed.cluster.nodes[primary].rest.get("/procedures").await;
+            let is_idle = list
+                .and_then(|(_, text)| serde_json::from_str::<Procedures>(&text).ok())
+                .is_some_and(|list| {
+                    list.procedures
+                        .iter()
+                        .all(|one| !matches!(one.state, RunState::Running | RunState::Waiting))
+                });
             let leader = testbed.cluster.raft_leader().await;
             Ok(leader
-                .filter(|leader| is_proven && *leader != primary)
+                .filter(|leader| is_proven && is_idle && *leader != primary)
                 .map(|leader| (primary, leader)))
         },
     )

@@ -178,3 +178,28 @@ async fn a_primary_is_replaced_if_only_its_data_volume_hangs_while_its_wal_advan
     let _stall = cluster.disks[moved].stall();
     cluster.await_primary(RETURN_S, |node| node != moved).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn suspended_wal_senders_do_not_end_the_redundancy() {
+    let cluster = TestCluster::grown(3, Options::synchronous("quorum")).await;
+    let primary = cluster.await_whole(RETURN_S).await;
+    let clients = Clients::gather(&cluster).await;
+    let is_complete = "SELECT count(*) = 2 FROM pg_stat_replication WHERE sync_state = 'quorum'";
+    cluster
+        .until("a quorum of both standbys", RETURN_S, async || {
+            cluster.sql(is_complete).await == "t"
+        })
+        .await;
+    for process in cluster.nodes[primary].postgres.processes() {
+        if process.title().contains("walsender") {
+            processes::freeze(process.pid);
+        }
+    }
+    clients.await_flow(&cluster).await;
+    let verdict = clients.judge(&cluster).await.0;
+    for standby in cluster.others(primary) {
+        cluster.await_streaming(standby, RETURN_S).await;
+    }
+    assert_eq!(cluster.await_whole(RETURN_S).await, primary);
+    verdict.demand_nothing_lost();
+}

@@ -136,7 +136,7 @@ fn with_stale_reads_wait_the_former_primary_stops_before_the_next_is_announced()
     // The lease must outlast the failover, which does not otherwise wait for it.
     let options = Options {
         ttl: 10.0,
-        dcs: vec!["stale_reads: wait".to_owned()],
+        dcs: vec!["stale_reads: wait".to_owned(), "fence_after: 2500ms".to_owned()],
         ..Options::synchronous("quorum")
     };
     in_testbed(options, "stale-reads", Some(Tool::Nft), async |testbed| {

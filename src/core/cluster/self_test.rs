@@ -25,7 +25,8 @@ pub enum Test {
     Login,
     /// The interface of the virtual IP has a carrier.
     ClientLink,
-    /// A standby's TCP connection to the primary's PostgreSQL and, while that fails, to that of the other standbys.
+    /// A standby's TCP connection to the primary's PostgreSQL and, while that fails, to that of the other standbys. Received WAL counts as a
+    /// success.
     ReplicationLink,
     /// A test of a newer version.
     #[serde(other)]

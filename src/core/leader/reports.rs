@@ -114,7 +114,7 @@ impl Inner {
     /// Records which standbys advance, from the primary's report: they have flushed all that the primary had written
     /// at its last report, or more than they had then. A standby that is connected but does not advance blocks
     /// commits as surely as one that is gone.
-    fn note_streams(&mut self, report: &Report, state: &State, now: Moment) {
+    fn note_streams(&mut self, report: &Report, state: &State, settings: &Settings, now: Moment) {
         let holder = state
             .primacy
             .held()
@@ -136,10 +136,22 @@ impl Inner {
         let before = self
             .heard
             .get(holder)
-            .and_then(|heard| heard.report.postgres.clone());
-        let (Some(before), Some(present)) = (before, &report.postgres) else {
+            .and_then(|heard| Some((heard.report.postgres.clone()?, heard.sampled_at())));
+        let (Some((before, before_at)), Some(present)) = (before, &report.postgres) else {
             return;
         };
+        // A stall of the primary counts against its standbys only as one late report.
+        let sampled_at = Moment(now.0.saturating_sub(present.said_ms));
+        let silent_ms = sampled_at
+            .since(before_at)
+            .saturating_sub(2 * settings.report_interval_ms);
+        for heard in self
+            .heard
+            .values_mut()
+            .filter(|heard| streams(&heard.report, epoch))
+        {
+            heard.streamed_at = heard.streamed_at.plus(silent_ms);
+        }
         let moving = present.senders.iter().filter(|sender| {
             let earlier = before.senders.iter().find(|earlier| earlier.name == sender.name);
             let advanced = earlier.is_some_and(|earlier| sender.flushed > earlier.flushed);
@@ -151,7 +163,7 @@ impl Inner {
                 name.as_str().eq_ignore_ascii_case(&sender.name) || !counts && sender.name == name.uncounted()
             });
             if let Some((_, heard)) = found.filter(|(_, heard)| streams(&heard.report, epoch)) {
-                heard.streamed_at = Moment(now.0.saturating_sub(present.said_ms));
+                heard.streamed_at = sampled_at;
             }
         }
     }
@@ -313,7 +325,7 @@ impl MemberReports {
                 && streams(&report, state.epoch)
         };
         let steady_since = old.filter(is_steady).map_or(now, |old| old.steady_since);
-        inner.note_streams(&report, state, now);
+        inner.note_streams(&report, state, settings, now);
         inner.heard.insert(
             name,
             ReceivedReport {

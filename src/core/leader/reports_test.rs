@@ -589,8 +589,8 @@ fn a_standby_has_its_whole_timeout_to_connect_after_a_slow_start_of_the_primary(
 #[test]
 fn a_stream_counts_only_while_the_primary_reports_that_it_advances() {
     let mut leader = TestLeader::open();
-    let mut stalled_ms = |flushed: u64| {
-        leader.advance(100);
+    let mut stalled_ms = |flushed: u64, after_ms: u64| {
+        leader.advance(after_ms);
         leader.hear("b", |_| {});
         leader.hear("a", |report| {
             report.postgres.as_mut().unwrap().senders = vec![crate::cluster::Sender {
@@ -605,6 +605,14 @@ fn a_stream_counts_only_while_the_primary_reports_that_it_advances() {
         let since = |view: &View<'_>| view.now.since(view.heard[&"b".into()].streamed_at);
         leader.reports.look(&agreed, scenario.now, 0, since).unwrap()
     };
-    stalled_ms(1);
-    assert_eq!([2, 2, 2, 3].map(stalled_ms), [0, 100, 200, 0]);
+    stalled_ms(1, 100);
+    assert_eq!(
+        [2, 2, 2, 3].map(|flushed| stalled_ms(flushed, 100)),
+        [0, 100, 200, 0]
+    );
+    // The primary's silence is not the standby's stall, but a primary that is always late does not hide one.
+    assert_eq!(
+        [12_000, 3_000].map(|after_ms| stalled_ms(3, after_ms)),
+        [400, 800]
+    );
 }

@@ -579,7 +579,8 @@ impl Core {
         if let Some(stop) = self.stop_first(seen, None) {
             return Some(stop);
         }
-        if !self.retries.may(Kind::Rewind, seen.now) {
+        // Without a link, pg_rewind would fail, and the data would be replaced by a clone.
+        if !self.retries.may(Kind::Rewind, seen.now) || self.tests.lacks_link(seen) {
             return None;
         }
         let effective = &seen.effective;

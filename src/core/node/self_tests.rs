@@ -83,6 +83,7 @@ struct Attempts {
     running: Option<Moment>,
     /// When the last one ended, or the check was added.
     ended_at: Moment,
+    has_ended: bool,
     /// Since when every attempt has been slow or has failed, and since when every one has failed.
     troubled_since: Option<Moment>,
     failed_since: Option<Moment>,
@@ -146,7 +147,15 @@ impl SelfTester {
         let is_troubled = is_slow || attempts.detail.is_some();
         attempts.troubled_since = is_troubled.then(|| attempts.troubled_since.unwrap_or(begun));
         attempts.failed_since = has_failed.then(|| attempts.failed_since.unwrap_or(begun));
-        attempts.ended_at = now;
+        (attempts.ended_at, attempts.has_ended) = (now, true);
+    }
+
+    /// Whether this node must connect to the primary, and its last attempt has not succeeded. It then keeps its data as it is.
+    pub(super) fn lacks_link(&self, seen: &Observation) -> bool {
+        self.checks.iter().any(|(check, attempts)| {
+            matches!(check, Check::Connect(to, _) if Some(to) == seen.state.primacy.holder())
+                && (!attempts.has_ended || attempts.failed_since.is_some())
+        })
     }
 
     /// Updates the results, and returns the checks to begin. `is_starved`: this standby has just ceased to receive the primary's WAL.
@@ -187,6 +196,7 @@ impl SelfTester {
         for (check, attempts) in &mut self.checks {
             let pause_ms = match check {
                 Check::Login(_) if is_in_doubt => CONNECT_MS,
+                Check::Connect(..) if !attempts.has_ended => 0,
                 Check::Connect(..) if is_starved || has_bad_link => SHORT_MS,
                 Check::Login(_) | Check::Connect(..) => usual_ms,
                 Check::Carrier => SHORT_MS,
@@ -204,13 +214,15 @@ impl SelfTester {
     fn wanted(&self, seen: &Observation, tablespaces: &[Tablespace]) -> Vec<Check> {
         let mut checks = vec![Check::RaftDir(seen.config.raft.data_dir.clone())];
         checks.extend(seen.config.vip.as_ref().map(|_| Check::Carrier));
-        let (Some(section), Some(postmaster)) = (&seen.config.postgresql, seen.guard.postmaster) else {
+        let Some(section) = &seen.config.postgresql else {
             return checks;
         };
-        checks.push(Check::WalDir(section.data_dir.join("pg_wal")));
-        checks.push(Check::Volume(section.data_dir.clone()));
-        checks.extend(tablespaces.iter().map(|(_, place)| Check::Volume(place.into())));
-        checks.extend(accepts_logins(seen).then_some(Check::Login(postmaster)));
+        if let Some(postmaster) = seen.guard.postmaster {
+            checks.push(Check::WalDir(section.data_dir.join("pg_wal")));
+            checks.push(Check::Volume(section.data_dir.clone()));
+            checks.extend(tablespaces.iter().map(|(_, place)| Check::Volume(place.into())));
+            checks.extend(accepts_logins(seen).then_some(Check::Login(postmaster)));
+        }
         let streams = !seen.is_holder() && !seen.has_no_upstream() && seen.source().is_none();
         let Some((holder, primary)) = seen
             .state
@@ -246,7 +258,7 @@ impl SelfTester {
                 .running
                 .filter(|begun| check.dir().is_some() && elapsed(*begun) > SLOW_WRITE_MS);
             let for_ms = elapsed(attempts.troubled_since.or(hanging)?);
-            let progress = if matches!(check, Check::WalDir(_)) {
+            let progress = if matches!(check, Check::WalDir(_) | Check::Connect(..)) {
                 self.flushed.1
             } else {
                 Moment(0)
@@ -278,7 +290,10 @@ impl SelfTester {
             .map(|since| TestProblem {
                 test: Test::Query,
                 peer: None,
-                detail: "PostgreSQL does not respond to queries".to_owned(),
+                detail: match &seen.server.refuses_login {
+                    Some(why) => format!("the daemon has no working session left, and {why}"),
+                    None => "PostgreSQL does not respond to queries".to_owned(),
+                },
                 for_ms: elapsed(since),
                 failed_ms: elapsed(since),
                 is_error: false,

@@ -154,8 +154,8 @@ impl Core {
         }
     }
 
-    /// The probe of a standby that may be restarted or replaced for a stall: it has no WAL receiver at the moment, and is not kept for
-    /// an operator.
+    /// The probe of a standby that may be restarted or replaced for a stall: it has no WAL receiver at the moment, reaches the primary,
+    /// and is not kept for an operator.
     fn stalled_probe<'a>(&self, seen: &'a Observation) -> Option<&'a Probe> {
         let is_ours =
             matches!(self.duty, Duty::Follow(_)) && !seen.state.pause.is_on() && !self.hosts_guest(seen);
@@ -163,7 +163,7 @@ impl Core {
         let probe = seen
             .probe()
             .filter(|probe| probe.in_recovery && probe.wal_receiver.is_none())?;
-        (is_ours && is_stuck).then_some(probe)
+        (is_ours && is_stuck && !self.tests.lacks_link(seen)).then_some(probe)
     }
 
     /// Whether replay has long been waiting for WAL although this node and the primary pass their self-tests, and a replication connection

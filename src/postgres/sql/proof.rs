@@ -5,6 +5,8 @@ use super::session::{CHECKPOINT_TIMEOUT, parse_lsn, refused, with_timeout};
 use crate::{Connections, PostgresError, Proof, Session};
 use matriarch_base::clock;
 use matriarch_core::cluster::{Lsn, Moment};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -91,6 +93,7 @@ async fn attempt(
         }
         pause(begun).await;
     };
+    continue_senders(&live, &proof.dropped).await?;
     if proof.count == 0 {
         return Ok(());
     }
@@ -139,6 +142,24 @@ async fn is_answered(connections: &Connections) -> bool {
         connections.log_in().await,
         Ok(_) | Err(PostgresError::LogIn { .. })
     )
+}
+
+/// Sends SIGCONT to the WAL senders of these standbys. A suspended one neither exits nor times out, and keeps its slot for ever.
+async fn continue_senders(live: &Connection, names: &[String]) -> Result<(), PostgresError> {
+    const SQL: &str = "SELECT ARRAY(SELECT pid FROM pg_catalog.pg_stat_get_activity(NULL) \
+         WHERE backend_type = 'walsender' AND lower(application_name) = ANY($1))";
+    if names.is_empty() {
+        return Ok(());
+    }
+    let names: Vec<String> = names.iter().map(|name| name.to_lowercase()).collect();
+    for pid in live
+        .value::<Vec<i32>>("list the WAL senders", SQL, &[&names])
+        .await?
+    {
+        // It may have exited in the meantime.
+        let _ = kill(Pid::from_raw(pid), Signal::SIGCONT);
+    }
+    Ok(())
 }
 
 async fn end_streams(live: &Connection, names: &[String]) -> Result<(), PostgresError> {
