@@ -11,10 +11,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 /// Timeout of a TCP connection. It is five times the longest round trip that a cluster supports.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The size of a test message: more than a jumbo frame, and less than PostgreSQL's limit of 10,000 for a startup packet.
+const TRANSFER_BYTES: usize = 9_500;
 /// The errors of a device or a file system that has failed. A lack of space has its own check, and other errors are not the disk's.
 const DISK_ERRORS: [i32; 6] = [
     libc::EIO,
@@ -42,6 +45,7 @@ pub(super) async fn attempt(check: Check, config: Arc<Config>, session: Option<S
             .await
         }
         Check::Connect(member, endpoint) => connect(&member, &endpoint).await,
+        Check::Transfer(member, endpoint) => transfer(&member, &endpoint).await,
         Check::Login(postmaster) => match session {
             Some(session) => session.connections.test_login(postmaster).await,
             None => CheckResult::Passed,
@@ -106,4 +110,34 @@ async fn connect(member: &MemberName, endpoint: &Endpoint) -> CheckResult {
     CheckResult::NoAnswer(format!(
         "could not connect to PostgreSQL on {member} at {endpoint}: {why}"
     ))
+}
+
+/// Sends a large startup packet with an unknown protocol option, whose name PostgreSQL returns in `NegotiateProtocolVersion`. The packet
+/// names no user, so the server then closes the connection, without having needed a password, a lock or its disk.
+async fn transfer(member: &MemberName, endpoint: &Endpoint) -> CheckResult {
+    const PROTOCOL_3_0: u32 = 3 << 16;
+    let Ok(Ok(mut stream)) =
+        tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(endpoint.to_string())).await
+    else {
+        // `connect` reports that.
+        return CheckResult::Passed;
+    };
+    let options = format!("{:_<TRANSFER_BYTES$}\0\0\0", "_pq_.matriarch_link_test");
+    let length = u32::try_from(8 + options.len()).unwrap_or_default();
+    let packet = [
+        &length.to_be_bytes(),
+        &PROTOCOL_3_0.to_be_bytes(),
+        options.as_bytes(),
+    ]
+    .concat();
+    let exchange = async {
+        stream.write_all(&packet).await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+    };
+    match tokio::time::timeout(CONNECT_TIMEOUT, exchange).await {
+        Ok(_) => CheckResult::Passed,
+        Err(_) => CheckResult::NoAnswer(format!(
+            "PostgreSQL on {member} at {endpoint} accepts connections, but a large message got no complete response"
+        )),
+    }
 }

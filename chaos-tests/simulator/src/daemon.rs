@@ -116,7 +116,7 @@ fn see(world: &World, n: usize) -> Observation {
         server: ServerObservation {
             conninfo: daemon.map(|daemon| daemon.conninfo.clone()).unwrap_or_default(),
             archive: world.archive.report(n),
-            backups: node.jobs.clone(),
+            backups: Vec::from_iter(node.jobs.iter().map(|(id, job)| (*id, job.progress.clone()))),
             ..ServerObservation::default()
         },
         lease: daemon.map(|daemon| daemon.lease.seen()).unwrap_or_default(),
@@ -385,6 +385,7 @@ fn answer_to_probe(world: &World, n: usize) -> Option<Probe> {
         received: (standby && pg.received_since_start)
             .then_some(matriarch_core::cluster::Lsn(end.0 + pg.torn)),
         replayed: standby.then(|| pg.lsn(pg.replayed)),
+        awaits_wal: standby && pg.replayed == pg.log.len(),
         replay_conflict: standby && world.nodes[n].delays.reader,
         wal_receiver: (streaming || super::site::streams_to(world, n)).then(|| "streaming".to_owned()),
         start_time: pg.pm.to_string(),

@@ -5,7 +5,7 @@ use super::faults::{Fault, FaultTarget};
 use super::node::place_of;
 use super::random::SeededRng;
 use super::world::World;
-use matriarch_core::cluster::SyncMode;
+use matriarch_core::cluster::{Endpoint, SyncMode};
 use matriarch_core::node::{self as core, Check, CheckResult};
 
 /// `primary_hang_timeout` in the scenarios of this file, milliseconds. The default would not fit into a run.
@@ -22,6 +22,8 @@ pub enum Impairment {
     Logins(FaultTarget),
     /// No member can connect to this node's PostgreSQL, or stream from it.
     Port(FaultTarget),
+    /// They can connect to it, but its large packets are lost.
+    Mtu(FaultTarget),
     /// Remembers the primary.
     Mark,
     /// Requires that the remembered server has been replaced (`true`) or has kept running, and that clients are served.
@@ -42,7 +44,10 @@ pub fn inject(world: &mut World, impairment: Impairment) {
             let n = who.node(world);
             world.nodes[n].delays.no_logins = Some(world.nodes[n].pg.pm);
         }
-        Impairment::Port(who) => world.net.blocked = Some(who.node(world)),
+        Impairment::Port(who) | Impairment::Mtu(who) => {
+            world.net.blocked = Some(who.node(world));
+            world.net.blocks_small_packets = matches!(impairment, Impairment::Port(_));
+        }
         Impairment::Mark => world.oracle.marked = Some(server(world)),
         Impairment::Expect(is_replaced) => {
             if (world.oracle.marked != Some(server(world))) != is_replaced {
@@ -61,6 +66,13 @@ pub fn inject(world: &mut World, impairment: Impairment) {
 /// Makes one attempt of a self-test; returns its result if it ends at once.
 pub fn attempt(world: &mut World, n: usize, check: Check) -> Option<core::Event> {
     let delays = world.nodes[n].delays;
+    let is_blocked = |endpoint: &Endpoint| world.net.blocked == Some(place_of(&endpoint.host));
+    let connects = |endpoint: &Endpoint| {
+        let to = place_of(&endpoint.host);
+        world.net.connects(n, to)
+            && world.nodes[to].pg.is_up()
+            && !(is_blocked(endpoint) && world.net.blocks_small_packets)
+    };
     let result = match &check {
         Check::WalDir(_) if delays.disk_until > world.now => {
             let run = world.daemon(n)?.run;
@@ -70,12 +82,11 @@ pub fn attempt(world: &mut World, n: usize, check: Check) -> Option<core::Event>
         Check::Login(_) if delays.no_logins == Some(world.nodes[n].pg.pm) => {
             CheckResult::Error("no sessions".to_owned())
         }
-        Check::Connect(_, endpoint) => {
-            let to = place_of(&endpoint.host);
-            match world.net.connects(n, to) && world.net.blocked != Some(to) && world.nodes[to].pg.is_up() {
-                true => CheckResult::Passed,
-                false => CheckResult::NoAnswer("no connection".to_owned()),
-            }
+        Check::Connect(_, endpoint) if !connects(endpoint) => {
+            CheckResult::NoAnswer("no connection".to_owned())
+        }
+        Check::Transfer(_, endpoint) if connects(endpoint) && is_blocked(endpoint) => {
+            CheckResult::NoAnswer("no response".to_owned())
         }
         _ => CheckResult::Passed,
     };
@@ -85,8 +96,8 @@ pub fn attempt(world: &mut World, n: usize, check: Check) -> Option<core::Event>
 /// One impairment of an otherwise healthy cluster, and whether the primary must be replaced for it.
 pub fn single(mode: SyncMode, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
     use FaultTarget::{Leader, Node, Primary, Third};
-    use Impairment::{Disk, Logins, Port};
-    let (impairments, is_replaced) = match dice.below(8) {
+    use Impairment::{Disk, Logins, Mtu, Port};
+    let (impairments, is_replaced) = match dice.below(10) {
         0 => (vec![Disk(Primary, 11_000)], true),
         1 => (vec![Logins(Primary)], true),
         2 => (vec![Port(Primary)], mode != SyncMode::Off),
@@ -94,6 +105,8 @@ pub fn single(mode: SyncMode, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
         4 => ((0..3).map(|n| Disk(Node(n), 7_000)).collect(), false),
         5 => (vec![Disk([Leader, Third][dice.below(2)], 11_000)], false),
         6 => (vec![Logins([Leader, Third][dice.below(2)])], false),
+        7 => (vec![Mtu(Primary)], mode != SyncMode::Off),
+        8 => (vec![Mtu([Leader, Third][dice.below(2)])], false),
         _ => (vec![Port([Leader, Third][dice.below(2)])], false),
     };
     let at = BEGIN_MS + dice.between(0, 500);
@@ -111,9 +124,10 @@ pub fn single(mode: SyncMode, dice: &mut SeededRng) -> Vec<(u64, Fault)> {
 pub fn several(dice: &mut SeededRng) -> Vec<(u64, Fault)> {
     let one = |dice: &mut SeededRng| {
         let (at, who) = (dice.between(3_000, 12_000), super::scenarios::anybody(dice));
-        let impairment = match dice.below(4) {
+        let impairment = match dice.below(5) {
             0 => Impairment::Logins(who),
             1 => Impairment::Port(who),
+            2 => Impairment::Mtu(who),
             _ => Impairment::Disk(who, dice.between(500, 18_000 - at)),
         };
         (at, Fault::Impair(impairment))

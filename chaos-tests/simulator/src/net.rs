@@ -27,6 +27,8 @@ pub struct Net {
     pub starved: Vec<bool>,
     /// The node whose PostgreSQL no other can connect to.
     pub blocked: Option<usize>,
+    /// Otherwise connections to that port can still be opened.
+    pub blocks_small_packets: bool,
     /// Machines that take so long to accept a connection that they seem silent.
     pub mute: Vec<bool>,
     /// A cut that is never healed.
@@ -56,6 +58,7 @@ impl Net {
             raft_calm: false,
             starved: vec![false; nodes],
             blocked: None,
+            blocks_small_packets: true,
             mute: vec![false; nodes],
             for_ever: None,
             round_trip_ms: 0,

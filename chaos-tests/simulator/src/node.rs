@@ -197,11 +197,8 @@ pub struct Node {
     pub target: Option<super::upgrade::Target>,
     /// The copies of restores, by name; they are on disk.
     pub copies: std::collections::BTreeMap<String, Pg>,
-    /// The progress of its jobs for restores.
-    pub jobs: Vec<(
-        matriarch_core::cluster::Revision,
-        matriarch_core::cluster::MemberProgress,
-    )>,
+    /// Its jobs for restores, by procedure.
+    pub jobs: std::collections::BTreeMap<matriarch_core::cluster::Revision, super::restore::RunningJob>,
     /// The gate of this node is open, in this epoch.
     pub gate: Option<Epoch>,
     /// The postmaster that ran when an operator asked for something that ends with another one, also in a pause.
@@ -238,7 +235,7 @@ impl Node {
             pg,
             target: None,
             copies: Default::default(),
-            jobs: Vec::new(),
+            jobs: Default::default(),
             gate: None,
             excused: None,
             is_outdated: false,

@@ -49,6 +49,8 @@ pub enum Disturbance {
     Restart(usize),
     /// A switchover is requested, at once or in so many milliseconds.
     Switchover(Option<u64>),
+    /// The next job of a restore fails.
+    FailJob,
     /// Another operator begins.
     Run(Script),
 }
@@ -89,6 +91,7 @@ impl Disturbance {
         let requests = [
             Self::Cancel,
             Self::Pause,
+            Self::FailJob,
             Self::Switchover(None),
             Self::Switchover(Some(3_000)),
         ];
@@ -285,6 +288,7 @@ pub fn check_agreed(world: &mut World, before: &State, state: &State) {
         Disturbance::Restart(n) => Fault::Restart(FaultTarget::Node(n)),
         Disturbance::Switchover(None) => Fault::Switchover(None),
         Disturbance::Switchover(Some(in_ms)) => Fault::Schedule(None, in_ms),
+        Disturbance::FailJob => return world.repository.fails_next_job = true,
         Disturbance::Run(script) => return run(world, script),
     };
     world.soon(0, 30, Event::Fault(fault));

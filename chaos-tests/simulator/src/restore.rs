@@ -20,12 +20,27 @@ use matriarch_core::procedure::backup;
 use matriarch_core::procedure::backup::duty::{CopyOrder, Job, job};
 use std::collections::BTreeMap;
 
+/// The longest duration of a job, milliseconds. A failover fits into it.
+const JOB_MS: u64 = 900;
+
 /// The repository, and what the oracle remembers of restores.
 #[derive(Default)]
 pub struct Repository {
     timelines: BTreeMap<u32, Pg>,
     /// The records that clients knew of before the cutover, which a rollback must bring back.
     before: Vec<u64>,
+    /// The next job that would have been completed fails.
+    pub fails_next_job: bool,
+}
+
+/// A node's job for a restore.
+pub struct RunningJob {
+    job: Job,
+    /// The run of the daemon that began it.
+    run: u64,
+    /// When it ends at the earliest.
+    due: u64,
+    pub progress: MemberProgress,
 }
 
 /// The operator's next request, in the restore that the script has started.
@@ -55,24 +70,47 @@ pub fn request(world: &mut World, order: &BackupRequest) {
     operator::request(world, |view| backup::request(view, order));
 }
 
-/// Does the node's jobs, none of which takes time.
+/// Starts and ends the node's jobs. As in the daemon, a job is void when the order changes or the daemon ends, and an error is final.
 pub fn work(world: &mut World, n: usize) {
+    let Some(run) = world.daemon(n).map(|daemon| daemon.run) else {
+        return;
+    };
     let (state, me) = (world.nodes[n].state.clone(), world.nodes[n].name.clone());
-    let mut all = Vec::new();
+    let mut before = std::mem::take(&mut world.nodes[n].jobs);
     for procedure in state.running() {
-        let mut progress = MemberProgress {
-            is_done: true,
-            ..MemberProgress::default()
+        let Some(job) = job(&state, procedure, &me, world.nodes[n].gate.is_some()) else {
+            continue;
         };
-        match job(&state, procedure, &me, world.nodes[n].gate.is_some()) {
-            None => continue,
-            Some(Job::Archive(..)) => progress.position = Some(archive(world, n)),
-            Some(Job::Copy(order)) => progress.copy = copy(world, n, &order),
-            Some(_) => {}
+        let known = before
+            .remove(&procedure.id)
+            .filter(|known| known.job == job && known.run == run);
+        let mut running = known.unwrap_or_else(|| RunningJob {
+            job,
+            run,
+            due: world.now + world.dice.ms(0, JOB_MS),
+            progress: MemberProgress::default(),
+        });
+        if world.now >= running.due && !running.progress.is_done && running.progress.error.is_none() {
+            running.progress = complete(world, n, &running.job);
         }
-        all.push((procedure.id, progress));
+        world.nodes[n].jobs.insert(procedure.id, running);
     }
-    world.nodes[n].jobs = all;
+}
+
+fn complete(world: &mut World, n: usize, job: &Job) -> MemberProgress {
+    let mut progress = MemberProgress::default();
+    if std::mem::take(&mut world.repository.fails_next_job) {
+        world.say(|| format!("the job of {n} fails: {job:?}"));
+        progress.error = Some(Failure::Transient("the repository is unreachable".to_owned()));
+        return progress;
+    }
+    match job {
+        Job::Archive(..) => progress.position = Some(archive(world, n)),
+        Job::Copy(order) => progress.copy = copy(world, n, order),
+        _ => {}
+    }
+    progress.is_done = progress.copy.is_some() || !matches!(job, Job::Copy(_));
+    progress
 }
 
 fn archive(world: &mut World, n: usize) -> Lsn {

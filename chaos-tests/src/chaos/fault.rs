@@ -171,6 +171,8 @@ faults! {
     AllClientLinks = "all-client-links",
     /// The standbys reach the primary's node, but not its PostgreSQL.
     BlockedPort = "blocked-port",
+    /// They can connect to it, but its large packets are lost.
+    WrongMtu = "wrong-mtu",
     /// The standby that leads Raft loses 30% of its packets.
     LossyLeader = "lossy-leader",
     /// Either standby does.
@@ -218,6 +220,7 @@ impl Fault {
             | Self::Lossy
             | Self::SlowLink
             | Self::BlockedPort
+            | Self::WrongMtu
             | Self::LossyLeader
             | Self::LossyStandby
             | Self::LightLoss

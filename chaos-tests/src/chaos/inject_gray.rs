@@ -28,7 +28,7 @@ enum Harm {
     FreezeDisk,
     LimitDisk,
     LosePackets(u8),
-    BlockPostgres,
+    BlockPostgres(PacketLoss),
     DownClientLink,
     StopPostmaster,
     RemoveSharedMemory,
@@ -85,18 +85,22 @@ fn case(fault: Fault, is_synchronous: bool) -> Option<Case> {
         StopPostmaster, StopProxy, Storm, UseAllConnections,
     };
     use Target::{All, Any, Primary, RaftLeader, Standby};
+    let blocked = |loss| match is_synchronous {
+        true => Case(BlockPostgres(loss), Primary, 0, &[(Replacement, 30)]),
+        false => Case(
+            BlockPostgres(loss),
+            Primary,
+            15,
+            &[(Condition(Code::ReplicationLinkDown), 30)],
+        ),
+    };
     Some(match fault {
         Fault::HungDisk => Case(FreezeDisk, Primary, 0, &[(Replacement, 15)]),
         Fault::HungPostmaster => Case(StopPostmaster, Primary, 0, &[(Replacement, 15)]),
         Fault::NoSharedMemory => Case(RemoveSharedMemory, Primary, 0, &[(Replacement, 15)]),
         Fault::ClientLink => Case(DownClientLink, Primary, 0, &[(Replacement, 8)]),
-        Fault::BlockedPort if is_synchronous => Case(BlockPostgres, Primary, 0, &[(Replacement, 30)]),
-        Fault::BlockedPort => Case(
-            BlockPostgres,
-            Primary,
-            15,
-            &[(Condition(Code::ReplicationLinkDown), 30)],
-        ),
+        Fault::BlockedPort => blocked(PacketLoss::All),
+        Fault::WrongMtu => blocked(PacketLoss::LargerThan(600)),
         Fault::SlowDisk => Case(LimitDisk, Primary, 15, &[(Condition(Code::DiskSlow), 15)]),
         Fault::LossyLeader => Case(LosePackets(30), RaftLeader, 15, &[(LeadershipMoves, 15)]),
         Fault::LossyStandby => Case(LosePackets(30), Standby, 10, &[]),
@@ -245,6 +249,14 @@ impl<'a> Harmed<'a> {
                     }
                 }))
             }
+            // An idle primary sends no large packet.
+            Harm::BlockPostgres(PacketLoss::LargerThan(_)) => {
+                let session = connect(address, &mut harmed.tasks)
+                    .await
+                    .map_err(|why| why.to_string())?;
+                let sql = "SET synchronous_commit = local; SELECT pg_logical_emit_message(true, 'chaos', repeat('x', 4000))";
+                session.batch_execute(sql).await.map_err(|why| why.to_string())?;
+            }
             Harm::LockCatalogs => {
                 let session = connect(address, &mut harmed.tasks)
                     .await
@@ -286,7 +298,7 @@ impl<'a> Harmed<'a> {
                     .limit_iops(&*testbed.freezer(node)?, is_on.then_some(2))
             }),
             Harm::DownClientLink => each(&|node| testbed.network.set_client_link(node, !is_on)),
-            Harm::LosePackets(_) | Harm::BlockPostgres if !is_on => testbed.network.heal(CUT),
+            Harm::LosePackets(_) | Harm::BlockPostgres(_) if !is_on => testbed.network.heal(CUT),
             Harm::LosePackets(percent) => {
                 let hit = pairs.filter(|(from, to)| self.nodes.contains(from) || self.nodes.contains(to));
                 let ways = hit.map(|pair| Direction {
@@ -295,10 +307,11 @@ impl<'a> Harmed<'a> {
                 });
                 testbed.network.cut(CUT, &ways.collect::<Vec<_>>())
             }
-            Harm::BlockPostgres => {
+            Harm::BlockPostgres(loss) => {
                 let hit = pairs.filter(|(from, _)| self.nodes.contains(from));
                 let ways = hit.map(|pair| Direction {
                     source_port: Some(POSTGRES_PORT),
+                    loss,
                     ..way(pair)
                 });
                 testbed.network.cut(CUT, &ways.collect::<Vec<_>>())

@@ -63,6 +63,8 @@ pub enum PacketLoss {
     Percent(u8),
     /// What is more than so many bytes a second is lost.
     Above(u32),
+    /// Those of more than so many bytes are lost, as with a wrong MTU.
+    LargerThan(u16),
 }
 
 impl PacketLoss {
@@ -72,6 +74,7 @@ impl PacketLoss {
             Self::All => String::new(),
             Self::Percent(percent) => format!("numgen random mod 100 < {percent} "),
             Self::Above(bytes) => format!("limit rate over {bytes} bytes/second burst {bytes} bytes "),
+            Self::LargerThan(bytes) => format!("meta length > {bytes} "),
         }
     }
 }

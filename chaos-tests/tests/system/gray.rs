@@ -73,6 +73,7 @@ fn a_primary_without_its_client_link_or_its_standbys_is_replaced() {
             Fault::AllClientLinks,
             Fault::ClientLink,
             Fault::BlockedPort,
+            Fault::WrongMtu,
         ],
     );
 }

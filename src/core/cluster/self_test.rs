@@ -11,6 +11,8 @@ pub const FAILED_MS: u64 = 2_000;
 pub const LASTING_MS: u64 = 5_000;
 /// How long the interface of the virtual IP may be down before the address moves, milliseconds. A link is renegotiated sooner.
 const CARRIER_MS: u64 = 3_500;
+/// The time within which every member has begun a write and reported that it hangs, if all disks stall together, milliseconds.
+const COMMON_STALL_MS: u64 = 3_000;
 
 /// A kind of self-test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -26,7 +28,7 @@ pub enum Test {
     /// The interface of the virtual IP has a carrier.
     ClientLink,
     /// A standby's TCP connection to the primary's PostgreSQL and, while that fails, to that of the other standbys. Received WAL counts as a
-    /// success.
+    /// success. If WAL that the primary has does not arrive, the connection must also carry full-sized packets.
     ReplicationLink,
     /// A test of a newer version.
     #[serde(other)]
@@ -46,6 +48,7 @@ impl Test {
         match (self, settings.primary_hang_timeout_ms) {
             (Self::ClientLink, _) => CARRIER_MS,
             (_, 0) => LASTING_MS,
+            (Self::DataDisk, limit_ms) => limit_ms.max(COMMON_STALL_MS),
             (_, limit_ms) => limit_ms,
         }
     }

@@ -45,13 +45,19 @@ pub(super) fn replace(view: &View<'_>) -> Option<Verdict> {
 
 /// Why an impaired primary is not replaced.
 pub(super) fn why_kept(view: &View<'_>) -> Option<String> {
-    let found = impairment(view)?;
+    let Some(found) = impairment(view) else {
+        let error = view.holding()?.report.failure(&[Test::DataDisk], u64::MAX)?;
+        return Some(format!(
+            "{}; it steps down when a standby can take over",
+            error.detail
+        ));
+    };
     let why = successor(view, found.test).err()?;
     Some(format!("{}; it is not replaced, because {why}", found.detail))
 }
 
 fn impairment(view: &View<'_>) -> Option<Impairment> {
-    (view.settings.primary_hang_timeout_ms > 0 && view.state.system_id.is_some()).then_some(())?;
+    view.state.system_id?;
     let primary = &view.holding()?.report;
     let tests = primary.self_tests.as_ref()?;
     let failure = |test: Test| tests.failure(&[test], test.limit_ms(view.settings));
@@ -64,7 +70,7 @@ fn impairment(view: &View<'_>) -> Option<Impairment> {
     if own.is_none() && is_cut_off(view, link_ms) {
         return Some(Impairment {
             test: Test::ReplicationLink,
-            detail: "its standbys reach each other, but cannot connect to its PostgreSQL".to_owned(),
+            detail: "its standbys reach each other, but not its PostgreSQL".to_owned(),
         });
     }
     let problem = own.or(no_carrier.filter(|_| tests.has_primary_vip))?;
@@ -92,8 +98,8 @@ fn is_cut_off(view: &View<'_>, ms: u64) -> bool {
         let mut links = standby
             .problems()
             .filter(|problem| problem.test == Test::ReplicationLink);
-        let first = links.next().filter(|_| links.next().is_none());
-        first.is_some_and(|link| link.peer.as_ref() == view.state.primacy.holder() && link.has_failed_for(ms))
+        links.all(|link| link.peer.as_ref() == view.state.primacy.holder())
+            && standby.failure(&[Test::ReplicationLink], ms).is_some()
     };
     standbys(view).count() >= 2 && standbys(view).all(blames_primary)
 }
@@ -114,6 +120,9 @@ fn needs_switchover(view: &View<'_>, test: Test) -> bool {
 /// The member to which the primary gives way for having failed `test`, or why there is none.
 fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> {
     let (state, cooldown_ms) = (view.state, view.settings.primary_hang_cooldown_ms);
+    if view.settings.primary_hang_timeout_ms == 0 {
+        return Err(refusal!("primary_hang_timeout is 0"));
+    }
     if state.pause.is_on() {
         return Err(refusal!("the cluster is paused"));
     }
@@ -123,7 +132,7 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
         .as_ref()
         .filter(|asked| asked.under_way.is_some());
     if let Some(asked) = under_way.filter(|asked| asked.failover || needs_switchover(view, test)) {
-        return Err(refusal!("a {} is in progress", asked.word()));
+        return Err(refusal!("a {} is already in progress", asked.word()));
     }
     if under_way.is_none()
         && state
@@ -131,12 +140,14 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
             .is_some_and(|at| at.abs_diff(view.wall_ms) < cooldown_ms)
     {
         return Err(refusal!(
-            "another replacement began less than {} s ago (primary_hang_cooldown)",
+            "another replacement began less than {} s ago (primary_hang_cooldown). Hint: run `matriarch failover --candidate NAME`",
             cooldown_ms / 1_000
         ));
     }
     let is_sound = |report: &&Report| {
         Test::OF_A_PRIMARY.into_iter().all(|test| report.passes(test))
+            // It may have noticed a common fault later than the primary.
+            && (test == Test::ReplicationLink || report.failure(&[test], 0).is_none())
             && (test != Test::ClientLink || report.passes(test))
     };
     let none = || refusal!("no promotable standby has passed its self-tests");
@@ -227,8 +238,7 @@ pub(super) fn is_suspect(view: &View<'_>, stalled_ms: u64) -> bool {
     };
     // The self-tests need this long to notice.
     let is_early = stalled_ms < FAILED_MS + 1_000 && sound().count() >= 2;
-    let is_replaceable =
-        view.settings.primary_hang_timeout_ms > 0 && successor(view, Test::ReplicationLink).is_ok();
+    let is_replaceable = successor(view, Test::ReplicationLink).is_ok();
     let is_ending = view.state.switchover.as_ref().is_some_and(|asked| asked.failover);
     is_early || is_disk_slow && sound().any(has_link) || is_cut_off(view, 0) && (is_replaceable || is_ending)
 }

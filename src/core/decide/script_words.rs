@@ -79,7 +79,7 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             .get_or_insert_default()
             .unproven
             .push(test(value)),
-        "fails" | "slow" | "error" => {
+        "fails" | "hangs" | "slow" | "error" => {
             let mut parts = value.split('/');
             let (test, for_ms) = (test(parts.next().unwrap()), number(parts.next().unwrap()));
             let peer = parts.next().map(Into::into);
@@ -87,7 +87,9 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             tests
                 .problems
                 .retain(|problem| (problem.test, &problem.peer) != (test, &peer));
-            tests.unproven.extend((key != "slow").then_some(test));
+            tests
+                .unproven
+                .extend(matches!(key, "fails" | "error").then_some(test));
             tests.problems.push(TestProblem {
                 test,
                 peer,

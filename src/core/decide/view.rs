@@ -193,7 +193,7 @@ impl View<'_> {
     /// Why the holder counts as silent, as a verb phrase.
     pub(super) fn why_lost(&self) -> &'static str {
         if self.is_overruled() {
-            "is impaired or did not stop"
+            "has not stopped for the failover"
         } else {
             "is unreachable"
         }

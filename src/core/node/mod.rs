@@ -409,8 +409,10 @@ impl Core {
     /// Begins the self-tests that are due, and logs when one begins or ceases to fail.
     fn run_self_tests(&mut self, seen: &Observation) {
         let before = std::mem::take(&mut self.tests.results);
-        let is_starved = self.standby.stall.is_newly_starved(seen.now);
-        for check in self.tests.look(seen, &self.health.tablespaces, is_starved) {
+        for check in self
+            .tests
+            .look(seen, &self.health.tablespaces, &self.standby.stall)
+        {
             self.actions.push(Action::Check(check));
         }
         let is_new = |problem: &&TestProblem, known: &SelfTests| {

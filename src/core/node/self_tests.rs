@@ -4,6 +4,7 @@
 //! needs no timeout and blocks only one thread.
 
 use super::observation::Observation;
+use super::stall::Stall;
 use crate::cluster::{
     Endpoint, FAILED_MS, Lsn, MemberName, Moment, PostgresState, SelfTests, Test, TestProblem,
 };
@@ -39,6 +40,8 @@ pub enum Check {
     Carrier,
     /// A TCP connection to this member's PostgreSQL.
     Connect(MemberName, Endpoint),
+    /// An exchange of full-sized packets with it. The server logs each.
+    Transfer(MemberName, Endpoint),
 }
 
 impl Check {
@@ -48,7 +51,7 @@ impl Check {
             Self::RaftDir(_) => Test::RaftDisk,
             Self::Login(_) => Test::Login,
             Self::Carrier => Test::ClientLink,
-            Self::Connect(..) => Test::ReplicationLink,
+            Self::Connect(..) | Self::Transfer(..) => Test::ReplicationLink,
         }
     }
 
@@ -158,12 +161,12 @@ impl SelfTester {
         })
     }
 
-    /// Updates the results, and returns the checks to begin. `is_starved`: this standby has just ceased to receive the primary's WAL.
+    /// Updates the results, and returns the checks to begin.
     pub(super) fn look(
         &mut self,
         seen: &Observation,
         tablespaces: &[Tablespace],
-        is_starved: bool,
+        stall: &Stall,
     ) -> Vec<Check> {
         let now = seen.now;
         if now.since(std::mem::replace(&mut self.stepped_at, now)) > STALLED_MS {
@@ -173,7 +176,7 @@ impl SelfTester {
         if flushed.is_some() && flushed != self.flushed.0 {
             self.flushed = (flushed, now);
         }
-        let wanted = self.wanted(seen, tablespaces);
+        let wanted = self.wanted(seen, tablespaces, stall);
         // A volume that has failed is tested until it works, even if the server was stopped because of it.
         self.checks.retain(|check, attempts| {
             wanted.contains(check)
@@ -196,8 +199,10 @@ impl SelfTester {
         for (check, attempts) in &mut self.checks {
             let pause_ms = match check {
                 Check::Login(_) if is_in_doubt => CONNECT_MS,
-                Check::Connect(..) if !attempts.has_ended => 0,
-                Check::Connect(..) if is_starved || has_bad_link => SHORT_MS,
+                Check::Connect(..) | Check::Transfer(..) if !attempts.has_ended => 0,
+                Check::Connect(..) if stall.is_newly_starved(now) || has_bad_link => SHORT_MS,
+                Check::Transfer(..) if attempts.failed_since.is_some() => SHORT_MS,
+                Check::Transfer(..) => LOGGED_MS,
                 Check::Login(_) | Check::Connect(..) => usual_ms,
                 Check::Carrier => SHORT_MS,
                 Check::WalDir(_) | Check::Volume(_) | Check::RaftDir(_) => WRITE_MS,
@@ -211,7 +216,7 @@ impl SelfTester {
     }
 
     /// The checks that apply now.
-    fn wanted(&self, seen: &Observation, tablespaces: &[Tablespace]) -> Vec<Check> {
+    fn wanted(&self, seen: &Observation, tablespaces: &[Tablespace], stall: &Stall) -> Vec<Check> {
         let mut checks = vec![Check::RaftDir(seen.config.raft.data_dir.clone())];
         checks.extend(seen.config.vip.as_ref().map(|_| Check::Carrier));
         let Some(section) = &seen.config.postgresql else {
@@ -233,21 +238,32 @@ impl SelfTester {
         else {
             return checks;
         };
-        let upstream = Check::Connect(holder.clone(), primary);
-        if self
-            .checks
-            .get(&upstream)
-            .is_some_and(|attempts| attempts.failed_since.is_some())
-        {
-            checks.extend(seen.others().filter_map(|report| {
-                let name = report.member();
-                let runs = report.postgres.as_ref()?.state == PostgresState::Running;
-                (runs && name != holder)
-                    .then_some(Check::Connect(name.clone(), report.info.postgres.clone()?))
-            }));
+        checks.extend(self.links(seen, Check::Connect, holder, &primary));
+        if stall.is_starved && self.results.problems.iter().all(|it| it.test != Test::DataDisk) {
+            checks.extend(self.links(seen, Check::Transfer, holder, &primary));
         }
-        checks.push(upstream);
         checks
+    }
+
+    /// This check of the link to the primary and, while that fails, of the links to the other standbys, which show whose fault it is.
+    fn links(
+        &self,
+        seen: &Observation,
+        check: fn(MemberName, Endpoint) -> Check,
+        holder: &MemberName,
+        primary: &Endpoint,
+    ) -> Vec<Check> {
+        let upstream = check(holder.clone(), primary.clone());
+        let attempts = self.checks.get(&upstream);
+        if attempts.is_none_or(|attempts| attempts.failed_since.is_none()) {
+            return vec![upstream];
+        }
+        let others = seen.others().filter_map(|report| {
+            let name = report.member();
+            let runs = report.postgres.as_ref()?.state == PostgresState::Running;
+            (runs && name != holder).then_some(check(name.clone(), report.info.postgres.clone()?))
+        });
+        others.chain([upstream]).collect()
     }
 
     fn summarize(&mut self, seen: &Observation) -> SelfTests {
@@ -271,7 +287,7 @@ impl SelfTester {
             Some(TestProblem {
                 test: check.test(),
                 peer: match check {
-                    Check::Connect(peer, _) => Some(peer.clone()),
+                    Check::Connect(peer, _) | Check::Transfer(peer, _) => Some(peer.clone()),
                     _ => None,
                 },
                 detail: attempts.detail.clone().or_else(slow)?,

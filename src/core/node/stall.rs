@@ -44,6 +44,8 @@ pub(super) struct Stall {
     adrift_at: Moment,
     unserved_at: Moment,
     fed_at: Moment,
+    /// Whether it has waited for WAL that the primary has for longer than a stream or a new connection takes to deliver it.
+    pub(super) is_starved: bool,
     /// Whether it was restarted for an unexplained stall, and has had no stream since.
     was_restarted: bool,
     /// Since when it needs a clone.
@@ -76,6 +78,10 @@ impl Stall {
         if received != self.received || written <= received.max(replayed) {
             self.fed_at = now;
         }
+        let starved_ms = now.since(self.fed_at);
+        let is_overdue = |probe: &Probe| probe.is_streaming() || probe.awaits_wal && starved_ms >= STUCK_MS;
+        self.is_starved =
+            starved_ms >= ESTABLISHED_MS && (self.is_starved || probe.is_some_and(|probe| is_overdue(probe)));
         (self.received, self.replayed) = (received, replayed);
     }
 

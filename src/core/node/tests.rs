@@ -487,6 +487,7 @@ impl Fixture {
                     "awaits" => probe.awaits_wal = value != "no",
                     "restores" => probe.restores = true,
                     "at" => probe.location = Some(value.parse().unwrap()),
+                    "received" => probe.received = Some(value.parse().unwrap()),
                     "cut" => probe.wal_receiver = None,
                     "timeline" => probe.timeline = Some(timeline(value)),
                     "names" => value.clone_into(&mut probe.in_force.names),
