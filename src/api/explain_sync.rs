@@ -12,7 +12,7 @@
 
 use super::documents::object;
 use super::view::View;
-use matriarch_core::cluster::{Incarnation, MemberName, PostgresState, Quorum, SyncMode};
+use matriarch_core::cluster::{FAILED_MS, Incarnation, MemberName, PostgresState, Quorum, SyncMode, Test};
 use serde_json::{Value, json};
 
 /// The document's `sync`; `None` if commits do not wait for standbys and never did.
@@ -54,7 +54,8 @@ fn would_answer(view: &View<'_>, name: &MemberName, copy: Option<Incarnation>) -
             .postgres
             .as_ref()
             .is_some_and(|postgres| postgres.state == PostgresState::Running);
-        running && copy.is_some() && report.info.incarnation == copy
+        let can_write = report.failure(&Test::OF_DISKS, FAILED_MS).is_none();
+        running && can_write && copy.is_some() && report.info.incarnation == copy
     });
     !holds && report.is_some()
 }

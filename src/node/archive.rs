@@ -144,7 +144,9 @@ async fn rounds(
             }
             // The server is stopping.
             Err(PostgresError::Unreachable { .. }) => before.warnings.clone(),
-            Err(why) if failures > 2 => vec![format!("could not keep the WAL archive complete: {why}")],
+            Err(why) if failures > 2 && archiver.is_on => {
+                vec![format!("could not keep the WAL archive complete: {why}")]
+            }
             Err(_) => before.warnings.clone(),
         };
         for warning in warnings

@@ -549,10 +549,8 @@ impl Driver {
                 self.parts.config.clone(),
                 self.parts.ops.as_ref().map(|ops| ops.session.clone()),
             );
-            self.workers.spawn(async move {
-                let result = self_tests::attempt(check.clone(), config, session).await;
-                let _ = results.send(Event::Checked(check, result)).await;
-            });
+            self.workers
+                .spawn(self_tests::run(check, config, session, results));
             return;
         }
         let Some(ops) = self.parts.ops.clone() else { return };

@@ -4,7 +4,7 @@ use super::disk;
 use crate::vip::{self, Vip};
 use matriarch_core::cluster::{Endpoint, MemberName};
 use matriarch_core::config::Config;
-use matriarch_core::node::{Check, CheckResult};
+use matriarch_core::node::{Check, CheckResult, Event};
 use matriarch_postgres::Session;
 use nix::net::if_::InterfaceFlags;
 use std::os::unix::fs::MetadataExt;
@@ -13,9 +13,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
+use tokio::sync::mpsc::Sender;
 
 /// Timeout of a TCP connection. It is five times the longest round trip that a cluster supports.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The interval at which the device of a write that has not ended is checked for other progress.
+const DEVICE_INTERVAL: Duration = Duration::from_millis(500);
 /// The size of a test message: more than a jumbo frame, and less than PostgreSQL's limit of 10,000 for a startup packet.
 const TRANSFER_BYTES: usize = 9_500;
 /// The errors of a device or a file system that has failed. A lack of space has its own check, and other errors are not the disk's.
@@ -28,8 +31,48 @@ const DISK_ERRORS: [i32; 6] = [
     libc::ESTALE,
 ];
 
-/// Makes one attempt. That of a write never ends if its disk hangs.
-pub(super) async fn attempt(check: Check, config: Arc<Config>, session: Option<Session>) -> CheckResult {
+/// Makes one attempt, and reports its results. That of a write never ends if its disk hangs.
+pub(super) async fn run(check: Check, config: Arc<Config>, session: Option<Session>, results: Sender<Event>) {
+    let report = async |result| drop(results.send(Event::Checked(check.clone(), result)).await);
+    let watch = async {
+        if let Check::WalDir(dir) | Check::Volume(dir) = &check {
+            tokio::time::sleep(DEVICE_INTERVAL).await;
+            let dir = dir.clone();
+            // That can hang too.
+            let device = tokio::task::spawn_blocking(move || device(&dir))
+                .await
+                .ok()
+                .flatten();
+            let mut before = device.and_then(written_sectors);
+            while before.is_some() {
+                tokio::time::sleep(DEVICE_INTERVAL).await;
+                let now = device.and_then(written_sectors);
+                if std::mem::replace(&mut before, now) < now {
+                    report(CheckResult::Queued).await;
+                }
+            }
+        }
+        std::future::pending().await
+    };
+    let result = tokio::select! {
+        result = attempt(check.clone(), config, session) => result,
+        never = watch => never,
+    };
+    report(result).await;
+}
+
+fn device(dir: &Path) -> Option<u64> {
+    dir.metadata().ok().map(|meta| meta.dev())
+}
+
+/// The number of sectors that a block device has written; `None` for a file system without one, such as NFS, Btrfs or ZFS.
+fn written_sectors(device: u64) -> Option<u64> {
+    let (major, minor) = (libc::major(device), libc::minor(device));
+    let counters = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?;
+    counters.split_whitespace().nth(6)?.parse().ok()
+}
+
+async fn attempt(check: Check, config: Arc<Config>, session: Option<Session>) -> CheckResult {
     let blocking = move |work: Box<dyn FnOnce() -> CheckResult + Send>| async {
         tokio::task::spawn_blocking(work)
             .await
@@ -63,7 +106,6 @@ fn write(dir: &Path) -> CheckResult {
 }
 
 fn write_volume(dir: &Path, config: &Config) -> CheckResult {
-    let device = |dir: &Path| dir.metadata().ok().map(|meta| meta.dev());
     let wal = config
         .postgresql
         .as_ref()

@@ -155,6 +155,8 @@ faults! {
     AllDisksHang = "all-disks-hang",
     /// The primary's disk is limited to 2 IOPS.
     SlowDisk = "slow-disk",
+    /// The same, while a large file is synced, for which every other sync on that file system waits.
+    BusyDisk = "busy-disk",
     /// The primary's postmaster is stopped until it is replaced.
     HungPostmaster = "hung-postmaster",
     /// The same on a standby.
@@ -236,6 +238,7 @@ impl Fault {
             | Self::BriefDiskHang
             | Self::AllDisksHang
             | Self::SlowStandbyDisk
+            | Self::BusyDisk
             | Self::SlowDisk => Some(Tool::Disk),
             Self::DiskFull | Self::DiskDead | Self::PowerOne | Self::PowerTwo | Self::PowerAll => {
                 Some(Tool::Disk)

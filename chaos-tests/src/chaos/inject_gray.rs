@@ -27,6 +27,7 @@ const CUT: &str = "gray";
 enum Harm {
     FreezeDisk,
     LimitDisk,
+    SaturateDisk,
     LosePackets(u8),
     BlockPostgres(PacketLoss),
     DownClientLink,
@@ -102,6 +103,12 @@ fn case(fault: Fault, is_synchronous: bool) -> Option<Case> {
         Fault::BlockedPort => blocked(PacketLoss::All),
         Fault::WrongMtu => blocked(PacketLoss::LargerThan(600)),
         Fault::SlowDisk => Case(LimitDisk, Primary, 15, &[(Condition(Code::DiskSlow), 15)]),
+        Fault::BusyDisk => Case(
+            Harm::SaturateDisk,
+            Primary,
+            18,
+            &[(Condition(Code::DiskSlow), 15)],
+        ),
         Fault::LossyLeader => Case(LosePackets(30), RaftLeader, 15, &[(LeadershipMoves, 15)]),
         Fault::LossyStandby => Case(LosePackets(30), Standby, 10, &[]),
         Fault::HungLeaderDisk => Case(FreezeDisk, RaftLeader, 15, &[(LeadershipMoves, 15)]),
@@ -152,7 +159,8 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed, pick: u64) -> Result<In
     let harmed = Harmed::new(testbed, harm, &nodes).await?;
     let (since, mut awaited, mut notes, mut violations) =
         (boot_ns(), effects.to_vec(), Vec::new(), BTreeSet::new());
-    let keeps_quorum = target == Target::Primary && matches!(harm, Harm::FreezeDisk | Harm::LimitDisk);
+    let keeps_quorum =
+        target == Target::Primary && matches!(harm, Harm::FreezeDisk | Harm::LimitDisk | Harm::SaturateDisk);
     let must_stay = effects.iter().all(|(effect, _)| *effect != Effect::Replacement);
     while !awaited.is_empty() || boot_ns() < since + least_s * NS {
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -249,6 +257,16 @@ impl<'a> Harmed<'a> {
                     }
                 }))
             }
+            // The server runs the program, so that its limit applies.
+            Harm::SaturateDisk => {
+                let session = connect(address, &mut harmed.tasks)
+                    .await
+                    .map_err(|why| why.to_string())?;
+                let sql = "COPY (SELECT WHERE false) TO PROGRAM 'dd if=/dev/zero of=pgsql_tmp.busy bs=1M count=64 conv=fsync status=none; rm pgsql_tmp.busy'";
+                harmed
+                    .tasks
+                    .spawn(async move { drop(session.batch_execute(sql).await) });
+            }
             // An idle primary sends no large packet.
             Harm::BlockPostgres(PacketLoss::LargerThan(_)) => {
                 let session = connect(address, &mut harmed.tasks)
@@ -292,7 +310,7 @@ impl<'a> Harmed<'a> {
         let way = |(from, to)| Direction::one(Port::Node(from), Port::Node(to));
         match self.harm {
             Harm::FreezeDisk => each(&|node| testbed.disk(node)?.set_frozen(is_on)),
-            Harm::LimitDisk => each(&|node| {
+            Harm::LimitDisk | Harm::SaturateDisk => each(&|node| {
                 testbed
                     .disk(node)?
                     .limit_iops(&*testbed.freezer(node)?, is_on.then_some(2))

@@ -203,3 +203,25 @@ async fn suspended_wal_senders_do_not_end_the_redundancy() {
     assert_eq!(cluster.await_whole(RETURN_S).await, primary);
     verdict.demand_nothing_lost();
 }
+
+/// Nothing has been sent to the standbys since the disk began to hang, so a failover would lose every commit since then.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_asynchronous_primary_stays_while_it_commits_without_its_disk() {
+    const COMMIT: &str = "SET synchronous_commit = off; SELECT pg_logical_emit_message(true, 'test', '')";
+    let Some(mut cluster) = with_disks(Options::calm().with("primary_hang_timeout: 3")).await else {
+        return;
+    };
+    cluster.nodes.iter_mut().for_each(Node::start);
+    let primary = cluster.await_whole(RETURN_S).await;
+    let (server, other) = (&cluster.nodes[primary].postgres, cluster.others(primary)[0]);
+    server.sql(COMMIT).await.unwrap();
+    let _stall = cluster.disks[primary].stall();
+    cluster
+        .until("the reason why the primary stays", RETURN_S, async || {
+            assert!(server.sql(COMMIT).await.is_ok(), "the primary was stopped");
+            let explained = cluster.nodes[other].rest.get("/explain").await;
+            explained.is_some_and(|(_, text)| text.contains("it still commits"))
+        })
+        .await;
+    cluster.await_primary(RETURN_S, |node| node != primary).await;
+}

@@ -51,7 +51,12 @@ fn survives(tool: Tool, faults: &[Fault]) {
 fn a_primary_whose_disk_hangs_is_replaced_but_not_for_a_brief_or_common_stall() {
     survives(
         Tool::Disk,
-        &[Fault::BriefDiskHang, Fault::AllDisksHang, Fault::HungDisk],
+        &[
+            Fault::BriefDiskHang,
+            Fault::AllDisksHang,
+            Fault::BusyDisk,
+            Fault::HungDisk,
+        ],
     );
 }
 
@@ -83,6 +88,29 @@ fn an_impaired_standby_loses_its_roles_and_does_not_affect_the_primary() {
     survives(
         Tool::Disk,
         &[Fault::HungProxy, Fault::LossyLeader, Fault::HungStandbyDisk],
+    );
+}
+
+/// The standby gives up its connection long before the primary would, and needs the slot of that connection.
+#[test]
+fn a_wal_sender_with_a_dead_connection_releases_its_slot() {
+    in_testbed(
+        Options::calm(),
+        "a dead WAL sender",
+        Some(Tool::Nft),
+        async |testbed| {
+            testbed.grow().await.unwrap();
+            let cluster = &testbed.cluster;
+            let (primary, leader) = cluster.await_leader_elsewhere(HEALTH_S).await;
+            cluster.sql("ALTER SYSTEM SET wal_sender_timeout = 0").await;
+            cluster.sql("SELECT pg_reload_conf()").await;
+            let ways = Direction::both(Port::Node(primary), Port::Node(3 - primary - leader));
+            testbed.network.cut("dead", &ways).unwrap();
+            let active = "SELECT count(*) FROM pg_replication_slots WHERE active";
+            cluster
+                .until("a free slot", HEALTH_S, async || cluster.sql(active).await == "1")
+                .await;
+        },
     );
 }
 

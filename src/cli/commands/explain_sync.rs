@@ -62,7 +62,7 @@ fn one(quorum: &Value, holder: &str, style: Style) -> String {
     }
     let missing = array(quorum, "missing").iter().filter_map(Value::as_str);
     let missing: Vec<&str> = missing.filter(|name| *name != holder).collect();
-    style.warning(&format!("{whom}; unreachable: {}", missing.join(", ")))
+    style.warning(&format!("{whom}; unavailable: {}", missing.join(", ")))
 }
 
 /// `count` of a quorum's members, in words.

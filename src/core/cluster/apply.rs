@@ -37,6 +37,7 @@ pub fn apply(state: &mut State, command: &Command, vote: Vote) -> Outcome {
     }
     if command.rule == super::IMPAIRED_RULE {
         next.impaired_at_ms = Some(command.at_ms);
+        next.impaired_timeline = state.timeline();
     }
     next.lossless_since = lossless_since(state, &next);
     next.prune_wal_checks();

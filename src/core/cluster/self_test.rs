@@ -17,7 +17,8 @@ const COMMON_STALL_MS: u64 = 3_000;
 /// A kind of self-test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Test {
-    /// A synced write on each volume of the running server. For that of pg_wal, advancing WAL counts as a success.
+    /// A synced write on each volume of the running server. Other writes that its device completes count as a success, as does
+    /// advancing WAL for the volume of pg_wal.
     DataDisk,
     /// A synced write on the volume of the Raft directory.
     RaftDisk,
@@ -90,9 +91,9 @@ pub struct SelfTests {
     pub unproven: Vec<Test>,
     /// Its clients reach the primary through a virtual IP with `role: primary`.
     pub has_primary_vip: bool,
-    /// A data disk has a problem, but WAL has been flushed within [`FAILED_MS`].
+    /// A data disk has a problem, but WAL has been flushed within [`FAILED_MS`], or transactions end without waiting for that.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub wal_advances: bool,
+    pub still_commits: bool,
 }
 
 impl SelfTests {

@@ -87,6 +87,9 @@ pub struct State {
     /// that version 0.9.0 does not record it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub impaired_at_ms: Option<u64>,
+    /// The timeline at that time. If it is still the current one, that replacement has failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub impaired_timeline: Option<Timeline>,
 }
 
 impl State {

@@ -21,6 +21,8 @@ use crate::cluster::{Act, FAILED_MS, Refusal, Report, Switchover, SwitchoverUnde
 const STEP_DOWN_MS: u64 = 15_000;
 /// How long the switchover from a primary without its client link may take before a failover replaces it, milliseconds.
 const SWITCHOVER_MS: u64 = 2_000;
+/// The cooldown after a replacement that has left the primary in place, milliseconds.
+const RETRY_MS: u64 = 15_000;
 
 /// A test that the primary has failed for its limit.
 struct Impairment {
@@ -119,7 +121,7 @@ fn needs_switchover(view: &View<'_>, test: Test) -> bool {
 
 /// The member to which the primary gives way for having failed `test`, or why there is none.
 fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> {
-    let (state, cooldown_ms) = (view.state, view.settings.primary_hang_cooldown_ms);
+    let state = view.state;
     if view.settings.primary_hang_timeout_ms == 0 {
         return Err(refusal!("primary_hang_timeout is 0"));
     }
@@ -134,14 +136,26 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
     if let Some(asked) = under_way.filter(|asked| asked.failover || needs_switchover(view, test)) {
         return Err(refusal!("a {} is already in progress", asked.word()));
     }
+    let has_failed = state
+        .impaired_timeline
+        .is_some_and(|then| Some(then) == state.timeline());
+    let cooldown_ms = match view.settings.primary_hang_cooldown_ms {
+        ms if has_failed => ms.min(RETRY_MS),
+        ms => ms,
+    };
     if under_way.is_none()
         && state
             .impaired_at_ms
             .is_some_and(|at| at.abs_diff(view.wall_ms) < cooldown_ms)
     {
         return Err(refusal!(
-            "another replacement began less than {} s ago (primary_hang_cooldown). Hint: run `matriarch failover --candidate NAME`",
-            cooldown_ms / 1_000
+            "another replacement began less than {} s ago{}. Hint: run `matriarch failover --candidate NAME`",
+            cooldown_ms / 1_000,
+            if has_failed {
+                ", and failed"
+            } else {
+                " (primary_hang_cooldown)"
+            }
         ));
     }
     let is_sound = |report: &&Report| {
@@ -187,9 +201,9 @@ fn successor<'a>(view: &'a View<'_>, test: Test) -> Result<&'a Report, Refusal> 
     reports.filter(is_sound).min_by_key(order).ok_or_else(none)
 }
 
-/// Whether this primary can neither commit nor stop: its disk hangs, and its WAL does not advance.
+/// Whether this primary can neither commit nor stop: its disk hangs, and so do its transactions.
 pub fn is_stuck(primary: &Report) -> bool {
-    let tests = primary.self_tests.as_ref().filter(|tests| !tests.wal_advances);
+    let tests = primary.self_tests.as_ref().filter(|tests| !tests.still_commits);
     tests.is_some_and(|tests| tests.failure(&[Test::DataDisk], FAILED_MS).is_some())
 }
 

@@ -270,6 +270,7 @@ impl Scenario {
                 }
             }
             "impaired" => self.state.impaired_at_ms = Some(self.wall_ms - number(value)),
+            "unreplaced" => self.state.impaired_timeline = self.state.timeline(),
             "min" => self.state.min_wal = Some(wal_end(value)),
             "inherited" => self.state.inherited_wal = Some(wal_end(value)),
             "reserved" => self.state.reserved = timeline(value),

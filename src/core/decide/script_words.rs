@@ -73,7 +73,7 @@ pub(super) fn set_report(report: &mut Report, key: &str, value: &str) {
             report.monitoring.vip = Some(([10, 0, 0, 9].into(), false));
             report.self_tests.get_or_insert_default().has_primary_vip = value == "primary";
         }
-        "commits" => report.self_tests.get_or_insert_default().wal_advances = value != "no",
+        "commits" => report.self_tests.get_or_insert_default().still_commits = value != "no",
         "unproven" => report
             .self_tests
             .get_or_insert_default()

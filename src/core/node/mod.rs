@@ -455,7 +455,7 @@ impl Core {
         if let Some(primary) = self.primary.look(seen) {
             self.actions.push(Action::CheckReachability(primary));
         }
-        self.standby.stall.look(seen);
+        self.standby.stall.look(seen, self.tests.lacks_link(seen));
         if self.divergence().is_none() {
             self.standby.look(seen, &mut self.data);
         }

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 
 /// The pauses between two attempts, ms: of the carrier and of a link in doubt, of a write, and of a connection.
 const SHORT_MS: u64 = 1_000;
-const WRITE_MS: u64 = 2_000;
+const WRITE_MS: u64 = 1_500;
 const CONNECT_MS: u64 = 3_000;
 /// The pause between two connections if the server logs each, ms. It is not used in the first minute of a failure.
 const LOGGED_MS: u64 = 30_000;
@@ -73,6 +73,8 @@ pub enum CheckResult {
     Logged,
     /// It got no answer from a server that is working, as during a connection storm.
     Overloaded(String),
+    /// A write has not ended yet, but its device completes other writes. Another result follows.
+    Queued,
     /// It got no answer.
     NoAnswer(String),
     /// It got an error.
@@ -87,6 +89,8 @@ struct Attempts {
     /// When the last one ended, or the check was added.
     ended_at: Moment,
     has_ended: bool,
+    /// When an attempt was last seen to be queued on a device that works.
+    queued_at: Moment,
     /// Since when every attempt has been slow or has failed, and since when every one has failed.
     troubled_since: Option<Moment>,
     failed_since: Option<Moment>,
@@ -103,6 +107,8 @@ pub(super) struct SelfTester {
     failed_at: BTreeMap<Test, Moment>,
     /// The end of the flushed WAL, and when it last advanced.
     flushed: (Option<Lsn>, Moment),
+    /// The same for [`Probe::xmax`](crate::postgres::Probe::xmax).
+    xmax: (Option<i64>, Moment),
     /// The last step, and the first one after a stall.
     stepped_at: Moment,
     resumed_at: Moment,
@@ -118,6 +124,7 @@ impl SelfTester {
             checks: BTreeMap::new(),
             failed_at: tests.map(|test| (test, now)).collect(),
             flushed: (None, now),
+            xmax: (None, now),
             stepped_at: now,
             resumed_at: now,
             is_logged: false,
@@ -130,6 +137,10 @@ impl SelfTester {
         let Some(attempts) = self.checks.get_mut(check) else {
             return;
         };
+        if result == CheckResult::Queued {
+            attempts.queued_at = now;
+            return;
+        }
         let Some(begun) = attempts.running.take() else {
             return;
         };
@@ -144,7 +155,7 @@ impl SelfTester {
             0
         };
         attempts.detail = match result {
-            CheckResult::Passed | CheckResult::Logged => None,
+            CheckResult::Passed | CheckResult::Logged | CheckResult::Queued => None,
             CheckResult::Overloaded(why) | CheckResult::NoAnswer(why) | CheckResult::Error(why) => Some(why),
         };
         let is_troubled = is_slow || attempts.detail.is_some();
@@ -175,6 +186,10 @@ impl SelfTester {
         let flushed = seen.probe().and_then(|probe| probe.location.or(probe.received));
         if flushed.is_some() && flushed != self.flushed.0 {
             self.flushed = (flushed, now);
+        }
+        let xmax = seen.probe().and_then(|probe| probe.xmax);
+        if xmax.is_some() && xmax != self.xmax.0 {
+            self.xmax = (xmax, now);
         }
         let wanted = self.wanted(seen, tablespaces, stall);
         // A volume that has failed is tested until it works, even if the server was stopped because of it.
@@ -295,7 +310,7 @@ impl SelfTester {
                 failed_ms: attempts
                     .failed_since
                     .or(hanging)
-                    .map_or(0, |since| elapsed(since.max(progress))),
+                    .map_or(0, |since| elapsed(since.max(progress).max(attempts.queued_at))),
                 is_error: attempts.errors >= 2,
             })
         });
@@ -321,8 +336,11 @@ impl SelfTester {
         self.failed_at.extend(failed.map(|problem| (problem.test, now)));
         self.failed_at
             .retain(|test, at| now.since(*at) < test.limit_ms(&seen.settings));
+        // With `synchronous_commit = off`, commits are acknowledged until the WAL buffers are full.
+        let commits_unflushed = self.xmax.1.since(self.flushed.1) > FAILED_MS / 2
+            && now.since(self.xmax.1) < Test::DataDisk.limit_ms(&seen.settings);
         SelfTests {
-            wal_advances: now.since(self.flushed.1) < FAILED_MS
+            still_commits: (now.since(self.flushed.1) < FAILED_MS || commits_unflushed)
                 && problems.iter().any(|problem| problem.test == Test::DataDisk),
             problems,
             unproven: self.failed_at.keys().copied().collect(),

@@ -44,6 +44,8 @@ pub(super) struct Stall {
     adrift_at: Moment,
     unserved_at: Moment,
     fed_at: Moment,
+    /// When it last failed to connect to the primary.
+    unlinked_at: Moment,
     /// Whether it has waited for WAL that the primary has for longer than a stream or a new connection takes to deliver it.
     pub(super) is_starved: bool,
     /// Whether it was restarted for an unexplained stall, and has had no stream since.
@@ -53,8 +55,8 @@ pub(super) struct Stall {
 }
 
 impl Stall {
-    /// Takes in the newest probe.
-    pub(super) fn look(&mut self, seen: &Observation) {
+    /// Takes in the newest probe, and whether this node fails to connect to the primary.
+    pub(super) fn look(&mut self, seen: &Observation, lacks_link: bool) {
         let (of, now, probe) = ((seen.guard.postmaster, seen.state.epoch), seen.now, seen.probe());
         let (received, replayed) = probe.map_or((None, None), |probe| (probe.received, probe.replayed));
         if std::mem::replace(&mut self.of, of) != of
@@ -68,6 +70,9 @@ impl Stall {
         }
         if seen.primary_endpoint(false).is_none() {
             self.unserved_at = now;
+        }
+        if lacks_link {
+            self.unlinked_at = now;
         }
         let is_established = now.since(self.adrift_at) >= ESTABLISHED_MS;
         self.was_restarted &= !is_established;
@@ -181,7 +186,8 @@ impl Core {
             errors.is_some_and(|errors| !errors.contains_key(primary.member()))
         };
         let is_sound = |primary: &Report| primary.self_tests.is_some() && primary.problems().next().is_none();
-        self.standby.stall.served_ms(seen.now) >= UNEXPLAINED_MS
+        let stall = &self.standby.stall;
+        stall.served_ms(seen.now).min(seen.now.since(stall.unlinked_at)) >= UNEXPLAINED_MS
             && probe.awaits_wal
             && self.tests.results.problems.is_empty()
             && self.wal_status(seen).is_none()

@@ -16,6 +16,11 @@ const TIMEOUTS: [(&str, &str); 6] = [
     ("tcp_user_timeout", "2000"),
 ];
 
+/// Settings with which a WAL sender gives up a dead connection after 10 s. Until then it keeps the replication slot, so that its standby
+/// cannot stream again; `wal_sender_timeout` takes a minute.
+const SENDER_TIMEOUTS: &str =
+    "-c tcp_keepalives_idle=2 -c tcp_keepalives_interval=1 -c tcp_user_timeout=10000";
+
 /// libpq's defaults, written out because operators look for them in `primary_conninfo`.
 const LIBPQ_DEFAULTS: [(&str, &str); 3] = [
     ("sslmode", "prefer"),
@@ -49,6 +54,7 @@ impl Setup {
         let login = &self.replication;
         let name = upstream.alias.as_ref().unwrap_or(&self.name);
         let mut text = self.conninfo(login, &upstream.host, upstream.port, Some(name));
+        text.set("options", SENDER_TIMEOUTS);
         if let Some(password) = &login.key_password {
             // libpq reads `sslpassword` from no file other than a service file; only the server's user can read its
             // configuration.

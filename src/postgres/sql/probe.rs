@@ -18,6 +18,7 @@ SELECT s.standby,
     ELSE ('x' || substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8))::bit(32)::bigint
   END AS timeline,
   CASE WHEN NOT s.standby THEN pg_catalog.pg_current_wal_flush_lsn() END::text AS location,
+  CASE WHEN NOT s.standby THEN pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot()) END::text::bigint AS xmax,
   CASE WHEN s.standby THEN pg_catalog.pg_last_wal_receive_lsn() END::text AS received,
   CASE WHEN s.standby THEN pg_catalog.pg_last_wal_replay_lsn() END::text AS replayed,
   CASE WHEN s.standby THEN to_char(pg_catalog.pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC',
@@ -101,6 +102,7 @@ pub(super) fn read(row: &Row, loaded: Loaded) -> Result<Probe, tokio_postgres::E
             .and_then(|number| u32::try_from(number).ok())
             .map(Timeline),
         location: lsn("location")?,
+        xmax: number("xmax")?,
         received: lsn("received")?,
         replayed: lsn("replayed")?,
         replayed_timestamp: row.try_get("replayed_timestamp")?,
