@@ -373,12 +373,14 @@ impl Scenario {
                 (t + 300, F::KillPostmaster(Primary)),
             ],
             Self::NarrowAndDie => {
-                let dies = t + dice.between(1_300, 2_500);
+                // Two standbys that stall together are dropped after 4 s.
+                let t = dice.between(4_000, 6_000);
+                let dies = t + dice.between(4_300, 5_500);
                 vec![
                     (t, F::StarveAll(12_000)),
                     (dies, F::CrashNode(Primary, long)),
                     (dies + 1, F::CrashDaemon(Leader, 60)),
-                    (t + 2_550, F::Feed),
+                    (t + 5_550, F::Feed),
                 ]
             }
             Self::NamesTaken => vec![
