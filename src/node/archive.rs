@@ -144,7 +144,7 @@ async fn rounds(
             }
             // The server is stopping.
             Err(PostgresError::Unreachable { .. }) => before.warnings.clone(),
-            Err(why) if failures > 2 && archiver.is_on => {
+            Err(why) if failures > 2 && archives => {
                 vec![format!("could not keep the WAL archive complete: {why}")]
             }
             Err(_) => before.warnings.clone(),

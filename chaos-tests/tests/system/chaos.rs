@@ -195,7 +195,7 @@ fn raft_leadership_moves_to_a_voter_that_can_reach_the_primary() {
 /// noticed nothing.
 async fn cut_from_leader(testbed: &mut Testbed, name: &str, client: &Writer) -> bool {
     let (primary, leader) = testbed.cluster.await_leader_elsewhere(HEALTH_S).await;
-    let before = (testbed.cluster.nodes[leader].log().len(), client.connections());
+    let before = client.connections();
     let ways = Direction::both(Port::Node(primary), Port::Node(leader));
     testbed.network.cut(name, &ways).unwrap();
     let begun = boot_ns();
@@ -212,16 +212,16 @@ async fn cut_from_leader(testbed: &mut Testbed, name: &str, client: &Writer) -> 
         .until("twice the time of a lease", FAILOVER_S, async || boot_ns() > over)
         .await;
     client.await_flow(cluster, FLOW, FAILOVER_S).await;
-    let word = format!("which can reach {}", cluster.nodes[primary].name);
-    let handed_over = cluster.nodes[leader].log_since(before.0).contains(&word);
+    // The leader transfers the leadership, unless the third node has taken it first.
+    let handed_over = cluster.raft_leader().await == Some(3 - primary - leader);
     let swallowed = testbed.network.swallowed(name).unwrap();
     eprintln!(
         "handed over: {handed_over}, new connections: {}, packets swallowed {swallowed:?}",
-        client.connections() - before.1
+        client.connections() - before
     );
     assert!(swallowed.iter().all(|packets| *packets > 0), "{swallowed:?}");
     testbed.network.heal(name).unwrap();
-    handed_over && client.connections() == before.1
+    handed_over && client.connections() == before
 }
 
 #[test]
