@@ -21,11 +21,10 @@ const GROUPS: &[(&str, Group)] = &[
     ("system/ui::", Group::Heavy),
     ("pgbouncer::of_2000", Group::Heavy),
     ("system/gray::", Group::Long),
-    ("guarantees/procedures::", Group::Long),
+    ("guarantees/", Group::Timed),
     ("cluster/upgrade", Group::Long),
     ("cluster/restore", Group::Long),
     ("cluster/standby_cluster", Group::Long),
-    ("guarantees/", Group::Cluster),
     ("cluster/", Group::Cluster),
 ];
 
@@ -36,6 +35,8 @@ pub(crate) enum Group {
     Alone,
     /// It has many clients or tight timings, and counts as two tests. Only one of these runs at a time.
     Heavy,
+    /// It has the timings of production on an unoptimized daemon, and needs a CPU of its own. Time that is unused now may be needed later.
+    Timed,
     /// It would run alone at the end if it started late.
     Long,
     Cluster,
@@ -58,6 +59,7 @@ impl Group {
             _ if running.is_empty() => true,
             _ if self == Self::Alone || running.contains(&Self::Alone) => false,
             Self::Heavy if has_heavy => false,
+            _ if self == Self::Timed || running.contains(&Self::Timed) => load < cpus,
             _ => load < cpus || has_spare_time && load < 2 * cpus,
         }
     }
