@@ -31,6 +31,7 @@ const UNLOCK_PAUSE: Duration = Duration::from_millis(10);
 /// Opens sled in `log`, and a second handle on its file for syncing.
 pub(crate) fn open(log: &Path, options: &Options) -> Result<(sled::Db, File), StorageError> {
     files::create_dir(log)?;
+    discard_unfinished_snapshots(log)?;
     let path = log.join("db");
     let config = sled::Config::new()
         .path(log)
@@ -55,6 +56,25 @@ pub(crate) fn open(log: &Path, options: &Options) -> Result<(sled::Db, File), St
     Ok((db, file))
 }
 
+/// Removes the snapshot of its page table that sled was writing when it was killed. It would read that file in place of the previous,
+/// complete one, which it removes only after the new one has its final name.
+fn discard_unfinished_snapshots(log: &Path) -> Result<(), StorageError> {
+    let discard = || {
+        for entry in std::fs::read_dir(log)? {
+            let path = entry?.path();
+            if path
+                .extension()
+                .is_some_and(|extension| extension == "generating")
+            {
+                std::fs::remove_file(path)?;
+            }
+        }
+        Ok(())
+    };
+    discard()
+        .map_err(|error| StorageError::io(log, "remove an unfinished snapshot of the storage engine", &error))
+}
+
 /// Opens a copy of `log` and reads everything in it. Returns an error if something is damaged or missing.
 pub(crate) fn trial_open(dir: &Path, log: &Path, options: &Options) -> Result<(), StorageError> {
     let copy = dir.join("rehearsal");
@@ -69,6 +89,7 @@ pub(crate) fn trial_open(dir: &Path, log: &Path, options: &Options) -> Result<()
     }
     Reserve::of(dir).make_room(files::size(log).saturating_add(OPEN_BYTES));
     files::copy_dir(log, &copy)?;
+    discard_unfinished_snapshots(&copy)?;
     let (answer, outcome) = sync_channel(1);
     let inspect = {
         let (dir, copy, database, options) =

@@ -163,6 +163,18 @@ fn a_damaged_identity_or_count_is_refused() {
 }
 
 #[test]
+fn a_store_is_not_refused_after_a_kill_while_it_was_opened() {
+    let dir = tempfile::tempdir().unwrap();
+    let entries = used_store(dir.path());
+    for (round, written) in [0, 5, 100].into_iter().enumerate() {
+        let name = format!("log/snap.{:016X}.generating", (1 << 40) + round);
+        fs::write(dir.path().join(name), vec![1; written]).unwrap();
+        let store = open(dir.path()).unwrap();
+        assert_eq!(store.read(0, u64::MAX, usize::MAX).unwrap(), entries);
+    }
+}
+
+#[test]
 fn a_shortened_log_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     used_store(dir.path());
